@@ -11,7 +11,7 @@ from llama_c4.config.schema import LlamaConfig
 from llama_c4.model.llama import Llama, build_model
 from llama_c4.model.ops.cross_entropy import LossImpl
 from llama_c4.optim.build import build_optimizer
-from llama_c4.trainer.engine import StepOutcome
+from llama_c4.storage.metrics.window import StepOutcome
 from llama_c4.trainer.sync import SyncEngine
 from llama_c4.training_plan import Progress, TrainingPlan, Update
 from tests.tiny_training import TinyStream, tiny_runtime

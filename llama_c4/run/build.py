@@ -1,8 +1,4 @@
-"""Build a run's runtime, data stream, model and engine from its config, and reject what this machine cannot run.
-
-Packed workers are the model replicas of decentralized training, batched on each device. The recipe is the set
-of settings that affect the result. The token cache is the tokenized dataset on disk.
-"""
+"""Build a run's runtime, data stream, model and engine from its config, and reject what this machine cannot run."""
 
 from __future__ import annotations
 
@@ -59,14 +55,13 @@ from llama_c4.trainer.decentralized.mixing import AdaptiveConsensus
 from llama_c4.trainer.decentralized.outer_step import MixingSchedule
 from llama_c4.trainer.decentralized.packed import PackedEngine
 from llama_c4.trainer.decentralized.packed_ranks import DistributedPackedEngine
+from llama_c4.trainer.engine import Engine
 from llama_c4.trainer.evaluation.probe import ValidationScope
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
-from llama_c4.trainer.optimizer_step import broadcast_custom_model
+from llama_c4.trainer.single_model import broadcast_custom_model
 from llama_c4.trainer.sync import SyncEngine
 from llama_c4.training_plan import TrainingPlan, Update
-
-Engine = SyncEngine | FullBatchEngine | PackedEngine
 
 CUDA_GRAPH_MAX_TARGETS = 2**14
 """`runtime.cuda_graph=auto` uses CUDA graphs for forward passes of up to this many tokens, which are launch-bound.

@@ -1,16 +1,15 @@
-"""Build everything that persists a run in its folder: its metric logger and its checkpointing."""
+"""Build a run's checkpoint header, loader and store, and decide whether a checkpoint can be resumed or extended."""
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
 from typing import Any, final
 
 import torch
-from torch import Tensor
 
 from llama_c4 import __version__
 from llama_c4.config.compose import to_yaml
@@ -19,77 +18,14 @@ from llama_c4.config.schema import DataConfig, RunConfig
 from llama_c4.data.loading.loader import SequenceStream
 from llama_c4.optim.lr_schedule import max_tokens_for_extension
 from llama_c4.run.data_checks import RunInputs
-from llama_c4.run.loggers import open_sinks
-from llama_c4.run.probes import SharedContext, Trainable
+from llama_c4.run.probes import SharedContext
 from llama_c4.storage.checkpoint.components import Components
-from llama_c4.storage.checkpoint.format import KIND_ORDINARY, KIND_PACKED
 from llama_c4.storage.checkpoint.header import CheckpointHeader, Position, check_header
-from llama_c4.storage.checkpoint.paths import METRICS_FILE
 from llama_c4.storage.checkpoint.resume import CheckpointLoader, read_latest_header
 from llama_c4.storage.checkpoint.run_folder import RunFolder
 from llama_c4.storage.checkpoint.store import CheckpointStore
-from llama_c4.storage.metrics.logger import RunLogger
-from llama_c4.storage.metrics.sinks import Display, JsonlSink, StatusDisplay
-from llama_c4.storage.metrics.throughput import PeakMemory, TrainingClock
-from llama_c4.trainer.decentralized.packed import PackedEngine
-from llama_c4.trainer.engine import Recorder
+from llama_c4.trainer.engine import Engine
 from llama_c4.training_plan import Progress
-
-
-def build_logger(
-    config: RunConfig,
-    shared: SharedContext,
-    folder: RunFolder,
-    clock: TrainingClock,
-    *,
-    displays: Sequence[Display],
-    recorder: Recorder | None,
-    on_best: Callable[[dict[str, Any] | None], None],
-    standalone: bool,
-) -> RunLogger:
-    """Build the logger that writes metrics.jsonl and status.json and feeds the displays and external sinks."""
-    metrics_file = JsonlSink(folder.path / METRICS_FILE)
-    plan, runtime = shared.plan, shared.runtime
-    status = StatusDisplay(
-        lambda state, update, targets: folder.write_status(
-            state, update=update, targets=targets, total_targets=plan.total_targets
-        )
-    )
-    displays = [*displays, status]
-
-    def show_message(text: str) -> None:
-        for display in displays:
-            display.message(text)
-
-    sinks = open_sinks(
-        config,
-        folder,
-        standalone=standalone,
-        written=lambda: metrics_file.rows + (0 if recorder is None else recorder.num_rows_written),
-        log=show_message,
-    )
-    return RunLogger(
-        metrics_file,
-        sinks=sinks,
-        displays=displays,
-        log_every=config.logging.log_every,
-        num_updates=plan.num_updates,
-        clock=clock,
-        memory=PeakMemory(runtime.peak_memory_bytes, runtime.reset_peak_memory),
-        synchronize=runtime.synchronize,
-        before_write=runtime.ranks.raise_if_failed,
-        on_best=on_best,
-    )
-
-
-def build_components(
-    engine: Trainable, progress: Progress, stream: SequenceStream, logger: RunLogger, recorder: Recorder | None
-) -> Components:
-    """Collect the components whose state is saved in every checkpoint."""
-    return Components(
-        {"engine": engine, "progress": progress, "loader": _LoaderState(stream, progress), "logger": logger},
-        observers={} if recorder is None else {"recorder": recorder},
-    )
 
 
 def build_checkpoint_header(
@@ -125,7 +61,7 @@ def _format_code_version(environment: Mapping[str, Any]) -> str:
     return f"{__version__} ({git['commit'][:12]}{', changed' if git.get('dirty') else ''})"
 
 
-def hash_weights(engine: Trainable) -> str:
+def hash_weights(engine: Engine) -> str:
     """Hash the model's weights (the first worker's, if there are several): the first 64 bits of SHA-256, as hex."""
     hasher = hashlib.sha256()
     model = next((model for _, model in engine.worker_models()), None) or engine.evaluation_model()
@@ -137,22 +73,22 @@ def hash_weights(engine: Trainable) -> str:
 def build_checkpointing(
     config: RunConfig,
     shared: SharedContext,
-    engine: Trainable,
+    engine: Engine,
     folder: RunFolder,
     *,
     header: CheckpointHeader,
     components: Components,
     log: Callable[[str], None],
     saving: Callable[[], AbstractContextManager[object]],
+    on_update: Callable[[Progress], None],
 ) -> tuple[CheckpointLoader, CheckpointStore]:
-    """Build the checkpoint loader and store. Time spent in the `saving` context is not counted as training."""
-    kind = KIND_PACKED if isinstance(engine, PackedEngine) else KIND_ORDINARY
+    """Build the checkpoint loader and store. See `CheckpointStore` for the arguments."""
     loader = CheckpointLoader(
         folder.path,
         header=header,
         components=components,
         log=log,
-        kind=kind,
+        kind=engine.checkpoint_kind,
         cache_ancestors=shared.cache.ancestors,
         extend=config.training.extend,
         extension_rule=partial(_find_extension_error, config),
@@ -165,9 +101,10 @@ def build_checkpointing(
         components=components,
         weights=lambda: engine.evaluation_model().state_dict(),
         log=log,
-        kind=kind,
-        worker_weights=lambda: _collect_worker_weights(engine),
+        kind=engine.checkpoint_kind,
+        worker_weights=engine.gather_worker_weights,
         saving=saving,
+        on_update=on_update,
     )
     return loader, store
 
@@ -218,12 +155,8 @@ def _find_extension_error(config: RunConfig, header: CheckpointHeader, position:
     return None
 
 
-def _collect_worker_weights(engine: Trainable) -> dict[int, dict[str, Tensor]]:
-    return engine.gather_worker_weights() if isinstance(engine, PackedEngine) else {}
-
-
 @final
-class _LoaderState:
+class LoaderState:
     """The data loader's checkpoint component.
 
     The loader's state follows from the number of consumed sequences, so loading only validates the saved state.

@@ -24,7 +24,8 @@ from llama_c4.storage.metrics.records import BUILT_IN_KINDS, Record
 from llama_c4.trainer.aux_losses import AuxLosses, build_aux_loss
 from llama_c4.trainer.callback import EVENTS, TrainingContext
 from llama_c4.trainer.callback_runner import CallbackRunner, NamedCallback
-from llama_c4.trainer.optimizer_step import SingleModelEngine
+from llama_c4.trainer.engine import Engine
+from llama_c4.trainer.single_model import SingleModelEngine
 from llama_c4.training_plan import Progress
 
 CALLBACKS_COMPONENT = "callbacks"
@@ -53,13 +54,13 @@ def check_extensions(config: RunConfig) -> None:
 def build_callback_runner(
     config: RunConfig,
     shared: SharedContext,
-    engine: object,
+    engine: Engine,
     progress: Progress,
     folder: Path,
     log_record: Callable[[Record], None],
     log: Callable[[str], None],
 ) -> CallbackRunner | None:
-    """Build the callbacks, and add the auxiliary losses to the engine's loss. Return None if there are neither.
+    """Build the callbacks and auxiliary losses, for `Engine.attach` and the loop. Return None if there are neither.
 
     Callbacks that only observe run only on rank 0.
     """
@@ -68,6 +69,7 @@ def build_callback_runner(
     assert isinstance(engine, SingleModelEngine)  # guaranteed by config validation
     runtime, seed = shared.runtime, broadcast_to_workers(config.runtime.seed, 1)[0]
     model, callbacks = unwrap_model(engine.model), []
+    objective = None
     if config.aux_losses:
         with fork_global_generators(seed, "auxiliary losses", device=runtime.device):
             losses = {name: build_aux_loss(name, entry) for name, entry in sorted(config.aux_losses.items())}
@@ -81,7 +83,6 @@ def build_callback_runner(
             micro_batch_shape=(resolve_micro_batch_size(config, runtime.ranks), config.model.context_length),
             compile_mode=runtime.compile_mode,
         )
-        engine.loss_function = objective
         callbacks.append(NamedCallback("aux_losses", "aux_losses", objective, affects_training=True))
     # The recipe identity ignores the order of keys, so the order of the calls must not depend on it.
     for name, entry in sorted(config.callbacks.items()):
@@ -89,7 +90,9 @@ def build_callback_runner(
             with fork_global_generators(seed, f"callback {name}", device=runtime.device):
                 callbacks.append(_build_callback(name, entry))
     context = TrainingContext(config, folder, model, engine.optimizer, shared.plan.num_updates, runtime.ranks.rank)
-    return CallbackRunner(callbacks, context, engine, progress, seed=seed, log_record=log_record, log=log)
+    return CallbackRunner(
+        callbacks, context, engine, progress, seed=seed, log_record=log_record, log=log, loss_function=objective
+    )
 
 
 def _build_callback(name: str, config: CallbackConfig) -> NamedCallback:

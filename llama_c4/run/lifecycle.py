@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import traceback
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
@@ -15,24 +14,24 @@ import numpy as np
 from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError, UserError
 from llama_c4.config.schema import RunConfig
 from llama_c4.data.loading.loader import SequenceStream
+from llama_c4.dynamics.recording.recorder import DynamicsRecorder
 from llama_c4.model.accounting import num_parameters
 from llama_c4.model.family import get_family
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.run.checkpointing import (
+    LoaderState,
     build_checkpoint_header,
     build_checkpointing,
-    build_components,
-    build_logger,
     hash_weights,
 )
 from llama_c4.run.data_checks import RunInputs
-from llama_c4.run.data_parallel.coordination import RankZeroProbe
 from llama_c4.run.extensions import CALLBACKS_COMPONENT
 from llama_c4.run.hydra.job import find_active_job
 from llama_c4.run.hydra.job_logging import ProgressStream
 from llama_c4.run.loading.model_tokenizer import describe_tokenizer
+from llama_c4.run.loggers import open_sinks
 from llama_c4.run.optimizer_checks import describe_optimizer
-from llama_c4.run.probes import SharedContext, Trainable, build_probes
+from llama_c4.run.probes import SharedContext, build_rank_zero_probes
 from llama_c4.run.replica import Replica
 from llama_c4.run.samples import write_samples
 from llama_c4.run.shared_trunk import TrunkSharing
@@ -41,24 +40,21 @@ from llama_c4.run.startup import describe_run
 from llama_c4.runtime.atomic_io import write_text
 from llama_c4.runtime.environment_record import describe_environment
 from llama_c4.runtime.stop_signals import Stopped
-from llama_c4.storage.checkpoint.components import OBSERVER_PREFIX
+from llama_c4.storage.checkpoint.components import OBSERVER_PREFIX, Components, Stateful
 from llama_c4.storage.checkpoint.format import read_checkpoint
 from llama_c4.storage.checkpoint.json_records import CONVENTIONS_FILE, get_source, write_origin
-from llama_c4.storage.checkpoint.paths import LOG_FILE, list_checkpoints
+from llama_c4.storage.checkpoint.paths import LOG_FILE, METRICS_FILE, list_checkpoints
 from llama_c4.storage.checkpoint.run_folder import RunFolder, Status
 from llama_c4.storage.checkpoint.store import CheckpointStore
 from llama_c4.storage.checkpoint.validation_sums import write_validation_sums
 from llama_c4.storage.metrics.console import GuardedStream, PlainSink, open_log
 from llama_c4.storage.metrics.logger import RunLogger
 from llama_c4.storage.metrics.records import to_strict
-from llama_c4.storage.metrics.sinks import Display
-from llama_c4.storage.metrics.throughput import TrainingClock
-from llama_c4.trainer.cuda_graphs import GraphedEngine, GraphedFullBatchEngine
-from llama_c4.trainer.decentralized.packed import PackedEngine
-from llama_c4.trainer.engine import Recorder
+from llama_c4.storage.metrics.sinks import Display, JsonlSink, StatusDisplay
+from llama_c4.storage.metrics.throughput import PeakMemory, TrainingClock
+from llama_c4.trainer.engine import Engine
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.reproducibility import check_reproducibility
-from llama_c4.trainer.sync import SyncEngine
 
 Phase = Callable[[str], AbstractContextManager[object]]
 """Phase name → context whose duration is not counted as training time."""
@@ -81,17 +77,17 @@ class Run(Replica):
         config: RunConfig,
         shared: SharedContext,
         stream: SequenceStream,
-        engine: Trainable,
+        engine: Engine,
         folder: RunFolder,
         clock: TrainingClock,
         *,
         display: Display | None,
         phase: Phase | None = None,
-        recorder: Recorder | None = None,
+        recorder: DynamicsRecorder | None = None,
         standalone: bool = False,
         start: Start | None = None,
     ) -> None:
-        """Set up logging, checkpointing and callbacks.
+        """Set up logging, checkpointing, probes and callbacks.
 
         Args:
             shared: The training plan, tokenized dataset, runtime, stop flag and validator.
@@ -108,8 +104,6 @@ class Run(Replica):
             write_origin(folder.path, start.source.origin)
             if start.conventions is not None:
                 write_text(folder.path / CONVENTIONS_FILE, start.conventions.serialize())
-        if recorder is not None:
-            cast("SyncEngine", engine).observer = recorder
         self.environment = describe_environment(shared.runtime)
         self._log = open_log(folder.path / LOG_FILE, plan=shared.plan, final_targets=shared.final_targets)
         displays: list[Display] = [self._log] if display is None else [display, self._log]
@@ -117,25 +111,24 @@ class Run(Replica):
             displays.append(
                 PlainSink(GuardedStream(ProgressStream()), plan=shared.plan, final_targets=shared.final_targets)
             )
-        logger = build_logger(
-            config,
-            shared,
-            folder,
-            clock,
-            displays=displays,
-            recorder=recorder,
-            on_best=self._write_best,
-            standalone=standalone,
-        )
-        super().__init__(config, shared, stream, engine, folder.path, logger)
-        if isinstance(engine, GraphedEngine | GraphedFullBatchEngine):
-            engine.graph_runner.log = self.logger.message
+        logger = self._build_logger(config, shared, clock, displays, standalone=standalone)
+        super().__init__(config, shared, stream, engine, folder.path, logger=logger, observer=recorder)
         self._header = build_checkpoint_header(
             config, RunInputs(self.plan, self.cache), self.runtime.precision, self.environment
         )
-        components = build_components(engine, self.progress, stream, self.logger, recorder)
-        if self.callbacks is not None:
-            components.add_observer(CALLBACKS_COMPONENT, self.callbacks)
+        observers: dict[str, Stateful | None] = {"recorder": recorder, CALLBACKS_COMPONENT: self.callbacks}
+        components = Components(
+            {
+                "engine": engine,
+                "progress": self.progress,
+                "loader": LoaderState(stream, self.progress),
+                "logger": logger,
+            },
+            observers={name: observer for name, observer in observers.items() if observer is not None},
+        )
+        self.trunk = TrunkSharing(
+            config, shared, folder.path, header=self._header, components=components, logger=self.logger, engine=engine
+        )
         self.checkpoint_loader, self.store = build_checkpointing(
             config,
             shared,
@@ -145,16 +138,53 @@ class Run(Replica):
             components=components,
             log=self.logger.message,
             saving=partial(phase or self.logger.phase, "saving"),
+            on_update=self.trunk.save_if_due,
         )
-        self.trunk = TrunkSharing(
-            config, shared, folder.path, header=self._header, components=components, logger=self.logger, engine=engine
+        self.probes += build_rank_zero_probes(config, shared, engine, folder.path, recorder, self.logger.message)
+        self.ranks.call_before_forced_exit(self.record_failure)
+
+    def _build_logger(
+        self,
+        config: RunConfig,
+        shared: SharedContext,
+        clock: TrainingClock,
+        displays: list[Display],
+        *,
+        standalone: bool,
+    ) -> RunLogger:
+        """Build the logger that writes metrics.jsonl and status.json and feeds the displays and external sinks."""
+        metrics_file = JsonlSink(self.folder.path / METRICS_FILE)
+        folder, recorder, plan, runtime = self.folder, self.recorder, shared.plan, shared.runtime
+        status = StatusDisplay(
+            lambda state, update, targets: folder.write_status(
+                state, update=update, targets=targets, total_targets=plan.total_targets
+            )
         )
-        self.store.on_update = self.trunk.save_if_due
-        num_shared = len(self.probes)
-        self.probes = build_probes(config, shared, engine, folder.path, recorder, self.logger.message)
-        if self.ranks.size > 1:
-            self.probes[num_shared:] = [RankZeroProbe(probe, self.ranks) for probe in self.probes[num_shared:]]
-            self.ranks.call_before_forced_exit(self.record_failure)
+        displays = [*displays, status]
+
+        def show_message(text: str) -> None:
+            for display in displays:
+                display.message(text)
+
+        sinks = open_sinks(
+            config,
+            folder,
+            standalone=standalone,
+            written=lambda: metrics_file.rows + (0 if recorder is None else recorder.num_rows_written),
+            log=show_message,
+        )
+        return RunLogger(
+            metrics_file,
+            sinks=sinks,
+            displays=displays,
+            log_every=config.logging.log_every,
+            num_updates=plan.num_updates,
+            clock=clock,
+            memory=PeakMemory(runtime.peak_memory_bytes, runtime.reset_peak_memory),
+            synchronize=runtime.synchronize,
+            before_write=runtime.ranks.raise_if_failed,
+            on_best=self._write_best,
+        )
 
     def close(self, exit_code: int) -> None:
         """Wait for pending checkpoint writes and close the logger."""
@@ -169,7 +199,7 @@ class Run(Replica):
                 self.trunk.adopt(trunk)
             if (path := self.start_from_source()) is None:
                 self.checkpoint_loader.load_latest()
-            elif self.ranks.size > 1 and not isinstance(self.engine, PackedEngine):
+            elif self.ranks.size > 1 and not self.config.topology.is_packed:
                 # A branch changes optimizer options after loading the source, and only on this rank.
                 self.engine.load_state_dict(read_checkpoint(path).parts["engine"])
             self.begin()
@@ -323,20 +353,13 @@ class Run(Replica):
             record = record | {"weights": self.store.get_weights_path(record["epoch"])}
         self.folder.write_best(record)
 
-    def _list_diverged_workers(self, record: dict[str, Any]) -> list[int]:
-        """List the workers that diverged during training or whose final loss is not finite."""
-        if not isinstance(self.engine, PackedEngine):
-            return []
-        losses = ((i, record.get(f"worker_{i:03d}_loss", 0.0)) for i in range(self.engine.num_workers))
-        return sorted({*self.engine.diverged, *(i for i, loss in losses if not math.isfinite(loss))})
-
     def _build_result(self, record: dict[str, Any]) -> dict[str, Any]:
         final_metrics = {name: record.get(name) for name in ("loss", "perplexity", "bits_per_byte", "num_targets")}
         return {
             "status": "finished",
             **final_metrics,
             **{name: value for name, value in record.items() if name.startswith("worker_")},
-            **({"diverged_workers": diverged} if (diverged := self._list_diverged_workers(record)) else {}),
+            **({"diverged_workers": diverged} if (diverged := self.engine.list_diverged_workers(record)) else {}),
             "entropy_floor": self.cache.entropy_floor,
             "update": self.progress.update,
             "targets": self._targets,

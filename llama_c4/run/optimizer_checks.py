@@ -22,7 +22,7 @@ from llama_c4.optim.param_groups import describe_parameters, summarize_names
 from llama_c4.run.optimizer_trial import run_trial
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed.torchrun_env import warn_once
-from llama_c4.trainer.optimizer_step import SingleModelEngine
+from llama_c4.trainer.engine import Engine
 from llama_c4.training_plan import TrainingPlan
 
 NUM_SCHEDULE_SAMPLES = 100
@@ -63,11 +63,12 @@ def build_checked_optimizer(
     return members[0] if len(members) == 1 else CombinedOptimizer(members)
 
 
-def describe_optimizer(config: RunConfig, engine: object, plan: TrainingPlan) -> Iterator[str]:
+def describe_optimizer(config: RunConfig, engine: Engine, plan: TrainingPlan) -> Iterator[str]:
     """Yield the lines for the start of a run's log: its parameter groups, and warnings about its learning rate."""
-    if not isinstance(engine, SingleModelEngine):
+    if (trained := engine.get_model_and_optimizer()) is None:
         return
-    yield from _describe_groups(config, engine.model, engine.optimizer)
+    model, optimizer = trained
+    yield from _describe_groups(config, model, optimizer)
     if isinstance(config.optim, CustomOptimConfig) and 0 < config.optim.lr < MIN_RELATIVE_LR:
         lr_parameter = inspect.signature(import_target("optim", config.optim.class_path)).parameters.get("lr")
         if lr_parameter is not None and lr_parameter.default == 1:
@@ -75,7 +76,7 @@ def describe_optimizer(config: RunConfig, engine: object, plan: TrainingPlan) ->
                 f"warning: optim.lr={config.optim.lr:g}, but the default of {config.optim.class_path} is 1. If it "
                 "adapts its own step size, set optim.lr=1"
             )
-    for member in list_members(engine.optimizer):
+    for member in list_members(optimizer):
         if has_modes(member) and _schedule_decays(config, plan):
             yield (
                 f"warning: lr_schedule={config.lr_schedule.name} decays the learning rate, but {type(member).__name__} "

@@ -50,9 +50,9 @@ from llama_c4.storage.metrics.console import build_display
 from llama_c4.storage.metrics.pack_console import PackDisplay
 from llama_c4.storage.metrics.records import Record
 from llama_c4.storage.metrics.throughput import TrainingClock
-from llama_c4.trainer.cuda_graphs import GraphedEngine
+from llama_c4.storage.metrics.window import StepOutcome
 from llama_c4.trainer.decentralized.packed import PackedEngine
-from llama_c4.trainer.engine import StepOutcome
+from llama_c4.trainer.engine import Engine
 from llama_c4.trainer.lanes import Lane
 from llama_c4.trainer.loop import train
 from llama_c4.training_plan import Progress, Update
@@ -110,7 +110,7 @@ def run_pack(jobs: Sequence[PackJob], *, stop: Stop | None = None) -> dict[str, 
                 train_run = partial(run_training, group[0].config, inputs=group[0].inputs, stop=stop, in_sweep=True)
                 outcome = run_job(train_run, log_prefix=f"[{group[0].label}] ")
             else:
-                outcome = run_job(partial(_train_packed, group, stop, outcomes))
+                outcome = run_job(partial(_train_group, group, stop, outcomes))
                 if outcome.state == "failed":
                     outcome = outcome._replace(reason="its whole pack failed; see the error above")
             outcomes = {job.label: outcome for job in group} | outcomes
@@ -150,7 +150,7 @@ def _group_by_position(jobs: Sequence[PackJob]) -> list[list[PackJob]]:
     return [group for group in (started_jobs, new_jobs) if group]
 
 
-def _train_packed(jobs: Sequence[PackJob], stop: Stop, outcomes: dict[str, JobOutcome]) -> None:
+def _train_group(jobs: Sequence[PackJob], stop: Stop, outcomes: dict[str, JobOutcome]) -> None:
     """Train a group of runs together, and add each run's outcome to `outcomes` when it ends."""
     configs = [job.config for job in jobs]
     states = [inspect_run(config, in_sweep=True) for config in configs]
@@ -161,8 +161,8 @@ def _train_packed(jobs: Sequence[PackJob], stop: Stop, outcomes: dict[str, JobOu
         for clock in clocks:
             clock.pause()
         # Keep the micro-batch size: `plan_packs` chose the number of runs so that the pack fits at this size.
-        packed_config = apply_settings(build_pack_config(configs), {"runtime.fit_micro_batch": False})
-        packed_config, runtime = set_up_device(states[0], pack=packed_config)
+        pack_config = apply_settings(build_pack_config(configs), {"runtime.fit_micro_batch": False})
+        pack_config, runtime = set_up_device(states[0], pack=pack_config)
         starts: dict[int, Start] = {}
         for worker, state in enumerate(states):
             check_config(state.config)
@@ -181,22 +181,21 @@ def _train_packed(jobs: Sequence[PackJob], stop: Stop, outcomes: dict[str, JobOu
         streams = [streams_by_seed[require_scalar(data_seed(config.runtime))] for config in configs]
         lr_schedules = [build_lr_function(config.optim, config.lr_schedule, plan) for config in configs]
         engine = build_packed_engine(
-            packed_config,
-            cast("PackedConfig", packed_config.topology),
+            pack_config,
+            cast("PackedConfig", pack_config.topology),
             runtime,
             plan,
             lrs=lambda largest, update: [schedule(update) for schedule in lr_schedules],
             weights=next((start.initial_weights for start in starts.values()), None),
         )
-        if isinstance(engine, GraphedEngine):
-            engine.graph_runner.log = lambda text: logger.warning(text.removeprefix("warning: "))
+        engine.attach(log=lambda text: logger.warning(text.removeprefix("warning: ")))
         folders = []
         for state in states:
             folder, claimed = claim_run_folder(state.config, state.folder, in_sweep=True)
             folders.append(stack.enter_context(folder))
             if claimed.has_ended:
                 raise CheckpointError(f"{state.folder}: another process has trained it; run the same command again")
-        shared = build_shared_context(packed_config.evaluation, inputs, runtime, stop)
+        shared = build_shared_context(pack_config.evaluation, inputs, runtime, stop)
         for config, folder in zip(configs, folders, strict=True):
             stack.enter_context(start_job(config, folder.path))
         total_eval_tokens = len(jobs) * shared.final_targets
@@ -233,7 +232,7 @@ class _LaneRun:
     def sync_progress(self, progress: Progress) -> Progress:
         """Copy the pack's progress counters to this run, and return the run's counters.
 
-        `Progress.observed`, the last update whose callbacks have finished, keeps the run's value if that is larger.
+        `Progress.observed`, the last update whose probes have finished, keeps the run's value if that is larger.
         """
         observed = max(self.run.progress.observed, progress.observed)
         self.run.progress.load_state_dict(progress.state_dict() | {"observed": observed})
@@ -251,7 +250,7 @@ class _NoLanesLeft(Exception):
 
 @final
 class _Pack:
-    """Runs the training loop for all lanes, acting as the loop's checkpointer, logger and callback (`Probe`)."""
+    """Runs the training loop for all lanes, acting as the loop's checkpointer, logger and probe."""
 
     def __init__(
         self,
@@ -385,19 +384,19 @@ class _Pack:
                 stack.enter_context(member.run.logger.phase(name))
             yield
 
-    # --- callback -----------------------------------------------------------------------------------------------------
+    # --- probe --------------------------------------------------------------------------------------------------------
 
     def should_measure(self, update: Update) -> bool:
-        """Check whether any callback is due. All lanes have the same callback schedule."""
+        """Check whether any probe is due. All lanes have the same probe schedule."""
         return any(probe.should_measure(update) for member in self._active for probe in member.probes)
 
-    def measure(self, engine: object, progress: Progress) -> dict[str, Any]:
-        """Run the callbacks of each lane not yet measured at this update. A failure ends only that lane."""
+    def measure(self, engine: Engine, progress: Progress) -> dict[str, Any]:
+        """Run the probes of each lane not yet measured at this update. A failure ends only that lane."""
         by_label: dict[str, list[Record]] = {}
         for member in list(self._active):
             if member.run.progress.observed < progress.update:
                 try:
-                    records = [probe.measure(cast("Any", member.lane), progress) for probe in member.probes]
+                    records = [probe.measure(member.lane, progress) for probe in member.probes]
                     by_label[member.label] = [record for record in records if record is not None]
                 except TrainingError as error:
                     self._engine.diverged.add(member.lane.worker)

@@ -1,8 +1,6 @@
-"""Build the callbacks (`Probe` objects) that the training loop runs between updates.
+"""Build the probes that the training loop runs between updates, and the objects that they share.
 
-They evaluate the model, compare its training and evaluation forward passes, and record per-micro-batch losses and
-training dynamics (statistics such as gradient noise and curvature). `ProbeSet` is unrelated to `Probe`: it is the fixed
-sample of training sequences on which the dynamics are measured.
+They evaluate the model, compare its training and evaluation forward passes, and record training dynamics.
 """
 
 from __future__ import annotations
@@ -12,10 +10,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache as cache_result
 from pathlib import Path
-from typing import Any, Protocol, cast
+from typing import cast
 
 import numpy as np
-from torch import nn
 
 from llama_c4.config.schema import EvaluationConfig, RunConfig, TopologyConfig
 from llama_c4.config.validation.rules import list_measured_dynamics, measures_micro_batches
@@ -33,42 +30,22 @@ from llama_c4.dynamics.recording.micro_batches import MicroBatchObserver
 from llama_c4.dynamics.recording.progress import ResumeState
 from llama_c4.dynamics.recording.recorder import DynamicsRecorder, RunContext
 from llama_c4.model.language_model import LanguageModel
-from llama_c4.run.build import (
-    Engine,
-    is_batch_whole_set,
-    resolve_micro_batch_size,
-    select_validated_models,
-)
+from llama_c4.run.build import is_batch_whole_set, resolve_micro_batch_size, select_validated_models
 from llama_c4.run.data_checks import RunInputs
 from llama_c4.runtime.device_and_precision import Runtime
+from llama_c4.runtime.distributed.ranks import Ranks
 from llama_c4.runtime.stop_signals import Stop
+from llama_c4.storage.metrics.records import Record
 from llama_c4.storage.metrics.throughput import TrainingClock
-from llama_c4.trainer.decentralized.packed import PackedEngine
-from llama_c4.trainer.engine import Probe, Record, Recorder
+from llama_c4.trainer.engine import Engine, Probe
 from llama_c4.trainer.evaluation.probe import (
-    ConsensusProbe,
     ForwardConsistencyProbe,
     ForwardPasses,
     SubsetProbe,
     TrainingSampleProbe,
 )
 from llama_c4.trainer.evaluation.validation import Validator, choose_subset
-from llama_c4.trainer.full_batch import FullBatchEngine
-from llama_c4.trainer.optimizer_step import SingleModelEngine
-from llama_c4.trainer.reproducibility import MicroBatchWriter
 from llama_c4.training_plan import Progress, TrainingPlan, Update
-
-
-class Trainable(Protocol):
-    """An object that can be checkpointed and evaluated.
-
-    This is a training engine or, if several runs train together in one process, one run's slice of their engine.
-    """
-
-    def evaluation_model(self) -> nn.Module: ...
-    def worker_models(self) -> Iterator[tuple[int, nn.Module]]: ...
-    def state_dict(self) -> dict[str, Any]: ...
-    def load_state_dict(self, state: dict[str, Any], /) -> None: ...
 
 
 @dataclass(frozen=True)
@@ -106,7 +83,7 @@ def build_shared_context(
 def build_evaluation_probes(
     topology: TopologyConfig, evaluation: EvaluationConfig, shared: SharedContext
 ) -> list[Probe]:
-    """Build the evaluation callbacks, which all ranks run."""
+    """Build the evaluation probes, which all ranks run."""
     models = select_validated_models(topology, evaluation)
     probes: list[Probe] = [SubsetProbe(shared.validator, shared.plan, models)]
     if evaluation.sampled_train_tokens is not None:
@@ -114,24 +91,21 @@ def build_evaluation_probes(
     return probes
 
 
-def build_probes(
+def build_rank_zero_probes(
     config: RunConfig,
     shared: SharedContext,
-    engine: Trainable,
+    engine: Engine,
     run_dir: Path,
-    recorder: Recorder | None,
+    recorder: DynamicsRecorder | None,
     log: Callable[[str], None],
 ) -> list[Probe]:
-    """Build all callbacks of a run, in execution order.
+    """Build the probes that only rank 0 runs, in execution order. They follow the evaluation probes.
 
     Args:
-        run_dir: The folder for the callbacks' files.
-        recorder: The dynamics recorder, if any.
-        log: Receives the callbacks' messages for the user.
+        run_dir: The folder for the probes' files.
+        log: Receives the probes' messages for the user.
     """
-    probes = build_evaluation_probes(config.topology, config.evaluation, shared)
-    if isinstance(engine, PackedEngine):
-        probes.append(ConsensusProbe(shared.plan, engine.consensus_distances))
+    probes: list[Probe] = []
     if config.evaluation.forward_tolerance is not None:
         context_length, evaluation = config.model.context_length, config.evaluation
         forward_passes = ForwardPasses(
@@ -146,29 +120,27 @@ def build_probes(
         )
         tolerance = config.evaluation.forward_tolerance
         probes.append(ForwardConsistencyProbe(forward_passes, shared.plan, tolerance=tolerance, log=log))
-    if isinstance(engine, FullBatchEngine):
-        probes.append(MicroBatchWriter(run_dir, engine))
-    if isinstance(engine, SingleModelEngine):
-        probes = [_RestoringProbe(probe, engine) for probe in probes]
+    probes += engine.build_probes(shared.plan, run_dir)
     if recorder is not None:
         probes.append(recorder)
-    return probes
+    ranks = shared.runtime.ranks
+    return probes if ranks.size == 1 else [_RankZeroProbe(probe, ranks) for probe in probes]
 
 
 @dataclass(frozen=True)
-class _RestoringProbe:
-    """Gives the model its training weights back after a probe, because the dynamics recorder measures those."""
+class _RankZeroProbe:
+    """Runs a probe while the other ranks wait."""
 
     probe: Probe
-    engine: SingleModelEngine
+    ranks: Ranks
 
     def should_measure(self, update: Update) -> bool:
         return self.probe.should_measure(update)
 
-    def measure(self, engine: Any, progress: Progress) -> Record | None:
-        record = self.probe.measure(engine, progress)
-        self.engine.use_training_weights()
-        return record
+    def measure(self, engine: Engine, progress: Progress) -> Record | None:
+        with self.ranks.rank_zero_work():
+            self.ranks.synchronize()
+            return self.probe.measure(engine, progress)
 
 
 def share_dynamics(
@@ -177,18 +149,20 @@ def share_dynamics(
     """Set up this rank's part in the dynamics of a data-parallel run. Every rank must call this function once.
 
     Returns:
-        The arguments `passes` and `other_ranks` of rank 0's `RunContext`.
+        The arguments `passes` and `other_ranks` of rank 0's `RunContext`. The other ranks attach the second to their
+        engines, as the observer.
     """
     ranks = shared.runtime.ranks
-    if ranks.size == 1 or isinstance(engine, PackedEngine) or not list_measured_dynamics(config.dynamics):
+    if (
+        ranks.size == 1
+        or not list_measured_dynamics(config.dynamics)
+        or not (trained := engine.get_model_and_optimizer())
+    ):
         return LOCAL_PASSES, None
-    observer = None
-    if measures_micro_batches(config.trainer, config.dynamics):
-        observer = MicroBatchObserver(config.dynamics, engine.model)
-        if not ranks.is_rank_zero:
-            engine.observer = observer
+    model, is_needed = trained[0], measures_micro_batches(config.trainer, config.dynamics)
+    observer = MicroBatchObserver(config.dynamics, model) if is_needed else None
     replicas = [replica for replica in (shared.runtime, observer, _get_fixed_set(stream)) if replica is not None]
-    return DistributedPasses(ranks, engine.model, replicas), observer
+    return DistributedPasses(ranks, model, replicas), observer
 
 
 def _get_fixed_set(stream: SequenceStream) -> InMemorySequences | None:
@@ -209,9 +183,10 @@ def build_dynamics_recorder(
     If the run recorded dynamics before it was resumed, a recorder is built even if measuring is now off. That recorder
     deletes the measurements that are newer than the loaded checkpoint, and carries its counters into new checkpoints.
     """
-    if isinstance(engine, PackedEngine) or not (list_measured_dynamics(config.dynamics) or has_dynamics_files(run_dir)):
+    trained = engine.get_model_and_optimizer()
+    if trained is None or not (list_measured_dynamics(config.dynamics) or has_dynamics_files(run_dir)):
         return None
-    runtime, model, files = shared.runtime, cast("LanguageModel", engine.model), DynamicsFiles(run_dir)
+    runtime, model, files = shared.runtime, cast("LanguageModel", trained[0]), DynamicsFiles(run_dir)
     passes, other_ranks = share_dynamics(config, shared, stream, engine)
 
     def is_stopped() -> bool:
@@ -255,7 +230,7 @@ def build_dynamics_recorder(
 
     context = RunContext(
         probe_set=cache_result(build_probe_set),
-        optimizer=engine.optimizer,
+        optimizer=trained[1],
         is_full_batch=is_batch_whole_set(config.data, config.training),
         token_losses=compute_fixed_set_losses,
         stop_requested=is_stopped,

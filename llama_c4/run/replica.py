@@ -6,7 +6,7 @@ ranks write nothing and get all saved state from rank 0, so they need not see th
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, cast, final
@@ -18,18 +18,21 @@ from llama_c4.config.errors import TrainingError
 from llama_c4.config.schema import RunConfig
 from llama_c4.data.loading.loader import SequenceStream
 from llama_c4.optim.lr_schedule import build_lr_function
-from llama_c4.run.build import Engine, count_micro_step_sequences, select_validated_models
-from llama_c4.run.data_parallel.coordination import build_agreement_rule
+from llama_c4.run.build import count_micro_step_sequences, select_validated_models
 from llama_c4.run.extensions import build_callback_runner
-from llama_c4.run.probes import SharedContext, Trainable, build_evaluation_probes
+from llama_c4.run.probes import SharedContext, build_evaluation_probes
+from llama_c4.run.trunk_rules import describe_trunk
 from llama_c4.runtime.compilation import treat_compiler_error_as_stop
 from llama_c4.runtime.device_and_precision import Runtime
+from llama_c4.runtime.distributed.ranks import Ranks
 from llama_c4.runtime.seeding import get_rng_state, restore_rng_state
 from llama_c4.runtime.stop_signals import EXIT_STOPPED, Stopped
 from llama_c4.storage.metrics.logger import RunLogger
+from llama_c4.storage.metrics.records import Record
 from llama_c4.storage.metrics.sinks import FINAL_EVALUATION_PHASE
+from llama_c4.storage.metrics.window import StepOutcome
 from llama_c4.trainer.decentralized.packed_ranks import gather_if_distributed
-from llama_c4.trainer.engine import Record, StepOutcome
+from llama_c4.trainer.engine import Engine, UpdateObserver
 from llama_c4.trainer.evaluation.probe import run_final_validation
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.loop import Checkpoints, train
@@ -64,16 +67,19 @@ class Replica:
         config: RunConfig,
         shared: SharedContext,
         stream: SequenceStream,
-        engine: Trainable,
+        engine: Engine,
         path: Path,
+        *,
         logger: RunLogger | None = None,
+        observer: UpdateObserver | None = None,
     ) -> None:
-        """Build the callbacks and the evaluations.
+        """Build the callbacks and the evaluations, and attach the engine.
 
         Args:
-            engine: If several runs train together in one process, this run's slice of their shared engine.
+            engine: In a pack, this run's `Lane`.
             path: The run folder.
             logger: None discards all records and messages.
+            observer: This rank's part of the measurements of training dynamics.
         """
         self.config, self.shared, self.stream, self.engine = config, shared, stream, engine
         self.plan, self.runtime, self.ranks, self.stop = shared.plan, shared.runtime, shared.runtime.ranks, shared.stop
@@ -83,6 +89,7 @@ class Replica:
         self.callbacks = build_callback_runner(
             config, shared, engine, self.progress, path, self.logger.log_record, self.logger.message
         )
+        engine.attach(observer=observer, hooks=self.callbacks, log=self.logger.message)
 
     def execute(self) -> int:
         """Restore, train and evaluate.
@@ -117,7 +124,7 @@ class Replica:
         if isinstance(self.engine, FullBatchEngine):
             self._verify_reproducibility(self.engine)
             self.ranks.agree()
-            self.engine.calibration = self.ranks.broadcast(self.engine.calibration)  # the accumulator's scales
+            self.engine.broadcast_calibration()
 
     def _share_position(self) -> None:
         """Copy the rest of rank 0's state. The other ranks' engines load what its engine loads while they wait here."""
@@ -138,9 +145,9 @@ class Replica:
 
     def _train(self) -> bool:
         """Run the training loop, and return False if it was stopped."""
-        agrees_after = build_agreement_rule(self.config, self.ranks)
+        agrees_after = _build_agreement_rule(self.config, self.ranks)
         return train(
-            cast("Engine", self.engine),
+            self.engine,
             self.stream,
             self.plan,
             self.progress,
@@ -199,6 +206,18 @@ class Replica:
     def _load_checkpoint(self) -> None: ...
     def _verify_reproducibility(self, engine: FullBatchEngine) -> None: ...
     def _write_result(self, record: dict[str, Any], batch_loss_sums: np.ndarray | None) -> None: ...
+
+
+def _build_agreement_rule(config: RunConfig, ranks: Ranks) -> Callable[[Update], bool] | None:
+    """Return the test for the updates after which packed workers on several ranks agree. Other runs get None.
+
+    Evaluations and epoch checkpoints follow only the updates that end an epoch, as the last update does.
+    """
+    if ranks.size == 1 or not config.topology.is_packed:
+        return None
+    trunk, interval = describe_trunk(config), config.runtime.sync_every
+    trunk_update = None if trunk is None else trunk.update
+    return lambda update: update.ends_epoch or update.number % interval == 0 or update.number == trunk_update
 
 
 @final

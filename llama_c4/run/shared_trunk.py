@@ -16,7 +16,7 @@ from llama_c4.config.errors import CheckpointError, DivergedError, RankError, Tr
 from llama_c4.config.identity import run_folder
 from llama_c4.config.schema import RunConfig
 from llama_c4.run.checkpointing import hash_weights
-from llama_c4.run.probes import SharedContext, Trainable
+from llama_c4.run.probes import SharedContext
 from llama_c4.run.trunk_rules import (
     TRUNK_INFO_FILE,
     Trunk,
@@ -32,13 +32,12 @@ from llama_c4.run.trunk_rules import (
 )
 from llama_c4.runtime.atomic_io import make_folder, write_json
 from llama_c4.storage.checkpoint.components import OBSERVER_PREFIX, Components
-from llama_c4.storage.checkpoint.format import KIND_ORDINARY, KIND_PACKED, read_checkpoint, write_checkpoint
+from llama_c4.storage.checkpoint.format import read_checkpoint, write_checkpoint
 from llama_c4.storage.checkpoint.header import CheckpointHeader, Position
 from llama_c4.storage.checkpoint.paths import TRUNK_FILE, get_recovery_path, list_checkpoints
 from llama_c4.storage.checkpoint.run_folder import read_status
 from llama_c4.storage.metrics.logger import RunLogger
-from llama_c4.trainer.decentralized.packed import PackedEngine
-from llama_c4.trainer.lanes import Lane
+from llama_c4.trainer.engine import Engine
 from llama_c4.training_plan import Progress
 
 TRUNK_PART = f"{OBSERVER_PREFIX}trunk"
@@ -88,18 +87,17 @@ class TrunkSharing:
         header: CheckpointHeader,
         components: Components,
         logger: RunLogger,
-        engine: Trainable,
+        engine: Engine,
     ) -> None:
         """Describe the run's trunk without reading any checkpoint."""
         self.lineage: dict[str, str] = {}
         self._config, self._folder, self._cache, self._engine = config, folder, shared.cache, engine
         self._header, self._components, self._logger = header, components, logger
-        self._kind = KIND_PACKED if isinstance(engine, PackedEngine) else KIND_ORDINARY
         self._own = describe_trunk(config)
         self._save_at: int | None = None
         if self._own is not None:
             machine = {key: value for key, value in header.machine.items() if not key.startswith("data.")}
-            is_lane = isinstance(engine, Lane)  # the batched kernels of a pack round differently
+            is_lane = engine.is_lane  # the batched kernels of a pack round differently
             machine |= {"precision": header.precision, "ranks": shared.runtime.ranks.size, "in a pack": is_lane}
             machine |= {_CACHE_KEY: shared.cache.identity, "validation tokens": shared.cache.validation.num_tokens}
             self._own = replace(self._own, machine=machine)
@@ -191,4 +189,6 @@ class TrunkSharing:
             self._logger.message(f"warning: longer runs cannot start from this run's trunk: {error}")
 
     def _write(self, path: Path, position: Position, state_dicts: Mapping[str, Any]) -> None:
-        write_checkpoint(path, state_dicts, header=self._header.to_json(), progress=vars(position), kind=self._kind)
+        write_checkpoint(
+            path, state_dicts, header=self._header.to_json(), progress=vars(position), kind=self._engine.checkpoint_kind
+        )

@@ -1,41 +1,28 @@
-"""Check a run on its device and build its objects. Nothing is written, so `preflight` takes the same steps.
-
-The summary that a run logs before its first update: model, budget, resolved settings, data and warm-up.
-"""
+"""Check a run on its device, build its objects and describe it. Nothing is written, so `preflight` does the same."""
 
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager, nullcontext
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterator
+from contextlib import ExitStack, nullcontext
+from dataclasses import replace
 from pathlib import Path
-
-from torch import Tensor
 
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.formatting import format_count
 from llama_c4.config.schema import CustomModelConfig, CustomScheduleConfig, RunConfig
 from llama_c4.config.workers import broadcast_to_workers, num_workers
 from llama_c4.data.cache import describe_cache
-from llama_c4.data.loading.loader import SequenceStream
 from llama_c4.log import get_logger, log_once
 from llama_c4.model.accounting import num_parameters
 from llama_c4.model.family import get_family
 from llama_c4.model.ops.linear import cpu_supports_bfloat16
 from llama_c4.optim.lr_schedule import compute_warmup_tokens
-from llama_c4.run.build import (
-    Engine,
-    build_engine,
-    build_training_stream,
-    check_tuning,
-    resolve_micro_batch_size,
-    set_up_run,
-)
+from llama_c4.run.build import build_engine, build_training_stream, check_tuning, resolve_micro_batch_size, set_up_run
 from llama_c4.run.checkpointing import check_latest_checkpoint
 from llama_c4.run.checks import collect_errors
 from llama_c4.run.data_checks import RunInputs
-from llama_c4.run.data_parallel.coordination import compare_runtimes, compare_weights
+from llama_c4.run.data_parallel.consistency import compare_runtimes
 from llama_c4.run.estimate import resolve_loss_backend
 from llama_c4.run.hydra.job import find_active_job, scratch_job
 from llama_c4.run.memory_fit import check_memory
@@ -51,7 +38,7 @@ from llama_c4.runtime.seeding import seed_global_generators
 from llama_c4.runtime.user_code.snapshot import list_targets
 from llama_c4.storage.checkpoint.json_records import get_source
 from llama_c4.storage.checkpoint.run_folder import read_status
-from llama_c4.trainer.optimizer_step import SingleModelEngine
+from llama_c4.trainer.engine import Engine
 from llama_c4.training_plan import Progress
 
 logger = get_logger(__name__)
@@ -118,62 +105,58 @@ def check_start(
     return None
 
 
-@dataclass
-class Assembly:
-    """The objects that train a run on one rank.
+class PreparedRun:
+    """A run's data stream and engine on one rank, built and checked before its folder is claimed.
 
-    Attributes:
-        start: On rank 0, the source of a new run that does not start from random weights.
-        weights: The initial weights from that source, on every rank.
+    It hands the engine and the source over, instead of keeping references, so that their memory can be freed.
     """
 
-    config: RunConfig
-    inputs: RunInputs
-    runtime: Runtime
-    stream: SequenceStream
-    start: Start | None
-    weights: Mapping[str, Tensor] | None
-    engine: Engine = field(init=False)
+    def __init__(self, state: RunState, config: RunConfig, inputs: RunInputs, runtime: Runtime) -> None:
+        """Build the stream and the engine. All ranks must call this, and `close` afterwards.
 
-    @property
-    def has_user_code(self) -> bool:
-        """True if the user's code builds the model or the optimizer."""
-        return any(key.startswith(("model", "optim")) for key, _, _ in list_targets(self.config))
+        Args:
+            config: The config that `set_up_device` has returned.
+        Raises:
+            UserError: The run's checkpoint, source, data, topology or optimizer cannot be used.
+        """
+        self._config, self._plan, self._runtime, ranks = config, inputs.plan, runtime, runtime.ranks
+        self._has_user_code = any(key.startswith(("model", "optim")) for key, _, _ in list_targets(config))
+        # Only rank 0 reads the source. The other ranks get its weights here, and the rest when it resumes.
+        start = check_start(replace(state, config=config), inputs, runtime.precision) if ranks.is_rank_zero else None
+        self._start, self._weights = start, ranks.broadcast_state(None if start is None else start.initial_weights)
+        self.stream = build_training_stream(config, inputs.cache, inputs.plan, runtime)
+        with ExitStack() as on_error:
+            on_error.callback(self.close)
+            # User code gets a temporary directory as Hydra's output directory, because the run folder may not exist.
+            with scratch_job(find_active_job(state.folder)) if self._has_user_code else nullcontext():
+                engine = self._build_engine()
+                engine.compare_replicas()
+                if start is not None:  # a trial, so that a state that does not fit leaves no run folder
+                    start.restore(engine, self.stream, Progress())
+            self._engine: Engine | None = engine
+            on_error.pop_all()
 
-    def build_engine(self) -> Engine:
-        """Build the engine in its initial state, in place of any earlier engine. All ranks must call this."""
-        if hasattr(self, "engine"):
-            del self.engine
+    def _build_engine(self) -> Engine:
+        seed_global_generators(broadcast_to_workers(self._config.runtime.seed, 1)[0])
+        return build_engine(self._config, self._runtime, self._plan, weights=self._weights, broadcasts=True)
+
+    def take_engine(self) -> Engine:
+        """Hand over the engine, once the run folder exists. All ranks must call this."""
+        if self._has_user_code:  # a user's constructor may store or write to the output directory, so it runs again
+            self._engine = None
             gc.collect()
-        seed_global_generators(broadcast_to_workers(self.config.runtime.seed, 1)[0])
-        self.engine = build_engine(self.config, self.runtime, self.inputs.plan, weights=self.weights, broadcasts=True)
-        return self.engine
+        engine = self._engine or self._build_engine()
+        self._engine = self._weights = None
+        return engine
 
+    def take_start(self) -> Start | None:
+        """Hand over the source of a new run that does not start from random weights. Only rank 0 has it."""
+        start, self._start = self._start, None
+        return start
 
-@contextmanager
-def assemble_run(state: RunState, config: RunConfig, inputs: RunInputs, runtime: Runtime) -> Iterator[Assembly]:
-    """Build a run's data stream and engine, before its folder is claimed. All ranks must call this.
-
-    Args:
-        config: The config that `set_up_device` has returned.
-    Raises:
-        UserError: The run's checkpoint, source, data, topology or optimizer cannot be used.
-    """
-    ranks = runtime.ranks
-    # Only rank 0 reads the source. The other ranks get its weights here, and the rest when it resumes.
-    start = check_start(replace(state, config=config), inputs, runtime.precision) if ranks.is_rank_zero else None
-    weights = ranks.broadcast_state(None if start is None else start.initial_weights)
-    with closing(build_training_stream(config, inputs.cache, inputs.plan, runtime)) as stream:
-        assembly = Assembly(config, inputs, runtime, stream, start, weights)
-        # User code gets a temporary directory as Hydra's output directory, because the run folder may not exist.
-        with scratch_job(find_active_job(state.folder)) if assembly.has_user_code else nullcontext():
-            engine = assembly.build_engine()
-            if ranks.size > 1 and isinstance(engine, SingleModelEngine):
-                compare_weights(engine.model, ranks)
-            if start is not None:  # a trial, so that a state that does not fit leaves no run folder
-                start.restore(engine, stream, Progress())
-        del start, weights, engine  # the assembly must hold the only references, so that its user can free them
-        yield assembly
+    def close(self) -> None:
+        """Close the stream."""
+        self.stream.close()
 
 
 def dry_run_startup(state: RunState, inputs: RunInputs | None, *, is_local: bool, is_queued: bool) -> list[str]:
@@ -184,7 +167,6 @@ def dry_run_startup(state: RunState, inputs: RunInputs | None, *, is_local: bool
         is_local: False if the run will train on another machine, which leaves only the checks that need no device.
         is_queued: True if a locked folder may belong to the command's own job, which is then awaited.
     """
-
     inputs = None if state.action == "refuse" else inputs
 
     def start() -> None:
@@ -197,8 +179,7 @@ def dry_run_startup(state: RunState, inputs: RunInputs | None, *, is_local: bool
         for note in runtime.notes:
             log_once(logger.info, note)
         if inputs is not None:
-            with assemble_run(state, config, inputs, runtime):
-                pass
+            PreparedRun(state, config, inputs, runtime).close()
 
     return collect_errors(start, lambda: None if is_queued else check_unlocked(state))
 

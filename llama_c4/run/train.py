@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -17,13 +17,13 @@ from llama_c4.data.cache import TokenCache
 from llama_c4.log import get_logger
 from llama_c4.run.checks import check_config, check_run
 from llama_c4.run.data_checks import RunInputs
-from llama_c4.run.data_parallel.coordination import compare_data, compare_settings, share_engine
+from llama_c4.run.data_parallel.consistency import compare_data, compare_settings
 from llama_c4.run.data_parallel.spawn import receive_run, start_local_ranks
 from llama_c4.run.hydra.job import find_active_job, run_hydra_job, start_job
 from llama_c4.run.lifecycle import Run
 from llama_c4.run.probes import build_dynamics_recorder, build_shared_context, share_dynamics
 from llama_c4.run.replica import Replica
-from llama_c4.run.startup import assemble_run, check_unlocked, set_up_device
+from llama_c4.run.startup import PreparedRun, check_unlocked, set_up_device
 from llama_c4.run.state import RunState, claim_run_folder, inspect_run, prepare_folder, skip_run
 from llama_c4.runtime.device_and_precision import configure_determinism
 from llama_c4.runtime.distributed.ranks import DistributedStop, Ranks, init_distributed
@@ -129,7 +129,7 @@ def _build_and_train(
             check_unlocked(state)
         config, runtime = set_up_device(state, ranks=ranks)
         check_config(config, run_dir)  # it may compute, so the runtime must have selected its kernels
-        assembly = stack.enter_context(assemble_run(state, config, inputs, runtime))
+        prepared = stack.enter_context(closing(PreparedRun(state, config, inputs, runtime)))
         shared = build_shared_context(config.evaluation, inputs, runtime, stop)
         if ranks.is_rank_zero:
             folder, state = claim_run_folder(config, run_dir, in_sweep=in_sweep)
@@ -139,13 +139,10 @@ def _build_and_train(
         if folder is None and (hydra_job := find_active_job(run_dir)) is not None and hydra_job.settings.chdir:
             run_dir.mkdir(parents=True, exist_ok=True)  # this node may not share rank 0's file system
         stack.enter_context(start_job(config, run_dir))
-        # A user's constructor may store or write to the output directory, which now exists, so it runs again.
-        engine = assembly.build_engine() if assembly.has_user_code else assembly.engine
-        share_engine(engine, ranks)
-        stream, assembly.weights = assembly.stream, None
+        stream, engine = prepared.stream, prepared.take_engine()
         if folder is None:
-            share_dynamics(config, shared, stream, engine)
-            replica = Replica(config, shared, stream, engine, run_dir)
+            _, observer = share_dynamics(config, shared, stream, engine)
+            replica = Replica(config, shared, stream, engine, run_dir, observer=observer)
         else:
             replica = Run(
                 config,
@@ -159,9 +156,8 @@ def _build_and_train(
                 ),
                 recorder=build_dynamics_recorder(config, shared, stream, engine, run_dir, clock),
                 standalone=standalone,
-                start=assembly.start,
+                start=prepared.take_start(),
             )
-        assembly.start = None  # free the source's tensors once the run has loaded them
         setup.close()
         return replica.execute()
 

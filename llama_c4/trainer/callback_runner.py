@@ -14,12 +14,12 @@ from torch import Tensor
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.data.batch import Batch
 from llama_c4.optim.custom.state import KIND, StateCodec, UnsupportedState
+from llama_c4.runtime.compilation import LossFunction
 from llama_c4.runtime.seeding import fork_global_generators
 from llama_c4.storage.metrics.records import Record
 from llama_c4.storage.metrics.window import StepOutcome
-from llama_c4.trainer.aux_losses import AuxLosses
 from llama_c4.trainer.callback import Callback, TrainingContext
-from llama_c4.trainer.optimizer_step import SingleModelEngine
+from llama_c4.trainer.single_model import SingleModelEngine
 from llama_c4.training_plan import Progress, Update
 
 _AFTER_VALIDATION = ("on_validation_end", "on_train_end")
@@ -77,7 +77,7 @@ class NamedCallback:
 
 
 class CallbackRunner:
-    """The training loop's `Hooks` for a list of callbacks, and their checkpoint component.
+    """The `Hooks` for a list of callbacks, and their checkpoint component.
 
     Each call has its own random stream, derived from the seed and the position. A callback's random numbers therefore
     neither change the run nor depend on interruptions.
@@ -93,6 +93,7 @@ class CallbackRunner:
         seed: int,
         log_record: Callable[[Record], None],
         log: Callable[[str], None],
+        loss_function: LossFunction | None,
     ) -> None:
         self._callbacks = [(named, dataclasses.replace(context, logged={})) for named in callbacks]
         self._engine, self._progress, self._seed = engine, progress, seed
@@ -108,14 +109,17 @@ class CallbackRunner:
             if type(value) is float
         ]
         self._started_update = 0
-        if hooked := [named for named in callbacks if named.find_method("on_before_optimizer_step")]:
-            engine.before_optimizer_step = lambda update: self._call("on_before_optimizer_step", update.number)
-            engine.hook_modifies_gradients = any(named.affects_training for named in hooked)
+        self.loss_function = loss_function
+        hooked = [named for named in callbacks if named.find_method("on_before_optimizer_step")]
+        self.before_optimizer_step: Callable[[Update], None] | None = (
+            (lambda update: self._call("on_before_optimizer_step", update.number)) if hooked else None
+        )
+        self.modifies_gradients = any(named.affects_training for named in hooked)
         # Such a callback may modify gradients, and is not called on a rank without data.
-        engine.needs_local_gradients = any(
+        self.needs_local_gradients = any(
             named.affects_training and named.find_method("on_micro_batch_end") is not None
             for named in callbacks
-            if not isinstance(named.callback, AuxLosses)
+            if named.callback is not loss_function
         )
 
     def start_training(self) -> None:

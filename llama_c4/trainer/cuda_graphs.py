@@ -3,7 +3,7 @@
 Small models are bound by kernel launch overhead, which a graph reduces to a single launch. A graph has static shapes
 and static memory, so batches, learning rates and results are copied in and out. Nearly all updates can be replayed. An
 update runs without the graph if it has a smaller batch, contains ignored labels or was interrupted midway. If the graph
-contains the optimizer step, an update with active measurement hooks (an `UpdateObserver`) also runs without the graph.
+contains the optimizer step, an update with an active `UpdateObserver` also runs without the graph.
 So does every update while the model has a hook, which a replay would skip.
 
 A graph contains all micro-steps of an update. It also contains clipping, gossip averaging and the optimizer step if
@@ -27,10 +27,10 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.data.batch import Batch
 from llama_c4.model.hooks import has_hooks, module_fingerprint
 from llama_c4.runtime.torch_internals import SkipIfMissing
+from llama_c4.storage.metrics.window import StepOutcome
 from llama_c4.trainer.decentralized.packed import PackedEngine
-from llama_c4.trainer.engine import AccumulatingEngine, StepOutcome
+from llama_c4.trainer.engine import Engine
 from llama_c4.trainer.full_batch import FullBatchEngine
-from llama_c4.trainer.optimizer_step import get_active_observer
 from llama_c4.trainer.sync import SyncEngine
 from llama_c4.training_plan import Update
 
@@ -58,14 +58,11 @@ class GraphRunner:
     """Captures a function on batches of one shape and replays it. The caller runs all other batches eagerly.
 
     Attributes:
-        log: Receives a warning if a capture fails, after which the run continues without graphs. If None, as in
-            benchmarks, a failed capture is an error.
         has_failed: True after a failed capture.
     """
 
     def __init__(self, device: torch.device, capture_fn: Capture) -> None:
         self._capture, self.has_failed = capture_fn, False
-        self.log: Callable[[str], None] | None = None
         self._fingerprint: tuple[object, ...] = ()
         self._side_stream = torch.cuda.Stream(device) if device.type == "cuda" else None
         self.reset()
@@ -87,11 +84,19 @@ class GraphRunner:
             self.reset()
         return not has_hooks(model, parameters=True)
 
-    def replay(self, batches: Sequence[Batch], fn: Callable[[Sequence[Batch]], Any], key: int | None = 0) -> Any:
+    def replay(
+        self,
+        batches: Sequence[Batch],
+        fn: Callable[[Sequence[Batch]], Any],
+        key: int | None = 0,
+        *,
+        log: Callable[[str], None] | None = None,
+    ) -> Any:
         """Run `fn` on the batches by replaying its graph. The graph is captured after `WARMUP_RUNS` eager calls.
 
         Args:
             key: Selects the graph if there are several variants of `fn`.
+            log: Receives a warning if the capture fails, after which nothing is replayed.
 
         Returns:
             The result of `fn`, valid until the next replay. None if nothing was replayed; the caller must then run `fn`
@@ -120,7 +125,12 @@ class GraphRunner:
             try:
                 self._replays[key] = self._capture(run_on_static_inputs, self._pool)
             except RuntimeError as error:
-                self._handle_capture_failure(error)
+                message = f"runtime.cuda_graph: cannot capture the update in a CUDA graph ({_format_root_cause(error)})"
+                if log is None:
+                    raise ConfigError(f"{message}. Set runtime.cuda_graph=false.") from error
+                log(f"warning: {message}; continuing without a graph")
+                self.has_failed = True
+                self.reset()
                 return None
             self._pool_bytes = self._pool_bytes or self._cached_bytes()  # capture empties the cache first
         _copy_tensors(_flatten_batches(self._static_inputs), _flatten_batches(batches))
@@ -130,14 +140,6 @@ class GraphRunner:
     def _cached_bytes(self) -> int:
         """Return the device memory that is reserved but not allocated, which includes the graph pool."""
         return 0 if self._side_stream is None else torch.cuda.memory_reserved() - torch.cuda.memory_allocated()
-
-    def _handle_capture_failure(self, error: RuntimeError) -> None:
-        message = f"runtime.cuda_graph: cannot capture the update in a CUDA graph ({_format_root_cause(error)})"
-        if self.log is None:
-            raise ConfigError(f"{message}. Set runtime.cuda_graph=false.") from error
-        self.log(f"warning: {message}; continuing without a graph")
-        self.has_failed = True
-        self.reset()
 
     @contextmanager
     def use_side_stream(self) -> Iterator[None]:
@@ -159,7 +161,7 @@ class GraphRunner:
         torch.cuda.current_stream().wait_stream(self._side_stream)
 
 
-class GraphedEngine(AccumulatingEngine):
+class GraphedEngine(Engine):
     """Mixin that replays an engine's updates from CUDA graphs. List it before the engine in the base classes.
 
     Attributes:
@@ -187,7 +189,7 @@ class GraphedEngine(AccumulatingEngine):
                     group["capturable"] = False
                 self.clear()  # the accumulated tensors are in the graph's memory pool
 
-        self.graph_runner = GraphRunner(self._runtime.device, capture_with_optimizer)
+        self.graph_runner = GraphRunner(self.runtime.device, capture_with_optimizer)
         self._pending: list[tuple[Batch, Update]] = []
         self._scalars = torch.empty(0)
 
@@ -210,11 +212,11 @@ class GraphedEngine(AccumulatingEngine):
         """Apply the update, by graph replay if possible.
 
         Raises:
-            ConfigError: Capture failed and the graph runner has no `log`.
+            ConfigError: Capture failed and no log is attached.
             TrainingError: See `Engine.apply`.
         """
         graph_key, step_scalars = self.graph_key(update), self.step_scalars(lr, update)
-        is_observed = graph_key is not None and get_active_observer(self.observer, update) is not None
+        is_observed = graph_key is not None and self._get_active_observer(update) is not None
         is_replayable = not (self.is_mid_update or is_observed) and self._can_replay()
         results = self._try_replay(graph_key, step_scalars, update) if is_replayable else None
         if results is None:
@@ -239,7 +241,7 @@ class GraphedEngine(AccumulatingEngine):
             (loss, gradient norm, clipped), or the engine's accumulation state (`sums`) if `graph_key` is None. None if
             nothing was replayed.
         """
-        device = self._runtime.device
+        device = self.runtime.device
         if graph_key is not None:
             if not len(self._scalars):
                 self._scalars = torch.empty(len(step_scalars), device=device)
@@ -256,7 +258,7 @@ class GraphedEngine(AccumulatingEngine):
                 outcome = super(GraphedEngine, self).step(self._scalars.unbind(), update)
             return outcome.loss, outcome.grad_norm, outcome.clipped
 
-        return self.graph_runner.replay([batch for batch, _ in self._pending], run_update, graph_key)
+        return self.graph_runner.replay([batch for batch, _ in self._pending], run_update, graph_key, log=self._log)
 
     def state_dict(self) -> dict[str, Any]:
         """Run the queued micro-steps, then return the engine's state."""
@@ -278,7 +280,7 @@ class GraphedSyncEngine(GraphedEngine, SyncEngine):
     """Synchronous engine that replays updates from a CUDA graph."""
 
     def _can_replay(self) -> bool:
-        return self.before_optimizer_step is None and self.graph_runner.can_replay(self.model)
+        return self._step_hook is None and self.graph_runner.can_replay(self.model)
 
 
 class GraphedPackedEngine(GraphedEngine, PackedEngine):
@@ -298,14 +300,14 @@ class GraphedFullBatchEngine(FullBatchEngine):
     def __init__(self, *args: Any, record: Capture = capture_cuda_graph, **kwargs: Any) -> None:
         """Set up the engine. `record` is the function that captures a graph; other arguments go to the engine."""
         super().__init__(*args, **kwargs)
-        self.graph_runner = GraphRunner(self._runtime.device, record)
+        self.graph_runner = GraphRunner(self.runtime.device, record)
 
     def compute_gradients(self, batch: Batch) -> tuple[Tensor, Sequence[Tensor | None]]:
         """Compute the loss sum and the gradients, by graph replay if possible."""
         compute_eagerly = super().compute_gradients
         results: tuple[Tensor, Sequence[Tensor | None]] | None = None
         if self.graph_runner.can_replay(self.model):
-            results = self.graph_runner.replay([batch], lambda batches: compute_eagerly(*batches))
+            results = self.graph_runner.replay([batch], lambda batches: compute_eagerly(*batches), log=self._log)
         if results is None:
             with self.graph_runner.use_side_stream():
                 return compute_eagerly(batch)

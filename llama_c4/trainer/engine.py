@@ -1,22 +1,21 @@
-"""Interfaces between the training loop, its engines and its callbacks.
+"""The base class of all engines, the interfaces through which a run watches them, and the divergence check.
 
-An engine implements one update (optimizer step) from micro-batches. A `Probe` is a callback between updates, and an
-`UpdateObserver` provides hooks within an update. Workers are the model replicas of decentralized training.
+An `Engine` implements one update (optimizer step) from micro-batches. Training calls three kinds of objects:
 
-All built-in engines derive from `AccumulatingEngine`. Engines that train a single model also derive from
-`optimizer_step.SingleModelEngine`.
-
-Checks shared by the training engines: non-finite losses, rank synchronization and checkpoint tensors.
-
-Detection of non-finite losses and gradient norms, optionally without host synchronization.
+* A `Probe` measures the model between updates.
+* An `UpdateObserver` reads gradients and weights within selected updates.
+* `Hooks` run the user's callbacks, which may also change training.
 """
 
 from __future__ import annotations
 
 import math
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from typing import Any, Protocol
+from contextlib import AbstractContextManager, contextmanager
+from functools import wraps
+from pathlib import Path
+from typing import Any, Protocol, TypeVar, cast
 
 import torch
 from torch import Tensor, nn
@@ -25,18 +24,290 @@ from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError
 from llama_c4.data.batch import Batch
 from llama_c4.model.custom import EXTRA_STATE
 from llama_c4.optim.clipping import is_fused_adamw
+from llama_c4.runtime.compilation import LossFunction
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed.communication import CommunicationCounter
-from llama_c4.runtime.distributed.ranks import Ranks
+from llama_c4.storage.checkpoint.format import KIND_ORDINARY
 from llama_c4.storage.metrics.records import Record
 from llama_c4.storage.metrics.window import StepOutcome
-from llama_c4.training_plan import Progress, Update
+from llama_c4.training_plan import Progress, TrainingPlan, Update
+
+Method = TypeVar("Method", bound=Callable[..., Any])
 
 MAX_PENDING_UPDATES = 1000
 """Maximum number of deferred checks. When it is reached, they are resolved, which bounds their memory."""
 
 PendingUpdate = tuple[Update, Sequence[float | Tensor], Tensor]
-"""(update, learning rates, losses and gradient norms [2, N]) for N decentralized workers; N = 1 for a single model."""
+"""(update, learning rates, losses and gradient norms [2, N]) for N workers; N = 1 for a single model."""
+
+
+def collective(method: Method) -> Method:
+    """Mark an engine's method that all ranks must run together. Its arguments must be picklable.
+
+    If rank 0 calls it in `Ranks.rank_zero_work`, the other ranks run it too, from their agreement point.
+    """
+
+    @wraps(method)
+    def call(engine: Engine, *args: Any) -> Any:
+        if engine.runtime.ranks.is_leading:
+            return engine._call_on_all_ranks(method.__name__, *args)
+        return method(engine, *args)
+
+    return cast("Method", call)
+
+
+class Engine:
+    """A training method: accumulates gradients over micro-batches, then applies one optimizer update.
+
+    The defaults describe an engine without workers. Accumulation and the step are separate methods, so that CUDA graphs
+    can capture both.
+
+    Attributes:
+        checkpoint_kind: The `kind` of the checkpoints that hold this engine's state.
+        is_lane: True if this is one run's part of the engine of a pack.
+        divergence_check: Checks the loss and gradient norm of every update.
+        communication: Counts bytes sent and waiting time; None if the engine does not communicate.
+        sums: The accumulation state of the current update, such as gradients, the loss sum and counters. After a CUDA
+            graph replay, the replay's result is assigned to it.
+    """
+
+    checkpoint_kind = KIND_ORDINARY
+    is_lane = False
+    divergence_check: DivergenceCheck
+    communication: CommunicationCounter | None = None
+    sums: Any
+
+    def __init__(self, runtime: Runtime) -> None:
+        """Become the engine whose `collective` methods this rank runs for rank 0. Does not communicate."""
+        self.runtime = runtime
+        self._observer: UpdateObserver | None = None
+        self._hooks: Hooks | None = None
+        self._log: Callable[[str], None] | None = None
+        engine = weakref.ref(self)  # the ranks must not keep a discarded engine's memory alive
+        self._call_on_all_ranks = runtime.ranks.register("engine", lambda name, *args: getattr(engine(), name)(*args))
+
+    def attach(
+        self,
+        *,
+        observer: UpdateObserver | None = None,
+        hooks: Hooks | None = None,
+        log: Callable[[str], None] | None = None,
+    ) -> None:
+        """Connect the engine to its run, before the first update. Observer and hooks are built from the engine's model.
+
+        Args:
+            log: Receives a warning if a CUDA graph cannot be captured. If None, as in benchmarks, that is an error.
+        """
+        self._observer, self._hooks, self._log = observer, hooks, log
+
+    # --- one update ---
+
+    def accumulate(self, batch: Batch, update: Update) -> None:
+        """Run forward and backward on a micro-batch and accumulate its gradient."""
+        raise NotImplementedError
+
+    def apply(self, lr: float, update: Update) -> StepOutcome:
+        """Check for divergence, clip the gradient, step the optimizer and clear the gradient.
+
+        Args:
+            lr: Learning rate of this update. With per-worker learning rates, the largest.
+
+        Raises:
+            TrainingError: The loss or gradient norm is not finite. Parameters and optimizer state are unchanged. To
+                avoid a host synchronization, the error may be deferred to `StepOutcome.check` or to the next access
+                to the weights; all optimizer steps until then are skipped.
+        """
+        return self.step(self.step_scalars(lr, update), update)
+
+    def step_scalars(self, lr: float, update: Update) -> Sequence[float]:
+        """Return the scalar inputs of `step`, learning rates first."""
+        return (lr,)
+
+    def step(self, scalars: Sequence[float | Tensor], update: Update) -> StepOutcome:
+        """Do the work of `apply`.
+
+        Args:
+            scalars: The result of `step_scalars`. During graph capture they are float32 scalar tensors on the device,
+                and no observer is active.
+        """
+        raise NotImplementedError
+
+    def graph_key(self, update: Update) -> int | None:
+        """Return the key of the CUDA graph for this update's step, or None if the step needs a host synchronization."""
+        return None if self.divergence_check.skip is None else 0
+
+    def build_outcome(self, update: Update, loss: Tensor, norm: Tensor, clipped: Tensor) -> StepOutcome:
+        """Package the metrics of an update for logging."""
+        return StepOutcome(
+            loss=loss,
+            grad_norm=norm,
+            clipped=clipped,
+            check=self.divergence_check.raise_if_diverged,
+            communication=self.communication.finish_update() if self.communication else None,
+        )
+
+    def param_groups(self) -> Iterator[dict[str, Any]]:
+        """Iterate over the parameter groups of all optimizers."""
+        raise NotImplementedError
+
+    def clear(self) -> None:
+        """Reset the accumulated gradients and losses for the next update."""
+        raise NotImplementedError
+
+    @property
+    def is_mid_update(self) -> bool:
+        """True if the current update has accumulated at least one micro-batch."""
+        raise NotImplementedError
+
+    def flush_pending(self) -> None:
+        """Run any queued micro-steps before `sums` is read. Only CUDA graph engines queue micro-steps."""
+
+    def _get_active_observer(self, update: Update) -> UpdateObserver | None:
+        return self._observer if self._observer is not None and self._observer.should_observe(update) else None
+
+    # --- models and measurements ---
+
+    def evaluation_model(self) -> nn.Module:
+        """Return the model to evaluate; with several workers, the average of their weights.
+
+        Call it only between updates, and do not modify the model. It is valid until the engine is next used.
+        """
+        raise NotImplementedError
+
+    def use_training_weights(self) -> None:
+        """Give the model its training weights, in case `evaluation_model` has replaced them."""
+
+    def get_model_and_optimizer(self) -> tuple[nn.Module, torch.optim.Optimizer] | None:
+        """Return the model and its optimizer, or None if the parameters are rows of an arena."""
+        return None
+
+    def worker_models(self) -> Iterator[tuple[int, nn.Module]]:
+        """Yield (index, model) for each worker that has not diverged. Each is valid until the next is requested."""
+        return iter(())
+
+    def gather_worker_weights(self) -> dict[int, dict[str, Tensor]]:
+        """Return the parameters of every worker, including frozen workers."""
+        return {}
+
+    def list_diverged_workers(self, final_validation: Record) -> list[int]:
+        """List the workers that diverged during training or whose final loss is not finite."""
+        return []
+
+    def build_probes(self, plan: TrainingPlan, run_dir: Path) -> list[Probe]:
+        """Build the measurements that are specific to this engine. Only rank 0 runs them."""
+        return []
+
+    # --- checkpoints ---
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return everything needed to resume, including any accumulated gradient. Tensors are not copied."""
+        return self._collect_for_rank_zero() if self.runtime.ranks.is_leading else self._collect_state()
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Load a saved state. In `Ranks.rank_zero_work`, the other ranks load it too.
+
+        Raises:
+            CheckpointError: The state does not match. The engine is left unchanged.
+        """
+        self._load_state(state)  # first, because rank 0 falls back to an older checkpoint if this one is corrupt
+        if self.runtime.ranks.is_leading:
+            self._load_on_other_ranks(state)
+
+    def adapt_parent_state(self, state: Mapping[str, Any]) -> dict[str, Any]:
+        """Copy the state of a branch's parent, with the entries that a branch may change replaced by this engine's."""
+        return dict(state)
+
+    def compare_replicas(self) -> None:
+        """Raise RankError on all ranks if weights that every rank holds differ. All ranks must call this."""
+
+    def _collect_state(self) -> dict[str, Any]:
+        raise NotImplementedError
+
+    def _load_state(self, state: dict[str, Any]) -> None:
+        raise NotImplementedError
+
+    @collective
+    def _collect_for_rank_zero(self) -> dict[str, Any]:
+        self.compare_replicas()  # so that a checkpoint never holds weights that only rank 0 has
+        return self._collect_state()
+
+    @collective
+    def _load_on_other_ranks(self, state: dict[str, Any]) -> None:
+        if not self.runtime.ranks.is_rank_zero:
+            self._load_state(state)
+
+
+class Probe(Protocol):
+    """A measurement between updates. It must leave weights, gradients, train/eval mode and RNG state unchanged."""
+
+    def should_measure(self, update: Update) -> bool:
+        """Return whether to measure after this update. Subclasses default to the end of every virtual epoch."""
+        return update.ends_epoch
+
+    def measure(self, engine: Engine, progress: Progress) -> Record | None:
+        """Measure the current model. Return None if there is nothing to log, e.g. if results go to a file."""
+        raise NotImplementedError
+
+
+class UpdateObserver(Protocol):
+    """Reads gradients and weights during an update.
+
+    It must leave weights, gradients, train/eval mode and RNG state bitwise unchanged. Gradients are ordered like
+    `named_parameters`. An observer that keeps state between updates must be registered as a checkpoint component.
+    """
+
+    def should_observe(self, update: Update) -> bool:
+        """Return whether to call the other methods during this update. Other updates have no overhead.
+
+        May be called at any time, and must give the same answer after resuming mid-update.
+        """
+
+    def after_micro_batch(
+        self, update: Update, index: int, gradients: Sequence[Tensor], loss_sum: Tensor, num_targets: int
+    ) -> None:
+        """Observe one micro-batch. Called only by engines that compute its gradient separately (trainer=full_batch).
+
+        Args:
+            index: Zero-based index within the update. The same index is observed twice only if the run was killed
+                and resumed from a checkpoint that was saved before this micro-batch.
+            gradients: Gradients of the summed loss, valid only during the call.
+            loss_sum: Loss summed over tokens, a scalar.
+            num_targets: Number of tokens whose label is not ignored.
+        """
+
+    def before_step(self, update: Update, gradients: Sequence[Tensor], lr: float, loss: float) -> None:
+        """Observe the update just before the optimizer step.
+
+        Args:
+            gradients: Gradients of the update's mean loss, before clipping. They are copies and may be kept.
+            loss: Mean loss of the update.
+        """
+
+    def after_step(self, update: Update) -> None:
+        """Observe the update just after the optimizer step."""
+
+
+class Hooks(Protocol):
+    """Runs the user's callbacks and auxiliary losses. The loop calls the methods, and the engine reads the attributes.
+
+    Attributes:
+        loss_function: Replaces the engine's loss function, unless it is None.
+        before_optimizer_step: Unless it is None, it is called while `p.grad` holds the unclipped gradient of the
+            update's mean loss, and the optimizer's groups hold the update's learning rates.
+        modifies_gradients: If True, the norm, clipping and the step use the gradients that `before_optimizer_step`
+            leaves. If False, it sees copies, and results are bit-identical to those without it.
+        needs_local_gradients: If True, gradients are summed across ranks only in the optimizer step or for a
+            checkpoint, so that a callback may modify a rank's own gradients after every micro-batch.
+    """
+
+    loss_function: LossFunction | None
+    before_optimizer_step: Callable[[Update], None] | None
+    modifies_gradients: bool
+    needs_local_gradients: bool
+
+    def micro_batch(self, batch: Batch, update: Update) -> AbstractContextManager[object]: ...
+    def end_update(self, update: Update, outcome: StepOutcome, lr: float) -> None: ...
+    def end_probes(self, update: Update, records: Sequence[Record]) -> None: ...
 
 
 class DivergenceCheck:
@@ -120,209 +391,6 @@ def _raise_if_diverged(pending: Iterable[PendingUpdate]) -> None:
                 raise DivergedError(format_divergence_error(update, loss, norm, float(lr), worker=worker))
 
 
-__all__ = ["AccumulatingEngine", "Engine", "Probe", "Progress", "Record", "Recorder", "StepOutcome", "UpdateObserver"]
-
-
-class Engine(Protocol):
-    """A training method: accumulates gradients over micro-batches, then applies one optimizer update."""
-
-    def accumulate(self, batch: Batch, update: Update) -> None:
-        """Run forward and backward on a micro-batch and accumulate its gradient."""
-
-    def apply(self, lr: float, update: Update) -> StepOutcome:
-        """Check for divergence, clip the gradient, step the optimizer and clear the gradient.
-
-        Args:
-            lr: Learning rate of this update. With per-worker learning rates, the largest.
-
-        Raises:
-            TrainingError: The loss or gradient norm is not finite. Parameters and optimizer state are unchanged. To
-                avoid a host synchronization, the error may be deferred to `StepOutcome.check` or to the next access
-                to the weights; all optimizer steps until then are skipped.
-        """
-
-    def evaluation_model(self) -> nn.Module:
-        """Return the model to evaluate; with several workers, the average of their weights.
-
-        Call it only between updates, and do not modify the model. It is valid until the engine is next used.
-        """
-
-    def worker_models(self) -> Iterator[tuple[int, nn.Module]]:
-        """Yield (index, model) for each worker that has not diverged; nothing for a single model.
-
-        Each model is valid only until the next model is requested.
-        """
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return everything needed to resume. Tensors are not copied.
-
-        If an update is in progress, the state includes the accumulated gradient.
-        """
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load a saved state. On a mismatch, raise CheckpointError and leave the engine unchanged."""
-
-
-class Probe(Protocol):
-    """A callback that measures the model between updates and returns a metrics record.
-
-    It must leave weights, gradients, train/eval mode and RNG state bitwise unchanged.
-    """
-
-    def should_measure(self, update: Update) -> bool:
-        """Return whether to measure after this update."""
-
-    def measure(self, engine: Engine, progress: Progress) -> Record | None:
-        """Measure the current model. Return None if there is nothing to log, e.g. if results go to a file."""
-
-
-class UpdateObserver(Protocol):
-    """Read-only hooks that are called during an update.
-
-    Hooks must leave weights, gradients, train/eval mode and RNG state bitwise unchanged. Gradients are ordered like
-    `named_parameters`. An observer that keeps state between updates must be registered as a checkpoint component.
-    """
-
-    def should_observe(self, update: Update) -> bool:
-        """Return whether to call the hooks during this update. Other updates have no overhead.
-
-        May be called at any time, and must give the same answer after resuming mid-update.
-        """
-
-    def after_micro_batch(
-        self, update: Update, index: int, gradients: Sequence[Tensor], loss_sum: Tensor, num_targets: int
-    ) -> None:
-        """Observe one micro-batch. Called only by engines that compute its gradient separately (trainer=full_batch).
-
-        Args:
-            index: Zero-based index within the update. The same index is observed twice only if the run was killed
-                and resumed from a checkpoint that was saved before this micro-batch.
-            gradients: Gradients of the summed loss, valid only during the call.
-            loss_sum: Loss summed over tokens, a scalar.
-            num_targets: Number of tokens whose label is not ignored.
-        """
-
-    def before_step(self, update: Update, gradients: Sequence[Tensor], lr: float, loss: float) -> None:
-        """Observe the update just before the optimizer step.
-
-        Args:
-            gradients: Gradients of the update's mean loss, before clipping. They are copies and may be kept.
-            loss: Mean loss of the update.
-        """
-
-    def after_step(self, update: Update) -> None:
-        """Observe the update just after the optimizer step."""
-
-
-class Recorder(UpdateObserver, Probe, Protocol):
-    """Records training statistics, with hooks both within and between updates. Its state is saved in checkpoints.
-
-    On resume, `load_state_dict` is called before `begin`, unless the checkpoint was saved without a recorder.
-    """
-
-    num_rows_written: int
-    """Number of rows written so far, one per measured update. The count continues when the run is resumed."""
-
-    def begin(self, progress: Progress, log: Callable[[str], None], show: Callable[[Record], None]) -> None:
-        """Discard rows and files newer than the restored position.
-
-        Called before the first update, whenever the run starts or resumes.
-
-        Args:
-            progress: The restored position, or the start of the run.
-            log: Receives status messages during long measurements.
-            show: Receives each row after it has been written and `num_rows_written` has been incremented.
-        """
-
-    def seconds(self) -> dict[str, float]:
-        """Return the seconds spent on each statistic, including the time before the run was last resumed."""
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the state that is kept between updates."""
-
-    def load_state_dict(self, state: dict[str, Any], /) -> None:
-        """Load a saved state."""
-
-
-class AccumulatingEngine:
-    """Base class that splits an `Engine` update into accumulation and a step, so that CUDA graphs can capture both.
-
-    Attributes:
-        divergence_check: Checks the loss and gradient norm of every update.
-        observer: Optional hooks. Set it before the first update.
-        communication: Counts bytes sent and waiting time; None if the engine does not communicate.
-        collective_methods: The methods that, with several ranks, all ranks must call together.
-        sums: The accumulation state of the current update, such as gradients, the loss sum and counters. After a CUDA
-            graph replay, the replay's result is assigned to it.
-    """
-
-    _runtime: Runtime
-    divergence_check: DivergenceCheck
-    observer: UpdateObserver | None = None
-    communication: CommunicationCounter | None = None
-    collective_methods: tuple[str, ...] = ("state_dict",)
-    sums: Any
-
-    @property
-    def is_mid_update(self) -> bool:
-        """True if the current update has accumulated at least one micro-batch."""
-        raise NotImplementedError
-
-    def accumulate(self, batch: Batch, update: Update) -> None:
-        """See `Engine.accumulate`."""
-        raise NotImplementedError
-
-    def flush_pending(self) -> None:
-        """Run any queued micro-steps before `sums` is read. Only CUDA graph engines queue micro-steps."""
-
-    def apply(self, lr: float, update: Update) -> StepOutcome:
-        """See `Engine.apply`."""
-        return self.step(self.step_scalars(lr, update), update)
-
-    def step_scalars(self, lr: float, update: Update) -> Sequence[float]:
-        """Return the scalar inputs of `step`, learning rates first."""
-        return (lr,)
-
-    def step(self, scalars: Sequence[float | Tensor], update: Update) -> StepOutcome:
-        """Check for divergence, clip the gradient, step the optimizer and clear the gradient.
-
-        Args:
-            scalars: The result of `step_scalars`. During graph capture they are float32 scalar tensors on the device,
-                and no observer is active.
-        """
-        raise NotImplementedError
-
-    def graph_key(self, update: Update) -> int | None:
-        """Return the key of the CUDA graph for this update's step, or None if the step needs a host synchronization."""
-        return None if self.divergence_check.skip is None else 0
-
-    def build_outcome(self, update: Update, loss: Tensor, norm: Tensor, clipped: Tensor) -> StepOutcome:
-        """Package the metrics of an update for logging."""
-        return StepOutcome(
-            loss=loss,
-            grad_norm=norm,
-            clipped=clipped,
-            check=self.divergence_check.raise_if_diverged,
-            communication=self.communication.finish_update() if self.communication else None,
-        )
-
-    def param_groups(self) -> Iterator[dict[str, Any]]:
-        """Iterate over the parameter groups of all optimizers."""
-        raise NotImplementedError
-
-    def clear(self) -> None:
-        """Reset the accumulated gradients and losses for the next update."""
-        raise NotImplementedError
-
-    def state_dict(self) -> dict[str, Any]:
-        """See `Engine.state_dict`."""
-        raise NotImplementedError
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """See `Engine.load_state_dict`."""
-        raise NotImplementedError
-
-
 def format_divergence_error(update: Update, loss: float, norm: float, lr: float, *, worker: int) -> str:
     """Format the error message for an update whose loss or gradient norm is not finite."""
     quantity = "loss" if not math.isfinite(loss) else "gradient norm"
@@ -335,17 +403,6 @@ def format_divergence_error(update: Update, loss: float, norm: float, lr: float,
 
 class RanksOutOfSync(TrainingError):
     """Ranks are at different micro-steps, e.g. because a stop signal interrupted compilation on some of them."""
-
-
-def check_ranks_in_sync(ranks: Ranks, micro_step: int) -> None:
-    """Check that all ranks are at the same micro-step, so that their gradients can be all-reduced.
-
-    Raises:
-        RanksOutOfSync: The micro-steps differ.
-        TrainingError: Another rank has exited.
-    """
-    if not ranks.all_equal(micro_step):
-        raise RanksOutOfSync("cannot save a checkpoint: the ranks are not at the same micro-step")
 
 
 def check_tensors(label: str, saved: Mapping[str, Tensor], current: Mapping[str, Tensor]) -> None:

@@ -17,6 +17,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -29,11 +30,12 @@ from llama_c4.runtime.distributed.communication import count_all_reduce_bytes
 from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS
 from llama_c4.runtime.torch_modes import preserve_buffers
 from llama_c4.storage.checkpoint.format import CorruptCheckpointError
-from llama_c4.trainer.engine import StepOutcome, check_ranks_in_sync, check_tensors
-from llama_c4.trainer.gradient_accumulators import Accumulator, FixedPointSum
-from llama_c4.trainer.micro_batch_records import MicroBatchRecords
-from llama_c4.trainer.optimizer_step import BufferBroadcast, SingleModelEngine, get_active_observer, seed_micro_batch
-from llama_c4.training_plan import Update
+from llama_c4.storage.metrics.window import StepOutcome
+from llama_c4.trainer.engine import Probe, RanksOutOfSync, check_tensors
+from llama_c4.trainer.gradient_accumulators import Accumulator
+from llama_c4.trainer.micro_batch_records import MicroBatchRecords, MicroBatchWriter
+from llama_c4.trainer.single_model import BufferBroadcast, SingleModelEngine, seed_micro_batch
+from llama_c4.training_plan import TrainingPlan, Update
 
 
 class FullBatchEngine(SingleModelEngine):
@@ -71,7 +73,7 @@ class FullBatchEngine(SingleModelEngine):
         self._buffer_broadcast = BufferBroadcast(model, runtime.ranks)
         super().__init__(model, optimizer, runtime, grad_clip=grad_clip, micro_batch_shape=micro_batch_shape)
         self.micro_batches = MicroBatchRecords(num_micro_batches, device=runtime.device)
-        if isinstance(accumulator, FixedPointSum):
+        if accumulator.is_order_independent:
             # A batched matmul may round differently for another number of matrices, and so for another world size.
             self._step_ranks = SINGLE_PROCESS
 
@@ -95,8 +97,8 @@ class FullBatchEngine(SingleModelEngine):
         return [torch.zeros_like(p) if g is None else g.to_dense() for p, g in pairs]
 
     @contextmanager
-    def rehearse(self, update: Update, index: int) -> Iterator[None]:
-        """Run the block with a micro-batch's random numbers, and undo its changes to the model's buffers."""
+    def dry_run(self, update: Update, index: int) -> Iterator[None]:
+        """Run the enclosed code with a micro-batch's random numbers, and undo its changes to the model's buffers."""
         with seed_micro_batch(self._model, update, index), preserve_buffers(self._model):
             yield
 
@@ -104,18 +106,17 @@ class FullBatchEngine(SingleModelEngine):
         """Set the fixed-point accumulator's scale from the first micro-batch's gradients, before the first update."""
         self._accumulator.calibrate(gradients)
 
-    @property
-    def calibration(self) -> list[int] | None:
-        """The scaling exponents of the fixed-point accumulator, or None. They must be equal on all ranks."""
-        return self._accumulator.calibration
+    def broadcast_calibration(self) -> None:
+        """Give every rank the scale of rank 0's fixed-point accumulator. All ranks must call this."""
+        self._accumulator.calibration = self.runtime.ranks.broadcast(self._accumulator.calibration)
 
-    @calibration.setter
-    def calibration(self, calibration: list[int] | None) -> None:
-        self._accumulator.calibration = calibration
+    def build_probes(self, plan: TrainingPlan, run_dir: Path) -> list[Probe]:
+        """Build the writer of every update's micro-batch losses."""
+        return [MicroBatchWriter(run_dir, lambda: self.micro_batches)]
 
     def accumulate(self, batch: Batch, update: Update) -> None:
         """Add this rank's next micro-batch. The batch is empty if the set has no micro-batch left for this rank."""
-        ranks, num_dispatched = self._runtime.ranks, self._num_dispatched or 0
+        ranks, num_dispatched = self.runtime.ranks, self._num_dispatched or 0
         if num_dispatched:
             self._buffer_broadcast.synchronize()
         if len(batch.tokens):
@@ -126,7 +127,7 @@ class FullBatchEngine(SingleModelEngine):
     def _begin_update(self) -> None:
         """Start a new update unless one is in progress."""
         if self._num_dispatched is None:
-            self.micro_batches = MicroBatchRecords(len(self.micro_batches.num_targets), device=self._runtime.device)
+            self.micro_batches = MicroBatchRecords(len(self.micro_batches.num_targets), device=self.runtime.device)
             self._num_dispatched = 0
 
     def add(self, index: int, batch: Batch, update: Update) -> None:
@@ -141,7 +142,7 @@ class FullBatchEngine(SingleModelEngine):
         gradients = self.densify(raw_gradients)
         self._is_used = [is_used or g is not None for is_used, g in zip(self._is_used, raw_gradients, strict=True)]
         self.micro_batches.put(index, loss_sum, batch.num_targets)
-        if (observer := get_active_observer(self.observer, update)) is not None:
+        if (observer := self._get_active_observer(update)) is not None:
             contiguous = [g.contiguous() for g in gradients]
             observer.after_micro_batch(update, index, contiguous, loss_sum, batch.num_targets)
         self._accumulator.add(gradients)
@@ -151,7 +152,7 @@ class FullBatchEngine(SingleModelEngine):
         if self.communication is not None:
             with self.communication.waiting():
                 self._all_reduce()
-            num_ranks = self._runtime.ranks.size
+            num_ranks = self.runtime.ranks.size
             self.communication.bytes_sent += count_all_reduce_bytes(self._accumulator.payload_bytes, num_ranks)
         self._buffer_broadcast.synchronize()
         num_missing = len(self.micro_batches.num_targets) - len(self.micro_batches.done)
@@ -165,10 +166,11 @@ class FullBatchEngine(SingleModelEngine):
 
     def _all_reduce(self) -> None:
         """Sum the gradients and merge the micro-batch records across ranks."""
-        ranks = self._runtime.ranks
+        ranks = self.runtime.ranks
         if ranks.size == 1:
             return
-        check_ranks_in_sync(ranks, self._num_dispatched or 0)
+        if not ranks.all_equal(self._num_dispatched or 0):
+            raise RanksOutOfSync("cannot save a checkpoint: the ranks are not at the same micro-step")
         self._accumulator.all_reduce(ranks)
         self.micro_batches.all_reduce(ranks)
         num_users = torch.tensor(self._is_used, dtype=torch.int64)
@@ -192,7 +194,7 @@ class FullBatchEngine(SingleModelEngine):
         """Names of the trainable parameters, in the order of the gradients."""
         return self._names
 
-    def state_dict(self) -> dict[str, Any]:
+    def _collect_state(self) -> dict[str, Any]:
         """Return the model, the optimizer state and the micro-batch records.
 
         If an update is in progress, the state also holds the gradient sum and a digest of the weights. All ranks must
@@ -202,7 +204,7 @@ class FullBatchEngine(SingleModelEngine):
         accumulated = None
         if self._num_dispatched is not None:
             self._all_reduce()
-            if not self._runtime.ranks.is_rank_zero:
+            if not self.runtime.ranks.is_rank_zero:
                 self._reset_sums()
             if self._weights_digest is None:  # the weights are constant within an update
                 self._weights_digest = self._digest_parameters(self._model.state_dict())
@@ -215,7 +217,7 @@ class FullBatchEngine(SingleModelEngine):
         }
         return self._build_state_dict(accumulated) | full_batch_state
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
+    def _load_state(self, state: dict[str, Any]) -> None:
         """Copy a saved state into the engine. Names, shapes and dtypes must match the model."""
         check_tensors("model", state["model"], self._model.state_dict())
         accumulated = state["accumulated"]
@@ -228,12 +230,12 @@ class FullBatchEngine(SingleModelEngine):
                 )
         self._load_model_and_optimizer(state)
         self._accumulator.calibration = state["calibration"]
-        self.micro_batches = MicroBatchRecords.from_state(state["micro_batches"], device=self._runtime.device)
+        self.micro_batches = MicroBatchRecords.from_state(state["micro_batches"], device=self.runtime.device)
         if accumulated is not None:
             self._accumulator.load_state_dict(accumulated["gradients"])
             self._num_dispatched, self._weights_digest = len(self.micro_batches.done), accumulated["weights_sha256"]
             self._is_used = [name not in accumulated.get("unused", ()) for name in self._names]
-            if not self._runtime.ranks.is_rank_zero:
+            if not self.runtime.ranks.is_rank_zero:
                 self._reset_sums()
 
     def _digest_parameters(self, state: dict[str, Tensor]) -> str:
@@ -243,7 +245,7 @@ class FullBatchEngine(SingleModelEngine):
     def _reset_sums(self) -> None:
         """Drop this rank's sums, which rank 0 now holds."""
         self._accumulator.clear()
-        self.micro_batches = MicroBatchRecords(len(self.micro_batches.num_targets), device=self._runtime.device)
+        self.micro_batches = MicroBatchRecords(len(self.micro_batches.num_targets), device=self.runtime.device)
 
 
 def compute_weights_digest(weights: dict[str, Tensor]) -> str:

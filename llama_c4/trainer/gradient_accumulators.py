@@ -32,8 +32,10 @@ class Accumulator(Protocol):
         calibration: The per-tensor exponents of `FixedPointSum`, or None for the other accumulators. They must be known
             before an update's first gradient, so every checkpoint stores them.
         payload_bytes: Size of the sums that `all_reduce` exchanges.
+        is_order_independent: True if the sums are bitwise independent of the order of terms and the number of ranks.
     """
 
+    is_order_independent: bool
     calibration: list[int] | None
     payload_bytes: int
 
@@ -67,6 +69,8 @@ class Accumulator(Protocol):
 
 class PlainSum:
     """Plain floating-point summation, s ← s + g."""
+
+    is_order_independent = False
 
     def __init__(self, parameters: Sequence[Tensor], *, dtype: torch.dtype | None = None) -> None:
         """Allocate the sums in `dtype`, or in the parameters' dtype if it is None."""
@@ -103,6 +107,8 @@ class CompensatedSum:
     y = g − c, s' = s + y, c ← (s' − s) − y, s ← s'. The error does not grow with the number of terms. Checkpoints store
     c under the key `lost`. Source: Kahan, Further remarks on reducing truncation errors, 1965.
     """
+
+    is_order_independent = False
 
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         self._sums = [torch.zeros_like(p, requires_grad=False) for p in parameters]
@@ -148,6 +154,7 @@ class FixedPointSum:
     only on maxima, so they are order-independent too.
     """
 
+    is_order_independent = True
     GROWTH = 2**10
     FLOOR = 2**-8
     """Each tensor's peak is raised to at least this fraction of the largest peak, so a zero gradient can grow."""

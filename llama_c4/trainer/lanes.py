@@ -1,35 +1,34 @@
 """Lanes: independent runs that are trained together in one process (a pack).
 
 A pack uses the engine of simulated decentralized training (`PackedEngine`) without gossip averaging, with one worker
-(model replica) per run. A lane presents one of these workers as a run. Its state dict has the same format as that of
-the single-model engine, so a run can be resumed in a pack or standalone, regardless of how it started.
+per run. A lane presents one of these workers as a run. Its state dict has the same format as that of the single-model
+engine, so a run can be resumed in a pack or standalone, regardless of how it started.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from llama_c4.storage.metrics.window import StepOutcome
 from llama_c4.trainer.decentralized.packed import PackedEngine
-from llama_c4.trainer.engine import StepOutcome, check_tensors
+from llama_c4.trainer.engine import Engine, check_tensors
 
 
-class Lane:
-    """One worker of a packed engine, for saving, loading and evaluation. The engine does the training."""
+class Lane(Engine):
+    """One worker of a packed engine, for saving, loading and evaluation. That engine runs the updates of all lanes."""
+
+    is_lane = True
 
     def __init__(self, engine: PackedEngine, worker: int) -> None:
+        super().__init__(engine.runtime)
         self.worker, self._engine = worker, engine
 
     def evaluation_model(self) -> nn.Module:
         """Return a model with this lane's weights, valid until another lane requests its model."""
         return self._engine.load_worker_model(self.worker)
-
-    def worker_models(self) -> Iterator[tuple[int, nn.Module]]:
-        """Yield nothing: a lane is a single model."""
-        return iter(())
 
     def select_outcome(self, outcome: StepOutcome) -> StepOutcome:
         """Select this lane's entries from the packed engine's outcome."""
@@ -38,7 +37,7 @@ class Lane:
             loss=outcome.loss[worker], grad_norm=outcome.grad_norm[worker], clipped=outcome.clipped[worker]
         )
 
-    def state_dict(self) -> dict[str, Any]:
+    def _collect_state(self) -> dict[str, Any]:
         """Return the state in the format of `SyncEngine.state_dict`. Tensors are not copied."""
         engine, worker = self._engine, self.worker
         engine.flush_pending()
@@ -56,7 +55,7 @@ class Lane:
         }
 
     @torch.no_grad()
-    def load_state_dict(self, state: dict[str, Any]) -> None:
+    def _load_state(self, state: dict[str, Any]) -> None:
         """Load a state saved by a lane or a standalone run. All lanes must be restored to the same position."""
         engine, worker, accumulated = self._engine, self.worker, state["accumulated"]
         parameters, gradients = self._row(engine.arena.parameters), self._row(engine.arena.gradients)

@@ -15,7 +15,9 @@ from llama_c4.data.batch import Batch
 from llama_c4.runtime.compilation import treat_compiler_error_as_stop
 from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
 from llama_c4.runtime.stop_signals import Stop, Stopped
-from llama_c4.trainer.engine import Engine, Probe, Record, StepOutcome
+from llama_c4.storage.metrics.records import Record
+from llama_c4.storage.metrics.window import StepOutcome
+from llama_c4.trainer.engine import Engine, Hooks, Probe
 from llama_c4.training_plan import Progress, TrainingPlan, Update
 
 
@@ -49,14 +51,6 @@ class Logger(Protocol):
     def log_record(self, record: Record) -> None: ...
     def phase(self, name: str) -> AbstractContextManager[object]:
         """Time a phase such as evaluation, and exclude it from the training time."""
-
-
-class Hooks(Protocol):
-    """Runs the user's callbacks."""
-
-    def micro_batch(self, batch: Batch, update: Update) -> AbstractContextManager[object]: ...
-    def end_update(self, update: Update, outcome: StepOutcome, lr: float) -> None: ...
-    def end_probes(self, update: Update, records: Sequence[Record]) -> None: ...
 
 
 def train(
@@ -106,7 +100,11 @@ def train(
     def run_probes_and_save(update: Update) -> None:
         if due_probes := [probe for probe in probes if probe.should_measure(update)]:
             with logger.phase("evaluation"):
-                records = [record for probe in due_probes if (record := probe.measure(engine, progress))]
+                records = []
+                for probe in due_probes:
+                    if record := probe.measure(engine, progress):
+                        records.append(record)
+                    engine.use_training_weights()  # the next probe may read the model without asking the engine
             # Log only after all probes have finished, because an interrupted run repeats all of them on resume.
             for record in records:
                 logger.log_record(record)

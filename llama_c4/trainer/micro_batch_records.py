@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 import zipfile
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -17,9 +18,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from llama_c4.config.errors import TrainingError
 from llama_c4.runtime.atomic_io import atomic_write, make_folder
 from llama_c4.runtime.distributed.ranks import Ranks
 from llama_c4.storage.checkpoint.paths import MICRO_BATCHES_FOLDER
+from llama_c4.trainer.engine import Engine
+from llama_c4.training_plan import Progress, Update
 
 
 class MicroBatchRecords:
@@ -80,6 +84,29 @@ class MicroBatchRecords:
         records.loss_sums.copy_(state["loss_sums"])
         records.num_targets.copy_(state["num_targets"])
         return records
+
+
+class MicroBatchWriter:
+    """`Probe` that writes every update's micro-batch losses to the run folder. It logs no record."""
+
+    def __init__(self, run_dir: Path, get_records: Callable[[], MicroBatchRecords]) -> None:
+        self._run_dir, self._get_records = run_dir, get_records
+
+    def should_measure(self, update: Update) -> bool:
+        return True
+
+    def measure(self, engine: Engine, progress: Progress) -> None:
+        """Write the file of the update that just finished.
+
+        Raises:
+            TrainingError: The file cannot be written.
+        """
+        try:
+            write_micro_batches(self._run_dir, progress.update, self._get_records())
+        except OSError as error:
+            raise TrainingError(
+                f"{self._run_dir}: cannot write the losses of update {progress.update}: {error.strerror}"
+            ) from error
 
 
 def micro_batches_path(run_dir: Path, update: int) -> Path:

@@ -22,37 +22,13 @@ from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.data.batch import Batch
 from llama_c4.runtime.compilation import treat_compiler_error_as_stop
 from llama_c4.runtime.stop_signals import Stopped
-from llama_c4.trainer.engine import Engine, Progress
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.loop import Stream
-from llama_c4.trainer.micro_batch_records import delete_micro_batches_after, read_micro_batches, write_micro_batches
-from llama_c4.training_plan import TrainingPlan, Update
+from llama_c4.trainer.micro_batch_records import delete_micro_batches_after, read_micro_batches
+from llama_c4.training_plan import Progress, TrainingPlan, Update
 
 MAX_DRIFT = 1e-3
 """Largest relative loss difference that is attributed to a different machine, precision or kernel."""
-
-
-class MicroBatchWriter:
-    """Callback (`Probe`) that writes every update's micro-batch losses to the run folder. It logs no record."""
-
-    def __init__(self, run_dir: Path, engine: FullBatchEngine) -> None:
-        self._run_dir, self._engine = run_dir, engine
-
-    def should_measure(self, update: Update) -> bool:
-        return True
-
-    def measure(self, engine: Engine, progress: Progress) -> None:
-        """Write the file of the update that just finished.
-
-        Raises:
-            TrainingError: The file cannot be written.
-        """
-        try:
-            write_micro_batches(self._run_dir, progress.update, self._engine.micro_batches)
-        except OSError as error:
-            raise TrainingError(
-                f"{self._run_dir}: cannot write the losses of update {progress.update}: {error.strerror}"
-            ) from error
 
 
 def check_reproducibility(
@@ -120,7 +96,7 @@ def find_nondeterministic_gradients(engine: FullBatchEngine, batch: Batch, updat
     """Compute the gradient twice and return the names of the parameters whose gradients are not bitwise equal."""
 
     def compute_gradients() -> list[Tensor]:
-        with engine.rehearse(update, 0):
+        with engine.dry_run(update, 0):
             return engine.densify(engine.compute_gradients(batch)[1])
 
     first_gradients = [g.cpu() for g in compute_gradients()]  # offload to save device memory
@@ -168,7 +144,7 @@ def compare_recorded_losses(
     for index in indices:
         if stop_requested():
             raise Stopped
-        with engine.rehearse(update, index):
+        with engine.dry_run(update, index):
             losses.append(float(engine.compute_loss(load_micro_batch(index)).detach()))
     mismatched_indices = [index for index, loss in zip(indices, losses, strict=True) if loss != recorded_losses[index]]
     if not mismatched_indices:

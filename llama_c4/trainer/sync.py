@@ -22,9 +22,10 @@ from llama_c4.data.batch import Batch
 from llama_c4.model.custom import CustomModel
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed.communication import count_all_reduce_bytes
-from llama_c4.trainer.engine import StepOutcome, check_tensors
+from llama_c4.storage.metrics.window import StepOutcome
+from llama_c4.trainer.engine import check_tensors
 from llama_c4.trainer.gradient_reducer import GradientReducer
-from llama_c4.trainer.optimizer_step import BufferBroadcast, SingleModelEngine, seed_micro_batch
+from llama_c4.trainer.single_model import BufferBroadcast, SingleModelEngine, seed_micro_batch
 from llama_c4.training_plan import Update
 
 CUDA_GRAPH_MODES = ("reduce-overhead", "max-autotune")
@@ -54,12 +55,12 @@ class SyncEngine(SingleModelEngine):
 
     @cached_property
     def _buffer_broadcast(self) -> BufferBroadcast:
-        return BufferBroadcast(self._model, self._runtime.ranks)
+        return BufferBroadcast(self._model, self.runtime.ranks)
 
     @property
     def _num_dispatched(self) -> int:
         """The number of micro-batches that this update has given to all ranks together."""
-        return self._num_restored + (self._micro_steps or 0) * self._runtime.ranks.size
+        return self._num_restored + (self._micro_steps or 0) * self.runtime.ranks.size
 
     def accumulate(self, batch: Batch, update: Update) -> None:
         """Accumulate the gradient of the micro-batch's summed loss. A rank without data gets an empty batch."""
@@ -68,9 +69,9 @@ class SyncEngine(SingleModelEngine):
             self._buffer_broadcast.synchronize()
         if self._is_reduced:
             self._move_sums_to_rank_zero()
-        reduces = batch.ends_update and not self.needs_local_gradients
+        reduces = batch.ends_update and not (self._hooks is not None and self._hooks.needs_local_gradients)
         if len(batch.tokens):
-            with seed_micro_batch(self._model, update, self._num_dispatched + self._runtime.ranks.rank):
+            with seed_micro_batch(self._model, update, self._num_dispatched + self.runtime.ranks.rank):
                 self._loss_sum += self._forward_backward(batch, reduces)
             self._num_targets += batch.num_targets
         if reduces:
@@ -95,7 +96,7 @@ class SyncEngine(SingleModelEngine):
         self._reduce()
         if self.communication is not None:
             payload_bytes = sum(gradient.nbytes for gradient in self._gradients())
-            self.communication.bytes_sent += count_all_reduce_bytes(payload_bytes, self._runtime.ranks.size)
+            self.communication.bytes_sent += count_all_reduce_bytes(payload_bytes, self.runtime.ranks.size)
         self._buffer_broadcast.synchronize()
         return self._optimizer_step(self._loss_sum, self._num_targets, scalars, update)
 
@@ -115,7 +116,7 @@ class SyncEngine(SingleModelEngine):
         for p, gradient in zip(self._model.parameters(), gradients, strict=True):
             p.grad = gradient
 
-    def state_dict(self) -> dict[str, Any]:
+    def _collect_state(self) -> dict[str, Any]:
         """Return the model and the optimizer state.
 
         If an update is in progress, the state also holds the accumulated gradients, loss sum and token count. All
@@ -133,7 +134,7 @@ class SyncEngine(SingleModelEngine):
                 accumulated["num_micro_batches"] = self._num_dispatched
         return self._build_state_dict(accumulated)
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
+    def _load_state(self, state: dict[str, Any]) -> None:
         """Copy a saved state into the engine. Names, shapes and dtypes must match the model."""
         accumulated = state["accumulated"]
         check_tensors("model", state["model"], self._model.state_dict())
@@ -146,7 +147,7 @@ class SyncEngine(SingleModelEngine):
         if accumulated is None:
             return
         self._num_restored = accumulated.get("num_micro_batches", 0)
-        if self._runtime.ranks.is_rank_zero:  # if no micro-step is left, `step` sends the sums to the other ranks
+        if self.runtime.ranks.is_rank_zero:  # if no micro-step is left, `step` sends the sums to the other ranks
             for name, p in parameters.items():
                 p.grad = torch.empty_like(p).copy_(accumulated["gradients"][name])
             self._loss_sum.copy_(accumulated["loss_sum"])
@@ -161,7 +162,7 @@ class SyncEngine(SingleModelEngine):
     def _move_sums_to_rank_zero(self) -> None:
         """Let the other ranks continue from zero, so that the next reduction counts the reduced sums only once."""
         self._is_reduced = False
-        if not self._runtime.ranks.is_rank_zero:
+        if not self.runtime.ranks.is_rank_zero:
             self._model.zero_grad()  # also of the parameters that the optimizer does not have
             self._reset_sums()
 
@@ -173,9 +174,9 @@ class SyncEngine(SingleModelEngine):
     def _reset_sums(self) -> None:
         """Reset gradients, loss sum and token count. Gradients become None if possible, which saves an addition."""
         self._optimizer.zero_grad(set_to_none=True)
-        if self._runtime.compile_mode in CUDA_GRAPH_MODES:
+        if self.runtime.compile_mode in CUDA_GRAPH_MODES:
             for p in self._model.parameters():
                 p.grad = torch.zeros_like(p) if p.requires_grad else None
         # Use float64 so that summing thousands of float32 losses does not lose precision.
-        self._loss_sum = torch.zeros((), dtype=torch.float64, device=self._runtime.device)
+        self._loss_sum = torch.zeros((), dtype=torch.float64, device=self.runtime.device)
         self._num_targets = 0

@@ -6,11 +6,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 from llama_c4.data.batch import Batch
-from llama_c4.trainer.engine import Engine, Progress, Record, StepOutcome
-from llama_c4.training_plan import Update
+from llama_c4.storage.metrics.records import Record
+from llama_c4.storage.metrics.window import StepOutcome
+from llama_c4.trainer.engine import Engine
+from llama_c4.training_plan import Progress, Update
 from tests.tiny_training import TinyStream
 
 
@@ -74,3 +77,13 @@ class EpochProbe:
 
     def measure(self, engine: Engine, progress: Progress) -> Record:
         return {"kind": "validation", "update": progress.update}
+
+
+def step_hooks(hook: Callable[[Update], object], *, modifies_gradients: bool = False) -> Any:
+    """Return `Hooks` for `Engine.attach` that only call a function before the optimizer step."""
+    return SimpleNamespace(
+        loss_function=None,
+        before_optimizer_step=hook,
+        modifies_gradients=modifies_gradients,
+        needs_local_gradients=False,
+    )

@@ -40,6 +40,7 @@ from tests.end_to_end.runs import assert_same
 from tests.tiny_llama import llama_engine, tiny_llama
 from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at
 from tests.tiny_training import T, TinyStream, accum_adamw, adamw, bitwise_equal, tiny_plan, tiny_runtime, weights
+from tests.trainer.recorders import step_hooks
 
 PLAN = tiny_plan(total_tokens=320, epoch_tokens=104)  # 21 updates of 4 blocks, the last of each epoch shortened
 
@@ -187,13 +188,14 @@ def test_observer_sees_the_same_updates_with_and_without_graphs(optim: Any) -> N
     seen = []
     for engine_class in (partial(GraphedSyncEngine, record=FakeCapture()), SyncEngine):
         engine = sync_engine(engine_class, optim=optim, kernel="auto")
-        engine.observer = SimpleNamespace(
+        observer = SimpleNamespace(
             should_observe=lambda update: update.index % 5 == 4,
             before_step=lambda update, gradients, lr, loss: seen.append(
                 [update, lr, loss, *map(Tensor.tolist, gradients)]
             ),
             after_step=lambda update: None,
         )
+        engine.attach(observer=observer)
         train(engine)
     assert len(seen) == 8 and seen[:4] == seen[4:]
 
@@ -257,7 +259,7 @@ def failing_capture(work: Callable[[], None], pool: Any) -> Callable[[], None]:
 def test_failed_capture_falls_back_to_eager_and_logs_once() -> None:
     messages: list[str] = []
     engine, plain = sync_engine(partial(GraphedSyncEngine, record=failing_capture)), sync_engine()
-    engine.graph_runner.log = messages.append
+    engine.attach(log=messages.append)
     assert train(engine, reloaded_in=10) == train(plain)
     assert_same(engine.state_dict(), plain.state_dict())
     (message,) = messages
@@ -316,7 +318,7 @@ def test_user_code_added_after_capture_is_not_skipped(change: str) -> None:
     if change == "forward hook":
         engine.model.norm.register_forward_hook(lambda *args: None)
     elif change == "step hook":
-        engine.before_optimizer_step = lambda update: None
+        engine.attach(hooks=step_hooks(lambda update: None))
     else:
         engine.model.norm = copy(engine.model.norm)
     assert count_replays(range(10, 10 + WARMUP_RUNS + 1)) == (change == "replaced module")  # only after a new capture

@@ -31,7 +31,7 @@ def build(name: str, *overrides: str) -> tuple[Any, TrainingPlan]:
     plan = build_run_plan(config)
     engine = build_engine(config, build_runtime(config.runtime), plan)
     if isinstance(engine, FullBatchEngine):
-        with engine.rehearse(plan.update(0), 0):
+        with engine.dry_run(plan.update(0), 0):
             engine.calibrate(engine.densify(engine.compute_gradients(BATCHES[0])[1]))
     return engine, plan
 

@@ -18,7 +18,8 @@ from llama_c4.data.batch import Batch
 from llama_c4.optim.build import build_optimizer
 from llama_c4.runtime.compilation import CompilationError
 from llama_c4.runtime.stop_signals import Stopped
-from llama_c4.trainer.engine import Engine, StepOutcome, UpdateObserver
+from llama_c4.storage.metrics.window import StepOutcome
+from llama_c4.trainer.engine import Engine, UpdateObserver
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
 from llama_c4.trainer.micro_batch_records import micro_batches_path, read_micro_batches, write_micro_batches
@@ -120,7 +121,8 @@ def relative_error(a: Sequence[Tensor], b: Sequence[Tensor]) -> float:
 def test_gradient_is_the_mean_over_targets_not_the_mean_of_means() -> None:
     engine = build_engine("float64")
     _: Engine = engine
-    engine.observer = observer = RecordingObserver()
+    observer = RecordingObserver()
+    engine.attach(observer=observer)
     __: UpdateObserver = observer
     batch = concatenated()
     model = TinyModel()
@@ -193,7 +195,8 @@ def test_duplicate_and_missing_micro_batches_and_mismatched_weights_are_rejected
 @pytest.mark.parametrize("name", ACCUMULATORS)
 def test_observer_sees_each_micro_batch_once_and_changes_nothing(name: str) -> None:
     observed, unobserved = build_engine(name), build_engine(name)
-    observed.observer = observer = RecordingObserver()
+    observer = RecordingObserver()
+    observed.attach(observer=observer)
     train(observed)
     train(unobserved)
     assert bitwise_equal(weights(observed.evaluation_model()), weights(unobserved.evaluation_model()))

@@ -194,6 +194,7 @@ def run(
         engine.load_state_dict(state)
     shared: Any = SimpleNamespace(runtime=runtime, plan=plan)
     hooks: Any = build_callback_runner(config, shared, engine, progress, Path(), outcome.records.append, print)
+    engine.attach(hooks=hooks)
     if hooks is not None:
         hooks.start_training()
     prepare(engine)

@@ -10,8 +10,8 @@ from llama_c4.config.errors import TrainingError
 from llama_c4.config.schema import ConstantConfig, CosineConfig, LinearConfig, LrScheduleConfig, WsdConfig
 from llama_c4.optim.lr_schedule import build_schedule
 from llama_c4.runtime.stop_signals import Stopped
-from llama_c4.trainer.engine import Progress
 from llama_c4.trainer.loop import train
+from llama_c4.training_plan import Progress
 from tests.tiny_training import TinyModel, accum_adamw, adamw, bitwise_equal, tiny_engine, tiny_plan
 from tests.trainer.recorders import EpochProbe, Recorder
 

@@ -54,7 +54,8 @@ def run(engine: SyncEngine, *, updates: int = 4) -> list[dict[str, Tensor]]:
 
 def test_observer_sees_unclipped_mean_gradient_and_weights_around_the_step() -> None:
     engine = tiny_engine(optim=adamw(grad_clip=1e-3))
-    engine.observer = observer = Observer(engine)
+    observer = Observer(engine)
+    engine.attach(observer=observer)
     _: UpdateObserver = observer
     history = run(engine)
     assert observer.before.keys() == observer.after.keys() == {1, 3}
@@ -70,6 +71,6 @@ def test_observer_sees_unclipped_mean_gradient_and_weights_around_the_step() -> 
 
 def test_observer_does_not_change_the_updates() -> None:
     observed = tiny_engine()
-    observed.observer = Observer(observed)
+    observed.attach(observer=Observer(observed))
     for actual, other in zip(run(observed), run(tiny_engine()), strict=True):
         assert bitwise_equal(actual, other)

@@ -14,7 +14,8 @@ from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.optimizer import set_lr
-from llama_c4.trainer.engine import Engine, StepOutcome
+from llama_c4.storage.metrics.window import StepOutcome
+from llama_c4.trainer.engine import Engine
 from llama_c4.trainer.sync import SyncEngine
 from tests.tiny_training import (
     TinyModel,

@@ -31,7 +31,6 @@ from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.estimate import build_plan_without_schedule_checks, build_run_plan
 from llama_c4.run.loading.model_tokenizer import find_tokenizer
 from llama_c4.run.loading.pretrained import PretrainedWeights, find_conventions
-from llama_c4.run.probes import Trainable
 from llama_c4.run.sources.read import Source, read_source
 from llama_c4.run.sources.rules import check_source_fits, find_branch_update, list_changes
 from llama_c4.runtime.seeding import restore_rng_state
@@ -39,8 +38,7 @@ from llama_c4.storage.checkpoint.header import BUDGET_KEYS
 from llama_c4.storage.checkpoint.json_records import Conventions, find_runs_from, get_source
 from llama_c4.storage.checkpoint.paths import TOKENIZER_FILE, TRUNK_FILE
 from llama_c4.storage.checkpoint.weights import StoredWeights
-from llama_c4.trainer.decentralized.packed import PackedEngine
-from llama_c4.trainer.optimizer_step import SingleModelEngine
+from llama_c4.trainer.engine import Engine
 from llama_c4.training_plan import Progress, TrainingPlan
 
 logger = get_logger(__name__)
@@ -63,7 +61,7 @@ class Start:
         """The weights to build the engine with, or None for a branch. An optimizer may copy them when it is built."""
         return self.source.weights.select(None) if self.source.state is None else None
 
-    def restore(self, engine: Trainable, stream: SequenceStream, progress: Progress) -> None:
+    def restore(self, engine: Engine, stream: SequenceStream, progress: Progress) -> None:
         """Load a branch's weights, optimizer state and position, keeping this run's hyperparameters.
 
         Raises:
@@ -72,9 +70,7 @@ class Start:
         if (state := self.source.state) is None:
             return
         changes, origin = list_changes(self.config, self.source.config), self.source.origin
-        engine_state = dict(state["engine"])
-        if isinstance(engine, PackedEngine):  # the gossip graph may change
-            engine_state["matrices"] = engine.matrices_digest
+        engine_state = engine.adapt_parent_state(state["engine"])
         if "calibration" in engine_state and any(key.startswith(_GRADIENT_SCALE_KEYS) for key in changes):
             engine_state["calibration"] = None
         try:
@@ -222,7 +218,7 @@ def _check_tokenizer(config: RunConfig, source: Source, cache: TokenCache, subje
 
 
 def _list_changed_options(
-    engine: Trainable, changes: Mapping[str, str]
+    engine: Engine, changes: Mapping[str, str]
 ) -> Iterator[tuple[torch.optim.Optimizer, int | None, str, Any]]:
     """Yield (optimizer, group index or None for an attribute, name, value) for each changed optimizer setting.
 
@@ -231,13 +227,13 @@ def _list_changed_options(
     Raises:
         CheckpointError: An argument of a custom optimizer has changed, but it is unknown where the class keeps it.
     """
-    if not isinstance(engine, SingleModelEngine):
+    if (trained := engine.get_model_and_optimizer()) is None:
         return
     for key in (key for key in changes if key.startswith("optim.")):
         _, is_argument, argument = key.partition(".init_args.")
         name = argument.partition(".")[0] if is_argument else key.rpartition(".")[2]
         is_found = False
-        for optimizer in list_members(engine.optimizer):
+        for optimizer in list_members(trained[1]):
             for index, group in enumerate(optimizer.param_groups):
                 yield optimizer, index, LR_FACTOR, group.get(LR_FACTOR, 1.0)
                 if name in group:

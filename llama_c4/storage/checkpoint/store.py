@@ -59,11 +59,7 @@ from llama_c4.training_plan import Progress, Update, select_checkpoint_epochs
 
 
 class CheckpointStore:
-    """Saves a run's recovery, epoch and final checkpoints.
-
-    Attributes:
-        on_update: Called after every update and its evaluations, to save further checkpoints.
-    """
+    """Saves a run's recovery, epoch and final checkpoints."""
 
     def __init__(
         self,
@@ -78,6 +74,7 @@ class CheckpointStore:
         kind: str = KIND_ORDINARY,
         worker_weights: Callable[[], Mapping[int, Mapping[str, Tensor]]] = dict,
         saving: Callable[[], AbstractContextManager[object]] = nullcontext,
+        on_update: Callable[[Progress], None] = lambda progress: None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """Set up the store and start the recovery timer.
@@ -91,11 +88,12 @@ class CheckpointStore:
             worker_weights: Returns each worker's state dict in decentralized training, for epoch checkpoints.
             saving: Returns a context manager that is entered while training blocks on a save, so that this time is not
                 counted as training time.
+            on_update: Called after every update and its evaluations, to save further checkpoints.
             clock: Returns the time in seconds, for the recovery timer.
         Raises:
             ConfigError: A requested checkpoint epoch does not exist.
         """
-        self.on_update: Callable[[Progress], None] = lambda progress: None
+        self._on_update = on_update
         self._dir = run_dir
         self._training = training
         self._checkpoint_epochs = select_checkpoint_epochs(training, num_epochs=num_epochs)
@@ -110,7 +108,7 @@ class CheckpointStore:
 
     def save_if_due(self, progress: Progress, update: Update) -> None:
         """Save an epoch checkpoint if this update ends a selected epoch. Call this after the evaluations."""
-        self.on_update(progress)
+        self._on_update(progress)
         if update.ends_epoch and update.epoch in self._checkpoint_epochs:
             self._save_epoch(progress, get_epoch_folder(self._dir, update.epoch))
 

@@ -26,7 +26,7 @@ from llama_c4.config.workers import num_workers
 from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.model.family import get_family
 from llama_c4.optim.lr_schedule import build_lr_function
-from llama_c4.run.build import Engine, build_engine, count_micro_step_sequences, resolve_micro_batch_size, set_up_run
+from llama_c4.run.build import build_engine, count_micro_step_sequences, resolve_micro_batch_size, set_up_run
 from llama_c4.run.estimate import build_run_plan
 from llama_c4.runtime.compilation import CompilationError
 from llama_c4.runtime.device_and_precision import Precision, Runtime, build_runtime, resolve_device_type
@@ -43,6 +43,7 @@ from llama_c4.tools.parity.cases import (
 )
 from llama_c4.tools.parity.transformers_engine import build_transformers_engine
 from llama_c4.trainer.decentralized.packed import PackedEngine
+from llama_c4.trainer.engine import Engine
 from llama_c4.training_plan import Progress, TrainingPlan
 
 ALLOWED_KEYS = ("model", "optim", "runtime=", "runtime.device=", "runtime.precision=", "runtime.threads=")

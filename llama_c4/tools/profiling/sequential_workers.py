@@ -18,11 +18,11 @@ from llama_c4.model.arena import ArenaLayout
 from llama_c4.optim.lr_schedule import build_worker_lrs
 from llama_c4.run.build import build_engine
 from llama_c4.runtime.device_and_precision import Runtime
+from llama_c4.storage.metrics.window import StepOutcome
 from llama_c4.tools.profiling.protocol import build_single_model_config
 from llama_c4.tools.profiling.stopwatch import PhaseTimer, TimedEngine
 from llama_c4.trainer.decentralized.graphs import build_topology
 from llama_c4.trainer.decentralized.mixing import mix_
-from llama_c4.trainer.engine import StepOutcome
 from llama_c4.training_plan import TrainingPlan, Update
 
 

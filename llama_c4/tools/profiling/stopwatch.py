@@ -26,6 +26,8 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from llama_c4.config.errors import ConfigError
 from llama_c4.data.batch import Batch
 from llama_c4.runtime.device_and_precision import Runtime
+from llama_c4.storage.metrics.records import Record
+from llama_c4.storage.metrics.window import StepOutcome
 from llama_c4.tools.profiling.interleave import Turns
 from llama_c4.tools.profiling.protocol import (
     CLIP,
@@ -38,7 +40,6 @@ from llama_c4.tools.profiling.protocol import (
     TimingProtocol,
 )
 from llama_c4.trainer.decentralized import packed
-from llama_c4.trainer.engine import Record, StepOutcome
 from llama_c4.training_plan import Progress, Update
 
 PROFILED_UPDATES = 3

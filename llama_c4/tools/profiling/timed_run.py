@@ -35,12 +35,14 @@ from llama_c4.runtime.device_and_precision import Runtime, count_usable_threads
 from llama_c4.runtime.environment_record import describe_environment
 from llama_c4.runtime.hardware.memory import count_allocation_retries, read_total_memory
 from llama_c4.runtime.stop_signals import StopRequest
+from llama_c4.storage.metrics.records import Record
+from llama_c4.storage.metrics.window import StepOutcome
 from llama_c4.tools.profiling.interleave import Result, Turns
 from llama_c4.tools.profiling.protocol import BenchmarkSize, MeasuredRun, TimingProtocol, fit_to_cpu_budget
 from llama_c4.tools.profiling.sequential_workers import SequentialWorkers
 from llama_c4.tools.profiling.stopwatch import PROFILED_UPDATES, PhaseTimer, Stopwatch, TimedEngine
 from llama_c4.tools.profiling.workload import random_batch
-from llama_c4.trainer.engine import Engine, Record, StepOutcome
+from llama_c4.trainer.engine import Engine
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.loop import Logger, Stream, train
 from llama_c4.training_plan import Progress, TrainingPlan, Update

@@ -8,7 +8,7 @@ mixing matrix W, an update is
     awc   x_i ← (1 - ηλ) Σ_j W_ij x_j - η u_i        mix, then step with the gradient computed before mixing
     atc   x_i ← Σ_j W_ij [(1 - ηλ) x_j - η u_j]      step, then mix
 
-With local steps, the workers mix only in the last update of each round; see `topology.outer_step`.
+With local steps, the workers mix only in the last update of each round; see `outer_step`.
 `packed_ranks` spreads the workers over several ranks.
 
 Optimizer moments and step counts are never mixed. On a GPU, all workers share one batched forward and backward pass. No
@@ -26,9 +26,10 @@ compare them as combine-then-adapt and adapt-then-combine.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
+from pathlib import Path
 from typing import Any, Literal
 
 import torch
@@ -47,18 +48,15 @@ from llama_c4.optim.packed_optimizer import LocalOptimizers
 from llama_c4.runtime.compilation import LossFunction
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed.communication import CommunicationCounter
+from llama_c4.storage.checkpoint.format import KIND_PACKED
+from llama_c4.storage.metrics.records import Record
+from llama_c4.storage.metrics.window import StepOutcome
 from llama_c4.trainer.decentralized.graphs import Round, Topology, compute_matrices_digest
 from llama_c4.trainer.decentralized.mixing import consensus_distance, count_bytes_sent, mix_
 from llama_c4.trainer.decentralized.outer_step import EVERY_UPDATE, MixingSchedule, OuterOptimizer
-from llama_c4.trainer.engine import (
-    AccumulatingEngine,
-    DivergenceCheck,
-    Record,
-    StepOutcome,
-    check_tensors,
-    format_divergence_error,
-)
-from llama_c4.training_plan import Update
+from llama_c4.trainer.engine import DivergenceCheck, Engine, Probe, check_tensors, format_divergence_error
+from llama_c4.trainer.evaluation.probe import ConsensusProbe
+from llama_c4.training_plan import TrainingPlan, Update
 
 MAX_GRAPHED_ROUNDS = 8
 """Longest topology period for which mixing and the optimizer step are captured, in one CUDA graph per mixing matrix.
@@ -69,7 +67,7 @@ LOCAL_STEP_KEY = -1
 """Key of the CUDA graph for updates that do not mix."""
 
 
-class PackedEngine(AccumulatingEngine):
+class PackedEngine(Engine):
     """`Engine` that trains N workers on batches of shape [N, B, T]: B sequences of T tokens per worker.
 
     Attributes:
@@ -82,6 +80,7 @@ class PackedEngine(AccumulatingEngine):
         target_counts: Each worker's number of non-ignored tokens in the current update, float64 [N].
     """
 
+    checkpoint_kind = KIND_PACKED
     is_mid_update = False
 
     def __init__(
@@ -114,8 +113,9 @@ class PackedEngine(AccumulatingEngine):
             schedule: Selects the updates in which the workers mix.
             outer: Settings of the outer optimizer, which starts at the arena's current parameters. Requires atc.
         """
+        super().__init__(runtime)
         self.arena, self.optimizers, self.diverged = arena, optimizers, set[int]()
-        self._runtime, self._topology, self._gamma, self._scheme = runtime, topology, gamma, scheme
+        self._topology, self._gamma, self._scheme = topology, gamma, scheme
         self._is_mixing, self._schedule = is_mixing, schedule
         self.workers = select_rank_workers(self.num_workers, runtime.ranks.rank, runtime.ranks.size)
         self._rows = slice(self.workers.start, self.workers.stop)
@@ -131,8 +131,8 @@ class PackedEngine(AccumulatingEngine):
 
     def _build_forward_passes(self, micro_batch_shape: tuple[int, int, int]) -> list[tuple[int | slice, LossFunction]]:
         """Return (batch rows, loss function) for each forward pass: one batched pass, or one pass per worker."""
-        compile_mode = self._runtime.compile_mode
-        if self._runtime.batch_workers:
+        compile_mode = self.runtime.compile_mode
+        if self.runtime.batch_workers:
             return [(slice(None), compile_loss(self.arena.model, shape=micro_batch_shape, mode=compile_mode))]
         models = self.arena.worker_models()
         return [
@@ -144,11 +144,6 @@ class PackedEngine(AccumulatingEngine):
         """Number of workers, N."""
         return self._topology.num_workers
 
-    @property
-    def matrices_digest(self) -> str | None:
-        """Digest of the mixing matrices, which a checkpoint must match."""
-        return compute_matrices_digest(self._topology)
-
     def accumulate(self, batch: Batch, update: Update) -> None:
         """Accumulate each worker's gradient of its summed loss.
 
@@ -157,7 +152,7 @@ class PackedEngine(AccumulatingEngine):
         """
         self.arena.check()
         for rows, loss_fn in self._passes:
-            with self._runtime.autocast():
+            with self.runtime.autocast():
                 loss_sums = loss_fn(batch.tokens[rows], batch.targets[rows])
             loss_sums.sum().backward()
             self.loss_sums[rows] += loss_sums.detach()
@@ -339,6 +334,15 @@ class PackedEngine(AccumulatingEngine):
         ).tolist()
         return dict(zip(column_ranges, distances, strict=True))
 
+    def build_probes(self, plan: TrainingPlan, run_dir: Path) -> list[Probe]:
+        """Build the measurement of the consensus distance."""
+        return [ConsensusProbe(plan, self.consensus_distances)]
+
+    def list_diverged_workers(self, final_validation: Record) -> list[int]:
+        """List the workers that diverged during training or whose final loss is not finite."""
+        losses = ((i, final_validation.get(f"worker_{i:03d}_loss", 0.0)) for i in range(self.num_workers))
+        return sorted({*self.diverged, *(i for i, loss in losses if not math.isfinite(loss))})
+
     def _non_diverged_rows(self) -> Tensor:
         """Return the arena rows of the non-diverged workers. Copies only if some worker has diverged."""
         self.divergence_check.raise_if_diverged()
@@ -361,30 +365,27 @@ class PackedEngine(AccumulatingEngine):
             p.copy_(weights[name])
         return model
 
-    def state_dict(self) -> dict[str, Any]:
+    def _collect_state(self) -> dict[str, Any]:
         """Return the arena layout, the digest of the mixing matrices, the parameters and the optimizer state.
 
         Mid-update, the state also holds the accumulated gradients, loss sums and token counts.
         """
         self.divergence_check.raise_if_diverged()
-        accumulated = None
-        if self.is_mid_update:
-            accumulated = {
-                "gradients": self.arena.gradients,
-                "loss_sums": self.loss_sums,
-                "counts": self.target_counts,
-            }
         return {
             "layout": self.arena.layout.to_json(),
-            "matrices": self.matrices_digest,
+            "matrices": compute_matrices_digest(self._topology),
             "parameters": self.arena.parameters,
             "optimizer": self.optimizers.state_dict(),
             "diverged": sorted(self.diverged),
-            "accumulated": accumulated,
+            "accumulated": self._accumulators() if self.is_mid_update else None,
             **({} if self.outer is None else {"outer": self.outer.state}),
         }
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
+    def adapt_parent_state(self, state: Mapping[str, Any]) -> dict[str, Any]:
+        """Copy the state of a branch's parent with this engine's mixing matrices, because a branch may change them."""
+        return {**state, "matrices": compute_matrices_digest(self._topology)}
+
+    def _load_state(self, state: dict[str, Any]) -> None:
         """Copy a saved state into the arena and the optimizers.
 
         Raises:
@@ -395,7 +396,7 @@ class PackedEngine(AccumulatingEngine):
             raise CheckpointError("the checkpoint's parameter layout does not match this model")
         current = {"parameters": self.arena.parameters}
         check_tensors("arena", {"parameters": state["parameters"]}, current)
-        if state["matrices"] != self.matrices_digest:
+        if state["matrices"] != compute_matrices_digest(self._topology):
             raise CheckpointError(
                 "the checkpoint was trained with different mixing matrices. Restore the contents that "
                 "topology.matrix_file had when the run started."
@@ -436,6 +437,6 @@ class PackedEngine(AccumulatingEngine):
         self.arena.clear_gradients()
         # Use float64 so that summing thousands of float32 losses does not lose precision.
         self.loss_sums, self.target_counts = torch.zeros(
-            2, len(self.workers), dtype=torch.float64, device=self._runtime.device
+            2, len(self.workers), dtype=torch.float64, device=self.runtime.device
         )
         self.is_mid_update, self._all_have_targets = False, False

@@ -4,8 +4,7 @@ An update involves only the ranks that hold peers. With awc, the parameters trav
 rank queues its workers' losses and gradient norms. At an agreement point the ranks gather them and replay the
 simulation's divergence checks and records, update by update. Until then, workers that mix keep training and sending
 after a divergence, because their peers would otherwise wait forever; nothing is saved between agreement points.
-
-Log the updates of packed workers across ranks, whose measurements are gathered only at agreement points.
+`GatheringLogger` holds the updates' records back in the same way.
 """
 
 from __future__ import annotations
@@ -21,11 +20,13 @@ from torch import Tensor, nn
 
 from llama_c4.config.errors import CheckpointError, DivergedError
 from llama_c4.data.batch import Batch
+from llama_c4.storage.metrics.records import Record
+from llama_c4.storage.metrics.window import StepOutcome
 from llama_c4.trainer.decentralized.exchange import Exchange
 from llama_c4.trainer.decentralized.graphs import Round
 from llama_c4.trainer.decentralized.mixing import SLICE_ELEMENTS, mix_
 from llama_c4.trainer.decentralized.packed import PackedEngine
-from llama_c4.trainer.engine import RanksOutOfSync, Record, StepOutcome
+from llama_c4.trainer.engine import RanksOutOfSync, collective
 from llama_c4.trainer.loop import Logger
 from llama_c4.training_plan import Progress, Update
 
@@ -41,22 +42,14 @@ class _Average:
 class DistributedPackedEngine(PackedEngine):
     """`PackedEngine` for one rank's workers. The arena, optimizers and batches have only their n rows.
 
-    `gather_outcomes` and the `collective_methods` are for agreement points. `diverged` covers all N workers, as of the
+    `gather_outcomes` and the `collective` methods are for agreement points. `diverged` covers all N workers, as of the
     last agreement point.
     """
-
-    collective_methods = (
-        "state_dict",
-        "evaluation_model",
-        "load_worker_model",
-        "gather_worker_weights",
-        "consensus_distances",
-    )
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         """Set up the engine; see `PackedEngine`. `lrs`, `grad_clips` and `topology` describe all N workers."""
         super().__init__(*args, **kwargs)
-        self._exchange = Exchange(self._runtime.ranks, self.num_workers)
+        self._exchange = Exchange(self.runtime.ranks, self.num_workers)
         self._pending: list[tuple[Update, Sequence[float | Tensor], Tensor]] = []
         self._frozen_rows = set[int]()
         self._average: _Average | None = None
@@ -106,7 +99,7 @@ class DistributedPackedEngine(PackedEngine):
                 newly_diverged = self._check_divergence(update, loss, norm, lrs)
                 self.divergence_check.raise_if_diverged()
             except DivergedError:
-                self._runtime.ranks.any(False)  # an error ends all ranks, so wait until rank 0 has logged this far
+                self.runtime.ranks.any(False)  # an error ends all ranks, so wait until rank 0 has logged this far
                 raise
             self._is_agreed = update is pending[-1][0]
             yield self._report(update, loss, norm, clipped.bool(), newly_diverged)
@@ -115,7 +108,7 @@ class DistributedPackedEngine(PackedEngine):
         """Concatenate a small tensor of every rank along its worker axis, [..., n] → [..., N]."""
         values = local.new_zeros(*local.shape[:-1], self.num_workers)
         values[..., self._rows] = local
-        self._runtime.ranks.all_reduce([values])
+        self.runtime.ranks.all_reduce([values])
         return values
 
     def _measure_consensus(self, update: Update) -> Record:
@@ -124,10 +117,12 @@ class DistributedPackedEngine(PackedEngine):
             return {}
         return {"consensus_distance": math.hypot(*self._get_average().distances.values())}
 
+    @collective
     def consensus_distances(self) -> dict[str, float]:
         """See `PackedEngine.consensus_distances`."""
         return self._get_average().distances
 
+    @collective
     def evaluation_model(self) -> nn.Module:
         """Return a model with the average weights of the non-diverged workers."""
         return self._load_row(self._get_average().row)
@@ -135,12 +130,12 @@ class DistributedPackedEngine(PackedEngine):
     def _get_average(self) -> _Average:
         """Average the workers with an all-reduce, unless that has been done since the last update.
 
-        The sums are float64, like those of `gossip_mixing.consensus_distance`, and cover a slice of columns at a time.
+        The sums are float64, like those of `mixing.consensus_distance`, and cover a slice of columns at a time.
         """
         if self._average is not None:
             return self._average
         self._check_agreed()
-        parameters, layout, ranks = self.arena.parameters, self.arena.layout, self._runtime.ranks
+        parameters, layout, ranks = self.arena.parameters, self.arena.layout, self.runtime.ranks
         rows = [row for row in range(len(parameters)) if row not in self._frozen_rows]
         count, width = self.num_workers - len(self.diverged), SLICE_ELEMENTS[parameters.device.type] // len(parameters)
         mean = parameters.new_empty(1, layout.width)
@@ -158,6 +153,7 @@ class DistributedPackedEngine(PackedEngine):
         self._average = _Average(mean, dict(zip(layout.slices, (squares / count).sqrt().tolist(), strict=True)))
         return self._average
 
+    @collective
     def load_worker_model(self, worker: int) -> nn.Module:
         """Broadcast the weights of any of the N workers into every rank's evaluation model."""
         self._check_agreed()
@@ -166,6 +162,7 @@ class DistributedPackedEngine(PackedEngine):
     def _load_row(self, row: Tensor) -> nn.Module:
         return self._load_evaluation_model(self.arena.layout.worker_views(row, 0))
 
+    @collective
     def gather_worker_weights(self) -> dict[int, dict[str, Tensor]]:
         """Return every worker's parameters in rank 0's host memory, and nothing on the other ranks."""
         self._check_agreed()
@@ -173,23 +170,23 @@ class DistributedPackedEngine(PackedEngine):
             return {}
         return {worker: self.arena.layout.worker_views(parameters, worker) for worker in range(self.num_workers)}
 
-    def state_dict(self) -> dict[str, Any]:
+    def _collect_state(self) -> dict[str, Any]:
         """Return the simulation's state in rank 0's host memory, and an empty dict on the other ranks.
 
         Raises:
             RanksOutOfSync: This is not an agreement point.
         """
         self._check_agreed()
-        state = _map_worker_tensors(super().state_dict(), self._exchange.gather)
-        counts = torch.tensor(state["optimizer"]["counts"], device=self._runtime.device)
+        state = _map_worker_tensors(super()._collect_state(), self._exchange.gather)
+        counts = torch.tensor(state["optimizer"]["counts"], device=self.runtime.device)
         state["optimizer"]["counts"] = self._all_gather(counts).tolist()
-        return state if self._runtime.ranks.is_rank_zero else {}
+        return state if self.runtime.ranks.is_rank_zero else {}
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
+    def _load_state(self, state: dict[str, Any]) -> None:
         """Load this rank's rows of the simulation's state, without communication.
 
         Raises:
-            CheckpointError: See `PackedEngine.load_state_dict`.
+            CheckpointError: See `PackedEngine._load_state`.
         """
 
         def select_rows(values: Any) -> Any:
@@ -199,7 +196,7 @@ class DistributedPackedEngine(PackedEngine):
 
         local_state = _map_worker_tensors(state, select_rows)
         local_state["optimizer"]["counts"] = select_rows(state["optimizer"]["counts"])
-        super().load_state_dict(local_state)
+        super()._load_state(local_state)
         self._frozen_rows = {row for row, worker in enumerate(self.workers) if worker in self.diverged}
         self._pending, self._average, self._is_agreed = [], None, True
 

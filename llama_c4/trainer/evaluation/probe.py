@@ -1,23 +1,10 @@
-"""Callbacks ("probes") that evaluate the model at the end of each virtual epoch, and the final validation record.
-
-A virtual epoch is a fixed number of training tokens, which serves as the evaluation interval. A record is one row of
-logged metrics. A run that simulates decentralized training has several workers, each with a separate model.
-
-Consistency check between the training and evaluation forward passes.
-
-Weights can adapt to the reduced precision and compiled kernels of the training pass, so that other passes give a worse
-loss and the validation loss becomes meaningless. To detect this, the same tokens go through three passes:
-
-    training         like a micro-step: train mode, with gradients, and compiled if the run uses torch.compile
-    evaluation       like validation, in eager mode
-    full_precision   like validation, in eager mode, without bfloat16 and TF32
-"""
+"""Probes that evaluate the model at the end of each virtual epoch, and the final validation record."""
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
 
@@ -35,18 +22,11 @@ from llama_c4.runtime.compilation import LossFunction
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.torch_modes import full_precision, preserve_state
 from llama_c4.storage.metrics.records import Record, build_worker_fields, perplexity
+from llama_c4.trainer.engine import Engine, Probe
 from llama_c4.trainer.evaluation.validation import ValidationResult, Validator
-from llama_c4.training_plan import Progress, TrainingPlan, Update
+from llama_c4.training_plan import Progress, TrainingPlan
 
 T = TypeVar("T")
-
-
-class _Engine(Protocol):
-    def evaluation_model(self) -> nn.Module:
-        """Return the model to evaluate."""
-
-    def worker_models(self) -> Iterator[tuple[int, nn.Module]]:
-        """Yield (index, model) for each worker that has not diverged."""
 
 
 @dataclass(frozen=True)
@@ -62,15 +42,7 @@ class ValidationScope:
     per_worker: bool = False
 
 
-class EpochEndProbe:
-    """Base class for callbacks that run at the end of every virtual epoch. Subclasses implement `measure`."""
-
-    def should_measure(self, update: Update) -> bool:
-        """Return whether the update ends a virtual epoch."""
-        return update.ends_epoch
-
-
-class SubsetProbe(EpochEndProbe):
+class SubsetProbe(Probe):
     """Computes the validation loss on a fixed subset of the validation split.
 
     Args:
@@ -81,10 +53,10 @@ class SubsetProbe(EpochEndProbe):
     def __init__(self, validator: Validator, plan: TrainingPlan, models: ValidationScope = ValidationScope()) -> None:
         self._validator, self._plan, self._models = validator, plan, models
 
-    def measure(self, engine: _Engine, progress: Progress) -> Record:
+    def measure(self, engine: Engine, progress: Progress) -> Record:
         """Validate the current weights, and return a record of kind `validation` with scope `subset`."""
         header = {"kind": "validation", "scope": "subset", **_position_fields(self._plan, progress)}
-        return header | _validation_fields(self._validator.evaluate_subset, engine, self._models, progress)
+        return header | _validate(self._validator.evaluate_subset, engine, self._models, progress)[0]
 
 
 class TrainingSampleProbe(SubsetProbe):
@@ -93,13 +65,13 @@ class TrainingSampleProbe(SubsetProbe):
     The validator's config must set `evaluation.sampled_train_tokens`.
     """
 
-    def measure(self, engine: _Engine, progress: Progress) -> Record:
+    def measure(self, engine: Engine, progress: Progress) -> Record:
         """Return a record of kind `training_sample`, with the same fields as a validation record."""
         header = {"kind": "training_sample", "scope": "sample", **_position_fields(self._plan, progress)}
-        return header | _validation_fields(self._validator.evaluate_training_sample, engine, self._models, progress)
+        return header | _validate(self._validator.evaluate_training_sample, engine, self._models, progress)[0]
 
 
-class ConsensusProbe(EpochEndProbe):
+class ConsensusProbe(Probe):
     """Reports the consensus distance (the RMS distance of the workers from their mean) for each tensor.
 
     Args:
@@ -109,7 +81,7 @@ class ConsensusProbe(EpochEndProbe):
     def __init__(self, plan: TrainingPlan, distances: Callable[[], dict[str, float]]) -> None:
         self._plan, self._distances = plan, distances
 
-    def measure(self, engine: _Engine, progress: Progress) -> Record:
+    def measure(self, engine: Engine, progress: Progress) -> Record:
         """Return a `consensus` record with the total `consensus_distance` and each `consensus_distance/NAME`."""
         distances = self._distances()
         total = math.sqrt(math.fsum(value**2 for value in distances.values()))
@@ -122,8 +94,15 @@ class ConsensusProbe(EpochEndProbe):
         }
 
 
-class ForwardConsistencyProbe(EpochEndProbe):
+class ForwardConsistencyProbe(Probe):
     """Compares the losses of the training and evaluation forward passes.
+
+    Weights can adapt to the reduced precision and compiled kernels of the training pass, so that other passes give a
+    worse loss and the validation loss becomes meaningless. To detect this, the same tokens go through three passes:
+
+        training         like a micro-step: train mode, with gradients, and compiled if the run uses torch.compile
+        evaluation       like validation, in eager mode
+        full_precision   like validation, in eager mode, without bfloat16 and TF32
 
     Args:
         tolerance: Differences above this many nats per token trigger a warning.
@@ -135,7 +114,7 @@ class ForwardConsistencyProbe(EpochEndProbe):
     ) -> None:
         self._passes, self._plan, self._tolerance, self._log = passes, plan, tolerance, log
 
-    def measure(self, engine: _Engine, progress: Progress) -> Record:
+    def measure(self, engine: Engine, progress: Progress) -> Record:
         """Return a `forward_agreement` record with the loss of each pass and the largest difference."""
         losses = self._passes.compute_losses(engine.evaluation_model())
         difference = float(np.ptp(list(losses.values())))  # NaN if any loss is NaN
@@ -158,7 +137,7 @@ class ForwardConsistencyProbe(EpochEndProbe):
 
 def run_final_validation(
     validator: Validator,
-    engine: _Engine,
+    engine: Engine,
     plan: TrainingPlan,
     progress: Progress,
     *,
@@ -184,14 +163,8 @@ def _position_fields(plan: TrainingPlan, progress: Progress) -> dict[str, Any]:
     return {"update": progress.update, "epoch": update.epoch, "targets": update.end_targets}
 
 
-def _validation_fields(
-    evaluate: _Evaluate, engine: _Engine, models: ValidationScope, progress: Progress
-) -> dict[str, Any]:
-    return _validate(evaluate, engine, models, progress)[0]
-
-
 def _validate(
-    evaluate: _Evaluate, engine: _Engine, models: ValidationScope, progress: Progress
+    evaluate: _Evaluate, engine: Engine, models: ValidationScope, progress: Progress
 ) -> tuple[dict[str, Any], ValidationResult | None]:
     """Return the record fields of a validation, and the averaged model's result if it was evaluated."""
     start = time.perf_counter()

@@ -36,7 +36,8 @@ def measured_engine(config: DynamicsConfig, run_dir: Path) -> tuple[SyncEngine, 
         pause_training_timer=nullcontext,
     )  # fmt: skip
     model: Any = engine.evaluation_model()
-    engine.observer = recorder = DynamicsRecorder(config, model, DynamicsFiles(run_dir), run)
+    recorder = DynamicsRecorder(config, model, DynamicsFiles(run_dir), run)
+    engine.attach(observer=recorder)
     return engine, recorder
 
 

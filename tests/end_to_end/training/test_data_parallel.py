@@ -22,7 +22,7 @@ from llama_c4.run.data_parallel import spawn
 from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.distributed.supervisor import _is_suspended
 from llama_c4.storage.checkpoint.run_folder import read_status
-from llama_c4.trainer import optimizer_step
+from llama_c4.trainer import single_model
 from tests.end_to_end.conftest import ROOT, Command, Start, quiet_environment, text_overrides
 from tests.end_to_end.runs import final_parts, records
 from tests.processes import children, has_ended
@@ -173,17 +173,17 @@ def test_sigterm_stops_all_ranks_between_micro_steps(
 INTERRUPT_COMPILER = """
 import os, signal
 from llama_c4.runtime.compilation import CompilationError
-from llama_c4.trainer import optimizer_step
+from llama_c4.trainer import single_model
 def interrupted_loss(*_):
     os.kill(os.getpid(), signal.SIGINT)
     raise CompilationError("the compiler was killed")
-optimizer_step.compile_loss = lambda *_, **__: interrupted_loss
+single_model.compile_loss = lambda *_, **__: interrupted_loss
 """
 
 
 def interrupt_compiler(patched: pytest.MonkeyPatch) -> None:
     """Simulate Ctrl-C during compilation in this process, until the patches are undone."""
-    patched.setattr(optimizer_step, "compile_loss", optimizer_step.compile_loss)
+    patched.setattr(single_model, "compile_loss", single_model.compile_loss)
     exec(INTERRUPT_COMPILER, {})
 
 

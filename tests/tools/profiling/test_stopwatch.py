@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 import torch
 
+from llama_c4.storage.metrics.window import StepOutcome
 from llama_c4.tools.profiling.protocol import BenchmarkSize, TimingProtocol
 from llama_c4.tools.profiling.stopwatch import PhaseTimer, Stopwatch
-from llama_c4.trainer.engine import StepOutcome
 
 
 def test_host_syncs_are_counted_during_warmup(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,6 +1,7 @@
 """Base class of the single-model engines: forward pass, gradient clipping, optimizer step and state dict.
 
-Random numbers and buffers of custom models during training. The built-in models use neither.
+It also keeps the random numbers and buffers of a custom model consistent across interruptions and ranks. The built-in
+models use neither.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from llama_c4.config.errors import TrainingError
+from llama_c4.config.errors import RankError, TrainingError
 from llama_c4.data.batch import Batch
 from llama_c4.model.compiled import compile_loss
 from llama_c4.model.custom import CustomModel
@@ -26,31 +27,20 @@ from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed.communication import CommunicationCounter
 from llama_c4.runtime.distributed.ranks import Ranks
 from llama_c4.runtime.seeding import fork_global_generators
-from llama_c4.trainer.engine import AccumulatingEngine, DivergenceCheck, StepOutcome, UpdateObserver
+from llama_c4.storage.metrics.window import StepOutcome
+from llama_c4.trainer.engine import DivergenceCheck, Engine
 from llama_c4.training_plan import Update
 
-
-def get_active_observer(observer: UpdateObserver | None, update: Update) -> UpdateObserver | None:
-    """Return the observer (the measurement hooks) if it is enabled for this update, else None."""
-    return observer if observer is not None and observer.should_observe(update) else None
+WEIGHT_TOLERANCE = 1e-4
+"""Replicas may differ by this fraction of a tensor's norm, because different processors round differently."""
 
 
-class SingleModelEngine(AccumulatingEngine):
+class SingleModelEngine(Engine):
     """Base class for engines that train a single model. Subclasses implement gradient accumulation.
 
     Attributes:
-        loss_function: Maps (tokens, targets) to the summed loss. Auxiliary losses replace it before the first update.
-        before_optimizer_step: Optional hook that is called while `p.grad` holds the unclipped gradient of the update's
-            mean loss, and the optimizer's groups hold the update's learning rates.
-        hook_modifies_gradients: If True, the norm, clipping and the step use the gradients that the hook leaves. If
-            False, the hook sees copies, and results are bit-identical to those without it.
-        needs_local_gradients: If True, gradients are summed across ranks only in the optimizer step or for a
-            checkpoint, so that a callback may modify a rank's own gradients after every micro-batch.
+        loss_function: Maps (tokens, targets) to the summed loss. It is compiled if the run uses torch.compile.
     """
-
-    before_optimizer_step: Callable[[Update], None] | None = None
-    hook_modifies_gradients = False
-    needs_local_gradients = False
 
     def __init__(
         self,
@@ -69,7 +59,8 @@ class SingleModelEngine(AccumulatingEngine):
             micro_batch_shape: (sequences, sequence length) of a full micro-batch. With torch.compile, only this shape
                 is compiled.
         """
-        self._model, self._optimizer, self._runtime = model, optimizer, runtime
+        super().__init__(runtime)
+        self._model, self._optimizer = model, optimizer
         self._evaluation_weights = EvaluationWeights(optimizer)
         self._max_norm = math.inf if grad_clip is None else grad_clip
         self.divergence_check = DivergenceCheck(runtime, optimizer, is_replicated=True)
@@ -79,11 +70,16 @@ class SingleModelEngine(AccumulatingEngine):
         self.loss_function = compile_loss(model, shape=micro_batch_shape, mode=runtime.compile_mode)
         self.clear()
 
+    @property
+    def _step_hook(self) -> Callable[[Update], None] | None:
+        return None if self._hooks is None else self._hooks.before_optimizer_step
+
     def compute_loss(self, batch: Batch) -> Tensor:
         """Run the training forward pass (autocast, compiled if enabled) and return the loss summed over tokens."""
         self.use_training_weights()
-        with self._runtime.autocast():
-            loss_sum: Tensor = self.loss_function(batch.tokens, batch.targets)
+        loss_function = (self._hooks and self._hooks.loss_function) or self.loss_function
+        with self.runtime.autocast():
+            loss_sum: Tensor = loss_function(batch.tokens, batch.targets)
         return loss_sum
 
     def _gradients(self) -> list[Tensor]:
@@ -106,17 +102,17 @@ class SingleModelEngine(AccumulatingEngine):
             raise TrainingError(f"update {update.number} has no targets to train on: every label is ignored")
         self.use_training_weights()
         divisor = num_targets
-        if self.before_optimizer_step is not None:
+        if (hook := self._step_hook) is not None:
             set_lr(self._optimizer, lr)  # only here, so that the hook can change it
-            divisor = self._call_hook(self.before_optimizer_step, update, num_targets)
-        observer, gradients = get_active_observer(self.observer, update), self._gradients()
+            divisor = self._call_hook(hook, update, num_targets)
+        observer, gradients = self._get_active_observer(update), self._gradients()
         loss = loss_sum / num_targets
         norm = gradient_norm(gradients) / divisor
         self.divergence_check.check(update, loss, norm, lrs)
         if observer is not None:
             self.divergence_check.raise_if_diverged()
             observer.before_step(update, torch._foreach_div(gradients, divisor), float(lr), float(loss))
-        if self.before_optimizer_step is None:
+        if hook is None:
             set_lr(self._optimizer, lr)
         scale = compute_clip_scale(norm, self._max_norm) / divisor
         with self._limit_compilation():
@@ -133,14 +129,14 @@ class SingleModelEngine(AccumulatingEngine):
 
     def _limit_compilation(self) -> AbstractContextManager[Any]:
         """Keep a custom optimizer eager if the run is not compiled. heavyball would compile for minutes on a CPU."""
-        if self._runtime.compile_mode is not None or get_rule(self._optimizer) is not None:
+        if self.runtime.compile_mode is not None or get_rule(self._optimizer) is not None:
             return nullcontext()
         return torch.compiler.set_stance("force_eager")
 
     def _call_hook(self, hook: Callable[[Update], None], update: Update, num_targets: int) -> int:
         """Call the hook with mean gradients. Return the number by which the gradients still have to be divided."""
         parameters = list(self._model.parameters())
-        if self.hook_modifies_gradients:
+        if self._hooks is not None and self._hooks.modifies_gradients:
             torch._foreach_div_(self._gradients(), num_targets)
             hook(update)
             for p in parameters:
@@ -189,9 +185,31 @@ class SingleModelEngine(AccumulatingEngine):
             self._evaluation_weights.activate()
         return self._model
 
-    def worker_models(self) -> Iterator[tuple[int, nn.Module]]:
-        """Yield nothing: only decentralized training has per-worker models."""
-        return iter(())
+    def get_model_and_optimizer(self) -> tuple[nn.Module, torch.optim.Optimizer]:
+        """Return the model with its training weights, and the optimizer."""
+        return self.model, self._optimizer
+
+    @torch.no_grad()
+    def compare_replicas(self) -> None:
+        """Compare the ranks' weights by each parameter's sum and norm. Raises RankError on all ranks if they differ."""
+        ranks = self.runtime.ranks
+        if ranks.size == 1:
+            return
+        parameters = dict(self.model.named_parameters())
+        values = (p.detach().double() for p in parameters.values())
+        checksums = torch.stack([torch.stack([x.sum(), x.norm()]) for x in values]).cpu()  # [parameters, 2]
+        expected, *others = ranks.gather(checksums)
+        for rank, actual in enumerate(others, start=1):
+            differs = ((actual - expected).abs() > WEIGHT_TOLERANCE * expected[:, 1:]) | (
+                actual.isnan() != expected.isnan()
+            )
+            if indices := differs.any(dim=1).nonzero().flatten().tolist():
+                raise RankError(
+                    f"the weights of rank {rank} on {ranks.hosts[rank]} differ from rank 0's, first in "
+                    f"{list(parameters)[indices[0]]}, and were not saved. A custom model, optimizer or callback must "
+                    "treat the weights alike on every rank; otherwise suspect the hardware. The same command resumes "
+                    "from the latest checkpoint."
+                )
 
     def _build_state_dict(self, accumulated: dict[str, Any] | None) -> dict[str, Any]:
         evaluation_state = {}
