@@ -33,8 +33,7 @@ from llama_c4.analysis.settings import AnalysisConfig
 from llama_c4.data.batch import Batch
 from llama_c4.dynamics.estimators.spectrum import Estimate
 from llama_c4.dynamics.flat_params import dot, norm
-from llama_c4.dynamics.hvp import DoubleBackward
-from llama_c4.dynamics.hvp_backends import Hessian
+from llama_c4.dynamics.hvp import DoubleBackward, Hessian
 from llama_c4.dynamics.linear_operators import random_signs
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.dynamics.recording.progress import MeasurementProgress

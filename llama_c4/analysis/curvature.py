@@ -30,8 +30,7 @@ from llama_c4.dynamics.estimators.directional_curvature import curvature_by_bloc
 from llama_c4.dynamics.estimators.gradient_noise import noise_scale
 from llama_c4.dynamics.estimators.spectrum import spectral_density
 from llama_c4.dynamics.flat_params import by_layer, dot
-from llama_c4.dynamics.hvp import DoubleBackward
-from llama_c4.dynamics.hvp_backends import Hessian
+from llama_c4.dynamics.hvp import DoubleBackward, Hessian
 from llama_c4.dynamics.linear_operators import DiagonalBlock, HookedOperator, MatVec
 from llama_c4.dynamics.objective import Objective, ProbeSet, SplitHalf
 from llama_c4.dynamics.recording.progress import MeasurementProgress, ResumeState

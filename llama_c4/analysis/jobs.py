@@ -15,7 +15,7 @@ from llama_c4.analysis.measurement import make_result_folder, merge_parts, run_p
 from llama_c4.analysis.runner import Analysis, format_result, open_analysis, select_checkpoints
 from llama_c4.analysis.settings import ANALYSIS_GROUP, AnalysisConfig, UpdateSelection
 from llama_c4.config.errors import TrainingError
-from llama_c4.dynamics.hvp_backends import use_hvp_backend
+from llama_c4.dynamics.hvp import use_hvp_backend
 
 
 class CheckpointWork(NamedTuple):

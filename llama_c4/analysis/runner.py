@@ -23,7 +23,7 @@ from llama_c4.config.errors import CheckpointError, ConfigError, DataError
 from llama_c4.config.schema import HessianForm, RunConfig
 from llama_c4.data.cache import TokenCache
 from llama_c4.dynamics.flat_params import FlatLayout
-from llama_c4.dynamics.hvp_backends import HVP_BACKENDS, use_hvp_backend
+from llama_c4.dynamics.hvp import HVP_BACKENDS, use_hvp_backend
 from llama_c4.dynamics.objective import ProbeSet
 from llama_c4.dynamics.probe_sets import load_probe_set, spread_set
 from llama_c4.dynamics.recording.progress import MeasurementProgress

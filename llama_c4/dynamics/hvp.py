@@ -27,7 +27,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, Literal
@@ -37,12 +37,16 @@ from torch import Tensor, nn
 from torch.autograd.forward_ad import dual_level, make_dual, unpack_dual
 from torch.func import functional_call
 
+from llama_c4.config.schema import HessianForm
 from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.dynamics.flat_params import dot, norm
 from llama_c4.dynamics.objective import Objective
 from llama_c4.dynamics.passes import LOCAL_PASSES, PassResult
+from llama_c4.dynamics.twice_differentiable import native_recurrent_layers, twice_differentiable
 from llama_c4.model.custom import CustomModel, unwrap_model
 from llama_c4.model.double_backward.linear import graph_only_gradients
+from llama_c4.model.language_model import LanguageModel
+from llama_c4.runtime.torch_modes import full_precision
 
 
 class DoubleBackward:
@@ -257,3 +261,20 @@ class GaussNewton:
                 logits = self._module.extract_logits(tokens, logits)
             tangent: Tensor = unpack_dual(logits).tangent
         return tangent
+
+
+Hessian = DoubleBackward | FiniteDifferences
+HVP_BACKENDS: Mapping[HessianForm, type[Hessian]] = {"exact": DoubleBackward, "finite_differences": FiniteDifferences}
+"""The operator for each value of `dynamics.hessian`.
+
+Exact HVPs are accurate to the precision of the weights but keep the gradient's autograd graph in memory. Finite
+differences use the fused kernels and activation checkpointing of training, and need only the memory of a gradient.
+"""
+
+
+@contextmanager
+def use_hvp_backend(backend: HessianForm, model: LanguageModel) -> Iterator[None]:
+    """Temporarily configure a model for an HVP backend. Both backends disable autocast and TF32."""
+    context = twice_differentiable(model) if backend == "exact" else full_precision(model.device)
+    with native_recurrent_layers(model), context:
+        yield

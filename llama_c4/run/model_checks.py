@@ -20,7 +20,7 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.instantiate import describe_exception, translate_user_errors
 from llama_c4.config.schema import DYNAMICS_NEEDS, RunConfig
 from llama_c4.config.validation.rules import list_measured_dynamics
-from llama_c4.dynamics.hvp_backends import use_hvp_backend
+from llama_c4.dynamics.hvp import use_hvp_backend
 from llama_c4.model.custom import EXTRA_STATE, CustomModel
 from llama_c4.run.build import build_run_model, resolve_micro_batch_size
 from llama_c4.run.estimate import build_run_plan

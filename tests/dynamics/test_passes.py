@@ -11,8 +11,7 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from llama_c4.dynamics.hvp import DoubleBackward
-from llama_c4.dynamics.hvp_backends import HVP_BACKENDS, use_hvp_backend
+from llama_c4.dynamics.hvp import HVP_BACKENDS, DoubleBackward, use_hvp_backend
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.dynamics.passes import LOCAL_PASSES, DistributedPasses, PassResult
 from llama_c4.dynamics.recording.statistics import STATISTICS

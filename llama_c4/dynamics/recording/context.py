@@ -18,8 +18,7 @@ from torch import Tensor
 
 from llama_c4.dynamics.estimators.gradient_noise import NoiseAverage
 from llama_c4.dynamics.flat_params import FlatLayout, Partition, by_layer
-from llama_c4.dynamics.hvp import DoubleBackward
-from llama_c4.dynamics.hvp_backends import Hessian
+from llama_c4.dynamics.hvp import DoubleBackward, Hessian
 from llama_c4.dynamics.objective import Objective
 from llama_c4.dynamics.recording.micro_batches import MicroBatchStats
 from llama_c4.dynamics.recording.progress import PartialResult

@@ -27,7 +27,7 @@ from llama_c4.config.errors import TrainingError
 from llama_c4.config.schema import DYNAMICS_NEEDS, DynamicsConfig
 from llama_c4.dynamics.estimators.gradient_noise import NoiseAverage
 from llama_c4.dynamics.flat_params import FlatLayout, dot, swap_weights
-from llama_c4.dynamics.hvp_backends import HVP_BACKENDS, use_hvp_backend
+from llama_c4.dynamics.hvp import HVP_BACKENDS, use_hvp_backend
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.dynamics.passes import LOCAL_PASSES, Passes
 from llama_c4.dynamics.recording.cadence import list_due, needs_micro_batches

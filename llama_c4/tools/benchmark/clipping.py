@@ -44,7 +44,7 @@ STEP_FUNCTIONS: dict[str, Callable[[list[nn.Parameter], torch.optim.Optimizer], 
 
 
 def _measure(name: str, options: argparse.Namespace, turns: Turns) -> Result:
-    """Time one candidate's steps. `turns` blocks until it may run the next one."""
+    """Time one candidate's steps."""
     config, runtime = set_up_cpu_run(options)
     model = build_run_model(config, runtime)
     parameters, optimizer = list(model.parameters()), build_optimizer(config.optim, model, kernel="fused")

@@ -138,7 +138,7 @@ CANDIDATES: dict[str, Callable[[argparse.Namespace, ExitStack], TimedFunction]] 
 
 
 def _measure(name: str, options: argparse.Namespace, reference: Path, turns: Turns) -> Result:
-    """Time one candidate and measure its error. `turns` blocks until it may run its next round."""
+    """Time one candidate and measure its error."""
     with ExitStack() as stack:
         compute = CANDIDATES[name](options, stack)
 

@@ -30,7 +30,7 @@ CANDIDATES = ("torch", "float32", "bfloat16")
 
 
 def _measure(name: str, options: argparse.Namespace, turns: Turns) -> Result:
-    """Time one candidate's steps. `turns` blocks until it may run the next one."""
+    """Time one candidate's steps."""
     overrides = ["optim=muon", "runtime.allocator=default"]  # torch's Muon normally runs with the default allocator
     config, runtime = set_up_cpu_run(
         options, *overrides, *([] if name == "torch" else [f"optim.orthogonalize_in={name}"])

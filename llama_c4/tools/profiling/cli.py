@@ -12,7 +12,7 @@ from llama_c4.config.conf_files import group_choices
 from llama_c4.tools.profiling.interleave import Result, median_ratio
 
 Columns = Mapping[str, Callable[[Result], str]]
-"""Column heading → function that formats the cell of a candidate (one benchmarked implementation)."""
+"""Column heading → function that formats the cell of a candidate."""
 OPTION_KEYS = {
     "model": "model",
     "context_length": "model.context_length",

@@ -18,8 +18,7 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.schema import DYNAMICS_NEEDS, DynamicsName
 from llama_c4.dynamics.estimators.gradient_noise import NoiseAverage
 from llama_c4.dynamics.flat_params import FlatLayout, by_layer
-from llama_c4.dynamics.hvp import DoubleBackward, FiniteDifferences
-from llama_c4.dynamics.hvp_backends import Hessian
+from llama_c4.dynamics.hvp import DoubleBackward, FiniteDifferences, Hessian
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.dynamics.recording import statistics
 from llama_c4.dynamics.recording.context import StatisticResult, UpdateContext
