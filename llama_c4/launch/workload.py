@@ -18,11 +18,10 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import merge_job_errors
 from llama_c4.config.world import read_rank_info
 from llama_c4.launch.job_arrays import JobArray, load_cluster
-from llama_c4.launch.settings.world_size import set_world_size
+from llama_c4.launch.settings.world_size import PlannedJob, set_world_size
 from llama_c4.launch.sweeps.cost_forecast import (
     BenchmarkLookup,
     Forecast,
-    ForecastRun,
     Throughputs,
     forecast_stage,
     parse_rates,
@@ -64,7 +63,7 @@ class Workload:
         restart_hint: Set if an edit of the code must not restart a run; see `list_refusals`.
     """
 
-    runs: Mapping[str, Sequence[ForecastRun]]
+    runs: Mapping[str, Sequence[PlannedJob]]
     outputs: Path
     max_runs: Mapping[str, int] = field(default_factory=dict)
     launcher: str | None = None
@@ -195,7 +194,7 @@ def _describe_structure(config: RunConfig) -> str:
     return repr({k: v for k, v in settings.items() if not isinstance(v, float) and not k.startswith(ignored)})
 
 
-def check_runs(runs: Sequence[ForecastRun], states: Sequence[RunState]) -> tuple[list[RunInputs | None], list[str]]:
+def check_runs(runs: Sequence[PlannedJob], states: Sequence[RunState]) -> tuple[list[RunInputs | None], list[str]]:
     """Call `check_inputs` for many runs. Runs with the same data settings share one open token cache.
 
     Returns:

@@ -26,6 +26,7 @@ from llama_c4.config.formatting import to_hydra_value
 from llama_c4.config.overrides.aliases import resolve_alias, translate_python_value
 from llama_c4.config.overrides.hints import explain_spaces, explain_syntax, explain_unassignable
 from llama_c4.config.validation.exclusive_keys import list_keys_to_unset
+from llama_c4.config.yaml_io import keep_as_typed
 
 SWEEP_PARAMS = "hydra.sweeper.params"
 _HYDRA_GROUP = re.compile(r"hydra/(launcher|sweeper|output|callbacks|env|(hydra_)?help|(hydra|job)_logging)")
@@ -81,6 +82,17 @@ class Override:
 
     def parse_value(self) -> Any:
         return coerce_value(self.key, self.parse().value())
+
+    def parse_as_typed(self) -> Any:
+        """Parse a value that another program gets as text, so that `0123` and `1.10` keep their spelling."""
+        return keep_as_typed(self.parse().value(), _split_dict(self.value))
+
+
+def split_override(text: str) -> Override:
+    """Split an argument into prefix, key and value, without validating it or resolving aliases."""
+    prefixed_key, _, value = text.partition("=")
+    key = prefixed_key.lstrip("+~")
+    return Override(text, key.strip(), value, prefix=prefixed_key.removesuffix(key))
 
 
 @lru_cache(maxsize=4096)  # the jobs of a sweep share most of their overrides
@@ -166,9 +178,8 @@ def _normalize(text: str, folders: Sequence[Path]) -> Override:
     """Split an argument into prefix, key and value, and translate the spellings that Hydra itself would reject."""
     if (escaped := text.encode("utf-8", "backslashreplace").decode()) != text:
         raise ConfigError(f"{escaped}: not valid UTF-8. Enter the value in UTF-8.")
-    prefixed_key, equals, value = text.partition("=")
-    key = prefixed_key.lstrip("+~")
-    prefix, key = prefixed_key.removesuffix(key), key.strip()
+    typed = split_override(text)
+    prefix, key, value, equals = typed.prefix, typed.key, typed.value, "=" in text
     if prefix == "~" and equals:
         raise ConfigError(f"{text}: a deletion takes no value. Use ~{key}.")
     # Check these here: Hydra would accept an empty key, and a carriage return inside a value that we have quoted.
@@ -236,3 +247,11 @@ def split_top_level(raw: str) -> Sequence[str]:
         elif not char.isspace():
             at_start = char in ",:"
     return [*parts, raw[start:]]
+
+
+def _split_dict(text: str) -> Any:
+    """Split an override's `{KEY:VALUE,…}` into nested dictionaries of unparsed values."""
+    if not (text := text.strip()).startswith("{"):
+        return text
+    items = (item.partition(":") for item in split_top_level(text[1:-1]))
+    return {key.strip(): _split_dict(value) for key, _, value in items}

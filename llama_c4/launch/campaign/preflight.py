@@ -18,13 +18,12 @@ from llama_c4.config.conf_files import split_config_dirs
 from llama_c4.config.errors import ConfigError, TrainingError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.legacy_presets import apply_legacy_presets
-from llama_c4.config.overrides.parser import read_overrides
+from llama_c4.config.overrides.parser import read_overrides, split_override
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import Job
 from llama_c4.launch.campaign.commands import OUTPUTS_DIR, describe_workload
 from llama_c4.launch.campaign.definition import find_definition
 from llama_c4.launch.campaign.resources import configure_campaign
-from llama_c4.launch.settings.launcher_config import parse_key
 from llama_c4.launch.slurm.limits import check_time_budget
 from llama_c4.launch.sweeps.cost_forecast import (
     Forecast,
@@ -79,7 +78,7 @@ def run_preflight(
     """
     campaign_files = [arg for arg in args if "=" not in arg and not arg.startswith("~")]
     overrides = [arg for arg in args if arg not in campaign_files]
-    keys = map(parse_key, split_config_dirs(overrides)[1])
+    keys = [split_override(text).key for text in split_config_dirs(overrides)[1]]
     # Next to run overrides, an argument that names no campaign is an override without its value, such as `optim.lr`.
     is_campaign = len(campaign_files) == 1 and (
         all(key.startswith(("hydra.", "hydra/", "launch.")) for key in keys)

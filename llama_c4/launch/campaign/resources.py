@@ -1,10 +1,9 @@
-"""Combine the file of a campaign (a sequence of sweeps) with the launcher's settings.
+"""Combine the resources in a campaign file with the launcher's settings.
 
 For training jobs, the sources from lowest to highest precedence are: the launcher's files, the campaign's `resources`,
-the stage's `resources`, the command line. Each source is read into a `Layer` (field → setting). Selection jobs, which
-only rank results, inherit the launcher's settings except the node, task, GPU, CPU, memory and time requests; the
-campaign's `select_resources` takes precedence. The merged settings are stored with the campaign, so `llama-c4 resume`
-does not need the launcher's files.
+the stage's `resources`, the command line. Selection jobs, which only rank results, inherit the launcher's settings
+except the node, task, GPU, CPU, memory and time requests; the campaign's `select_resources` takes precedence. The
+merged settings are stored with the campaign, so `llama-c4 resume` does not need the launcher's files.
 """
 
 from __future__ import annotations
@@ -17,6 +16,7 @@ from typing import Any, NamedTuple, cast
 from llama_c4.config.composition.hydra_compose import compose_hydra
 from llama_c4.config.conf_files import split_config_dirs
 from llama_c4.config.errors import ConfigError
+from llama_c4.config.overrides.parser import split_override
 from llama_c4.launch.campaign.candidates import CandidateRun, compose_candidates
 from llama_c4.launch.campaign.definition import add_overrides, find_and_load_definition
 from llama_c4.launch.campaign.driver import build_job_arrays
@@ -28,7 +28,7 @@ from llama_c4.launch.settings.command_launcher import (
     split_launcher_overrides,
     warn_about_directories,
 )
-from llama_c4.launch.settings.launcher_config import LAUNCHER_GROUP, LauncherSettings, parse_key, read_launcher
+from llama_c4.launch.settings.launcher_config import LAUNCHER_GROUP, LauncherSettings, read_launcher
 from llama_c4.launch.settings.resources import (
     ADDITIONAL_PARAMETERS,
     Layer,
@@ -44,18 +44,8 @@ from llama_c4.launch.settings.world_size import LAYOUT_FIELDS, assign_ranks, che
 from llama_c4.run.hydra.settings import is_job_setting
 
 TRAINING_ONLY = (
-    "gpu",
-    "gres",
-    "tres",
-    "cpus",
-    "mincpus",
-    "mem",
-    "time",
-    "exclusive",
-    "max_num_timeout",
-    "nodes",
-    "tasks",
-    "ntasks",
+    *("gpu", "gres", "tres", "cpus", "mincpus", "mem"),
+    *("time", "max_num_timeout", "exclusive", "nodes", "tasks", "ntasks"),
 )
 """Prefixes of the fields and the sbatch and srun options that selection jobs do not inherit."""
 
@@ -92,17 +82,16 @@ def configure_campaign(
     Raises:
         ConfigError: An override, the file or one of its runs is invalid.
     """
-    job_settings = [override for override in overrides if is_job_setting(parse_key(override))]
+    job_settings = [override for override in overrides if is_job_setting(split_override(override).key)]
     overrides, run_overrides = split_launcher_overrides(
         [text for text in overrides if text not in job_settings], launcher_flag
     )
     definition = add_overrides(find_and_load_definition(file, split_config_dirs(overrides)[0]), run_overrides)
     folder = folder or outputs / "campaigns" / definition.name
-    launcher_choice = [override for override in overrides if parse_key(override) == LAUNCHER_GROUP]
+    launcher_choice = [override for override in overrides if split_override(override).key == LAUNCHER_GROUP]
     job_settings += list_custom_groups(overrides)
-    compose_hydra(
-        [*split_config_dirs(overrides)[0], *launcher_choice, *job_settings]
-    )  # reports errors once, not per stage
+    # Report an invalid Hydra setting once, not per stage.
+    compose_hydra([*split_config_dirs(overrides)[0], *launcher_choice, *job_settings])
     candidates = compose_candidates(definition, folder, hydra_overrides=[*launcher_choice, *job_settings])
     config = compose_hydra([*next(iter(candidates.values()))[0].overrides, *launcher_choice, *job_settings])
     if default_launcher and not launcher_choice and config.hydra.runtime.choices[LAUNCHER_GROUP] == "basic":

@@ -10,12 +10,12 @@ from omegaconf.errors import OmegaConfBaseException
 
 from llama_c4.config.composition.hydra_compose import compose_command, compose_hydra, use_as_hydra_config
 from llama_c4.config.composition.hydra_node import UNSET_DIR
-from llama_c4.config.conf_files import LAUNCH_KEY, group_choices, is_config_dir_arg, split_config_dirs
+from llama_c4.config.conf_files import group_choices, is_config_dir_arg, split_config_dirs
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import get_fields
 from llama_c4.config.formatting import format_value
-from llama_c4.config.overrides.parser import read_overrides
+from llama_c4.config.overrides.parser import read_overrides, split_override
 from llama_c4.config.schema import RunConfig
 from llama_c4.launch.allocation import ANY_ARCHITECTURE
 from llama_c4.launch.job_arrays import CLUSTERS
@@ -23,10 +23,9 @@ from llama_c4.launch.settings.launcher_config import (
     LAUNCHER_GROUP,
     SelectedLauncher,
     is_launcher_setting,
-    parse_key,
     select_launcher,
 )
-from llama_c4.launch.settings.schema import LAUNCHER_PREFIX
+from llama_c4.launch.settings.schema import LAUNCH_PREFIX, LAUNCHER_PREFIX
 from llama_c4.log import get_logger
 
 logger = get_logger(__name__)
@@ -34,7 +33,7 @@ logger = get_logger(__name__)
 LAUNCHER_HINT = f"Use {LAUNCHER_GROUP}=submitit_slurm, {LAUNCHER_GROUP}=submitit_local or a custom launcher file"
 _ENV_SET_KEY = "hydra.job.env_set"
 _SUPPORTED_PREFIXES = (
-    *("hydra.launcher", f"{LAUNCH_KEY}.", "hydra.mode", "hydra.job.name", _ENV_SET_KEY, "hydra.job.env_copy"),
+    *("hydra.launcher", LAUNCH_PREFIX, "hydra.mode", "hydra.job.name", _ENV_SET_KEY, "hydra.job.env_copy"),
     *("hydra.runtime.", "hydra.overrides.", "hydra.run.", "hydra.sweep.", "hydra.job.config."),
     "hydra.job.override_dirname",
 )
@@ -56,7 +55,7 @@ def split_launcher_overrides(overrides: Sequence[str], launcher_flag: str | None
     launcher_overrides, other_overrides, errors = [], [], []
     custom_groups = list_custom_groups(overrides)
     for override in overrides:
-        key = parse_key(override)
+        key = split_override(override).key
         if (key == LAUNCHER_GROUP or override in custom_groups) and set(override) & set(",("):
             errors.append(f"{override}: expected one launcher.")
         elif (
@@ -76,7 +75,7 @@ def split_launcher_overrides(overrides: Sequence[str], launcher_flag: str | None
         raise ConfigError(*errors)
     if custom_groups:
         _reject_run_settings(split_config_dirs(overrides)[0], custom_groups)
-    if launcher_flag is not None and LAUNCHER_GROUP not in map(parse_key, launcher_overrides):
+    if launcher_flag is not None and all(split_override(text).key != LAUNCHER_GROUP for text in launcher_overrides):
         launcher_overrides.append(f"{LAUNCHER_GROUP}={launcher_flag}")
     return launcher_overrides, other_overrides
 
@@ -109,7 +108,9 @@ def _reject_run_settings(config_dirs: Sequence[str], choices: Sequence[str]) -> 
 
 def require_job_queue(name: str | None, overrides: Sequence[str], launcher_flag: str | None) -> str:
     """Return the launcher's name. Raises ConfigError if the launcher has no job queue or conflicts with `--on`."""
-    choice = next((override for override in reversed(overrides) if parse_key(override) == LAUNCHER_GROUP), None)
+    choice = next(
+        (override for override in reversed(overrides) if split_override(override).key == LAUNCHER_GROUP), None
+    )
     if name is None or name not in CLUSTERS:
         raise ConfigError(f"{choice or LAUNCHER_GROUP}: expected a launcher with a job queue. {LAUNCHER_HINT}.")
     if launcher_flag not in (None, name):

@@ -12,8 +12,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
-from hydra.core.override_parser.overrides_parser import OverridesParser
-from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
@@ -22,14 +20,14 @@ from llama_c4.config.composition.hydra_node import UNSET_DIR
 from llama_c4.config.conf_files import LAUNCH_KEY, WIDEN_KEY, conf_dir, split_config_dirs
 from llama_c4.config.dotted_keys import flatten_keys, get_dotted
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import get_fields
+from llama_c4.config.fields import Leaf, get_fields
 from llama_c4.config.formatting import format_value, reveal_confusable_characters
-from llama_c4.config.overrides.parser import quote_text, read_overrides, split_top_level
+from llama_c4.config.overrides.parser import Override, quote_text, read_overrides, split_override
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.yaml_io import keep_as_typed, read_as_text, read_tree
 from llama_c4.launch.job_arrays import CLUSTERS
 from llama_c4.launch.settings.resources import ADDITIONAL_PARAMETERS, Layer, build_resources, merge_layers, read_layer
-from llama_c4.launch.settings.schema import LAUNCH_FIELDS, LAUNCHER_PREFIX, LaunchConfig
+from llama_c4.launch.settings.schema import LAUNCH_FIELDS, LAUNCH_PREFIX, LAUNCHER_PREFIX, LaunchConfig
 
 LAUNCHER_GROUP = "hydra/launcher"
 _SUBMITIT_PLUGIN = "hydra_plugins.hydra_submitit_launcher.submitit_launcher"
@@ -101,15 +99,16 @@ def read_launcher(overrides: Sequence[str], jobs: Iterable[Sequence[str]] = ()) 
     return first
 
 
-def parse_key(override: str) -> str:
-    """Return an override's key without `+`, `++` or `~`."""
-    return override.partition("=")[0].lstrip("+~").strip()
-
-
 def is_launcher_setting(override: str) -> bool:
     """Check whether an override sets a launcher setting, as `hydra.launcher.*` or `launch.*`."""
-    key = parse_key(override)
-    return key.startswith((LAUNCHER_PREFIX, f"{LAUNCH_KEY}.")) and key != f"{LAUNCHER_PREFIX}_target_"
+    key = split_override(override).key
+    return key.startswith((LAUNCHER_PREFIX, LAUNCH_PREFIX)) and key != f"{LAUNCHER_PREFIX}_target_"
+
+
+def split_launch(overrides: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Split overrides into `launch.*` and the rest."""
+    launch = [text for text in overrides if split_override(text).key.startswith(LAUNCH_PREFIX)]
+    return launch, [text for text in overrides if text not in launch]
 
 
 def _compose_distinct(jobs: Sequence[Sequence[str]], launcher_overrides: Sequence[str]) -> Iterator[DictConfig]:
@@ -122,9 +121,9 @@ def _compose_distinct(jobs: Sequence[Sequence[str]], launcher_overrides: Sequenc
     seen = set[tuple[str, ...]]()
     for job in jobs:
         overrides = [  # `widen` only extends the sweep's grid, so it is not composed
-            override for override in job if not is_launcher_setting(override) and parse_key(override) != WIDEN_KEY
+            text for text in job if not is_launcher_setting(text) and split_override(text).key != WIDEN_KEY
         ]
-        choices, config = tuple(override for override in overrides if "." not in parse_key(override)), None
+        choices, config = tuple(override for override in overrides if "." not in split_override(override).key), None
         if choices not in may_vary:
             config = _compose_as_typed(overrides)
             settings = f"{OmegaConf.select(config, 'hydra.launcher')} {config.get(LAUNCH_KEY)} {launcher_overrides}"
@@ -167,22 +166,18 @@ def _read_config(config: DictConfig, overrides: Sequence[str], folders: Sequence
         )
     name = LAUNCHER_BY_TARGET.get(str(node.pop("_target_")))
     if name is None:  # a third-party plugin validates its own node
-        node, overrides = (
-            {},
-            [override for override in overrides if not parse_key(override).startswith(LAUNCHER_PREFIX)],
-        )
-    hydra_overrides, launch_overrides = (
-        _parse_overrides(overrides, prefix) for prefix in (LAUNCHER_PREFIX, f"{LAUNCH_KEY}.")
-    )
+        node = {}
+    hydra_overrides = {} if name is None else _nest_overrides(overrides, LAUNCHER_PREFIX)
+    launch_overrides = _nest_overrides(overrides, LAUNCH_PREFIX)
     node = _merge_nested(node, hydra_overrides)  # other settings may interpolate the overridden values
     resolved = _resolve(config, "hydra.launcher", node)
     launch_node = _resolve(config, LAUNCH_KEY, config.get(LAUNCH_KEY) or {})
     command_line_sources = [
         (LAUNCHER_PREFIX, _select_nested(resolved, hydra_overrides)),
-        (f"{LAUNCH_KEY}.", _resolve(config, LAUNCH_KEY, launch_overrides)),
+        (LAUNCH_PREFIX, _resolve(config, LAUNCH_KEY, launch_overrides)),
     ]
     resolved = {key: value for key, value in resolved.items() if value is not None}
-    sources = [(LAUNCHER_PREFIX, resolved), (f"{LAUNCH_KEY}.", launch_node), *command_line_sources]
+    sources = [(LAUNCHER_PREFIX, resolved), (LAUNCH_PREFIX, launch_node), *command_line_sources]
     if name is None or name not in CLUSTERS:
         all_settings = {f"{prefix}{key}": value for prefix, settings in sources for key, value in settings.items()}
         reason = (
@@ -233,42 +228,42 @@ def _find_built_in(choice: str | None, folders: Sequence[Path], visited: tuple[s
     return {}
 
 
-def _parse_overrides(overrides: Sequence[str], prefix: str) -> dict[str, Any]:
-    """Parse the overrides whose keys start with `prefix` into nested settings."""
+def _nest_overrides(overrides: Sequence[str], prefix: str) -> dict[str, Any]:
+    """Convert the overrides whose keys start with `prefix` to nested settings."""
     settings: dict[str, Any] = {}
-    for override in overrides:
-        if (key := parse_key(override)).startswith(prefix):
-            value = _parse_value(override, key.removeprefix(prefix))
-            for part in reversed(key.removeprefix(prefix).split(".")):
+    for override in map(split_override, overrides):
+        if override.key.startswith(prefix):
+            name = override.key.removeprefix(prefix)
+            value = _read_value(override, LAUNCH_FIELDS.get(name))
+            for part in reversed(name.split(".")):
                 value = {part: value}
             settings = _merge_nested(settings, value)
     return settings
 
 
-def _parse_value(override: str, name: str) -> Any:
-    """Parse the value of an override. Deleting a setting with `~` sets it to null."""
-    key = parse_key(override)
-    if "=" not in override and not override.startswith("~"):
-        raise ConfigError(f"{override}: expected {key}=VALUE.")
-    text = "null" if override.startswith("~") or override.partition("=")[2] == "None" else override.partition("=")[2]
-    hint = f"To pass it as text, quote it twice: {key}='\"{reveal_confusable_characters(text)}\"'"
-    if name in LAUNCH_FIELDS and LAUNCH_FIELDS[name].is_text:
-        text = quote_text(text, lists=LAUNCH_FIELDS[name].is_list)
+def _read_value(override: Override, field: Leaf | None) -> Any:
+    """Read the one value of a launcher override. Deleting a setting with `~` sets it to null."""
+    text, key, value = override.text, override.key, override.value
+    if text.startswith("~") or value == "None":
+        return None
+    if "=" not in text:
+        raise ConfigError(f"{text}: expected {key}=VALUE.")
+    hint = f"To pass it as text, quote it twice: {key}='\"{reveal_confusable_characters(value)}\"'"
+    # The key may name an sbatch option or an environment variable, which need not fit Hydra's grammar.
+    quoted = Override(text, "value", quote_text(value, lists=field.is_list) if field and field.is_text else value)
     try:
-        parsed = OverridesParser.create().parse_overrides([f"value={text}"])[0]
-    except (HydraException, ValueError, RecursionError) as error:
-        raise ConfigError(f"{reveal_confusable_characters(override)}: cannot parse the value. {hint}") from error
-    if parsed.is_sweep_override():
-        raise ConfigError(f"{override}: has several values, but all jobs get the same resources. {hint}")
-    return keep_as_typed(parsed.value(), _split_dict(text))
+        if not quoted.is_sweep:
+            return quoted.parse_as_typed()
+    except ConfigError as error:
+        if isinstance(cause := error.__cause__, OmegaConfBaseException):
+            raise _explain_interpolation(key + (cause.full_key or "").removeprefix("value"), cause) from error
+        raise ConfigError(f"{reveal_confusable_characters(text)}: cannot parse the value. {hint}") from error
+    raise ConfigError(f"{text}: has several values, but all jobs get the same resources. {hint}")
 
 
-def _split_dict(text: str) -> Any:
-    """Split an override's `{KEY:VALUE,…}` into nested dictionaries of unparsed values."""
-    if not (text := text.strip()).startswith("{"):
-        return text
-    items = (item.partition(":") for item in split_top_level(text[1:-1]))
-    return {key.strip(): _split_dict(value) for key, _, value in items}
+def _explain_interpolation(key: str, error: OmegaConfBaseException) -> ConfigError:
+    hint = "Set it on the command line; write a shell variable as $NAME"
+    return ConfigError(f"{key}: {str(error).splitlines()[0]}. {hint}.")
 
 
 def _merge_nested(base: Any, update: Any) -> Any:
@@ -299,8 +294,7 @@ def _resolve(config: DictConfig, key: str, settings: Any) -> dict[str, Any]:
         with use_as_hydra_config(config):
             resolved = cast("dict[str, Any]", OmegaConf.to_container(node, resolve=True, throw_on_missing=True))
     except OmegaConfBaseException as error:
-        hint = "Set it on the command line; write a shell variable as $NAME"
-        raise ConfigError(f"{error.full_key or key}: {str(error).splitlines()[0]}. {hint}.") from error
+        raise _explain_interpolation(error.full_key or key, error) from error
     folder = resolved.get("submitit_folder")
     if folder and isinstance(folder, str):
         unresolved_folder = cast("dict[str, Any]", OmegaConf.to_container(node))["submitit_folder"]

@@ -2,7 +2,6 @@
 
 Each source (a file, a campaign stage, the command line) is read into a *layer*, which maps the fields of `LaunchConfig`
 to values and remembers how the user wrote them. Values are validated after merging, so an override can correct a file.
-`backend` is the launcher's name: `slurm`, `local` or `debug`.
 """
 
 from __future__ import annotations
@@ -26,35 +25,22 @@ from llama_c4.launch.settings.schema import (
     LAUNCHER_PREFIX,
     TOTAL_GPUS,
     LaunchConfig,
+    get_tags,
     load_resources,
     split_gres,
 )
 from llama_c4.launch.slurm.sbatch import FLAGS, OPTION_FIELDS, explain_rejection
 
-ALIASES = {
-    "timeout_min": "time",
-    "gpus_per_node": "gpus",
-    "cpus_per_task": "cpus",
-    "mem_gb": "mem",
-    "array_parallelism": "parallel",
-    "signal_delay_s": "signal_seconds",
-}
-"""Key of hydra-submitit-launcher → field of `LaunchConfig`, where they differ. Every source accepts both names."""
+ALIASES = {alias: field for field, alias in get_tags("alias").items()}
+"""Key of hydra-submitit-launcher → field of `LaunchConfig`, where they differ."""
 ADDITIONAL_PARAMETERS = "additional_parameters"
 """The field for extra sbatch options. A layer holds each option separately, as `additional_parameters.OPTION`."""
-GPU_FIELDS = ("gpus", "gpus_per_task", "gres", TOTAL_GPUS)
-MEMORY_FIELDS = ("mem", "mem_per_cpu", "mem_per_gpu")
-CPU_FIELDS = ("cpus", "cpus_per_gpu")
+_REQUESTS = get_tags("requests") | {TOTAL_GPUS: "gpus"}
+GPU_FIELDS, MEMORY_FIELDS, CPU_FIELDS = (
+    [field for field in _REQUESTS if _REQUESTS[field] == kind] for kind in ("gpus", "memory", "cpus")
+)
 _BOOLEANS = {"yes": True, "on": True, "no": False, "off": False}
-_EXPECTED_FORMATS = {
-    "timeout_min": "a whole number of minutes, such as 720",
-    "time": "a time such as 90 (minutes), 12:00:00 or 1-12:00:00",
-    "mem_gb": "a number of gigabytes, such as 32",
-    **dict.fromkeys(MEMORY_FIELDS, "a size such as 16G"),
-    **dict.fromkeys(("gpus", "gpus_per_task"), "a number of GPUs, on SLURM optionally with a type, such as a100:1"),
-    **dict.fromkeys(("setup", "srun_args"), "a list of strings in brackets"),
-    ADDITIONAL_PARAMETERS: "sbatch options with their values, such as {mail-type:END}",
-}
+_EXPECTED_FORMATS = get_tags("expected")
 
 
 class Setting(NamedTuple):
@@ -77,7 +63,7 @@ Layer = dict[str, Setting]
 
 @cache
 def read_defaults(launcher: str) -> Mapping[str, Any]:
-    """Return the fields that a backend supports, with their defaults."""
+    """Return the fields that a launcher supports, with their defaults."""
     return read_tree(conf_dir() / LAUNCH_KEY / f"{launcher}.yaml")
 
 
@@ -173,10 +159,10 @@ def dump_layer(layer: Layer) -> dict[str, Any]:
 
 
 def build_resources(launcher: str, layer: Layer, *, portable: bool = False) -> LaunchConfig:
-    """Validate settings and fill in the backend's defaults.
+    """Validate settings and fill in the launcher's defaults.
 
     Args:
-        portable: Accept settings of other backends, which a campaign file may contain.
+        portable: Accept settings of other launchers, which a campaign file may contain.
     Raises:
         ConfigError: With one message per invalid setting.
     """
@@ -201,7 +187,7 @@ def build_resources(launcher: str, layer: Layer, *, portable: bool = False) -> L
 
 
 def read_resources(launcher: str, settings: Mapping[str, Any], *, key: str) -> LaunchConfig:
-    """Validate the resources that a campaign (a sequence of sweeps) stores under `key`. Raises ConfigError."""
+    """Validate the resources that a campaign stores under `key`. Raises ConfigError."""
     resources = build_resources(launcher, read_layer(launcher, settings, f"{key}."), portable=True)
     # The stored values were merged from several sources, so errors must not attribute them to `key`.
     resources.sources.clear()
@@ -209,8 +195,8 @@ def read_resources(launcher: str, settings: Mapping[str, Any], *, key: str) -> L
 
 
 def check_keys(launcher: str, layer: Layer, *, portable: bool = False) -> dict[str, str]:
-    """Return field → error for unknown settings and, unless `portable`, settings that the backend does not support."""
-    submitit_names = {field: name for name, field in ALIASES.items()}
+    """Return field → error for unknown settings and, unless `portable`, settings that the launcher does not support."""
+    submitit_names = get_tags("alias")
     supported = [submitit_names.get(field, field) for field in read_defaults(launcher)]
     errors = {}
     for field, setting in layer.items():

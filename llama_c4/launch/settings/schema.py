@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from functools import cache
 from typing import Annotated, Any, Literal
 
@@ -13,16 +13,44 @@ from pydantic import Field, TypeAdapter
 from llama_c4.config.conf_files import LAUNCH_KEY
 from llama_c4.config.fields import list_leaves
 from llama_c4.config.formatting import format_value
-from llama_c4.config.schema import frozen, observation
-from llama_c4.log import get_logger
+from llama_c4.config.schema import frozen
 
-logger = get_logger(__name__)
-
-LAUNCHER_PREFIX = "hydra.launcher."
-MEMORY_PATTERN = r"^[0-9]+[KMGT]?$"
+LAUNCHER_PREFIX, LAUNCH_PREFIX = "hydra.launcher.", f"{LAUNCH_KEY}."
 TOTAL_GPUS, TOTAL_TASKS = "additional_parameters.gpus", "additional_parameters.ntasks"
 """The sbatch options that count GPUs and tasks per job instead of per node."""
 Gpus = Annotated[int, Field(ge=0)] | Annotated[str, Field(pattern=r"^[\w.+-]+:[1-9][0-9]{0,5}$")]
+_GPU_FORMAT = "a number of GPUs, on SLURM optionally with a type, such as a100:1"
+_LIST_FORMAT = "a list of strings in brackets"
+_MEMORY: dict[str, Any] = {"requests": "memory", "expected": "a size such as 16G", "pattern": r"^[0-9]+[KMGT]?$"}
+
+
+def setting(
+    *,
+    sbatch: str | None = None,
+    alias: str | None = None,
+    requests: Literal["gpus", "cpus", "memory", "other"] | None = None,
+    is_site_name: bool = False,
+    expected: str | None = None,
+    **bounds: Any,
+) -> Any:
+    """Declare a launcher setting.
+
+    Args:
+        sbatch: The long name of the sbatch option that gets the value.
+        alias: The setting's key in hydra-submitit-launcher, if it differs. Every source accepts both names.
+        requests: What the setting requires of a node. The settings for GPUs, CPUs or memory replace each other.
+        is_site_name: Whether the site defines the valid values, so that sbatch may reject a value as unknown.
+        expected: The valid values for error messages, if the type does not describe them well.
+        bounds: Pydantic's constraints and `default`.
+    """
+    tags: dict[str, Any] = {
+        "sbatch": sbatch,
+        "alias": alias,
+        "requests": requests,
+        "is_site_name": is_site_name,
+        "expected": expected,
+    }
+    return Field(json_schema_extra=tags, **bounds)
 
 
 @frozen
@@ -30,68 +58,74 @@ class LaunchConfig:
     """The resources and launcher options of a job. They are not part of a run's config or config hash.
 
     `conf/launch/NAME.yaml` lists the settings that the launcher NAME supports; the others are null for that launcher.
-    `observation()` declares a field that does not affect training results; its arguments are pydantic constraints.
     """
 
-    account: str | None = observation(min_length=1)
-    partition: str | None = observation(min_length=1)
-    qos: str | None = observation(min_length=1)
-    constraint: str | None = observation(min_length=1)
+    account: str | None = setting(sbatch="account", is_site_name=True, min_length=1)
+    partition: str | None = setting(sbatch="partition", is_site_name=True, min_length=1)
+    qos: str | None = setting(sbatch="qos", is_site_name=True, min_length=1)
+    constraint: str | None = setting(sbatch="constraint", is_site_name=True, requests="other", min_length=1)
     """Required node features, in sbatch's syntax."""
-    gpus: Gpus | None = observation()
+    gpus: Gpus | None = setting(sbatch="gpus-per-node", alias="gpus_per_node", requests="gpus", expected=_GPU_FORMAT)
     """GPUs per node, as COUNT or TYPE:COUNT. A training job has one rank per GPU."""
-    cpus: int | None = observation(gt=0)
+    cpus: int | None = setting(sbatch="cpus-per-task", alias="cpus_per_task", requests="cpus", gt=0)
     """CPU cores per task; null requests the share of a node's cores that matches the task's GPUs."""
-    mem: str | None = observation(pattern=MEMORY_PATTERN)
+    mem: str | None = setting(sbatch="mem", alias="mem_gb", **_MEMORY)
     """Memory per node; a number without a unit is in MiB."""
-    time: str | None = observation(pattern=r"^([0-9]+-)?[0-9]+(:[0-9]+){0,2}$")
+    time: str | None = setting(
+        sbatch="time",
+        alias="timeout_min",
+        expected="a time such as 90 (minutes), 12:00:00 or 1-12:00:00",
+        pattern=r"^([0-9]+-)?[0-9]+(:[0-9]+){0,2}$",
+    )
     """Time limit per attempt: MINUTES, HOURS:MINUTES:SECONDS or DAYS-HOURS; 0 means no limit."""
-    signal_seconds: int | None = observation(gt=0)
+    signal_seconds: int | None = setting(alias="signal_delay_s", gt=0)
     """Seconds before the time limit at which a job is signalled to save a checkpoint and requeue itself."""
-    restarts: int | None = observation(ge=0)
+    restarts: int | None = setting(ge=0)
     """Maximum number of requeues after a preemption or at the time limit."""
-    parallel: int | None = observation(gt=0)
-    """Maximum number of concurrent jobs per stage."""
-    max_array_size: int | None = observation(gt=0)
-    """Maximum number of tasks per job array; null uses the scheduler's limit."""
-    slots: int | None = observation(gt=0)
+    parallel: int | None = setting(alias="array_parallelism", gt=0)
+    """Maximum number of concurrent jobs of a sweep or of a campaign's stage."""
+    max_array_size: int | None = setting(gt=0)
+    """Maximum number of tasks per SLURM array; null uses the scheduler's limit."""
+    slots: int | None = setting(gt=0)
     """Maximum number of concurrent jobs on this machine."""
-    python: str | None = observation(min_length=1)
+    python: str | None = setting(min_length=1)
     """The jobs' Python interpreter, which may use the variables in `environment`; null uses the current one."""
-    setup: tuple[str, ...] | None = observation()
+    setup: tuple[str, ...] | None = setting(expected=_LIST_FORMAT)
     """Bash commands to run at the start of a job."""
-    environment: dict[str, dict[str, str | int]] | None = observation()
+    environment: dict[str, dict[str, str | int]] | None = setting()
     """Architecture (the output of `uname -m`, or `any`) → environment variables of the jobs on it."""
-    code_change: Literal["tell", "refuse"] | None = observation()
+    code_change: Literal["tell", "refuse"] | None = setting()
     """Action if the source code changed after submission: log a message (`tell`) or fail the job (`refuse`)."""
-    detach: bool | None = observation()
+    detach: bool | None = setting()
     """Exit after submitting a sweep instead of waiting for its jobs."""
-    exclude: str | None = observation(min_length=1)
-    gres: str | None = observation(min_length=1)
-    gpus_per_task: Gpus | None = observation()
-    cpus_per_gpu: int | None = observation(gt=0)
-    mem_per_cpu: str | None = observation(pattern=MEMORY_PATTERN)
-    mem_per_gpu: str | None = observation(pattern=MEMORY_PATTERN)
-    nodes: int | None = observation(default=1, gt=0)
-    tasks_per_node: int | None = observation(default=1, gt=0)
+    exclude: str | None = setting(sbatch="exclude", is_site_name=True, min_length=1)
+    gres: str | None = setting(sbatch="gres", is_site_name=True, requests="gpus", min_length=1)
+    gpus_per_task: Gpus | None = setting(sbatch="gpus-per-task", requests="gpus", expected=_GPU_FORMAT)
+    cpus_per_gpu: int | None = setting(sbatch="cpus-per-gpu", requests="cpus", gt=0)
+    mem_per_cpu: str | None = setting(sbatch="mem-per-cpu", **_MEMORY)
+    mem_per_gpu: str | None = setting(sbatch="mem-per-gpu", **_MEMORY)
+    nodes: int | None = setting(sbatch="nodes", default=1, gt=0)
+    tasks_per_node: int | None = setting(sbatch="ntasks-per-node", default=1, gt=0)
     """Processes per node. For a training job with GPUs, `assign_ranks` replaces 1 with the number of GPUs per node."""
-    max_num_timeout: int | None = observation(ge=0)
+    max_num_timeout: int | None = setting(ge=0)
     """Maximum number of requeues at the time limit. Unlike `restarts`, it does not count preemptions."""
-    name: str | None = observation(min_length=1)
+    name: str | None = setting(min_length=1)
     """Prefix of the job name; null uses the name of the sweep's folder."""
-    comment: str | None = observation(min_length=1)
-    submitit_folder: str | None = observation(min_length=1)
+    comment: str | None = setting(sbatch="comment", min_length=1)
+    submitit_folder: str | None = setting(min_length=1)
     """Folder of the batch scripts and SLURM's output, relative to the sweep's folder; null uses `jobs`."""
-    stderr_to_stdout: bool | None = observation(default=False)
-    use_srun: bool | None = observation(default=True)
-    srun_args: tuple[str, ...] | None = observation()
-    additional_parameters: dict[str, str | int | bool] | None = observation()
+    stderr_to_stdout: bool | None = setting(default=False)
+    use_srun: bool | None = setting(default=True)
+    srun_args: tuple[str, ...] | None = setting(expected=_LIST_FORMAT)
+    additional_parameters: dict[str, str | int | bool] | None = setting(
+        expected="sbatch options with their values, such as {mail-type:END}"
+    )
     """Additional sbatch options by their long names."""
-    timeout_min: float | None = observation(ge=0)
+    timeout_min: float | None = setting(expected="a whole number of minutes, such as 720", ge=0)
     """Minutes after which a local job saves a checkpoint and stops; 0 means no limit. SLURM jobs use `time`."""
-    mem_gb: float | None = observation(ge=0)
+    mem_gb: float | None = setting(expected="a number of gigabytes, such as 32", ge=0)
     """Memory of a local job in GiB, which limits the number of concurrent jobs. SLURM jobs use `mem`."""
-    sources: dict[str, str] = observation(default_factory=dict)
+    sources: dict[str, str] = Field(default_factory=dict)
     """Field → `KEY=VALUE` as the user wrote it, for messages. Not a setting."""
 
     @property
@@ -151,6 +185,12 @@ class LaunchConfig:
 LAUNCH_FIELDS = {leaf.key: leaf for leaf in list_leaves(LaunchConfig, "") if leaf.key != "sources"}
 
 
+def get_tags(tag: str) -> dict[str, Any]:
+    """Return field → value of one argument of `setting`, for the fields that declare it."""
+    extras: dict[str, Any] = {field: leaf.info.json_schema_extra for field, leaf in LAUNCH_FIELDS.items()}
+    return {field: extra[tag] for field, extra in extras.items() if extra[tag]}
+
+
 def load_resources(record: Mapping[str, Any]) -> LaunchConfig:
     """Build resources from plain values; missing fields are unset. Raises pydantic's ValidationError."""
     unset = {field: None for field, leaf in LAUNCH_FIELDS.items() if leaf.info.is_required()}
@@ -172,17 +212,3 @@ def split_gres(gres: str) -> tuple[list[str], str]:
         else:
             others.append(entry)
     return gpus, ",".join(others)
-
-
-def split_launch(overrides: Sequence[str]) -> tuple[list[str], list[str]]:
-    """Split overrides into `launch.*` and the rest."""
-    launch = [override for override in overrides if override.lstrip("+~").startswith(f"{LAUNCH_KEY}.")]
-    return launch, [override for override in overrides if override not in launch]
-
-
-def warn_about_idle_gpus(launch: LaunchConfig) -> None:
-    """Warn if jobs that run in one process, such as analyses and evaluations, reserve several GPUs."""
-    if (launch.num_gpus or 0) > 1:
-        logger.warning(
-            f"{launch.describe_allocation()}: a job uses only 1 of these GPUs. Set {LAUNCHER_PREFIX}gpus_per_node=1."
-        )

@@ -20,8 +20,8 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.rules import check_rules
 from llama_c4.config.world import assume_world_size, read_rank_info
 from llama_c4.launch.allocation import list_visible_gpus
-from llama_c4.launch.settings.schema import LAUNCHER_PREFIX, TOTAL_GPUS, TOTAL_TASKS, LaunchConfig, warn_about_idle_gpus
-from llama_c4.launch.slurm.environment import adopt_gpu_variables
+from llama_c4.launch.settings.schema import LAUNCHER_PREFIX, TOTAL_GPUS, TOTAL_TASKS, LaunchConfig
+from llama_c4.launch.slurm.sbatch import adopt_gpu_variables
 from llama_c4.log import get_logger
 
 logger = get_logger(__name__)
@@ -33,12 +33,14 @@ MAX_RANKS = 1024
 
 
 class PlannedJob(Protocol):
-    """A run that could be submitted: its config and the overrides that compose it."""
+    """A run that could be submitted: its config, the overrides that compose it, and its label."""
 
     @property
     def config(self) -> RunConfig: ...
     @property
     def overrides(self) -> Sequence[str]: ...
+    @property
+    def label(self) -> str: ...
 
 
 def assign_ranks(launcher: str, resources: LaunchConfig, jobs: Sequence[PlannedJob]) -> LaunchConfig:
@@ -57,7 +59,7 @@ def assign_ranks(launcher: str, resources: LaunchConfig, jobs: Sequence[PlannedJ
         num_ranks = max(resources.num_tasks, *(job.config.runtime.processes for job in gpu_jobs))
         if num_ranks > 1:
             source = f"{num_ranks} ranks with one GPU each"
-            resources = _replace(resources, gpus=num_ranks, sources=resources.sources | {"gpus": source})
+            resources = dataclasses.replace(resources, gpus=num_ranks, sources=resources.sources | {"gpus": source})
     requested = resources
     if launcher == "slurm":
         resources = adopt_gpu_variables(resources, os.environ)
@@ -93,7 +95,9 @@ def check_single_task(resources: LaunchConfig, jobs_name: str) -> None:
         if (count or 1) > 1
     ]:
         raise ConfigError(*errors)
-    warn_about_idle_gpus(resources)
+    if (resources.num_gpus or 0) > 1:
+        hint = f"Set {LAUNCHER_PREFIX}gpus_per_node=1"
+        logger.warning(f"{resources.describe_allocation()}: a job uses only 1 of these GPUs. {hint}.")
 
 
 def check_single_submitter(what: str) -> None:
@@ -167,20 +171,15 @@ def _split_into_tasks(resources: LaunchConfig, world_size: int) -> LaunchConfig:
         # SLURM would hide the node's other GPUs from each task, but NCCL's peer-to-peer transport needs them.
         changes |= {"gpus_per_task": None, "gpus": _set_count(resources.gpus_per_task, tasks_per_node)}
     elif resources.nodes != 1 and resources.num_gpus and list(resources.gpu_specs) == [TOTAL_GPUS]:
-        changes["gpus"] = _set_count(
-            resources.gpu_specs[TOTAL_GPUS], tasks_per_node
-        )  # or SLURM may split them unevenly
+        # Otherwise SLURM may split the GPUs unevenly.
+        changes["gpus"] = _set_count(resources.gpu_specs[TOTAL_GPUS], tasks_per_node)
     unchanged = [
         field for field in resources.sources if field not in changes or changes[field] == getattr(resources, field)
     ]
-    return _replace(resources, **changes, sources={field: resources.sources[field] for field in unchanged})
+    return dataclasses.replace(resources, **changes, sources={field: resources.sources[field] for field in unchanged})
 
 
 def _set_count(gpus: int | str, count: int) -> int | str:
     """Replace the count in `[TYPE:]COUNT`."""
     gpu_type = str(gpus).rpartition(":")[0]
     return f"{gpu_type}:{count}" if gpu_type else count
-
-
-def _replace(resources: LaunchConfig, **changes: Any) -> LaunchConfig:
-    return dataclasses.replace(resources, **changes)

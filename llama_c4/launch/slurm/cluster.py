@@ -50,8 +50,8 @@ from llama_c4.launch.paths import (
     read_record,
 )
 from llama_c4.launch.slurm import limits, scheduler
-from llama_c4.launch.slurm.environment import read_target_cluster
 from llama_c4.launch.slurm.job_states import Observation, resolve_status
+from llama_c4.launch.slurm.sbatch import read_target_cluster
 from llama_c4.launch.slurm.scheduler import QueueEntry, SchedulerError
 from llama_c4.log import get_logger
 from llama_c4.runtime.code_version import compute_source_sha256

@@ -1,6 +1,7 @@
-"""Check before submission whether SLURM would reject a job or keep it pending forever, and how many jobs fit.
+"""Fit a job's request to the cluster before submitting it.
 
-Give a SLURM job that requests GPUs but no CPUs a proportional share of a node's cores.
+Finds out whether SLURM would reject the job or keep it pending forever, how many jobs the submit limits admit, and
+which share of a node's cores goes with the job's GPUs.
 """
 
 from __future__ import annotations
@@ -14,10 +15,9 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from llama_c4.config.formatting import format_count
 from llama_c4.launch.job_arrays import JobArray
-from llama_c4.launch.settings.schema import LAUNCHER_PREFIX, LaunchConfig
+from llama_c4.launch.settings.schema import LAUNCHER_PREFIX, LaunchConfig, get_tags
 from llama_c4.launch.slurm import scheduler
-from llama_c4.launch.slurm.environment import GPU_VARIABLES, build_sbatch_environment, read_target_cluster
-from llama_c4.launch.slurm.sbatch import build_arguments
+from llama_c4.launch.slurm.sbatch import GPU_VARIABLES, build_arguments, build_sbatch_environment, read_target_cluster
 from llama_c4.log import get_logger
 
 logger = get_logger(__name__)
@@ -39,20 +39,9 @@ USER_SUBMIT_LIMITS = ("QOSMaxSubmitJobPerUserLimit", "AssocMaxSubmitJobLimit")
 SUBMIT_LIMITS = (*USER_SUBMIT_LIMITS, "MaxSubmitJobsPerAccount", "QOSGrpSubmitJobsLimit", "AssocGrpSubmitJobsLimit")
 """SLURM's reason codes for too many pending and running jobs, of one user or of a group. Each array task counts."""
 
-NODE_REQUIREMENTS = (
-    "cpus",
-    "gpus",
-    "mem",
-    "constraint",
-    "gres",
-    "gpus_per_task",
-    "cpus_per_gpu",
-    "mem_per_cpu",
-    "mem_per_gpu",
-)
-"""Settings that a node must satisfy."""
-SITE_SPECIFIC_SETTINGS = ("account", "partition", "qos", "constraint", "gres", "exclude")
-"""Settings whose values are names defined by the site."""
+_GPU_GRES_PATTERN = re.compile(r"(?:^|,)gpu(?::[^:,(]+)?:(\d+)")
+"""Matches the GPU counts in a node's `Gres`, such as `gpu:a100:4(S:0-1),nvme:1`."""
+_SITE_DEFAULT = "DefCpuPerGPU"
 
 
 def check_arrays(arrays: Sequence[JobArray]) -> list[str]:
@@ -122,7 +111,7 @@ def _check_resources(array_names: str, resources: LaunchConfig) -> Iterator[str]
         fitting = {node["NodeName"] for node, row in nodes if is_node_error and _fits_on_node(node, row, requested)}
         if len(fitting) < (requested.nodes or 1):
             is_name_error = re.search("invalid|account|partition|qos", rejection, re.IGNORECASE)
-            keys = NODE_REQUIREMENTS if is_node_error else SITE_SPECIFIC_SETTINGS if is_name_error else ()
+            keys = get_tags("requests") if is_node_error else get_tags("is_site_name") if is_name_error else ()
             settings = ", ".join(requested.describe(key) for key in keys if getattr(requested, key))
             hint = f"no node has {settings}, so request less" if is_node_error else f"change or remove {settings}"
             hint = f"; {hint}" if settings else ""
@@ -207,11 +196,6 @@ def parse_time_limit(text: str) -> float:
     units = (3600, 60, 1)[: len(fields)] if match[1] else _SECONDS_PER_FIELD[len(fields)]
     seconds = int(match[1] or 0) * 86_400 + sum(field * unit for field, unit in zip(fields, units, strict=True))
     return seconds or math.inf
-
-
-_GPU_GRES_PATTERN = re.compile(r"(?:^|,)gpu(?::[^:,(]+)?:(\d+)")
-"""Matches the GPU counts in a node's `Gres`, such as `gpu:a100:4(S:0-1),nvme:1`."""
-_SITE_DEFAULT = "DefCpuPerGPU"
 
 
 def add_cpu_share(resources: LaunchConfig, environ: Mapping[str, str], cluster: str | None) -> LaunchConfig:

@@ -14,7 +14,6 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from llama_c4.config.errors import TrainingError
-from llama_c4.launch.slurm.environment import build_client_environment
 
 TIMEOUT_SECONDS = 60.0
 MAX_ATTEMPTS = 3  # for `release` and `cancel`; the other commands are not retried here
@@ -38,6 +37,10 @@ PREEMPTED = "PREEMPTED"
 """In squeue, the final state of a job that is not requeued. A requeued job becomes PENDING immediately."""
 RUNNING_STATES = ("RUNNING", "COMPLETING", "CONFIGURING", "SIGNALING", "STAGE_OUT", "RESIZING")
 HELD_REASON = "JobHeldUser"
+FILTER_PREFIXES = ("SQUEUE_", "SACCT_", "SCONTROL_", "SCANCEL_", "SLURM_CLUSTERS", "SLURM_TIME_FORMAT")
+"""Prefixes of the variables that change a command's job selection or output format."""
+WIDENING_SUFFIXES = ("_ALL", "_FEDERATION")
+"""Suffixes of the filter variables that are kept, because they can only make a command list more jobs."""
 
 
 class SchedulerError(TrainingError):
@@ -199,7 +202,12 @@ def _run_command(
 ) -> str:
     cluster_option = [] if cluster is None else [f"--clusters={cluster}"]
     command = [args[0], *cluster_option, *args[1:]]
-    environ = build_client_environment(os.environ) if environ is None else environ
+    if environ is None:  # without display filters: a job that squeue hides counts as gone, and would be submitted again
+        environ = {
+            name: value
+            for name, value in os.environ.items()
+            if not name.startswith(FILTER_PREFIXES) or name.endswith(WIDENING_SUFFIXES)
+        }
     for attempt in range(attempts):
         if attempt:
             time.sleep(PAUSE_SECONDS)

@@ -20,10 +20,9 @@ from llama_c4.launch.entry import slurm_job
 from llama_c4.launch.manifest import Submission
 from llama_c4.launch.paths import jobs_folder, locate_submitit_folder
 from llama_c4.launch.settings.schema import LaunchConfig
-from llama_c4.launch.slurm.environment import build_sbatch_environment
 from llama_c4.launch.slurm.limits import add_cpu_share
 from llama_c4.launch.slurm.requeue import REQUEST_VARIABLE, build_script_lines
-from llama_c4.launch.slurm.sbatch import build_options
+from llama_c4.launch.slurm.sbatch import build_options, build_sbatch_environment
 from llama_c4.launch.slurm.scheduler import SchedulerError
 from llama_c4.runtime.process_state import override_environment
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
-from typing import Literal, Protocol
+from typing import Literal
 
 from llama_c4.config import formatting
 from llama_c4.config.errors import CheckpointError, ConfigError
@@ -39,18 +39,6 @@ BenchmarkLookup = Callable[[RunConfig], float | None]
 def skip_benchmark_lookup(config: RunConfig) -> float | None:
     """Return None. Use this for jobs on another machine, to which local benchmarks do not apply."""
     return None
-
-
-class ForecastRun(Protocol):
-    """A run that could be submitted: its config, the overrides that compose it, and its label."""
-
-    @property
-    def config(self) -> RunConfig: ...
-
-    @property
-    def overrides(self) -> Sequence[str]: ...
-    @property
-    def label(self) -> str: ...
 
 
 @dataclass(frozen=True, kw_only=True)

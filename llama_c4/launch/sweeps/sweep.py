@@ -26,8 +26,8 @@ from llama_c4.launch.job_arrays import TRAIN_CALL, JobArray
 from llama_c4.launch.search.search import Search
 from llama_c4.launch.search.search_space import plan_examples, read_search_space
 from llama_c4.launch.search.sweeper import BASIC_SWEEPER, check_same_sweeper, check_sweeper
-from llama_c4.launch.settings.launcher_config import select_launcher
-from llama_c4.launch.settings.schema import LaunchConfig, split_launch
+from llama_c4.launch.settings.launcher_config import select_launcher, split_launch
+from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.settings.world_size import assign_ranks, check_single_submitter
 from llama_c4.launch.sweeps.cluster_sweep import run_cluster_sweep
 from llama_c4.launch.sweeps.cost_forecast import format_forecast

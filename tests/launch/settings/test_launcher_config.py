@@ -17,7 +17,8 @@ from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.settings.command_launcher import select_work_launcher, split_launcher_overrides
 from llama_c4.launch.settings.launcher_config import select_launcher
 from llama_c4.launch.settings.resources import ALIASES, build_resources, dump_layer, merge_layers, read_layer
-from llama_c4.launch.settings.schema import LAUNCH_FIELDS, warn_about_idle_gpus
+from llama_c4.launch.settings.schema import LAUNCH_FIELDS
+from llama_c4.launch.settings.world_size import check_single_task
 from llama_c4.launch.slurm.cluster import SlurmCluster
 from llama_c4.launch.slurm.requeue import record_timeout_and_check_limit
 from llama_c4.launch.slurm.sbatch import build_arguments, build_options
@@ -198,7 +199,7 @@ def test_resources_must_not_depend_on_a_swept_value():
 )
 def test_gpus_are_counted_however_they_are_requested(setting, count, capsys):
     resources = read(setting)
-    warn_about_idle_gpus(resources)
+    check_single_task(resources, "analyses")
     assert resources.num_gpus == count
     assert (f"hydra.launcher.{setting.split('=')[0]}=" in capsys.readouterr().err) == ((count or 0) > 1)
 
