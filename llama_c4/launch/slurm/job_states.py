@@ -1,4 +1,4 @@
-"""Derive a job's status from its record, the queue (squeue) and accounting (sacct). Does no I/O.
+"""Derive a job's status from its record, the queue (squeue) and accounting (sacct).
 
 The record is the status file that the job writes. A final state in the record takes precedence, then the queue, then
 accounting, which lags behind. A job that none of them lists is `unknown`, never `failed`.
@@ -6,14 +6,32 @@ accounting, which lags behind. A job that none of them lists is `unknown`, never
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import dataclasses
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
-from llama_c4.launch.job_arrays import DONE_STATES, TERMINAL_STATES, JobStatus
-from llama_c4.launch.manifest import Submission
-from llama_c4.launch.paths import JobRecord
-from llama_c4.launch.slurm.scheduler import PENDING_STATES, PREEMPTED, RUNNING_STATES, QueueEntry
+from llama_c4.launch.job_arrays import (
+    DONE_STATES,
+    TERMINAL_STATES,
+    JobArray,
+    JobStatus,
+)
+from llama_c4.launch.manifest import Submission, find_latest_submission, read_manifest
+from llama_c4.launch.paths import (
+    JobPaths,
+    JobRecord,
+    jobs_folder,
+    locate_submitit_folder,
+    read_record,
+)
+from llama_c4.launch.slurm import scheduler
+from llama_c4.launch.slurm.scheduler import PENDING_STATES, PREEMPTED, RUNNING_STATES, QueueEntry, SchedulerError
+from llama_c4.runtime.folder_lock import is_locked
 from llama_c4.runtime.outcome import JobState
+
+TOP_UP_LOCK = "top-up.lock"
+"""A command holds this lock while it waits to submit deferred jobs, so that other commands can rely on them."""
 
 
 @dataclass(frozen=True)
@@ -28,7 +46,95 @@ class Observation:
     is_live: bool | None
 
 
-def resolve_status(
+def observe(folder: Path, arrays: Sequence[JobArray], *, require_squeue: bool = False) -> list[Observation]:
+    """Determine the status of every job from its status file and squeue, and from sacct if they are inconclusive."""
+    submissions = read_manifest(folder)
+    keys = [(array.name, index) for array in arrays for index in range(array.num_jobs)]
+    latest = {key: find_latest_submission(submissions, *key) for key in keys}
+    by_name = {submission.name: submission for submission in latest.values() if submission is not None}
+    queue: Mapping[str, QueueEntry] | None
+    try:
+        queue = {row.job: row for row in query_queue(by_name.values())}
+    except SchedulerError:
+        if require_squeue:
+            raise
+        queue = None
+    records = {key: read_record(JobPaths(folder, *key)) for key in keys}
+
+    def observe_all(accounting: Mapping[str, str]) -> list[Observation]:
+        observations = [
+            _resolve_status(*key, submission=latest[key], record=records[key], queue=queue, sacct_states=accounting)
+            for key in keys
+        ]
+        return [
+            _add_log_hint(folder, observation, latest[observation.status.array_name, observation.status.index])
+            for observation in observations
+        ]
+
+    observations = observe_all({})
+    unresolved = {  # only sacct can determine the final state of these jobs
+        s.name: s
+        for key, observation in zip(keys, observations, strict=True)
+        if observation.status.state in ("unknown", "stopped") and not observation.is_live and (s := latest[key])
+    }
+    return observe_all(_query_accounting(unresolved.values())) if unresolved else observations
+
+
+def find_active(folder: Path, array: JobArray) -> set[int]:
+    """Return the jobs that are queued, running, or deferred by a command that still waits (none without SLURM).
+
+    Raises:
+        SchedulerError: squeue did not respond.
+    """
+    observations = [] if scheduler.check_commands() else observe(folder, [array], require_squeue=True)
+    deferred = list_deferred(observations, array) if is_locked(jobs_folder(folder) / TOP_UP_LOCK) else []
+    return {*deferred, *(o.status.index for o in observations if o.is_live and o.status.state not in DONE_STATES)}
+
+
+def list_deferred(observations: Sequence[Observation], array: JobArray) -> list[int]:
+    """List the jobs of an array that wait for room under the submit limit."""
+    return [o.status.index for o in observations if (o.status.array_name, o.status.state) == (array.name, "deferred")]
+
+
+def query_queue(submissions: Iterable[Submission]) -> list[QueueEntry]:
+    """Query squeue for the submissions' jobs, on the cluster of each submission."""
+    groups = _group_by_cluster(submissions).items()
+    return [row for cluster, group in groups for row in scheduler.query_queue([s.name for s in group], cluster)]
+
+
+def _query_accounting(submissions: Iterable[Submission]) -> dict[str, str]:
+    """Return job id → latest state in the accounting database of its cluster."""
+    states: dict[str, str] = {}
+    for cluster, group in _group_by_cluster(submissions).items():
+        states |= scheduler.query_accounting([s.job for s in group if s.job is not None], cluster)
+    return states
+
+
+def _group_by_cluster(submissions: Iterable[Submission]) -> dict[str | None, list[Submission]]:
+    groups: dict[str | None, list[Submission]] = {}
+    for submission in submissions:
+        groups.setdefault(submission.slurm_cluster, []).append(submission)
+    return groups
+
+
+def _add_log_hint(folder: Path, observation: Observation, submission: Submission | None) -> Observation:
+    """Point to SLURM's output file if a job failed before llama_c4 started, for example because of a missing module."""
+    if submission is None:
+        return observation
+    status, stream = observation.status, "out" if submission.resources.stderr_to_stdout else "err"
+    slurm_log = locate_submitit_folder(folder, submission.resources) / f"{status.job}_0_log.{stream}"
+    if (
+        status.state != "failed"
+        or JobPaths(folder, status.array_name, status.index).log.exists()
+        or not slurm_log.exists()
+    ):
+        return observation
+    return dataclasses.replace(
+        observation, status=dataclasses.replace(status, reason=f"{status.reason}; see {slurm_log}")
+    )
+
+
+def _resolve_status(
     array_name: str,
     index: int,
     *,
@@ -40,8 +146,6 @@ def resolve_status(
     """Combine the sources of information about one job into its status.
 
     Args:
-        stage: The name of the job's array.
-        slot: The job's index in its stage.
         submission: The job's latest submission; None if it was never submitted.
         record: The status file that the job last wrote.
         queue: Job id → squeue row; None if squeue did not respond.

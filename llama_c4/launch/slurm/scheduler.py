@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import time
 from collections.abc import Collection, Mapping, Sequence
@@ -67,6 +68,12 @@ class QueueEntry:
     @property
     def is_held(self) -> bool:
         return self.state == "PENDING" and self.reason == HELD_REASON
+
+
+def check_commands() -> list[str]:
+    """Return an error if any SLURM command that the launcher needs is missing."""
+    missing = [name for name in ("sbatch", "srun", "squeue", "scontrol") if shutil.which(name) is None]
+    return [f"{', '.join(missing)}: not found. Is this machine part of a SLURM cluster?"] if missing else []
 
 
 def query_queue(names: Collection[str], cluster: str | None = None) -> list[QueueEntry]:

@@ -15,7 +15,8 @@ from llama_c4.launch.job_order import JobRef
 from llama_c4.launch.manifest import Submission
 from llama_c4.launch.paths import JobPaths, jobs_folder, make_folders
 from llama_c4.launch.slurm import cluster, scheduler, submitit_adapter
-from llama_c4.launch.slurm.cluster import MAX_TOP_UP_ERRORS, TOP_UP_LOCK, SlurmCluster
+from llama_c4.launch.slurm.cluster import MAX_TOP_UP_ERRORS, SlurmCluster
+from llama_c4.launch.slurm.job_states import TOP_UP_LOCK
 from llama_c4.launch.slurm.scheduler import QueueEntry, SchedulerError
 from llama_c4.runtime.atomic_io import write_json
 from llama_c4.runtime.folder_lock import FolderLock
@@ -96,7 +97,7 @@ class Queue:
 @pytest.fixture
 def queue(monkeypatch: pytest.MonkeyPatch) -> Queue:
     queue = Queue()
-    monkeypatch.setattr(cluster, "_check_commands", list)
+    monkeypatch.setattr(scheduler, "check_commands", list)
     monkeypatch.setattr(cluster, "compute_source_sha256", str)
     monkeypatch.setattr(cluster, "time", SimpleNamespace(sleep=queue.step, monotonic=time.monotonic))
     monkeypatch.setattr(submitit_adapter, "submit_held", queue.sbatch)

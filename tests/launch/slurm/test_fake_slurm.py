@@ -18,8 +18,9 @@ from llama_c4.launch.manifest import begin_submission, read_manifest
 from llama_c4.launch.monitor import submit_and_wait
 from llama_c4.launch.paths import JobPaths, JobRecord, make_folders, write_record
 from llama_c4.launch.slurm import scheduler
-from llama_c4.launch.slurm.cluster import SlurmCluster, split_into_chunks
+from llama_c4.launch.slurm.cluster import SlurmCluster
 from llama_c4.launch.slurm.requeue import requeue
+from llama_c4.launch.slurm.submission import split_into_chunks
 from llama_c4.runtime.outcome import JobState
 from tests.launch.job_arrays import make_array, states
 from tests.launch.slots import rows
