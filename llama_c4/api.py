@@ -1,14 +1,14 @@
 """The Python API: compose a config, prepare its data, and train one run or a sweep.
 
 It runs the same code as the commands and logs the same messages, but raises exceptions instead of exiting.
-`llama_c4.run` and `llama_c4.launch` are imported inside the functions, after validation, so that a config error is
+`llama_c4.run` and the sweeps are imported inside the functions, after validation, so that a config error is
 reported without waiting for NumPy, tokenizers and torch.
 """
 
 from __future__ import annotations
 
 import reprlib
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 from omegaconf import DictConfig
@@ -26,9 +26,10 @@ from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import check_first_job
 from llama_c4.config.world import read_rank_info
+from llama_c4.launch.job import import_run_training
 from llama_c4.log import get_logger
 from llama_c4.runtime.distributed.torchrun_env import report_errors_on_rank_zero, share_startup_errors
-from llama_c4.runtime.process_state import defer_interrupts, fast_torch_import, preload_dynamo, restore_process_state
+from llama_c4.runtime.process_state import defer_interrupts, restore_process_state
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
 from llama_c4.storage.checkpoint.paths import find_run_folder
 
@@ -91,7 +92,7 @@ def _train_config(config: RunConfig, *, standalone: bool) -> int:
         overrides = None
     inputs = check_run(inspect_run(config), overrides)
     with defer_interrupts():
-        run_training = _import_run_training()
+        run_training = import_run_training()
         from llama_c4.runtime.torch_modes import default_torch_modes
     with default_torch_modes():
         return run_hydra_job(
@@ -112,7 +113,7 @@ def train_single_run(overrides: Sequence[str]) -> int:
         def train(config: RunConfig) -> int:
             inputs = check_run(inspect_run(config), overrides)  # reports its errors before torch is imported
             job = describe_job(config, overrides)
-            return run_hydra_job(job, lambda: _import_run_training()(config, inputs=inputs, standalone=True))
+            return run_hydra_job(job, lambda: import_run_training()(config, inputs=inputs, standalone=True))
 
         return run_agent_command(config, train) if is_sweep_trial(config) else train(config)
 
@@ -124,7 +125,7 @@ def train_sweep(overrides: Sequence[str]) -> int:
     from llama_c4.launch.sweeps.sweep import run_sweep
 
     return run_sweep(
-        list(overrides), train=lambda config, inputs: _import_run_training()(config, inputs=inputs, in_sweep=True)
+        list(overrides), train=lambda config, inputs: import_run_training()(config, inputs=inputs, in_sweep=True)
     )
 
 
@@ -163,17 +164,8 @@ def resume_run(folder: Path, overrides: Sequence[str]) -> int:
             return skip_run(state)
         return run_hydra_job(
             describe_resumed_job(config, folder),
-            lambda: _import_run_training()(config, inputs=inputs, resume=folder, standalone=True),
+            lambda: import_run_training()(config, inputs=inputs, resume=folder, standalone=True),
         )
-
-
-def _import_run_training() -> Callable[..., int]:
-    """Import and return `run.train.run_training`. This imports torch, which takes seconds."""
-    with fast_torch_import():
-        preload_dynamo()
-        from llama_c4.run.train import run_training
-
-    return run_training
 
 
 def compose(*words: str) -> RunConfig:

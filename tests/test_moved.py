@@ -2,6 +2,7 @@
 
 import importlib
 import pickle
+import pkgutil
 import subprocess
 import sys
 
@@ -9,7 +10,6 @@ import pytest
 
 from llama_c4._moved import MOVED
 from llama_c4.launch.campaign.select import select_slot
-from llama_c4.launch.job import import_function
 
 
 @pytest.mark.parametrize(("old", "new"), MOVED.items())
@@ -19,7 +19,7 @@ def test_both_paths_name_one_module(old, new):
 
 
 def test_names_in_job_folders_resolve_to_the_current_function():
-    assert import_function("llama_c4.campaign.select:select_slot") is select_slot
+    assert pkgutil.resolve_name("llama_c4.campaign.select:select_slot") is select_slot
     assert pickle.loads(b"cllama_c4.campaign.select\nselect_slot\n.") is select_slot
 
 

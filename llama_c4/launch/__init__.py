@@ -1,1 +1,1 @@
-"""Launch sweeps and multi-stage jobs on this machine or on SLURM."""
+"""Launch sweeps, campaigns and other jobs on this machine or on SLURM."""

@@ -1,7 +1,4 @@
-"""The CPU allocation and environment variables of a job's process.
-
-Find this machine's GPUs and assign them to local jobs, without importing torch.
-"""
+"""The cores, GPUs and environment variables of a job's process. Does not import torch."""
 
 from __future__ import annotations
 
@@ -19,6 +16,7 @@ from llama_c4.runtime.hardware.nvidia_driver import parse_visible_devices
 
 CACHE_VARIABLES = ("TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR")
 ANY_ARCHITECTURE = "any"
+CUDA, HIP, ROCR = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
 
 
 def read_allocated_cores(environ: Mapping[str, str], tasks_on_node: int = 1) -> int | None:
@@ -52,9 +50,6 @@ def build_job_environment(resources: LaunchConfig, architecture: str | None = No
     return {
         name: str(value) for key in (ANY_ARCHITECTURE, machine) for name, value in by_architecture.get(key, {}).items()
     }
-
-
-CUDA, HIP, ROCR = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
 
 
 def list_visible_gpus() -> list[str]:

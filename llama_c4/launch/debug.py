@@ -1,8 +1,4 @@
-"""The `debug` launcher: run all jobs sequentially in this process, in stage order.
-
-A stage is a job array, and a slot is a job's index in it. Use this launcher for toy runs, or to step through a job with
-a debugger.
-"""
+"""The `debug` launcher: run all jobs in order in this process, for toy runs or under a debugger."""
 
 from __future__ import annotations
 
@@ -20,7 +16,7 @@ logger = get_logger(__name__)
 
 
 class DebugCluster:
-    """A `Cluster` (launcher with a job queue) that runs its jobs inside `wait`."""
+    """A `Cluster` that runs its jobs inside `wait`."""
 
     is_local = True
 
@@ -58,11 +54,11 @@ class DebugCluster:
                 if status.state != "pending":
                     continue
                 all_statuses = self.read_statuses(folder, arrays)
-                blocker = find_blocker(array, all_statuses)  # why a failed dependency blocks the stage, if one does
+                blocker = find_blocker(array, all_statuses)
                 if blocker:
                     end_pending_job(folder, status, "cancelled", blocker)
                 elif is_ready(array, all_statuses):
-                    logger.info(f"{log_prefix}starting {array.name} {status.index}")
+                    logger.info(f"{log_prefix}starting {status.label}")
                     self._run(folder, status)
 
     def _run(self, folder: Path, status: JobStatus) -> None:

@@ -1,8 +1,8 @@
 """Entry points of a job's process: run one job and exit with a code that reflects its outcome.
 
-A job is identified by its folder, its stage (job array) and its slot (its index in the stage). SLURM starts
-`slurm_job`; the local launcher starts `python -m llama_c4.launch.entry`. The exit codes match those of training: 0 for
-success, 1 or 2 for failure, and 75 (a signal or deadline) or 130 (Ctrl-C) if the job was stopped and can resume.
+SLURM starts `slurm_job`; the local launcher starts `python -m llama_c4.launch.entry`. The exit codes match those of
+training: 0 for success, 1 or 2 for failure, and 75 (a signal or deadline) or 130 (Ctrl-C) if the job was stopped and
+can resume.
 
 A SLURM job with several ranks calls `slurm_job` once per rank. Only rank 0 writes the job's record and requeues it. A
 local job is one process, which spawns its other ranks.
@@ -22,7 +22,7 @@ from pathlib import Path
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.world import read_rank_info
 from llama_c4.launch.allocation import limit_threads, read_allocated_cores
-from llama_c4.launch.job import Attempt, begin, read_submission, run_job_function, was_cancelled
+from llama_c4.launch.job import Attempt, begin, import_run_training, read_submission, run_job_function, was_cancelled
 from llama_c4.launch.job_arrays import SUCCESSFUL_STATES, TERMINAL_STATES
 from llama_c4.launch.manifest import Submission, find_latest_submission, read_manifest
 from llama_c4.launch.paths import JobPaths, read_record
@@ -32,7 +32,6 @@ from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.distributed.torchrun_env import share_startup_errors
 from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
 from llama_c4.runtime.outcome import JobOutcome
-from llama_c4.runtime.process_state import fast_torch_import, preload_dynamo
 from llama_c4.runtime.stop_signals import EXIT_STOPPED, StopRequest
 
 logger = get_logger(__name__)
@@ -42,7 +41,7 @@ ERROR_DELAY_SECONDS = 30.0
 
 
 def train_slot(folder: Path, stage: str, slot: int) -> int:
-    """Train the run at index `slot` of the stage's plan.json; see `run_training` for the exit code and the errors."""
+    """Train run `slot` in the plan of the array `stage`; see `run_training` for the exit code and the errors."""
     from llama_c4.launch.stored_jobs import load_job
     from llama_c4.run.hydra.job import run_hydra_job
 
@@ -62,22 +61,14 @@ def train_slot(folder: Path, stage: str, slot: int) -> int:
         job = dataclasses.replace(job, scheduler_id=_read_job_id())
     elif (record := read_record(paths)) is not None:
         job = dataclasses.replace(job, scheduler_id=record.job)
-
-    def train() -> int:
-        with fast_torch_import():
-            preload_dynamo()
-            from llama_c4.run.train import run_training
-
-        return run_training(job.config, in_sweep=True)
-
-    return run_hydra_job(job, train)
+    return run_hydra_job(job, lambda: import_run_training()(job.config, in_sweep=True))
 
 
 def slurm_job(call: str, folder: str, stage: str, slot: int) -> None:
-    """Run one job under SLURM, and requeue it if a signal stops it.
+    """Run job `slot` of the array `stage` under SLURM, and requeue it if a signal stops it.
 
-    The function to run is read from the folder's submission log (the manifest). `call` names the same function as
-    `module:function`, but only so that it appears in submitit's files.
+    The function to run is read from the manifest. `call` names the same function as `module:function`, but only
+    so that it appears in submitit's files.
 
     Raises:
         SystemExit: The job did not succeed.

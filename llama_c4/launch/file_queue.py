@@ -1,8 +1,4 @@
-"""A file-based job queue, shared by the launchers without a scheduler (`local` and `debug`).
-
-The manifest (manifest.jsonl) lists the submitted jobs by stage (job array) and slot (index in the stage), and each job
-writes a status record.
-"""
+"""The job queue of the launchers without a scheduler (`local` and `debug`): the manifest and the jobs' records."""
 
 from __future__ import annotations
 

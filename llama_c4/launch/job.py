@@ -1,22 +1,20 @@
 """Run one attempt of a job inside its process, for any launcher, and record the outcome.
 
-A launcher passes only the job folder, the stage (job array) and the slot (the job's index in the stage). The function
-to run and its settings are read from the folder's submission log (the manifest). The job writes a status file
-(`JobRecord`) when it starts and when it ends, so its status can be read without asking the scheduler.
+The function to run and its settings are read from the manifest. The job writes its `JobRecord` when it starts and when
+it ends, so its status can be read without asking the scheduler.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import importlib
 import os
+import pkgutil
 import signal
 import socket
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from llama_c4.config.errors import CheckpointError, UserError
 from llama_c4.config.formatting import current_timestamp
@@ -25,6 +23,7 @@ from llama_c4.launch.paths import JobPaths, JobRecord, count_planned_jobs, read_
 from llama_c4.log import get_logger
 from llama_c4.runtime.code_version import compute_source_sha256
 from llama_c4.runtime.outcome import JobOutcome, run_job
+from llama_c4.runtime.process_state import fast_torch_import, preload_dynamo
 
 logger = get_logger(__name__)
 
@@ -83,12 +82,13 @@ def read_submission(paths: JobPaths) -> Submission:
 
 def was_cancelled(paths: JobPaths) -> bool:
     """Check whether the job's latest submission was cancelled before the job began."""
-    record, submission = (
-        read_record(paths),
-        find_latest_submission(read_manifest(paths.folder), paths.array_name, paths.index),
+    record = read_record(paths)
+    submission = find_latest_submission(read_manifest(paths.folder), paths.array_name, paths.index)
+    return (
+        record is not None
+        and submission is not None
+        and (record.submission, record.state) == (submission.name, "cancelled")
     )
-    is_current = record is not None and submission is not None and record.submission == submission.name
-    return is_current and record is not None and record.state == "cancelled"
 
 
 def run_job_function(paths: JobPaths, submission: Submission) -> JobOutcome:
@@ -100,15 +100,24 @@ def run_job_function(paths: JobPaths, submission: Submission) -> JobOutcome:
         num_planned = count_planned_jobs(paths)
         if not (is_needed := num_planned is None or paths.index < num_planned):
             return None
-        check_code_version(submission)
+        _check_code_version(submission)
         if minutes := submission.resources.timeout_min:
             timer = threading.Timer(60 * minutes, _stop_at_time_limit, [submission])
             timer.daemon = True
             timer.start()
-        return import_function(submission.array.call)(paths.folder, paths.array_name, paths.index)
+        return pkgutil.resolve_name(submission.array.call)(paths.folder, paths.array_name, paths.index)
 
     outcome = run_job(run)
     return outcome if is_needed else JobOutcome("skipped", "not needed: the stage's plan has fewer runs")
+
+
+def import_run_training() -> Callable[..., int]:
+    """Import and return `run.train.run_training`. This imports torch, which takes seconds."""
+    with fast_torch_import():
+        preload_dynamo()
+        from llama_c4.run.train import run_training
+
+    return run_training
 
 
 def _stop_at_time_limit(submission: Submission) -> None:
@@ -116,14 +125,7 @@ def _stop_at_time_limit(submission: Submission) -> None:
     os.kill(os.getpid(), signal.SIGTERM)
 
 
-def import_function(call: str) -> Callable[..., Any]:
-    """Import a function given as `module:function`."""
-    module, name = call.split(":")
-    function: Callable[..., Any] = getattr(importlib.import_module(module), name)
-    return function
-
-
-def check_code_version(submission: Submission) -> None:
+def _check_code_version(submission: Submission) -> None:
     """Raise UserError if the source code has changed since submission and the setting `code_change` is `refuse`."""
     if compute_source_sha256() == submission.source_hash:
         return

@@ -1,20 +1,12 @@
-"""Stages of jobs, and the interface of the launchers that run them.
+"""Job arrays, and the interface and registry of the launchers that run them.
 
-A stage is a job array, and a *slot* is the index of one job (array task) in it. A job needs only its folder, stage and
-slot, and reads everything else from the folder, so it can be restarted at any time and resumes by itself.
-
-    FOLDER/manifest.jsonl                the submission log: one line before and one after each submission
-    FOLDER/stages/NAME/plan.json         the work of the stage's jobs; may be written by an earlier stage
-    FOLDER/stages/NAME/slots/007.json    the status of job 7, written by the job
-    FOLDER/stages/NAME/logs/007.log      its stdout and stderr, across all attempts
-    FOLDER/jobs/                         submitit's files, without subfolders
-
-Registry of the launchers that have a job queue. Each is imported on demand to keep startup fast.
+A job needs only its folder, its array's name and its index, and reads everything else from the folder (see paths.py).
+It can therefore be restarted at any time, and resumes by itself.
 """
 
 from __future__ import annotations
 
-import importlib
+import pkgutil
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,10 +18,22 @@ from llama_c4.runtime.outcome import JobOutcome, JobState
 from llama_c4.runtime.stop_signals import EXIT_STOPPED
 
 TRAIN_CALL = "llama_c4.launch.entry:train_slot"
-"""The function, as `module:function`, with which a job trains its run from the stage's plan.json."""
+"""The function, as `module:function`, with which a job trains its run from the array's plan.json."""
 
 Condition = Literal["ended", "succeeded"]
-"""The dependency type: all jobs of the earlier stages have ended in any state, or all have succeeded."""
+"""The dependency type: all jobs of the earlier arrays have ended in any state, or all have succeeded."""
+
+SUCCESSFUL_STATES = ("succeeded", "skipped")
+DONE_STATES = (*SUCCESSFUL_STATES, "diverged")
+"""States that are not resubmitted. A run that diverged would diverge again."""
+TERMINAL_STATES = (*DONE_STATES, "failed", "cancelled")
+
+CLUSTERS = {
+    "slurm": "llama_c4.launch.slurm.cluster:SlurmCluster",
+    "local": "llama_c4.launch.local:LocalCluster",
+    "debug": "llama_c4.launch.debug:DebugCluster",
+}
+"""Launcher name → `module:class`. Each is imported on demand to keep startup fast."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,8 +43,8 @@ class JobArray:
     Attributes:
         name: Unique within the folder; letters, digits, `-` and `_`.
         num_jobs: Maximum number of jobs. Jobs for which plan.json has no work end immediately as `skipped`.
-        call: `module:function`. Each job calls `function(folder, stage, slot)`, which raises on failure.
-        after: Names of the stages that this stage depends on.
+        call: `module:function`. Each job calls `function(folder, name, index)`, which raises on failure.
+        after: Names of the arrays that this array depends on.
         condition: The type of that dependency.
     """
 
@@ -69,6 +73,10 @@ class JobStatus:
     reason: str = ""
 
     @property
+    def label(self) -> str:
+        return f"{self.array_name} {self.index}"
+
+    @property
     def outcome(self) -> JobOutcome:
         """The outcome of a job that is no longer awaited. Any state other than a success or a stop is a failure."""
         exit_code = 0 if self.state in SUCCESSFUL_STATES else EXIT_STOPPED if self.state == "stopped" else 1
@@ -82,13 +90,13 @@ class Cluster(Protocol):
     """True if jobs run on this machine and start only while some process is in `wait`."""
 
     def check_arrays(self, arrays: Sequence[JobArray]) -> list[str]:
-        """Return one message per known reason why these stages would be rejected or could never start."""
+        """Return one message per known reason why these arrays would be rejected or could never start."""
 
     def submit(self, folder: Path, arrays: Sequence[JobArray]) -> None:
         """Submit the jobs that are not in the manifest yet. Repeated calls never queue a job twice.
 
-        Failed and cancelled jobs are resubmitted, and so are the stages that they blocked. Jobs that succeeded, were
-        skipped or diverged are resubmitted only after `reopen_jobs`. Each stage must come after its dependencies. Jobs
+        Failed and cancelled jobs are resubmitted, and so are the arrays that they blocked. Jobs that succeeded, were
+        skipped or diverged are resubmitted only after `reopen_jobs`. Each array must come after its dependencies. Jobs
         that exceed the scheduler's submit limit are recorded as deferred, and `wait` submits them.
 
         Raises:
@@ -99,7 +107,7 @@ class Cluster(Protocol):
         """Read the status of every job from the scheduler and the files."""
 
     def find_active(self, folder: Path, array: JobArray) -> set[int]:
-        """Return the slots of the jobs that are running, or that will start without any action by the user."""
+        """Return the indices of the jobs that are running, or that will start without any action by the user."""
 
     def cancel(self, folder: Path, arrays: Sequence[JobArray]) -> None:
         """Cancel all jobs that have not ended."""
@@ -111,44 +119,25 @@ class Cluster(Protocol):
         """Block until every job has ended or must be resubmitted. Log each status change, prefixed by `log_prefix`."""
 
 
-SUCCESSFUL_STATES = ("succeeded", "skipped")
-DONE_STATES = (*SUCCESSFUL_STATES, "diverged")
-"""States that are not resubmitted. A run that diverged would diverge again."""
-TERMINAL_STATES = (*DONE_STATES, "failed", "cancelled")
-
-
 def find_blocker(array: JobArray, statuses: Sequence[JobStatus]) -> str:
-    """Return the reason why a failed dependency keeps a stage from ever starting, or "" if it may still start.
+    """Return the reason why a failed dependency keeps an array from ever starting, or "" if it may still start.
 
     Args:
-        statuses: The statuses of all jobs of all stages.
+        statuses: The statuses of all jobs of all arrays.
     """
     if array.condition != "succeeded":
         return ""
-    unsuccessful = [
-        s
-        for s in statuses
-        if s.array_name in array.after and s.state in TERMINAL_STATES and s.state not in SUCCESSFUL_STATES
-    ]
-    return (
-        f"{unsuccessful[0].array_name} did not succeed: job {unsuccessful[0].index} {unsuccessful[0].state}"
-        if unsuccessful
-        else ""
-    )
+    unsuccessful = set(TERMINAL_STATES).difference(SUCCESSFUL_STATES)
+    for status in statuses:
+        if status.array_name in array.after and status.state in unsuccessful:
+            return f"{status.array_name} did not succeed: job {status.index} {status.state}"
+    return ""
 
 
 def is_ready(array: JobArray, statuses: Sequence[JobStatus]) -> bool:
-    """Check whether a stage's dependencies are satisfied."""
+    """Check whether an array's dependencies are satisfied."""
     dependencies = [s for s in statuses if s.array_name in array.after]
     return all(s.state in (TERMINAL_STATES if array.condition == "ended" else SUCCESSFUL_STATES) for s in dependencies)
-
-
-CLUSTERS = {
-    "slurm": "llama_c4.launch.slurm.cluster:SlurmCluster",
-    "local": "llama_c4.launch.local:LocalCluster",
-    "debug": "llama_c4.launch.debug:DebugCluster",
-}
-"""Launcher name → `module:class`."""
 
 
 def load_cluster(name: str) -> Cluster:
@@ -159,6 +148,5 @@ def load_cluster(name: str) -> Cluster:
     """
     if name not in CLUSTERS:
         raise ConfigError(f"{name}: unknown launcher. Choose one of {', '.join(CLUSTERS)}.")
-    module, cls = CLUSTERS[name].split(":")
-    cluster: Cluster = getattr(importlib.import_module(module), cls)()
+    cluster: Cluster = pkgutil.resolve_name(CLUSTERS[name])()
     return cluster

@@ -1,4 +1,4 @@
-"""The order of a stage's jobs: an entry of plan.json may name, as `after`, one job that should end before it starts.
+"""The order of an array's jobs: an entry of plan.json may name, as `after`, one job that should end before it starts.
 
 The order only saves work. A job starts when its predecessor has ended in any state, or is not queued at all.
 """
@@ -14,13 +14,13 @@ from typing import Any
 from llama_c4.config.errors import CheckpointError
 from llama_c4.launch.job_arrays import JobArray
 from llama_c4.launch.manifest import read_manifest
-from llama_c4.launch.paths import JobPaths
+from llama_c4.launch.paths import plan_file
 from llama_c4.runtime.atomic_io import read_json
 
 
 @dataclass(frozen=True)
 class JobRef:
-    """A job, given by its resolved job folder and its index in the stage. Related stages have the same name."""
+    """A job, given by its resolved job folder and its index in the array. Related arrays have the same name."""
 
     folder: Path
     index: int
@@ -31,9 +31,9 @@ class JobRef:
 
 
 def read_predecessors(folder: Path, array_name: str) -> dict[int, JobRef]:
-    """Map each job of a stage to the job that it waits for, if any."""
+    """Map each job of an array to the job that it waits for, if any."""
     try:
-        runs = read_json(JobPaths(folder, array_name, 0).plan)["runs"]
+        runs = read_json(plan_file(folder, array_name))["runs"]
         return {
             index: JobRef((folder / run["after"]["folder"]).resolve(), int(run["after"]["slot"]))
             for index, run in enumerate(runs)
@@ -44,7 +44,7 @@ def read_predecessors(folder: Path, array_name: str) -> dict[int, JobRef]:
 
 
 def find_last_array(folder: Path, name: str) -> JobArray | None:
-    """Return a stage of another job folder as it was last submitted, or None if the folder is gone or corrupt."""
+    """Return an array of another job folder as it was last submitted, or None if the folder is gone or corrupt."""
     try:
         return next((s.array for s in reversed(read_manifest(folder)) if s.array.name == name), None)
     except CheckpointError:

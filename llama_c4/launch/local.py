@@ -1,10 +1,9 @@
 """The `local` launcher: run jobs concurrently on this machine, each on separate devices.
 
-A stage is a job array, and a slot is a job's index in it. A device is a group of GPUs or, without GPUs, a share of the
-CPU cores. Each job is a process in a separate session, so it keeps running if the driver (the process that started it)
-dies. Pending jobs start only while a driver is alive: running the same command again waits for the running jobs and
-starts the pending ones. `python -m llama_c4.launch.local FOLDER` is the background driver of a sweep that was submitted
-with `detach`.
+A device is a group of GPUs or, without GPUs, a share of the CPU cores. Each job is a process in a separate session, so
+it keeps running if the driver (the process that started it) dies. Pending jobs start only while a driver is alive:
+running the same command again waits for the running jobs and starts the pending ones.
+`python -m llama_c4.launch.local FOLDER` is the background driver of a sweep that was submitted with `detach`.
 """
 
 from __future__ import annotations
@@ -40,9 +39,6 @@ from llama_c4.runtime.hardware.cgroup import count_usable_cores
 POLL_SECONDS = 0.2
 CANCEL_SECONDS = 60.0
 """Time that a cancelled job gets to save a checkpoint before it is killed."""
-
-JobKey = tuple[str, int]
-"""A job's stage and slot (its index in the stage)."""
 
 
 class LocalCluster:
@@ -136,11 +132,10 @@ class _Queue:
 
     def __init__(self, folder: Path, arrays: Sequence[JobArray]) -> None:
         self._folder, self._arrays = folder, arrays
-        self._children: dict[JobKey, tuple[subprocess.Popen[bytes], int]] = {}
+        self._children: dict[tuple[str, int], tuple[subprocess.Popen[bytes], int]] = {}
         gpus = list_visible_gpus()
         gpus_per_job = max([array.resources.num_gpus or 1 for array in arrays], default=1)
         self._gpu_groups = [gpus[i : i + gpus_per_job] for i in range(0, len(gpus) - gpus_per_job + 1, gpus_per_job)]
-        # The setting `slots` limits the number of concurrent jobs.
         job_limits = [array.resources.slots for array in arrays if array.resources.slots is not None]
         self._num_devices = max(job_limits) if job_limits else max(1, len(self._gpu_groups))
         if job_gib := max((array.resources.mem_gb or 0 for array in arrays), default=0):
@@ -152,12 +147,12 @@ class _Queue:
         return bool(self._children) or any(s.state == "running" for s in job_statuses)
 
     def start_ready_jobs(self) -> None:
-        """Assign free devices to the jobs whose dependencies are satisfied, in stage order."""
+        """Assign free devices to the jobs whose dependencies are satisfied, in order."""
         self._reap_processes()
         for array in self._arrays:
             job_statuses = read_statuses(self._folder, self._arrays, is_alive=_is_alive)
             array_statuses = [s for s in job_statuses if s.array_name == array.name]
-            blocker = find_blocker(array, job_statuses)  # why a failed dependency blocks the stage, if one does
+            blocker = find_blocker(array, job_statuses)
             waiting = self._list_waiting(array, array_statuses)
             for status in array_statuses:
                 if status.state != "pending" or (array.name, status.index) in self._list_live_children():
@@ -196,7 +191,7 @@ class _Queue:
                 reason = f"exit code {process.returncode} during startup; see {paths.log}"
                 end_pending_job(self._folder, status, "failed", reason)
 
-    def _list_live_children(self) -> list[JobKey]:
+    def _list_live_children(self) -> list[tuple[str, int]]:
         return [key for key, (process, _) in self._children.items() if process.poll() is None]
 
     def _is_below_parallel_limit(self, array: JobArray, array_statuses: Sequence[JobStatus]) -> bool:
@@ -236,9 +231,8 @@ class _Queue:
 
     def _build_environment(self, array: JobArray, device: int) -> dict[str, str]:
         temporary_caches = find_temporary_cache_variables(os.environ)
-        environment = {k: v for k, v in os.environ.items() if k not in temporary_caches} | build_job_environment(
-            array.resources
-        )
+        environment = {name: value for name, value in os.environ.items() if name not in temporary_caches}
+        environment |= build_job_environment(array.resources)
         if self._gpu_groups:
             environment |= build_gpu_environment(self._gpu_groups[device % len(self._gpu_groups)])
         job_cores = (array.resources.cpus or 0) * array.resources.num_tasks  # the ranks divide them
@@ -277,7 +271,7 @@ def _read_local_pid(folder: Path, status: JobStatus) -> int | None:
         return None
     if record.host != socket.gethostname():
         raise ConfigError(
-            f"{folder}: job {status.array_name} {status.index} is running on host {record.host} "
+            f"{folder}: job {status.label} is running on host {record.host} "
             f"(pid {record.pid}), but this is {socket.gethostname()}. Run the same command on {record.host}."
         )
     return record.pid

@@ -178,5 +178,5 @@ def find_latest_submission(submissions: Iterable[Submission], array_name: str, i
 
 
 def list_submitted_arrays(submissions: Iterable[Submission]) -> list[JobArray]:
-    """List the submitted stages in order."""
+    """List the submitted arrays in order."""
     return list({s.array.name: s.array for s in submissions}.values())

@@ -1,7 +1,4 @@
-"""Submit stages (job arrays) and monitor them until they end. Shared by every command that submits jobs.
-
-The `llama-c4 jobs` command: show or cancel the jobs of a folder, for any launcher.
-"""
+"""Submit job arrays, wait for them, and list or cancel their jobs (`llama-c4 jobs`), with any launcher."""
 
 from __future__ import annotations
 
@@ -22,7 +19,7 @@ from llama_c4.launch.manifest import (
 from llama_c4.launch.paths import JOB_MANIFEST_FILE, JobPaths
 from llama_c4.launch.settings.schema import LAUNCH_FIELDS
 from llama_c4.log import get_logger
-from llama_c4.runtime.outcome import JobOutcome, JobState
+from llama_c4.runtime.outcome import JobOutcome, JobState, report_outcomes
 
 logger = get_logger(__name__)
 
@@ -30,7 +27,7 @@ logger = get_logger(__name__)
 def submit_and_wait(
     folder: Path, arrays: Sequence[JobArray], *, launcher: str, only_if_needed: bool = False
 ) -> list[JobStatus]:
-    """Submit stages and wait for them.
+    """Submit arrays and wait for them.
 
     Args:
         folder: The folder of the jobs' files.
@@ -108,7 +105,12 @@ def read_outcome(folder: Path, status: JobStatus) -> JobOutcome:
     return status.outcome._replace(reason=f"{status.reason}; see {log}") if log.exists() else status.outcome
 
 
-def summarize_states(statuses: Sequence[JobStatus]) -> str:
+def report_jobs(folder: Path, statuses: Sequence[JobStatus]) -> int:
+    """Log the jobs that did not succeed, and return the command's exit code."""
+    return report_outcomes([(status.label, read_outcome(folder, status)) for status in statuses])
+
+
+def _summarize_states(statuses: Sequence[JobStatus]) -> str:
     """Format the number of jobs in each state, such as `1 failed, 4 running, 1 succeeded`."""
     counts = Counter(status.state for status in statuses)
     return ", ".join(f"{count} {state}" for state, count in sorted(counts.items()))
@@ -122,7 +124,7 @@ class StatusLogger:
         self._last = ""
 
     def update(self, statuses: Sequence[JobStatus]) -> None:
-        current = summarize_states(statuses)
+        current = _summarize_states(statuses)
         if current != self._last:
             self._last = current
             logger.info(f"{self._prefix}{current}")
@@ -135,7 +137,7 @@ def show_all(outputs: Path) -> int:
         print(f"no job folders in {outputs}")
     for manifest in manifests:
         cluster, arrays = _load_job_folder(manifest.parent)
-        print(f"{manifest.parent}\t{summarize_states(cluster.read_statuses(manifest.parent, arrays))}", flush=True)
+        print(f"{manifest.parent}\t{_summarize_states(cluster.read_statuses(manifest.parent, arrays))}", flush=True)
     return 0
 
 
@@ -147,14 +149,9 @@ def show_jobs(folder: Path) -> int:
     statuses = cluster.read_statuses(folder, arrays)
     for status in statuses:
         log_path = JobPaths(folder, status.array_name, status.index).log
-        columns = [
-            f"{status.array_name} {status.index}",  # the job array and the job's index in it
-            status.job or "-",
-            status.state,
-            format_count(status.attempts, "attempt"),
-        ]
+        columns = [status.label, status.job or "-", status.state, format_count(status.attempts, "attempt")]
         print("\t".join([*columns, str(log_path), status.reason.partition("\n")[0]]))
-    print(summarize_states(statuses))
+    print(_summarize_states(statuses))
     return 0
 
 
@@ -164,7 +161,9 @@ def cancel_jobs(folder: Path) -> int:
     cluster.cancel(folder, arrays)
     statuses = cluster.read_statuses(folder, arrays)
     is_busy = any(status.state == "running" for status in statuses)
-    print(f"{summarize_states(statuses)}{'; running jobs were asked to save a checkpoint and exit' if is_busy else ''}")
+    print(
+        f"{_summarize_states(statuses)}{'; running jobs were asked to save a checkpoint and exit' if is_busy else ''}"
+    )
     return 0
 
 

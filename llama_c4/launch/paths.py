@@ -1,4 +1,11 @@
-"""The layout of a job folder, and the status record that each job writes."""
+"""The layout of a job folder, and the status record that each job writes. NAME is the name of a job array.
+
+FOLDER/manifest.jsonl                the submission log: one line before and one after each submission
+FOLDER/stages/NAME/plan.json         the work of the jobs; may be written by an earlier array
+FOLDER/stages/NAME/slots/007.json    the status of job 7, written by the job
+FOLDER/stages/NAME/logs/007.log      its stdout and stderr, across all attempts
+FOLDER/jobs/                         submitit's files, without subfolders
+"""
 
 from __future__ import annotations
 
@@ -21,7 +28,7 @@ _ATTEMPTS_KEY = "starts"
 
 @dataclass(frozen=True)
 class JobPaths:
-    """The paths of one job's files. `stage` names its job array, and `slot` is its index in that array."""
+    """The paths of one job's files."""
 
     folder: Path
     array_name: str
@@ -29,11 +36,11 @@ class JobPaths:
 
     @property
     def plan(self) -> Path:
-        return self.folder / "stages" / self.array_name / "plan.json"
+        return plan_file(self.folder, self.array_name)
 
     @property
     def record(self) -> Path:
-        return self.folder / "stages" / self.array_name / "slots" / f"{self.index:03d}.json"
+        return array_folder(self.folder, self.array_name) / "slots" / f"{self.index:03d}.json"
 
     @property
     def lock(self) -> Path:
@@ -41,7 +48,7 @@ class JobPaths:
 
     @property
     def log(self) -> Path:
-        return self.folder / "stages" / self.array_name / "logs" / f"{self.index:03d}.log"
+        return array_folder(self.folder, self.array_name) / "logs" / f"{self.index:03d}.log"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,6 +75,14 @@ class JobRecord:
     host: str = ""
     pid: int | None = None
     time: str = ""
+
+
+def array_folder(folder: Path, array_name: str) -> Path:
+    return folder / "stages" / array_name
+
+
+def plan_file(folder: Path, array_name: str) -> Path:
+    return array_folder(folder, array_name) / "plan.json"
 
 
 def jobs_folder(folder: Path) -> Path:
@@ -102,7 +117,7 @@ def make_submitit_folder(folder: Path, resources: LaunchConfig) -> None:
 
 
 def make_folders(folder: Path, array_name: str) -> None:
-    """Create all folders that a stage's jobs write to. Raises CheckpointError on failure."""
+    """Create all folders that an array's jobs write to. Raises CheckpointError on failure."""
     paths = JobPaths(folder, array_name, 0)
     for path in (jobs_folder(folder), paths.record.parent, paths.log.parent):
         try:
@@ -136,7 +151,7 @@ def write_record(paths: JobPaths, record: JobRecord) -> None:
 
 
 def count_planned_jobs(paths: JobPaths) -> int | None:
-    """Return the number of jobs that the stage's plan.json has work for, or None if that file does not exist yet."""
+    """Return the number of jobs that the array's plan.json has work for, or None if that file does not exist yet."""
     if not paths.plan.exists():
         return None
     plan: Any = read_json(paths.plan)

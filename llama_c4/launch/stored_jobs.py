@@ -1,9 +1,9 @@
-"""Store the Hydra settings of a stage (a job array), so that submitted jobs do not need the user's config files.
+"""Store the Hydra settings of a job array, so that submitted jobs do not need the user's config files.
 
-stages/STAGE/configs/NNN.yaml   the run settings of a job, written by the sweep or campaign
-stages/STAGE/hydra.json         each distinct set of Hydra settings once, and the overrides of each job
-stages/STAGE/code.json          import path → digest of the user code that the jobs were submitted with
-stages/STAGE/.env_copy.json     values of `hydra.job.env_copy`, readable only by the owner
+stages/NAME/configs/NNN.yaml   the run settings of a job, written by the sweep or campaign
+stages/NAME/hydra.json         each distinct set of Hydra settings once, and the overrides of each job
+stages/NAME/code.json          import path → digest of the user code that the jobs were submitted with
+stages/NAME/.env_copy.json     values of `hydra.job.env_copy`, readable only by the owner
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def store_code_digests(stage_folder: Path, configs: Sequence[RunConfig]) -> None
 
 
 def load_job(config_file: Path, overrides: Sequence[str] = ()) -> HydraJob:
-    """Load the job of a stage's config file. A stage without stored Hydra settings gets the defaults.
+    """Load the job of an array's config file. An array without stored Hydra settings gets the defaults.
 
     Args:
         overrides: Run settings that the launcher determines.

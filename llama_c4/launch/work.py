@@ -1,8 +1,7 @@
 """Distribute independent work units, such as analyses and evaluations of trained models, over the jobs of a launcher.
 
-A unit is a function call with JSON arguments, so the function needs no knowledge of jobs. Units are grouped into stages
-(job arrays), which run in sequence, and the output of the last stage's units is printed. In addition to the files in
-`llama_c4.launch.job_arrays`:
+A unit is a function call with JSON arguments, so the function needs no knowledge of jobs. Units are grouped into job
+arrays, which run in sequence, and the last array's output is printed. In addition to the files in paths.py:
 
     FOLDER/stages/NAME/plan.json         the units of every job
     FOLDER/stages/NAME/results/0007.txt  the output of unit 7; its presence marks the unit as done
@@ -12,6 +11,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import pkgutil
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
@@ -21,16 +21,15 @@ from typing import Any
 
 from llama_c4.config.errors import ConfigError, TrainingError
 from llama_c4.config.formatting import format_count
-from llama_c4.launch.job import import_function
 from llama_c4.launch.job_arrays import JobArray, load_cluster
-from llama_c4.launch.monitor import read_outcome, reopen_jobs, submit_and_wait
-from llama_c4.launch.paths import JobPaths, make_folders
+from llama_c4.launch.monitor import reopen_jobs, report_jobs, submit_and_wait
+from llama_c4.launch.paths import array_folder, make_folders, plan_file
 from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.settings.world_size import check_single_submitter, check_single_task
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import make_folder, read_json, write_json, write_text
 from llama_c4.runtime.code_version import compute_source_sha256
-from llama_c4.runtime.outcome import JobState, report_outcomes, run_job
+from llama_c4.runtime.outcome import JobState, run_job
 from llama_c4.runtime.process_state import fast_torch_import
 from llama_c4.runtime.stop_signals import exit_on_stop_signal
 
@@ -67,14 +66,14 @@ class WorkUnit:
 def run_work(
     work: Mapping[str, Sequence[WorkUnit]], *, num_jobs: int, launcher: str, resources: LaunchConfig, outputs: Path
 ) -> int:
-    """Distribute units over jobs and, unless `launch.detach` is set, wait for them and print the results.
+    """Distribute units over jobs and, unless `resources.detach` is set, wait for them and print the results.
 
     The job folder is named by a hash of the units and of llama_c4's source code. Running the same command again
     therefore resubmits the jobs whose output is missing, monitors the running ones, and starts nothing twice.
 
     Args:
-        work: Stage → its units. A stage starts when the previous stage has ended, successfully or not.
-        num_jobs: Maximum number of jobs in the first stage. Each later stage is a single job.
+        work: Array name → its units. An array starts when the previous array has ended, successfully or not.
+        num_jobs: Maximum number of jobs in the first array. Each later array is a single job.
         outputs: The directory in which the job folder is created.
     Returns:
         0, 1 if a unit failed, or 75 if a job was stopped.
@@ -102,12 +101,9 @@ def run_work(
     for name, plan in plans.items():
         make_folders(folder, name)
         make_folder(_locate_result(folder, name, 0).parent)
-        write_json(JobPaths(folder, name, 0).plan, {"runs": plan})
-    units_text, jobs_text = (
-        format_count(len(work[array_names[0]]), "work unit"),
-        format_count(len(plans[array_names[0]]), "job"),
-    )
-    logger.info(f"{array_names[0]}: {units_text} in {jobs_text}")
+        write_json(plan_file(folder, name), {"runs": plan})
+    name, num_units = arrays[0].name, len(work[arrays[0].name])
+    logger.info(f"{name}: {format_count(num_units, 'work unit')} in {format_count(arrays[0].num_jobs, 'job')}")
 
     def has_output(name: str, index: int, state: JobState) -> bool:
         return all(_locate_result(folder, name, unit["number"]).exists() for unit in plans[name][index])
@@ -118,13 +114,11 @@ def run_work(
     if statuses:
         paths = [_locate_result(folder, array_names[-1], number) for number in range(len(work[array_names[-1]]))]
         print(*(path.read_text() for path in paths if path.exists()), sep="\n", flush=True)
-    return report_outcomes(
-        [(f"{status.array_name} {status.index}", read_outcome(folder, status)) for status in statuses]
-    )
+    return report_jobs(folder, statuses)
 
 
 def do_units(folder: Path, stage: str, slot: int) -> int:
-    """Run the unfinished units of the job at index `slot` of a stage. A failed unit does not stop the others.
+    """Run the unfinished units of job `slot` of the array `stage`. A failed unit does not stop the others.
 
     Returns:
         0, or the exit code of a stop by a signal.
@@ -135,11 +129,11 @@ def do_units(folder: Path, stage: str, slot: int) -> int:
     def do_unit(unit: Mapping[str, Any], path: Path) -> None:
         with exit_on_stop_signal():
             with fast_torch_import():
-                function = import_function(unit["call"])
+                function = pkgutil.resolve_name(unit["call"])
             write_text(path, function(**unit["arguments"]))
 
     errors = []
-    for unit in read_json(JobPaths(folder, stage, slot).plan)["runs"][slot]:
+    for unit in read_json(plan_file(folder, stage))["runs"][slot]:
         if (path := _locate_result(folder, stage, unit["number"])).exists():
             continue
         logger.info(unit["label"])
@@ -161,4 +155,4 @@ def _distribute_units(units: Sequence[Mapping[str, Any]], num_jobs: int) -> list
 
 
 def _locate_result(folder: Path, array_name: str, number: int) -> Path:
-    return folder / "stages" / array_name / "results" / f"{number:04d}.txt"
+    return array_folder(folder, array_name) / "results" / f"{number:04d}.txt"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pkgutil
 from dataclasses import asdict
 from pathlib import Path
 from unittest.mock import Mock
@@ -11,7 +12,6 @@ import pytest
 from llama_c4.analysis import jobs
 from llama_c4.analysis.settings import parse_analysis_config
 from llama_c4.config.errors import CheckpointError
-from llama_c4.launch.job import import_function
 
 
 @pytest.mark.parametrize(
@@ -23,7 +23,7 @@ def test_released_calls_accept_their_stored_arguments(
     monkeypatch.setattr(jobs, "open_analysis", open_analysis := Mock(side_effect=CheckpointError("missing")))
     settings = parse_analysis_config([])
     with pytest.raises(CheckpointError):
-        import_function(f"llama_c4.analysis.shares:{name}")(
+        pkgutil.resolve_name(f"llama_c4.analysis.shares:{name}")(
             state="final.pt", settings=asdict(settings), overrides=[], worker=1, **part
         )
     open_analysis.assert_called_once_with(Path("final.pt"), settings, [], 1, trust_code=False)

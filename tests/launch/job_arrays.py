@@ -1,4 +1,4 @@
-"""Helpers that build test stages, run them and wait for their effects."""
+"""Helpers that build job arrays, run them and wait for their effects."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def make_array(
     condition: Condition = "ended",
     **resources: Any,
 ) -> JobArray:
-    """Build a stage whose jobs call a function of `tests.launch.slots`."""
+    """Build an array whose jobs call a function of `tests.launch.slots`."""
     launch = read_resources("slurm", resources, key="test")
     return JobArray(
         name=name, num_jobs=num_jobs, call=f"{PREFIX}:{call}", after=after, condition=condition, resources=launch
@@ -29,7 +29,7 @@ def make_array(
 
 
 def states(cluster: Cluster, folder: Path, arrays: Sequence[JobArray]) -> dict[str, list[str]]:
-    """Return stage name → states of its jobs."""
+    """Return array name → states of its jobs."""
     by_array: dict[str, list[str]] = {}
     for status in cluster.read_statuses(folder, arrays):
         by_array.setdefault(status.array_name, []).append(status.state)
@@ -37,7 +37,7 @@ def states(cluster: Cluster, folder: Path, arrays: Sequence[JobArray]) -> dict[s
 
 
 def run(cluster: Cluster, folder: Path, arrays: Sequence[JobArray]) -> dict[str, list[str]]:
-    """Submit the stages, wait for them and return their final states, as one command would."""
+    """Submit the arrays, wait for them and return their final states, as one command would."""
     cluster.submit(folder, arrays)
     cluster.wait(folder, arrays)
     return states(cluster, folder, arrays)

@@ -1,9 +1,7 @@
 """Compose and validate every run that a campaign could train, before any job is submitted.
 
-A campaign is a sequence of sweeps (stages), each of which promotes its best configurations to the next. A configuration
-(`recipe` in the code) is one combination of the swept values, without the seed. It is not known in advance which
-configurations will be promoted to a later stage, so all possible configurations are composed. This way no job fails on
-an invalid config, and later edits to the YAML files do not affect the jobs.
+It is not known in advance which recipes will be promoted to a later stage, so all possible recipes are composed. This
+way no job fails on an invalid config, and later edits to the YAML files do not affect the jobs.
 """
 
 from __future__ import annotations
@@ -31,6 +29,8 @@ from llama_c4.run.checks import check_config
 from llama_c4.run.hydra.description import HydraJob, describe_jobs
 from llama_c4.run.hydra.settings import check_jobs
 from llama_c4.storage.metrics.wandb.run_identity import read_variable
+
+_NO_LOSS_ERROR = "evaluation.full_at_end=false leaves no loss to rank the runs by. Set evaluation.full_at_end=true."
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,7 +62,7 @@ class CandidateRun:
 def compose_candidates(
     definition: CampaignDefinition, folder: Path, *, hydra_overrides: Sequence[str] = ()
 ) -> dict[str, list[CandidateRun]]:
-    """Return stage → candidate runs, with the configurations in file order and the seeds varying fastest.
+    """Return stage → candidate runs, with the recipes in file order and the seeds varying fastest.
 
     Args:
         folder: The campaign's folder.
@@ -75,7 +75,7 @@ def compose_candidates(
     errors: list[str] = []
     for stage in definition.stages:
         try:
-            candidates[stage] = compose_stage_candidates(definition, stage, folder, hydra_overrides=hydra_overrides)
+            candidates[stage] = _compose_stage_candidates(definition, stage, folder, hydra_overrides=hydra_overrides)
         except ConfigError as error:
             errors += error.messages
     if errors:
@@ -83,7 +83,7 @@ def compose_candidates(
     return candidates
 
 
-def compose_stage_candidates(
+def _compose_stage_candidates(
     definition: CampaignDefinition, stage: str, folder: Path, *, hydra_overrides: Sequence[str] = ()
 ) -> list[CandidateRun]:
     """Compose the candidate runs of one stage. Raises ConfigError with all errors."""
@@ -94,7 +94,7 @@ def compose_stage_candidates(
         for seed in seeds:
             shared_overrides = (*definition.overrides, *definition.stages[stage].overrides)
             overrides = _deduplicate_overrides(
-                (*shared_overrides, *recipe_to_overrides(recipe), f"runtime.seed={seed}")
+                (*shared_overrides, *_recipe_to_overrides(recipe), f"runtime.seed={seed}")
             )
             try:
                 config = compose_config([*overrides, *hydra_overrides])
@@ -115,10 +115,7 @@ def compose_stage_candidates(
                     )
                 )
             except ConfigError as error:
-                errors += [
-                    (" ".join(recipe_to_overrides(recipe)) or "the stage's only run", message)
-                    for message in error.messages
-                ]
+                errors += [(format_recipe(recipe) or "the stage's only run", message) for message in error.messages]
     messages = merge_job_errors(list(dict.fromkeys(errors)), len(recipes), all_jobs_label="every run")
     messages += [] if errors else _check_duplicate_runs(candidates)
     messages += [] if errors or candidates[0].config.evaluation.full_at_end else [_NO_LOSS_ERROR]
@@ -136,9 +133,6 @@ def describe_candidates(candidates: Sequence[CandidateRun]) -> list[HydraJob]:
     )
 
 
-_NO_LOSS_ERROR = "evaluation.full_at_end=false leaves no loss to rank the runs by. Set evaluation.full_at_end=true."
-
-
 def _deduplicate_overrides(overrides: tuple[str, ...]) -> tuple[str, ...]:
     """Keep only the last override of each key. If any is malformed, keep all so that composition reports it."""
     parsed = read_overrides(overrides)
@@ -150,9 +144,13 @@ def _deduplicate_overrides(overrides: tuple[str, ...]) -> tuple[str, ...]:
     )
 
 
-def recipe_to_overrides(recipe: Mapping[str, Any]) -> list[str]:
-    """Format a configuration as overrides. Config group choices are not quoted."""
+def _recipe_to_overrides(recipe: Mapping[str, Any]) -> list[str]:
+    """Format a recipe as overrides. Config group choices are not quoted."""
     return [f"{k}={v}" if k in group_choices() else format_override(k, v) for k, v in recipe.items()]
+
+
+def format_recipe(recipe: Mapping[str, Any]) -> str:
+    return " ".join(_recipe_to_overrides(recipe))
 
 
 def adapt_to_campaign(config: RunConfig, runs_dir: Path, *, group: str) -> RunConfig:
@@ -184,6 +182,6 @@ def _check_duplicate_runs(candidates: list[CandidateRun]) -> list[str]:
     for candidate in candidates:
         earlier = first_by_label.setdefault(candidate.label, candidate)
         if earlier is not candidate:
-            recipes = " and ".join(" ".join(recipe_to_overrides(c.recipe)) for c in (earlier, candidate))
+            recipes = " and ".join(format_recipe(c.recipe) for c in (earlier, candidate))
             errors.append(f"{recipes} are the same run. Remove one of them.")
     return errors

@@ -1,4 +1,4 @@
-"""The commands for campaigns (sequences of sweeps): `campaign`, `status`, `collect`, `cancel` and `resume`."""
+"""The commands for campaigns: `campaign`, `status`, `collect`, `cancel` and `resume`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from llama_c4.config.sweep import Job
 from llama_c4.config.yaml_io import read_text
 from llama_c4.launch.campaign.candidates import CandidateRun
 from llama_c4.launch.campaign.driver import Campaign, open_campaign, set_up_campaign
-from llama_c4.launch.campaign.paths import DEFINITION_FILE, stage_folder
+from llama_c4.launch.campaign.paths import DEFINITION_FILE
 from llama_c4.launch.campaign.plans import read_candidates, read_plan
 from llama_c4.launch.campaign.race import format_race_forecast
 from llama_c4.launch.campaign.resources import configure_campaign
@@ -26,7 +26,8 @@ from llama_c4.launch.campaign.results import read_results, write_results
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.campaign.tables import format_rankings, format_status_table
 from llama_c4.launch.job_arrays import JobArray, load_cluster
-from llama_c4.launch.monitor import read_outcome, reopen_jobs, submit_and_wait
+from llama_c4.launch.monitor import reopen_jobs, report_jobs, submit_and_wait
+from llama_c4.launch.paths import array_folder
 from llama_c4.launch.stored_jobs import store_code_digests
 from llama_c4.launch.sweeps.cost_forecast import (
     format_forecast,
@@ -34,7 +35,7 @@ from llama_c4.launch.sweeps.cost_forecast import (
 from llama_c4.launch.workload import Workload
 from llama_c4.log import get_logger
 from llama_c4.run.state import prepare_folder
-from llama_c4.runtime.outcome import JobState, report_outcomes
+from llama_c4.runtime.outcome import JobState
 
 logger = get_logger(__name__)
 
@@ -129,7 +130,7 @@ def show_status(folder: Path) -> int:
 
 
 def collect(folder: Path) -> int:
-    """Print the rankings, and write comparison.json and an experiment file for each of the best configurations."""
+    """Print the rankings, and write comparison.json and an experiment file for each of the best recipes."""
     campaign = open_campaign(folder)
     results = read_results(campaign)
     print(format_rankings(results))
@@ -186,7 +187,7 @@ def _prepare_runs(campaign: Campaign, *, accept: bool) -> None:
         files = [folder / run.config for run in read_candidates(folder, name)]
         # Searching the text is faster than validating every config.
         custom = [load_config(file) for file in files if re.search("class_path|_target_", read_text(file))]
-        store_code_digests(stage_folder(folder, name), custom)
+        store_code_digests(array_folder(folder, name), custom)
 
 
 def _submit_and_wait(campaign: Campaign) -> int:
@@ -200,9 +201,7 @@ def _submit_and_wait(campaign: Campaign) -> int:
         return 0
     print(format_rankings(read_results(campaign)))
     logger.info(f"plot the results with `llama-c4 report {quote_path(folder)} --out report.html`")
-    return report_outcomes(
-        [(f"{status.array_name} {status.index}", read_outcome(folder, status)) for status in statuses]
-    )
+    return report_jobs(folder, statuses)
 
 
 def _format_dry_run(

@@ -1,12 +1,6 @@
-"""Find, load and compare the files that define campaigns (sequences of sweeps). `schema.py` describes their keys.
+"""Find, load, validate and compare campaign files.
 
-Error messages for a campaign file: pydantic's type and bound errors, and the rules that involve several keys.
-
-Each message starts with its dotted key. `candidates.py` checks the settings of the individual runs.
-
-A campaign is a sequence of sweeps (stages), each of which promotes its best configurations (`recipe` in the code and
-messages) to the next. A race is a stage that adds seeds in rounds and eliminates configurations after each round.
-`schema.Promotion` describes the keys under `promote`, such as `top`, `carry` and `tie`.
+Each error message starts with its dotted key. schema.py describes the keys, and candidates.py checks the runs.
 """
 
 from __future__ import annotations
@@ -36,6 +30,16 @@ from llama_c4.run.hydra.settings import is_job_setting
 
 _FILE_HINT = "see sweeps/campaign_demo.yaml for an example"
 _RESOURCES_KEY_PATTERN = re.compile(r"(stages\.[^.]+\.)?(select_)?resources\b")
+_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
+_FIELD_NAMES = [name for cls in (CampaignDefinition, StageDefinition, Promotion) for name in get_fields(cls)]
+_FIELDS_BY_KEY = {leaf.key: leaf for cls in (CampaignDefinition, StageDefinition) for leaf in list_leaves(cls, "")}
+"""Key, without the prefix `stages.NAME.` → its schema. Keys that both a campaign and a stage have share their type."""
+_MISSING_HINTS = {
+    "name": "Set name: NAME.",
+    "stages": "List the stages by name under stages:.",
+    "top": "Set top: NUMBER, the number of recipes to promote.",
+}
+_RUN_KEY_ERROR = "run.* cannot be set in a campaign, which manages its run folders. Remove it."
 
 
 def find_and_load_definition(path: Path, config_dir_overrides: Sequence[str] = ()) -> CampaignDefinition:
@@ -61,7 +65,7 @@ def add_overrides(definition: CampaignDefinition, overrides: Sequence[str]) -> C
     Raises:
         ConfigError: An override is malformed, or sets what a stage sets or varies.
     """
-    if errors := dict.fromkeys(check_command_line(definition, tuple(overrides))):
+    if errors := dict.fromkeys(_check_command_line(definition, tuple(overrides))):
         raise ConfigError(*errors)
     # A budget in updates replaces the file's budget in tokens, as it replaces the budget of an experiment file.
     unset = read_overrides(overrides).keys_to_unset
@@ -100,11 +104,11 @@ def parse_definition(tree: Mapping[str, Any], *, source: Path, check_size: bool 
     try:
         definition = TypeAdapter(CampaignDefinition).validate_json(json.dumps(tree))
     except ValidationError as error:
-        messages = map(format_schema_error, error.errors(include_url=False))
+        messages = map(_format_schema_error, error.errors(include_url=False))
         raise ConfigError(*(f"{source}: {message}" for message in messages)) from error
     if check_size:
         _check_size(definition, source)
-    if errors := dict.fromkeys(check_rules(definition)):
+    if errors := dict.fromkeys(_check_rules(definition)):
         raise ConfigError(*(f"{source}: {message}" for message in errors))
     return definition
 
@@ -141,19 +145,7 @@ def _format_value(settings: Mapping[str, Any], key: str) -> str:
     return format_value(settings[key]) if key in settings else "absent"
 
 
-_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
-_FIELD_NAMES = [name for cls in (CampaignDefinition, StageDefinition, Promotion) for name in get_fields(cls)]
-_FIELDS_BY_KEY = {leaf.key: leaf for cls in (CampaignDefinition, StageDefinition) for leaf in list_leaves(cls, "")}
-"""Key, without the prefix `stages.NAME.` → its schema. Keys that both a campaign and a stage have share their type."""
-_MISSING_HINTS = {
-    "name": "Set name: NAME.",
-    "stages": "List the stages by name under stages:.",
-    "top": "Set top: NUMBER, the number of recipes to promote.",
-}
-_RUN_KEY_ERROR = "run.* cannot be set in a campaign, which manages its run folders. Remove it."
-
-
-def format_schema_error(error: Any) -> str:
+def _format_schema_error(error: Any) -> str:
     """Format one entry of pydantic's `ValidationError.errors()`."""
     path = [str(part) for part in error["loc"]]
     key, kind, value = reveal_confusable_characters(".".join(path)), error["type"], format_value(error["input"])
@@ -169,7 +161,7 @@ def format_schema_error(error: Any) -> str:
     return f"{key}={value}: {error['msg'][0].lower()}{error['msg'][1:]}."  # an entry of a list or mapping
 
 
-def check_rules(campaign: CampaignDefinition) -> Iterator[str]:
+def _check_rules(campaign: CampaignDefinition) -> Iterator[str]:
     """Yield an error for each violated rule that the field types do not express."""
     if not _NAME_PATTERN.fullmatch(campaign.name):
         yield f"name={campaign.name}: expected a folder name of letters, digits, - and _."
@@ -181,7 +173,7 @@ def check_rules(campaign: CampaignDefinition) -> Iterator[str]:
         yield from _check_stage(campaign, name)
 
 
-def check_command_line(campaign: CampaignDefinition, overrides: tuple[str, ...]) -> Iterator[str]:
+def _check_command_line(campaign: CampaignDefinition, overrides: tuple[str, ...]) -> Iterator[str]:
     """Yield an error for each command-line override that cannot apply to all runs of a campaign."""
     parsed = read_overrides(overrides)
     yield from parsed.errors

@@ -1,10 +1,9 @@
 """Set up a campaign's folder and build its job graph. Running the same command again resumes the campaign.
 
-All stages are submitted at once unless they exceed SLURM's submit limit. Training job arrays alternate with
-selection jobs, which promote the best hyperparameter configurations to the next stage. A selection job starts when the
-preceding runs have ended in any state, and the next array starts when the selection has succeeded. Each array has
-enough jobs for the maximum number of promoted configurations; unneeded jobs end as `skipped`. A race (a stage that adds
-seeds in rounds and eliminates configurations after each round) has one array and one selection job per round.
+All stages are submitted at once unless they exceed SLURM's submit limit. Training job arrays alternate with selection
+jobs. A selection job starts when the preceding runs have ended in any state, and the next array starts when the
+selection has succeeded. Each array has enough jobs for the maximum number of promoted recipes; unneeded jobs end as
+`skipped`. A race has one array and one selection job per round.
 """
 
 from __future__ import annotations
@@ -21,10 +20,11 @@ from llama_c4.config.legacy_presets import CORRECTED_OVERRIDES, recompose_with_d
 from llama_c4.config.yaml_io import write_tree
 from llama_c4.launch.campaign.candidates import CandidateRun, describe_candidates
 from llama_c4.launch.campaign.definition import diff_definitions, load_definition
-from llama_c4.launch.campaign.paths import CLUSTER_FILE, DEFINITION_FILE, stage_folder
+from llama_c4.launch.campaign.paths import CLUSTER_FILE, DEFINITION_FILE
 from llama_c4.launch.campaign.plans import read_candidates, write_candidates, write_plan
 from llama_c4.launch.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition
 from llama_c4.launch.job_arrays import TRAIN_CALL, JobArray
+from llama_c4.launch.paths import array_folder
 from llama_c4.launch.settings.resources import read_resources
 from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.stored_jobs import store_jobs
@@ -87,7 +87,7 @@ def set_up_campaign(
         if (folder / DEFINITION_FILE).exists():
             _check_same_campaign(definition, candidates, folder, launcher=launcher)
             for stage, runs in candidates.items():  # refresh the Hydra settings and hydra.job.env_copy values
-                store_jobs(stage_folder(folder, stage), describe_candidates(runs))
+                store_jobs(array_folder(folder, stage), describe_candidates(runs))
             if open_campaign(folder).definition != definition:
                 write_text(folder / DEFINITION_FILE, write_tree(definition.to_dict()))
         else:
@@ -187,7 +187,6 @@ def _list_config_changes(folder: Path, stage: str, runs: Sequence[CandidateRun])
     for stored_run, candidate in zip(read_candidates(folder, stage), runs, strict=True):
         # Jobs read the stored configs, so a campaign that started before a default was corrected keeps the old value.
         with_old_defaults = recompose_with_defaults(candidate.config, candidate.overrides, CORRECTED_OVERRIDES)
-        # `recipe_identity` is the hash of the settings that affect a run's result.
         if stored_run.recipe_identity not in map(recipe_identity, (candidate.config, with_old_defaults)):
             differences = list_recipe_differences(load_config(folder / stored_run.config), candidate.config)
             lines |= dict.fromkeys(f"stages.{stage}: {line}" for line in differences)

@@ -1,6 +1,7 @@
-"""Predict a campaign's next stage at promotion: record its losses, and check its grid of learning rates.
+"""Predict the losses of runs that have not started.
 
-Derive the size, budget and settings of the runs that `llama-c4 scaling` and campaigns predict.
+At each promotion, a campaign records the prediction for its next stage and checks that stage's grid of learning rates.
+`llama-c4 scaling --predict` describes its runs with `parse_targets`.
 """
 
 from __future__ import annotations
@@ -47,8 +48,14 @@ from llama_c4.studies.study import Study
 
 logger = get_logger(__name__)
 
+_COUNT_KEYS = ("parameters", "tokens")
+_SHAPE_KEYS = tuple(
+    f"model.{name}"
+    for name in ("num_layers", "hidden_size", "num_heads", "num_kv_heads", "head_dim", "intermediate_size")
+)
 
-def forecast_stage(folder: Path, stage: str, planned: Sequence[PlannedRun]) -> None:
+
+def record_prediction(folder: Path, stage: str, planned: Sequence[PlannedRun]) -> None:
     """Record the prediction for a stage's runs and the warnings about its grid, unless that is done or too late.
 
     A failure is logged and never raised, because the campaign does not depend on the prediction.
@@ -98,13 +105,6 @@ def _check_grids(targets: Sequence[Target], predictions: Sequence[Prediction]) -
         elif prediction.lr is None and any(text.startswith(EDGE_WARNING) for text in prediction.warnings):
             warnings.append(f"{EDGE_WARNING} in an earlier stage, so this grid may miss the optimum. Widen that grid")
     return list(dict.fromkeys(warnings))
-
-
-_COUNT_KEYS = ("parameters", "tokens")
-_SHAPE_KEYS = tuple(
-    f"model.{name}"
-    for name in ("num_layers", "hidden_size", "num_heads", "num_kv_heads", "head_dim", "intermediate_size")
-)
 
 
 def build_target(config: RunConfig) -> Target:

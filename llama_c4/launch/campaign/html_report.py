@@ -1,10 +1,4 @@
-"""A campaign's HTML report: cost, rankings, loss-versus-learning-rate plots, heat maps and presets, then the runs.
-
-A campaign is a sequence of sweeps (stages). A configuration (`recipe` in the code) is one combination of the swept
-values, and a preset is an experiment file that reproduces a configuration.
-
-Plot a whole campaign in one figure: final loss over model size, with the promotions and the recorded predictions.
-"""
+"""A campaign's HTML report: cost, rankings, learning-rate plots, heat maps, presets, and loss over model size."""
 
 from __future__ import annotations
 
@@ -17,6 +11,7 @@ from typing import Any
 from llama_c4.config import formatting
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import format_compact, format_count, format_duration, quote_path
+from llama_c4.launch.campaign.candidates import format_recipe
 from llama_c4.launch.campaign.driver import Campaign, open_campaign
 from llama_c4.launch.campaign.promotion import RankedRecipe
 from llama_c4.launch.campaign.race import format_risk
@@ -29,7 +24,6 @@ from llama_c4.launch.campaign.results import (
     write_results,
 )
 from llama_c4.launch.campaign.significance import StageSignificance
-from llama_c4.launch.campaign.tables import find_best_subset_loss, format_recipe, is_promoted
 from llama_c4.studies.descriptions import CAPTION
 from llama_c4.studies.question import read_question
 from llama_c4.studies.report.html import write_page
@@ -50,6 +44,9 @@ LOSS_EXPLANATION = (
     "lowest end-of-epoch loss on a subset of that split. It does not affect any decision, and the two losses are never "
     "compared with each other."
 )
+_FIGURE_FILE = "campaign.png"
+_PREDICTION_OFFSET = 1.05
+"""Predictions are drawn this factor to the right of their size, so that they do not hide the observed losses."""
 
 
 def write_campaign_report(folder: Path, out: Path, *, formats: Collection[str] = ()) -> None:
@@ -74,7 +71,7 @@ def write_campaign_report(folder: Path, out: Path, *, formats: Collection[str] =
     study_summary = render_study_section(build_studies(runs, is_campaign=True), read_question(folder))
     records = score_records(folder, runs)
     overview = join_markup(study_summary, render_predictions(records), render_overview(campaign, stages))
-    figures = render_summary_figure(title, stages, [score.prediction for record in records for score in record.scores])
+    figures = _render_summary_figure(title, stages, [score.prediction for record in records for score in record.scores])
     write_page(sort_by_rank(runs), out, title=title, front=overview, is_ranked=True, formats=formats, figures=figures)
     if os.access(folder, os.W_OK):  # read access is enough for a report
         write_results(campaign, stages)
@@ -146,7 +143,7 @@ def _build_sweep_point(entry: RankedRecipe, significance: StageSignificance) -> 
 
 
 def _render_ranking(stage: StageResult, significance: StageSignificance) -> Markup:
-    """Render the ranking table, with tie-breaks and the reasons why configurations are unranked."""
+    """Render the ranking table, with tie-breaks and the reasons why recipes are unranked."""
     keys = list(stage.ranking[0].recipe)
     columns = [("rank", "number"), *((key, "setting") for key in keys), ("loss", "number"), *RANKING_COLUMNS]
     rows = []
@@ -159,8 +156,8 @@ def _render_ranking(stage: StageResult, significance: StageSignificance) -> Mark
                 formatting.MISSING_VALUE_TEXT if entry.rank is None else str(entry.rank),
                 *(formatting.format_setting(entry.recipe[key]) for key in keys),
                 *format_ranking_cells(significance.find_estimate(entry.recipe), digits=6),
-                formatting.format_loss(find_best_subset_loss(stage, entry.recipe)),
-                "yes" if is_promoted(entry.recipe, stage) else "",
+                formatting.format_loss(stage.find_best_subset_loss(entry.recipe)),
+                "yes" if stage.is_promoted(entry.recipe) else "",
                 formatting.escape_control_characters("; ".join(filter(None, remarks))),
             ]
         )
@@ -180,11 +177,6 @@ def _render_presets(campaign: Campaign, stages: Sequence[StageResult]) -> Markup
     return join_markup(element("h2", "Presets"), element("p.muted", caption), blocks)
 
 
-FILE_NAME = "campaign.png"
-_PREDICTION_OFFSET = 1.05
-"""Predictions are drawn this factor to the right of their size, so that they do not hide the observed losses."""
-
-
 def list_final_losses(stages: Sequence[StageResult]) -> list[tuple[int, float, bool]]:
     """List (parameters, mean final loss, is promoted) for each ranked recipe of each stage."""
     points = []
@@ -193,14 +185,14 @@ def list_final_losses(stages: Sequence[StageResult]) -> list[tuple[int, float, b
             runs = [summary for run, summary in stage.runs if summary is not None and run.recipe == ranked.recipe]
             if ranked.rank is not None:
                 points += [
-                    (observed.parameters, observed.loss, is_promoted(ranked.recipe, stage))
+                    (observed.parameters, observed.loss, stage.is_promoted(ranked.recipe))
                     for observed in observe(Study.from_runs(runs))
                     if math.isfinite(observed.loss)
                 ]
     return points
 
 
-def render_summary_figure(
+def _render_summary_figure(
     title: str, stages: Sequence[StageResult], predictions: Sequence[Prediction]
 ) -> dict[str, bytes]:
     """Render the figure as file name → PNG. The result is empty until a recipe has finished."""
@@ -226,4 +218,4 @@ def render_summary_figure(
         axes.set(xlabel="parameters", ylabel="final validation loss (nats per token)")
         axes.legend(framealpha=1)  # without a frame, its markers look like data
 
-    return {FILE_NAME: render_custom_png(title, draw)}
+    return {_FIGURE_FILE: render_custom_png(title, draw)}

@@ -1,25 +1,24 @@
-"""The layout of a campaign folder, in addition to the files in `llama_c4.launch.job_arrays`.
+"""The layout of a campaign folder, in addition to the files in launch/paths.py.
 
-A campaign is a sequence of sweeps (stages), each of which promotes its best hyperparameter configurations to the next.
-A race is a stage that adds seeds in rounds and eliminates configurations at an interim analysis after each round.
-
-    campaign.yaml                  the validated definition; its presence marks the setup as complete
-    cluster.json                   the campaign's launcher
-    stages/NAME/candidates.json    every run that the stage could train, for any promotions
-    stages/NAME/configs/007.yaml   their resolved configs, frozen at submission
-    stages/NAME/plan.json          the candidates to train: job k trains entry k
-    stages/NAME/look-5.json        race only: the interim analysis at five seeds per configuration
-    stages/NAME@5/plan.json        race only: the runs of the round before that analysis
-    stages/NAME/selection.json     the stage's ranking and promoted configurations, once they are decided
-    stages/NAME/warnings.json      warnings about the stage's grid, written at the promotion into the stage
-    predictions/NAME.json          the stage's losses as predicted at that promotion
-    runs/NAME/                     the stage's run folders
-    presets/, comparison.json      written by `llama-c4 collect` and `llama-c4 report`
+campaign.yaml                  the validated definition; its presence marks the setup as complete
+cluster.json                   the campaign's launcher
+stages/NAME/candidates.json    every run that the stage could train, for any promotions
+stages/NAME/configs/007.yaml   their resolved configs, frozen at submission
+stages/NAME/plan.json          the candidates to train: job k trains entry k
+stages/NAME/look-5.json        race only: the interim analysis at five seeds per recipe
+stages/NAME@5/plan.json        race only: the runs of the round before that analysis
+stages/NAME/selection.json     the stage's ranking and promoted recipes, once they are decided
+stages/NAME/warnings.json      warnings about the stage's grid, written at the promotion into the stage
+predictions/NAME.json          the stage's losses as predicted at that promotion
+runs/NAME/                     the stage's run folders
+presets/, comparison.json      written by `llama-c4 collect` and `llama-c4 report`
 """
 
 from __future__ import annotations
 
 from pathlib import Path
+
+from llama_c4.launch.paths import array_folder
 
 DEFINITION_FILE = "campaign.yaml"
 CLUSTER_FILE = "cluster.json"
@@ -27,28 +26,20 @@ COMPARISON_FILE = "comparison.json"
 PRESETS_FOLDER = "presets"
 
 
-def stage_folder(folder: Path, stage: str) -> Path:
-    return folder / "stages" / stage
-
-
 def candidates_file(folder: Path, stage: str) -> Path:
-    return stage_folder(folder, stage) / "candidates.json"
-
-
-def plan_file(folder: Path, stage: str) -> Path:
-    return stage_folder(folder, stage) / "plan.json"
+    return array_folder(folder, stage) / "candidates.json"
 
 
 def selection_file(folder: Path, stage: str) -> Path:
-    return stage_folder(folder, stage) / "selection.json"
+    return array_folder(folder, stage) / "selection.json"
 
 
 def warnings_file(folder: Path, stage: str) -> Path:
-    return stage_folder(folder, stage) / "warnings.json"
+    return array_folder(folder, stage) / "warnings.json"
 
 
 def analysis_file(folder: Path, stage: str, num_seeds: int) -> Path:
-    return stage_folder(folder, stage) / f"look-{num_seeds}.json"
+    return array_folder(folder, stage) / f"look-{num_seeds}.json"
 
 
 def runs_folder(folder: Path, stage: str) -> Path:

@@ -1,8 +1,12 @@
-"""Read and write a campaign stage's candidates (the runs it could train) and its plan (the runs it does train)."""
+"""A stage's runs: its candidates (the runs it could train), its plan (those it trains) and their outcomes.
+
+Outcomes are read from the run folders, whatever the states of the jobs.
+"""
 
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -10,12 +14,16 @@ from typing import Any
 
 from llama_c4.config.compose import to_yaml
 from llama_c4.config.errors import CheckpointError
+from llama_c4.config.formatting import format_percent
 from llama_c4.config.identity import recipe_identity
 from llama_c4.launch.campaign.candidates import CandidateRun, describe_candidates
-from llama_c4.launch.campaign.paths import candidates_file, plan_file, runs_folder, stage_folder
-from llama_c4.launch.campaign.promotion import restrict_recipe, serialize_recipe
+from llama_c4.launch.campaign.paths import candidates_file, runs_folder
+from llama_c4.launch.campaign.promotion import Outcome, restrict_recipe, serialize_recipe
+from llama_c4.launch.campaign.schema import CampaignDefinition
+from llama_c4.launch.paths import array_folder, plan_file
 from llama_c4.launch.stored_jobs import store_jobs
 from llama_c4.runtime.atomic_io import make_folder, read_json, write_json, write_text
+from llama_c4.studies.results.run_summary import RunSummary, read_run
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -25,7 +33,7 @@ class PlannedRun:
     Attributes:
         config: Path of the resolved config, relative to the campaign's folder.
         run: Path of the run folder, relative to the campaign's folder.
-        recipe: The run's configuration: the values of the swept settings, without the seed.
+        recipe: The values of the swept settings.
         ties: Key → value of the settings that break ties between equal losses.
         recipe_identity: Hash of all settings in the config that affect the result.
     """
@@ -49,11 +57,11 @@ def write_candidates(
         folder: The campaign's folder.
         ties: The keys of the settings that break ties between equal losses.
     """
-    make_folder(stage_folder(folder, stage))
-    make_folder(stage_folder(folder, stage) / "configs")
+    make_folder(array_folder(folder, stage))
+    make_folder(array_folder(folder, stage) / "configs")
     planned = []
     for index, candidate in enumerate(candidates):
-        path = stage_folder(folder, stage) / "configs" / f"{index:03d}.yaml"
+        path = array_folder(folder, stage) / "configs" / f"{index:03d}.yaml"
         write_text(path, to_yaml(candidate.config))
         planned.append(
             PlannedRun(
@@ -67,7 +75,7 @@ def write_candidates(
                 overrides=candidate.overrides,
             )
         )
-    store_jobs(stage_folder(folder, stage), describe_candidates(candidates))
+    store_jobs(array_folder(folder, stage), describe_candidates(candidates))
     write_json(candidates_file(folder, stage), _to_dict(planned))
     return planned
 
@@ -93,7 +101,7 @@ def select_candidates(
     """Return the candidates of a stage that match one of `recipes` and `seeds`, in the order of `recipes`.
 
     Args:
-        recipes: The selected configurations, each as swept key → value.
+        recipes: The selected recipes, each as swept key → value.
         keys: The settings that each of `recipes` contains. Candidates are matched on these settings only.
     """
     runs_by_recipe: dict[str, list[PlannedRun]] = {}
@@ -101,6 +109,77 @@ def select_candidates(
         if run.seed in seeds:
             runs_by_recipe.setdefault(serialize_recipe(restrict_recipe(run.recipe, keys)), []).append(run)
     return [run for recipe in recipes for run in runs_by_recipe[serialize_recipe(recipe)]]
+
+
+def read_summary(folder: Path, run: PlannedRun) -> RunSummary | None:
+    """Read the summary of a planned run, or return None if its run folder does not exist yet."""
+    try:
+        return read_run(folder / run.run)
+    except CheckpointError:
+        return None
+
+
+def build_outcome(run: PlannedRun, summary: RunSummary | None) -> Outcome:
+    """Build a run's outcome: its final loss, or the reason why it has no valid loss."""
+    reason = _explain_missing_loss(run, summary)
+    loss = None if reason or summary is None else summary.final_loss
+    return Outcome(
+        recipe=run.recipe,
+        seed=run.seed,
+        label=run.label,
+        loss=loss,
+        reason=reason,
+        is_final=not reason or (summary is not None and bool(_describe_divergence(summary))),
+        ties=run.ties,
+    )
+
+
+def read_outcomes(definition: CampaignDefinition, folder: Path, stage: str, *, rounds: int = 1) -> list[Outcome]:
+    """Read the outcomes of the runs in a stage's first `rounds` rounds.
+
+    Raises:
+        CheckpointError: A round has no plan.json (its list of runs) yet.
+    """
+    outcomes: list[Outcome] = []
+    for round_ in definition.list_rounds(stage)[:rounds]:
+        plan = read_plan(folder, round_.name)
+        if plan is None:
+            path = array_folder(folder, round_.name)
+            raise CheckpointError(
+                f"{path} has no plan.json, because the selection job that writes it has not succeeded yet."
+            )
+        outcomes += [build_outcome(run, read_summary(folder, run)) for run in plan]
+    return outcomes
+
+
+def _explain_missing_loss(run: PlannedRun, summary: RunSummary | None) -> str:
+    """Return the reason why a run has no valid final loss, or "" if it has one."""
+    if summary is None:
+        return "never started, failed before creating its run folder, or was deleted"
+    if divergence := _describe_divergence(summary):
+        return divergence
+    if summary.status.get("state") == "failed":
+        return f"failed: {summary.status.get('message') or ''}"
+    if summary.status.get("state") != "finished":
+        progress = format_percent(summary.targets, summary.total_targets)
+        return f"not finished: {summary.state}, {progress} done"
+    if summary.result.get("recipe_identity") != run.recipe_identity:
+        return f"{summary.path} holds a run of another recipe"
+    if summary.final_loss is None:
+        return "finished without a final evaluation (evaluation.full_at_end=false)"
+    return ""
+
+
+def _describe_divergence(summary: RunSummary) -> str:
+    """Describe a run's divergence, which a rerun would repeat. Return "" if it did not diverge."""
+    message, loss = str(summary.status.get("message") or ""), summary.final_loss
+    if summary.is_diverged:
+        return f"diverged: {message}" if message else "diverged: a loss or gradient norm is not finite"
+    if summary.diverged_workers:
+        return f"diverged: workers {', '.join(map(str, summary.diverged_workers))}"
+    if loss is not None and not math.isfinite(loss):
+        return f"finished with a non-finite validation loss ({loss})"
+    return ""
 
 
 def _to_dict(runs: Sequence[PlannedRun]) -> dict[str, Any]:

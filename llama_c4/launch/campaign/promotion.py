@@ -1,10 +1,9 @@
-"""Rank hyperparameter configurations by the losses of their runs and select the best. Does no I/O.
+"""Rank recipes by the losses of their runs and select the best. Does no I/O.
 
-A configuration (`recipe` in the code) is one combination of the swept values. It is complete, and gets a rank, once the
-run of each seed has finished with a finite loss on the full validation split. Its loss is the mean over seeds.
-Incomplete configurations are listed last, with the reasons, and are never promoted. Exactly equal losses are ordered by
-the tie-breaker keys (lower is better) and then by the order in the campaign file, so a ranking never depends on the
-order in which runs finish.
+A recipe is complete, and gets a rank, once the run of each seed has finished with a finite loss on the full validation
+split. Its loss is the mean over seeds. Incomplete recipes are listed last, with the reasons, and are never promoted.
+Exactly equal losses are ordered by the tie-breaker keys (lower is better) and then by the order in the campaign file,
+so a ranking never depends on the order in which runs finish.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from typing import Any
 from llama_c4.config.formatting import format_value
 
 Recipe = Mapping[str, Any]
-"""A configuration: key or config group → value, for the swept settings."""
+"""Key or config group → value, for the swept settings. The recipes of a stage share all other settings."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -26,7 +25,6 @@ class Outcome:
     """The outcome of one run.
 
     Attributes:
-        recipe: The run's configuration, without the seed.
         loss: Loss on the full validation split after the last update, in nats per token; None if there is none.
         reason: The reason why there is no loss.
         is_final: True if a rerun would give the same outcome: the run has a loss, or it diverged.
@@ -47,10 +45,10 @@ class RankedRecipe:
     """One entry of a ranking.
 
     Attributes:
-        rank: Starts at 1; None for an incomplete configuration.
-        loss: Mean over seeds; None for an incomplete configuration.
+        rank: Starts at 1; None for an incomplete recipe.
+        loss: Mean over seeds; None for an incomplete recipe.
         losses: Seed → loss, for the runs that have a loss.
-        tie: If the next configuration has the same loss, a note on how the tie was broken; otherwise empty.
+        tie: If the next recipe has the same loss, a note on how the tie was broken; otherwise empty.
         reasons: Run label → the reason why that run has no loss.
     """
 
@@ -63,17 +61,17 @@ class RankedRecipe:
 
 
 def serialize_recipe(recipe: Recipe) -> str:
-    """Serialize a configuration to a dictionary key that does not depend on the order of its settings."""
+    """Serialize a recipe to a dictionary key that does not depend on the order of its settings."""
     return json.dumps(dict(recipe), sort_keys=True)
 
 
 def restrict_recipe(recipe: Recipe, keys: Sequence[str]) -> dict[str, Any]:
-    """Return the configuration with only the given keys."""
+    """Return the recipe with only the given keys."""
     return {key: recipe[key] for key in keys}
 
 
 def rank_by_loss(outcomes: Sequence[Outcome], *, ties: Sequence[str]) -> list[RankedRecipe]:
-    """Rank the complete configurations from best to worst, followed by the incomplete ones in their original order.
+    """Rank the complete recipes from best to worst, followed by the incomplete ones in their original order.
 
     Args:
         outcomes: One per run, in the order of the campaign file.
@@ -95,7 +93,7 @@ def rank_by_loss(outcomes: Sequence[Outcome], *, ties: Sequence[str]) -> list[Ra
 
 
 def promote(ranking: Sequence[RankedRecipe], *, top: int, keys: Sequence[str]) -> list[dict[str, Any]]:
-    """Reduce the ranked configurations to the settings in `keys`, and return the best `top` distinct results."""
+    """Reduce the ranked recipes to the settings in `keys`, and return the best `top` distinct results."""
     promoted: dict[str, dict[str, Any]] = {}
     for entry in ranking:
         if entry.rank is not None:
@@ -105,7 +103,7 @@ def promote(ranking: Sequence[RankedRecipe], *, top: int, keys: Sequence[str]) -
 
 
 def format_too_few_error(stage: str, ranking: Sequence[RankedRecipe], min_complete: int) -> str:
-    """Format the error for a stage with too few complete configurations, listing the runs without a loss."""
+    """Format the error for a stage with too few complete recipes, listing the runs without a loss."""
     num_complete = sum(entry.rank is not None for entry in ranking)
     missing = [f"{label}: {reason}" for entry in ranking for label, reason in entry.reasons.items()]
     listing = "".join(f"\n  {line}" for line in missing)

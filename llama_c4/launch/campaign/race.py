@@ -1,12 +1,8 @@
-"""The interim analyses of a race: a campaign stage that adds seeds in rounds and eliminates worse configurations.
+"""The interim analyses of a race: a stage that adds seeds in rounds and eliminates worse recipes.
 
-A configuration (`recipe` in the code) is one combination of the swept values; it is complete if every seed has a finite
-loss. An analysis follows each round and is written once, to `look-N.json` for N seeds per configuration. It depends
-only on the runs' losses and the earlier analyses, so it is reproduced if its job is killed and restarted.
-
-`rule` is the stage's `promote` section. The race looks for the `top` best configurations and promotes at most `carry`.
-`tie` is the loss difference below which configurations count as equivalent, `risk` is the allowed probability of
-eliminating a truly best configuration, and `noise` describes the seed variance.
+An analysis follows each round and is written once, to `look-N.json` for N seeds per recipe. It depends only on the
+runs' losses and the earlier analyses, so it is reproduced if its job is killed and restarted. `schema.Promotion`
+describes the settings.
 """
 
 from __future__ import annotations
@@ -18,9 +14,9 @@ from typing import Any
 
 from llama_c4.config.errors import TrainingError
 from llama_c4.config.formatting import format_count
-from llama_c4.launch.campaign.candidates import recipe_to_overrides
-from llama_c4.launch.campaign.outcomes import read_outcomes
+from llama_c4.launch.campaign.candidates import format_recipe
 from llama_c4.launch.campaign.paths import analysis_file
+from llama_c4.launch.campaign.plans import read_outcomes
 from llama_c4.launch.campaign.promotion import (
     RankedRecipe,
     Recipe,
@@ -42,13 +38,13 @@ logger = get_logger(__name__)
 InterimAnalysis = Mapping[str, Any]
 """The contents of a `look-N.json` file.
 
-seeds     number of seeds per configuration
+seeds     number of seeds per recipe
 noise     standard deviation across seeds (`sigma`) and its degrees of freedom (`freedom`, null if infinite); null if
           no test was needed
-needed    loss gap that eliminates a configuration if the pooled variance is used, in nats per token
-recipes   the configurations that entered this analysis, best first: `recipe`, `losses` by seed, `mean`, `goes_on`
-          (true if it survives) and `said` (the verdict as text). An eliminated configuration also has `by` (the
-          configurations that beat it), `behind` (its loss gap to the worst of them) and `needed` (the elimination
+needed    loss gap that eliminates a recipe if the pooled variance is used, in nats per token
+recipes   the recipes that entered this analysis, best first: `recipe`, `losses` by seed, `mean`, `goes_on`
+          (true if it survives) and `said` (the verdict as text). An eliminated recipe also has `by` (the
+          recipes that beat it), `behind` (its loss gap to the worst of them) and `needed` (the elimination
           threshold for that gap)
 risk      the fields of `RaceRisk` and a `summary` of them; null or absent if it was not estimated
 next      the seeds that the survivors run next; empty if the race is over
@@ -62,7 +58,7 @@ def read_analyses(folder: Path, stage: str, rule: Promotion | None) -> list[Inte
 
 
 def list_survivors(analysis: InterimAnalysis) -> list[Recipe]:
-    """List the configurations that survive an interim analysis, best first."""
+    """List the recipes that survive an interim analysis, best first."""
     return [entry["recipe"] for entry in analysis["recipes"] if entry["goes_on"]]
 
 
@@ -72,7 +68,7 @@ def analyse_round(definition: CampaignDefinition, folder: Path, stage: str, roun
     Returns:
         The round's analysis or, if an earlier analysis ended the race, that analysis. None if the stage is not a race.
     Raises:
-        TrainingError: Some runs are unfinished, or too few configurations are complete. Nothing was decided.
+        TrainingError: Some runs are unfinished, or too few recipes are complete. Nothing was decided.
         CheckpointError: The round's runs are not chosen yet, because the previous analysis job has not succeeded.
     """
     rule = definition.stages[stage].promote
@@ -86,7 +82,7 @@ def analyse_round(definition: CampaignDefinition, folder: Path, stage: str, roun
         survivors = [serialize_recipe(recipe) for recipe in list_survivors(analyses[-1])]
         outcomes = [outcome for outcome in outcomes if serialize_recipe(outcome.recipe) in survivors]
     unfinished = [f"\n  {outcome.label}: {outcome.reason}" for outcome in outcomes if not outcome.is_final]
-    if unfinished and rule.min_ok is None:  # `min_ok`, if set, allows incomplete configurations
+    if unfinished and rule.min_ok is None:  # `min_ok`, if set, allows incomplete recipes
         raise TrainingError(
             f"stages.{stage}: cannot compare the recipes until these runs finish (a race does not replace the seed of "
             f"a failed run):{''.join(unfinished)}\nRerun them with `llama-c4 resume` on the campaign's folder."
@@ -98,14 +94,14 @@ def analyse_round(definition: CampaignDefinition, folder: Path, stage: str, roun
     analysis = eliminate_recipes(rule, ranking, first_analysis=analyses[0] if analyses else None, next_seeds=next_seeds)
     write_json(analysis_file(folder, stage, analysis["seeds"]), analysis)
     for entry in analysis["recipes"]:
-        logger.info(f"{' '.join(recipe_to_overrides(entry['recipe']))}: {entry['said']}")
+        logger.info(f"{format_recipe(entry['recipe'])}: {entry['said']}")
     for line in format_risk([analysis]):
         logger.info(line)
     return analysis
 
 
 def format_risk(analyses: Sequence[InterimAnalysis]) -> list[str]:
-    """Return the latest summary of the risk of losing a truly best configuration, as a list of at most one line."""
+    """Return the latest summary of the risk of losing a truly best recipe, as a list of at most one line."""
     return [analysis["risk"]["summary"] for analysis in analyses if analysis.get("risk")][-1:]
 
 
@@ -119,7 +115,7 @@ def eliminate_recipes(
     """Perform one interim analysis.
 
     Args:
-        ranking: The configurations still racing, ranked by all their runs so far.
+        ranking: The recipes still racing, ranked by all their runs so far.
         first_analysis: The race's stored first analysis; None while that analysis is being computed.
         next_seeds: The seeds that the survivors would run next.
     """
@@ -161,7 +157,7 @@ def eliminate_recipes(
 
 
 def _build_race(rule: Promotion, first_analysis: InterimAnalysis | None, complete: Mapping[str, RankedRecipe]) -> Race:
-    """Build the race with the configurations and the variance estimate of its first interim analysis."""
+    """Build the race with the recipes and the variance estimate of its first interim analysis."""
     losses = {name: ranked.losses for name, ranked in complete.items()}
     noise = _read_configured_noise(rule)
     if first_analysis is not None:
@@ -186,7 +182,7 @@ def _read_configured_noise(rule: Promotion) -> SeedVariance | None:
 
 
 def _build_risk_record(rule: Promotion, num_recipes: int, noise: SeedVariance) -> dict[str, Any]:
-    """Estimate the risk of losing a truly best configuration. If it exceeds `rule.risk`, suggest settings."""
+    """Estimate the risk of losing a truly best recipe. If it exceeds `rule.risk`, suggest settings."""
     assert rule.seeds is not None
     tie, max_risk = rule.tie or DEFAULT_TIE_MARGIN, rule.risk or DEFAULT_RISK
     risk = estimate_risk(

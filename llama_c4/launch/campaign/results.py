@@ -1,11 +1,6 @@
-"""Collect a campaign's results: runs, rankings, promotions, cost and presets.
+"""Collect a campaign's results: runs, rankings, promotions, cost, and presets (experiment files) of the best recipes.
 
-A campaign is a sequence of sweeps (stages), each of which promotes its best configurations to the next. A configuration
-(`recipe` in the code) is one combination of the swept values, and a preset is an experiment file that reproduces it. A
-race is a stage that adds seeds in rounds and eliminates configurations at an interim analysis after each round.
 Everything is read from the campaign's folder on demand, so results are also available while the campaign is running.
-
-Export a campaign's hyperparameters as a preset: a file for `conf/experiment`, selected with `experiment=NAME`.
 """
 
 from __future__ import annotations
@@ -24,13 +19,12 @@ from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.yaml_io import write_tree
 from llama_c4.launch.campaign.driver import Campaign
 from llama_c4.launch.campaign.forecast import read_warnings
-from llama_c4.launch.campaign.outcomes import build_outcome, read_summary
 from llama_c4.launch.campaign.paths import COMPARISON_FILE, PRESETS_FOLDER
-from llama_c4.launch.campaign.plans import PlannedRun, read_plan
+from llama_c4.launch.campaign.plans import PlannedRun, build_outcome, read_plan, read_summary
 from llama_c4.launch.campaign.promotion import RankedRecipe, rank_by_loss
 from llama_c4.launch.campaign.race import InterimAnalysis, read_analyses
 from llama_c4.launch.campaign.select import read_selection
-from llama_c4.launch.campaign.significance import StageSignificance, assess_significance
+from llama_c4.launch.campaign.significance import StageSignificance, assess_significance, matches_recipe
 from llama_c4.runtime.atomic_io import make_folder, write_json, write_text
 from llama_c4.storage.metrics.records import to_strict
 from llama_c4.studies.results.run_summary import RunSummary
@@ -45,7 +39,7 @@ class StageResult:
             omitted.
         ranking: The current ranking. In a race, it uses the runs up to the latest interim analysis.
         analyses: The interim analyses of a race.
-        selection: The contents of selection.json, which lists the promoted configurations; None until they are chosen,
+        selection: The contents of selection.json, which lists the promoted recipes; None until they are chosen,
             and for the last stage.
         warnings: Warnings that the stage's learning rates probably miss the optimum.
     """
@@ -67,14 +61,14 @@ class StageResult:
 
     @property
     def late_recipes(self) -> list[RankedRecipe]:
-        """The configurations whose runs finished only after the selection, too late to be promoted."""
+        """The recipes whose runs finished only after the selection, too late to be promoted."""
         if self.selection is None:
             return []
         missing = [ranked["recipe"] for ranked in self.selection["missing"]]
         return [ranked for ranked in self.ranking if ranked.rank is not None and dict(ranked.recipe) in missing]
 
     def get_verdict(self, recipe: Mapping[str, Any]) -> str:
-        """Return the latest interim analysis's verdict on a configuration, or "" if there is none."""
+        """Return the latest interim analysis's verdict on a recipe, or "" if there is none."""
         verdicts = [
             entry["said"]  # the verdict as text
             for analysis in self.analyses
@@ -83,8 +77,18 @@ class StageResult:
         ]
         return verdicts[-1] if verdicts else ""
 
+    def is_promoted(self, recipe: Mapping[str, Any]) -> bool:
+        return any(matches_recipe(partial_recipe, recipe) for partial_recipe in self.promoted)
+
+    def find_best_subset_loss(self, recipe: Mapping[str, Any]) -> float | None:
+        """Return a recipe's lowest periodic loss on the validation subset. It is never used for ranking."""
+        losses = [
+            summary.best_subset_loss for run, summary in self.runs if run.recipe == recipe and summary is not None
+        ]
+        return min((loss for loss in losses if loss is not None), default=None)
+
     def list_reasons(self, ranked: RankedRecipe) -> list[str]:
-        """List the reasons why runs of a configuration have no loss, unless a race's verdict already includes them."""
+        """List the reasons why runs of a recipe have no loss, unless a race's verdict already includes them."""
         reasons = [f"{label}: {reason}" for label, reason in ranked.reasons.items()]
         return [] if self.get_verdict(ranked.recipe) else reasons
 
@@ -144,7 +148,7 @@ def compute_cost(stages: Sequence[StageResult]) -> Cost:
 def write_results(campaign: Campaign, stages: Sequence[StageResult]) -> list[Path]:
     """Write comparison.json and the presets, and return their paths."""
     written = [campaign.folder / COMPARISON_FILE]
-    write_json(written[0], build_comparison(campaign, stages))
+    write_json(written[0], _build_comparison(campaign, stages))
     presets = build_presets(campaign, stages)
     if presets:
         make_folder(campaign.folder / PRESETS_FOLDER)
@@ -156,7 +160,7 @@ def write_results(campaign: Campaign, stages: Sequence[StageResult]) -> list[Pat
     return written
 
 
-def build_comparison(campaign: Campaign, stages: Sequence[StageResult]) -> dict[str, Any]:
+def _build_comparison(campaign: Campaign, stages: Sequence[StageResult]) -> dict[str, Any]:
     """Build the contents of comparison.json."""
     significance = assess_results(stages)
     return {
@@ -208,7 +212,7 @@ def _serialize_run(run: PlannedRun, summary: RunSummary | None) -> dict[str, Any
 
 
 def build_presets(campaign: Campaign, stages: Sequence[StageResult]) -> dict[str, str]:
-    """Return preset name → YAML text, for all promoted configurations and the best configuration of the last stage."""
+    """Return preset name → YAML text, for all promoted recipes and the best recipe of the last stage."""
     presets: dict[str, str] = {}
     for stage in stages:
         is_last = campaign.definition.next_stage(stage.name) is None

@@ -1,9 +1,7 @@
-"""The schema of a campaign file: a sequence of sweeps (stages), each of which promotes its best configurations.
+"""The schema of a campaign file.
 
-A *configuration* (`recipe` in the code) is one combination of the swept values: the stage's grid axes, and the settings
-promoted from the previous stage. All other settings are shared by the runs of a stage. A configuration is *complete*
-once it has a finite loss for every seed. A *race* is a stage that adds seeds in rounds and eliminates configurations at
-an interim analysis after each round; see `llama_c4.studies.stats.race`.
+A stage's recipes combine the values of its axes with the settings promoted from the previous stage. A recipe is
+*complete* once it has a finite loss for every seed. `llama_c4.studies.stats.race` has the statistics of a race.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
 DEFAULT_TIE_BREAKERS = ("optim.lr", "optim.weight_decay", "optim.beta2")
 """Default tie-breakers for exactly equal losses: the lower value of the first differing key wins."""
 SELECTION_JOB_PREFIX = "select-"
-"""Name prefix of the selection job, which ranks a round's runs and decides which configurations continue."""
+"""Name prefix of the selection job, which ranks a round's runs and decides which recipes continue."""
 
 NonEmptyStr = Annotated[str, Field(min_length=1)]
 PositiveInt = Annotated[int, Field(gt=0)]
@@ -34,23 +32,23 @@ _frozen = dataclass(frozen=True, kw_only=True, config=STRICT_VALIDATION)
 
 @_frozen
 class Promotion:
-    """The rule that selects the configurations for the next stage.
+    """The rule that selects the recipes for the next stage.
 
     Attributes:
-        top: Number of configurations to promote.
-        keys: The settings that are passed on to the next stage; null means all. Configurations that agree on these
+        top: Number of recipes to promote.
+        keys: The settings that are passed on to the next stage; null means all. Recipes that agree on these
             settings count once, with their best loss.
-        ties: Tie-breaker keys. On equal losses, the configuration with the lower value of the first differing key wins.
-            If no key differs, the configuration listed first in the file wins.
-        min_ok: Minimum number of complete configurations; with fewer, nothing is promoted. Null means `top`, and in a
+        ties: Tie-breaker keys. On equal losses, the recipe with the lower value of the first differing key wins.
+            If no key differs, the recipe listed first in the file wins.
+        min_ok: Minimum number of complete recipes; with fewer, nothing is promoted. Null means `top`, and in a
             race it also requires every run to have finished or diverged.
-        seeds: If set, the stage is a race, and these are the cumulative numbers of seeds per configuration at its
-            interim analyses. Null ranks the configurations once, on all seeds.
-        tie: Race only: the loss difference, in nats per token, below which configurations count as equivalent. Null
+        seeds: If set, the stage is a race, and these are the cumulative numbers of seeds per recipe at its
+            interim analyses. Null ranks the recipes once, on all seeds.
+        tie: Race only: the loss difference, in nats per token, below which recipes count as equivalent. Null
             means 0.005.
-        risk: Race only: the allowed probability of wrongly eliminating one of the `top` truly best configurations.
-            Truncation to `carry` configurations is not counted. Null means 0.05.
-        carry: Race only: the maximum number of promoted configurations. If more survive, those with the lowest mean
+        risk: Race only: the allowed probability of wrongly eliminating one of the `top` truly best recipes.
+            Truncation to `carry` recipes is not counted. Null means 0.05.
+        carry: Race only: the maximum number of promoted recipes. If more survive, those with the lowest mean
             losses are promoted. Null means twice `top`.
         noise: Race only: the standard deviation of the loss across seeds, from an earlier study. If null, it is
             estimated at the first interim analysis.
@@ -72,12 +70,12 @@ class Promotion:
 
     @property
     def min_complete(self) -> int:
-        """Minimum number of complete configurations; with fewer, nothing is promoted."""
+        """Minimum number of complete recipes; with fewer, nothing is promoted."""
         return self.top if self.min_ok is None else self.min_ok
 
     @property
     def max_promoted(self) -> int:
-        """Maximum number of promoted configurations."""
+        """Maximum number of promoted recipes."""
         return self.top if self.seeds is None else self.carry or 2 * self.top
 
 
@@ -87,8 +85,8 @@ class StageDefinition:
 
     Attributes:
         overrides: Command-line overrides shared by all runs of the stage.
-        axes: Key or config group → values. Every combination is run for every configuration promoted into this stage.
-        seeds: Each configuration is run once per seed and ranked by its mean loss. Null uses the campaign's seeds. If a
+        axes: Key or config group → values. Every combination is run for every recipe promoted into this stage.
+        seeds: Each recipe is run once per seed and ranked by its mean loss. Null uses the campaign's seeds. If a
             race needs more seeds, it uses the integers that follow the largest listed seed.
         resources: Resources of each job, overriding the campaign's.
         promote: The promotion rule; null for the last stage.
@@ -106,9 +104,9 @@ class Round:
     """The runs of a stage that start together: all of them or, in a race, those between two interim analyses.
 
     Attributes:
-        name: The name of the job array: `STAGE` for the first round, then `STAGE@N` with N seeds per configuration in
+        name: The name of the job array: `STAGE` for the first round, then `STAGE@N` with N seeds per recipe in
             total.
-        seeds: The seeds that every configuration is run with in this round.
+        seeds: The seeds that every recipe is run with in this round.
     """
 
     name: str
@@ -181,7 +179,7 @@ class CampaignDefinition:
         return self.promoted_keys(previous) if previous else ()
 
     def recipe_keys(self, stage: str) -> tuple[str, ...]:
-        """Return the keys of a stage's configurations: the inherited keys, then the stage's axes."""
+        """Return the keys of a stage's recipes: the inherited keys, then the stage's axes."""
         return (*self.inherited_keys(stage), *self.stages[stage].axes)
 
     def promoted_keys(self, stage: str) -> tuple[str, ...]:
@@ -190,7 +188,7 @@ class CampaignDefinition:
         return keys if promote is None or promote.keys is None else tuple(k for k in keys if k in promote.keys)
 
     def list_possible_recipes(self, stage: str) -> list[dict[str, Any]]:
-        """List every configuration that a stage could run, whichever are promoted. The last axis varies fastest."""
+        """List every recipe that a stage could run, whichever are promoted. The last axis varies fastest."""
         axes = self.stages[stage].axes
         grid = [dict(zip(axes, values, strict=True)) for values in product(*axes.values())]
         previous = self.previous_stage(stage)
@@ -198,14 +196,14 @@ class CampaignDefinition:
         return [{**promoted, **axis_values} for promoted in inherited for axis_values in grid]
 
     def list_possible_promotions(self, stage: str) -> list[dict[str, Any]]:
-        """List the distinct configurations that a stage could promote, restricted to the promoted keys."""
+        """List the distinct recipes that a stage could promote, restricted to the promoted keys."""
         partial_recipes = (
             restrict_recipe(recipe, self.promoted_keys(stage)) for recipe in self.list_possible_recipes(stage)
         )
         return list({serialize_recipe(recipe): recipe for recipe in partial_recipes}.values())
 
     def max_recipes(self, stage: str) -> int:
-        """Return the maximum number of configurations that a stage runs."""
+        """Return the maximum number of recipes that a stage runs."""
         return self._count_recipes(stage, lambda rule: rule.max_promoted)
 
     def max_runs(self, stage: str) -> int:

@@ -1,8 +1,8 @@
-"""The selection job between two stages (sweeps) of a campaign, which promotes the best hyperparameter configurations.
+"""The selection job between two stages of a campaign, which promotes the best recipes.
 
-The job starts when all runs of its stage have ended in any state, so it checks whether enough configurations have a
-loss for every seed. It writes selection.json once and never changes it, then derives the next stage's plan (its list of
-runs) from that file. A job that dies between the two writes, or is restarted, therefore produces the same plan.
+The job starts when all runs of its stage have ended in any state, so it checks whether enough recipes have a loss for
+every seed. It writes selection.json once and never changes it, then derives the next stage's plan from that file. A job
+that dies between the two writes, or is restarted, therefore produces the same plan.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from typing import Any
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.config.formatting import current_timestamp
 from llama_c4.launch.campaign.definition import load_definition
-from llama_c4.launch.campaign.forecast import forecast_stage
-from llama_c4.launch.campaign.outcomes import read_outcomes
-from llama_c4.launch.campaign.paths import DEFINITION_FILE, selection_file, stage_folder
-from llama_c4.launch.campaign.plans import select_candidates, write_plan
+from llama_c4.launch.campaign.forecast import record_prediction
+from llama_c4.launch.campaign.paths import DEFINITION_FILE, selection_file
+from llama_c4.launch.campaign.plans import read_outcomes, select_candidates, write_plan
 from llama_c4.launch.campaign.promotion import format_too_few_error, promote, rank_by_loss
 from llama_c4.launch.campaign.race import analyse_round, list_survivors, read_analyses
 from llama_c4.launch.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition
+from llama_c4.launch.paths import array_folder
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import read_json, write_json
 from llama_c4.runtime.folder_lock import FolderLock
@@ -32,25 +32,23 @@ logger = get_logger(__name__)
 def select_slot(folder: Path, stage: str, slot: int) -> None:
     """Rank the runs that this selection job waited for, and write the plan of the next stage.
 
-    In a race (a stage that adds seeds in rounds) that is not decided yet, write the plan of the next round instead.
+    In a race that is not decided yet, write the plan of the next round instead.
 
     Args:
         folder: The campaign's folder.
         stage: The selection job's name, `select-NAME`, where NAME is the stage or round to rank.
         slot: The job's index, which is unused because a selection is a single job.
     Raises:
-        TrainingError: Too few configurations have a loss for every seed. Nothing was decided.
+        TrainingError: Too few recipes have a loss for every seed. Nothing was decided.
         CheckpointError: The campaign folder is corrupt, or another process is selecting from the stage.
     """
     folder = Path(folder)
     definition = load_definition(folder / DEFINITION_FILE)
     source_stage, round_index = definition.locate_round(stage.removeprefix(SELECTION_JOB_PREFIX))
-    next_stage, later_rounds = (
-        definition.next_stage(source_stage),
-        definition.list_rounds(source_stage)[round_index + 1 :],
-    )
+    next_stage = definition.next_stage(source_stage)
+    later_rounds = definition.list_rounds(source_stage)[round_index + 1 :]
     assert next_stage is not None
-    with FolderLock(stage_folder(folder, source_stage)):
+    with FolderLock(array_folder(folder, source_stage)):
         analysis = analyse_round(definition, folder, source_stage, round_index)
         if analysis is not None and analysis["next"]:  # "next": the seeds of the next round; empty if the race is over
             keys = definition.recipe_keys(source_stage)
@@ -61,20 +59,20 @@ def select_slot(folder: Path, stage: str, slot: int) -> None:
             write_plan(folder, skipped_round.name, [])
         selection = read_selection(folder, source_stage)
         if selection is None:
-            selection = build_selection(definition, folder, source_stage)
+            selection = _build_selection(definition, folder, source_stage)
             write_json(selection_file(folder, source_stage), selection)
         keys, seeds = definition.inherited_keys(next_stage), definition.list_rounds(next_stage)[0].seeds
         runs = select_candidates(folder, next_stage, selection["promoted"], keys=keys, seeds=seeds)
-        forecast_stage(folder, next_stage, runs)  # before the plan, without which no run can start
+        record_prediction(folder, next_stage, runs)  # before the plan, without which no run can start
         write_plan(folder, next_stage, runs)
     logger.info(f"{source_stage} → {next_stage}: {len(selection['promoted'])} recipes promoted")
 
 
-def build_selection(definition: CampaignDefinition, folder: Path, stage: str) -> dict[str, Any]:
+def _build_selection(definition: CampaignDefinition, folder: Path, stage: str) -> dict[str, Any]:
     """Build the contents of selection.json from a stage's current results.
 
     Raises:
-        TrainingError: Too few configurations have a loss for every seed.
+        TrainingError: Too few recipes have a loss for every seed.
         CheckpointError: The stage has no plan.
     """
     rule = definition.stages[stage].promote

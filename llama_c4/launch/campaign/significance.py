@@ -1,8 +1,4 @@
-"""Test whether the loss differences between the configurations of a campaign stage (a sweep) are significant.
-
-A configuration (`recipe` in the code) is one combination of the swept values. The best configurations of a stage are
-promoted to the next stage. Fields named `noise` hold the seed variance.
-"""
+"""Test whether the loss differences between the recipes of a stage are significant."""
 
 from __future__ import annotations
 
@@ -32,8 +28,8 @@ class StageSignificance:
     """The significance tests of one stage.
 
     Attributes:
-        names: Serialized configuration → its label in the ranking.
-        decision: A sentence that compares the worst promoted configuration with the best rejected one; empty if either
+        names: Serialized recipe → its label in the ranking.
+        decision: A sentence that compares the worst promoted recipe with the best rejected one; empty if either
             is missing.
     """
 
@@ -55,7 +51,7 @@ class StageSignificance:
         return list(filter(None, [self.study.variance_source and format_seed_variance(self.study), self.decision]))
 
     def find_estimate(self, recipe: Recipe) -> RankingEntry | None:
-        """Return a configuration's entry in the ranking, or None if one of its seeds has no loss."""
+        """Return a recipe's entry in the ranking, or None if one of its seeds has no loss."""
         label = self.names.get(serialize_recipe(recipe))
         return None if label is None else self.study.entries.get(label)
 
@@ -83,7 +79,7 @@ def assess_significance(
     If a stage cannot estimate its seed variance, it borrows the estimate of the stage with the most degrees of freedom.
 
     Args:
-        stages: Stage name → its ranking and its promoted configurations.
+        stages: Stage name → its ranking and its promoted recipes.
     """
     recipes_by_stage = {name: _label_recipes(entries) for name, (entries, _) in stages.items()}
     studies = share_variance(
@@ -100,7 +96,7 @@ def assess_significance(
 
 
 def _label_recipes(entries: Sequence[RankedRecipe]) -> dict[str, RankedRecipe]:
-    """Label the configurations that have a loss for every seed by the settings that distinguish them."""
+    """Label the recipes that have a loss for every seed by the settings that distinguish them."""
     complete = [entry for entry in entries if entry.rank is not None]
     recipes = [entry.recipe for entry in complete]
     names = disambiguate(
@@ -110,12 +106,12 @@ def _label_recipes(entries: Sequence[RankedRecipe]) -> dict[str, RankedRecipe]:
 
 
 def matches_recipe(partial_recipe: Recipe, recipe: Recipe) -> bool:
-    """Check whether a configuration agrees with `partial_recipe` on every key of `partial_recipe`."""
+    """Check whether a recipe agrees with `partial_recipe` on every key of `partial_recipe`."""
     return all(recipe.get(key) == value for key, value in partial_recipe.items())
 
 
 def _describe_cutoff(study: Study, entries: Mapping[str, RankedRecipe], promoted: Sequence[Recipe]) -> str:
-    """Compare the worst promoted and the best rejected configuration in a sentence; return "" if either is missing."""
+    """Compare the worst promoted and the best rejected recipe in a sentence; return "" if either is missing."""
     promoted_labels = [
         next((name for name, entry in entries.items() if matches_recipe(partial_recipe, entry.recipe)), None)
         for partial_recipe in promoted

@@ -1,29 +1,19 @@
-"""The plain-text tables of the campaign commands, aligned the same way on a terminal and in a file.
-
-A campaign is a sequence of sweeps (stages), each of which promotes its best configurations to the next. A configuration
-(`recipe` in the code) is one combination of the swept values. A race is a stage that eliminates configurations as it
-adds seeds.
-"""
+"""The plain-text tables of the campaign commands, aligned the same way on a terminal and in a file."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 from llama_c4.config import formatting
 from llama_c4.config.formatting import align_columns, format_count
-from llama_c4.launch.campaign.candidates import recipe_to_overrides
-from llama_c4.launch.campaign.outcomes import build_outcome
+from llama_c4.launch.campaign.candidates import format_recipe
+from llama_c4.launch.campaign.plans import build_outcome
 from llama_c4.launch.campaign.race import format_risk
 from llama_c4.launch.campaign.results import StageResult, assess_results, compute_cost
-from llama_c4.launch.campaign.significance import StageSignificance, matches_recipe
+from llama_c4.launch.campaign.significance import StageSignificance
 from llama_c4.launch.job_arrays import JobStatus
 from llama_c4.studies.descriptions import format_loss_with_ci
-
-
-def format_recipe(recipe: Mapping[str, Any]) -> str:
-    return " ".join(recipe_to_overrides(recipe))
 
 
 def format_status_table(statuses: Sequence[JobStatus], stages: Sequence[StageResult]) -> str:
@@ -34,23 +24,15 @@ def format_status_table(statuses: Sequence[JobStatus], stages: Sequence[StageRes
     summary = [(stage, ", ".join(f"{n} {state}" for state, n in counts.items())) for stage, counts in states.items()]
     rows = [("stage", "index", "state", "attempts", "job id", "done", "loss", "run", "reason")]
     for status in statuses:
-        rows.append(
-            (
-                status.array_name,
-                str(status.index),  # the job's index in its stage
-                status.state,
-                str(status.attempts),
-                status.job or "",
-                *_format_run_columns(status, stages),
-            )
-        )
+        job = (status.array_name, str(status.index), status.state, str(status.attempts), status.job or "")
+        rows.append((*job, *_format_run_columns(status, stages)))
     races = [race for stage in stages if (race := _format_race(stage))]
     warnings = [f"{stage.name}: warning: {warning}" for stage in stages for warning in stage.warnings]
     return "\n\n".join([align_columns(summary), align_columns(rows), *races, *warnings])
 
 
 def _format_race(stage: StageResult) -> str:
-    """Format a race's verdict on each configuration, or return "" if the stage is not a race."""
+    """Format a race's verdict on each recipe, or return "" if the stage is not a race."""
     verdicts = {
         format_recipe(entry.recipe): stage.get_verdict(entry.recipe) for entry in stage.ranking if stage.analyses
     }
@@ -66,7 +48,6 @@ def _format_run_columns(status: JobStatus, stages: Sequence[StageResult]) -> tup
         return "", "", "", formatting.escape_control_characters(first_line)
     run, summary = runs[status.index]
     run_outcome = build_outcome(run, summary)
-    # `targets` counts tokens.
     progress = "" if summary is None else formatting.format_percent(summary.targets, summary.total_targets)
     has_failed = status.state in ("failed", "diverged", "cancelled")
     reason = (run_outcome.reason or first_line) if has_failed else first_line
@@ -88,7 +69,7 @@ def _format_stage_ranking(stage: StageResult, significance: StageSignificance) -
     rows = [("rank", "loss", "min subset loss", "recipe", "")]
     for entry in stage.ranking:
         rank = "–" if entry.rank is None else str(entry.rank)
-        promoted = "promoted" if is_promoted(entry.recipe, stage) else ""
+        promoted = "promoted" if stage.is_promoted(entry.recipe) else ""
         remarks = "; ".join(  # `entry.tie` is a note on how equal losses were ordered
             filter(None, [stage.get_verdict(entry.recipe) or promoted, entry.tie, *stage.list_reasons(entry)])
         )
@@ -96,7 +77,7 @@ def _format_stage_ranking(stage: StageResult, significance: StageSignificance) -
             (
                 rank,
                 format_loss_with_ci(significance.find_estimate(entry.recipe)),
-                formatting.format_loss(find_best_subset_loss(stage, entry.recipe)),
+                formatting.format_loss(stage.find_best_subset_loss(entry.recipe)),
                 format_recipe(entry.recipe),
                 remarks,
             )
@@ -115,13 +96,3 @@ def _format_stage_ranking(stage: StageResult, significance: StageSignificance) -
             *map(formatting.escape_control_characters, significance.sentences),
         ]
     )
-
-
-def is_promoted(recipe: Mapping[str, Any], stage: StageResult) -> bool:
-    return any(matches_recipe(partial_recipe, recipe) for partial_recipe in stage.promoted)
-
-
-def find_best_subset_loss(stage: StageResult, recipe: Mapping[str, Any]) -> float | None:
-    """Return a configuration's lowest periodic loss on the validation subset. It is never used for ranking."""
-    losses = [s.best_subset_loss for run, s in stage.runs if run.recipe == recipe and s is not None]
-    return min((loss for loss in losses if loss is not None), default=None)

@@ -69,13 +69,6 @@ class _Trial:
     loss: float | None = None
 
 
-def _find_shared_dir(examples: Sequence[Job]) -> Path:
-    """Return the part of the output directory that all trials share, or `outputs` if there is none."""
-    first, *others = dict.fromkeys(Path(job.config.run.output_dir) for job in examples)
-    candidates = (first, *first.parents[:-1])
-    return next((path for path in candidates if all(other.is_relative_to(path) for other in others)), Path("outputs"))
-
-
 class Search:
     """A validated search, which runs its trials on behalf of the sweeper.
 
@@ -308,3 +301,10 @@ class Search:
             print(f"run folder: {run_folder(best.job.config)}")
         if (results := self.folder / "optimization_results.yaml").is_file():
             print(f"results: {results}")
+
+
+def _find_shared_dir(examples: Sequence[Job]) -> Path:
+    """Return the part of the output directory that all trials share, or `outputs` if there is none."""
+    first, *others = dict.fromkeys(Path(job.config.run.output_dir) for job in examples)
+    candidates = (first, *first.parents[:-1])
+    return next((path for path in candidates if all(other.is_relative_to(path) for other in others)), Path("outputs"))

@@ -1,7 +1,4 @@
-"""Validate `hydra.sweeper` before a sweeper plugin imports its library.
-
-Prepare the settings and the stored study of Hydra's Optuna sweeper so that the same command resumes a search.
-"""
+"""Prepare a sweeper plugin: validate its settings, and reopen its stored Optuna study."""
 
 from __future__ import annotations
 
@@ -30,6 +27,12 @@ from llama_c4.run.hydra.settings import make_launch_directory_importable
 
 BASIC_SWEEPER = "hydra._internal.core_plugins.basic_sweeper.BasicSweeper"
 OPTUNA_SWEEPER = "hydra_plugins.hydra_optuna_sweeper.optuna_sweeper.OptunaSweeper"
+_REFERENCE_TRIAL_ATTR = "llama_c4_reference"
+"""The study attribute that stores one trial's overrides and its resulting settings.
+
+Its keys are `point` (the sampled overrides), `number` (the trial number) and `recipe` (the settings that affect the
+result). On resume, that trial is composed again to detect whether the fixed (not searched) settings have changed.
+"""
 
 
 def check_plugin(config: DictConfig, kind: str) -> None:
@@ -119,14 +122,6 @@ def check_same_sweeper(config: DictConfig, job_config: DictConfig, label: str) -
             )
 
 
-REFERENCE_TRIAL_ATTR = "llama_c4_reference"
-"""The study attribute that stores one trial's overrides and its resulting settings.
-
-Its keys are `point` (the sampled overrides), `number` (the trial number) and `recipe` (the settings that affect the
-result). On resume, that trial is composed again to detect whether the fixed (not searched) settings have changed.
-"""
-
-
 class StudyHistory(NamedTuple):
     """The trials of a stored study.
 
@@ -144,18 +139,6 @@ def seed_sampler(sweeper: DictConfig, offset: int = 0) -> None:
     sampler = sweeper.sampler
     if "seed" in sampler or "seed" in inspect.signature(get_object(sampler._target_)).parameters:
         sampler.seed = ((sampler.get("seed") or 0) + offset) % 2**32
-
-
-def _list_changes(reference: dict[str, Any], space: SearchSpace) -> Sequence[str]:
-    """List the fixed settings that changed since the study began, ignoring keys added to the search space."""
-    try:
-        config = space.plan_job(reference["point"], reference["number"]).config
-    except ConfigError as error:
-        return error.messages
-    added_keys = space.dimensions.keys() - {override.lstrip("+").partition("=")[0] for override in reference["point"]}
-    changes = diff_settings(reference["recipe"], select_settings(config, "recipe"))
-    added_keys |= {to_stored_key(key, changes) for key in added_keys}
-    return [text for key, text in changes.items() if not added_keys & {key, key.partition(".")[0]}]
 
 
 def reopen_study(sweeper: DictConfig, space: SearchSpace, example: Job) -> StudyHistory:
@@ -189,12 +172,12 @@ def reopen_study(sweeper: DictConfig, space: SearchSpace, example: Job) -> Study
             "Choose another name."
         )
     trials = study.trials
-    if REFERENCE_TRIAL_ATTR not in study.user_attrs or not any(trial.state is TrialState.COMPLETE for trial in trials):
+    if _REFERENCE_TRIAL_ATTR not in study.user_attrs or not any(trial.state is TrialState.COMPLETE for trial in trials):
         sampled_overrides, settings = example.overrides[len(space.fixed) :], select_settings(example.config, "recipe")
         study.set_user_attr(
-            REFERENCE_TRIAL_ATTR, {"point": sampled_overrides, "number": example.hydra_job_num, "recipe": settings}
+            _REFERENCE_TRIAL_ATTR, {"point": sampled_overrides, "number": example.hydra_job_num, "recipe": settings}
         )
-    elif changes := _list_changes(study.user_attrs[REFERENCE_TRIAL_ATTR], space):
+    elif changes := _list_changes(study.user_attrs[_REFERENCE_TRIAL_ATTR], space):
         raise ConfigError(
             f"hydra.sweeper.study_name={sweeper.study_name}: the stored trials used other fixed settings "
             f"({', '.join(changes)}). Restore them, or choose another study_name."
@@ -216,3 +199,15 @@ def reopen_study(sweeper: DictConfig, space: SearchSpace, example: Job) -> Study
     if not any("grid_id" in trial.system_attrs for trial in trials):
         seed_sampler(sweeper, offset=len(trials))
     return StudyHistory(sum(trial.state.is_finished() for trial in trials), completed)
+
+
+def _list_changes(reference: dict[str, Any], space: SearchSpace) -> Sequence[str]:
+    """List the fixed settings that changed since the study began, ignoring keys added to the search space."""
+    try:
+        config = space.plan_job(reference["point"], reference["number"]).config
+    except ConfigError as error:
+        return error.messages
+    added_keys = space.dimensions.keys() - {override.lstrip("+").partition("=")[0] for override in reference["point"]}
+    changes = diff_settings(reference["recipe"], select_settings(config, "recipe"))
+    added_keys |= {to_stored_key(key, changes) for key in added_keys}
+    return [text for key, text in changes.items() if not added_keys & {key, key.partition(".")[0]}]

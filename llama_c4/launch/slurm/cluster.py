@@ -109,7 +109,7 @@ class SlurmCluster:
                 ) from error
 
     def read_statuses(self, folder: Path, arrays: Sequence[JobArray]) -> list[JobStatus]:
-        """Read the status of every job. The jobs of a stage that can never start are reported as cancelled."""
+        """Read the status of every job. The jobs of an array that can never start are reported as cancelled."""
         statuses = [observation.status for observation in _cancel_blocked(observe(folder, arrays), arrays)]
         has_top_up = is_locked(jobs_folder(folder) / TOP_UP_LOCK)
         reason = (
@@ -222,7 +222,7 @@ class _TopUp:
 
 
 def _cancel_blocked(observations: Sequence[Observation], arrays: Sequence[JobArray]) -> list[Observation]:
-    """Report jobs as cancelled if they were never submitted because a failed dependency blocks their stage."""
+    """Report jobs as cancelled if they were never submitted because a failed dependency blocks their array."""
     statuses = [observation.status for observation in observations]
     blockers = {array.name: find_blocker(array, statuses) for array in arrays}
     return [
@@ -234,12 +234,12 @@ def _cancel_blocked(observations: Sequence[Observation], arrays: Sequence[JobArr
 
 
 def _is_blocked(array: JobArray, observations: Sequence[Observation]) -> bool:
-    """Check whether a failed dependency blocks a stage. A queued job may still succeed, whatever it has recorded."""
+    """Check whether a failed dependency blocks an array. A queued job may still succeed, whatever it has recorded."""
     return bool(find_blocker(array, [observation.status for observation in observations if not observation.is_live]))
 
 
 def _list_unsubmitted(observations: Sequence[Observation], array: JobArray) -> list[int]:
-    """List the slots of a stage that are neither queued nor done."""
+    """List the indices of an array that are neither queued nor done."""
     idle = [o.status for o in observations if o.status.array_name == array.name and not o.is_live]
     return [status.index for status in idle if status.state not in DONE_STATES]
 

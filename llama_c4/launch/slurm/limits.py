@@ -45,9 +45,9 @@ _SITE_DEFAULT = "DefCpuPerGPU"
 
 
 def check_arrays(arrays: Sequence[JobArray]) -> list[str]:
-    """Return the reasons why SLURM would reject the stages (job arrays) or never start them.
+    """Return the reasons why SLURM would reject the arrays or never start them.
 
-    Stages with identical resources share their messages. Two conditions are logged instead of returned: no node can run
+    Arrays with identical resources share their messages. Two conditions are logged instead of returned: no node can run
     a job right now (for example because nodes are drained), and a job requests no GPU although the nodes have GPUs.
     """
     for setting in {s.resources.describe("max_num_timeout") for s in arrays if s.resources.max_num_timeout == 0}:

@@ -138,7 +138,7 @@ def split_into_chunks(
 def _choose_cluster(
     array: JobArray, observations: Sequence[Observation], submissions: Sequence[Submission]
 ) -> str | None:
-    """Choose the SLURM cluster for a stage. A job can depend only on jobs of the same cluster."""
+    """Choose the SLURM cluster for an array. A job can depend only on jobs of the same cluster."""
     for observation in observations:
         submission = find_latest_submission(submissions, observation.status.array_name, observation.status.index)
         if observation.is_live and observation.status.array_name in array.after and submission is not None:
@@ -163,7 +163,7 @@ def _find_active_jobs(jobs: Sequence[JobRef], array_name: str) -> dict[JobRef, S
 def _build_dependency(
     array: JobArray, observations: Sequence[Observation], submissions: Sequence[Submission]
 ) -> list[str]:
-    """Build sbatch's `--dependency` on the jobs of earlier stages that are still in the queue.
+    """Build sbatch's `--dependency` on the jobs of earlier arrays that are still in the queue.
 
     Jobs that have ended are left out, because the caller has already checked them.
     """

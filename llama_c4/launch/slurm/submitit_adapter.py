@@ -34,7 +34,7 @@ There is nothing to save before that, and a job killed by the signal would count
 
 
 def submit_held(folder: Path, submission: Submission, *, parallel: int | None, dependency: str | None) -> str:
-    """Submit a job array on hold, so that it does not start until it is released.
+    """Submit a SLURM job array on hold, so that it does not start until it is released.
 
     Args:
         folder: The folder of the jobs' files.

@@ -1,7 +1,7 @@
-"""Run a sweep with `hydra/launcher=slurm|local|debug`, as a single stage (job array).
+"""Run a sweep with `hydra/launcher=slurm|local|debug`, as one job array.
 
 All jobs are composed and validated first. Their resolved configs and Hydra settings are stored as files, and a
-submitted job receives only its slot (its index in the stage).
+submitted job receives only its index.
 
 The sweep's folder is named by a hash of its runs. Running the same command again therefore resubmits the runs that
 have not ended, monitors the running ones, and starts nothing twice. If another sweep has already submitted some of the
@@ -24,7 +24,7 @@ from llama_c4.config.sweep import Job
 from llama_c4.launch.job_arrays import TRAIN_CALL, JobArray, JobStatus, load_cluster
 from llama_c4.launch.job_order import JobRef
 from llama_c4.launch.monitor import read_outcome, reopen_jobs, submit_and_wait
-from llama_c4.launch.paths import JobPaths, make_folders
+from llama_c4.launch.paths import make_folders, plan_file
 from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.stored_jobs import store_jobs
 from llama_c4.launch.sweeps.submitted_runs import (
@@ -50,7 +50,7 @@ logger = get_logger(__name__)
 def run_cluster_sweep(
     jobs: Sequence[Job], *, launcher: str, resources: LaunchConfig
 ) -> Iterator[tuple[Job, JobOutcome]]:
-    """Submit the jobs and, unless `launch.detach` is set, wait for them and yield their outcomes.
+    """Submit the jobs and, unless `resources.detach` is set, wait for them and yield their outcomes.
 
     Raises:
         ConfigError: A queued job uses one of the run folders with a different config.
@@ -86,7 +86,7 @@ def run_cluster_sweep(
 
 
 def _report_submitted(submitted: Sequence[SubmittedRun], num_jobs: int) -> dict[Path, dict[int, Job]]:
-    """Log which sweeps already have some of the jobs, and return sweep folder → slot → job."""
+    """Log which sweeps already have some of the jobs, and return sweep folder → index → job."""
     folders: dict[Path, dict[int, Job]] = {}
     for run in submitted:
         folders.setdefault(run.folder, {})[run.index] = run.job
@@ -98,14 +98,14 @@ def _report_submitted(submitted: Sequence[SubmittedRun], num_jobs: int) -> dict[
 
 def _restore_order(folder: Path, jobs: Sequence[Job]) -> list[Job]:
     """Order the jobs as in the folder's existing plan.json, because job states are stored by index."""
-    paths = JobPaths(folder, SWEEP_ARRAY, 0)
-    if not paths.plan.exists():
+    plan = plan_file(folder, SWEEP_ARRAY)
+    if not plan.exists():
         return list(jobs)
     jobs_by_run_folder = {str(run_folder(job.config)): job for job in jobs}
     stored = [run["run"] for run in read_planned_runs(folder)]
     if sorted(stored) != sorted(jobs_by_run_folder):
         raise CheckpointError(
-            f"{paths.plan} does not list the runs of this sweep. Restore it, or remove {folder} once its jobs end."
+            f"{plan} does not list the runs of this sweep. Restore it, or remove {folder} once its jobs end."
         )
     return [jobs_by_run_folder[run] for run in stored]
 
@@ -127,7 +127,6 @@ def _link_folder(folder: Path, jobs: Sequence[Job]) -> None:
 
 def locate_sweep_folder(jobs: Sequence[Job], *, launcher: str) -> Path:
     """Return the sweep's job folder: next to its runs, and named by a hash of the runs and the launcher."""
-    # `recipe_identity` is the hash of the settings that affect a run's result.
     runs = sorted((str(run_folder(job.config)), recipe_identity(job.config)) for job in jobs)
     digest = hashlib.sha256(json.dumps([launcher, runs]).encode()).hexdigest()
     candidates = [directory / f"{launcher}-{digest[:8]}" for directory in list_sweep_dirs(jobs)]
@@ -144,12 +143,12 @@ def write_plan(folder: Path, jobs: Sequence[Job], queued: Sequence[TrunkSource] 
     hydra_jobs = describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs)
     check_jobs(hydra_jobs)
     make_folders(folder, SWEEP_ARRAY)
-    paths = JobPaths(folder, SWEEP_ARRAY, 0)
-    configs = paths.plan.parent / "configs"
+    plan = plan_file(folder, SWEEP_ARRAY)
+    configs = plan.parent / "configs"
     configs.mkdir(exist_ok=True)
     for index, job in enumerate(jobs):
         write_text(configs / f"{index:03d}.yaml", to_yaml(job.config))
-    store_jobs(paths.plan.parent, hydra_jobs)
+    store_jobs(plan.parent, hydra_jobs)
     runs: list[dict[str, object]] = [
         {
             "config": str((configs / f"{index:03d}.yaml").relative_to(folder)),
@@ -166,4 +165,4 @@ def write_plan(folder: Path, jobs: Sequence[Job], queued: Sequence[TrunkSource] 
         if source.job is not None:
             predecessor = JobRef(folder.resolve(), source.job) if isinstance(source.job, int) else source.job
             runs[index]["after"] = predecessor.to_json(folder)
-    write_json(paths.plan, {"runs": runs})
+    write_json(plan, {"runs": runs})

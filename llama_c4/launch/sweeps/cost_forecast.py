@@ -2,8 +2,7 @@
 
 All numbers are estimates. Times cover training only, and derive from a throughput in tokens per second. The throughput
 is given by the user, taken from finished runs of the same size, or benchmarked; otherwise the time is unknown. A
-throughput from another number of GPUs is scaled linearly. A stage is one sweep of a multi-stage campaign, or a whole
-plain sweep. Packed workers are the model replicas of decentralized training.
+throughput from another number of GPUs is scaled linearly. A plain sweep or a single run counts as one stage.
 """
 
 from __future__ import annotations
@@ -15,9 +14,8 @@ from pathlib import Path
 from statistics import median
 from typing import Literal
 
-from llama_c4.config import formatting
 from llama_c4.config.errors import CheckpointError, ConfigError
-from llama_c4.config.formatting import align_columns, format_count, format_duration
+from llama_c4.config.formatting import align_columns, format_compact, format_count, format_duration, format_memory
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import num_workers
 from llama_c4.launch.allocation import list_visible_gpus
@@ -201,13 +199,11 @@ def format_forecast(forecasts: Sequence[Forecast]) -> str:
     total_hours = None if any(h is None for h in hours) else sum(h for h in hours if h is not None)
     jobs = sum(f.num_jobs for f in forecasts)
     tokens = sum(f.num_jobs * f.targets for f in forecasts)
-    disk = formatting.format_memory(sum(f.disk_bytes for f in forecasts))
+    disk = format_memory(sum(f.disk_bytes for f in forecasts))
     if len(forecasts) > 1:
-        rows.append(
-            ("all", str(jobs), "", formatting.format_compact(tokens), "", "", _format_hours(total_hours), disk, "")
-        )
+        rows.append(("all", str(jobs), "", format_compact(tokens), "", "", _format_hours(total_hours), disk, ""))
     sources = "; ".join(f"{f.stage}: {f.source}" for f in forecasts)
-    working_disk = formatting.format_memory(max(f.working_bytes for f in forecasts))
+    working_disk = format_memory(max(f.working_bytes for f in forecasts))
     accuracy = "accurate to about ±33%"
     if any(f.omits_activations for f in forecasts):
         accuracy += "; `>` marks a custom model, whose activations are unknown and not included"
@@ -229,26 +225,18 @@ def _list_notes(forecast: Forecast) -> Iterator[str]:
 
 
 def _format_row(forecast: Forecast) -> tuple[str, ...]:
-    hours_per_run, workers = forecast.hours_per_run, "" if forecast.num_workers == 1 else f" x {forecast.num_workers}"
-    size = f"{formatting.format_compact(forecast.num_parameters)}{workers}"
-    costs = (
-        _format_hours(hours_per_run),
-        _format_hours(forecast.hours),
-        formatting.format_memory(forecast.disk_bytes),
-        ("> " if forecast.omits_activations else "") + formatting.format_memory(forecast.memory_bytes),
-    )
+    workers = "" if forecast.num_workers == 1 else f" x {forecast.num_workers}"
     return (
         forecast.stage,
         str(forecast.num_jobs),
-        size,
-        formatting.format_compact(forecast.targets),
-        _format_rate(forecast.rate),
-        *costs,
+        f"{format_compact(forecast.num_parameters)}{workers}",
+        format_compact(forecast.targets),
+        "unknown" if forecast.rate is None else format_compact(forecast.rate),
+        _format_hours(forecast.hours_per_run),
+        _format_hours(forecast.hours),
+        format_memory(forecast.disk_bytes),
+        ("> " if forecast.omits_activations else "") + format_memory(forecast.memory_bytes),
     )
-
-
-def _format_rate(rate: float | None) -> str:
-    return "unknown" if rate is None else formatting.format_compact(rate)
 
 
 def _format_hours(hours: float | None) -> str:

@@ -1,10 +1,6 @@
-"""Group the runs of a sweep into packs (runs trained together in one process) that fit in memory.
+"""The launchers that train in this process.
 
-The `basic` launcher: train the jobs one after another in this process.
-
-The `packed` launcher: train a sweep's jobs on this machine, in as few packs as memory allows.
-
-A pack is a group of compatible runs that train simultaneously in one process, batched on one device.
+`basic` trains the jobs one after another. `packed` trains them in as few packs as the device's memory allows.
 """
 
 from __future__ import annotations
@@ -33,6 +29,8 @@ if TYPE_CHECKING:
 
 logger = get_logger(__name__)
 
+Train = Callable[[RunConfig, RunInputs | None], int]
+"""Trains one config and returns the exit code. It gets the run's batch schedule and token cache if already built."""
 MemoryFraction = Callable[[RunConfig], float | None]
 """Maps a pack's config to the fraction of device memory that it needs, or None if that is unknown."""
 
@@ -40,6 +38,54 @@ SAFE_FRACTION = 0.5
 """A pack estimated at up to this fraction fits without a measurement, since estimates are accurate to about ±33%."""
 MAX_FRACTION = 0.9
 """The largest fraction that a pack may use, leaving room for caches and other processes."""
+
+
+def run_basic_sweep(
+    jobs: Sequence[Job], run_inputs: Sequence[RunInputs | None], train: Train
+) -> Iterator[tuple[Job, JobOutcome]]:
+    """Train the jobs and yield their outcomes, until one is stopped."""
+    hydra_jobs = describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs)
+    for job, hydra_job, inputs in zip(jobs, hydra_jobs, run_inputs, strict=True):
+        yield job, (outcome := train_job(job, hydra_job, partial(train, job.config, inputs), num_jobs=len(jobs)))
+        if outcome.state == "stopped":
+            return
+
+
+def train_job(job: Job, hydra_job: HydraJob, train: Callable[[], int], *, num_jobs: int) -> JobOutcome:
+    """Train one of `num_jobs` jobs in this process.
+
+    Raises:
+        RankLostError: A process that torchrun or srun started is lost, and every later job would wait for it.
+    """
+    logger.info(f"[{job.number + 1}/{num_jobs}] job {job.hydra_job_num}: {job.label}")
+    return run_job(
+        partial(run_hydra_job, hydra_job, train),
+        log_prefix=f"job {job.hydra_job_num} failed: ",
+        propagate=(RankLostError,) if read_rank_info().size > 1 else (),
+    )
+
+
+def run_packed_sweep(jobs: Sequence[Job], run_inputs: Sequence[RunInputs | None]) -> Iterator[tuple[Job, JobOutcome]]:
+    """Train the jobs, packing compatible runs together, and yield their outcomes until a pack is stopped.
+
+    Raises:
+        ConfigError: A Hydra setting is invalid, or differs between jobs that share this process.
+    """
+    hydra_jobs = describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs)
+    with activate_jobs(hydra_jobs, run_packed_sweep, packed=True):
+        from llama_c4.run.pack import PackJob, run_pack  # imports torch, so hydra.job.env_set comes first
+
+        job_by_label = {job.label: job for job in jobs}
+        runs = [PackJob(job.label, job.config, inputs) for job, inputs in zip(jobs, run_inputs, strict=True)]
+        packs = plan_packs(runs)
+        sizes = ", ".join(str(len(pack)) for pack in packs)
+        logger.info(f"{format_count(len(jobs), 'run')} in {format_count(len(packs), 'pack')} of {sizes}")
+        for pack in packs:
+            logger.info(f"pack of {', '.join(f'job {job_by_label[run.label].number}' for run in pack)}")
+            outcomes = run_pack(pack)
+            yield from ((job_by_label[label], outcome) for label, outcome in outcomes.items())
+            if any(outcome.state == "stopped" for outcome in outcomes.values()):
+                return
 
 
 def plan_packs(
@@ -54,10 +100,8 @@ def plan_packs(
         estimate: Estimates a pack's memory. By default this runs in a child process, because it configures torch.
         measure: Measures a pack's memory. By default this runs in a child process on this machine.
     """
-    estimate, measure = (
-        estimate or partial(run_in_child_process, estimate_memory_fraction),
-        measure or partial(run_in_child_process, measure_memory_fraction),
-    )
+    estimate = estimate or partial(run_in_child_process, estimate_memory_fraction)
+    measure = measure or partial(run_in_child_process, measure_memory_fraction)
     groups: dict[str, list[PackJob]] = {}
     for job in jobs:
         # Runs with equal keys can share a pack.
@@ -116,55 +160,3 @@ def measure_memory_fraction(config: RunConfig) -> float | None:
         return None
     peak = read_peak_memory(runtime.device)
     return None if peak is None or total_bytes is None else peak / total_bytes
-
-
-Train = Callable[[RunConfig, RunInputs | None], int]
-"""Trains one config and returns the exit code. It gets the run's batch schedule and token cache if already built."""
-
-
-def run_basic_sweep(
-    jobs: Sequence[Job], run_inputs: Sequence[RunInputs | None], train: Train
-) -> Iterator[tuple[Job, JobOutcome]]:
-    """Train the jobs and yield their outcomes, until one is stopped."""
-    hydra_jobs = describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs)
-    for job, hydra_job, inputs in zip(jobs, hydra_jobs, run_inputs, strict=True):
-        yield job, (outcome := train_job(job, hydra_job, partial(train, job.config, inputs), num_jobs=len(jobs)))
-        if outcome.state == "stopped":
-            return
-
-
-def train_job(job: Job, hydra_job: HydraJob, train: Callable[[], int], *, num_jobs: int) -> JobOutcome:
-    """Train one of `num_jobs` jobs in this process.
-
-    Raises:
-        RankLostError: A process that torchrun or srun started is lost, and every later job would wait for it.
-    """
-    logger.info(f"[{job.number + 1}/{num_jobs}] job {job.hydra_job_num}: {job.label}")
-    return run_job(
-        partial(run_hydra_job, hydra_job, train),
-        log_prefix=f"job {job.hydra_job_num} failed: ",
-        propagate=(RankLostError,) if read_rank_info().size > 1 else (),
-    )
-
-
-def run_packed_sweep(jobs: Sequence[Job], run_inputs: Sequence[RunInputs | None]) -> Iterator[tuple[Job, JobOutcome]]:
-    """Train the jobs, packing compatible runs together, and yield their outcomes until a pack is stopped.
-
-    Raises:
-        ConfigError: A Hydra setting is invalid, or differs between jobs that share this process.
-    """
-    hydra_jobs = describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs)
-    with activate_jobs(hydra_jobs, run_packed_sweep, packed=True):
-        from llama_c4.run.pack import PackJob, run_pack  # imports torch, so hydra.job.env_set comes first
-
-        job_by_label = {job.label: job for job in jobs}
-        runs = [PackJob(job.label, job.config, inputs) for job, inputs in zip(jobs, run_inputs, strict=True)]
-        packs = plan_packs(runs)
-        sizes = ", ".join(str(len(pack)) for pack in packs)
-        logger.info(f"{format_count(len(jobs), 'run')} in {format_count(len(packs), 'pack')} of {sizes}")
-        for pack in packs:
-            logger.info(f"pack of {', '.join(f'job {job_by_label[run.label].number}' for run in pack)}")
-            outcomes = run_pack(pack)
-            yield from ((job_by_label[label], outcome) for label, outcome in outcomes.items())
-            if any(outcome.state == "stopped" for outcome in outcomes.values()):
-                return

@@ -1,7 +1,7 @@
 """Find the jobs that earlier sweeps submitted for the same run folders, and wait for them.
 
 Earlier sweeps are found in the `sweeps/` subdirectory of each output directory, which holds the sweeps' folders or
-symlinks to them. A slot is the index of a job in its sweep.
+symlinks to them.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from llama_c4.config.identity import list_recipe_differences, recipe_identity, r
 from llama_c4.config.sweep import Job
 from llama_c4.launch.job_arrays import DONE_STATES, JobStatus, load_cluster
 from llama_c4.launch.manifest import find_latest_submission, read_manifest
-from llama_c4.launch.paths import JOB_MANIFEST_FILE, JobPaths, read_record
+from llama_c4.launch.paths import JOB_MANIFEST_FILE, JobPaths, plan_file, read_record
 from llama_c4.launch.slurm import cluster as slurm
 from llama_c4.launch.slurm.scheduler import SchedulerError
 from llama_c4.log import get_logger
@@ -37,7 +37,7 @@ class SubmittedRun:
 
     Attributes:
         folder: The folder of the sweep that submitted the run.
-        slot: The run's index in that sweep.
+        index: The run's index in that sweep.
         is_active: True if the run is queued or running; False if it has finished or diverged.
     """
 
@@ -62,8 +62,8 @@ def list_sweep_folders(jobs: Sequence[Job]) -> list[Path]:
 
 
 def read_planned_runs(folder: Path) -> list[dict[str, str]]:
-    """Read a sweep's plan.json, one entry per slot. Raises CheckpointError if it is missing or corrupt."""
-    path = JobPaths(folder, SWEEP_ARRAY, 0).plan
+    """Read a sweep's plan.json, one entry per job. Raises CheckpointError if it is missing or corrupt."""
+    path = plan_file(folder, SWEEP_ARRAY)
     with suppress(KeyError, TypeError):
         runs: list[dict[str, str]] = read_json(path)["runs"]
         if runs and all(isinstance(run[key], str) for run in runs for key in ("run", "config")):
@@ -72,7 +72,7 @@ def read_planned_runs(folder: Path) -> list[dict[str, str]]:
 
 
 def find_submitted(jobs: Sequence[Job], current_folder: Path, *, launcher: str) -> list[SubmittedRun]:
-    """Find the jobs that any sweep has queued or running, or that a sweep on the launcher `on` has completed.
+    """Find the jobs that any sweep has queued or running, or that a sweep on `launcher` has completed.
 
     Raises:
         ConfigError: A queued or running job uses one of the run folders with a different config.
@@ -122,7 +122,6 @@ def _match_jobs(folder: Path, jobs_by_run_folder: dict[Path, Job], launcher: str
         if index not in active and not (is_done and inspect_run(job.config, in_sweep=True).ended_as(done[index])):
             continue
         config_file = folder / plan[index]["config"]
-        # "recipe" is the hash of the settings that affect the run's result.
         if (plan[index].get("recipe") or recipe_identity(load_config(config_file))) == recipe_identity(job.config):
             yield SubmittedRun(job, folder, index, index in active)
         elif index in active:
@@ -134,13 +133,10 @@ def _match_jobs(folder: Path, jobs_by_run_folder: dict[Path, Job], launcher: str
 
 
 def wait_for_jobs(folder: Path, indices: set[int]) -> list[JobStatus]:
-    """Wait until some slots of a sweep have left the queue, without starting or waiting for its other slots."""
+    """Wait until some jobs of a sweep have left the queue, without starting or waiting for its other jobs."""
     submission = read_manifest(folder)[-1]
-    cluster, poll_seconds, last_active_time = (
-        load_cluster(submission.launcher),
-        slurm.FIRST_POLL_SECONDS,
-        time.monotonic(),
-    )
+    cluster = load_cluster(submission.launcher)
+    poll_seconds, last_active_time = slurm.FIRST_POLL_SECONDS, time.monotonic()
     while True:
         with suppress(SchedulerError):  # if the SLURM controller is busy, try again at the next poll
             if indices & cluster.find_active(folder, submission.array):

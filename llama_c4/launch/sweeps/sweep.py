@@ -49,16 +49,13 @@ from llama_c4.runtime.outcome import JobOutcome, report_outcomes
 
 logger = get_logger(__name__)
 
-LAUNCHERS = ("basic", "packed")
-"""The launchers that train in this process: one run at a time (`basic`), or several runs batched (`packed`)."""
-
 
 @dataclass(frozen=True)
 class Sweep:
     """A validated grid or search.
 
     Attributes:
-        launcher: One of `LAUNCHERS` or `CLUSTERS`; None for a third-party launcher.
+        launcher: `basic`, `packed` or one of `CLUSTERS`; None for a third-party launcher.
         launch: The jobs' resources, if the launcher has a job queue.
         jobs: A grid's jobs. For a search, one example job per trial, used only for cost estimates.
         config: The full Hydra config without the swept values.

@@ -122,7 +122,7 @@ def plan_trunks(configs: Sequence[RunConfig], *, queued: Sequence[TrunkSource] =
 
 
 def find_queued_trunks(jobs: Sequence[Job], *, launcher: str) -> list[TrunkSource]:
-    """Find the trunks of these jobs' recipes that queued or running jobs of the launcher `on` will save.
+    """Find the trunks of these jobs' recipes that queued or running jobs of `launcher` will save.
 
     Raises:
         SchedulerError: SLURM did not respond.

@@ -43,9 +43,8 @@ class Widening:
 def split_widen(overrides: Sequence[str]) -> tuple[str | None, list[str]]:
     """Return the value of the `widen=N` override (None if absent) and the other overrides."""
     values = [override.partition("=")[2] for override in overrides if override.startswith(f"{WIDEN_KEY}=")]
-    return values[-1] if values else None, [
-        override for override in overrides if not override.startswith(f"{WIDEN_KEY}=")
-    ]
+    others = [override for override in overrides if not override.startswith(f"{WIDEN_KEY}=")]
+    return values[-1] if values else None, others
 
 
 def read_widening(override_value: str | None, jobs: Sequence[Job]) -> Widening | None:
