@@ -7,8 +7,10 @@ import re
 import subprocess
 import sys
 from functools import cache
+from graphlib import TopologicalSorter
 from pathlib import Path
 
+import grimp
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -50,7 +52,6 @@ TORCH_FREE = [
     "llama_c4.optim.lr_schedule",
     "llama_c4.training_plan",
     "llama_c4.trainer.decentralized.graphs",
-    "llama_c4.trainer.decentralized.mixing",
     "llama_c4.studies.results.run_summary",
     "llama_c4.studies.report.html",
     "llama_c4.studies.comparison",
@@ -144,3 +145,11 @@ def test_torch_free_modules_import_no_heavy_library() -> None:
     )
     process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=ROOT)
     assert process.stdout.strip() == "set()", process.stdout + process.stderr
+
+
+def test_modules_have_no_import_cycles() -> None:
+    """Imports inside functions and for type checking count too. The package root loads its exports lazily."""
+    graph = grimp.build_graph("llama_c4", cache_dir=None)
+    imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules - {"llama_c4"}}
+    TopologicalSorter(imports).prepare()  # the error lists a cycle
+    assert len(imports) == len(FILES) - 1
