@@ -80,8 +80,10 @@ def run_cluster_sweep(
         ended = [(status, remaining[status.index], folder) for status in statuses]
     if resources.detach and ((remaining and not ended) or any(run.is_active for run in submitted)):
         return
-    for other_folder, indices in other_sweeps.items():
-        ended += [(status, indices[status.index], other_folder) for status in wait_for_jobs(other_folder, set(indices))]
+    for other_folder, by_index in other_sweeps.items():
+        ended += [
+            (status, by_index[status.index], other_folder) for status in wait_for_jobs(other_folder, set(by_index))
+        ]
     yield from ((job, read_outcome(sweep_folder, status)) for status, job, sweep_folder in ended)
 
 
@@ -90,8 +92,8 @@ def _report_submitted(submitted: Sequence[SubmittedRun], num_jobs: int) -> dict[
     folders: dict[Path, dict[int, Job]] = {}
     for run in submitted:
         folders.setdefault(run.folder, {})[run.index] = run.job
-    for folder, indices in folders.items():
-        count = f"{len(indices)} of {format_count(num_jobs, 'job')}"
+    for folder, by_index in folders.items():
+        count = f"{len(by_index)} of {format_count(num_jobs, 'job')}"
         logger.info(f"{count} already submitted, with the earlier settings: `llama-c4 jobs {quote_path(folder)}`")
     return folders
 
