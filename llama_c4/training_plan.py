@@ -1,10 +1,6 @@
 """Training plan: divides the token budget into virtual epochs and updates (optimizer steps). Does not import torch.
 
-A sequence has `context_length` (T) targets, the tokens to predict.
-A *virtual epoch* is a stretch of training that ends with an evaluation. It is not a pass over the data, and
-nothing is reset when it ends. All arithmetic uses exact fractions of the decimal values in the config.
-
-Select the epochs to checkpoint under `training.checkpoint_policy`. Does not import torch.
+Nothing is reset when a virtual epoch ends. All arithmetic uses exact fractions of the decimal values in the config.
 """
 
 from __future__ import annotations
@@ -67,9 +63,9 @@ class Progress:
     sequences: int = 0
     """Total sequences consumed. This is the position in the data stream, even mid-update."""
     observed: int = 0
-    """Number of the last update whose callbacks, such as validation, have finished.
+    """Number of the last update whose probes, such as validation, have finished.
 
-    It is one less than `update` while the callbacks run, or if they were interrupted.
+    It is one less than `update` while the probes run, or if they were interrupted.
     """
 
     def advance(self, sequences: int) -> None:

@@ -15,8 +15,8 @@ from llama_c4.model.llama import Llama, build_model
 from llama_c4.optim.lr_schedule import build_worker_lrs
 from llama_c4.optim.packed_optimizer import LocalOptimizers
 from llama_c4.trainer.decentralized.graphs import build_topology
-from llama_c4.trainer.decentralized.outer_step import MixingSchedule
 from llama_c4.trainer.decentralized.packed import PackedEngine
+from llama_c4.trainer.decentralized.schedule import MixingSchedule
 from llama_c4.training_plan import Update
 from tests.tiny_llama import llama_config
 from tests.tiny_training import T, TinyStream, adamw, tiny_runtime

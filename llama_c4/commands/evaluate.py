@@ -138,9 +138,9 @@ def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | 
     with fast_torch_import():
         from llama_c4.config.compose import parse_config
         from llama_c4.data.preparation.progress import PreparationDisplay
-        from llama_c4.run.build import select_validated_models
         from llama_c4.run.loading.evaluation_cache import open_evaluation_cache, split_cache_overrides
         from llama_c4.run.loading.inference import open_run
+        from llama_c4.run.probes import select_validated_models
         from llama_c4.runtime.atomic_io import append_json_line, make_folder
         from llama_c4.storage.checkpoint.validation_sums import write_validation_sums
         from llama_c4.storage.metrics.records import to_strict

@@ -17,10 +17,8 @@ from llama_c4.config.identity import run_folder
 from llama_c4.config.overrides.from_config import format_override, to_overrides
 from llama_c4.config.schema import (
     AdaptiveConsensusConfig,
-    EvaluationConfig,
     PackedConfig,
     RunConfig,
-    TopologyConfig,
 )
 from llama_c4.config.validation.rules import list_cuda_graph_obstacles
 from llama_c4.config.workers import (
@@ -51,12 +49,10 @@ from llama_c4.runtime.hardware.cpu_tuning import restore_kernels
 from llama_c4.storage.checkpoint.paths import ENVIRONMENT_FILE, find_run_folder
 from llama_c4.trainer.cuda_graphs import GraphedFullBatchEngine, GraphedPackedEngine, GraphedSyncEngine
 from llama_c4.trainer.decentralized.graphs import build_topology
-from llama_c4.trainer.decentralized.mixing import AdaptiveConsensus
-from llama_c4.trainer.decentralized.outer_step import MixingSchedule
 from llama_c4.trainer.decentralized.packed import PackedEngine
 from llama_c4.trainer.decentralized.packed_ranks import DistributedPackedEngine
+from llama_c4.trainer.decentralized.schedule import AdaptiveConsensus, MixingSchedule
 from llama_c4.trainer.engine import Engine
-from llama_c4.trainer.evaluation.probe import ValidationScope
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
 from llama_c4.trainer.single_model import broadcast_custom_model
@@ -377,16 +373,6 @@ def _build_gamma_schedule(
     if adaptive is None:
         return lambda update: 1.0
     return AdaptiveConsensus(adaptive, num_updates=plan.num_updates, lr=lambda index: lr(plan.update(index)))
-
-
-def select_validated_models(topology: TopologyConfig, evaluation: EvaluationConfig) -> ValidationScope:
-    """Select which models to validate.
-
-    A packed run validates the mean of its workers' weights, and also each worker if `evaluation.per_worker` is set. If
-    the workers are independent (no gossip averaging), only the individual workers are validated.
-    """
-    are_independent = topology.has_independent_workers
-    return ValidationScope(mean_model=not are_independent, per_worker=are_independent or evaluation.per_worker is True)
 
 
 def describe_tuning_setup(config: RunConfig, runtime: Runtime) -> str:

@@ -90,7 +90,7 @@ class Run(Replica):
         """Set up logging, checkpointing, probes and callbacks.
 
         Args:
-            shared: The training plan, tokenized dataset, runtime, stop flag and validator.
+            shared: The training plan, token cache, runtime, stop flag and validator.
             clock: The training clock, which the caller started before building the model.
             display: The console display, if any.
             phase: Excludes checkpoint saves from the training time. None uses the `phase` method of this run's logger.

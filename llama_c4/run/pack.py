@@ -39,10 +39,10 @@ from llama_c4.run.shared_trunk import predict_start
 from llama_c4.run.sources.start import Start
 from llama_c4.run.startup import check_start, check_unlocked, set_up_device
 from llama_c4.run.state import RunState, claim_run_folder, inspect_run, prepare_folder, skip_run
-from llama_c4.run.train import run_training
+from llama_c4.run.train import build_stop_request, run_training
 from llama_c4.runtime.outcome import JobOutcome, run_job
 from llama_c4.runtime.seeding import seed_global_generators
-from llama_c4.runtime.stop_signals import Stop, StopRequest
+from llama_c4.runtime.stop_signals import Stop
 from llama_c4.storage.checkpoint.header import Position
 from llama_c4.storage.checkpoint.paths import list_checkpoints
 from llama_c4.storage.checkpoint.resume import index_checkpoints
@@ -67,7 +67,7 @@ class PackJob:
     Attributes:
         label: Identifies the run in messages; unique within the pack.
         config: The run's standalone config.
-        inputs: Its training plan and tokenized dataset, if already opened.
+        inputs: Its training plan and token cache, if already opened.
     """
 
     label: str
@@ -90,9 +90,7 @@ def run_pack(jobs: Sequence[PackJob], *, stop: Stop | None = None) -> dict[str, 
     """
     outcomes: dict[str, JobOutcome] = {}
     with ExitStack() as stack:
-        minutes = jobs[0].config.training.stop_after_minutes
-        if stop is None:
-            stop = stack.enter_context(StopRequest(deadline_seconds=None if minutes is None else 60 * minutes))
+        stop = stop or stack.enter_context(build_stop_request(jobs[0].config))
         for job in jobs:
             state = inspect_run(job.config, in_sweep=True)
             if (
@@ -222,12 +220,13 @@ def _train_group(jobs: Sequence[PackJob], stop: Stop, outcomes: dict[str, JobOut
         pack.execute(SeparateStreams(streams))
 
 
-@final
+@dataclasses.dataclass(eq=False)
 class _LaneRun:
     """A run that is still training in the pack."""
 
-    def __init__(self, label: str, run: Run, lane: Lane) -> None:
-        self.label, self.run, self.lane, self.probes = label, run, lane, run.probes
+    label: str
+    run: Run
+    lane: Lane
 
     def sync_progress(self, progress: Progress) -> Progress:
         """Copy the pack's progress counters to this run, and return the run's counters.
@@ -388,7 +387,7 @@ class _Pack:
 
     def should_measure(self, update: Update) -> bool:
         """Check whether any probe is due. All lanes have the same probe schedule."""
-        return any(probe.should_measure(update) for member in self._active for probe in member.probes)
+        return any(probe.should_measure(update) for member in self._active for probe in member.run.probes)
 
     def measure(self, engine: Engine, progress: Progress) -> dict[str, Any]:
         """Run the probes of each lane not yet measured at this update. A failure ends only that lane."""
@@ -396,7 +395,7 @@ class _Pack:
         for member in list(self._active):
             if member.run.progress.observed < progress.update:
                 try:
-                    records = [probe.measure(member.lane, progress) for probe in member.probes]
+                    records = [probe.measure(member.lane, progress) for probe in member.run.probes]
                     by_label[member.label] = [record for record in records if record is not None]
                 except TrainingError as error:
                     self._engine.diverged.add(member.lane.worker)

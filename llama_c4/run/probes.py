@@ -30,7 +30,7 @@ from llama_c4.dynamics.recording.micro_batches import MicroBatchObserver
 from llama_c4.dynamics.recording.progress import ResumeState
 from llama_c4.dynamics.recording.recorder import DynamicsRecorder, RunContext
 from llama_c4.model.language_model import LanguageModel
-from llama_c4.run.build import is_batch_whole_set, resolve_micro_batch_size, select_validated_models
+from llama_c4.run.build import is_batch_whole_set, resolve_micro_batch_size
 from llama_c4.run.data_checks import RunInputs
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed.ranks import Ranks
@@ -43,6 +43,7 @@ from llama_c4.trainer.evaluation.probe import (
     ForwardPasses,
     SubsetProbe,
     TrainingSampleProbe,
+    ValidationScope,
 )
 from llama_c4.trainer.evaluation.validation import Validator, choose_subset
 from llama_c4.training_plan import Progress, TrainingPlan, Update
@@ -53,7 +54,6 @@ class SharedContext:
     """The objects that all runs in one process share.
 
     Attributes:
-        cache: The tokenized dataset.
         final_targets: The number of tokens that the final evaluation predicts, or 0 if it is disabled.
     """
 
@@ -78,6 +78,16 @@ def build_shared_context(
     )
     final_targets = inputs.cache.validation.num_targets if evaluation.full_at_end else 0
     return SharedContext(inputs.plan, inputs.cache, runtime, stop, validator, final_targets)
+
+
+def select_validated_models(topology: TopologyConfig, evaluation: EvaluationConfig) -> ValidationScope:
+    """Select which models to validate.
+
+    A packed run validates the mean of its workers' weights, and also each worker if `evaluation.per_worker` is set. If
+    the workers are independent (no gossip averaging), only the individual workers are validated.
+    """
+    are_independent = topology.has_independent_workers
+    return ValidationScope(mean_model=not are_independent, per_worker=are_independent or evaluation.per_worker is True)
 
 
 def build_evaluation_probes(
@@ -159,7 +169,8 @@ def share_dynamics(
         or not (trained := engine.get_model_and_optimizer())
     ):
         return LOCAL_PASSES, None
-    model, is_needed = trained[0], measures_micro_batches(config.trainer, config.dynamics)
+    model, _ = trained
+    is_needed = measures_micro_batches(config.trainer, config.dynamics)
     observer = MicroBatchObserver(config.dynamics, model) if is_needed else None
     replicas = [replica for replica in (shared.runtime, observer, _get_fixed_set(stream)) if replica is not None]
     return DistributedPasses(ranks, model, replicas), observer
@@ -186,7 +197,7 @@ def build_dynamics_recorder(
     trained = engine.get_model_and_optimizer()
     if trained is None or not (list_measured_dynamics(config.dynamics) or has_dynamics_files(run_dir)):
         return None
-    runtime, model, files = shared.runtime, cast("LanguageModel", trained[0]), DynamicsFiles(run_dir)
+    (model, optimizer), runtime, files = trained, shared.runtime, DynamicsFiles(run_dir)
     passes, other_ranks = share_dynamics(config, shared, stream, engine)
 
     def is_stopped() -> bool:
@@ -230,7 +241,7 @@ def build_dynamics_recorder(
 
     context = RunContext(
         probe_set=cache_result(build_probe_set),
-        optimizer=trained[1],
+        optimizer=optimizer,
         is_full_batch=is_batch_whole_set(config.data, config.training),
         token_losses=compute_fixed_set_losses,
         stop_requested=is_stopped,
@@ -238,4 +249,4 @@ def build_dynamics_recorder(
         passes=passes,
         other_ranks=other_ranks,
     )
-    return DynamicsRecorder(config.dynamics, model, files, context)
+    return DynamicsRecorder(config.dynamics, cast("LanguageModel", model), files, context)

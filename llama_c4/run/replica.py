@@ -18,9 +18,9 @@ from llama_c4.config.errors import TrainingError
 from llama_c4.config.schema import RunConfig
 from llama_c4.data.loading.loader import SequenceStream
 from llama_c4.optim.lr_schedule import build_lr_function
-from llama_c4.run.build import count_micro_step_sequences, select_validated_models
+from llama_c4.run.build import count_micro_step_sequences
 from llama_c4.run.extensions import build_callback_runner
-from llama_c4.run.probes import SharedContext, build_evaluation_probes
+from llama_c4.run.probes import SharedContext, build_evaluation_probes, select_validated_models
 from llama_c4.run.trunk_rules import describe_trunk
 from llama_c4.runtime.compilation import treat_compiler_error_as_stop
 from llama_c4.runtime.device_and_precision import Runtime

@@ -10,7 +10,6 @@ from llama_c4.data.cache import TokenSplit
 from llama_c4.data.tokenization.tokenizer import load_cached_tokenizer
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.sampling import Sampling
-from llama_c4.run.build import select_validated_models
 from llama_c4.run.probes import SharedContext
 from llama_c4.runtime.atomic_io import write_json
 from llama_c4.trainer.evaluation.text import generate_text
@@ -38,11 +37,7 @@ def write_samples(
         TrainingError: The model has diverged, or the disk is full.
     """
     data, num_samples = config.data, config.evaluation.samples
-    if (
-        not num_samples
-        or data.tokenizer_name is None
-        or not select_validated_models(config.topology, config.evaluation).mean_model
-    ):
+    if not num_samples or data.tokenizer_name is None or config.topology.has_independent_workers:
         return
     tokenizer, model = load_cached_tokenizer(shared.cache.path, shared.cache.manifest["tokenizer"]), get_model()
     samples: list[dict[str, str]] = []

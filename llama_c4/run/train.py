@@ -47,7 +47,7 @@ def run_training(
     """Train a run to the end of its token budget, resuming from its latest checkpoint if there is one.
 
     Args:
-        inputs: The run's training plan and token cache (tokenized dataset), if already opened.
+        inputs: The run's training plan and token cache, if already opened.
         resume: The run folder to resume in. None derives the folder from the config.
         stop: The stop flag to poll. None uses signals and the configured deadline.
         standalone: True if this is the command's only run. Only such a run may use WANDB_RUN_ID.
@@ -61,10 +61,7 @@ def run_training(
     """
     run_dir = run_folder(config) if resume is None else resume
     with suppress(Stopped), ExitStack() as stack:
-        if stop is None:
-            minutes = config.training.stop_after_minutes
-            stop = stack.enter_context(StopRequest(deadline_seconds=None if minutes is None else 60 * minutes))
-        local_stop = stop
+        stop = local_stop = stop or stack.enter_context(build_stop_request(config))
         ranks = stack.enter_context(_join_ranks(config, is_stopped=lambda: local_stop.reason is not None))
         hydra_job = find_active_job(run_dir)
         changes_directory = hydra_job is not None and hydra_job.settings.chdir  # so paths must be absolute
@@ -83,6 +80,12 @@ def run_training(
         with ranks.translate_errors():
             return _build_and_train(state, inputs, ranks, stop, standalone=standalone, in_sweep=in_sweep)
     return EXIT_STOPPED  # a stop signal arrived before training, while a rank did not respond
+
+
+def build_stop_request(config: RunConfig) -> StopRequest:
+    """Build the stop flag that signals and `training.stop_after_minutes` set."""
+    minutes = config.training.stop_after_minutes
+    return StopRequest(deadline_seconds=None if minutes is None else 60 * minutes)
 
 
 def _join_ranks(config: RunConfig, *, is_stopped: Callable[[], bool]) -> Ranks:

@@ -52,6 +52,7 @@ TORCH_FREE = [
     "llama_c4.optim.lr_schedule",
     "llama_c4.training_plan",
     "llama_c4.trainer.decentralized.graphs",
+    "llama_c4.trainer.decentralized.schedule",
     "llama_c4.studies.results.run_summary",
     "llama_c4.studies.report.html",
     "llama_c4.studies.comparison",

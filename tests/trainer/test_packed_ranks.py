@@ -20,9 +20,9 @@ from llama_c4.optim.packed_optimizer import LocalOptimizers
 from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
 from llama_c4.trainer.decentralized import mixing
 from llama_c4.trainer.decentralized.graphs import TOPOLOGIES, build_topology
-from llama_c4.trainer.decentralized.outer_step import MixingSchedule
 from llama_c4.trainer.decentralized.packed import PackedEngine
 from llama_c4.trainer.decentralized.packed_ranks import DistributedPackedEngine
+from llama_c4.trainer.decentralized.schedule import MixingSchedule
 from llama_c4.trainer.engine import RanksOutOfSync
 from tests.tiny_llama import tiny_llama
 from tests.tiny_packed import packed_batch, packed_config, packed_llama, update_at

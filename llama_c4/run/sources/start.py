@@ -229,11 +229,12 @@ def _list_changed_options(
     """
     if (trained := engine.get_model_and_optimizer()) is None:
         return
+    _, combined = trained
     for key in (key for key in changes if key.startswith("optim.")):
         _, is_argument, argument = key.partition(".init_args.")
         name = argument.partition(".")[0] if is_argument else key.rpartition(".")[2]
         is_found = False
-        for optimizer in list_members(trained[1]):
+        for optimizer in list_members(combined):
             for index, group in enumerate(optimizer.param_groups):
                 yield optimizer, index, LR_FACTOR, group.get(LR_FACTOR, 1.0)
                 if name in group:

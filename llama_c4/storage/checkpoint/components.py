@@ -43,10 +43,6 @@ class Components:
             {f"{OBSERVER_PREFIX}{name}": component for name, component in observers.items()},
         )
 
-    def add_observer(self, name: str, component: Stateful) -> None:
-        """Register another component that a checkpoint may lack."""
-        self._observers[f"{OBSERVER_PREFIX}{name}"] = component
-
     def collect(self, *, observers: bool = True) -> dict[str, Any]:
         """Return component name → state dict, with or without the observers. The tensors are not copied."""
         components = self._components | (self._observers if observers else {})

@@ -284,9 +284,7 @@ def _get_gradients(engine: Engine) -> list[Tensors]:
 
 
 def _get_weights(engine: Engine) -> list[Tensors]:
-    if isinstance(engine, PackedEngine):
-        return [engine.worker_weights(i) for i in range(engine.num_workers)]
-    return [dict(engine.evaluation_model().named_parameters())]
+    return list(engine.gather_worker_weights().values()) or [dict(engine.evaluation_model().named_parameters())]
 
 
 def _flatten(workers: list[Tensors]) -> Tensor:

@@ -242,7 +242,7 @@ class PhaseTimer:
 class TimedEngine:
     """Engine wrapper that times `accumulate` and `apply`.
 
-    The training loop calls no other engine method when it runs without callbacks and checkpoints.
+    The training loop calls no other engine method when it runs without probes and checkpoints.
     """
 
     def __init__(self, engine: Any, phase_timer: PhaseTimer) -> None:

@@ -160,7 +160,7 @@ def _train(engine: Engine, stream: Stream, config: RunConfig, plan: TrainingPlan
         get_lr=build_lr_function(config.optim, config.lr_schedule, plan),
         checkpoints=NoCheckpoints(),
         logger=logger,
-        probes=[],  # callbacks
+        probes=[],
         stop=StopRequest(),
     )
 

@@ -1,9 +1,7 @@
 """Gossip between ranks: send the rows that other ranks need, and mix with the rows that arrive.
 
-Sparse rounds use point-to-point messages between the ranks of peers (see `routes`), so no other rank has to take part.
+Sparse rounds use point-to-point messages between the ranks of peers (see `Routes`), so no other rank has to take part.
 The global mean is one all-reduce. Transfers run in the background between `post` and `wait`.
-
-The messages of one rank in a gossip round. Does not import torch.
 
 R ranks hold N workers, n = N / R each: rank r holds the workers [r·n, (r + 1)·n). Worker j's parameters travel to a
 rank if W_ij ≠ 0 for one of that rank's workers i, and only once, however many of its workers need them.
@@ -28,7 +26,7 @@ from llama_c4.trainer.decentralized.graphs import Dense, Mean, Neighbours, NoMix
 
 @dataclass(frozen=True)
 class _Transfer:
-    """The messages in flight, and the arguments for `gossip_mixing.mix_` once they have arrived."""
+    """The messages in flight, and the arguments for `mixing.mix_` once they have arrived."""
 
     requests: Sequence[dist.Work]
     local_round: Round

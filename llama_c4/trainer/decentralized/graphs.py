@@ -1,21 +1,11 @@
 """Communication graphs of decentralized training. Does not import torch.
 
-A topology defines a round for each zero-based update t: the mixing matrix with which workers average their parameters.
-With local steps, t counts only the updates that mix.
+A *round* is one gossip step, x_i ← Σ_j W_ij x_j. Row i of the N × N mixing matrix W holds the weights that worker i
+gives to each worker. Each class of round represents W in a structured form that `mixing` applies efficiently.
+
+A *topology* defines a round for each zero-based update t. With local steps, t counts only the updates that mix.
 Topologies are pure functions of (N, t, seed), so checkpoints need no topology state. Worker indices are taken modulo
-the number of workers N, and a single worker never mixes. Exponential graphs use the offsets 1, 2, 4, … below N.
-
-Mixing rounds: the gossip step of one update, x_i ← Σ_j W_ij x_j. Does not import torch.
-
-Row i of the N × N mixing matrix W holds the weights that worker i gives to each worker. Each class represents W in a
-structured form that `gossip_mixing` applies efficiently, and can expand it to a dense matrix.
-
-Custom mixing matrices, read from a JSON file that holds one matrix or a list of matrices to cycle through.
-
-A matrix is a list of N rows of N finite numbers. Each row must sum to 1, so that identical workers stay unchanged.
-Weights may be negative, which the fastest averaging on a graph can require (Xiao and Boyd 2004, Fast linear iterations
-for distributed averaging, Systems & Control Letters 53). Nothing else is checked: if the columns do not sum to 1,
-mixing shifts the workers' mean, and an eigenvalue of magnitude above 1 drives the workers apart.
+N, and a single worker never mixes. Exponential graphs use the offsets 1, 2, 4, … below N.
 """
 
 from __future__ import annotations
@@ -32,6 +22,9 @@ import numpy as np
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import PackedConfig
+
+ROW_SUM_TOLERANCE = 1e-9
+"""Allowed deviation of a row sum from 1. Far above decimal rounding (1e-16 per weight), but any typo exceeds it."""
 
 Peers = tuple[int, ...]
 """Entry i is the worker that worker i receives from, or i if it has no peer."""
@@ -284,12 +277,13 @@ def _exponential_offsets(n: int) -> list[int]:
     return [1 << k for k in range((n - 1).bit_length())]
 
 
-ROW_SUM_TOLERANCE = 1e-9
-"""Allowed deviation of a row sum from 1. Far above decimal rounding (1e-16 per weight), but any typo exceeds it."""
-
-
 def read_matrices(file: str, num_workers: int) -> list[np.ndarray]:
-    """Read and validate the mixing matrices.
+    """Read a JSON file that holds one mixing matrix, or a list of matrices to cycle through.
+
+    A matrix is a list of N rows of N finite numbers. Each row must sum to 1, so that identical workers stay unchanged.
+    Weights may be negative, which the fastest averaging on a graph can require (Xiao and Boyd 2004, Fast linear
+    iterations for distributed averaging, Systems & Control Letters 53). Nothing else is checked: if the columns do not
+    sum to 1, mixing shifts the workers' mean, and an eigenvalue of magnitude above 1 drives the workers apart.
 
     Args:
         file: Path, relative to the working directory.

@@ -1,4 +1,4 @@
-"""In-place gossip averaging, x ← γ W x + (1 - γ) x, and the consensus distance.
+"""In-place gossip averaging, x ← γ W x + (1 - γ) x, with its outer optimizer, traffic and consensus distance.
 
 x is the arena: the flat parameter buffer [N, D], with one row for each of the N workers. W is the mixing matrix, and γ
 in [0, 1] the mixing strength.
@@ -7,32 +7,18 @@ Every implementation interpolates towards a target, x ← x + weight · (target 
 workers, or one worker plus weighted differences. Identical workers therefore stay unchanged (up to the rounding of a
 global mean), and rounding errors in the row sums of W cannot shrink or inflate the parameters over thousands of
 updates. Columns are processed in slices to bound temporary memory.
-
-Communication volume of a mixing round.
-
-Adaptive consensus: weakens gossip mixing as the learning rate decays. Does not import torch.
-
-For zero-based update t and start = ceil(start_frac · number of updates),
-
-    γ_t = 1                                    t < start
-    γ_t = (lr_t / max_{u ≥ start} lr_u)^p      t ≥ start
-
-and the workers use γ_t W + (1 - γ_t) I instead of the topology's mixing matrix W.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
-from fractions import Fraction
-from functools import cached_property, lru_cache
+from functools import lru_cache
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from llama_c4.config.errors import ConfigError
-from llama_c4.config.schema import AdaptiveConsensusConfig
+from llama_c4.config.schema import OuterConfig
 from llama_c4.runtime.distributed.communication import count_all_reduce_bytes
 from llama_c4.trainer.decentralized.graphs import Dense, Mean, Neighbours, NoMixing, Peers, Round
 
@@ -51,7 +37,7 @@ def mix_(arena: Tensor, round: Round, gamma: float | Tensor, received: Tensor | 
         round: Structured representation of the mixing matrix W.
         gamma: Mixing strength γ in [0, 1], as a float or a scalar tensor on the arena's device.
         received: If the arena holds only one rank's workers, the rows from other ranks, [m, D]. `round` then numbers
-            them after the arena's rows (see `routes`). For `Mean`, it is the mean of all workers, [1, D].
+            them after the arena's rows (see `Routes`). For `Mean`, it is the mean of all workers, [1, D].
     """
     if isinstance(round, NoMixing) or (not isinstance(gamma, Tensor) and gamma == 0):
         return
@@ -149,45 +135,45 @@ def count_bytes_sent(round: Round, num_workers: int, model_bytes: int) -> float:
     return int(np.count_nonzero(weights) - np.count_nonzero(weights.diagonal())) * model_bytes / num_workers
 
 
-class AdaptiveConsensus:
-    """Maps an update index t to the mixing strength γ_t. It is a pure function, so checkpoints need no state for it.
+class OuterOptimizer:
+    """Outer momentum for n workers. Rows are independent, so they may be any subset of a run's workers.
+
+    In a round of H updates, worker i's local (inner) optimizer moves its parameters from the anchor x_i to y_i. With
+    outer learning rate η, outer momentum μ and mixing matrix W, the round ends with
+
+        z = x + η (y - x)
+        x ← W [z + μ (z - z⁻)]        z⁻ is the previous round's z, initially x
+
+    Only the vector in brackets is communicated. On the complete graph this is DiLoCo (Douillard et al. 2023, arXiv
+    2311.08105): SGD with Nesterov momentum on the pseudo-gradient x - mean(y). With η = 1 and μ = 0 it is x ← W y,
+    local SGD with gossip, which needs no outer optimizer.
 
     Attributes:
-        start: First update of the adaptive window, which lasts until the end of the run. Equals the number of updates
-            if the window is empty.
+        state: `anchor` (x) and `previous` (z⁻), each [n, D]. The tensors are updated in place.
     """
 
-    def __init__(self, config: AdaptiveConsensusConfig, *, num_updates: int, lr: Callable[[int], float]) -> None:
-        """Set up the schedule.
+    def __init__(self, config: OuterConfig, parameters: Tensor) -> None:
+        """Start at `parameters`, [n, D], with zero momentum."""
+        self._lr, self._momentum = config.lr, config.momentum
+        self.state = {name: parameters.detach().clone() for name in ("anchor", "previous")}
+
+    @torch.no_grad()
+    def step_(self, parameters: Tensor, mix: Callable[[Tensor], None]) -> None:
+        """End a round, without temporary tensors or host synchronization.
 
         Args:
-            config: Provides `p` and `start_frac`. The latter is read as a decimal, so 0.1 is exactly 1/10.
-            lr: Maps a zero-based update index to its learning rate, up to a constant factor.
-
-        Raises:
-            ConfigError: The learning rate is 0 throughout the window, so the ratio is undefined.
+            parameters: The workers' parameters y, [n, D]. They are replaced by the new anchor.
+            mix: Applies W to its argument, `parameters`, in place.
         """
-        self.start = math.ceil(Fraction(str(config.start_frac)) * num_updates)
-        self._p, self._num_updates, self._lr = config.p, num_updates, lr
-        if self._p > 0 and self._window and not any(lr(t) > 0 for t in self._window):
-            raise ConfigError(
-                f"topology.adaptive_consensus={{start_frac:{config.start_frac},p:{config.p}}}: the learning rate is 0 "
-                f"in the entire window (updates {self.start + 1} to {num_updates}), so the mixing strength, a ratio of "
-                "learning rates, is undefined. Set a smaller topology.adaptive_consensus.start_frac, an "
-                "optim.lr above 0, or topology.adaptive_consensus=null."
-            )
+        anchor, previous = self.state["anchor"], self.state["previous"]
+        z = anchor.lerp_(parameters, self._lr)
+        torch.lerp(z, previous, -self._momentum, out=parameters)
+        previous.copy_(z)
+        mix(parameters)
+        anchor.copy_(parameters)
 
-    def __call__(self, t: int) -> float:
-        """Return γ_t in [0, 1]."""
-        if self._p == 0 or t < self.start:
-            return 1.0
-        return (self._lr(t) / self._max_lr) ** self._p
-
-    @property
-    def _window(self) -> range:
-        return range(self.start, self._num_updates)
-
-    @cached_property
-    def _max_lr(self) -> float:
-        """The largest learning rate in the window. Cached, because a run may have 100,000 updates."""
-        return max(map(self._lr, self._window))
+    @torch.no_grad()
+    def restart(self, parameters: Tensor, row: int | slice = slice(None)) -> None:
+        """Move the anchor of a row, or of all rows, to `parameters` [n, D] and discard its momentum."""
+        for tensor in self.state.values():
+            tensor[row].copy_(parameters[row])

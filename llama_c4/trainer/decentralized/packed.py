@@ -8,7 +8,7 @@ mixing matrix W, an update is
     awc   x_i ← (1 - ηλ) Σ_j W_ij x_j - η u_i        mix, then step with the gradient computed before mixing
     atc   x_i ← Σ_j W_ij [(1 - ηλ) x_j - η u_j]      step, then mix
 
-With local steps, the workers mix only in the last update of each round; see `outer_step`.
+With local steps, the workers mix only in the last update of each round; see `schedule` and `OuterOptimizer`.
 `packed_ranks` spreads the workers over several ranks.
 
 Optimizer moments and step counts are never mixed. On a GPU, all workers share one batched forward and backward pass. No
@@ -52,8 +52,8 @@ from llama_c4.storage.checkpoint.format import KIND_PACKED
 from llama_c4.storage.metrics.records import Record
 from llama_c4.storage.metrics.window import StepOutcome
 from llama_c4.trainer.decentralized.graphs import Round, Topology, compute_matrices_digest
-from llama_c4.trainer.decentralized.mixing import consensus_distance, count_bytes_sent, mix_
-from llama_c4.trainer.decentralized.outer_step import EVERY_UPDATE, MixingSchedule, OuterOptimizer
+from llama_c4.trainer.decentralized.mixing import OuterOptimizer, consensus_distance, count_bytes_sent, mix_
+from llama_c4.trainer.decentralized.schedule import EVERY_UPDATE, MixingSchedule
 from llama_c4.trainer.engine import DivergenceCheck, Engine, Probe, check_tensors, format_divergence_error
 from llama_c4.trainer.evaluation.probe import ConsensusProbe
 from llama_c4.training_plan import TrainingPlan, Update

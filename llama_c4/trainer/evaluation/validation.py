@@ -1,10 +1,6 @@
-"""Validation loss over sequences of a split, computed without side effects on the model or the process.
+"""Validation loss on a run's evaluation sets, computed without side effects on the model or the process.
 
-`num_targets` counts the tokens to predict.
-
-The evaluation data of a run: a fixed validation subset, the full validation split and a training sample.
-
-Leak detection: a validation loss significantly below the entropy rate of the data source indicates label leakage.
+A loss significantly below the entropy rate of the data source is reported as a label leak.
 """
 
 from __future__ import annotations
@@ -37,7 +33,12 @@ from llama_c4.runtime.stop_signals import Stopped
 from llama_c4.runtime.torch_modes import preserve_state
 from llama_c4.storage.metrics.records import perplexity
 
-Batches = Callable[[int], Iterable[Batch]]
+STANDARD_ERRORS = 5
+"""Significance threshold. Without a leak, one evaluation in three million falls this far below the entropy."""
+ROUNDING_TOLERANCE = 1e-6
+"""Allowance for floating-point error, in nats per token."""
+
+BatchFactory = Callable[[int], Iterable[Batch]]
 """Maps a batch size to a fresh iterable over this rank's batches."""
 
 
@@ -107,7 +108,6 @@ def evaluate_sequences(
         entropy_floor: Entropy rate of the data source in nats per token, if known.
         update: Number of completed updates, for error messages.
     """
-
     rank_indices = select_rank_sequences(indices, batch_size=batch_size, runtime=runtime)
 
     def batches(size: int) -> Iterator[Batch]:
@@ -133,7 +133,7 @@ def evaluate_sequences(
 def evaluate_batches(
     model: nn.Module,
     split: TokenSplit,
-    batches: Batches,
+    batches: BatchFactory,
     *,
     num_sequences: int,
     batch_size: int,
@@ -179,17 +179,12 @@ def evaluate_batches(
         loss_sum, num_targets = batch_sums.cumsum(axis=1)[:, -1].tolist() if num_steps else (0.0, 0.0)
         if not num_targets:
             raise DataError(f"the {split.name} split has no sequence to evaluate ({split.num_tokens} tokens)")
-        loss = loss_sum / num_targets
+        loss, after_update = loss_sum / num_targets, "" if update is None else f" after update {update}"
         if not math.isfinite(loss):
-            raise DivergedError(f"the {split.name} loss{_format_after_update(update)} is not finite ({loss:g})")
+            raise DivergedError(f"the {split.name} loss{after_update} is not finite ({loss:g})")
         if entropy_floor is not None and loss < entropy_floor:
             check_entropy_floor(
-                model,
-                batches(1),
-                loss=loss,
-                floor=entropy_floor,
-                context=_format_after_update(update),
-                ranks=runtime.ranks,
+                model, batches(1), loss=loss, floor=entropy_floor, context=after_update, ranks=runtime.ranks
             )
     return ValidationResult(
         loss=loss,
@@ -215,12 +210,8 @@ def bits_per_byte(loss: float, split: TokenSplit) -> float | None:
     return loss * split.num_tokens / (math.log(2) * split.text_bytes)
 
 
-def _format_after_update(update: int | None) -> str:
-    return "" if update is None else f" after update {update}"
-
-
 class Validator:
-    """Evaluates models on the splits of one token cache (a tokenized dataset).
+    """Evaluates models on the splits of one token cache.
 
     Data is read in sequences of `context_length` tokens. There are three evaluation
     sets, configured by `config`:
@@ -350,12 +341,6 @@ class Validator:
         return by_length[context_length]
 
 
-STANDARD_ERRORS = 5
-"""Significance threshold. Without a leak, one evaluation in three million falls this far below the entropy."""
-ROUNDING_TOLERANCE = 1e-6
-"""Allowance for floating-point error, in nats per token."""
-
-
 def check_entropy_floor(
     model: nn.Module,
     batches: Iterable[Batch],
@@ -381,7 +366,9 @@ def check_entropy_floor(
     """
     moments = torch.zeros(2, dtype=torch.float64)  # token count, sum of squared deviations from the mean
     for batch in batches:
-        losses = _target_losses(model, batch)
+        logits, targets = model(batch.tokens).flatten(0, 1), batch.targets.flatten()  # [B·T, V], [B·T]
+        losses = cross_entropy(logits.to(torch.promote_types(logits.dtype, torch.float32)), targets, reduction="none")
+        losses = losses[targets != IGNORE_INDEX].double().cpu()
         moments += torch.stack((torch.tensor(float(len(losses))), (losses - loss).square().sum()))
     ranks.all_reduce([moments])
     count, squared_deviations = moments.tolist()
@@ -394,11 +381,3 @@ def check_entropy_floor(
             f"({standard_error:.6f} each) below the source's entropy of {floor:.6f}. Look for a label leak: "
             "attention to later tokens, unshifted targets, or validation text in the training data."
         )
-
-
-def _target_losses(model: nn.Module, batch: Batch) -> torch.Tensor:
-    """Compute the losses of all tokens with non-ignored labels, float64 [n] on CPU."""
-    logits = model(batch.tokens).flatten(0, 1)  # [B, T, V] → [B·T, V]
-    targets = batch.targets.flatten()
-    losses = cross_entropy(logits.to(torch.promote_types(logits.dtype, torch.float32)), targets, reduction="none")
-    return losses[targets != IGNORE_INDEX].double().cpu()

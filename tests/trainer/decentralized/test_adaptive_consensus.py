@@ -8,7 +8,7 @@ import pytest
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import AdaptiveConsensusConfig
-from llama_c4.trainer.decentralized.mixing import AdaptiveConsensus
+from llama_c4.trainer.decentralized.schedule import AdaptiveConsensus
 
 FALLING = (0.1, 0.5, 1.0, 1.0, 1.0, 0.8, 0.6, 0.4, 0.2, 0.0)
 

@@ -10,8 +10,8 @@ import torch
 
 from llama_c4.config.schema import OuterConfig
 from llama_c4.trainer.decentralized.graphs import Dense, build_topology
-from llama_c4.trainer.decentralized.mixing import count_bytes_sent, mix_
-from llama_c4.trainer.decentralized.outer_step import MixingSchedule, OuterOptimizer
+from llama_c4.trainer.decentralized.mixing import OuterOptimizer, count_bytes_sent, mix_
+from llama_c4.trainer.decentralized.schedule import MixingSchedule
 from tests.trainer.decentralized.packed_configs import CUSTOM, packed_config
 
 
