@@ -134,7 +134,7 @@ def emulated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EmulatedGpus]
 @pytest.fixture(scope="session")
 def micro_cache(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The token cache of the micro run, prepared once per session."""
-    from llama_c4.config.compose import compose_config
+    from llama_c4.run.compose import compose_config
     from llama_c4.run.preparation import run_preparation
     from tests.end_to_end.conftest import BUDGET, DATA, SHAPE
 

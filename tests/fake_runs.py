@@ -13,7 +13,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from llama_c4.config.compose import compose_config, to_yaml
+from llama_c4.config.stored import to_yaml
+from llama_c4.run.compose import compose_config
 
 UPDATES, BATCH_TOKENS = 120, 8192
 TOTAL = UPDATES * BATCH_TOKENS

@@ -3,11 +3,14 @@
 import importlib
 import pickle
 import pkgutil
+import re
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
+import llama_c4
 from llama_c4._moved import MOVED
 from llama_c4.launch.campaign.select import select_slot
 
@@ -16,6 +19,13 @@ from llama_c4.launch.campaign.select import select_slot
 def test_both_paths_name_one_module(old, new):
     assert importlib.import_module(old) is importlib.import_module(new)
     assert sys.modules[new].__spec__.name == new
+
+
+def test_the_package_imports_only_current_paths():
+    """The layer check cannot see through a released path, which may lead to a higher layer."""
+    statement = re.compile(rf"^ *(from|import) ({'|'.join(map(re.escape, MOVED))})\b", re.MULTILINE)
+    files = Path(llama_c4.__file__).parent.rglob("*.py")
+    assert [file for file in files if statement.search(file.read_text())] == []
 
 
 def test_names_in_job_folders_resolve_to_the_current_function():

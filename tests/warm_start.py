@@ -40,7 +40,7 @@ import llama_c4.run.preparation, llama_c4.api, llama_c4.launch.sweeps.in_process
 from llama_c4.storage.checkpoint.store import AsyncWriter
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
-from llama_c4.config.compose import compose_config
+from llama_c4.run.compose import compose_config
 from llama_c4.config.composition import hydra_compose
 from llama_c4.run.hydra.description import build_full_config, describe_job
 from llama_c4.runtime.stop_signals import StopRequest

@@ -18,9 +18,9 @@ from llama_c4.analysis.line_probe import LineMeasurement
 from llama_c4.analysis.measurement import Measurement, run_measurement
 from llama_c4.analysis.recorded_loss import check_recorded_loss
 from llama_c4.analysis.settings import AnalysisConfig, UpdateSelection
-from llama_c4.config.compose import parse_config, to_yaml
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError
 from llama_c4.config.schema import HessianForm, RunConfig
+from llama_c4.config.stored import parse_config, to_yaml
 from llama_c4.data.cache import TokenCache
 from llama_c4.dynamics.flat_params import FlatLayout
 from llama_c4.dynamics.hvp import HVP_BACKENDS, use_hvp_backend

@@ -243,7 +243,7 @@ def resolve_checkpoint(path: Path, worker: int | None) -> Path:
     if worker is None or run_dir is None:
         return path
     from llama_c4.config import workers
-    from llama_c4.config.compose import load_config
+    from llama_c4.config.stored import load_config
     from llama_c4.config.yaml_io import read_tree
 
     if "topology" not in read_tree(run_dir / "config.yaml"):

@@ -136,7 +136,7 @@ def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | 
         trust_code: Build a custom model from the code in the run folder.
     """
     with fast_torch_import():
-        from llama_c4.config.compose import parse_config
+        from llama_c4.config.stored import parse_config
         from llama_c4.data.preparation.progress import PreparationDisplay
         from llama_c4.run.loading.evaluation_cache import open_evaluation_cache, split_cache_overrides
         from llama_c4.run.loading.inference import open_run

@@ -100,7 +100,7 @@ def _export_weights(args: Namespace) -> int:
 
     path = resolve_checkpoint(resolve_weights_path(args.path, rebuild=update), worker)
     with fast_torch_import():
-        from llama_c4.config.compose import parse_config, to_yaml
+        from llama_c4.config.stored import parse_config, to_yaml
         from llama_c4.config.workers import check_model_selection
         from llama_c4.model.family import get_family
         from llama_c4.run.loading.inference import read_model

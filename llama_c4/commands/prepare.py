@@ -32,7 +32,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    from llama_c4.config.compose import compose_config
+    from llama_c4.run.compose import compose_config
 
     config = compose_config(args.rest)
     _check_shard_size(args.rest, config)
@@ -52,8 +52,7 @@ def run(args: Namespace) -> int:
 
 def _check_shard_size(overrides: list[str], config: RunConfig) -> None:
     """Reject a `data.shard_tokens` override that differs from the existing cache, which cannot be resharded."""
-    from llama_c4.config.compose import read_values
-    from llama_c4.config.overrides.parser import read_overrides
+    from llama_c4.config.overrides.parser import read_overrides, read_values
 
     key, actual = "data.shard_tokens", config.data.shard_tokens
     requested = read_values(read_overrides(overrides).values.values())[0].get(key, actual)
@@ -66,9 +65,9 @@ def _check_shard_size(overrides: list[str], config: RunConfig) -> None:
 
 def minimize_overrides(overrides: list[str]) -> list[str]:
     """Shorten the overrides as far as possible without changing the token cache or the training results."""
-    from llama_c4.config.compose import compose_config
     from llama_c4.config.identity import recipe_identity
     from llama_c4.config.pretrained.hub import forbid_downloads
+    from llama_c4.run.compose import compose_config
 
     def compute_identity(candidate: list[str]) -> object:
         try:
@@ -101,9 +100,9 @@ def minimize_overrides(overrides: list[str]) -> list[str]:
 
 def _fit_budget_to_cache(overrides: list[str]) -> list[str]:
     """Add overrides that shrink the token budget, and if needed the batch and warm-up, to fit the cached data."""
-    from llama_c4.config.compose import compose_config
     from llama_c4.data.cache import TokenCache
     from llama_c4.data.cache_match import count_usable_sequences
+    from llama_c4.run.compose import compose_config
     from llama_c4.run.estimate import build_run_plan
 
     config = compose_config(overrides)

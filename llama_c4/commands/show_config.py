@@ -17,18 +17,19 @@ from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from llama_c4.config.compose import compose_config, list_cache_overrides, prepend_sweep_axes
 from llama_c4.config.composition.hydra_compose import compose_hydra, use_as_hydra_config
 from llama_c4.config.composition.hydra_files import initialize_hydra
+from llama_c4.config.composition.sweep_axes import prepend_sweep_axes
 from llama_c4.config.composition.user_variables import list_extra_nodes
 from llama_c4.config.dotted_keys import get_dotted
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_value
 from llama_c4.config.identity import run_folder
-from llama_c4.config.legacy_presets import apply_legacy_presets
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.validation.validate import VARS_KEY
 from llama_c4.log import get_logger
+from llama_c4.run.compose import compose_config, list_cache_overrides
+from llama_c4.run.legacy_presets import apply_legacy_presets
 
 logger = get_logger(__name__)
 

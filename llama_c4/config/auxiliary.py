@@ -11,11 +11,10 @@ from typing import Any, Generic, TypeVar
 
 from pydantic import TypeAdapter, ValidationError
 
-from llama_c4.config.compose import read_values
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import Leaf, list_leaves
 from llama_c4.config.formatting import format_value
-from llama_c4.config.overrides.parser import Override, quote_text, split_top_level
+from llama_c4.config.overrides.parser import Override, quote_text, read_values, split_top_level
 from llama_c4.config.validation.messages import translate_validation_error
 
 C = TypeVar("C")

@@ -38,6 +38,11 @@ def sweeps_dir() -> Path:
     return _find_data_dir("sweeps", "sweep")
 
 
+def is_built_in(path: Path) -> bool:
+    """Check whether a config file ships with llama_c4."""
+    return path.is_relative_to(conf_dir()) or path.is_relative_to(sweeps_dir())
+
+
 def _find_data_dir(name: str, marker: str) -> Path:
     package = Path(__file__).resolve().parents[1]
     candidates = [package / name, package.parent / name]

@@ -13,8 +13,8 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from llama_c4.config.compose import load_config
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.stored import load_config
 from llama_c4.run.code_changes import check_same_code, list_training_digests
 from llama_c4.run.hydra.description import HydraJob, describe_config
 from llama_c4.runtime.atomic_io import atomic_write, explain_write_errors, read_json, write_json

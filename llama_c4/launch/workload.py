@@ -15,7 +15,6 @@ from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError, DataError, UserError
 from llama_c4.config.identity import diff_settings, select_settings
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.sweep import merge_job_errors
 from llama_c4.config.world import read_rank_info
 from llama_c4.launch.job_arrays import JobArray, load_cluster
 from llama_c4.launch.settings.world_size import PlannedJob, set_world_size
@@ -35,6 +34,7 @@ from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.disk_space import estimate_disk_bytes, estimate_recovery_bytes, warn_if_disk_is_short
 from llama_c4.run.estimate import build_run_plan
 from llama_c4.run.state import RunState, inspect_run, list_refusals
+from llama_c4.run.sweep import merge_job_errors
 
 CACHE_KEY_PREFIXES = ("data.", "model.vocab_size")
 LOADER_KEYS = (

@@ -12,9 +12,9 @@ from typing import Any, final
 import torch
 
 from llama_c4 import __version__
-from llama_c4.config.compose import to_yaml
 from llama_c4.config.identity import recipe_identity, select_settings
 from llama_c4.config.schema import DataConfig, RunConfig
+from llama_c4.config.stored import to_yaml
 from llama_c4.data.loading.loader import SequenceStream
 from llama_c4.optim.lr_schedule import max_tokens_for_extension
 from llama_c4.run.data_checks import RunInputs

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
-from llama_c4.config.compose import compose_defaults
+from llama_c4.config.composition.hydra_compose import compose_defaults
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.overrides.from_config import format_override

@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from llama_c4.config.compose import load_config, to_yaml
 from llama_c4.config.errors import CheckpointError, ConfigError, DivergedError, UserError
 from llama_c4.config.identity import diff_settings, recipe_identity, run_folder, select_settings
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.log import get_logger
 from llama_c4.optim.lr_schedule import max_tokens_for_extension
 from llama_c4.run.code_changes import (

@@ -7,12 +7,12 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from llama_c4.config.compose import load_config
-from llama_c4.config.composition.dict_config import is_multirun_job
+from llama_c4.config.composition.hydra_compose import is_multirun_job
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import DivergedError
 from llama_c4.config.identity import recipe_identity, run_folder
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.stored import load_config
 from llama_c4.config.world import read_rank_info
 from llama_c4.log import get_logger
 from llama_c4.run.state import inspect_run, prepare_folder, skip_run

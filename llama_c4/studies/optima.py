@@ -14,11 +14,11 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from llama_c4.config.compose import load_config
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.config.fields import to_stored_key
 from llama_c4.config.formatting import escape_control_characters, format_count
 from llama_c4.config.overrides.from_config import format_override, to_overrides
+from llama_c4.config.stored import load_config
 from llama_c4.studies.descriptions import format_list
 from llama_c4.studies.diagnostics import check_losses
 from llama_c4.studies.results.final_losses import Recipe, format_evaluate_command

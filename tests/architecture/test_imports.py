@@ -38,7 +38,7 @@ ADAPTERS = {
     "transformers": {"tools/benchmark/peers.py", "tools/parity/transformers_engine.py"},
 }
 TORCH_FREE = [
-    "llama_c4.config.compose",
+    "llama_c4.run.compose",
     "llama_c4.commands.main",
     "llama_c4.data.cache",
     "llama_c4.data.loading.shuffle_order",
@@ -112,7 +112,7 @@ def test_only_the_runtime_reads_the_environment() -> None:
         "config/world.py",
         "data/tokenization/document_encoder.py",
         "commands/completion.py",
-        "config/sweep.py",
+        "config/composition/sweep_axes.py",
         "config/composition/hydra_node.py",
     } | {f for f in users if f.startswith(("tools/", "launch/"))}
 

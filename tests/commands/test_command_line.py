@@ -187,7 +187,7 @@ def test_composing_a_config_imports_no_heavy_library() -> None:
     files = [path.relative_to(ROOT / "llama_c4") for path in (ROOT / "llama_c4" / "config").rglob("[!_]*.py")]
     modules = ["commands.main", *(".".join(path.with_suffix("").parts) for path in files)]
     code = f"import importlib, sys; [importlib.import_module('llama_c4.' + m) for m in {modules}]; "
-    code += "from llama_c4.config.compose import compose_config; compose_config([]); "
+    code += "from llama_c4.run.compose import compose_config; compose_config([]); "
     code += "print({'torch', 'datasets', 'wandb', 'numpy', 'tokenizers', 'matplotlib', 'rich'} & set(sys.modules))"
     assert run("-c", code).stdout.strip() == "set()"
 

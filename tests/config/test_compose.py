@@ -13,12 +13,13 @@ import hydra
 import pytest
 import yaml
 
-from llama_c4.config.compose import compose_config, load_config, to_yaml
 from llama_c4.config.composition.hydra_files import get_version_base_kwargs, initialize_hydra
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import get_legacy_defaults
 from llama_c4.config.identity import select_settings
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.stored import load_config, to_yaml
+from llama_c4.run.compose import compose_config
 
 # name: layers, hidden, heads, intermediate, lr, beta1, beta2, batch_tokens, micro_batch_size (published recipes).
 PRESETS = {

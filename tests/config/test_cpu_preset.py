@@ -4,9 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.config.compose import compose_config, to_yaml
 from llama_c4.config.identity import run_folder
-from llama_c4.config.legacy_presets import apply_legacy_presets
+from llama_c4.config.stored import to_yaml
+from llama_c4.run.compose import compose_config
+from llama_c4.run.legacy_presets import apply_legacy_presets
 
 
 @pytest.mark.parametrize(

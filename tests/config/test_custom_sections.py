@@ -6,11 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.config.compose import compose_config, load_config, to_yaml
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import build_run_label, list_recipe_differences, recipe_identity
 from llama_c4.config.overrides.from_config import to_overrides
-from llama_c4.config.sweep import plan_sweep
+from llama_c4.config.stored import load_config, to_yaml
+from llama_c4.run.compose import compose_config
+from llama_c4.run.sweep import plan_sweep
 
 LION = ["optim=custom", "optim.class_path=anywhere.Lion", "optim.lr=0.001"]
 MODEL = ["model._target_=torch.nn.Embedding", "model.num_embeddings=${model.vocab_size}", "model.embedding_dim=8"]

@@ -3,8 +3,8 @@
 import pytest
 from pydantic import ValidationError
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.dotted_keys import apply_settings
+from llama_c4.run.compose import compose_config
 
 
 def test_applied_settings_equal_overrides_and_are_validated():

@@ -13,7 +13,6 @@ import pytest
 import yaml
 
 from llama_c4.config import conf_files
-from llama_c4.config.compose import compose_config, load_config, to_yaml
 from llama_c4.config.fields import leaves
 from llama_c4.config.identity import (
     build_run_label,
@@ -24,6 +23,8 @@ from llama_c4.config.identity import (
     select_settings,
 )
 from llama_c4.config.schema import DYNAMICS_NEEDS
+from llama_c4.config.stored import load_config, to_yaml
+from llama_c4.run.compose import compose_config
 
 # A change of every recipe setting that a c4 run with AdamW and cosine has.
 RECIPE_CHANGES = {

@@ -7,14 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.config.compose import compose_config, load_config, to_yaml
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import get_sections, leaves
 from llama_c4.config.identity import build_run_label, recipe_identity
 from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.overrides.hints import FOREIGN_MODEL_KEYS
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.model.family import get_family
+from llama_c4.run.compose import compose_config
 from llama_c4.run.estimate import build_run_plan
 
 LLAMA3 = "model.rope_scaling={type:llama3,factor:8,low_freq_factor:1,high_freq_factor:4,original_context_length:256}"

@@ -2,10 +2,11 @@
 
 import pytest
 
-from llama_c4.config.compose import compose_config, load_config, to_yaml
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import recipe_identity
 from llama_c4.config.overrides.from_config import to_overrides
+from llama_c4.config.stored import load_config, to_yaml
+from llama_c4.run.compose import compose_config
 from llama_c4.run.estimate import build_run_plan
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.fields import (
     find_leaf,
@@ -17,6 +16,7 @@ from llama_c4.config.fields import (
 from llama_c4.config.identity import select_settings
 from llama_c4.config.overrides.group_choices import STARTING_CHOICES, format_variant_overrides
 from llama_c4.config.schema import RunConfig
+from llama_c4.run.compose import compose_config
 
 VARIANTS = [
     (group, tag) for group, info in get_fields(RunConfig).items() for tag in get_variants(info) if tag is not None

@@ -9,17 +9,18 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.config.compose import compose_config, prepend_sweep_axes
+from llama_c4.config.composition.sweep_axes import expand_sweep, prepend_sweep_axes
 from llama_c4.config.conf_files import group_choices, sweeps_dir
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import recipe_identity
 from llama_c4.config.schema import PackedConfig, RunConfig
-from llama_c4.config.sweep import expand_sweep, plan_sweep
 from llama_c4.config.workers import num_workers
 from llama_c4.launch.sweeps.sweep import run_sweep
 from llama_c4.model.accounting import num_parameters
+from llama_c4.run.compose import compose_config
+from llama_c4.run.sweep import plan_sweep
 from llama_c4.training_plan import build_plan
-from tests.config.test_sweep import Recorder, with_tokens
+from tests.run.test_sweep import Recorder, with_tokens
 
 SWEEPS = group_choices()["sweep"]
 RUNS = {

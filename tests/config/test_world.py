@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.config.compose import compose_config, parse_config, to_yaml
 from llama_c4.config.errors import ConfigError
+from llama_c4.config.stored import parse_config, to_yaml
 from llama_c4.config.world import (
     OWNER_VARIABLE,
     RankInfo,
@@ -18,6 +18,7 @@ from llama_c4.config.world import (
     read_master_address,
     read_rank_info,
 )
+from llama_c4.run.compose import compose_config
 
 TORCHRUN = "RANK=5 WORLD_SIZE=8 LOCAL_RANK=1 LOCAL_WORLD_SIZE=4 TORCHELASTIC_RUN_ID=a MASTER_ADDR=first MASTER_PORT=1"
 BATCH = "SLURM_JOB_ID=9 SLURM_NTASKS=4 SLURM_PROCID=0 SLURM_LOCALID=0"

@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 import torch
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DataError
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.fixed_set_files import (
@@ -22,6 +21,7 @@ from llama_c4.data.fixed_set_files import (
 )
 from llama_c4.data.loading.indexed_sequences import InMemorySequences, read_sequences
 from llama_c4.model.ops.attention import find_document_starts, find_segment_starts
+from llama_c4.run.compose import compose_config
 from tests.data.small_cache import small_tokens, write_cache
 
 CPU = torch.device("cpu")

@@ -13,11 +13,11 @@ import torch
 
 import llama_c4
 from llama_c4.commands.main import main
-from llama_c4.config.compose import compose_config
 from llama_c4.data.cache import TokenCache, read_provenance
 from llama_c4.data.fixed_set_files import open_fixed_set
 from llama_c4.data.token_files import write_token_file
 from llama_c4.data.tokenization.tokenizer import Tokenizer
+from llama_c4.run.compose import compose_config
 from tests.data.small_corpus import EOS, VOCAB_SIZE, byte_level_json, text, write_rows
 
 pytestmark = pytest.mark.slow

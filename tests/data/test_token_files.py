@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 import torch
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import RunConfig
 from llama_c4.data.cache import TokenCache
@@ -20,6 +19,7 @@ from llama_c4.data.loading.indexed_sequences import read_sequences
 from llama_c4.data.loading.loader import build_stream
 from llama_c4.data.preparation.sequence_packing import pack
 from llama_c4.data.token_files import write_token_file
+from llama_c4.run.compose import compose_config
 from llama_c4.run.preparation import run_preparation
 
 BEGIN, LENGTH = 9, 10

@@ -10,13 +10,13 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-from llama_c4.config.compose import compose_config
 from llama_c4.data.batch import Batch
 from llama_c4.dynamics.hvp import DoubleBackward, GaussNewton
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
 from llama_c4.model.custom import unwrap_model
 from llama_c4.run.build import build_run_model
+from llama_c4.run.compose import compose_config
 from llama_c4.runtime.device_and_precision import build_runtime
 from tests.custom_models import select
 

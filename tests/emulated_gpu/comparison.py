@@ -17,8 +17,8 @@ import numpy as np
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.schema import RunConfig
+from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from tests.end_to_end.conftest import SHAPE, quiet_environment
 from tests.end_to_end.runs import StopAt, records

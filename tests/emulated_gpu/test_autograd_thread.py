@@ -5,7 +5,7 @@ import threading
 import pytest
 import torch
 
-from llama_c4.config.compose import compose_config
+from llama_c4.run.compose import compose_config
 from llama_c4.runtime.device_and_precision import build_runtime
 from llama_c4.runtime.process_state import restore_process_state
 from tests.emulated_gpu.machine import EmulatedGpus

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.config.compose import compose_config
+from llama_c4.run.compose import compose_config
 from tests.data.small_corpus import tokenizer
 from tests.emulated_gpu.comparison import (
     CUSTOM,

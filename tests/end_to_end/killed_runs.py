@@ -18,7 +18,7 @@ import time
 from collections.abc import Sequence
 from typing import final
 
-from llama_c4.config.compose import compose_config
+from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 
 CPU_TIME_OF_PROCESS = 2  # CLOCK_PROCESS_CPUTIME_ID

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from llama_c4.config.compose import compose_config
+from llama_c4.run.compose import compose_config
 
 REPETITIONS = 3
 

@@ -106,7 +106,7 @@ WAIT_POINTS = {1: 10, 2: 25}
 
 def trains(folder: Path, stage: str, slot: int) -> None:
     """Train the config `STAGE.yaml` in the folder. The first two attempts wait mid-update for a signal or a kill."""
-    from llama_c4.config.compose import load_config
+    from llama_c4.config.stored import load_config
     from llama_c4.run.train import run_training
 
     with _Waiting(WAIT_POINTS.get(starts(folder, stage, slot)), lambda: _write(folder, stage, slot, "waits")) as stop:

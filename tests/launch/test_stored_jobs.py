@@ -4,8 +4,9 @@ from unittest.mock import patch
 
 import pytest
 
-from llama_c4.config.compose import compose_config, to_yaml
+from llama_c4.config.stored import to_yaml
 from llama_c4.launch.stored_jobs import load_job, store_jobs
+from llama_c4.run.compose import compose_config
 from llama_c4.run.hydra.description import describe_job
 
 

@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 import torch
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.schema import LlamaConfig, ModelConfig, SpeedrunConfig, WindowConfig
 from llama_c4.data.batch import Batch
 from llama_c4.model import accounting
@@ -19,6 +18,7 @@ from llama_c4.model.family import get_family
 from llama_c4.model.llama import Llama, build_model
 from llama_c4.model.ops import linear, loss_chunks
 from llama_c4.model.speedrun.model import build_speedrun
+from llama_c4.run.compose import compose_config
 from llama_c4.run.estimate import estimate_run_memory
 from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
 from tests.tiny_llama import llama_config

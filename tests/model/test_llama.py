@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 import torch
 
-from llama_c4.config.compose import compose_config
 from llama_c4.model.llama import Llama, build_llama_config, build_model
+from llama_c4.run.compose import compose_config
 from tests.compiler import needs_compiler
 from tests.tiny_llama import llama_config, tiny_llama
 

@@ -13,7 +13,6 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.nn.attention import flex_attention
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import LlamaConfig, RopeScalingConfig
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
@@ -29,6 +28,7 @@ from llama_c4.model.ops import attention, linear
 from llama_c4.model.ops.attention import build_layer_masks
 from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.param_groups import describe_parameters
+from llama_c4.run.compose import compose_config
 from tests.model.test_accounting import measure_training_peak
 from tests.tiny_llama import llama_config
 

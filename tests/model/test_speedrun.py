@@ -9,7 +9,6 @@ import pytest
 import torch
 from torch import Tensor
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.schema import SpeedrunConfig
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
 from llama_c4.model import accounting
@@ -20,6 +19,7 @@ from llama_c4.model.ops.sliced_attention import build_sliced_masks, sliced_atten
 from llama_c4.model.speedrun import layers, layout
 from llama_c4.model.speedrun.layers import compute_frequencies_and_scale
 from llama_c4.model.speedrun.model import Speedrun
+from llama_c4.run.compose import compose_config
 from tests.tiny_speedrun import BEGIN, tiny_speedrun
 
 TOKENS = torch.tensor([63, 11, 35, 10, 62, 2, 63, 50, 32, 28, 38, 62, 37, 26, 29, 46, 63])

@@ -8,12 +8,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.conf_files import conf_dir
 from llama_c4.config.fields import get_fields, get_variants
 from llama_c4.config.schema import CustomOptimConfig, MatrixConfig, RunConfig, SpeedrunOptimConfig
 from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.optimizer import set_lr, step_optimizer
+from llama_c4.run.compose import compose_config
 from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
 from tests.optim.references import multiplier
 from tests.tiny_llama import tiny_llama

@@ -11,11 +11,11 @@ import pytest
 import torch
 from torch import nn
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.optim.build import RULES, build_optimizer
 from llama_c4.optim.named_state import build_header, build_named_optimizer_state, load_optimizer_state
 from llama_c4.optim.optimizer import set_lr
+from llama_c4.run.compose import compose_config
 from tests.optim.cases import (
     BUILT_IN,
     LRS,

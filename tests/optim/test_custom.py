@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 import torch
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.model.llama import Llama
 from llama_c4.optim.build import build_optimizer, plan_optimizers
 from llama_c4.optim.custom.plan import CustomPlan
 from llama_c4.optim.named_state import build_named_optimizer_state, load_optimizer_state
 from llama_c4.optim.optimizer import set_lr
+from llama_c4.run.compose import compose_config
 from llama_c4.run.optimizer_trial import run_trial
 from llama_c4.runtime.seeding import get_rng_state
 from tests.end_to_end.runs import assert_same

@@ -5,9 +5,9 @@ import math
 import pytest
 import torch
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.optim.lr_schedule import build_lr_function
+from llama_c4.run.compose import compose_config
 from llama_c4.run.estimate import build_run_plan
 
 

@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.schema import ConstantConfig, CosineConfig, LinearConfig, WsdConfig
 from llama_c4.optim.lr_schedule import (
     SCHEDULES,
@@ -17,6 +16,7 @@ from llama_c4.optim.lr_schedule import (
     build_worker_lrs,
     max_tokens_for_extension,
 )
+from llama_c4.run.compose import compose_config
 from llama_c4.run.estimate import build_run_plan
 from tests.tiny_packed import update_at
 from tests.tiny_training import adamw

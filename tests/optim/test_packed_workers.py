@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 import torch
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import find_leaf
 from llama_c4.data.batch import Batch
 from llama_c4.optim.build import RULES
+from llama_c4.run.compose import compose_config
 from llama_c4.trainer.lanes import Lane
 from tests.optim.cases import BUILT_IN, NAMES, optim_config
 from tests.tiny_llama import llama_engine, tiny_llama

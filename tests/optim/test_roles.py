@@ -8,10 +8,10 @@ import pytest
 import torch
 from torch import nn
 
-from llama_c4.config.compose import compose_config
 from llama_c4.model.speedrun.model import Speedrun
 from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.param_groups import describe_parameters
+from llama_c4.run.compose import compose_config
 from tests.optim.cases import optim_config, step
 from tests.tiny_llama import tiny_llama
 from tests.tiny_packed import packed_llama

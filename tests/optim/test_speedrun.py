@@ -12,7 +12,6 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import SpeedrunOptimConfig
 from llama_c4.dynamics.flat_params import FlatLayout
@@ -23,6 +22,7 @@ from llama_c4.optim.named_state import build_named_optimizer_state, load_optimiz
 from llama_c4.optim.optimizer import compute_decay_rates, set_lr
 from llama_c4.optim.stability_threshold import compute_stability_scale
 from llama_c4.run.build import build_engine, build_run_model
+from llama_c4.run.compose import compose_config
 from llama_c4.run.estimate import build_run_plan
 from tests.optim.references import ANVIL
 from tests.tiny_speedrun import tiny_speedrun

@@ -6,11 +6,11 @@ from dataclasses import replace
 import pytest
 import torch
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.run import memory_fit
+from llama_c4.run.compose import compose_config
 from llama_c4.run.estimate import estimate_run_memory
 from llama_c4.run.memory_fit import (
     BATCH_WORKERS_KEY,

@@ -10,8 +10,8 @@ from functools import cache
 
 import pytest
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError, DivergedError
+from llama_c4.run.compose import compose_config
 from llama_c4.run.state import claim_run_folder, inspect_run, prepare_folder, read_loss, skip_run
 from llama_c4.storage.checkpoint.run_folder import read_status
 from tests.end_to_end.conftest import BUDGET, DATA, SHAPE

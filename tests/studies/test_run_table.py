@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.config.compose import compose_config
+from llama_c4.run.compose import compose_config
 from llama_c4.studies.loss_table.columns import LISTING_HEADINGS
 from llama_c4.studies.results.run_summary import read_run, scan
 from llama_c4.studies.run_table import COLUMNS, format_table_lines, list_footnotes, print_runs, sort_by_rank

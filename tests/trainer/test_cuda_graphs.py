@@ -16,13 +16,13 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, DivergedError
 from llama_c4.config.schema import OuterConfig
 from llama_c4.config.validation.rules import list_cuda_graph_obstacles
 from llama_c4.data.batch import Batch
 from llama_c4.optim.build import build_optimizer
 from llama_c4.run import build
+from llama_c4.run.compose import compose_config
 from llama_c4.trainer.cuda_graphs import (
     WARMUP_RUNS,
     GraphedFullBatchEngine,

@@ -24,10 +24,10 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
-from llama_c4.config.compose import compose_config
 from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.data.loading.sharding import RankStream
 from llama_c4.run.build import build_engine
+from llama_c4.run.compose import compose_config
 from llama_c4.run.extensions import build_callback_runner
 from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
 from llama_c4.runtime.stop_signals import StopRequest

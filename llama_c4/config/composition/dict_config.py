@@ -1,13 +1,9 @@
 """Turn a `DictConfig` that the user's own Hydra application composed into a `RunConfig`.
 
-Some keys are mutually exclusive: setting one clears the other's default. For example, setting `training.total_tokens`
-unsets the default `training.tokens_per_parameter`. A merged config does not record where its values came from, so a
-value counts as explicit if the running application overrides its key or if no built-in file sets the key to that value.
-A source or a tokenizer replaces only the values that `user_choices.py` cannot attribute to the user, with a warning.
-
-Reconstruct which settings of a `DictConfig` the user has chosen, so that derived defaults do not replace them.
-
-The evidence is Hydra's record of the overrides and files, if there is one, and every difference from the defaults.
+A merged config does not record where its values came from, so their origins are reconstructed. A value counts as an
+override if the running application overrides its key, or if no built-in file sets the key to that value. Weaker
+evidence is Hydra's record of the application's files, and every difference from the defaults. A source or a tokenizer
+replaces the remaining values, with a warning.
 """
 
 from __future__ import annotations
@@ -18,47 +14,44 @@ from pathlib import Path
 from typing import Any, cast
 
 from hydra.core.hydra_config import HydraConfig
-from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 
-from llama_c4.config.compose import (
-    apply_cache_defaults,
-    apply_presets,
-    compose_defaults,
-    expand_home,
-    get_selected_choices,
-    restore_config,
-)
 from llama_c4.config.composition.custom_sections import complete_custom_sections, list_built_in_values
-from llama_c4.config.composition.hydra_compose import Composition, compose_command, compose_hydra, is_built_in
-from llama_c4.config.composition.hydra_files import read_package
-from llama_c4.config.composition.interpolation import resolve_settings
-from llama_c4.config.composition.source_defaults import Inherited, apply_source_defaults, list_chosen_settings
-from llama_c4.config.composition.tokenizer_defaults import (
-    CACHE_KEY,
-    EOS_KEY,
-    VOCAB_KEY,
-    apply_tokenizer_defaults,
-    list_chosen_keys,
+from llama_c4.config.composition.draft import Draft, Inherit, finish
+from llama_c4.config.composition.hydra_compose import (
+    Composition,
+    compose_command,
+    compose_defaults,
+    compose_hydra,
+    get_selected_choices,
 )
+from llama_c4.config.composition.hydra_files import list_selected_groups, read_package
+from llama_c4.config.composition.interpolation import resolve_settings
+from llama_c4.config.composition.origins import SetBy, ValueOrigin, list_file_origins, list_keys
+from llama_c4.config.composition.tokenizer_defaults import CACHE_KEY, EOS_KEY, VOCAB_KEY
 from llama_c4.config.composition.user_variables import list_extra_nodes, resembles_section
-from llama_c4.config.conf_files import CONTROL_GROUP, group_choices
+from llama_c4.config.conf_files import CONTROL_GROUP, group_choices, is_built_in
 from llama_c4.config.custom_model import with_parameter_counts
 from llama_c4.config.dotted_keys import flatten_keys, get_dotted
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import ENTRY_SCHEMAS, get_fields
 from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.stored import restore_config
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS, REVISION_KEY, TOKENIZER_KEY, list_keys_to_unset
-from llama_c4.config.validation.validate import TreeValidator
+from llama_c4.config.validation.validate import Tree
 from llama_c4.config.yaml_io import read_text
 from llama_c4.log import get_logger
 
 logger = get_logger(__name__)
 
 
-def convert_dict_config(config: DictConfig) -> RunConfig:
+def convert_dict_config(config: DictConfig, inherit: Inherit) -> RunConfig:
     """Convert and validate a config without modifying it. Top-level keys that the application adds are ignored.
+
+    Args:
+        config: The application's config.
+        inherit: The step that reads a source; see `finish`.
 
     Raises:
         ConfigError: The config is invalid. The message lists every error.
@@ -73,82 +66,90 @@ def convert_dict_config(config: DictConfig) -> RunConfig:
             f"the config lacks the sections {', '.join(missing)}. Add `train` to its defaults list and "
             "pkg://llama_c4.conf to hydra.searchpath; see docs/hydra.md."
         )
-    original, config = config, copy.deepcopy(config)
+    return finish(_ApplicationDraft(config, sections), inherit)
+
+
+class _ApplicationDraft(Draft):
+    """The draft of an application's config, which has the given sections of `RunConfig`."""
+
+    def __init__(self, original: DictConfig, sections: list[str]) -> None:
+        self._original, self._sections = original, sections
+        config = _copy_writable(original)
+        container: Any = OmegaConf.to_container(config)
+        values = flatten_keys({name: container[name] for name in sections})
+        hydra: Any = config.get("hydra") or (HydraConfig.get() if HydraConfig.initialized() else None)
+        self._hydra, self._given_data = hydra, container["data"]
+        overridden = {text.lstrip("+~").partition("=")[0] for text in hydra.overrides.task} if hydra else set()
+        explicit = overridden | {
+            key for key, value in values.items() if (key, format_value(value)) not in list_built_in_values()
+        }
+        _unset_replaced_defaults(config, values, explicit)
+        complete_custom_sections(config, explicit=explicit)
+        differences, selected = _find_differences(values, hydra, overridden)
+        if values.get("data.padded_rows") and not explicit & {TOKENIZER_KEY, REVISION_KEY}:
+            differences.discard(TOKENIZER_KEY)  # from a built-in experiment, whose vocabulary size must be kept
+        if values.get("data.name") != "c4":  # not the default corpus
+            explicit.add("data")
+        origins = [ValueOrigin(SetBy.OVERRIDE, explicit), ValueOrigin(SetBy.DIFFERENCE, differences)]
+        super().__init__(config, origins + list_file_origins(selected))
+        self._given = self._derived = flatten_keys(resolve_settings(config, sections)[0])
+
+    @property
+    def _has_source(self) -> bool:
+        return any(origin.set_by is SetBy.SOURCE for origin in self.origins)
+
+    def resolve(self) -> tuple[Tree, dict[str, str]]:
+        misspelled = filter(resembles_section, list_extra_nodes(self.config))
+        tree, unresolved = resolve_settings(self.config, [*self._sections, *misspelled])
+        self._derived = flatten_keys(tree)
+        return tree, unresolved
+
+    def with_corpus(self, corpus: str) -> Draft:
+        default_data = flatten_keys(cast("Any", OmegaConf.to_container(compose_hydra([]).data)))
+        changed_data = {name: value for name, value in self._given_data.items() if value != default_data.get(name)}
+        corpus_defaults: Any = OmegaConf.to_container(compose_hydra([f"data={corpus}"]).data)
+        # The source's settings are inherited again, for the new corpus.
+        config = _copy_writable(self._original) if self._has_source else self.config
+        config.data = corpus_defaults | changed_data
+        return _ApplicationDraft(config, self._sections)
+
+    def get_choices(self, tree: Tree) -> Mapping[str, str]:
+        is_archive = tree["dynamics"].get("gradients") is not None  # only dynamics=archive stores gradients
+        return {
+            CONTROL_GROUP: "NAME",  # a placeholder for messages, if Hydra does not provide the choice
+            "dynamics": "archive" if is_archive else "",
+            **(self._hydra.runtime.choices if self._hydra else {}),
+        }
+
+    def get_fallback(self, tree: Tree) -> Tree:
+        return copy.deepcopy(tree)
+
+    def warn_of_replaced_values(self) -> None:
+        given, derived = self._given, self._derived
+        keys = (
+            given.keys() - {"training.source_digest"}
+            if self._has_source
+            else given.keys() & {CACHE_KEY, EOS_KEY, VOCAB_KEY}
+        )
+        changes = [
+            f"\n  {key}: {format_value(given[key])} → {format_value(derived[key])}"
+            for key in sorted(keys - list_keys(self.origins, SetBy.OVERRIDE, SetBy.DIFFERENCE))
+            if derived.get(key, given[key]) != given[key]
+        ]
+        if changes:
+            logger.warning(
+                "these settings have their default values in the DictConfig, so they are taken from the "
+                f"{'source' if self._has_source else 'tokenizer'}:{''.join(changes)}\nTo keep a default, pass it as an "
+                "override: on your application's command line, to hydra.compose(…, return_hydra_config=True) or to "
+                "llama_c4.compose."
+            )
+
+
+def _copy_writable(config: DictConfig) -> DictConfig:
+    config = copy.deepcopy(config)
     OmegaConf.set_readonly(config, False)
     OmegaConf.set_struct(config, False)
-    container: Any = OmegaConf.to_container(config)
-    values = flatten_keys({name: container[name] for name in sections})
-    hydra: Any = config.get("hydra") or (HydraConfig.get() if HydraConfig.initialized() else None)
-    explicit = list_overridden(hydra) | {
-        key for key, value in values.items() if (key, format_value(value)) not in list_built_in_values()
-    }
-    _unset_replaced_defaults(config, values, explicit)
-    complete_custom_sections(config, explicit=explicit)
-    chosen, selected = find_user_choices(values, hydra)
-    if values.get("data.padded_rows") and not explicit & {TOKENIZER_KEY, REVISION_KEY}:
-        chosen.discard(TOKENIZER_KEY)  # it comes from a built-in experiment, whose vocabulary size must be kept
-    chosen |= explicit
-    given = flatten_keys(resolve_settings(config, sections)[0])
-    inherited = apply_source_defaults(
-        config, lambda: chosen | list_chosen_settings(selected), lambda: resolve_settings(config.run, prefix="run.")[0]
-    )
-    has_source = inherited != Inherited()
-    explicit.update(inherited.keys)
-    apply_tokenizer_defaults(config, list_chosen_keys(config, {*chosen, *inherited.keys}, selected.defaults.files))
-
-    names = [*sections, *filter(resembles_section, list_extra_nodes(config))]
-    tree, unresolved = resolve_settings(config, names)
-    derived = flatten_keys(tree)
-    expand_home(tree)
-    if values.get("data.name") != "c4":  # not the default corpus
-        explicit.add("data")
-    if corpus := apply_cache_defaults(tree, unresolved, explicit):
-        default_data = flatten_keys(cast("Any", OmegaConf.to_container(compose_hydra([]).data)))
-        changed_data = {name: value for name, value in container["data"].items() if value != default_data.get(name)}
-        corpus_defaults: Any = OmegaConf.to_container(compose_hydra([f"data={corpus}"]).data)
-        if has_source:  # inherit again, for the new corpus
-            config = copy.deepcopy(original)
-            OmegaConf.set_readonly(config, False)
-            OmegaConf.set_struct(config, False)
-        config.data = corpus_defaults | changed_data
-        return convert_dict_config(config)
-    is_archive = tree["dynamics"].get("gradients") is not None  # only dynamics=archive stores gradients
-    choices = {
-        CONTROL_GROUP: "NAME",  # a placeholder for messages, if Hydra does not provide the choice
-        "dynamics": "archive" if is_archive else "",
-        **(hydra.runtime.choices if hydra else {}),
-    }
-    errors = apply_presets(config, tree, explicit, choices)
-    errors += [f"{key} has no value: {reason}" for key, reason in unresolved.items()]
-    fallback = copy.deepcopy(tree) | dict(inherited.sections)
-    validator = TreeValidator(tree, {}, fallback, is_saved=False, errors=errors, invalid_keys=set(unresolved))
-    run = with_parameter_counts(validator.validate())
-    inherited.check(run)
-    _report_replaced_values(given, derived, chosen, has_source=has_source)
-    return run
-
-
-def _report_replaced_values(
-    given: dict[str, Any], derived: dict[str, Any], chosen: Collection[str], *, has_source: bool
-) -> None:
-    """Warn of the values that a source or a tokenizer has replaced, because the user may have meant a default."""
-    keys = given.keys() - {"training.source_digest"} if has_source else given.keys() & {CACHE_KEY, EOS_KEY, VOCAB_KEY}
-    changes = [
-        f"\n  {key}: {format_value(given[key])} → {format_value(derived[key])}"
-        for key in sorted(keys)
-        if key not in chosen and derived.get(key, given[key]) != given[key]
-    ]
-    if changes:
-        logger.warning(
-            f"these settings have their default values in the DictConfig, so they are taken from the "
-            f"{'source' if has_source else 'tokenizer'}:{''.join(changes)}\nTo keep a default, pass it as an override: "
-            "on your application's command line, to hydra.compose(…, return_hydra_config=True) or to llama_c4.compose."
-        )
-
-
-def is_multirun_job() -> bool:
-    """Check whether the caller is a job of a Hydra multirun."""
-    return HydraConfig.initialized() and HydraConfig.get().mode == RunMode.MULTIRUN
+    return config
 
 
 def _unset_replaced_defaults(config: DictConfig, values: dict[str, Any], explicit: Collection[str]) -> None:
@@ -167,21 +168,20 @@ def _unset_replaced_defaults(config: DictConfig, values: dict[str, Any], explici
             raise ConfigError(f"{' and '.join(given)} each set {quantity}. Set all but one to null.")
 
 
-def list_overridden(hydra: DictConfig | None) -> set[str]:
-    """List the keys and groups on the application's command line."""
-    return {text.lstrip("+~").partition("=")[0] for text in hydra.overrides.task} if hydra else set()
-
-
-def find_user_choices(values: Mapping[str, Any], hydra: DictConfig | None) -> tuple[set[str], Composition]:
-    """Find the keys and groups that the user has set.
+def _find_differences(
+    values: Mapping[str, Any], hydra: DictConfig | None, overridden: set[str]
+) -> tuple[set[str], Composition]:
+    """Find the keys and groups that the application sets, or that differ from the built-in files.
 
     Args:
         values: Dotted key → unresolved value.
         hydra: Hydra's own node, if it is available.
+        overridden: The keys and groups on the application's command line.
+
     Returns:
         These keys and groups, and the composition of the built-in files that the user has selected.
     """
-    chosen = list_overridden(hydra) | set(_list_file_keys(hydra) if hydra else ())
+    chosen = overridden | set(_list_file_keys(hydra) if hydra else ())
     recorded = hydra.runtime.choices if hydra else {}
     default_choices, defaults = get_selected_choices([]), compose_defaults([])
     choices = []
@@ -214,7 +214,6 @@ def _list_file_keys(hydra: DictConfig) -> Iterator[str]:
         tree: Any = OmegaConf.to_container(OmegaConf.create(text))
         if not isinstance(tree, dict):
             continue
-        entries = (key for entry in tree.pop("defaults", None) or () if isinstance(entry, dict) for key in entry)
-        yield from (entry.split()[-1].strip("/").partition("@")[0] for entry in entries)
+        yield from (group.partition("@")[0] for group in list_selected_groups(tree.pop("defaults", None)))
         package = (read_package(text) or group.replace("/", ".")).removeprefix("_global_")
         yield from flatten_keys(tree, f"{package}.".lstrip("."))

@@ -6,9 +6,10 @@ The cache matters because merging takes more than ten times as long as all other
 
 from __future__ import annotations
 
+import copy
 import pickle
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -26,7 +27,7 @@ from llama_c4.config.composition.custom_sections import complete_custom_sections
 from llama_c4.config.composition.hydra_files import GLOBAL_GROUPS, FileLog, LoadedFile, initialize_hydra
 from llama_c4.config.composition.hydra_node import apply_hydra_override, check_files, delete_key, fill_runtime
 from llama_c4.config.composition.interpolation import resolve_settings
-from llama_c4.config.conf_files import conf_dir, group_choices, sweeps_dir
+from llama_c4.config.conf_files import WIDEN_KEY, conf_dir, group_choices
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import CUSTOM_GROUPS, ENTRY_SCHEMAS, get_fields
 from llama_c4.config.overrides.group_choices import PLUGIN_PACKAGES, explain_choice, explain_defaults
@@ -66,11 +67,6 @@ class MergedDefaults:
 
     def _read_modification_times(self) -> dict[Path, int]:
         return {path: path.stat().st_mtime_ns for path in self._user_paths if path.exists()}
-
-
-def is_built_in(path: Path) -> bool:
-    """Check whether a config file ships with llama_c4."""
-    return path.is_relative_to(conf_dir()) or path.is_relative_to(sweeps_dir())
 
 
 def _names_target(file: LoadedFile) -> bool:
@@ -172,6 +168,25 @@ def merge_defaults(request: Request) -> tuple[MergedDefaults, dict[str, str]]:
         raise ConfigError(*request.errors, *missing.values(), *error.messages) from error
 
 
+def compose_defaults(choices: Sequence[str]) -> dict[str, Any]:
+    """Return the resolved, unvalidated settings of the given group choices, omitting settings without a value.
+
+    Args:
+        choices: Existing group choices, such as `model=50m`.
+    """
+    return copy.deepcopy(merge_defaults(read_overrides(choices))[0].settings)
+
+
+def get_selected_choices(overrides: Sequence[str]) -> Mapping[str, str]:
+    """Return config group → selected file, whether selected by an override, by another file or by default."""
+    return merge_defaults(read_overrides(overrides))[0].choices
+
+
+def read_widen(overrides: Sequence[str]) -> object:
+    """Return the unvalidated `widen` setting (maximum number of grid extensions) from the config files, or None."""
+    return merge_defaults(read_overrides(overrides))[0].copy().get(WIDEN_KEY)
+
+
 def _merge(folders: Sequence[Path], custom_groups: Sequence[str], choices: Sequence[Override]) -> MergedDefaults:
     overrides = [choice.for_hydra for choice in choices]
     cache_key, overrides_text = (*overrides, *folders, *custom_groups), " ".join(overrides)
@@ -204,7 +219,7 @@ def _merge(folders: Sequence[Path], custom_groups: Sequence[str], choices: Seque
     for name in get_fields(RunConfig).keys() - config.keys():  # deselected with ~callbacks
         OmegaConf.update(config, name, {}, force_add=True)
     OmegaConf.set_struct(config, False)
-    user_files = [file for file in file_log.loaded if not is_built_in(file.path) or _names_target(file)]
+    user_files = [file for file in file_log.loaded if not file.is_built_in or _names_target(file)]
     explicit = {key for file in user_files for key in file.settings}
     complete_custom_sections(config, explicit=explicit, requested=custom_groups)
     other_choices = [choice for choice in choices if choice.key != "model"]
@@ -212,7 +227,7 @@ def _merge(folders: Sequence[Path], custom_groups: Sequence[str], choices: Seque
         re.search(r"/model'", str(file.defaults)) for file in file_log.loaded if file.group in GLOBAL_GROUPS
     )
     if selects_model and len(other_choices) < len(choices) and OmegaConf.select(config, "model.name") == "custom":
-        user_keys = {key for file in user_files if not is_built_in(file.path) for key in file.settings}
+        user_keys = {key for file in user_files if not file.is_built_in for key in file.settings}
         inherit_model_defaults(config, _merge(folders, (), other_choices).copy(), user_keys)
     _merge_cache[cache_key] = MergedDefaults(config, file_log)
     return _merge_cache[cache_key]
@@ -266,6 +281,11 @@ def use_as_hydra_config(config: DictConfig) -> Iterator[None]:
         yield
     finally:
         singleton.cfg = previous
+
+
+def is_multirun_job() -> bool:
+    """Check whether the caller is a job of a Hydra multirun."""
+    return HydraConfig.initialized() and HydraConfig.get().mode == RunMode.MULTIRUN
 
 
 @contextmanager

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +24,15 @@ from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 from yaml import YAMLError
 
-from llama_c4.config.conf_files import LAUNCH_KEY, conf_dir, find_choice_file, group_choices, is_choice, sweeps_dir
+from llama_c4.config.conf_files import (
+    LAUNCH_KEY,
+    conf_dir,
+    find_choice_file,
+    group_choices,
+    is_built_in,
+    is_choice,
+    sweeps_dir,
+)
 from llama_c4.config.dotted_keys import flatten_keys, get_dotted, set_dotted
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import get_sections
@@ -56,6 +64,10 @@ class LoadedFile:
     package: str
     defaults: Any
     settings: dict[str, Any]
+
+    @cached_property
+    def is_built_in(self) -> bool:
+        return is_built_in(self.path)
 
 
 @dataclass
@@ -180,6 +192,11 @@ def _nest_dotted_keys(tree: dict[str, Any]) -> list[str]:
             duplicates += [key] if get_dotted(section, key) is not None else []
             set_dotted(section, key, value)
     return duplicates
+
+
+def list_selected_groups(defaults: Any) -> list[str]:
+    """List the groups for which a defaults list selects a file, each as `GROUP` or `GROUP@PACKAGE`."""
+    return [str(key).split()[-1].strip("/") for entry in defaults or () if isinstance(entry, dict) for key in entry]
 
 
 def read_package(text: str) -> str | None:

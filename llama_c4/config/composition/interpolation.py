@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterable
 from contextlib import suppress
@@ -10,6 +11,7 @@ from typing import Any
 from omegaconf import MISSING, DictConfig, ListConfig, OmegaConf
 from omegaconf.errors import InterpolationToMissingValueError, MissingMandatoryValue, OmegaConfBaseException
 
+from llama_c4.config.dotted_keys import get_dotted
 from llama_c4.config.fields import coerce_value, is_text_key, leaves
 
 
@@ -108,3 +110,23 @@ def explain_unresolved(key: str, error: OmegaConfBaseException) -> str:
     if isinstance(error, MissingMandatoryValue):
         return f"the YAML file marks it as mandatory (???). Set {key}=VALUE."
     return f"{reason}. Set {key}=VALUE."
+
+
+# Settings in which a leading `~` means the home directory. The shell does not expand it after `=`.
+PATH_KEYS = (
+    "data.cache_dir",
+    "data.dataset",
+    "data.files",
+    "data.validation_files",
+    "data.tokenizer",
+    "topology.matrix_file",
+    "run.output_dir",
+)
+
+
+def expand_home(tree: dict[str, Any]) -> None:
+    """Expand a leading `~` in path settings, in place."""
+    for key in PATH_KEYS:
+        parent, _, name = key.rpartition(".")
+        if isinstance(value := get_dotted(tree, key), str) and value.startswith("~"):
+            get_dotted(tree, parent)[name] = os.path.expanduser(value)  # noqa: PTH111 - Path raises for an unknown user

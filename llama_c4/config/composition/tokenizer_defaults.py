@@ -9,7 +9,7 @@ from __future__ import annotations
 import glob
 import os
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
@@ -17,9 +17,7 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf
 
 from llama_c4.config.composition.cache_defaults import read_cache_settings
-from llama_c4.config.composition.hydra_files import LoadedFile
 from llama_c4.config.composition.interpolation import read_unresolved
-from llama_c4.config.conf_files import conf_dir, sweeps_dir
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.config.pretrained.hub import parse_hub_name
 from llama_c4.config.pretrained.tokenizer_files import (
@@ -35,27 +33,9 @@ from llama_c4.log import get_logger, log_once
 logger = get_logger(__name__)
 
 EOS_KEY, VOCAB_KEY, CACHE_KEY = "data.eos_token", "model.vocab_size", "data.cache_dir"
-_KEYS = {TOKENIZER_KEY, REVISION_KEY, EOS_KEY, VOCAB_KEY, CACHE_KEY}
+DERIVED_KEYS = {TOKENIZER_KEY, REVISION_KEY, EOS_KEY, VOCAB_KEY, CACHE_KEY}
 _USUAL_EOS_TOKENS = ("<|endoftext|>", "</s>")
 _VOCAB_IN_NAME = "${model.vocab_size}"
-
-
-def list_chosen_keys(config: DictConfig, overridden: Collection[str], files: Iterable[LoadedFile]) -> set[str]:
-    """List the keys that `apply_tokenizer_defaults` must keep: overrides, and the settings in the user's files.
-
-    The revision, EOS token and vocabulary size in a file that names a tokenizer apply only to that tokenizer.
-    """
-    chosen, tokenizer = _KEYS & {*overridden}, read_unresolved(config.data, "tokenizer")
-    for file in files:
-        if not (keys := _KEYS & file.settings.keys()):
-            continue
-        is_built_in = file.path.is_relative_to(conf_dir()) or file.path.is_relative_to(sweeps_dir())
-        if file.settings.get(TOKENIZER_KEY, tokenizer) != tokenizer:
-            keys &= {CACHE_KEY}
-        if is_built_in:
-            keys &= {REVISION_KEY, EOS_KEY} if TOKENIZER_KEY in keys else set()
-        chosen |= keys
-    return chosen
 
 
 def apply_tokenizer_defaults(config: DictConfig, explicit: Collection[str]) -> None:
@@ -82,7 +62,7 @@ def apply_tokenizer_defaults(config: DictConfig, explicit: Collection[str]) -> N
     except DataError as error:
         raise ConfigError(str(error)) from error
     for key, value in settings.items():
-        if key in (TOKENIZER_KEY, REVISION_KEY) or (key in _KEYS and key not in explicit):
+        if key in (TOKENIZER_KEY, REVISION_KEY) or (key in DERIVED_KEYS and key not in explicit):
             # Text from a tokenizer's files must never reach a resolver.
             escaped = re.sub(r"(\\*)\$\{", r"\1\1\\${", value) if isinstance(value, str) else value
             OmegaConf.update(config, key, escaped)

@@ -6,7 +6,9 @@ import dataclasses
 import re
 from typing import Any
 
-from llama_c4.config.compose import FIT_MICRO_BATCH, compose_config, compose_defaults
+from llama_c4.config.composition.command import compose_without_inputs
+from llama_c4.config.composition.draft import FIT_MICRO_BATCH
+from llama_c4.config.composition.hydra_compose import compose_defaults
 from llama_c4.config.composition.tokenizer_defaults import CACHE_KEY, EOS_KEY, VOCAB_KEY
 from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names, group_choices
 from llama_c4.config.custom_model import COUNTED_KEYS
@@ -52,7 +54,7 @@ def to_overrides(config: RunConfig) -> list[str]:
         # The config may come from someone else's run folder, whose text must never reach a resolver.
         key = interpolated[0].partition("=")[0]
         raise ConfigError(f"{key}: cannot be expressed as an override. Use the run's config.yaml.")
-    recomposed = compose_config(overrides, follows_cache=False, runs_user_code=False)
+    recomposed = compose_without_inputs(overrides)
     composed = flatten_keys(dataclasses.asdict(recomposed))
     mismatched = [
         key for key, value in settings.items() if not key.startswith(_FOLDER_KEYS) and composed.get(key) != value

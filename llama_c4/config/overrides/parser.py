@@ -7,9 +7,9 @@ settings, because the schema decides which keys exist.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -19,12 +19,13 @@ from hydra.errors import HydraException
 from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
+from llama_c4.config.composition.interpolation import resolve_settings
 from llama_c4.config.conf_files import LAUNCH_KEY, group_choices, parse_config_dirs, split_config_dirs
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import coerce_value, get_nullable_sections, get_sections, is_text_key, is_text_list, leaves
 from llama_c4.config.formatting import to_hydra_value
 from llama_c4.config.overrides.aliases import resolve_alias, translate_python_value
-from llama_c4.config.overrides.hints import explain_spaces, explain_syntax, explain_unassignable
+from llama_c4.config.overrides.hints import explain_spaces, explain_sweep, explain_syntax, explain_unassignable
 from llama_c4.config.validation.exclusive_keys import list_keys_to_unset
 from llama_c4.config.yaml_io import keep_as_typed
 
@@ -57,7 +58,7 @@ class Override:
     def is_hydra(self) -> bool:
         return re.split("[./]", self.key)[0] == "hydra"
 
-    @property
+    @cached_property
     def for_hydra(self) -> str:
         """The override as Hydra's parser receives it."""
         if self.prefix == "~":
@@ -69,7 +70,7 @@ class Override:
             value = quote_text(value, lists=is_text_list(self.key))
         return f"{self.prefix}{self.key}={value}"
 
-    @property
+    @cached_property
     def is_sweep(self) -> bool:
         return self.parse().is_sweep_override()
 
@@ -156,6 +157,22 @@ def read_overrides(arguments: Iterable[str]) -> Request:
             f"{text}: conflicts with {request.values[section].text}. Remove one of them." for text in nested_overrides
         ]
     return request
+
+
+def read_values(overrides: Collection[Override]) -> tuple[dict[str, Any], list[str]]:
+    """Parse and resolve overrides without a base config. Return dotted key → value, and the error messages."""
+    values, errors = {}, []
+    for override in overrides:
+        try:
+            if override.is_sweep:
+                errors.append(explain_sweep(override.key, override.value))
+            else:
+                values[override.key] = override.parse_value()
+        except ConfigError as error:
+            errors += error.messages
+    tree, unresolved = resolve_settings(OmegaConf.create(values))
+    texts = {override.key: override.text for override in overrides}
+    return tree, errors + [f"{texts.get(key, key)} has no value: {reason}" for key, reason in unresolved.items()]
 
 
 def _add_override(request: Request, text: str) -> None:

@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.conf_files import group_choices, split_config_dirs
 from llama_c4.config.dotted_keys import apply_settings, flatten_keys
 from llama_c4.config.errors import ConfigError
@@ -21,13 +20,14 @@ from llama_c4.config.identity import build_run_label
 from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.sweep import merge_job_errors
 from llama_c4.launch.campaign.paths import runs_folder
 from llama_c4.launch.campaign.promotion import Recipe
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.run.checks import check_config
+from llama_c4.run.compose import compose_config
 from llama_c4.run.hydra.description import HydraJob, describe_jobs
 from llama_c4.run.hydra.settings import check_jobs
+from llama_c4.run.sweep import merge_job_errors
 from llama_c4.storage.metrics.wandb.run_identity import read_variable
 
 _NO_LOSS_ERROR = "evaluation.full_at_end=false leaves no loss to rank the runs by. Set evaluation.full_at_end=true."

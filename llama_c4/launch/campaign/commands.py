@@ -9,12 +9,11 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from llama_c4.config.compose import load_config
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.formatting import format_count, quote_path
 from llama_c4.config.identity import run_folder
-from llama_c4.config.sweep import Job
+from llama_c4.config.stored import load_config
 from llama_c4.config.yaml_io import read_text
 from llama_c4.launch.campaign.candidates import CandidateRun
 from llama_c4.launch.campaign.driver import Campaign, open_campaign, set_up_campaign
@@ -35,6 +34,7 @@ from llama_c4.launch.sweeps.cost_forecast import (
 from llama_c4.launch.workload import Workload
 from llama_c4.log import get_logger
 from llama_c4.run.state import prepare_folder
+from llama_c4.run.sweep import Job
 from llama_c4.runtime.outcome import JobState
 
 logger = get_logger(__name__)

@@ -16,6 +16,7 @@ from typing import Any, cast
 
 from pydantic import TypeAdapter, ValidationError
 
+from llama_c4.config.composition.sweep_axes import check_sweep_size
 from llama_c4.config.conf_files import CONFIG_DIR, group_choices, sweeps_dir
 from llama_c4.config.dotted_keys import flatten_keys, set_dotted
 from llama_c4.config.errors import ConfigError
@@ -23,7 +24,6 @@ from llama_c4.config.fields import CUSTOM_GROUPS, get_fields, get_nullable_secti
 from llama_c4.config.formatting import format_value, reveal_confusable_characters
 from llama_c4.config.overrides.hints import suggest_keys
 from llama_c4.config.overrides.parser import read_overrides
-from llama_c4.config.sweep import check_sweep_size
 from llama_c4.config.yaml_io import keep_as_typed, read_as_text, read_tree
 from llama_c4.launch.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition, Promotion, StageDefinition
 from llama_c4.run.hydra.settings import is_job_setting

@@ -13,10 +13,9 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
-from llama_c4.config.compose import load_config
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.identity import list_recipe_differences, recipe_identity
-from llama_c4.config.legacy_presets import CORRECTED_OVERRIDES, recompose_with_defaults
+from llama_c4.config.stored import load_config
 from llama_c4.config.yaml_io import write_tree
 from llama_c4.launch.campaign.candidates import CandidateRun, describe_candidates
 from llama_c4.launch.campaign.definition import diff_definitions, load_definition
@@ -28,6 +27,7 @@ from llama_c4.launch.paths import array_folder
 from llama_c4.launch.settings.resources import read_resources
 from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.stored_jobs import store_jobs
+from llama_c4.run.legacy_presets import CORRECTED_OVERRIDES, recompose_with_defaults
 from llama_c4.runtime.atomic_io import make_folder, read_json, write_json, write_text
 from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock
 from llama_c4.studies.question import QUESTION_FILE as QUESTION

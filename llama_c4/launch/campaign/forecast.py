@@ -10,16 +10,17 @@ import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
 
-from llama_c4.config.compose import compose_config, load_config
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.stored import load_config
 from llama_c4.launch.campaign.paths import warnings_file
 from llama_c4.launch.campaign.plans import PlannedRun
 from llama_c4.launch.campaign.promotion import serialize_recipe
 from llama_c4.log import get_logger
 from llama_c4.model.accounting import num_parameters
+from llama_c4.run.compose import compose_config
 from llama_c4.run.estimate import build_plan_without_schedule_checks
 from llama_c4.runtime.atomic_io import read_json, write_json
 from llama_c4.studies.loss_table.rows import parse_positive

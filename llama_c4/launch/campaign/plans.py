@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.compose import to_yaml
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import format_percent
 from llama_c4.config.identity import recipe_identity
+from llama_c4.config.stored import to_yaml
 from llama_c4.launch.campaign.candidates import CandidateRun, describe_candidates
 from llama_c4.launch.campaign.paths import candidates_file, runs_folder
 from llama_c4.launch.campaign.promotion import Outcome, restrict_recipe, serialize_recipe

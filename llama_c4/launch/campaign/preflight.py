@@ -12,15 +12,13 @@ from functools import partial
 from pathlib import Path
 
 from llama_c4.config import formatting
-from llama_c4.config.compose import check_single_run, compose_config
+from llama_c4.config.composition.command import check_single_run
 from llama_c4.config.composition.hydra_compose import compose_command
 from llama_c4.config.conf_files import split_config_dirs
 from llama_c4.config.errors import ConfigError, TrainingError
 from llama_c4.config.identity import run_folder
-from llama_c4.config.legacy_presets import apply_legacy_presets
 from llama_c4.config.overrides.parser import read_overrides, split_override
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.sweep import Job
 from llama_c4.launch.campaign.commands import OUTPUTS_DIR, describe_workload
 from llama_c4.launch.campaign.definition import find_definition
 from llama_c4.launch.campaign.resources import configure_campaign
@@ -35,11 +33,14 @@ from llama_c4.launch.sweeps.trunk_plan import plan_trunks
 from llama_c4.launch.workload import Workload
 from llama_c4.run.build import describe_tuning_setup, set_up_run
 from llama_c4.run.checks import check_config, collect_errors
+from llama_c4.run.compose import compose_config
 from llama_c4.run.disk_space import read_free_bytes
 from llama_c4.run.estimate import estimate_run_memory
 from llama_c4.run.hydra.description import describe_job
 from llama_c4.run.hydra.settings import check_jobs
+from llama_c4.run.legacy_presets import apply_legacy_presets
 from llama_c4.run.memory_fit import check_memory, choose_memory_settings, resolve_auto
+from llama_c4.run.sweep import Job
 from llama_c4.runtime.device_and_precision import build_runtime
 from llama_c4.tools.profiling.protocol import TimingProtocol
 from llama_c4.tools.profiling.records import (

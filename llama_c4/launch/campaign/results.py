@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.compose import load_config
 from llama_c4.config.dotted_keys import flatten_keys, get_dotted, set_dotted
 from llama_c4.config.fields import to_stored_key
 from llama_c4.config.formatting import current_timestamp
 from llama_c4.config.overrides.parser import read_overrides
+from llama_c4.config.stored import load_config
 from llama_c4.config.yaml_io import write_tree
 from llama_c4.launch.campaign.driver import Campaign
 from llama_c4.launch.campaign.forecast import read_warnings

@@ -27,15 +27,15 @@ from hydra.types import HydraContext
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from llama_c4.config.compose import load_config, to_yaml
 from llama_c4.config.composition.hydra_files import initialize_hydra
 from llama_c4.config.composition.hydra_node import UNSET_DIR
+from llama_c4.config.composition.sweep_axes import check_sweep_size
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError, TrainingError, UserError
 from llama_c4.config.formatting import format_count
 from llama_c4.config.identity import recipe_identity, run_folder
 from llama_c4.config.overrides.parser import read_overrides
-from llama_c4.config.sweep import Job, check_sweep_size
+from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.launch.search.search_space import SearchSpace
 from llama_c4.launch.search.sweeper import OPTUNA_SWEEPER, reopen_study, seed_sampler
 from llama_c4.launch.settings.launcher_config import SelectedLauncher
@@ -43,6 +43,7 @@ from llama_c4.launch.workload import check_runs
 from llama_c4.log import get_logger
 from llama_c4.run.hydra.settings import make_launch_directory_importable
 from llama_c4.run.state import inspect_run, prepare_folder, raise_if_refused, read_loss
+from llama_c4.run.sweep import Job
 from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
 from llama_c4.runtime.outcome import JobOutcome, report_outcomes
 from llama_c4.runtime.stop_signals import exit_on_stop_signal

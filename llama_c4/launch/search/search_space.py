@@ -9,11 +9,12 @@ from dataclasses import dataclass
 
 from hydra.core.override_parser.types import IntervalSweep, Override, RangeSweep, ValueType
 
+from llama_c4.config.composition.sweep_axes import expand_sweep
 from llama_c4.config.conf_files import split_config_dirs
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.overrides.parser import read_overrides
-from llama_c4.config.sweep import Job, expand_sweep, plan_jobs
 from llama_c4.run.checks import check_config
+from llama_c4.run.sweep import Job, plan_jobs
 
 NUM_ATTEMPTS = 12
 """Maximum number of random draws to find a valid trial; also the number of example values per interval or range."""

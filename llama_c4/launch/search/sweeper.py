@@ -21,9 +21,9 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import to_stored_key
 from llama_c4.config.formatting import format_value
 from llama_c4.config.identity import diff_settings, select_settings
-from llama_c4.config.sweep import Job
 from llama_c4.launch.search.search_space import SearchSpace
 from llama_c4.run.hydra.settings import make_launch_directory_importable
+from llama_c4.run.sweep import Job
 
 BASIC_SWEEPER = "hydra._internal.core_plugins.basic_sweeper.BasicSweeper"
 OPTUNA_SWEEPER = "hydra_plugins.hydra_optuna_sweeper.optuna_sweeper.OptunaSweeper"

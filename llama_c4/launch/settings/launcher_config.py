@@ -15,9 +15,9 @@ from typing import Any, NamedTuple, cast
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from llama_c4.config.composition.hydra_compose import compose_command, is_built_in, use_as_hydra_config
+from llama_c4.config.composition.hydra_compose import compose_command, use_as_hydra_config
 from llama_c4.config.composition.hydra_node import UNSET_DIR
-from llama_c4.config.conf_files import LAUNCH_KEY, WIDEN_KEY, conf_dir, split_config_dirs
+from llama_c4.config.conf_files import LAUNCH_KEY, WIDEN_KEY, conf_dir, is_built_in, split_config_dirs
 from llama_c4.config.dotted_keys import flatten_keys, get_dotted
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import Leaf, get_fields

@@ -16,11 +16,10 @@ import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from llama_c4.config.compose import to_yaml
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import format_count, quote_path
 from llama_c4.config.identity import recipe_identity, run_folder
-from llama_c4.config.sweep import Job
+from llama_c4.config.stored import to_yaml
 from llama_c4.launch.job_arrays import TRAIN_CALL, JobArray, JobStatus, load_cluster
 from llama_c4.launch.job_order import JobRef
 from llama_c4.launch.monitor import read_outcome, reopen_jobs, submit_and_wait
@@ -40,6 +39,7 @@ from llama_c4.log import get_logger
 from llama_c4.run.hydra.description import describe_jobs
 from llama_c4.run.hydra.settings import check_jobs
 from llama_c4.run.state import inspect_run
+from llama_c4.run.sweep import Job
 from llama_c4.run.trunk_rules import describe_trunk, keeps_trunk
 from llama_c4.runtime.atomic_io import write_json, write_text
 from llama_c4.runtime.outcome import JobOutcome

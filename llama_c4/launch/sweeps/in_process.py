@@ -13,7 +13,6 @@ from llama_c4.config.errors import RankLostError
 from llama_c4.config.formatting import format_count
 from llama_c4.config.pack import build_pack_config, compute_pack_key
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.sweep import Job
 from llama_c4.config.workers import num_workers
 from llama_c4.config.world import read_rank_info
 from llama_c4.log import get_logger
@@ -21,6 +20,7 @@ from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.estimate import build_run_plan, estimate_run_memory
 from llama_c4.run.hydra.description import describe_jobs
 from llama_c4.run.hydra.job import HydraJob, activate_jobs, run_hydra_job
+from llama_c4.run.sweep import Job
 from llama_c4.runtime.child_process import run_in_child_process
 from llama_c4.runtime.outcome import JobOutcome, run_job
 

@@ -29,11 +29,11 @@ from omegaconf.errors import OmegaConfBaseException
 
 from llama_c4.config.composition.hydra_compose import compose_hydra, use_as_hydra_config
 from llama_c4.config.errors import ConfigError, TrainingError
-from llama_c4.config.sweep import Job
 from llama_c4.launch.search.sweeper import check_plugin
 from llama_c4.launch.sweeps.in_process import Train, train_job
 from llama_c4.log import get_logger
 from llama_c4.run.hydra.description import describe_jobs
+from llama_c4.run.sweep import Job
 from llama_c4.runtime.outcome import JobOutcome
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED, EXIT_STOPPED, STOP_SIGNALS, StopRequest
 

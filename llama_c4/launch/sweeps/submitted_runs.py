@@ -12,11 +12,10 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from llama_c4.config.compose import load_config
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.formatting import quote_path
 from llama_c4.config.identity import list_recipe_differences, recipe_identity, run_folder
-from llama_c4.config.sweep import Job
+from llama_c4.config.stored import load_config
 from llama_c4.launch.job_arrays import DONE_STATES, JobStatus, load_cluster
 from llama_c4.launch.manifest import find_latest_submission, read_manifest
 from llama_c4.launch.paths import JOB_MANIFEST_FILE, JobPaths, plan_file, read_record
@@ -24,6 +23,7 @@ from llama_c4.launch.slurm import cluster as slurm
 from llama_c4.launch.slurm.scheduler import SchedulerError
 from llama_c4.log import get_logger
 from llama_c4.run.state import inspect_run
+from llama_c4.run.sweep import Job
 from llama_c4.runtime.atomic_io import read_json
 
 logger = get_logger(__name__)

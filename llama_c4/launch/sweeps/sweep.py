@@ -14,13 +14,17 @@ from pathlib import Path
 from hydra.types import RunMode
 from omegaconf import DictConfig
 
-from llama_c4.config.compose import get_selected_choices, prepend_sweep_axes, read_widen
-from llama_c4.config.composition.hydra_compose import compose_hydra, use_as_hydra_config
+from llama_c4.config.composition.hydra_compose import (
+    compose_hydra,
+    get_selected_choices,
+    read_widen,
+    use_as_hydra_config,
+)
 from llama_c4.config.composition.hydra_node import UNSET_DIR
 from llama_c4.config.composition.interpolation import read_unresolved
+from llama_c4.config.composition.sweep_axes import prepend_sweep_axes
 from llama_c4.config.errors import ConfigError, UserError
 from llama_c4.config.formatting import format_count
-from llama_c4.config.sweep import Job, plan_jobs, plan_sweep
 from llama_c4.config.world import read_rank_info
 from llama_c4.launch.job_arrays import TRAIN_CALL, JobArray
 from llama_c4.launch.search.search import Search
@@ -45,6 +49,7 @@ from llama_c4.run.hydra.job import check_job_settings, load_callbacks, read_jobs
 from llama_c4.run.hydra.job_logging import configure_logging
 from llama_c4.run.hydra.settings import read_logging
 from llama_c4.run.state import inspect_run, prepare_folder
+from llama_c4.run.sweep import Job, plan_jobs, plan_sweep
 from llama_c4.runtime.outcome import JobOutcome, report_outcomes
 
 logger = get_logger(__name__)

@@ -17,7 +17,6 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import format_compact, format_count
 from llama_c4.config.identity import run_folder
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.sweep import Job
 from llama_c4.config.world import read_rank_info
 from llama_c4.launch.job_arrays import load_cluster
 from llama_c4.launch.job_order import JobRef
@@ -25,6 +24,7 @@ from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.sweeps.submitted_runs import list_sweep_folders, read_planned_runs
 from llama_c4.run.estimate import build_run_plan
 from llama_c4.run.state import inspect_run
+from llama_c4.run.sweep import Job
 from llama_c4.run.trunk_rules import (
     Trunk,
     describe_trunk,

@@ -9,13 +9,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from llama_c4.config import formatting
-from llama_c4.config.compose import read_widen
+from llama_c4.config.composition.hydra_compose import read_widen
 from llama_c4.config.conf_files import WIDEN_KEY
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_count
 from llama_c4.config.identity import run_folder
-from llama_c4.config.sweep import Job
 from llama_c4.log import get_logger
+from llama_c4.run.sweep import Job
 from llama_c4.studies.optima import estimate_optima
 from llama_c4.studies.optima_output import format_optimum
 from llama_c4.studies.results.final_losses import get_final_loss

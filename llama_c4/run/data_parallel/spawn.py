@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from llama_c4.config.compose import parse_config, to_yaml
 from llama_c4.config.errors import RankError
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.stored import parse_config, to_yaml
 from llama_c4.config.world import AGENT_STORE_VARIABLE
 from llama_c4.run.hydra.job import HydraJob, find_active_job
 from llama_c4.runtime.distributed.torchrun_env import build_rank_environments

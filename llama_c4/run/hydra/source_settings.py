@@ -7,7 +7,7 @@ source's config is untrusted, so nothing that names code or could reach a resolv
 from __future__ import annotations
 
 import glob
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import asdict, replace
 from functools import lru_cache
 from pathlib import Path
@@ -15,16 +15,17 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from llama_c4.config.compose import restore_config
 from llama_c4.config.composition.cache_defaults import MANIFEST_FILE
+from llama_c4.config.composition.draft import Draft, Inherited
 from llama_c4.config.composition.interpolation import resolve_settings
-from llama_c4.config.composition.source_defaults import Inherited
+from llama_c4.config.composition.origins import list_kept_from_source
 from llama_c4.config.custom_model import COUNTED_KEYS
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.identity import run_folder, select_settings
 from llama_c4.config.pretrained.config_json import IGNORE_KEY
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.stored import restore_config
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
 from llama_c4.run.sources.read import read_source
 from llama_c4.run.sources.rules import check_source_fits
@@ -59,20 +60,19 @@ _ORDER_KEYS = tuple(
 """The data settings that apply to any corpus."""
 
 
-def inherit_settings(
-    config: DictConfig,
-    kind: SourceKind,
-    name: str,
-    chosen: Collection[str],
-    get_run_node: Callable[[], Mapping[str, Any]],
-) -> Inherited:
-    """Implement `config.composition.source_defaults.apply_source_defaults`."""
+def inherit_settings(draft: Draft, kind: SourceKind, name: str) -> Inherited:
+    """Fill in the source's digest, and its value of each setting that the user has not chosen.
+
+    Raises:
+        UserError: The source is unusable.
+    """
+    config, chosen = draft.config, list_kept_from_source(draft.origins)
     source_error, ignored = None, OmegaConf.select(config, IGNORE_KEY, throw_on_resolution_failure=False)
     ignored_fields = tuple(map(str, ignored)) if OmegaConf.is_list(ignored) else ()  # validated later
     try:
         origin = _describe_source(kind, name, ignored_fields, Path.cwd(), _stat_files(Path(name)))
     except CheckpointError as error:  # a run that has already started does not need its source
-        origin, source_error = _find_recorded_origin(kind, name, get_run_node(), error), error
+        origin, source_error = _find_recorded_origin(kind, name, draft.resolve_run(), error), error
     parent = restore_config(dict(origin.config))
     origin = replace(origin, config=asdict(parent))  # an older origin.json lacks the newer settings
     groups = _BRANCH_GROUPS if kind == "branch" else ("model",)

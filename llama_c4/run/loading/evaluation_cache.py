@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from llama_c4.config.compose import parse_config, to_yaml
 from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.config.schema import RunConfig, TextConfig
+from llama_c4.config.stored import parse_config, to_yaml
 from llama_c4.config.validation.exclusive_keys import is_on_hub
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import check_same_ids

@@ -11,12 +11,12 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Literal, final
 
-from llama_c4.config.compose import load_config, parse_config, to_yaml
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError
 from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.pretrained.config_json import IGNORE_KEY
 from llama_c4.config.pretrained.hub import parse_hub_name
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.stored import load_config, parse_config, to_yaml
 from llama_c4.config.workers import check_model_selection
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import check_same_ids

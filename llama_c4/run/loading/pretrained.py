@@ -13,12 +13,13 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.config.architecture import require_llama
-from llama_c4.config.compose import compose_config, load_config, read_values, restore_config
+from llama_c4.config.composition.command import compose_without_inputs
 from llama_c4.config.errors import CheckpointError, ConfigError
-from llama_c4.config.overrides.parser import read_overrides
+from llama_c4.config.overrides.parser import read_overrides, read_values
 from llama_c4.config.pretrained.config_json import IGNORE_KEY
 from llama_c4.config.pretrained.source import PretrainedModel, find_model_files, find_pretrained
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.stored import load_config, restore_config
 from llama_c4.config.yaml_io import read_tree
 from llama_c4.storage.checkpoint.huggingface import LazyWeights
 from llama_c4.storage.checkpoint.json_records import (
@@ -103,7 +104,7 @@ def read_pretrained(path: Path, overrides: Sequence[str]) -> tuple[PretrainedWei
             "(max_position_embeddings or sliding_window in config.json). Use a smaller length."
         )
     run_config = _find_run_config(pretrained)
-    tree = dataclasses.asdict(run_config or compose_config(["model=20m"], follows_cache=False))
+    tree = dataclasses.asdict(run_config or compose_without_inputs(["model=20m"]))
     tree["model"] |= pretrained.settings
     trained_length = tree["model"]["context_length"]
     # The limit of a fine-tuned model is its source's, which can be far too long as a default for further work.

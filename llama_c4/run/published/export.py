@@ -23,17 +23,18 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.compose import compose_config, load_config
 from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names
 from llama_c4.config.errors import CheckpointError, DataError, TrainingError
 from llama_c4.config.formatting import escape_markdown
 from llama_c4.config.schema import ModelConfig, RunConfig
+from llama_c4.config.stored import load_config
 from llama_c4.config.workers import check_model_selection
 from llama_c4.data.fixed_set_files import FixedSetSpec, make_fixed_set
 from llama_c4.log import get_logger
 from llama_c4.model.accounting import num_parameters
 from llama_c4.model.family import get_family
 from llama_c4.run.build import open_trained_cache
+from llama_c4.run.compose import compose_config
 from llama_c4.run.estimate import build_run_plan, is_batch_whole_set
 from llama_c4.run.loading.model_tokenizer import find_tokenizer, serialize_tokenizer
 from llama_c4.runtime.atomic_io import (

@@ -11,9 +11,9 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Literal
 
-from llama_c4.config.compose import load_config
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.identity import run_folder
+from llama_c4.config.stored import load_config
 from llama_c4.log import get_logger
 from llama_c4.run.state import inspect_run, raise_if_refused
 from llama_c4.runtime.atomic_io import atomic_folder, explain_write_errors

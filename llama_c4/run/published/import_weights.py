@@ -12,10 +12,12 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from llama_c4 import __version__
-from llama_c4.config.compose import compose_config, load_config, to_yaml
+from llama_c4.config.composition.command import CommandDraft
+from llama_c4.config.composition.draft import finish
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.identity import recipe_identity, select_settings
 from llama_c4.config.schema import ModelConfig, RunConfig
+from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.model.family import get_family
 from llama_c4.run.estimate import build_run_plan
 from llama_c4.storage.checkpoint.format import write_checkpoint
@@ -48,7 +50,7 @@ def convert_to_checkpoints(files: Mapping[int, Path], run_dir: Path, *, publishe
     is_foreign_run = is_foreign(published)
     if is_foreign_run:
         check_architecture(RunFiles(published))
-    config = compose_config(FOREIGN_OVERRIDES) if is_foreign_run else load_config(published)
+    config = finish(CommandDraft(FOREIGN_OVERRIDES), None) if is_foreign_run else load_config(published)
     read_weights = read_foreign_weights if is_foreign_run else read_weights_file
     header = _build_header(config).to_json()
     for update, file in files.items():

@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.config import formatting
-from llama_c4.config.compose import load_config
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import leaves, to_schema_key
 from llama_c4.config.formatting import format_duration
 from llama_c4.config.overrides.from_config import format_override, to_overrides
+from llama_c4.config.stored import load_config
 from llama_c4.storage.checkpoint.run_folder import ACCEPTED_KEY
 from llama_c4.studies.published.linked_folder import is_foreign
 from llama_c4.studies.report.markup import EMPTY_MARKUP, Markup, element, join_markup, render_table

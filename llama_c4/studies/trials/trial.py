@@ -14,10 +14,10 @@ from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any
 
-from llama_c4.config.compose import load_config
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError
 from llama_c4.config.formatting import escape_control_characters, format_count, quote_path
 from llama_c4.config.overrides.from_config import format_override, to_overrides
+from llama_c4.config.stored import load_config
 from llama_c4.studies.results.code_versions import list_version_warnings
 from llama_c4.studies.results.final_losses import (
     find_recipes_near,

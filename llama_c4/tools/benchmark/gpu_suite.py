@@ -28,9 +28,9 @@ from typing import Any, final
 
 import torch
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import TrainingError
 from llama_c4.log import get_logger
+from llama_c4.run.compose import compose_config
 from llama_c4.runtime.atomic_io import append_json_line, write_text
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
 from llama_c4.tools.profiling.cli import build_benchmark_parser

@@ -37,10 +37,10 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, default_convert
 
-from llama_c4.config.compose import compose_config
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.loading.loader import open_group_stream
 from llama_c4.data.preparation.prepare import prepare
+from llama_c4.run.compose import compose_config
 from llama_c4.runtime.hardware.memory import read_peak_memory
 from llama_c4.tools.profiling.cli import Columns, build_benchmark_parser, format_ratio, print_report
 from llama_c4.tools.profiling.interleave import Result, Turns, cpu_seconds, run_interleaved, run_interleaved_fresh

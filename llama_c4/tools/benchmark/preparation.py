@@ -24,10 +24,10 @@ from pathlib import Path
 from statistics import median
 from unittest import mock
 
-from llama_c4.config.compose import compose_config
 from llama_c4.data.preparation.prepare import prepare
 from llama_c4.data.tokenization import document_encoder
 from llama_c4.data.tokenization.tokenizer import read_tokenizer
+from llama_c4.run.compose import compose_config
 from llama_c4.tools.profiling.cli import build_benchmark_parser, format_ratio, print_report
 from llama_c4.tools.profiling.interleave import Result, Turns, cpu_seconds, run_interleaved_fresh
 

@@ -25,9 +25,9 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from torch.utils.flop_counter import flop_registry
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, TrainingError, UserError
 from llama_c4.config.schema import RunConfig
+from llama_c4.run.compose import compose_config
 from llama_c4.runtime.device_and_precision import build_runtime
 from llama_c4.tools.profiling.cli import build_benchmark_parser
 from llama_c4.tools.profiling.timed_run import train_briefly

@@ -19,10 +19,10 @@ from pathlib import Path
 
 import torch
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import TrainingError, UserError
 from llama_c4.config.schema import RunConfig
 from llama_c4.data.preparation.prepare import prepare
+from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from llama_c4.tools.profiling.cli import build_benchmark_parser
 from llama_c4.tools.profiling.local_ranks import run_on_ranks

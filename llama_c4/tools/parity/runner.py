@@ -19,7 +19,6 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, DivergedError
 from llama_c4.config.schema import CustomModelConfig, ModelConfig, RunConfig
 from llama_c4.config.workers import num_workers
@@ -27,6 +26,7 @@ from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.model.family import get_family
 from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.run.build import build_engine, count_micro_step_sequences, resolve_micro_batch_size, set_up_run
+from llama_c4.run.compose import compose_config
 from llama_c4.run.estimate import build_run_plan
 from llama_c4.runtime.compilation import CompilationError
 from llama_c4.runtime.device_and_precision import Precision, Runtime, build_runtime, resolve_device_type

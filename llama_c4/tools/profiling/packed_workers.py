@@ -15,12 +15,12 @@ from typing import cast
 
 from pydantic import ValidationError
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import PackedConfig, RunConfig
 from llama_c4.config.validation.rules import check_rules
 from llama_c4.log import get_logger
+from llama_c4.run.compose import compose_config
 from llama_c4.runtime.atomic_io import append_json_line
 from llama_c4.tools.profiling.cli import Columns, format_ratio, format_table
 from llama_c4.tools.profiling.interleave import Result

@@ -13,8 +13,8 @@ from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.sweep import Job, plan_sweep
 from llama_c4.log import get_logger
+from llama_c4.run.sweep import Job, plan_sweep
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
 from llama_c4.tools.profiling.cli import Columns, format_table
 from llama_c4.tools.profiling.interleave import Result

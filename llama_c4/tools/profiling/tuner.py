@@ -18,7 +18,6 @@ from typing import Any
 
 import yaml
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.conf_files import list_tuned_paths
 from llama_c4.config.errors import ConfigError, TrainingError
 from llama_c4.config.fields import leaves
@@ -30,6 +29,7 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import num_workers
 from llama_c4.log import get_logger
 from llama_c4.model.family import get_family
+from llama_c4.run.compose import compose_config
 from llama_c4.runtime.atomic_io import write_text
 from llama_c4.runtime.device_and_precision import resolve_device_type
 from llama_c4.runtime.hardware.cgroup import count_usable_cores

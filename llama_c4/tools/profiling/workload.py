@@ -6,9 +6,9 @@ import argparse
 
 import torch
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.schema import ModelConfig, RunConfig
 from llama_c4.data.batch import Batch
+from llama_c4.run.compose import compose_config
 from llama_c4.runtime.device_and_precision import Runtime, build_runtime
 from llama_c4.tools.profiling.cli import build_overrides
 

@@ -8,10 +8,11 @@ from typing import Any
 
 import pytest
 
-from llama_c4.config.compose import compose_config, load_config, to_yaml
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import recipe_identity
 from llama_c4.config.schema import C4Config, C4FilesConfig, CustomDataConfig, HubConfig, MarkovConfig
+from llama_c4.config.stored import load_config, to_yaml
+from llama_c4.run.compose import compose_config
 
 MARKOV = {
     "source": {"kind": "markov", "successors": 3, "chain_seed": 5, "train_tokens": 900, "validation_tokens": 90},

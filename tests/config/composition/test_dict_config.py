@@ -5,11 +5,11 @@ import pytest
 from omegaconf import OmegaConf
 
 import llama_c4
-from llama_c4.config.compose import to_yaml
-from llama_c4.config.composition.dict_config import convert_dict_config
+from llama_c4.api import to_run_config
 from llama_c4.config.composition.hydra_files import get_version_base_kwargs
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import ConfigError
+from llama_c4.config.stored import to_yaml
 from tests.config.composition.test_tokenizer_defaults import write_tokenizer
 
 TOY = (
@@ -40,9 +40,9 @@ def compose_plain(overrides):
 def test_a_dict_config_equals_the_command(overrides):
     config = compose_plain(overrides)
     before, expected = OmegaConf.to_yaml(config), llama_c4.compose(*overrides.split())
-    assert convert_dict_config(config) == expected
+    assert to_run_config("train", config) == expected
     assert OmegaConf.to_yaml(config) == before
-    assert convert_dict_config(OmegaConf.create(to_yaml(expected))) == expected
+    assert to_run_config("train", OmegaConf.create(to_yaml(expected))) == expected
 
 
 @pytest.mark.parametrize(
@@ -64,7 +64,7 @@ def test_errors_name_the_key(overrides, key):
 
 
 def test_a_replaced_default_is_reported(capsys):
-    convert_dict_config(compose_plain("lr_schedule.warmup_steps=7 lr_schedule.warmup_fraction=0.05"))
+    to_run_config("train", compose_plain("lr_schedule.warmup_steps=7 lr_schedule.warmup_fraction=0.05"))
     assert "warmup_steps=7 replaces lr_schedule.warmup_fraction=0.05" in capsys.readouterr().err
 
 
@@ -73,7 +73,7 @@ def test_a_token_cache_provides_its_defaults(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     llama_c4.prepare(compose_plain(TOY))
     overrides = "model=tiny loader=v1 data.cache_dir=cache"
-    config = convert_dict_config(compose_plain(overrides))
+    config = to_run_config("train", compose_plain(overrides))
     assert config == llama_c4.compose(*overrides.split()) and config.data.name == "markov"
 
 
@@ -81,7 +81,7 @@ def test_a_token_cache_provides_its_defaults(tmp_path, monkeypatch):
 def test_a_tokenizer_replaces_only_defaults_and_reports_them(tmp_path, caplog):
     write_tokenizer(tmp_path / "mine", config={"eos_token_id": 320})
     command = f"data.tokenizer={tmp_path}/mine/"
-    config = convert_dict_config(compose_plain(command))
+    config = to_run_config("train", compose_plain(command))
     assert f"model.vocab_size: 32000 → {config.model.vocab_size}" in caplog.text
-    config = convert_dict_config(compose_plain(f"{command} model.vocab_size=4096 data.eos_token='<|endoftext|>'"))
+    config = to_run_config("train", compose_plain(f"{command} model.vocab_size=4096 data.eos_token='<|endoftext|>'"))
     assert (config.model.vocab_size, config.data.eos_token) == (4096, "<|endoftext|>")  # both are in built-in files

@@ -7,13 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.config.compose import compose_config, load_config, to_yaml
 from llama_c4.config.composition.full_batch_controls import apply_control
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.sweep import plan_sweep
+from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.config.validation.rules import list_measured_dynamics
+from llama_c4.run.compose import compose_config
+from llama_c4.run.sweep import plan_sweep
 from llama_c4.training_plan import build_plan
 
 # Differs from the experiment's defaults: 50 updates over 65,536 targets, evaluated every 5 updates.

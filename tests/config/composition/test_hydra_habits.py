@@ -13,13 +13,14 @@ from hypothesis import strategies as st
 
 import llama_c4
 from llama_c4.commands.main import main
-from llama_c4.config.compose import compose_config, parse_config, to_yaml
 from llama_c4.config.composition.hydra_compose import compose_hydra
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.overrides.aliases import translate_flags
 from llama_c4.config.overrides.parser import read_overrides
-from llama_c4.config.sweep import plan_sweep
+from llama_c4.config.stored import parse_config, to_yaml
+from llama_c4.run.compose import compose_config
+from llama_c4.run.sweep import plan_sweep
 
 
 def write_config(folder, name, text):

@@ -11,12 +11,13 @@ import pytest
 
 import llama_c4
 from llama_c4.commands.main import main
-from llama_c4.config.compose import compose_config
+from llama_c4.config.composition.sweep_axes import expand_sweep
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.sweep import expand_sweep, plan_sweep
 from llama_c4.launch.campaign.candidates import compose_candidates
 from llama_c4.launch.campaign.definition import find_and_load_definition
 from llama_c4.launch.sweeps.sweep import read_sweep
+from llama_c4.run.compose import compose_config
+from llama_c4.run.sweep import plan_sweep
 
 ROOT = Path(__file__).resolve().parents[3]
 TEXT = "# @package _global_\ndefaults:\n  - override /model: tiny\n  - override /data: markov\noptim:\n  lr: 0.25\n"

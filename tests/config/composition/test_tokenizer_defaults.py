@@ -13,16 +13,16 @@ from typing import Any
 
 import pytest
 
+from llama_c4.api import to_run_config
 from llama_c4.commands.main import main
 from llama_c4.commands.prepare import minimize_overrides
-from llama_c4.config.compose import compose_config
 from llama_c4.config.composition import tokenizer_defaults
-from llama_c4.config.composition.dict_config import convert_dict_config
 from llama_c4.config.composition.hydra_compose import compose_hydra
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.pretrained import tokenizer_files
 from llama_c4.config.pretrained.source import find_pretrained
+from llama_c4.run.compose import compose_config
 from llama_c4.run.data_checks import open_run_cache
 from tests import hub_guard
 from tests.data.small_corpus import byte_level_json, text
@@ -120,7 +120,7 @@ def test_settings_in_a_file_apply_only_to_the_tokenizer_of_that_file() -> None:
 def test_a_hydra_application_gets_the_same_settings() -> None:
     write_tokenizer(Path("mine"), config={"eos_token_id": 320})
     overrides = ["data=sample", "data.tokenizer=mine/"]
-    assert convert_dict_config(compose_hydra(overrides)) == compose_config(overrides)
+    assert to_run_config("train", compose_hydra(overrides)) == compose_config(overrides)
 
 
 def test_a_corrupt_configuration_is_named() -> None:

@@ -4,8 +4,8 @@ import dataclasses
 
 import pytest
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.overrides.from_config import to_overrides
+from llama_c4.run.compose import compose_config
 
 COMMANDS = [
     [],

@@ -8,12 +8,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from llama_c4.commands.analyse import complete_analysis_override as complete_analysis
-from llama_c4.config.compose import compose_config
+from llama_c4.config.composition.sweep_axes import expand_sweep
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.overrides.completion import complete_override
 from llama_c4.config.overrides.parser import quote_text, read_overrides, split_top_level
-from llama_c4.config.sweep import expand_sweep
+from llama_c4.run.compose import compose_config
 
 PARSER = OverridesParser.create()
 # Strings without the grammar's special characters for lists, sweeps, functions, quotes and escapes.

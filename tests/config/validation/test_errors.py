@@ -12,11 +12,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import get_nullable_sections, leaves
 from llama_c4.config.schema import RunConfig
+from llama_c4.run.compose import compose_config
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -364,7 +364,7 @@ def copy_config_package(folder: Path, *, conf: Path) -> None:
 def compose_in(folder: Path, *overrides: str) -> str:
     """Compose each override separately, in a process that imports the package from `folder`. Return the messages."""
     code = (
-        "from llama_c4.config.compose import compose_config\nfrom llama_c4.config.errors import ConfigError\n"
+        "from llama_c4.run.compose import compose_config\nfrom llama_c4.config.errors import ConfigError\n"
         "def outcome(override):\n"
         "    try:\n        compose_config([override]); return 'composed'\n"
         "    except ConfigError as error:\n        return str(error)\n"

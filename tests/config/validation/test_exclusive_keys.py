@@ -7,11 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.config.compose import compose_config, parse_config, to_yaml
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.stored import parse_config, to_yaml
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
+from llama_c4.run.compose import compose_config
 
 BASES = [[], ["model=50m"], ["experiment=demo"], ["topology=packed4_awc"], ["trainer=full_batch"]]
 BASES += [["lr_schedule=cosine_5pct"], ["training.total_updates=null", "training.epoch_updates=null"]]

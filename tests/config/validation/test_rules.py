@@ -9,12 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.config.compose import compose_config, parse_config, to_yaml
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.stored import parse_config, to_yaml
 from llama_c4.config.validation import rules, validate, worker_rules
 from llama_c4.config.validation.exclusive_keys import check_exactly_one, is_local_tokenizer
 from llama_c4.config.validation.rules import check_rules
+from llama_c4.run.compose import compose_config
 
 FILES = ["data=c4_files", "data.files=corpus"]
 DETERMINISTIC = ["runtime.deterministic=true"]

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
+from llama_c4.config.composition.sweep_axes import expand_sweep
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.sweep import expand_sweep
 from llama_c4.launch.campaign.definition import find_and_load_definition
 
 KEYS = ("optim.lr", "optim.eps", "optim.weight_decay", "optim.grad_clip")

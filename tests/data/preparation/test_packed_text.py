@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from llama_c4.config.compose import compose_config, list_cache_overrides
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import C4FilesConfig
 from llama_c4.data.cache import TokenCache
@@ -19,6 +18,7 @@ from llama_c4.data.preparation.prepare import prepare
 from llama_c4.data.preparation.sequence_packing import pack
 from llama_c4.data.sources import text as text_source
 from llama_c4.data.token_files import write_token_file
+from llama_c4.run.compose import compose_config, list_cache_overrides
 from tests.data.small_corpus import VOCAB_SIZE, run, write_corpus
 
 PACKED: dict[str, Any] = {"longest_document": 50}

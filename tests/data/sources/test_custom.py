@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import check_cache
 from llama_c4.data.preparation.prepare import prepare
+from llama_c4.run.compose import compose_config
 
 VOCABULARY = 270
 

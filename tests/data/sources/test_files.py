@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DataError
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import check_cache
 from llama_c4.data.sources.documents import ReadProgress
 from llama_c4.data.sources.files import FilesSource
+from llama_c4.run.compose import compose_config
 from llama_c4.run.preparation import run_preparation
 
 SMALL = [

@@ -10,13 +10,13 @@ import pyarrow
 import pytest
 from pyarrow import parquet
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DataError
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import check_cache
 from llama_c4.data.preparation.prepare import prepare
 from llama_c4.data.sources import hub
 from llama_c4.data.sources.hub_streaming import stream_rows
+from llama_c4.run.compose import compose_config
 
 VOCABULARY = 270
 COMMITS = ["1" * 40, "2" * 40]

@@ -20,11 +20,11 @@ import datasets
 import huggingface_hub
 import pytest
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DataError
 from llama_c4.data.sources import c4, hub_streaming
 from llama_c4.data.sources.documents import ReadProgress
 from llama_c4.data.sources.hub_streaming import OPEN_DELAYS_SECONDS, READ_DELAYS_SECONDS, download_tokenizer
+from llama_c4.run.compose import compose_config
 
 REVISION = "1588ec454efa1a09f29cd18ddd04fe05fc8653a2"
 ROWS = 1000

@@ -16,7 +16,6 @@ import pyarrow
 import pytest
 from pyarrow import ipc
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.data.cache import PROVENANCE_FILE, TokenCache, read_provenance
 from llama_c4.data.cache_match import check_cache, find_source_changes
@@ -27,6 +26,7 @@ from llama_c4.data.sources.files import FilesSource
 from llama_c4.data.sources.hub import HubSource
 from llama_c4.data.token_files import read_vocab_size, write_token_file
 from llama_c4.data.tokenization.tokenizer import load_cached_tokenizer
+from llama_c4.run.compose import compose_config
 from llama_c4.run.data_checks import open_run_inputs
 from llama_c4.run.preparation import run_preparation
 from tests.data.small_corpus import documents_of

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DataError
 from llama_c4.data.sources.documents import ReadProgress
 from llama_c4.data.sources.sample import SampleSource, pack_paragraphs
+from llama_c4.run.compose import compose_config
 
 
 @given(text=st.text(alphabet="aé漢. ?\n", max_size=200), limit=st.integers(4, 40))

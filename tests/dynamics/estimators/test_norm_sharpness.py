@@ -9,13 +9,13 @@ import pytest
 import torch
 from torch import Tensor
 
-from llama_c4.config.compose import compose_config
 from llama_c4.dynamics.estimators.sharpness import Cube, SpectralBalls, dual_norm, norm_sharpness
 from llama_c4.dynamics.flat_params import FlatLayout
 from llama_c4.dynamics.objective import Objective
 from llama_c4.dynamics.sharpness_searches import build_norm_ball
 from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.optimizer import set_lr
+from llama_c4.run.compose import compose_config
 from tests.dynamics.cases import Dense, ragged_set, trained_llama
 
 

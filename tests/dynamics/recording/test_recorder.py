@@ -11,12 +11,12 @@ import numpy as np
 import pytest
 import torch
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.schema import DynamicsConfig
 from llama_c4.dynamics.recording import progress as measurement_progress
 from llama_c4.dynamics.recording.cadence import is_due
 from llama_c4.dynamics.recording.files import DynamicsFiles
 from llama_c4.dynamics.recording.recorder import DynamicsRecorder, RunContext
+from llama_c4.run.compose import compose_config
 from llama_c4.runtime.seeding import get_rng_state
 from llama_c4.storage.metrics.records import from_line
 from llama_c4.trainer.sync import SyncEngine

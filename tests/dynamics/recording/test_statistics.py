@@ -14,7 +14,6 @@ import pytest
 import torch
 from torch import Tensor
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.schema import DYNAMICS_NEEDS, DynamicsName
 from llama_c4.dynamics.estimators.gradient_noise import NoiseAverage
 from llama_c4.dynamics.flat_params import FlatLayout, by_layer
@@ -37,6 +36,7 @@ from llama_c4.dynamics.recording.update_snapshot import Snapshot
 from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.elementwise import Sign
 from llama_c4.optim.optimizer import RuleOptimizer
+from llama_c4.run.compose import compose_config
 from llama_c4.runtime.stop_signals import Stopped
 from tests.dynamics.cases import dense_hessian, ragged_set, trained_llama
 from tests.tiny_speedrun import tiny_speedrun

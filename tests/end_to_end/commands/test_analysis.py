@@ -14,7 +14,6 @@ from torch import Tensor
 
 from llama_c4.analysis.epoch_data import open_epoch
 from llama_c4.commands.main import main
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import AdamWConfig, RunConfig
 from llama_c4.data.batch import Batch
@@ -22,6 +21,7 @@ from llama_c4.data.loading.indexed_sequences import read_sequences
 from llama_c4.dynamics.objective import ProbeSet
 from llama_c4.dynamics.probe_sets import load_probe_set, save_probe_set
 from llama_c4.run.build import build_run_model, build_training_stream
+from llama_c4.run.compose import compose_config
 from llama_c4.run.data_checks import open_run_cache
 from llama_c4.run.estimate import build_run_plan
 from llama_c4.run.train import run_training

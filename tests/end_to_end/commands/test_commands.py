@@ -16,7 +16,7 @@ import torch
 
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
-from llama_c4.config.compose import load_config
+from llama_c4.config.stored import load_config
 from llama_c4.data.preparation import progress
 from llama_c4.run.build import build_run_model
 from llama_c4.runtime.device_and_precision import build_runtime

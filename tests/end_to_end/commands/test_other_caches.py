@@ -13,7 +13,7 @@ import torch
 
 import llama_c4
 from llama_c4.commands.main import main
-from llama_c4.config.compose import compose_config
+from llama_c4.run.compose import compose_config
 from llama_c4.studies.results.final_losses import get_final_loss
 from llama_c4.studies.results.run_summary import read_run
 from tests.data.small_corpus import text, write_rows

@@ -9,9 +9,9 @@ from types import SimpleNamespace
 import pytest
 
 from llama_c4.commands.main import main
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.run.build import check_tuning, describe_tuning_setup
+from llama_c4.run.compose import compose_config
 from llama_c4.run.estimate import describe_workload
 from llama_c4.runtime.device_and_precision import build_runtime
 from llama_c4.tools.profiling.records import BENCHMARKS_FILE, add_record

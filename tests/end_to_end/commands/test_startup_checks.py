@@ -11,8 +11,8 @@ import pytest
 import yaml
 
 from llama_c4.commands.main import main
-from llama_c4.config.compose import compose_config
 from llama_c4.model import llama
+from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from llama_c4.runtime.folder_lock import FolderLock
 from tests.end_to_end.conftest import micro_overrides

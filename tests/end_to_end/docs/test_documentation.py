@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.config.compose import compose_config
+from llama_c4.run.compose import compose_config
 from tests.end_to_end.conftest import ROOT, quiet_environment
 from tests.warm_start import WarmStart
 

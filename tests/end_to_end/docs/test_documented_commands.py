@@ -25,13 +25,14 @@ from llama_c4.commands.evaluate import EVALUATION_KEYS
 from llama_c4.commands.generate import GENERATION_KEYS
 from llama_c4.commands.main import build_parser, main
 from llama_c4.commands.train import train_main
-from llama_c4.config.compose import compose_config, load_config
+from llama_c4.config.stored import load_config
 from llama_c4.config.validation.exclusive_keys import is_on_hub
 from llama_c4.launch.campaign.candidates import compose_candidates
 from llama_c4.launch.campaign.definition import load_definition
 from llama_c4.launch.campaign.driver import read_job_arrays
 from llama_c4.launch.campaign.resources import configure_campaign
 from llama_c4.launch.sweeps.sweep import read_sweep
+from llama_c4.run.compose import compose_config
 from tests.end_to_end.conftest import ROOT, micro_overrides, text_overrides
 from tests.end_to_end.docs.test_documentation import DOCUMENTS, commands
 

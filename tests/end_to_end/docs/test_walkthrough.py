@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from llama_c4.config.compose import load_config
+from llama_c4.config.stored import load_config
 from llama_c4.data.tokenization.tokenizer import read_tokenizer
 from llama_c4.run.build import build_run_model
 from llama_c4.runtime.device_and_precision import build_runtime

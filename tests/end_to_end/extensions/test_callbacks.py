@@ -6,8 +6,8 @@ import pytest
 import torch
 
 import llama_c4
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, TrainingError
+from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from llama_c4.storage.metrics.records import select_scalars
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records

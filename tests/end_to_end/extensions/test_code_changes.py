@@ -11,9 +11,9 @@ import pytest
 import yaml
 
 import llama_c4
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.launch.stored_jobs import load_job
+from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from tests.end_to_end.extensions.lab import Lab, open_lab
 from tests.end_to_end.runs import StopAt

@@ -15,8 +15,9 @@ from safetensors.torch import load_file
 import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
-from llama_c4.config.compose import compose_config, to_yaml
+from llama_c4.config.stored import to_yaml
 from llama_c4.launch.campaign.results import format_preset
+from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from llama_c4.runtime.atomic_io import read_json
 from tests.custom_models import FULL_BATCH, TOY, Nano, select

@@ -13,9 +13,9 @@ from safetensors.torch import load_file
 import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.run.checks import check_config
+from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from llama_c4.runtime.atomic_io import read_json
 from llama_c4.storage.checkpoint.rebuild_weights import rebuild_weights

@@ -11,9 +11,10 @@ import numpy as np
 import pytest
 
 from llama_c4.commands.train import train_main
-from llama_c4.config.compose import compose_config, load_config, to_yaml
 from llama_c4.config.identity import recipe_identity
+from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.launch.campaign.results import format_preset
+from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from llama_c4.storage.metrics.records import from_line
 from llama_c4.storage.metrics.wandb.sink import build_log_item

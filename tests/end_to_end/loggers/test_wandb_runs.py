@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from llama_c4.config.compose import compose_config
+from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from llama_c4.storage.metrics.wandb import process as wandb_process
 from llama_c4.storage.metrics.wandb.sink import WandbSink, rebuild_wandb

@@ -16,8 +16,9 @@ import yaml
 import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
-from llama_c4.config.compose import compose_config, load_config
+from llama_c4.config.stored import load_config
 from llama_c4.run import wandb_agent
+from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from llama_c4.runtime.folder_lock import FolderLock
 from llama_c4.storage.metrics.wandb.sink import WandbSink

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.compose import compose_config
+from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from tests.end_to_end.conftest import micro_overrides
 from tests.end_to_end.runs import StopAt

@@ -13,7 +13,7 @@ import pytest
 
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
-from llama_c4.config.compose import compose_config
+from llama_c4.run.compose import compose_config
 from llama_c4.run.estimate import estimate_run_memory
 from tests.end_to_end.conftest import ROOT, quiet_environment
 from tests.end_to_end.packed.runs import GOSSIP, packed_overrides, run

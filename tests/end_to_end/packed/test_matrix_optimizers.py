@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.pack import compute_pack_key
+from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from llama_c4.storage.checkpoint.weights import load_optimizer, load_weights
 from tests.end_to_end.packed import test_pack as packs

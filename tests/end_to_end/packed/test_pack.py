@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.pack import build_pack_config, compute_pack_key
+from llama_c4.run.compose import compose_config
 from llama_c4.run.pack import PackJob
 from llama_c4.run.train import run_training
 from llama_c4.runtime.compilation import CompilationError

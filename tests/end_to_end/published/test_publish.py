@@ -18,8 +18,8 @@ from markdown_it import MarkdownIt
 from safetensors.torch import load_file
 
 from llama_c4.commands.main import main
-from llama_c4.config.compose import compose_config
 from llama_c4.data.fixed_set_files import open_fixed_set
+from llama_c4.run.compose import compose_config
 from llama_c4.run.loading.inference import load
 from llama_c4.run.published import export as export_run
 from llama_c4.run.published.export import choose_subfolder

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from llama_c4.commands.main import main
-from llama_c4.config.compose import load_config
+from llama_c4.config.stored import load_config
 from tests.fake_runs import UPDATES, healthy, write_run
 
 pandas = pytest.importorskip("pandas", reason="comes with datasets")

@@ -12,10 +12,10 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from llama_c4.commands.main import main
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.data.tokenization.tokenizer import train_tokenizer
 from llama_c4.run.build import build_run_model
+from llama_c4.run.compose import compose_config
 from llama_c4.run.loading import model_tokenizer
 from llama_c4.run.loading.inference import load
 from llama_c4.run.published import import_weights

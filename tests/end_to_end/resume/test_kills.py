@@ -82,7 +82,7 @@ class ForkServer:
     CODE = """
 import os, sys
 import torch._dynamo, torch._inductor.config  # otherwise optimizers and deterministic runs import these in every child
-from llama_c4.config.compose import compose_config
+from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 config = compose_config(sys.argv[1:])
 for line in sys.stdin:

@@ -6,7 +6,7 @@ import json
 import shutil
 
 from llama_c4.commands.main import main
-from llama_c4.config.compose import compose_config
+from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from tests.end_to_end.runs import StopAt, records
 

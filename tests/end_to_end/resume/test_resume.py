@@ -11,9 +11,9 @@ import pytest
 import torch
 
 from llama_c4.commands.main import main
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError
 from llama_c4.data.batch import Batch
+from llama_c4.run.compose import compose_config
 from llama_c4.run.preparation import run_preparation
 from llama_c4.run.train import run_training
 from llama_c4.trainer.sync import SyncEngine

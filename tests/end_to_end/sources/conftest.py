@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.identity import run_folder
+from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from tests.end_to_end.conftest import micro_overrides
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records

@@ -10,10 +10,11 @@ import pytest
 import torch
 
 import llama_c4
-from llama_c4.config.compose import compose_config, load_config
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.identity import recipe_identity, select_settings
 from llama_c4.config.overrides.from_config import to_overrides
+from llama_c4.config.stored import load_config
+from llama_c4.run.compose import compose_config
 from llama_c4.run.pack import PackJob
 from llama_c4.run.train import run_training
 from llama_c4.storage.checkpoint.json_records import read_origin

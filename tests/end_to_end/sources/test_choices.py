@@ -9,10 +9,10 @@ from pathlib import Path
 import hydra
 import pytest
 
-from llama_c4.config.compose import compose_config
-from llama_c4.config.composition.dict_config import convert_dict_config
+from llama_c4.api import to_run_config
 from llama_c4.config.composition.hydra_files import get_version_base_kwargs
 from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.run.compose import compose_config
 from tests.config.composition.test_dict_config import compose_plain
 from tests.end_to_end.sources.conftest import EPOCH_1, KEEP_EPOCHS, PARENT, fit
 
@@ -49,11 +49,11 @@ def test_dict_config_keeps_the_users_values(base: list[str], caplog: pytest.LogC
         f"{INIT} data=files data.files=texts",
         f"{INIT} optim=custom optim._target_=torch.optim.SGD",
     ):
-        assert convert_dict_config(compose_plain(overrides)) == compose_config(overrides.split())
+        assert to_run_config("train", compose_plain(overrides)) == compose_config(overrides.split())
 
     defaults = [BRANCH, "lr_schedule=cosine", "runtime.seed=42", "optim.weight_decay=0.1"]
     caplog.clear()
-    assert convert_dict_config(compose_plain(" ".join(defaults))) == compose_config([BRANCH])
+    assert to_run_config("train", compose_plain(" ".join(defaults))) == compose_config([BRANCH])
     for change in "lr_schedule.name: cosine → linear", "runtime.seed: 42 → 1", "optim.weight_decay: 0.1 → 0.5":
         assert change in caplog.text
 
@@ -62,7 +62,7 @@ def test_dict_config_keeps_the_users_values(base: list[str], caplog: pytest.LogC
     )
     with hydra.initialize_config_dir(str(Path.cwd()), **get_version_base_kwargs()):
         config = hydra.compose("app", defaults[:-1], return_hydra_config=True)
-    assert convert_dict_config(config) == compose_config(defaults)
+    assert to_run_config("train", config) == compose_config(defaults)
 
 
 def test_source_inside_the_new_run_folder_is_rejected(base: list[str]) -> None:

@@ -12,8 +12,8 @@ import torch
 
 import llama_c4
 from llama_c4.commands.main import main
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError
+from llama_c4.run.compose import compose_config
 from llama_c4.run.loading.inference import open_run
 from tests.data.small_corpus import EOS
 from tests.end_to_end.pretrained.conftest import Hub, edit_json, folder, hub  # noqa: F401 - fixtures

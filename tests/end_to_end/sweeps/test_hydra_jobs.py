@@ -16,13 +16,14 @@ from hydra.core.hydra_config import HydraConfig
 
 import llama_c4
 from llama_c4.commands.main import main
-from llama_c4.config.compose import compose_config, load_config
-from llama_c4.config.sweep import plan_sweep
+from llama_c4.config.stored import load_config
 from llama_c4.launch.entry import train_slot
 from llama_c4.launch.stored_jobs import load_job
 from llama_c4.launch.sweeps.cluster_sweep import write_plan
+from llama_c4.run.compose import compose_config
 from llama_c4.run.hydra import description
 from llama_c4.run.state import read_loss
+from llama_c4.run.sweep import plan_sweep
 from llama_c4.runtime.folder_lock import FolderLock
 from llama_c4.studies.results.run_summary import find_run_folders
 from tests.end_to_end import hydra_lab

@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from llama_c4.commands.main import main
-from llama_c4.config.compose import load_config
+from llama_c4.config.stored import load_config
 from llama_c4.launch.sweeps.sweep import read_sweep
 from tests.end_to_end.conftest import ROOT, quiet_environment
 from tests.end_to_end.sweeps.test_sweep import UNSTABLE

@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from llama_c4.commands.main import main
-from llama_c4.config.compose import load_config
+from llama_c4.config.stored import load_config
 from llama_c4.model import llama
 from llama_c4.run.train import run_training
 from tests.end_to_end.conftest import micro_overrides

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from llama_c4.commands.main import main
-from llama_c4.config.compose import compose_config
 from llama_c4.run import shared_trunk, trunk_rules
+from llama_c4.run.compose import compose_config
 from llama_c4.run.pack import PackJob
 from llama_c4.run.train import run_training
 from tests.end_to_end.conftest import Command, Start, micro_overrides, text_overrides

@@ -14,8 +14,8 @@ import pytest
 
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
-from llama_c4.config.compose import compose_config
 from llama_c4.data.cache import TokenCache
+from llama_c4.run.compose import compose_config
 from tests.end_to_end.conftest import Command, Start
 from tests.end_to_end.runs import assert_same, final_parts, records
 

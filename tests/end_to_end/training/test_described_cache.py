@@ -13,11 +13,11 @@ import pytest
 from omegaconf import OmegaConf
 
 from llama_c4.commands.main import main
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DataError
 from llama_c4.config.identity import recipe_identity
 from llama_c4.data.cache import TokenCache
 from llama_c4.log import log_once
+from llama_c4.run.compose import compose_config
 from llama_c4.run.data_checks import open_run_inputs
 
 SIZE = ["model=tiny", "model.context_length=32", "training.batch_tokens=1024", "training.total_tokens=4096"]

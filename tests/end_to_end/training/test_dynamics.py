@@ -13,10 +13,10 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.dynamics.probe_sets import load_probe_set
 from llama_c4.dynamics.recording.files import DynamicsFiles
+from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from llama_c4.storage.metrics.records import from_line
 from llama_c4.studies.report.html import write_report

@@ -12,9 +12,9 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from llama_c4.config.compose import compose_config
 from llama_c4.dynamics.recording import statistics
 from llama_c4.dynamics.recording.progress import MeasurementProgress
+from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
 from llama_c4.storage.metrics.records import from_line

@@ -13,7 +13,6 @@ import torch
 
 from llama_c4.analysis.recorded_loss import check_recorded_loss
 from llama_c4.commands.train import train_main
-from llama_c4.config.compose import compose_config
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.identity import recipe_identity
@@ -21,6 +20,7 @@ from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import find_capacity_error
 from llama_c4.data.loading.indexed_sequences import read_sequences
 from llama_c4.run.build import build_run_model
+from llama_c4.run.compose import compose_config
 from llama_c4.run.data_checks import open_run_cache
 from llama_c4.run.estimate import build_run_plan
 from llama_c4.run.train import run_training

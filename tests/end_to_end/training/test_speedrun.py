@@ -11,9 +11,9 @@ import pytest
 
 from llama_c4.analysis import curvature
 from llama_c4.commands.main import main
-from llama_c4.config.compose import compose_config
 from llama_c4.data.token_files import write_token_file
 from llama_c4.dynamics.flat_params import FlatLayout, Partition, by_layer
+from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from llama_c4.runtime.stop_signals import StopRequest
 from tests.end_to_end.conftest import ROOT, quiet_environment

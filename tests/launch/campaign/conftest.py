@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from llama_c4.config.compose import compose_config
 from llama_c4.data.sources.sample import _find_speech_files, pack_paragraphs
 from llama_c4.launch.campaign import driver
 from llama_c4.launch.campaign.candidates import compose_candidates
@@ -17,6 +16,7 @@ from llama_c4.launch.campaign.driver import Campaign, read_job_arrays
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.debug import DebugCluster
 from llama_c4.launch.job_arrays import load_cluster
+from llama_c4.run.compose import compose_config
 from llama_c4.run.preparation import run_preparation
 from tests.data.small_corpus import configuration, write_rows
 from tests.end_to_end.conftest import BUDGET, SHAPE

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from llama_c4.config.compose import load_config, to_yaml
 from llama_c4.config.errors import DivergedError, TrainingError
 from llama_c4.config.identity import recipe_identity, run_folder
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.launch.campaign import driver, select
 
 SIZES = {8: "20m", 10: "50m", 14: "90m"}

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError
 from llama_c4.config.schema import RunConfig
 from llama_c4.launch.campaign import candidates, commands
@@ -21,6 +20,7 @@ from llama_c4.launch.campaign.plans import read_plan
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.campaign.select import read_selection, select_slot
 from llama_c4.launch.debug import DebugCluster
+from llama_c4.run.compose import compose_config
 from tests.launch.campaign.conftest import run_through, set_up, states
 from tests.launch.campaign.published import LOSSES, TO_50M, TO_90M
 from tests.launch.campaign.slots import SIZES, pretend

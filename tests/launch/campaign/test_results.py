@@ -172,7 +172,7 @@ def test_a_preset_reproduces_the_winning_recipe(
     copy_config_package(tmp_path / "copy", conf=tmp_path / "copy" / "conf")
     (tmp_path / "copy" / "conf" / "experiment" / "won.yaml").write_text(presets["test-third-1"])
     code = (
-        "from llama_c4.config.compose import compose_config; from llama_c4.config.identity import recipe_identity;"
+        "from llama_c4.run.compose import compose_config; from llama_c4.config.identity import recipe_identity;"
         "print(recipe_identity(compose_config(['experiment=won'])))"
     )
     process = subprocess.run([sys.executable, "-c", code], cwd=tmp_path / "copy", capture_output=True, text=True)

@@ -15,8 +15,8 @@ from llama_c4.config.errors import ConfigError, DivergedError, TrainingError
 from llama_c4.config.identity import run_folder
 from llama_c4.launch.search.search_space import read_search_space
 from llama_c4.launch.sweeps.sweep import read_sweep, run_sweep
-from tests.config.test_sweep import with_tokens
 from tests.launch.campaign.slots import write_run
+from tests.run.test_sweep import with_tokens
 
 optuna = pytest.importorskip("optuna")
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")

@@ -9,13 +9,14 @@ from typing import Any, cast
 import pytest
 
 from llama_c4.commands.train import train_main
-from llama_c4.config.compose import compose_config, to_yaml
 from llama_c4.config.conf_files import LAUNCH_KEY, conf_dir
 from llama_c4.config.errors import ConfigError
+from llama_c4.config.stored import to_yaml
 from llama_c4.launch.job_arrays import CLUSTERS
 from llama_c4.launch.settings.launcher_config import select_launcher, split_launch
 from llama_c4.launch.settings.resources import read_defaults, read_resources
 from llama_c4.launch.settings.schema import LAUNCH_FIELDS, load_resources
+from llama_c4.run.compose import compose_config
 
 
 def read(launcher, overrides):

@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 
 from llama_c4.commands.main import main
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.sweep import Job
 from llama_c4.launch.settings.resources import build_resources, read_layer
 from llama_c4.launch.settings.world_size import assign_ranks
 from llama_c4.launch.slurm.sbatch import build_options
 from llama_c4.launch.sweeps.sweep import read_sweep
 from llama_c4.launch.work import WorkUnit, run_work
+from llama_c4.run.compose import compose_config
+from llama_c4.run.sweep import Job
 from tests.end_to_end.conftest import micro_overrides
 from tests.launch.slurm.test_fake_slurm import fake
 

@@ -13,12 +13,13 @@ from typing import Any
 
 import pytest
 
-from llama_c4.config.compose import compose_config, load_config, to_yaml
+from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.launch.job_arrays import JobArray, JobStatus
 from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.paths import JobPaths
 from llama_c4.launch.slurm import scheduler
 from llama_c4.launch.slurm.cluster import SlurmCluster
+from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from tests.end_to_end.conftest import ROOT, micro_overrides
 from tests.end_to_end.runs import assert_same, final_parts, records

@@ -9,9 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.sweep import plan_sweep
 from llama_c4.launch.campaign import commands
 from llama_c4.launch.campaign.candidates import CandidateRun, compose_candidates
 from llama_c4.launch.campaign.definition import parse_definition
@@ -24,7 +22,9 @@ from llama_c4.launch.sweeps.cost_forecast import (
 )
 from llama_c4.launch.workload import Workload
 from llama_c4.model.accounting import estimate_memory_bytes
+from llama_c4.run.compose import compose_config
 from llama_c4.run.disk_space import estimate_checkpoint_bytes, estimate_disk_bytes
+from llama_c4.run.sweep import plan_sweep
 from tests.end_to_end.conftest import BUDGET, DATA, SHAPE
 from tests.launch.campaign.conftest import published, tree
 from tests.launch.campaign.slots import write_run

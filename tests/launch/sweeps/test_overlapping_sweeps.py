@@ -7,17 +7,18 @@ from types import SimpleNamespace
 import pytest
 
 from llama_c4.commands.main import main
-from llama_c4.config.compose import compose_config, load_config
 from llama_c4.config.errors import ConfigError
+from llama_c4.config.stored import load_config
 from llama_c4.launch.local import LocalCluster
 from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.paths import jobs_folder
 from llama_c4.launch.sweeps.sweep import run_sweep
+from llama_c4.run.compose import compose_config
 from llama_c4.runtime.folder_lock import FolderLock
-from tests.config.test_sweep import with_tokens
 from tests.launch.campaign.slots import write_run
 from tests.launch.job_arrays import make_array
 from tests.launch.slurm.test_fake_slurm import fake, record
+from tests.run.test_sweep import with_tokens
 
 __all__ = ["fake"]
 LAYOUTS = ["hydra.sweep.dir=o", "hydra.sweep.dir=o/${hydra.job.override_dirname}"]

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import num_workers
 from llama_c4.launch.sweeps.in_process import estimate_memory_fraction, measure_memory_fraction, plan_packs
+from llama_c4.run.compose import compose_config
 from llama_c4.run.pack import PackJob
 from tests.end_to_end.conftest import micro_overrides
 

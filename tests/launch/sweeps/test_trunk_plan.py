@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from llama_c4.config.compose import compose_config, prepend_sweep_axes
+from llama_c4.config.composition.sweep_axes import expand_sweep, prepend_sweep_axes
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.sweep import expand_sweep
 from llama_c4.launch.job_order import JobRef, split_into_waves
 from llama_c4.launch.sweeps.trunk_plan import plan_trunks
 from llama_c4.optim.lr_schedule import build_lr_function
+from llama_c4.run.compose import compose_config
 from llama_c4.run.disk_space import estimate_disk_bytes
 from llama_c4.run.estimate import build_run_plan
 from llama_c4.run.trunk_rules import describe_trunk

@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.sweep import Job
 from llama_c4.launch.sweeps import sweep
 from llama_c4.launch.sweeps.sweep import read_sweep, run_sweep
-from tests.config.test_sweep import with_tokens
+from llama_c4.run.compose import compose_config
+from llama_c4.run.sweep import Job
 from tests.launch.campaign.slots import write_run
+from tests.run.test_sweep import with_tokens
 
 
 class Valley:

@@ -14,8 +14,8 @@ from zipfile import ZipFile
 
 import pytest
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.run.compose import compose_config
 from llama_c4.runtime.user_code import record
 from llama_c4.runtime.user_code.record import add_versions, read_code_files, read_versions
 from llama_c4.runtime.user_code.snapshot import Snapshot, list_targets, take_snapshot

@@ -13,8 +13,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from llama_c4.config.compose import load_config
 from llama_c4.config.errors import ConfigError
+from llama_c4.config.stored import load_config
 from llama_c4.launch.sweeps.cost_forecast import read_throughputs
 from llama_c4.studies.published.readers.nanogpt_fullbatch import METRIC_NAMES, translate_statistics
 from llama_c4.studies.recipes import recipes

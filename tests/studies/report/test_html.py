@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError
 from llama_c4.config.fields import leaves
+from llama_c4.run.compose import compose_config
 from llama_c4.studies.report.html import render_page, write_report
 from llama_c4.studies.report.markup import EMPTY_MARKUP, Markup, element
 from llama_c4.studies.report.plotting import render

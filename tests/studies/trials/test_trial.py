@@ -14,7 +14,7 @@ import pytest
 
 import llama_c4
 from llama_c4.commands.main import main
-from llama_c4.config.compose import compose_config
+from llama_c4.run.compose import compose_config
 from llama_c4.studies.results.run_summary import read_run
 from llama_c4.studies.trials import history as tried
 from tests.fake_runs import always_nan, write_run

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from llama_c4.config.compose import compose_config
+from llama_c4.run.compose import compose_config
 from llama_c4.tools.benchmark import gpu_suite, two_ranks
 from llama_c4.tools.benchmark.gpu_suite import RUN_OVERRIDES, build_run_overrides, format_page, run_suite
 from llama_c4.tools.profiling.interleave import Result

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from llama_c4.config.compose import compose_config
+from llama_c4.run.compose import compose_config
 from llama_c4.tools.profiling.protocol import BenchmarkSize, fit_to_cpu_budget
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, DivergedError
+from llama_c4.run.compose import compose_config
 from llama_c4.runtime.compilation import CompilationError
 from llama_c4.tools.profiling.interleave import classify_failure, median_ratio, run_interleaved, run_interleaved_fresh
 from llama_c4.tools.profiling.measure import measure_runs

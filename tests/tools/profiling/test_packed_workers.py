@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
+from llama_c4.run.compose import compose_config
 from llama_c4.tools.profiling.cli import format_table
 from llama_c4.tools.profiling.interleave import Result
 from llama_c4.tools.profiling.packed_workers import (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from llama_c4.config.compose import compose_config
+from llama_c4.run.compose import compose_config
 from llama_c4.runtime.device_and_precision import build_runtime
 from llama_c4.tools.profiling.timed_run import train_briefly
 from llama_c4.trainer.gradient_accumulators import ACCUMULATORS

@@ -14,11 +14,11 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from llama_c4.commands.main import main
 from llama_c4.config import conf_files
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, TrainingError
 from llama_c4.config.identity import recipe_identity
 from llama_c4.config.overrides.from_config import format_override
 from llama_c4.run.build import check_tuning
+from llama_c4.run.compose import compose_config
 from llama_c4.runtime.device_and_precision import build_runtime
 from llama_c4.tools.parity.cases import TOLERANCES
 from llama_c4.tools.parity.runner import trace_losses

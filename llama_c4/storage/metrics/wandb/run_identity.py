@@ -24,10 +24,10 @@ from typing import Any
 import yaml
 from pydantic import TypeAdapter, ValidationError
 
-from llama_c4.config.compose import load_config
 from llama_c4.config.dotted_keys import flatten_keys, set_dotted
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.schema import WandbConfig
+from llama_c4.config.stored import load_config
 from llama_c4.runtime.atomic_io import read_json, write_json
 
 DEFAULT_PROJECT = "llama-c4"

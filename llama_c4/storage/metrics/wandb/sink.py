@@ -30,8 +30,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal
 
-from llama_c4.config.compose import load_config
 from llama_c4.config.errors import CheckpointError, TrainingError
+from llama_c4.config.stored import load_config
 from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
 from llama_c4.storage.metrics.records import Record, read_history, select_scalars
 from llama_c4.storage.metrics.wandb import process as wandb_process

@@ -9,11 +9,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from llama_c4.config.compose import compose_config, to_yaml
 from llama_c4.config.composition.hydra_compose import compose_hydra, use_as_hydra_config
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.overrides.from_config import to_overrides
+from llama_c4.config.stored import to_yaml
 from llama_c4.launch.campaign.candidates import adapt_to_campaign
+from llama_c4.run.compose import compose_config
 from llama_c4.run.loggers import check_loggers
 from llama_c4.run.wandb_agent import is_standalone_call
 from llama_c4.storage.metrics.wandb.run_identity import (

@@ -21,8 +21,9 @@ from typing import Any
 import pytest
 
 from llama_c4.commands.main import main
-from llama_c4.config.compose import compose_config, to_yaml
 from llama_c4.config.errors import CheckpointError, TrainingError
+from llama_c4.config.stored import to_yaml
+from llama_c4.run.compose import compose_config
 from llama_c4.storage.metrics.sinks import JsonlSink
 from llama_c4.storage.metrics.wandb import process as wandb_process
 from llama_c4.storage.metrics.wandb.run_identity import WandbRun, build_init_arguments

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, DataError, TrainingError
 from llama_c4.config.identity import build_run_label
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.sweep import Job, plan_sweep
 from llama_c4.launch.sweeps.sweep import run_sweep
+from llama_c4.run.compose import compose_config
+from llama_c4.run.sweep import Job, plan_sweep
 
 
 class Recorder:

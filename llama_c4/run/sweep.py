@@ -1,32 +1,24 @@
-"""Plan a sweep before any job runs: compose and validate every job, and give each a separate run folder.
-
-The size limit of sweeps and campaign stages, checked before any job is composed.
-"""
+"""Plan a sweep before any job runs: compose and validate every job, and give each a separate run folder."""
 
 from __future__ import annotations
 
 import dataclasses
-import math
-import os
 import re
 from collections.abc import Callable, Sequence
-from fractions import Fraction
-from itertools import product
 from pathlib import Path
 
-from hydra.core.global_hydra import GlobalHydra
-from hydra.core.override_parser.types import RangeSweep
-from hydra.errors import HydraException
-
-from llama_c4.config.compose import compose_config, get_selected_choices, prepend_sweep_axes
-from llama_c4.config.composition.hydra_compose import freeze_timestamps
-from llama_c4.config.composition.hydra_files import initialize_hydra
+from llama_c4.config.composition.hydra_compose import freeze_timestamps, get_selected_choices
+from llama_c4.config.composition.sweep_axes import expand_sweep, prepend_sweep_axes
 from llama_c4.config.conf_files import split_config_dirs
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_value
 from llama_c4.config.identity import build_run_label, recipe_identity, run_folder, select_settings
-from llama_c4.config.legacy_presets import (
+from llama_c4.config.overrides.parser import read_overrides
+from llama_c4.config.schema import RunConfig
+from llama_c4.config.validation.rules import MAX_NAME_BYTES
+from llama_c4.run.compose import compose_config
+from llama_c4.run.legacy_presets import (
     find_legacy_run,
     has_run,
     keep_legacy_directories,
@@ -34,9 +26,6 @@ from llama_c4.config.legacy_presets import (
     recompose_with_defaults,
     warn_uncorrected,
 )
-from llama_c4.config.overrides.parser import Override, read_overrides
-from llama_c4.config.schema import RunConfig
-from llama_c4.config.validation.rules import MAX_NAME_BYTES
 
 
 @dataclasses.dataclass(frozen=True)
@@ -90,49 +79,6 @@ def check_first_job(overrides: Sequence[str]) -> None:
         compose_config(jobs[0], job_num=0)
     except ConfigError:
         plan_jobs(jobs)
-
-
-def expand_sweep(overrides: Sequence[str]) -> list[list[str]]:
-    """List each job's overrides: the product of all axes, with the last varying fastest, as in Hydra's basic sweeper.
-
-    Raises:
-        ConfigError: An override is invalid or continuous, or the sweep has too many jobs.
-    """
-    request = read_overrides(overrides)
-    errors, axes = list(request.errors), []
-    with initialize_hydra(request.folders):
-        for override in request.task:
-            try:
-                axes.append(_expand_axis(override))
-            except ConfigError as error:
-                errors += error.messages
-    if errors:
-        raise ConfigError(*errors)
-    swept = [f"{axis[0].lstrip('+').partition('=')[0]} ({len(axis):,} values)" for axis in axes if len(axis) > 1]
-    check_sweep_size(math.prod(map(len, axes)), " x ".join(swept))
-    return [[*split_config_dirs(overrides)[0], *job, *(o.text for o in request.hydra)] for job in product(*axes)]
-
-
-def _expand_axis(override: Override) -> list[str]:
-    if override.prefix == "~":
-        return [override.for_hydra]
-    parsed = dataclasses.replace(override.parse(), config_loader=GlobalHydra.instance().config_loader())  # for glob()
-    key = parsed.get_key_element()
-    if not parsed.is_sweep_override():
-        return [f"{key}={parsed.get_value_element_as_str()}"]
-    fix = f"list the values: {override.key}=A,B"
-    if not parsed.is_discrete_sweep():
-        raise ConfigError(f"{override.text}: a grid needs discrete values; add hydra/sweeper=optuna, or {fix}")
-    try:
-        if isinstance(sweep := parsed.value(), RangeSweep) and sweep.step:  # may be too long to list
-            start, stop, step = (Fraction(str(number)) for number in (sweep.start, sweep.stop, sweep.step))
-            check_sweep_size(math.ceil((stop - start) / step), override.text)
-        axis = [f"{key}={value}" for value in parsed.sweep_string_iterator()]
-    except (HydraException, ValueError, TypeError) as error:
-        raise ConfigError(f"{override.text}: cannot be expanded ({error}); {fix}") from error
-    if not axis:
-        raise ConfigError(f"{override.text}: has no values; {fix}")
-    return axis
 
 
 @freeze_timestamps()
@@ -266,19 +212,3 @@ def _find_distinguishing_keys(jobs: Sequence[Job]) -> list[str]:
     varying_keys.sort(key=lambda key: (not key.endswith(".name"), key))
     keys = [axis if "." in axis else next((k for k in varying_keys if k.startswith(f"{axis}.")), None) for axis in axes]
     return [key for key in keys if key is not None]
-
-
-MAX_JOBS_ENV_VAR = "LLAMA_C4_MAX_JOBS"
-DEFAULT_MAX_JOBS = 10_000
-
-
-def check_sweep_size(num_jobs: int, source: str) -> None:
-    """Raise ConfigError if `source`, such as a sweep's axes, expands to more jobs than the limit."""
-    limit = os.environ.get(MAX_JOBS_ENV_VAR) or str(DEFAULT_MAX_JOBS)
-    if not limit.isdecimal() or int(limit) < 1:
-        raise ConfigError(f"{MAX_JOBS_ENV_VAR}={limit}: expected a positive integer (default: {DEFAULT_MAX_JOBS}).")
-    if num_jobs > int(limit):
-        raise ConfigError(
-            f"{source}: {num_jobs:,} jobs exceed the limit of {int(limit):,}. Use fewer values, or set the environment "
-            f"variable {MAX_JOBS_ENV_VAR}={num_jobs}."
-        )

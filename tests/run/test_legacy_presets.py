@@ -7,13 +7,14 @@ import pytest
 import llama_c4
 from llama_c4 import compose
 from llama_c4.commands.main import main
-from llama_c4.config.compose import compose_config, load_config, to_yaml
 from llama_c4.config.identity import recipe_identity, run_folder
-from llama_c4.config.legacy_presets import CORRECTED_OVERRIDES, apply_legacy_presets, list_legacy_overrides
-from llama_c4.config.sweep import plan_jobs, plan_sweep
+from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.launch.campaign.candidates import compose_candidates
 from llama_c4.launch.campaign.definition import parse_definition
 from llama_c4.launch.campaign.driver import set_up_campaign
+from llama_c4.run.compose import compose_config
+from llama_c4.run.legacy_presets import CORRECTED_OVERRIDES, apply_legacy_presets, list_legacy_overrides
+from llama_c4.run.sweep import plan_jobs, plan_sweep
 from llama_c4.studies.results.final_losses import group_by_recipe
 from llama_c4.studies.results.run_summary import scan
 

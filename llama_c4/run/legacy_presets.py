@@ -17,14 +17,15 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.compose import compose_config, get_selected_choices, load_config
-from llama_c4.config.composition.hydra_compose import merge_defaults
+from llama_c4.config.composition.hydra_compose import get_selected_choices, merge_defaults
 from llama_c4.config.composition.hydra_node import RUN_DIRS, SWEEP_DIRS, UNSET_DIR
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import list_recipe_differences, recipe_identity, run_folder, select_settings
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.stored import load_config
 from llama_c4.log import get_logger
+from llama_c4.run.compose import compose_config
 
 logger = get_logger(__name__)
 

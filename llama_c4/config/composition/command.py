@@ -1,0 +1,126 @@
+"""Compose the draft of a command's overrides, and check that they describe a single run."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
+
+from llama_c4.config.composition.draft import Draft, finish
+from llama_c4.config.composition.hydra_compose import Composition, compose_command, use_as_hydra_config
+from llama_c4.config.composition.hydra_node import apply_directories, check_mode
+from llama_c4.config.composition.interpolation import resolve_settings
+from llama_c4.config.composition.origins import SetBy, ValueOrigin, list_file_origins
+from llama_c4.config.composition.sweep_axes import read_sweep_axes
+from llama_c4.config.composition.user_variables import check_extra_nodes
+from llama_c4.config.conf_files import CONTROL_GROUP, LAUNCH_KEY
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.fields import get_fields, get_nullable_sections, leaves
+from llama_c4.config.overrides.hints import explain_sweep
+from llama_c4.config.overrides.parser import SWEEP_PARAMS
+from llama_c4.config.schema import RunConfig
+from llama_c4.config.validation.validate import Tree
+from llama_c4.log import get_logger
+
+logger = get_logger(__name__)
+
+# Config group → prefixes of the keys that its files can set. Any other group sets only keys of its own section.
+_GROUP_PREFIXES = {
+    "loader": ("data.",),
+    "recipe": ("model.", "optim.", "lr_schedule."),
+    "experiment": ("",),
+    "sweep": ("",),
+    "topology": ("topology.", "training."),
+    "trainer": ("trainer.", "training.", "data.", "lr_schedule.", "evaluation."),
+    CONTROL_GROUP: ("trainer.", "data.", "training."),
+}
+
+
+class CommandDraft(Draft):
+    """The draft of a list of overrides. `job_num` is `hydra.job.num` in a sweep, and None for a single run."""
+
+    def __init__(self, overrides: Sequence[str], job_num: int | None = None) -> None:
+        self._overrides, self._job_num = overrides, job_num
+        self._composition = composition = compose_command(overrides, job_num=job_num)
+        request, applied = composition.request, composition.applied
+        self._unknown_nodes, node_errors = check_extra_nodes(composition)
+        errors = [*composition.errors, *node_errors, *_check_unexpanded_axes(composition, is_job=job_num is not None)]
+        skipped_keys = request.values.keys() - applied.keys()
+        origins = [
+            ValueOrigin(SetBy.OVERRIDE, {*applied, *request.choices}),
+            ValueOrigin(SetBy.SKIPPED_OVERRIDE, skipped_keys),
+            *list_file_origins(composition),
+        ]
+        # Any key that the file of an invalid choice could have set may have the wrong value.
+        skipped_groups = [*composition.missing_groups, *(group for group, o in request.choices.items() if o.is_sweep)]
+        prefixes = tuple(prefix for group in skipped_groups for prefix in _GROUP_PREFIXES.get(group, (f"{group}.",)))
+        group_keys = {key for key in (*leaves(), *get_nullable_sections()) if key.startswith(prefixes)}
+        super().__init__(composition.config, origins, applied, errors, skipped_keys | group_keys)
+
+    def resolving(self) -> AbstractContextManager[None]:
+        return use_as_hydra_config(self.config)
+
+    def resolve_run(self) -> Tree:
+        self._apply_directories(run := super().resolve_run())
+        return run
+
+    def resolve(self) -> tuple[Tree, dict[str, str]]:
+        tree, unresolved = resolve_settings(self.config, [*get_fields(RunConfig), *self._unknown_nodes])
+        try:
+            self._apply_directories(tree["run"])
+        except ConfigError as error:
+            self.errors += error.messages
+        return tree, unresolved
+
+    def with_corpus(self, corpus: str) -> Draft:
+        return CommandDraft([*self._overrides, f"data={corpus}"], self._job_num)
+
+    def get_choices(self, tree: Tree) -> Mapping[str, str]:
+        return self._composition.defaults.choices
+
+    def get_fallback(self, tree: Tree) -> Tree:
+        control = {"trainer": tree["trainer"]} if self.config.get(CONTROL_GROUP) else {}
+        return self._composition.defaults.settings | control
+
+    def _apply_directories(self, run: Tree) -> None:
+        apply_directories(self.config, run, self._composition.request, self.applied, is_sweep=self._job_num is not None)
+
+
+def compose_without_inputs(overrides: Sequence[str]) -> RunConfig:
+    """Compose a config only from config files: read no source, token cache or tokenizer, and run no user code."""
+    return finish(CommandDraft(overrides), None, follows_cache=False)
+
+
+def check_single_run(overrides: Sequence[str]) -> None:
+    """Reject overrides that apply only to sweeps.
+
+    Sweep settings in config files cause only a warning, because the same file may be used with and without `-m`.
+    """
+    composition = compose_command(overrides)
+    if errors := check_mode(composition.request, is_sweep=False):
+        raise ConfigError(*errors)
+    choices = composition.defaults.choices
+    ignored = [
+        f"{group}={choices[group]}" for group in ("hydra/launcher", "hydra/sweeper") if choices[group] != "basic"
+    ]
+    if "sweep" not in composition.request.choices and read_sweep_axes(composition):
+        ignored.append(SWEEP_PARAMS)
+    if composition.config.get(LAUNCH_KEY):
+        ignored.append(f"{LAUNCH_KEY}.*")
+    if ignored:
+        logger.warning(f"ignoring {' and '.join(ignored)} in a single run. Add -m to run a sweep.")
+
+
+def _check_unexpanded_axes(composition: Composition, *, is_job: bool) -> list[str]:
+    """List errors for keys that still have several values, although the config must describe a single run."""
+    request, has_workers = composition.request, "num_workers" in composition.defaults.settings["topology"]
+    errors = [explain_sweep(o.key, o.value, has_workers=has_workers) for o in request.task if o.is_sweep]
+    if is_job:
+        errors += check_mode(request, is_sweep=True)
+        if axes := ", ".join(read_sweep_axes(composition)):
+            errors.append(
+                f"a config file selected by this sweep also sweeps {axes} in {SWEEP_PARAMS}. Select one such file per "
+                "sweep, or override those keys."
+            )
+    elif "sweep" in request.choices and (axes := ", ".join(read_sweep_axes(composition))):
+        errors.append(f"{request.choices['sweep'].text}: sweeps {axes}. Add -m, or give each key a single value.")
+    return errors

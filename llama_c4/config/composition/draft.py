@@ -1,0 +1,205 @@
+"""The steps from a merged Hydra config to a `RunConfig`, which a command and a user's `DictConfig` share.
+
+Defaults come from the source run, the tokenizer, the token cache and the presets, in this order. Interpolations are
+resolved after the tokenizer, which gives a *tree*: nested dictionaries of plain values.
+"""
+
+from __future__ import annotations
+
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from omegaconf import DictConfig, OmegaConf
+
+from llama_c4.config.composition.cache_defaults import SHARD_TOKENS, read_cache_defaults
+from llama_c4.config.composition.full_batch_controls import apply_control, drop_archive
+from llama_c4.config.composition.interpolation import expand_home, read_unresolved, resolve_settings
+from llama_c4.config.composition.origins import (
+    SetBy,
+    ValueOrigin,
+    list_kept_from_cache,
+    list_kept_from_presets,
+    list_kept_from_tokenizer,
+)
+from llama_c4.config.composition.tokenizer_defaults import apply_tokenizer_defaults
+from llama_c4.config.conf_files import CONTROL_GROUP, group_choices
+from llama_c4.config.custom_model import COUNTED_KEYS, with_parameter_counts
+from llama_c4.config.dotted_keys import get_dotted, set_dotted
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.schema import RunConfig
+from llama_c4.config.validation.validate import Tree, TreeValidator
+from llama_c4.config.workers import derive_micro_batch_size
+
+FIT_MICRO_BATCH = "runtime.fit_micro_batch"
+
+
+@dataclass
+class Draft(ABC):
+    """A merged config that is not yet complete or validated.
+
+    Attributes:
+        config: The unresolved config, which `finish` changes in place.
+        origins: The places that have set its values.
+        applied: Dotted key → unparsed value of the overrides, for messages.
+        errors: The error messages so far. All are reported together.
+        invalid_keys: The keys that these errors concern, which validation does not report again.
+    """
+
+    config: DictConfig
+    origins: list[ValueOrigin]
+    applied: Mapping[str, str] = field(default_factory=dict)
+    errors: list[str] = field(default_factory=list)
+    invalid_keys: set[str] = field(default_factory=set)
+
+    def resolving(self) -> AbstractContextManager[None]:
+        """Return the context in which the config's interpolations can be resolved."""
+        return nullcontext()
+
+    def resolve_run(self) -> Tree:
+        """Resolve only the `run` section."""
+        return resolve_settings(self.config.run, prefix="run.")[0]
+
+    @abstractmethod
+    def resolve(self) -> tuple[Tree, dict[str, str]]:
+        """Return the tree, and dotted key → reason for each setting without a value."""
+
+    @abstractmethod
+    def with_corpus(self, corpus: str) -> Draft:
+        """Start again with the choice `data=corpus`."""
+
+    @abstractmethod
+    def get_choices(self, tree: Tree) -> Mapping[str, str]:
+        """Return config group → selected file, at least for `control` and `dynamics`."""
+
+    @abstractmethod
+    def get_fallback(self, tree: Tree) -> Tree:
+        """Return the settings that stand in for invalid values during validation."""
+
+    def warn_of_replaced_values(self) -> None:  # noqa: B027 - only a draft with uncertain origins has to warn
+        """Log the replaced values that the user may have meant to keep."""
+
+
+@dataclass(frozen=True)
+class Inherited:
+    """The settings that a config has taken from its source.
+
+    Attributes:
+        keys: The settings that neither the token cache nor a preset may replace.
+        sections: Group → the source's section, for groups whose variant may differ from the selected file's.
+        check: Raises ConfigError if the validated config does not fit the source.
+    """
+
+    keys: Collection[str] = ()
+    sections: Mapping[str, Any] = field(default_factory=dict)
+    check: Callable[[RunConfig], None] = lambda config: None
+
+
+Inherit = Callable[[Draft, Literal["init", "branch"], str], Inherited]
+"""Copies the digest and the settings of the named source into a draft. Reading a source is the job of `run`."""
+
+
+def finish(draft: Draft, inherit: Inherit | None, *, follows_cache: bool = True) -> RunConfig:
+    """Fill in the settings that the user has not chosen, and validate the result.
+
+    Args:
+        draft: The merged config.
+        inherit: The step that reads a source. With None, no source is read and no custom model is constructed to count
+            its parameters, so the draft may come from someone else.
+        follows_cache: Whether the token cache and the tokenizer provide defaults.
+
+    Raises:
+        ConfigError: The config is invalid. The message lists every error.
+    """
+    config, origins, applied, inherited = draft.config, draft.origins, draft.applied, Inherited()
+    with draft.resolving():
+        try:
+            if inherit is not None and (source := _find_unread_source(config)):
+                inherited = inherit(draft, *source)
+                origins.append(ValueOrigin(SetBy.SOURCE, inherited.keys))
+            if follows_cache:
+                tokenizer = read_unresolved(config.data, "tokenizer")
+                apply_tokenizer_defaults(config, list_kept_from_tokenizer(origins, tokenizer))
+        except ConfigError as error:
+            raise ConfigError(*draft.errors, *error.messages) from error
+        tree, unresolved = draft.resolve()
+    expand_home(tree)
+    if follows_cache and (corpus := _apply_cache_defaults(tree, unresolved, list_kept_from_cache(origins))):
+        return finish(draft.with_corpus(corpus), inherit)
+    errors = draft.errors + _apply_presets(config, tree, list_kept_from_presets(origins), draft.get_choices(tree))
+
+    errors += [f"{key}={applied[key]}: this is counted, not set. Remove it." for key in COUNTED_KEYS if key in applied]
+    for key, reason in unresolved.items():
+        if key.replace(".class_path", "._target_") not in unresolved.keys() - {key}:  # class_path interpolates _target_
+            setting = f"{key}={applied[key]}" if key in applied else key
+            errors.append(f"{setting} has no value: {reason}")
+    fallback, invalid_keys = {**draft.get_fallback(tree), **inherited.sections}, {*draft.invalid_keys, *unresolved}
+    run = TreeValidator(tree, applied, fallback, is_saved=False, errors=errors, invalid_keys=invalid_keys).validate()
+    if inherit is not None:
+        run = with_parameter_counts(run)
+    inherited.check(run)
+    draft.warn_of_replaced_values()
+    return run
+
+
+def _find_unread_source(config: DictConfig) -> tuple[Literal["init", "branch"], str] | None:
+    """Return the kind and name of the config's source. A config that has the source's digest is already complete."""
+    training = resolve_settings(config.training, ("init_from", "branch_from", "source_digest"), "training.")[0]
+    names = {kind: name for kind in ("init", "branch") if (name := training.get(f"{kind}_from")) is not None}
+    if len(names) != 1 or training.get("source_digest") is not None:
+        return None
+    ((kind, name),) = names.items()
+    if not isinstance(name, str) or not name:  # validation reports it
+        return None
+    name = os.path.expanduser(name)  # noqa: PTH111 - Path raises for an unknown user
+    return "init" if kind == "init" else "branch", name
+
+
+def _apply_cache_defaults(tree: Tree, unresolved: dict[str, str], explicit: Collection[str]) -> str | None:
+    """Fill in settings from the token cache's manifest, in place.
+
+    Args:
+        tree: The resolved settings.
+        unresolved: Dotted key → reason, for settings without a value. Keys that the cache fills in are removed.
+        explicit: Keys and groups that the user has set, which keep their values.
+
+    Returns:
+        The `data` choice with which the caller must compose again, if the cache holds a different corpus and the user
+        did not select `data`. Otherwise None.
+    """
+    defaults = read_cache_defaults(tree, explicit)
+    corpus = defaults.pop("data.name", None)
+    if corpus != get_dotted(tree, "data.name") and corpus in group_choices()["data"]:
+        if "data" not in explicit:
+            return corpus
+        defaults = {SHARD_TOKENS: defaults[SHARD_TOKENS]}  # opening the cache reports the mismatch
+    for key, value in defaults.items():
+        set_dotted(tree, key, value)
+        unresolved.pop(key, None)
+    return None
+
+
+def _apply_presets(config: DictConfig, tree: Tree, explicit: Collection[str], choices: Mapping[str, str]) -> list[str]:
+    """Derive the settings that YAML cannot express, in place, and return any errors.
+
+    Args:
+        config: The unresolved config.
+        tree: Its resolved settings.
+        explicit: The overridden keys and groups.
+        choices: Config group → selected file.
+    """
+    errors = []
+    if get_dotted(tree, "optim.name") == "normuon":  # users' files written for older versions lack this key
+        tree["optim"].setdefault("decay_version", 2)
+    if config.get(CONTROL_GROUP):  # control=NAME derives a baseline from a full-batch run
+        errors = apply_control(choices[CONTROL_GROUP], resolve_settings(config[CONTROL_GROUP])[0], tree, explicit)
+        if OmegaConf.select(config, "preset.metrics_only_controls"):
+            drop_archive(tree, explicit, dynamics=choices["dynamics"])
+    derive_micro_batch_size(tree, explicit)
+    is_default_micro_batch_size = OmegaConf.is_interpolation(config.training, "micro_batch_size")
+    if not is_default_micro_batch_size and FIT_MICRO_BATCH not in explicit:
+        set_dotted(tree, FIT_MICRO_BATCH, False)
+    return errors

@@ -1,0 +1,99 @@
+"""Read the axes of a sweep (the keys with several values), and expand them to the overrides of each job."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import os
+from collections.abc import Sequence
+from fractions import Fraction
+from itertools import product
+
+from hydra.core.global_hydra import GlobalHydra
+from hydra.core.override_parser.types import RangeSweep
+from hydra.errors import HydraException
+from omegaconf import OmegaConf
+from omegaconf.errors import OmegaConfBaseException
+
+from llama_c4.config.composition.hydra_compose import Composition, compose_command
+from llama_c4.config.composition.hydra_files import initialize_hydra
+from llama_c4.config.conf_files import split_config_dirs
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.overrides.aliases import resolve_alias
+from llama_c4.config.overrides.parser import SWEEP_PARAMS, Override, read_overrides
+
+MAX_JOBS_ENV_VAR = "LLAMA_C4_MAX_JOBS"
+DEFAULT_MAX_JOBS = 10_000
+
+
+def prepend_sweep_axes(overrides: Sequence[str]) -> list[str]:
+    """Prepend the axes in `hydra.sweeper.params` to a command's overrides. Raise ConfigError for an invalid file."""
+    return [*(f"{key}={value}" for key, value in read_sweep_axes(compose_command(overrides)).items()), *overrides]
+
+
+def read_sweep_axes(composition: Composition) -> dict[str, str]:
+    """Return key → values, in Hydra's grammar, for the entries of `hydra.sweeper.params` that are not overridden."""
+    request = composition.request
+    overridden = {*request.values, *request.keys_to_unset, *request.choices}
+    try:
+        params = OmegaConf.select(composition.config, SWEEP_PARAMS) or {}
+        axes = {str(key): str(value) for key, value in params.items()}
+    except (OmegaConfBaseException, AttributeError) as error:
+        reason = str(error).splitlines()[0]
+        raise ConfigError(f"{SWEEP_PARAMS}: expected entries such as `optim.lr: 1e-3,2e-3` ({reason})") from error
+    return {key: value for key, value in axes.items() if resolve_alias(key.lstrip("+")) not in overridden}
+
+
+def expand_sweep(overrides: Sequence[str]) -> list[list[str]]:
+    """List each job's overrides: the product of all axes, with the last varying fastest, as in Hydra's basic sweeper.
+
+    Raises:
+        ConfigError: An override is invalid or continuous, or the sweep has too many jobs.
+    """
+    request = read_overrides(overrides)
+    errors, axes = list(request.errors), []
+    with initialize_hydra(request.folders):
+        for override in request.task:
+            try:
+                axes.append(_expand_axis(override))
+            except ConfigError as error:
+                errors += error.messages
+    if errors:
+        raise ConfigError(*errors)
+    swept = [f"{axis[0].lstrip('+').partition('=')[0]} ({len(axis):,} values)" for axis in axes if len(axis) > 1]
+    check_sweep_size(math.prod(map(len, axes)), " x ".join(swept))
+    return [[*split_config_dirs(overrides)[0], *job, *(o.text for o in request.hydra)] for job in product(*axes)]
+
+
+def _expand_axis(override: Override) -> list[str]:
+    if override.prefix == "~":
+        return [override.for_hydra]
+    parsed = dataclasses.replace(override.parse(), config_loader=GlobalHydra.instance().config_loader())  # for glob()
+    key = parsed.get_key_element()
+    if not parsed.is_sweep_override():
+        return [f"{key}={parsed.get_value_element_as_str()}"]
+    fix = f"list the values: {override.key}=A,B"
+    if not parsed.is_discrete_sweep():
+        raise ConfigError(f"{override.text}: a grid needs discrete values; add hydra/sweeper=optuna, or {fix}")
+    try:
+        if isinstance(sweep := parsed.value(), RangeSweep) and sweep.step:  # may be too long to list
+            start, stop, step = (Fraction(str(number)) for number in (sweep.start, sweep.stop, sweep.step))
+            check_sweep_size(math.ceil((stop - start) / step), override.text)
+        axis = [f"{key}={value}" for value in parsed.sweep_string_iterator()]
+    except (HydraException, ValueError, TypeError) as error:
+        raise ConfigError(f"{override.text}: cannot be expanded ({error}); {fix}") from error
+    if not axis:
+        raise ConfigError(f"{override.text}: has no values; {fix}")
+    return axis
+
+
+def check_sweep_size(num_jobs: int, source: str) -> None:
+    """Raise ConfigError if `source`, such as a sweep's axes, expands to more jobs than the limit."""
+    limit = os.environ.get(MAX_JOBS_ENV_VAR) or str(DEFAULT_MAX_JOBS)
+    if not limit.isdecimal() or int(limit) < 1:
+        raise ConfigError(f"{MAX_JOBS_ENV_VAR}={limit}: expected a positive integer (default: {DEFAULT_MAX_JOBS}).")
+    if num_jobs > int(limit):
+        raise ConfigError(
+            f"{source}: {num_jobs:,} jobs exceed the limit of {int(limit):,}. Use fewer values, or set the environment "
+            f"variable {MAX_JOBS_ENV_VAR}={num_jobs}."
+        )

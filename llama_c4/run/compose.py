@@ -1,0 +1,65 @@
+"""Compose the config of a run, including the settings that it inherits from its source."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from collections.abc import Sequence
+from typing import Literal
+
+from llama_c4.config.composition.command import CommandDraft
+from llama_c4.config.composition.draft import Draft, Inherited, finish
+from llama_c4.config.dotted_keys import flatten_keys, get_dotted
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.formatting import to_hydra_value
+from llama_c4.config.overrides.parser import read_overrides
+from llama_c4.config.schema import RunConfig
+
+
+def compose_config(
+    overrides: Sequence[str], *, follows_cache: bool = True, job_num: int | None = None, runs_user_code: bool = True
+) -> RunConfig:
+    """Compose and validate the configuration of one run.
+
+    Args:
+        overrides: Group choices (`model=50m`) and values (`optim.lr=1e-3`).
+        follows_cache: If the user sets `data.cache_dir` or `data.tokenizer`, take the default settings from that
+            token cache or tokenizer.
+        job_num: `hydra.job.num` for a job of a sweep; None for a single run.
+        runs_user_code: Construct a custom model to count its parameters, and read the source of `training.init_from` or
+            `training.branch_from`. Must be false for overrides that were read from a run folder, which may come from
+            someone else.
+
+    Raises:
+        ConfigError: An override, a config file or a resulting setting is invalid. The message lists every error.
+    """
+    draft = CommandDraft(overrides, job_num)
+    return finish(draft, inherit_from_source if runs_user_code else None, follows_cache=follows_cache)
+
+
+def inherit_from_source(draft: Draft, kind: Literal["init", "branch"], name: str) -> Inherited:
+    """Copy a source's settings into a draft. Only a run that has a source waits for the import of torch."""
+    from llama_c4.run.hydra.source_settings import inherit_settings
+
+    return inherit_settings(draft, kind, name)
+
+
+def list_cache_overrides(overrides: Sequence[str]) -> list[str]:
+    """Return the settings that come from the token cache in the form of overrides, so that Hydra can display them.
+
+    Raises:
+        ConfigError: The configuration is invalid.
+    """
+    tree = dataclasses.asdict(compose_config(overrides))
+    with contextlib.suppress(ConfigError):  # without the cache a setting may be missing
+        if tree == dataclasses.asdict(compose_config(overrides, follows_cache=False)):
+            return []
+    request = read_overrides(overrides)
+    settings = {**flatten_keys(tree["data"], "data."), "model.vocab_size": get_dotted(tree, "model.vocab_size")}
+    if tree["data"].get("longest_document") or tree["data"].get("padded_rows"):  # rows fix the context length
+        settings["model.context_length"] = get_dotted(tree, "model.context_length")
+    choice = [] if "data" in request.choices else [f"data={settings['data.name']}"]
+    return [
+        *choice,
+        *(f"++{key}={to_hydra_value(value)}" for key, value in settings.items() if key not in request.values),
+    ]
