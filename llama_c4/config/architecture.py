@@ -7,9 +7,6 @@ from collections.abc import Iterator
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import LlamaConfig, ModelConfig
 
-INIT_FIELDS = ("init_std", "scale_residual_init", "embedding_init_std", "head_init_std")
-"""The settings of a Llama that affect only its initial weights."""
-
 
 def get_head_size(model: LlamaConfig) -> int:
     """Return the size of an attention head: `head_dim`, or by default hidden_size / num_heads."""

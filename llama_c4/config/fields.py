@@ -18,7 +18,7 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 from pydantic.fields import FieldInfo
 
-from llama_c4.config.schema import CallbackConfig, CustomClass, ParamGroupConfig, RunConfig
+from llama_c4.config.schema import CallbackConfig, CustomClass, ParamGroupConfig, RunConfig, Tag
 
 CUSTOM_GROUPS = ("model", "optim", "lr_schedule", "data")
 """The config groups whose `custom` variant names a class or function with `_target_`."""
@@ -63,6 +63,7 @@ class Leaf:
         legacy_default: The value that reproduces the behavior of versions without this setting; `...` if the setting
             has always existed.
         selects: For a data setting, `corpus`, `order` (of the training tokens) or `nothing`.
+        tags: The field's own tags, without those of its section.
     """
 
     key: str
@@ -73,6 +74,7 @@ class Leaf:
     owner: type
     legacy_default: Any
     selects: str
+    tags: Collection[Tag]
 
     @property
     def doc(self) -> str:
@@ -193,6 +195,23 @@ def get_legacy_defaults() -> dict[str, Any]:
     return {field.key: field.legacy_default for field in fields if field.legacy_default is not ...}
 
 
+@cache
+def list_tagged(tag: Tag) -> tuple[str, ...]:
+    """List the dotted keys of the settings and sections that declare a tag, in any variant."""
+    fields = (_build_leaf(*field) for field in _walk(RunConfig, ""))
+    return tuple(dict.fromkeys(field.key for field in fields if tag in field.tags))
+
+
+def has_tag(key: str, *tags: Tag) -> bool:
+    """Check whether a dotted key, or a section that contains it, has any of the tags."""
+    return any(f"{key}.".startswith(_list_tagged_prefixes(tag)) for tag in tags)
+
+
+@cache
+def _list_tagged_prefixes(tag: Tag) -> tuple[str, ...]:
+    return tuple(f"{key}." for key in list_tagged(tag))
+
+
 def list_leaves(cls: Any, prefix: str) -> list[Leaf]:
     """List all settings of a dataclass, with `prefix` before their keys. A key appears once per variant that has it."""
     return [_build_leaf(*field) for field in _walk(cls, prefix) if not get_variants(field[-1])]
@@ -254,12 +273,22 @@ def _walk(
 
 
 def _build_leaf(key: str, variants: tuple[str, ...], cls: Any, info: FieldInfo) -> Leaf:
-    schema_extra = info.json_schema_extra if isinstance(info.json_schema_extra, dict) else {}
+    schema_extra: Any = info.json_schema_extra if isinstance(info.json_schema_extra, dict) else {}
     member_types = tuple(
         get_args(t)[0] if get_origin(t) is Annotated else t for t in get_union_members(info.annotation)
     )
     kind, selects = str(schema_extra.get("kind", "")), str(schema_extra.get("selects", "corpus"))
-    return Leaf(key, variants, kind, info, member_types, cls, schema_extra.get("before", ...), selects)
+    return Leaf(
+        key,
+        variants,
+        kind,
+        info,
+        member_types,
+        cls,
+        schema_extra.get("before", ...),
+        selects,
+        schema_extra.get("tags", ()),
+    )
 
 
 def _describe_type(annotation: Any, bounds: Iterable[Any] = ()) -> str:

@@ -9,22 +9,16 @@ from __future__ import annotations
 import dataclasses
 import json
 from collections.abc import Sequence
+from functools import cache
 
 from llama_c4.config.dotted_keys import apply_settings, flatten_keys
+from llama_c4.config.fields import has_tag, leaves
 from llama_c4.config.param_groups import list_optimizer_classes
 from llama_c4.config.schema import PackedConfig, RunConfig
 from llama_c4.config.validation.custom_rules import list_single_model_parts
 from llama_c4.config.validation.rules import list_measured_dynamics
 from llama_c4.config.workers import num_workers, require_scalar
 from llama_c4.config.world import world_size
-
-PER_RUN_OPTIM_KEYS = ("lr", "beta1", "beta2", "momentum", "eps", "weight_decay", "grad_clip")
-"""The `optim` settings that may differ between the runs of a pack, if the optimizer has them."""
-_PER_RUN_KEYS = ("runtime.seed", "runtime.data_seed", *(f"optim.{key}" for key in PER_RUN_OPTIM_KEYS))
-_PER_RUN_PREFIXES = ("lr_schedule.", "run.", "logging.")
-"""These sections and `_PER_RUN_KEYS` may differ within a pack: they affect only one run's updates or logging."""
-_SHARED_KEYS = ("logging.progress",)
-"""Exceptions to `_PER_RUN_PREFIXES`: the runs of a pack share one console."""
 
 
 def compute_pack_key(config: RunConfig) -> str | None:
@@ -43,11 +37,8 @@ def compute_pack_key(config: RunConfig) -> str | None:
     if is_parallel or is_unpackable or list_single_model_parts(config) or list_measured_dynamics(config.dynamics):
         return None
     settings = flatten_keys(dataclasses.asdict(config))
-    shared = {
-        key: value
-        for key, value in settings.items()
-        if key in _SHARED_KEYS or not (key in _PER_RUN_KEYS or key.startswith(_PER_RUN_PREFIXES))
-    }
+    per_worker = _list_per_worker_keys()
+    shared = {key: value for key, value in settings.items() if key not in per_worker and not has_tag(key, "per_run")}
     return json.dumps(shared, sort_keys=True)
 
 
@@ -59,10 +50,9 @@ def build_pack_config(configs: Sequence[RunConfig]) -> RunConfig:
     """
     if compute_pack_key(configs[0]) is None or len({compute_pack_key(config) for config in configs}) != 1:
         raise ValueError("the runs cannot be packed: they differ in settings that a pack must share")
+    names = [name for name in vars(configs[0].optim) if f"optim.{name}" in _list_per_worker_keys()]
     per_worker = {
-        f"optim.{key}": tuple(require_scalar(getattr(config.optim, key)) for config in configs)
-        for key in PER_RUN_OPTIM_KEYS
-        if hasattr(configs[0].optim, key)
+        f"optim.{name}": tuple(require_scalar(getattr(config.optim, name)) for config in configs) for name in names
     }
     topology = PackedConfig(
         name="identity",  # the identity mixing matrix: no averaging
@@ -76,3 +66,10 @@ def build_pack_config(configs: Sequence[RunConfig]) -> RunConfig:
     seeds = tuple(require_scalar(config.runtime.seed) for config in configs)
     settings = {**per_worker, "runtime.seed": seeds, "runtime.data_seed": None, "topology": topology}
     return apply_settings(configs[0], settings)
+
+
+@cache
+def _list_per_worker_keys() -> frozenset[str]:
+    """List the `optim` settings that take one value per worker, and may therefore differ within a pack."""
+    keys = (key for key, variants in leaves().items() if any(leaf.is_per_worker for leaf in variants))
+    return frozenset(key for key in keys if key.startswith("optim."))

@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Annotated, Any, ClassVar, Literal, TypeVar, cast, dataclass_transform
 
 from pydantic import AfterValidator, ConfigDict, Field
@@ -34,6 +34,19 @@ from pydantic.dataclasses import dataclass
 
 STRICT_VALIDATION = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False, defer_build=True)
 Selects = Literal["corpus", "order", "nothing"]
+Tag = Literal[
+    "path",  # a leading ~ means the home directory
+    "loader",  # affects only how a token cache is read, so it applies to any corpus
+    "same_tokens",  # normally does not affect which tokens a run reads
+    "initial_weights",  # affects only the initial weights of a model
+    "same_tensors",  # another model setting that changes no tensor, so it may differ from a source's
+    "not_inherited",  # describes a run's machine, start, files or uploads, so a branch does not take it from its parent
+    "same_on_ranks",  # must be equal on all ranks, although it is not in the recipe
+    "per_run",  # may differ between the runs of a pack, like every optim setting that takes one value per worker
+    "evaluation_data",  # selects the evaluation data: runs that differ in it have incomparable losses
+    "final_evaluation",  # affects only the evaluation after the last update
+]
+"""A property of a setting, or of all settings of a section. `fields.has_tag` queries it."""
 T = TypeVar("T")
 
 
@@ -52,6 +65,7 @@ def recipe(**options: Any) -> Any:
             While the setting has this value it is not part of the recipe, so existing runs keep their identities.
             A data setting is taken to select the corpus, so that runs that differ in it have incomparable losses,
             unless it declares `selects="order"` (which training tokens are read, and when) or `selects="nothing"`.
+            `tags` is a set of further properties; see `Tag`.
     """
     return _field("recipe", **options)
 
@@ -66,9 +80,16 @@ def observation(**options: Any) -> Any:
     return _field("observation", **options)
 
 
-def _field(kind: str, *, before: Any = ..., selects: Selects = "corpus", **bounds: Any) -> Any:
-    extra: dict[str, Any] = {"kind": kind, "selects": selects} | ({} if before is ... else {"before": before})
-    return Field(json_schema_extra=extra, **bounds)
+def section(*, tags: Collection[Tag]) -> Any:
+    """Declare a section whose settings all have these tags."""
+    return _field("", tags=tags)
+
+
+def _field(
+    kind: str, *, before: Any = ..., selects: Selects = "corpus", tags: Collection[Tag] = (), **bounds: Any
+) -> Any:
+    extra: dict[str, Any] = {"kind": kind, "selects": selects, "tags": sorted(tags)}
+    return Field(json_schema_extra=extra if before is ... else extra | {"before": before}, **bounds)
 
 
 PositiveInt = Annotated[int, Field(gt=0)]
@@ -132,7 +153,7 @@ class LlamaConfig:
     """Model architecture. Select it with model=CHOICE."""
     vocab_size: int = recipe(gt=1, le=MAX_VOCAB_SIZE)
     """Vocabulary size (V): the rows of the embedding. It may exceed the size of the tokenizer."""
-    context_length: int = recipe(gt=0)
+    context_length: int = recipe(gt=0, tags={"same_tensors"})
     """Sequence length (T): the number of prediction targets per sequence."""
     num_layers: int = recipe(gt=0)
     """Number of transformer layers (L)."""
@@ -143,19 +164,19 @@ class LlamaConfig:
     """
     intermediate_size: int = recipe(gt=0)
     """Hidden width of the SwiGLU MLP (F)."""
-    rope_theta: float = recipe(gt=0)
+    rope_theta: float = recipe(gt=0, tags={"same_tensors"})
     """Base frequency of the rotary position embedding (RoPE)."""
-    norm_eps: float = recipe(gt=0)
+    norm_eps: float = recipe(gt=0, tags={"same_tensors"})
     """Epsilon added to the mean square in RMSNorm."""
-    init_std: float = recipe(gt=0)
+    init_std: float = recipe(gt=0, tags={"initial_weights"})
     """Standard deviation of the initial weights; see also scale_residual_init."""
-    document_end: int | None = recipe(ge=0, before=None)
+    document_end: int | None = recipe(ge=0, before=None, tags={"same_tensors"})
     """Document masking: id of the token that ends a document (the cache's EOS token). Attention does not cross this
     token. null allows attention across documents."""
-    segment_cap: int | None = recipe(gt=0, before=None)
+    segment_cap: int | None = recipe(gt=0, before=None, tags={"same_tensors"})
     """Maximum length of an attention segment, in tokens. The attention mask splits longer documents; the data is
     unchanged. null sets no limit."""
-    window_blocks: tuple[PositiveInt, ...] | None = recipe(min_length=1, before=None)
+    window_blocks: tuple[PositiveInt, ...] | None = recipe(min_length=1, before=None, tags={"same_tensors"})
     """Sliding-window attention: the window of each layer, in units of 128 tokens. The list repeats if there are more
     layers than entries. null uses full causal attention."""
     num_kv_heads: int | None = recipe(gt=0, before=None, default=None)
@@ -166,13 +187,13 @@ class LlamaConfig:
     """Use the embedding matrix as the output head. false adds a separate matrix, lm_head."""
     qk_norm: bool = recipe(before=False, default=False)
     """QK-norm: apply RMSNorm to each query and key head before RoPE, as in Qwen3."""
-    rope_scaling: RopeScalingConfig | None = recipe(before=None, default=None)
+    rope_scaling: RopeScalingConfig | None = recipe(before=None, default=None, tags={"same_tensors"})
     """RoPE scaling. null uses the frequencies of rope_theta unchanged."""
-    scale_residual_init: bool = recipe(before=True, default=True)
+    scale_residual_init: bool = recipe(before=True, default=True, tags={"initial_weights"})
     """Initialize the residual projections with init_std / sqrt(2 num_layers). false uses init_std for all matrices."""
-    embedding_init_std: float | None = recipe(gt=0, before=None, default=None)
+    embedding_init_std: float | None = recipe(gt=0, before=None, default=None, tags={"initial_weights"})
     """Standard deviation of the initial embedding. null uses init_std."""
-    head_init_std: float | None = recipe(ge=0, before=None, default=None)
+    head_init_std: float | None = recipe(ge=0, before=None, default=None, tags={"initial_weights"})
     """Standard deviation of the initial output head, which needs tie_embeddings=false. 0 starts with uniform
     predictions. null uses init_std."""
 
@@ -222,7 +243,7 @@ class SpeedrunConfig:
     """Model architecture. Select it with model=CHOICE."""
     vocab_size: int = recipe(gt=1, le=MAX_VOCAB_SIZE)
     """Vocabulary size (V): the rows of the embedding. It may exceed the size of the tokenizer."""
-    context_length: int = recipe(gt=0)
+    context_length: int = recipe(gt=0, tags={"same_tensors"})
     """Sequence length (T): the number of prediction targets per training sequence of packed documents. segment_cap
     applies only to sequences up to this length."""
     num_layers: Literal[11] = recipe()
@@ -235,11 +256,11 @@ class SpeedrunConfig:
     """Hidden width of the MLPs (F)."""
     gate_size: int = recipe(gt=0)
     """Hidden width of the small networks that compute gates and mixing coefficients."""
-    short_window: WindowConfig
-    long_window: WindowConfig
-    document_begin: int = recipe(ge=0)
+    short_window: WindowConfig = section(tags={"same_tensors"})
+    long_window: WindowConfig = section(tags={"same_tensors"})
+    document_begin: int = recipe(ge=0, tags={"same_tensors"})
     """Document masking: id of the token that begins a document. Attention does not cross this token."""
-    segment_cap: int | None = recipe(gt=0)
+    segment_cap: int | None = recipe(gt=0, tags={"same_tensors"})
     """Maximum length of an attention segment, in tokens. Ignored for sequences longer than context_length. null sets no
     limit.
     """
@@ -260,11 +281,11 @@ class CustomModelConfig(CustomClass):
     """Model architecture. Select it with model=CHOICE."""
     vocab_size: int = recipe(gt=1, le=MAX_VOCAB_SIZE)
     """Vocabulary size (V): the number of logits. It may exceed the size of the tokenizer."""
-    context_length: int = recipe(gt=0)
+    context_length: int = recipe(gt=0, tags={"same_tensors"})
     """Sequence length (T): the number of prediction targets per sequence."""
-    num_parameters: int | None = observation(gt=0, default=None)
+    num_parameters: int | None = observation(gt=0, default=None, tags={"not_inherited"})
     """Number of unique parameters. It is counted when the config is composed, and cannot be set."""
-    num_embedding_parameters: int | None = observation(ge=0, default=None)
+    num_embedding_parameters: int | None = observation(ge=0, default=None, tags={"not_inherited"})
     """Number of parameters in nn.Embedding modules. It is counted when the config is composed, and cannot be set."""
 
     document_begin = document_end = document_token = segment_cap = max_sequence_length = None
@@ -678,27 +699,27 @@ LrScheduleConfig = Annotated[BuiltInScheduleConfig | CustomScheduleConfig, Field
 class _DataBase:
     """Settings shared by all data sources: the location of the token cache and the order in which it is read."""
 
-    cache_dir: str = machine(min_length=1, selects="nothing")
+    cache_dir: str = machine(min_length=1, selects="nothing", tags={"path"})
     """Directory of the token cache, relative to the working directory."""
-    loader: Literal["v1", "v2"] = recipe(selects="order")
+    loader: Literal["v1", "v2"] = recipe(selects="order", tags={"loader"})
     """Data loader, which determines the order of the blocks (training sequences). v2 shuffles within groups of shards.
     v1 shuffles ranges across the whole token budget.
     """
-    shuffle_group_size: int | None = recipe(gt=0, selects="order")
+    shuffle_group_size: int | None = recipe(gt=0, selects="order", tags={"loader"})
     """Loader v2: number of consecutive shards whose blocks are shuffled together. null with v1."""
-    buffer_size_mib: int | None = recipe(gt=0, selects="order")
+    buffer_size_mib: int | None = recipe(gt=0, selects="order", tags={"loader"})
     """Loader v1: size of a shuffled range, in MiB at two bytes per token. null with v2."""
-    prefetch: bool = machine(selects="nothing")
+    prefetch: bool = machine(selects="nothing", tags={"loader"})
     """Loader v2: prefetch the next group of shards in a background thread."""
-    fixed_tokens: int | None = recipe(gt=0, before=None, selects="order")
+    fixed_tokens: int | None = recipe(gt=0, before=None, selects="order", tags={"loader"})
     """Size of the fixed set, in targets: training repeats only the first fixed_tokens targets of the cache. null reads
     the whole cache, up to data.passes times.
     """
-    passes: int = recipe(gt=0, before=1, selects="order")
+    passes: int = recipe(gt=0, before=1, selects="order", tags={"loader"})
     """Maximum number of passes over the cache's training data, each in a different order. Passes are unrelated to
     virtual epochs.
     """
-    shuffle_blocks: bool = recipe(before=True, selects="order")
+    shuffle_blocks: bool = recipe(before=True, selects="order", tags={"loader"})
     """Shuffle the blocks (training sequences) within each shard group, range or pass. false reads them in cache order.
     """
     shard_tokens: int = recipe(gt=1, selects="order")
@@ -750,7 +771,7 @@ class _DataBase:
 class _TextData(_DataBase):
     """Settings shared by text sources: the tokenizer, document shuffling and the amount of data to prepare."""
 
-    tokenizer: str = recipe(min_length=1)
+    tokenizer: str = recipe(min_length=1, tags={"path"})
     """Tokenizer: `train` (train a byte-level BPE on the corpus), a Hugging Face Hub name, a tokenizer.json or its
     folder, or a run folder. It determines the defaults of tokenizer_revision, eos_token and model.vocab_size.
     """
@@ -799,7 +820,7 @@ class C4Config(_TextData):
 
     name: Literal["c4"] = recipe()
     """Data source. Select it with data=CHOICE."""
-    dataset: str = recipe(min_length=1)
+    dataset: str = recipe(min_length=1, tags={"path"})
     """Name of the dataset on the Hugging Face Hub."""
     dataset_config: str = recipe(min_length=1)
     """Configuration (subset) of the dataset."""
@@ -813,7 +834,7 @@ class HubConfig(_TextData):
 
     name: Literal["hub"] = recipe()
     """Data source. Select it with data=CHOICE."""
-    dataset: str = recipe(min_length=1)
+    dataset: str = recipe(min_length=1, tags={"path"})
     """Name of the dataset on the Hub, such as `roneneldan/TinyStories`, or the directory of a local copy."""
     dataset_config: str | None = recipe(min_length=1)
     """Configuration (subset) of the dataset. null if it has only one."""
@@ -838,9 +859,9 @@ class C4FilesConfig(_TextData):
 
     name: Literal["c4_files"] = recipe()
     """Data source. Select it with data=CHOICE."""
-    files: str | None = machine(min_length=1)
+    files: str | None = machine(min_length=1, tags={"path"})
     """Directory that contains c4-train.*.json.gz and c4-validation.*.json.gz, or a glob of training files."""
-    validation_files: str | None = machine(min_length=1)
+    validation_files: str | None = machine(min_length=1, tags={"path"})
     """Glob of validation files. null uses the c4-validation.* files next to the training files."""
 
     def find_errors(self, vocab_size: int) -> Iterator[str]:
@@ -857,10 +878,10 @@ class FilesConfig(_TextData):
 
     name: Literal["files"] = recipe()
     """Data source. Select it with data=CHOICE."""
-    files: str | None = machine(min_length=1)
+    files: str | None = machine(min_length=1, tags={"path"})
     """Training text: a directory (searched recursively), a file or a glob. null prepares only validation_files, for
     evaluation."""
-    validation_files: str | None = machine(min_length=1)
+    validation_files: str | None = machine(min_length=1, tags={"path"})
     """Validation text. null uses the files named as validation data, or else holds out some of the documents."""
     holdout_every: int = recipe(gt=1)
     """Hold out the first of every N documents for validation, if there are no validation files."""
@@ -940,9 +961,9 @@ class TokenFilesConfig(_DataBase):
 
     name: Literal["fineweb10b"] = recipe()
     """Data source. Select it with data=CHOICE."""
-    files: str | None = machine(min_length=1)
+    files: str | None = machine(min_length=1, tags={"path"})
     """Directory, file or glob of .bin token files, or a directory that contains train_tokens.npy."""
-    validation_files: str | None = machine(min_length=1)
+    validation_files: str | None = machine(min_length=1, tags={"path"})
     """Directory, file or glob of validation token files. null uses the files named as validation data."""
     raw_tokens: bool = recipe(before=False)
     """Read files without a header as uint16 tokens. nanoGPT's train.bin and val.bin do not need this."""
@@ -1073,7 +1094,7 @@ class PackedConfig:
     """Adaptive consensus: weaken mixing toward the end of training. null mixes fully in every update."""
     matching_seed: Seed | None = recipe()
     """Seed of the worker pairs that random_matching draws in each update. null for other topologies."""
-    matrix_file: str | None = recipe(min_length=1)
+    matrix_file: str | None = recipe(min_length=1, tags={"path"})
     """JSON file with the [N, N] mixing matrix, or a list of matrices to cycle through, for topology.name=matrix. null
     for other topologies.
     """
@@ -1199,56 +1220,56 @@ class TrainingConfig:
     """Where virtual epochs end. exact shortens the last update of each epoch. whole_updates rounds to full updates."""
     batch_tokens: int = recipe(gt=0)
     """Global batch size (B): targets per update, summed over all workers and ranks."""
-    micro_batch_size: int = machine(gt=0)
+    micro_batch_size: int = machine(gt=0, tags={"same_on_ranks"})
     """Sequences per forward and backward pass. Gradient accumulation makes up the rest of batch_tokens."""
-    checkpoint_policy: Literal["final", "interval", "explicit", "none"] = observation()
+    checkpoint_policy: Literal["final", "interval", "explicit", "none"] = observation(tags={"not_inherited"})
     """Checkpoints to keep. final keeps the final checkpoint. interval and explicit also save epoch checkpoints, as set
     by checkpoint_every_epochs and checkpoint_epochs. none keeps no checkpoint of a finished run."""
-    checkpoint_every_epochs: int | None = observation(gt=0)
+    checkpoint_every_epochs: int | None = observation(gt=0, tags={"not_inherited"})
     """Epochs between epoch checkpoints, for checkpoint_policy=interval. null saves every epoch."""
-    checkpoint_epochs: tuple[PositiveInt, ...] | None = observation()
+    checkpoint_epochs: tuple[PositiveInt, ...] | None = observation(tags={"not_inherited"})
     """Epochs (counted from 1) after which to save an epoch checkpoint, for checkpoint_policy=explicit."""
-    rescue: RescueConfig
-    extend: bool = observation()
+    rescue: RescueConfig = section(tags={"same_tokens"})
+    extend: bool = observation(tags={"not_inherited"})
     """Continue an existing run to a larger token budget. Requires the constant schedule, or wsd before its decay."""
-    share_trunk: bool = observation(before=False, default=False)
+    share_trunk: bool = observation(before=False, default=False, tags={"not_inherited", "same_on_ranks"})
     """With lr_schedule=wsd, keep the last checkpoint before the decay as trunk.pt, and start from the trunk.pt of a
     shorter run of the same recipe in run.output_dir. The results are the same as from scratch."""
-    stop_after_minutes: float | None = observation(gt=0)
+    stop_after_minutes: float | None = observation(gt=0, tags={"not_inherited"})
     """Time limit in minutes, after which the run saves a recovery checkpoint and stops. null sets no limit."""
-    init_from: str | None = observation(min_length=1, before=None, default=None)
+    init_from: str | None = observation(min_length=1, before=None, default=None, tags={"not_inherited"})
     """Start at update 0 from the weights of this run, checkpoint, export, transformers folder or Hub model, which also
     provides the architecture and the tokenizer. null starts from random weights."""
-    branch_from: str | None = observation(min_length=1, before=None, default=None)
+    branch_from: str | None = observation(min_length=1, before=None, default=None, tags={"not_inherited"})
     """Start from the weights, optimizer state and data position of this checkpoint, or of this run's latest checkpoint.
     Its settings replace the defaults, and the budget includes its tokens."""
-    source_digest: str | None = recipe(pattern=r"^[0-9a-f]{64}$", before=None, default=None)
+    source_digest: str | None = recipe(pattern=r"^[0-9a-f]{64}$", before=None, default=None, tags={"not_inherited"})
     """SHA-256 of the tensors that init_from or branch_from loads, computed when the config is composed. A config that
     already has it takes no settings from the source."""
 
 
 @frozen
 class EvaluationConfig:
-    subset_blocks: int = observation(gt=0)
+    subset_blocks: int = observation(gt=0, tags={"evaluation_data"})
     """Size of the validation subset that is evaluated after every epoch, in blocks (sequences)."""
-    subset_seed: Seed = observation()
+    subset_seed: Seed = observation(tags={"evaluation_data"})
     """Seed that selects the blocks of the validation subset."""
-    sampled_train_tokens: int | None = observation(gt=0, before=None)
+    sampled_train_tokens: int | None = observation(gt=0, before=None, tags={"evaluation_data"})
     """Also measure the loss on a fixed sample of training data after every epoch. The sample is spread over this many
     targets at the start of the cache, and sample_blocks sets its size. null disables the measurement.
     """
-    sample_blocks: int | None = observation(gt=0, before=None)
+    sample_blocks: int | None = observation(gt=0, before=None, tags={"evaluation_data"})
     """Size n of the training-loss sample, in blocks (sequences). If sampled_train_tokens covers M blocks, the sample is
     block i · M / n for i = 0, …, n - 1. null uses as many blocks as the validation subset, from the midpoints of equal
     intervals.
     """
-    context_length: int | None = observation(gt=0, before=None)
+    context_length: int | None = observation(gt=0, before=None, tags={"evaluation_data"})
     """Validation sequence length in targets, for models that accept longer sequences than they are trained on. null
     uses model.context_length.
     """
     batch_size: int = observation(gt=0)
     """Sequences per forward pass during evaluation. Longer sequences need more memory."""
-    full_at_end: bool = observation()
+    full_at_end: bool = observation(tags={"final_evaluation"})
     """Evaluate the whole validation split after the last update."""
     per_worker: bool | Literal["auto"] = observation(before="auto")
     """In packed (decentralized) runs, also evaluate each worker's weights, not only their mean. auto enables this for
@@ -1258,7 +1279,7 @@ class EvaluationConfig:
     """Warn if the training and evaluation forward passes differ by more than this many nats per token on the same
     tokens. null disables the check.
     """
-    samples: int = observation(ge=0, before=0)
+    samples: int = observation(ge=0, before=0, tags={"final_evaluation"})
     """Number of short text samples to generate for the report after the last update. Ignored for data without text."""
 
 
@@ -1359,11 +1380,11 @@ DYNAMICS_NEEDS: dict[str, Needs] = {
 
 @frozen
 class RuntimeConfig:
-    seed: Seed | tuple[Seed, ...] = recipe()
+    seed: Seed | tuple[Seed, ...] = recipe(tags={"per_run"})
     """Seed of the weight initialization and the data order. With topology.streams=separate, a list with one seed per
     worker.
     """
-    data_seed: Seed | None = recipe(before=None)
+    data_seed: Seed | None = recipe(before=None, tags={"per_run"})
     """Separate seed for the data order. null uses runtime.seed."""
     precision: Literal["auto", "float32", "bfloat16", "float64"] = recipe()
     """Compute precision. bfloat16 is mixed precision: autocast with float32 parameters. auto selects bfloat16 on GPUs
@@ -1371,24 +1392,28 @@ class RuntimeConfig:
     """
     deterministic: bool = recipe()
     """Use only deterministic algorithms, with reference attention, the plain optimizer kernel and no compilation."""
-    device: Literal["auto", "cpu", "cuda"] = machine()
+    device: Literal["auto", "cpu", "cuda"] = machine(tags={"not_inherited"})
     """Device to compute on. auto uses CUDA if it is available."""
-    compile: bool | Literal["auto"] = machine()
+    compile: bool | Literal["auto"] = machine(tags={"not_inherited"})
     """Use torch.compile for full-size micro-batches. auto compiles on CUDA if the compiler works."""
-    compile_mode: Literal["default", "reduce-overhead", "max-autotune", "max-autotune-no-cudagraphs"] = machine()
+    compile_mode: Literal["default", "reduce-overhead", "max-autotune", "max-autotune-no-cudagraphs"] = machine(
+        tags={"not_inherited"}
+    )
     """The `mode` argument of torch.compile."""
-    cuda_graph: bool | Literal["auto"] = machine(before=False)
+    cuda_graph: bool | Literal["auto"] = machine(before=False, tags={"not_inherited"})
     """Capture updates as CUDA graphs and replay them. auto does so when kernel launches on the host would be the
     bottleneck. Not yet tested on a GPU.
     """
-    attention: Literal["auto", "flash", "cudnn", "efficient", "flex", "math", "reference"] = machine()
+    attention: Literal["auto", "flash", "cudnn", "efficient", "flex", "math", "reference"] = machine(
+        tags={"same_on_ranks"}
+    )
     """Attention backend. flash, cudnn, efficient and math select PyTorch's SDPA kernels. flex is compiled
     FlexAttention, which skips masked blocks. reference is an explicit, twice-differentiable implementation. Selecting
     an unavailable backend is an error.
     """
-    loss: Literal["auto", "plain", "chunked"] = machine()
+    loss: Literal["auto", "plain", "chunked"] = machine(tags={"same_on_ranks"})
     """Cross-entropy implementation. chunked saves memory by never materializing all logits."""
-    optimizer_kernel: Literal["auto", "fused", "foreach", "plain"] = machine()
+    optimizer_kernel: Literal["auto", "fused", "foreach", "plain"] = machine(tags={"same_on_ranks"})
     """Optimizer implementation: fused (AdamW only), foreach (multi-tensor operations) or plain (a per-tensor loop)."""
     fit_micro_batch: bool = machine(before=False)
     """Reduce training.micro_batch_size automatically if it does not fit in GPU memory. Setting the micro-batch size
@@ -1402,33 +1427,33 @@ class RuntimeConfig:
     """Run all packed workers in one pass with batched matmuls, which keeps all their activations in memory. false runs
     them one after another. auto batches them only on a GPU with enough memory.
     """
-    processes: int = machine(gt=0, le=1024, before=1)
+    processes: int = machine(gt=0, le=1024, before=1, tags={"not_inherited"})
     """Number of data-parallel processes to start on this machine, each with one GPU or a share of the CPU cores. Not
     needed with torchrun or srun, which start the processes themselves and also support multi-node training.
     """
-    timeout_minutes: float = machine(gt=0, le=1440, before=10.0, default=10.0)
+    timeout_minutes: float = machine(gt=0, le=1440, before=10.0, default=10.0, tags={"same_on_ranks"})
     """With several ranks, end the run if a rank does not respond or training makes no progress for this long.
     Compilation, checkpoints and rank 0's measurements may take longer.
     """
-    sync_every: int = machine(gt=0, before=10, default=10)
+    sync_every: int = machine(gt=0, before=10, default=10, tags={"same_on_ranks"})
     """Packed workers on several ranks wait for each other only after this many updates and at the end of an epoch.
     Stops and recovery checkpoints happen there.
     """
-    threads: int | None = machine(gt=0, le=1024)
+    threads: int | None = machine(gt=0, le=1024, tags={"not_inherited"})
     """Number of PyTorch CPU threads. null uses all cores available to the process."""
-    tuned_for: str | None = machine(min_length=1, before=None)
+    tuned_for: str | None = machine(min_length=1, before=None, tags={"not_inherited"})
     """The machine and recipe for which `llama-c4 benchmark` tuned these settings. Using the settings on another machine
     or with another recipe is an error.
     """
-    allocator: Literal["auto", "retain", "default"] = machine()
+    allocator: Literal["auto", "retain", "default"] = machine(tags={"not_inherited"})
     """CPU memory allocator policy. retain keeps freed heap pages, which avoids page faults. auto selects retain on
     CPUs, except in calls of the Python API.
     """
-    mkl: Literal["auto", "avx512", "default"] = machine(before="default")
+    mkl: Literal["auto", "avx512", "default"] = machine(before="default", tags={"not_inherited"})
     """MKL kernels for float32 matmuls on AVX-512 CPUs. By default, MKL uses its fast kernels only on Intel processors.
     avx512 patches MKL in memory to use them on any processor. auto patches MKL only to resume a run that used avx512.
     """
-    ignore_hf_fields: tuple[str, ...] = observation(before=[], default=())
+    ignore_hf_fields: tuple[str, ...] = observation(before=[], default=(), tags={"not_inherited"})
     """Unknown fields to accept in the config.json of a Hugging Face model, because they do not affect the logits."""
 
 
@@ -1452,18 +1477,18 @@ class WandbConfig:
 
 @frozen
 class LoggingConfig:
-    log_every: int = observation(gt=0)
+    log_every: int = observation(gt=0, tags={"per_run", "same_on_ranks"})
     """Logging interval: the number of updates per training record."""
-    progress: Literal["auto", "bar", "plain", "off"] = observation()
+    progress: Literal["auto", "bar", "plain", "off"] = observation(tags={"not_inherited"})
     """Progress display. auto shows a progress bar on a terminal and prints plain lines otherwise."""
-    tensorboard: bool = observation(before=False, default=False)  # custom logging files may omit it
+    tensorboard: bool = observation(before=False, default=False, tags={"per_run"})  # custom logging files may omit it
     """Write TensorBoard events to tensorboard/ in the run folder."""
-    wandb: WandbConfig
+    wandb: WandbConfig = section(tags={"per_run", "not_inherited"})
 
 
 @frozen
 class RunFolderConfig:
-    output_dir: str = observation(min_length=1)
+    output_dir: str = observation(min_length=1, tags={"path"})
     """Parent directory of the run folders."""
     name: str | None = observation(min_length=1, pattern=r"^[^/\x00]+$")
     """Name of the run folder. null derives the name from the recipe and its hash, so that the same command resumes the
@@ -1492,17 +1517,17 @@ class RunConfig:
     """The complete, validated configuration of a run."""
 
     model: ModelConfig
-    optim: OptimConfig
-    lr_schedule: LrScheduleConfig
+    optim: OptimConfig = section(tags={"same_tokens"})
+    lr_schedule: LrScheduleConfig = section(tags={"same_tokens", "per_run"})
     data: DataConfig
     topology: TopologyConfig
     trainer: TrainerConfig
     training: TrainingConfig
-    evaluation: EvaluationConfig
-    dynamics: DynamicsConfig
-    runtime: RuntimeConfig
-    logging: LoggingConfig
-    run: RunFolderConfig
+    evaluation: EvaluationConfig = section(tags={"same_tokens", "same_on_ranks"})
+    dynamics: DynamicsConfig = section(tags={"same_tokens", "same_on_ranks"})
+    runtime: RuntimeConfig = section(tags={"same_tokens"})
+    logging: LoggingConfig = section(tags={"same_tokens"})
+    run: RunFolderConfig = section(tags={"same_tokens", "per_run"})
     aux_losses: Annotated[dict[str, CustomClass], recipe(before={})] = _no_entries()
     """Auxiliary losses, by name. They add to the gradient, but never to a reported loss."""
     callbacks: Annotated[dict[str, CallbackConfig], observation(before={})] = _no_entries()

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError, DataError, UserError
+from llama_c4.config.fields import has_tag
 from llama_c4.config.identity import diff_settings, select_settings
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.world import read_rank_info
@@ -37,15 +38,6 @@ from llama_c4.run.state import RunState, inspect_run, list_refusals
 from llama_c4.run.sweep import merge_job_errors
 
 CACHE_KEY_PREFIXES = ("data.", "model.vocab_size")
-LOADER_KEYS = (
-    "data.loader",
-    "data.shuffle_group_size",
-    "data.buffer_size_mib",
-    "data.fixed_tokens",
-    "data.passes",
-    "data.shuffle_blocks",
-)
-"""Keys that match `CACHE_KEY_PREFIXES` but only affect how a token cache is read, not its contents."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -223,7 +215,7 @@ def check_runs(runs: Sequence[PlannedJob], states: Sequence[RunState]) -> tuple[
 def _describe_cache_conflict(first: RunConfig, second: RunConfig) -> str | None:
     """Explain why two runs with the same `data.cache_dir` cannot share a token cache, or return None if they can."""
     changes = diff_settings(select_settings(first, "recipe"), select_settings(second, "recipe"))
-    if not (conflicts := [key for key in changes if key.startswith(CACHE_KEY_PREFIXES) and key not in LOADER_KEYS]):
+    if not (conflicts := [key for key in changes if key.startswith(CACHE_KEY_PREFIXES) and not has_tag(key, "loader")]):
         return None
     key, cache_dir = "data.name" if "data.name" in conflicts else conflicts[0], second.data.cache_dir
     hint = f"Use one cache per value, such as data.cache_dir='{cache_dir}-${{{key}}}'"

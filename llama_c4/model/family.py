@@ -15,8 +15,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
-from llama_c4.config.architecture import INIT_FIELDS, get_head_size, get_num_kv_heads
+from llama_c4.config.architecture import get_head_size, get_num_kv_heads
 from llama_c4.config.errors import ConfigError
+from llama_c4.config.fields import has_tag
 from llama_c4.config.schema import CustomModelConfig, LlamaConfig, ModelConfig, SpeedrunConfig
 from llama_c4.model.speedrun import layout
 
@@ -39,11 +40,6 @@ CPU_BFLOAT16_BYTES = 2.6
 """Average bytes per saved value under bfloat16 autocast on CPU, which also saves the float32 residual stream."""
 SAVED_VECTORS: dict[ExecutionMode, tuple[int, int]] = {"cpu": (4, 3), "cuda": (2, 3), "compiled": (2, 2)}
 """Vectors that a Llama layer saves for backward, per token: of size C, and of size (H + G)·K, by default 2C."""
-_SHAPELESS_FIELDS = (
-    "context_length", "norm_eps", "rope_theta", "rope_scaling", "document_end", "document_begin", "segment_cap",
-    "window_blocks", "short_window", "long_window", *INIT_FIELDS,
-)  # fmt: skip
-"""The model settings that change the shape of no tensor."""
 
 
 class ModelFamily(ABC, Generic[Config]):
@@ -90,7 +86,11 @@ class ModelFamily(ABC, Generic[Config]):
     def shape_settings(self) -> dict[str, Any]:
         """Key → value of the settings that determine the tensors. Empty if only the model's code knows them."""
         values = dataclasses.asdict(self.config)
-        return {f"model.{name}": value for name, value in values.items() if name not in _SHAPELESS_FIELDS}
+        return {
+            f"model.{name}": value
+            for name, value in values.items()
+            if not has_tag(f"model.{name}", "same_tensors", "initial_weights")
+        }
 
     @property
     def num_parameters(self) -> int:

@@ -14,7 +14,7 @@ from typing import Any
 
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import CacheMismatchError, ConfigError, DataError, MissingCacheError
-from llama_c4.config.fields import leaves
+from llama_c4.config.fields import leaves, list_tagged
 from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.pretrained.hub import forbid_downloads
 from llama_c4.config.schema import RunConfig
@@ -29,18 +29,6 @@ from llama_c4.runtime.distributed.torchrun_env import warn_once
 from llama_c4.training_plan import TrainingPlan
 
 TOTAL_TOKENS_KEY = "training.total_tokens"
-NON_DATA_PREFIXES = (
-    "optim",
-    "lr_schedule",
-    "runtime",
-    "evaluation",
-    "dynamics",
-    "logging",
-    "logger",
-    "run.",
-    "training.rescue",
-)
-"""Prefixes of the overrides that normally do not affect which tokens a run reads."""
 
 
 @dataclass(frozen=True)
@@ -125,7 +113,7 @@ def format_prepare_command(overrides: Sequence[str], changes: Mapping[str, Any])
 def _select_data_overrides(overrides: list[str]) -> list[str]:
     """Drop the overrides that do not affect the run's tokens, and keep only the last value of a repeated key."""
     overrides = [*{arg if arg.startswith("--") else arg.partition("=")[0]: arg for arg in overrides}.values()]
-    reduced = [arg for arg in overrides if not arg.startswith(NON_DATA_PREFIXES)]
+    reduced = [arg for arg in overrides if not arg.startswith((*list_tagged("same_tokens"), "logger"))]
     try:
         configs = [compose_config(candidate) for candidate in (overrides, reduced)]
         requirements = [(config.data, config.model, build_run_plan(config).total_sequences) for config in configs]

@@ -24,6 +24,7 @@ from typing import Any
 from pydantic import TypeAdapter, ValidationError
 
 from llama_c4.config.errors import CheckpointError
+from llama_c4.config.fields import has_tag
 from llama_c4.config.identity import diff_settings, select_settings
 from llama_c4.config.schema import RunConfig, WsdConfig
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
@@ -37,7 +38,6 @@ from llama_c4.storage.checkpoint.run_folder import OLD_LABEL
 from llama_c4.training_plan import select_checkpoint_epochs
 
 TRUNK_INFO_FILE = "trunk.json"
-_FINAL_EVALUATION_KEYS = ("evaluation.full_at_end", "evaluation.samples")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -124,7 +124,7 @@ def describe_trunk(config: RunConfig) -> Trunk | None:
         settings={
             key: value
             for key, value in select_settings(config, "observation").items()
-            if key.startswith(("evaluation.", "logging.log_every")) and key not in _FINAL_EVALUATION_KEYS
+            if key.startswith(("evaluation.", "logging.log_every")) and not has_tag(key, "final_evaluation")
         },
         code={"llama_c4": hash_package(), **get_digests(take_run_snapshots(config))},
     )

@@ -12,7 +12,7 @@ from omegaconf import MISSING, DictConfig, ListConfig, OmegaConf
 from omegaconf.errors import InterpolationToMissingValueError, MissingMandatoryValue, OmegaConfBaseException
 
 from llama_c4.config.dotted_keys import get_dotted
-from llama_c4.config.fields import coerce_value, is_text_key, leaves
+from llama_c4.config.fields import coerce_value, is_text_key, leaves, list_tagged
 
 
 def resolve_settings(
@@ -112,21 +112,9 @@ def explain_unresolved(key: str, error: OmegaConfBaseException) -> str:
     return f"{reason}. Set {key}=VALUE."
 
 
-# Settings in which a leading `~` means the home directory. The shell does not expand it after `=`.
-PATH_KEYS = (
-    "data.cache_dir",
-    "data.dataset",
-    "data.files",
-    "data.validation_files",
-    "data.tokenizer",
-    "topology.matrix_file",
-    "run.output_dir",
-)
-
-
 def expand_home(tree: dict[str, Any]) -> None:
-    """Expand a leading `~` in path settings, in place."""
-    for key in PATH_KEYS:
+    """Expand a leading `~` in path settings, in place. The shell does not expand it after `=`."""
+    for key in list_tagged("path"):
         parent, _, name = key.rpartition(".")
         if isinstance(value := get_dotted(tree, key), str) and value.startswith("~"):
             get_dotted(tree, parent)[name] = os.path.expanduser(value)  # noqa: PTH111 - Path raises for an unknown user

@@ -11,6 +11,7 @@ import torch
 
 from llama_c4 import __version__
 from llama_c4.config.errors import ConfigError
+from llama_c4.config.fields import has_tag
 from llama_c4.config.formatting import format_value
 from llama_c4.config.identity import select_settings
 from llama_c4.config.schema import RunConfig
@@ -20,21 +21,16 @@ from llama_c4.run.trunk_rules import hash_package
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed.ranks import Ranks
 
-SHARED_SETTINGS = (
-    *("evaluation.", "dynamics.", "training.micro_batch_size", "training.share_trunk", "logging.log_every"),
-    *(f"runtime.{name}" for name in ("attention", "loss", "optimizer_kernel", "sync_every", "timeout_minutes")),
-)
-"""Prefixes of the settings that must agree although they are not in the recipe. Paths and threads may differ."""
 _MAX_LISTED = 8
 
 
 def compare_settings(config: RunConfig, ranks: Ranks) -> None:
-    """Compare the recipe, `SHARED_SETTINGS` and the code. Raises ConfigError on all ranks if they differ."""
+    """Compare the recipe, the `same_on_ranks` settings and the code. A difference raises ConfigError on all ranks."""
     if ranks.size == 1:
         return
     other_settings = select_settings(config, "machine") | select_settings(config, "observation")
     values = select_settings(config, "recipe") | {
-        key: value for key, value in other_settings.items() if key.startswith(SHARED_SETTINGS)
+        key: value for key, value in other_settings.items() if has_tag(key, "same_on_ranks")
     }
     values["the list of callbacks"] = sorted(config.callbacks)  # even observers add agreement points
     values["the code of llama_c4"] = f"{__version__}-{hash_package()}"

@@ -19,9 +19,9 @@ from llama_c4.config.composition.cache_defaults import MANIFEST_FILE
 from llama_c4.config.composition.draft import Draft, Inherited
 from llama_c4.config.composition.interpolation import resolve_settings
 from llama_c4.config.composition.origins import list_kept_from_source
-from llama_c4.config.custom_model import COUNTED_KEYS
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.config.fields import has_tag
 from llama_c4.config.identity import run_folder, select_settings
 from llama_c4.config.pretrained.config_json import IGNORE_KEY
 from llama_c4.config.schema import RunConfig
@@ -36,28 +36,7 @@ _BRANCH_GROUPS = (
     "model", "optim", "lr_schedule", "data", "topology", "trainer", "training", "evaluation", "dynamics", "runtime",
     "logging",
 )  # fmt: skip
-_NOT_INHERITED = (
-    *COUNTED_KEYS,
-    "training.share_trunk",
-    *(f"training.{name}" for name in ("init_from", "branch_from", "source_digest", "extend", "stop_", "checkpoint_")),
-    *(f"runtime.{name}" for name in ("device", "compile", "cuda_graph", "processes", "threads", "tuned_for")),
-    *("runtime.allocator", "runtime.mkl", "logging.progress", "logging.wandb", IGNORE_KEY),
-)
-"""Prefixes of the settings that describe the parent's machine, its own start, or what it saves and uploads."""
 _TOKENIZER_KEYS = ("data.tokenizer", "data.tokenizer_revision", "data.eos_token")
-_ORDER_KEYS = tuple(
-    f"data.{name}"
-    for name in (
-        "loader",
-        "shuffle_group_size",
-        "buffer_size_mib",
-        "prefetch",
-        "fixed_tokens",
-        "passes",
-        "shuffle_blocks",
-    )
-)
-"""The data settings that apply to any corpus."""
 
 
 def inherit_settings(draft: Draft, kind: SourceKind, name: str) -> Inherited:
@@ -92,7 +71,9 @@ def inherit_settings(draft: Draft, kind: SourceKind, name: str) -> Inherited:
     is_same_data = kind == "branch" and _has_same_data(config, values, chosen)
     if not is_same_data:
         skipped.update(_TOKENIZER_KEYS, ("data.files", "data.validation_files"))
-        skipped.update(key for key in values if "data" in chosen and key.startswith("data.") and key not in _ORDER_KEYS)
+        skipped.update(
+            key for key in values if "data" in chosen and key.startswith("data.") and not has_tag(key, "loader")
+        )
     values = {key: value for key, value in values.items() if _is_inheritable(key, value, chosen) and key not in skipped}
     keys, sections = set[str](), {}
     for group in groups:
@@ -161,7 +142,7 @@ def _is_inheritable(key: str, value: Any, chosen: Collection[str]) -> bool:
     is_chosen = any(".".join(parts[:length]) in chosen for length in range(2, len(parts) + 1))
     is_chosen |= any(other.startswith(f"{key}.") for other in chosen)
     is_code = "_target_" in f"{key}{value}" or parts[-1] == "class_path" or parts[1:2] == ["init_args"]
-    return not (is_chosen or is_code or key.startswith(_NOT_INHERITED))
+    return not (is_chosen or is_code or has_tag(key, "not_inherited"))
 
 
 def _replace_variant(node: DictConfig, section: Mapping[str, Any], chosen: Collection[str]) -> None:
@@ -203,7 +184,7 @@ def _has_same_data(config: DictConfig, values: Mapping[str, Any], chosen: Collec
     """Check whether the corpus, tokenizer and cache that the user has chosen, if any, are the source's."""
     data = flatten_keys(resolve_settings(config.data, prefix="data.")[0], "data.")
     keys = [key for key in data if (key in chosen or (key == "data.name" and "data" in chosen)) and key in values]
-    return all(data[key] == values[key] for key in keys if key not in _ORDER_KEYS)
+    return all(data[key] == values[key] for key in keys if not has_tag(key, "loader"))
 
 
 def _inherit_tokenizer(config: DictConfig, origin: Origin, chosen: Collection[str]) -> set[str]:

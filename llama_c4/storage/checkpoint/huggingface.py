@@ -25,9 +25,9 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from llama_c4.config.architecture import INIT_FIELDS, get_head_size, get_num_kv_heads
+from llama_c4.config.architecture import get_head_size, get_num_kv_heads
 from llama_c4.config.errors import CheckpointError, TrainingError
-from llama_c4.config.fields import get_legacy_defaults
+from llama_c4.config.fields import get_legacy_defaults, has_tag
 from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import LlamaConfig, ModelConfig, RopeScalingConfig
 from llama_c4.data.tokenization.tokenizer_json import adapt_for_transformers, parse
@@ -282,7 +282,7 @@ def list_unsupported_settings(config: LlamaConfig) -> list[str]:
     defaults = {
         key.removeprefix("model."): default
         for key, default in get_legacy_defaults().items()  # values from before each option existed, i.e. a plain Llama
-        if key.startswith("model.") and key.removeprefix("model.") not in INIT_FIELDS
+        if key.startswith("model.") and not has_tag(key, "initial_weights")
     }
     values = {name: getattr(config, name) for name in defaults if name.partition(".")[0] not in _EXPORTED_OPTIONS}
     unsupported = [f"model.{name}={format_value(value)}" for name, value in values.items() if value != defaults[name]]

@@ -24,7 +24,7 @@ from typing import Any
 
 from llama_c4.config.custom_model import COUNTED_KEYS
 from llama_c4.config.errors import CheckpointError
-from llama_c4.config.fields import get_legacy_defaults, leaves, to_schema_key
+from llama_c4.config.fields import get_legacy_defaults, has_tag, leaves, to_schema_key
 from llama_c4.config.formatting import escape_control_characters
 from llama_c4.log import get_logger
 from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
@@ -48,12 +48,6 @@ from llama_c4.studies.results.sources import (
 logger = get_logger(__name__)
 
 LIVE_STATES = ("starting", "training", "evaluating")
-_EVALUATION_DATA_KEYS = (
-    *("evaluation.subset_blocks", "evaluation.subset_seed", "evaluation.context_length"),
-    *("evaluation.sampled_train_tokens", "evaluation.sample_blocks"),
-)
-"""Settings that select the evaluation data. Runs that differ in them train alike, but their losses are not comparable.
-"""
 _OLD_RUN = re.compile(r"\.old-\d+$")
 _WORKER_LOSS = re.compile(r"worker_\d+_loss")
 
@@ -344,7 +338,9 @@ def _defines_recipe(key: str, is_full_batch: bool) -> bool:
     if key in (SEED_KEY, DATA_SEED) or key.startswith(("run.", "logging.")):
         return False
     leaf = leaves().get(to_schema_key(key))  # the setting's schema entry
-    is_recipe = leaf is None or leaf[0].kind == "recipe" or key in _EVALUATION_DATA_KEYS or key.startswith("callbacks.")
+    is_recipe = (
+        leaf is None or leaf[0].kind == "recipe" or has_tag(key, "evaluation_data") or key.startswith("callbacks.")
+    )
     return is_recipe or (is_full_batch and key == "training.micro_batch_size")
 
 
