@@ -702,11 +702,11 @@ class _DataBase:
     cache_dir: str = machine(min_length=1, selects="nothing", tags={"path"})
     """Directory of the token cache, relative to the working directory."""
     loader: Literal["v1", "v2"] = recipe(selects="order", tags={"loader"})
-    """Data loader, which determines the order of the blocks (training sequences). v2 shuffles within groups of shards.
+    """Data loader, which determines the order of the training sequences. v2 shuffles within groups of shards.
     v1 shuffles ranges across the whole token budget.
     """
     shuffle_group_size: int | None = recipe(gt=0, selects="order", tags={"loader"})
-    """Loader v2: number of consecutive shards whose blocks are shuffled together. null with v1."""
+    """Loader v2: number of consecutive shards whose sequences are shuffled together. null with v1."""
     buffer_size_mib: int | None = recipe(gt=0, selects="order", tags={"loader"})
     """Loader v1: size of a shuffled range, in MiB at two bytes per token. null with v2."""
     prefetch: bool = machine(selects="nothing", tags={"loader"})
@@ -720,7 +720,7 @@ class _DataBase:
     virtual epochs.
     """
     shuffle_blocks: bool = recipe(before=True, selects="order", tags={"loader"})
-    """Shuffle the blocks (training sequences) within each shard group, range or pass. false reads them in cache order.
+    """Shuffle the training sequences within each shard group, range or pass. false reads them in cache order.
     """
     shard_tokens: int = recipe(gt=1, selects="order")
     """Tokens per shard file of the cache (two bytes each, or four with more than 65,536 vocabulary entries)."""
@@ -1251,16 +1251,16 @@ class TrainingConfig:
 @frozen
 class EvaluationConfig:
     subset_blocks: int = observation(gt=0, tags={"evaluation_data"})
-    """Size of the validation subset that is evaluated after every epoch, in blocks (sequences)."""
+    """Size of the validation subset that is evaluated after every epoch, in sequences."""
     subset_seed: Seed = observation(tags={"evaluation_data"})
-    """Seed that selects the blocks of the validation subset."""
+    """Seed that selects the sequences of the validation subset."""
     sampled_train_tokens: int | None = observation(gt=0, before=None, tags={"evaluation_data"})
     """Also measure the loss on a fixed sample of training data after every epoch. The sample is spread over this many
     targets at the start of the cache, and sample_blocks sets its size. null disables the measurement.
     """
     sample_blocks: int | None = observation(gt=0, before=None, tags={"evaluation_data"})
-    """Size n of the training-loss sample, in blocks (sequences). If sampled_train_tokens covers M blocks, the sample is
-    block i · M / n for i = 0, …, n - 1. null uses as many blocks as the validation subset, from the midpoints of equal
+    """Size n of the training-loss sample, in sequences. If sampled_train_tokens covers M sequences, the sample is
+    sequence i · M / n for i < n. null uses as many sequences as the validation subset, from the midpoints of equal
     intervals.
     """
     context_length: int | None = observation(gt=0, before=None, tags={"evaluation_data"})

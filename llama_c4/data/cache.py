@@ -2,8 +2,8 @@
 
 A cache is a folder with the shards of two splits, `train` and `validation`, an exact copy of the tokenizer, and
 `manifest.json`, which is written last. A split is the concatenation of its shards, and every shard except the last has
-`shard_tokens` tokens. Training reads a split in sequences of T + 1 tokens, which give T inputs
-and T targets for context length T. This module does not import torch, so that a cache can be inspected on a login node.
+`shard_tokens` tokens. Training reads a split in sequences of T + 1 tokens, which give T inputs and T targets for
+context length T. This module does not import torch, so that a cache can be inspected on a login node.
 
 Manifest keys:
 
@@ -39,15 +39,13 @@ Manifest keys:
                                         `offset` (tokens into the next document), `text_bytes`, and `text_chain`, the
                                         hash chain h_n = SHA-256(h_(n-1) text) with h_0 empty; null for `markov`
 
-Read `provenance.json`, which records how a token cache was prepared.
-
-The file is separate from the manifest, so that its content does not affect the manifest's hash, which identifies the
-cache. All keys are optional:
+`provenance.json` records how the cache was prepared. It is separate from the manifest, so that it does not affect the
+cache's identity. All its keys are optional:
 
     legacy          true if the cache was started by an older llama_c4 version without this file; see `is_legacy`
     skipped_files   file name → reason
     dataset_files   `data=hub`: split → `name` of each file; for a local folder also `bytes` and `sha256`
-    overlap         the fields of `split_overlap.Overlap`
+    overlap         the fields of `preparation.overlap.Overlap`
     packing         training tokens `read` and `kept` by sequence packing
 """
 
@@ -71,7 +69,9 @@ from llama_c4.config.errors import DataError, MissingCacheError
 CACHE_FORMAT = "llama-c4-token-cache"
 CACHE_VERSION = 1
 CACHE_TOKENIZER_FILE = "tokenizer.json"
-PARTIAL_SUFFIX = ".partial"
+PROVENANCE_FILE = "provenance.json"
+_PARTIAL_SUFFIX = ".partial"
+_CORRUPT_HINT = "The cache is corrupt. Delete its folder and prepare it again."
 
 Tokens = NDArray[np.unsignedinteger[Any]]
 TokenDtype = np.dtype[np.unsignedinteger[Any]]
@@ -96,7 +96,7 @@ def compute_manifest_identity(manifest: Mapping[str, Any]) -> str:
 
 def get_partial_path(path: Path) -> Path:
     """Return `NAME.partial`, the sibling folder in which a cache is prepared."""
-    return path.with_name(path.name + PARTIAL_SUFFIX)
+    return path.with_name(path.name + _PARTIAL_SUFFIX)
 
 
 @dataclass(frozen=True)
@@ -124,9 +124,6 @@ class Shard:
             raise DataError(f"{self.path}: the shard has sha256 {digest}, expected {self.sha256}. {_CORRUPT_HINT}")
 
 
-_CORRUPT_HINT = "The cache is corrupt. Delete its folder and prepare it again."
-
-
 class TokenSplit:
     """The tokens of a split, read as a single array across its shards.
 
@@ -140,8 +137,8 @@ class TokenSplit:
         shards: The files, in order.
         vocab_size: V. A larger id in a shard indicates corruption.
         dtype: The type of the tokens, on disk and in memory.
-        row_targets: With sequence packing or padded rows, the context length T of the rows; each row is one
-            sequence. None for a continuous token stream, which can be cut into sequences of any length.
+        fixed_context_length: With sequence packing or padding, the context length T of the stored sequences. None for a
+            continuous token stream, which can be cut into sequences of any length.
         padding_id: With padded rows, the EOS: a row's targets after its first EOS are padding. Otherwise None.
         num_targets: Targets in a pass over padded rows or a token stream, without padding.
     """
@@ -155,7 +152,7 @@ class TokenSplit:
         num_documents: int,
         text_bytes: int | None,
         complete: bool,
-        row_targets: int | None = None,
+        fixed_context_length: int | None = None,
         padding_id: int | None = None,
         num_targets: int | None = None,
     ) -> None:
@@ -166,7 +163,7 @@ class TokenSplit:
         self.num_documents = num_documents
         self.text_bytes = text_bytes
         self.complete = complete
-        self.row_targets = row_targets
+        self.fixed_context_length = fixed_context_length
         self._starts = [0]
         for shard in shards:
             self._starts.append(self._starts[-1] + shard.num_tokens)
@@ -187,14 +184,15 @@ class TokenSplit:
         The stride is T in a token stream, where adjacent sequences share one token, and T + 1 with sequence packing.
 
         Raises:
-            DataError: The rows were packed for a different context length.
+            DataError: The sequences were stored for a different context length.
         """
-        if self.row_targets is None:
+        if self.fixed_context_length is None:
             return context_length
-        if self.row_targets != context_length:
+        if self.fixed_context_length != context_length:
             raise DataError(
                 f"model.context_length={context_length}: data.cache_dir={self.shards[0].path.parent} has rows of "
-                f"{self.row_targets} targets. Set model.context_length={self.row_targets}, or prepare another cache."
+                f"{self.fixed_context_length} targets. Set model.context_length={self.fixed_context_length}, or "
+                "prepare another cache."
             )
         return context_length + 1
 
@@ -389,7 +387,7 @@ def _build_split(path: Path, manifest: Mapping[str, Any], name: str) -> TokenSpl
         num_documents=record["documents"],
         text_bytes=None if is_padded else record["text_bytes"],  # the record includes the truncated text
         complete=record["complete"],
-        row_targets=rows["context_length"] if rows else None,
+        fixed_context_length=rows["context_length"] if rows else None,
         padding_id=manifest["eos_id"] if is_padded else None,
         num_targets=sum(shard["targets"] for shard in record["shards"]) if is_padded else None,
     )
@@ -405,9 +403,6 @@ def _check_file_name(name: str) -> str:
     if Path(name).name != name:
         raise DataError(f"{MANIFEST_FILE}: {name!r} is not a file name in the cache folder")
     return name
-
-
-PROVENANCE_FILE = "provenance.json"
 
 
 def read_provenance(cache_dir: Path) -> dict[str, Any]:

@@ -142,8 +142,7 @@ def find_capacity_error(
         data: The data config, which sets the loader, the shuffle groups and the source.
         needed_sequences: Number of sequences that the entire run consumes.
         context_length: Tokens per sequence.
-        num_workers: Number of model replicas in decentralized training. If the message suggests a smaller
-            budget, its number of sequences is a multiple of this number.
+        num_workers: If the message suggests a smaller budget, its number of sequences is a multiple of this number.
         budget: The config key of the token budget, which the message suggests lowering. If another key must be unset
             first, the string starts with that `KEY=null` override.
         budget_multiplier: Ratio of the run's actual budget to the configured budget. The suggested value is divided by

@@ -1,8 +1,8 @@
 """Stream the fixed set: the first M sequences of a cache (`data.fixed_tokens`), which a run trains on repeatedly.
 
-Pass k over the set covers stream positions [k·M, (k+1)·M). Full-batch
-training reads the set in file order in every pass, so each micro-batch always has the same sequences. If a batch is
-smaller than the set, pass k is shuffled with the seed SeedSequence([seed, 2, k]).
+Pass k over the set covers stream positions [k·M, (k+1)·M). Full-batch training reads the set in file order in every
+pass, so each micro-batch always has the same sequences. If a batch is smaller than the set, pass k is shuffled with the
+seed SeedSequence([seed, 2, k]).
 """
 
 from __future__ import annotations
@@ -85,11 +85,11 @@ class FixedSetStream:
     def close(self) -> None:
         """Do nothing: this stream has no open resources."""
 
-    def state_dict(self, cursor: int) -> dict[str, Any]:
-        """Return the cursor (sequences consumed so far) and the settings that determine the order."""
-        return {**self._identity, "cursor": cursor}
+    def state_dict(self, position: int) -> dict[str, Any]:
+        """Return the position (sequences consumed so far) and the settings that determine the order."""
+        return {**self._identity, "cursor": position}
 
-    def check_state(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Raise CheckpointError if a setting differs from the saved state. The message shows both values."""
         if state.get("version") != "fixed":
             raise CheckpointError(

@@ -141,11 +141,15 @@ def write_fixed_set(folder: Path, cache: TokenCache, spec: FixedSetSpec) -> str:
     try:
         with atomic_folder(folder) as temporary:
             ends, checksum = _write_tokens(temporary / TOKENS_FILE, cache, spec)
-            is_packed = cache.train.row_targets is not None
-            padded_ends = _pad_segment_ends(ends, padding=spec.context_length, is_packed=is_packed)
+            uses_sequence_packing = cache.train.fixed_context_length is not None
+            padded_ends = _pad_segment_ends(
+                ends, padding=spec.context_length, uses_sequence_packing=uses_sequence_packing
+            )
             np.save(temporary / SEGMENT_ENDS_FILE, padded_ends, allow_pickle=False)
             files = {name: _hash_file(temporary / name) for name in (TOKENS_FILE, SEGMENT_ENDS_FILE)}
-            info = _build_info(cache, spec) | ({"checksum": checksum} if is_packed else {}) | {"files": files}
+            info = (
+                _build_info(cache, spec) | ({"checksum": checksum} if uses_sequence_packing else {}) | {"files": files}
+            )
             info["identity"] = compute_manifest_identity(info)
             (temporary / INFO_FILE).write_text(format_strict_json(info), encoding="utf-8")
             for file in temporary.iterdir():
@@ -363,15 +367,15 @@ def _read_rows(cache: TokenCache, spec: FixedSetSpec) -> Iterator[np.ndarray]:
         yield sliding_window_view(tokens, length + 1)[::stride]
 
 
-def _pad_segment_ends(rows: list[np.ndarray], *, padding: int, is_packed: bool) -> np.ndarray:
+def _pad_segment_ends(rows: list[np.ndarray], *, padding: int, uses_sequence_packing: bool) -> np.ndarray:
     columns = max(map(len, rows))
-    if is_packed:
+    if uses_sequence_packing:
         columns = max(columns + 1, padding // 128)
     stacked = np.full((len(rows), columns), padding, dtype="<i4")
-    if is_packed:
+    if uses_sequence_packing:
         stacked[:, 0] = 0
     for destination, row in zip(stacked, rows, strict=True):
-        destination[is_packed : is_packed + len(row)] = row
+        destination[uses_sequence_packing : uses_sequence_packing + len(row)] = row
     return stacked
 
 
@@ -379,7 +383,7 @@ def _build_info(cache: TokenCache, spec: FixedSetSpec) -> dict[str, Any]:
     """Describe the specification and the source. The result stays the same when the cache is extended."""
     packing = "row k holds training tokens [k T, (k + 1) T]; neighbouring rows share a token"
     optional_fields: dict[str, Any] = {} if spec.document_begin is None else {"document_begin": spec.document_begin}
-    if cache.train.row_targets is not None:
+    if cache.train.fixed_context_length is not None:
         packing = "a row begins with a document and shares no token with another one"
         optional_fields["longest_document"] = cache.manifest["rows"]["longest_document"]
     return {

@@ -169,4 +169,4 @@ class LoaderState:
         return self._stream.state_dict(self._progress.sequences)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._stream.check_state(state)
+        self._stream.load_state_dict(state)

@@ -28,7 +28,7 @@ from llama_c4.run.estimate import build_run_plan
 from llama_c4.runtime.distributed.torchrun_env import warn_once
 from llama_c4.training_plan import TrainingPlan
 
-TOTAL_TOKENS_KEY = "training.total_tokens"
+_TOTAL_TOKENS_KEY = "training.total_tokens"
 
 
 @dataclass(frozen=True)
@@ -131,7 +131,7 @@ def _open_sufficient_cache(config: RunConfig, plan: TrainingPlan, overrides: Seq
         needed_sequences=plan.total_sequences,
         context_length=config.model.context_length,
         num_workers=config.topology.num_data_shards,
-        budget=" ".join([*_build_budget_resets(overrides), TOTAL_TOKENS_KEY]),
+        budget=" ".join([*_build_budget_resets(overrides), _TOTAL_TOKENS_KEY]),
         budget_multiplier=_compute_budget_multiplier(overrides, plan.total_targets),
         command=partial(format_prepare_command, overrides),
     )
@@ -174,7 +174,7 @@ def _compute_budget_multiplier(overrides: Sequence[str], total_targets: int) -> 
     """
     if not any(arg.lstrip("+").startswith("control=") for arg in overrides):
         return 1
-    budget_overrides = [*_build_budget_resets(overrides), f"{TOTAL_TOKENS_KEY}={total_targets}"]
+    budget_overrides = [*_build_budget_resets(overrides), f"{_TOTAL_TOKENS_KEY}={total_targets}"]
     return Fraction(
         compose_config([*overrides, *budget_overrides]).training.total_tokens or total_targets, total_targets
     )
@@ -183,4 +183,4 @@ def _compute_budget_multiplier(overrides: Sequence[str], total_targets: int) -> 
 def _build_budget_resets(overrides: Sequence[str]) -> list[str]:
     """Return the overrides that unset any budget given by a key other than `training.total_tokens`."""
     keys = {arg.lstrip("+").partition("=")[0] for arg in overrides}
-    return [f"{key}=null" for key in EXCLUSIVE_KEYS["the budget"] if key in keys and key != TOTAL_TOKENS_KEY]
+    return [f"{key}=null" for key in EXCLUSIVE_KEYS["the budget"] if key in keys and key != _TOTAL_TOKENS_KEY]

@@ -1,4 +1,4 @@
-"""Prepare the token cache (the tokenized dataset) of a run. Does not import torch."""
+"""Prepare the token cache of a run. Does not import torch."""
 
 from __future__ import annotations
 

@@ -138,7 +138,7 @@ class Replica:
             return
         progress_state, stream_state, callback_state, rng_state = self.ranks.broadcast_state(None)
         self.progress.load_state_dict(progress_state)
-        self.stream.check_state(stream_state)  # keeps the length of a pass if the cache was extended
+        self.stream.load_state_dict(stream_state)  # keeps the length of a pass if the cache was extended
         if self.callbacks is not None:
             self.callbacks.load_state_dict(cast("Any", callback_state))
         restore_rng_state(rng_state | {"cuda": rng_state["cuda"] * torch.cuda.device_count()})

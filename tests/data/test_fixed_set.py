@@ -82,17 +82,17 @@ def test_oversized_set_error_suggests_the_largest_size(cache: TokenCache) -> Non
 
 def test_only_the_state_of_the_same_set_is_accepted(cache: TokenCache) -> None:
     state = fixed(cache).state_dict(12)
-    fixed(cache).check_state(state)
+    fixed(cache).load_state_dict(state)
     for other, message in (
         (fixed(cache, num_sequences=6), "data.fixed_tokens, in sequences is 6 in this run and 7 in the checkpoint"),
         (fixed(cache, seed=None), "is None in this run and 3 in the checkpoint"),
     ):
         with pytest.raises(CheckpointError, match=message):
-            other.check_state(state)
+            other.load_state_dict(state)
     streaming_state = build_stream(
         markov(cache), cache, context_length=CONTEXT_LENGTH, seed=3, total_sequences=7, device=CPU
     ).state_dict(0)
     with pytest.raises(CheckpointError, match=r"data\.fixed_tokens=null"):
-        fixed(cache).check_state(streaming_state)
+        fixed(cache).load_state_dict(streaming_state)
     with pytest.raises(CheckpointError, match="keys: cursor"):
-        fixed(cache).check_state({key: value for key, value in state.items() if key != "cursor"})
+        fixed(cache).load_state_dict({key: value for key, value in state.items() if key != "cursor"})

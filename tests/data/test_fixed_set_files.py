@@ -10,6 +10,7 @@ import pytest
 import torch
 
 from llama_c4.config.errors import DataError
+from llama_c4.data.batch import Batch
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.fixed_set_files import (
     FixedSetSpec,
@@ -19,7 +20,7 @@ from llama_c4.data.fixed_set_files import (
     open_fixed_set,
     write_fixed_set,
 )
-from llama_c4.data.loading.indexed_sequences import InMemorySequences, read_sequences
+from llama_c4.data.loading.indexed_sequences import read_sequences
 from llama_c4.model.ops.attention import find_document_starts, find_segment_starts
 from llama_c4.run.compose import compose_config
 from tests.data.small_cache import small_tokens, write_cache
@@ -33,6 +34,11 @@ def cache(tmp_path: Path) -> TokenCache:
     return write_cache(tmp_path / "cache")
 
 
+def to_batch(sequences: np.ndarray) -> Batch:
+    tokens = torch.from_numpy(sequences.astype(np.int64))
+    return Batch(tokens[:, :-1], tokens[:, 1:], tokens[:, 1:].numel())
+
+
 def test_the_rows_are_the_first_sequences_of_the_cache(cache: TokenCache, tmp_path: Path) -> None:
     write_fixed_set(tmp_path / "set", cache, RULE)
     fixed_set = open_fixed_set(tmp_path / "set", verify=True)
@@ -41,10 +47,10 @@ def test_the_rows_are_the_first_sequences_of_the_cache(cache: TokenCache, tmp_pa
         and fixed_set.tokens.dtype == np.uint16
         and fixed_set.segment_ends.dtype == np.int32
     )
-    actual = InMemorySequences.from_rows(fixed_set.blocks(8)).gather(np.arange(15), device=CPU)
+    actual = to_batch(fixed_set.blocks(8))
     expected = read_sequences(cache.train, range(15), context_length=8, device=CPU)
     assert torch.equal(actual.tokens, expected.tokens) and torch.equal(actual.targets, expected.targets)
-    halves = InMemorySequences.from_rows(fixed_set.blocks(4)).gather(np.arange(30), device=CPU)
+    halves = to_batch(fixed_set.blocks(4))
     assert torch.equal(halves.targets, read_sequences(cache.train, range(30), context_length=4, device=CPU).targets)
     with pytest.raises(DataError, match=r" 8 targets.*sequences.* 3"):
         fixed_set.blocks(3)

@@ -63,7 +63,7 @@ def read_rows(cache: TokenCache) -> list[list[int]]:
 def test_files_are_packed_one_by_one_in_the_order_of_their_names(folder: Path) -> None:
     cache = prepare_cache(folder, "data.train_tokens=100000")
     files = [read_tokens(folder / f"fineweb_train_00000{i}.bin") for i in (1, 2)]
-    rows = [pack(tokens, begin=BEGIN, longest=6, row_tokens=LENGTH + 1)[0] for tokens in files]
+    rows = [pack(tokens, begin=BEGIN, longest=6, sequence_tokens=LENGTH + 1)[0] for tokens in files]
     assert read_rows(cache) == np.concatenate(rows).tolist() and cache.train.complete
     batch = read_sequences(cache.train, [3, 4, 5, 0, 9], context_length=LENGTH, device=torch.device("cpu"))
     assert torch.cat([batch.tokens, batch.targets[:, -1:]], dim=1).tolist() == [

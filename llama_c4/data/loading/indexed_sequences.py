@@ -62,13 +62,6 @@ class InMemorySequences:
     def __init__(self, split: TokenSplit, indices: Sequence[int] | np.ndarray, *, context_length: int) -> None:
         self._rows, self._num_targets = _read_rows(split, indices, context_length)
 
-    @classmethod
-    def from_rows(cls, rows: np.ndarray) -> InMemorySequences:
-        """Wrap full sequences that are already in memory or memory-mapped, [B, T + 1]."""
-        sequences = cls.__new__(cls)
-        sequences._rows, sequences._num_targets = rows, np.full(len(rows), rows.shape[1] - 1)
-        return sequences
-
     def __len__(self) -> int:
         return len(self._rows)
 
@@ -92,20 +85,20 @@ def _read_rows(
     split: TokenSplit, indices: Sequence[int] | np.ndarray, context_length: int
 ) -> tuple[np.ndarray, np.ndarray]:
     """Read zero-padded rows, [B, T + 1], and the number of targets in each row, int64 [B]."""
-    sequences = np.asarray(indices, dtype=np.int64)
+    indices = np.asarray(indices, dtype=np.int64)
     num_sequences = count_sequences_with_remainder(split, context_length)
-    if sequences.size and (sequences.min() < 0 or sequences.max() >= num_sequences):
+    if indices.size and (indices.min() < 0 or indices.max() >= num_sequences):
         raise IndexError(
-            f"indices {sequences.min()} to {sequences.max()} exceed the {num_sequences} sequences of the "
+            f"indices {indices.min()} to {indices.max()} exceed the {num_sequences} sequences of the "
             f"{split.name} split ({split.num_tokens} tokens, context_length {context_length})"
         )
-    rows = np.zeros((len(sequences), context_length + 1), dtype=split.dtype)
-    token_offsets = sequences * split.sequence_stride(context_length)
+    rows = np.zeros((len(indices), context_length + 1), dtype=split.dtype)
+    token_offsets = indices * split.sequence_stride(context_length)
     num_targets = np.minimum(context_length, split.num_tokens - 1 - token_offsets)
-    is_first_in_read = np.diff(sequences, prepend=sequences[:1] - 2) != 1
+    is_first_in_read = np.diff(indices, prepend=indices[:1] - 2) != 1
     is_first_in_read[:: max(1, _READ_TOKENS // context_length)] = True  # caps the size of each read's buffer
     first_rows = np.flatnonzero(is_first_in_read)
-    for first, end in zip(first_rows, np.append(first_rows, len(sequences))[1:], strict=True):
+    for first, end in zip(first_rows, np.append(first_rows, len(indices))[1:], strict=True):
         begin = int(token_offsets[first])
         tokens = split.read(begin, int(token_offsets[end - 1] + num_targets[end - 1]) + 1 - begin)
         for row, start, count in zip(

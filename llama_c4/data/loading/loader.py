@@ -1,22 +1,13 @@
 """Define the interface of the training stream, and open the configured loader.
 
-The stream yields sequences. There are no DataLoader worker processes. Copying a batch
-through shared memory would cost more than assembling it: indexing into shards that are already in memory delivers
-hundreds of millions of tokens per second, far more than these models consume.
+Loader v2, the default, reads groups of shards in file order and shuffles the sequences within each group. Loader v1 is
+the scheme of the sweeps published at github.com/WangZesen/tiny-llm. It cuts the prefix of the cache that the run needs
+into ranges, and shuffles the ranges and then the sequences within each range. Its order depends on the token budget, so
+a run that uses it cannot be extended.
 
-In decentralized training with N workers (model replicas), one `batch` call returns B sequences for each
-worker, N·B in total. Worker i gets sequences i, i + N, i + 2N, … of the entire stream, so the workers partition the
-stream.
-
-Loader v2, the default: read groups of shards in file order, and prefetch the next group in the background.
-
-The sequences are shuffled within each group.
-
-Loader v1, the shuffling scheme of the sweeps published at github.com/WangZesen/tiny-llm.
-
-The loader takes as many sequences from the start of the cache as the run needs, and cuts this
-prefix into ranges. It shuffles the ranges, and then the sequences within each range. The order depends on the token
-budget, so a run that uses this loader cannot be extended. Loader v2 is the default.
+There are no DataLoader worker processes. Copying a batch through shared memory would cost more than assembling it:
+indexing into shards that are already in memory delivers hundreds of millions of tokens per second, far more than these
+models consume.
 """
 
 from __future__ import annotations
@@ -33,7 +24,7 @@ from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import find_capacity_error
 from llama_c4.data.fixed_set import FixedSetStream
 from llama_c4.data.loading.shuffle_order import GroupOrder, RangeOrder, build_multi_pass_order
-from llama_c4.data.loading.shuffled_stream import Identity, ShuffledStream
+from llama_c4.data.loading.shuffled_stream import OrderSettings, ShuffledStream
 
 
 class SequenceStream(Protocol):
@@ -47,14 +38,20 @@ class SequenceStream(Protocol):
             DataError: The tokens cannot be read. This also closes the stream.
         """
 
-    def state_dict(self, cursor: int) -> dict[str, Any]:
-        """Return the loader version, the settings that determine the order, and `cursor` (sequences consumed)."""
+    def state_dict(self, position: int) -> dict[str, Any]:
+        """Return the loader version, the settings that determine the order, and the position (sequences consumed)."""
 
-    def check_state(self, state: Mapping[str, Any]) -> None:
-        """Raise CheckpointError if a setting differs from the saved state. The message shows both values."""
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue in the order of a saved stream. The caller keeps the position.
+
+        If the cache was extended since, passes keep their saved length.
+
+        Raises:
+            CheckpointError: A setting that determines the order differs. The message shows both values.
+        """
 
     def digest(self, num_sequences: int) -> str:
-        """Hash the content and order of the first `num_sequences` sequences; see the `digest` module."""
+        """Hash the content and order of the first `num_sequences` sequences; see `compute_stream_digest`."""
 
     def close(self) -> None:
         """Stop the background thread and free the buffers. Idempotent."""
@@ -66,11 +63,11 @@ class StreamWrapper:
     def __init__(self, stream: SequenceStream) -> None:
         self.stream = stream
 
-    def state_dict(self, cursor: int) -> dict[str, Any]:
-        return self.stream.state_dict(cursor)
+    def state_dict(self, position: int) -> dict[str, Any]:
+        return self.stream.state_dict(position)
 
-    def check_state(self, state: Mapping[str, Any]) -> None:
-        self.stream.check_state(state)
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self.stream.load_state_dict(state)
 
     def digest(self, num_sequences: int) -> str:
         return self.stream.digest(num_sequences)
@@ -99,7 +96,7 @@ def build_stream(
         seed: Shuffle seed; None keeps file order.
         total_sequences: Number of sequences that training will read.
         device: Device of the batches.
-        num_workers: Number of model replicas that share the sequences.
+        num_workers: Number of workers that share the sequences.
         is_full_batch: Whether every optimizer step uses the entire fixed subset, which is then read in file order.
     Raises:
         DataError: The cache has too few sequences. The message shows how to prepare enough.
@@ -143,9 +140,6 @@ def build_stream(
     )
 
 
-V2_VERSION = 2
-
-
 def open_group_stream(
     cache: TokenCache,
     *,
@@ -183,8 +177,8 @@ def open_group_stream(
         )
 
     order = build_multi_pass_order(build_order, passes)
-    identity: Identity = {
-        "version": V2_VERSION,
+    settings: OrderSettings = {
+        "version": 2,
         "cache_identity": cache.identity,
         "context_length": context_length,
         "shuffle_group_size": group_size,
@@ -197,11 +191,8 @@ def open_group_stream(
         device=device,
         prefetch=prefetch,
         num_positions=min(total_sequences, order.capacity),
-        identity=identity,
+        settings=settings,
     )
-
-
-V1_VERSION = 1
 
 
 def open_range_stream(
@@ -239,8 +230,8 @@ def open_range_stream(
         )
 
     order = build_multi_pass_order(build_order, passes)
-    identity: Identity = {
-        "version": V1_VERSION,
+    settings: OrderSettings = {
+        "version": 1,
         "cache_identity": cache.identity,
         "context_length": context_length,
         "buffer_size_mib": buffer_size_mib,
@@ -254,5 +245,5 @@ def open_range_stream(
         device=device,
         prefetch=prefetch,
         num_positions=total_sequences,
-        identity=identity,
+        settings=settings,
     )

@@ -1,6 +1,6 @@
-"""Distribute the training stream to the N workers (model replicas) of decentralized training.
+"""Divide the training stream among data-parallel ranks (`RankStream`), or among N decentralized workers.
 
-Batches have shape [N, batch size, context length], written [N, B, T]. The values of `topology.streams` are:
+The workers' batches have shape [N, batch size, context length], written [N, B, T]. `topology.streams` selects:
 
     split      the workers partition one stream: worker i gets sequences i, i + N, i + 2N, …
     shared     every worker reads the same sequences
@@ -8,8 +8,6 @@ Batches have shape [N, batch size, context length], written [N, B, T]. The value
 
 With `split`, a stream position counts the sequences of all workers. Otherwise it counts the sequences of one worker.
 If the workers are spread over ranks, positions stay the same, and a rank's batches have only its own workers' rows.
-
-Shard the training stream across data-parallel ranks, one micro-batch per rank and micro-step.
 """
 
 from __future__ import annotations
@@ -80,17 +78,17 @@ class SeparateStreams:
             sum(batch.num_targets for batch in batches),
         )
 
-    def state_dict(self, cursor: int) -> dict[str, Any]:
+    def state_dict(self, position: int) -> dict[str, Any]:
         """Return the state of each worker's stream."""
-        return {"workers": [stream.state_dict(cursor) for stream in self._streams]}
+        return {"workers": [stream.state_dict(position) for stream in self._streams]}
 
-    def check_state(self, state: Mapping[str, Any]) -> None:
-        """Raise CheckpointError unless each worker's stream matches its saved state."""
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Load the state of each worker's stream."""
         saved = state.get("workers")
         if not isinstance(saved, list) or len(saved) != len(self._streams):
             raise CheckpointError(f"the checkpoint's data loader state does not match {len(self._streams)} workers")
         for stream, stream_state in zip(self._streams, saved, strict=True):
-            stream.check_state(stream_state)
+            stream.load_state_dict(stream_state)
 
     def digest(self, num_sequences: int) -> str:
         """Join the distinct digests of the workers' streams."""

@@ -1,8 +1,8 @@
 """Map positions in the training stream to sequences, as pure functions of sizes and a seed. Does not import torch.
 
-For context length T, sequence i is the T + 1 tokens [iS, iS + T]. In a
-continuous token stream the stride S is T, so adjacent sequences share one token and n tokens contain floor((n - 1) / T)
-sequences. With sequence packing, S = T + 1 and no token is shared.
+The sequence at position p is the p-th that training reads. For context length T, sequence i is the T + 1 tokens
+[iS, iS + T] of the split. In a continuous token stream the stride S is T, so adjacent sequences share one token and n
+tokens contain floor((n - 1) / T) sequences. With sequence packing or padding, S = T + 1 and no token is shared.
 
 Loader v2 (`GroupOrder`) shuffles within groups of shards, and loader v1 (`RangeOrder`) within ranges of a fixed size.
 Both visit each of their sequences exactly once, and support random access by position. A seed of None keeps file order.
@@ -23,7 +23,7 @@ import numpy as np
 
 from llama_c4.config.schema import DataConfig
 
-BYTES_PER_TOKEN = 2
+_BYTES_PER_TOKEN = 2
 MIB = 1 << 20
 
 
@@ -80,13 +80,13 @@ class Span:
     """Consecutive sequences that are loaded and shuffled together.
 
     Attributes:
-        index: Index of the group (v2) or range (v1) in file order.
+        file_index: Index of the group (v2) or range (v1) in file order.
         first_sequence: Index of the first sequence in file order.
         num_sequences: Number of sequences.
         first_position: Position in the training stream at which the span starts.
     """
 
-    index: int
+    file_index: int
     first_sequence: int
     num_sequences: int
     first_position: int
@@ -164,16 +164,19 @@ class GroupOrder:
         """Return a group by index. Groups are visited in file order."""
         first = self._ends[span_index - 1] if span_index else 0
         return Span(
-            index=span_index, first_sequence=first, num_sequences=self._ends[span_index] - first, first_position=first
+            file_index=span_index,
+            first_sequence=first,
+            num_sequences=self._ends[span_index] - first,
+            first_position=first,
         )
 
     def find_span(self, position: int) -> int:
         """Return the index of the group that contains a stream position."""
         return bisect_right(self._ends, position)
 
-    def rows(self, span: Span) -> np.ndarray:
+    def permutation(self, span: Span) -> np.ndarray:
         """Return the shuffled sequence offsets within a group, int64 [num_sequences]."""
-        return _draw_permutation(span.num_sequences, self.seed, 1, span.index, pass_index=self.pass_index)
+        return _draw_permutation(span.num_sequences, self.seed, 1, span.file_index, pass_index=self.pass_index)
 
 
 class RangeOrder:
@@ -198,7 +201,7 @@ class RangeOrder:
         self.seed, self.pass_index = seed, pass_index
         self._sizes = {"buffer_size_mib": buffer_size_mib, "context_length": context_length}
         self.capacity = total_sequences
-        self.range_sequences = max(buffer_size_mib * MIB // (BYTES_PER_TOKEN * context_length), 1)
+        self.range_sequences = max(buffer_size_mib * MIB // (_BYTES_PER_TOKEN * context_length), 1)
         self.num_spans = -(-total_sequences // self.range_sequences)
         self._order = _draw_permutation(self.num_spans, seed, 0, pass_index=pass_index)
         lengths = np.minimum(self.range_sequences, total_sequences - self._order * self.range_sequences)
@@ -212,7 +215,7 @@ class RangeOrder:
         """Return a range by its index in the shuffled order."""
         index, first = int(self._order[span_index]), self._ends[span_index - 1] if span_index else 0
         return Span(
-            index=index,
+            file_index=index,
             first_sequence=index * self.range_sequences,
             num_sequences=self._ends[span_index] - first,
             first_position=first,
@@ -222,9 +225,9 @@ class RangeOrder:
         """Return the index, in the shuffled order, of the range that contains a stream position."""
         return bisect_right(self._ends, position)
 
-    def rows(self, span: Span) -> np.ndarray:
+    def permutation(self, span: Span) -> np.ndarray:
         """Return the shuffled sequence offsets within a range, int64 [num_sequences]."""
-        return _draw_permutation(span.num_sequences, self.seed, 1, span.index, pass_index=self.pass_index)
+        return _draw_permutation(span.num_sequences, self.seed, 1, span.file_index, pass_index=self.pass_index)
 
 
 class PassOrder:
@@ -261,9 +264,9 @@ class PassOrder:
         k, offset = divmod(position, self.pass_sequences)
         return k * self.num_spans + self._build_order(k).find_span(offset)
 
-    def rows(self, span: Span) -> np.ndarray:
+    def permutation(self, span: Span) -> np.ndarray:
         """Return the shuffled sequence offsets within a span, int64 [num_sequences]."""
-        return self._build_order(span.first_position // self.pass_sequences).rows(span)
+        return self._build_order(span.first_position // self.pass_sequences).permutation(span)
 
 
 def build_multi_pass_order(build_order: Callable[[int], GroupOrder | RangeOrder], passes: int) -> Order:

@@ -1,10 +1,6 @@
-"""Stream the sequences of a token cache in a seeded order.
+"""Stream the sequences of a token cache in a seeded order, and hash that order.
 
-A sequence has T + 1 tokens for context length T. A span is a range of consecutive
-sequences that are shuffled together. The stream reads one span at a time, and converts sequences to int64
-only when it assembles a batch.
-
-A short hash of a run's training data. Runs with equal digests read the same sequences in the same order.
+The stream reads one `Span` at a time, and converts sequences to int64 only when it assembles a batch.
 """
 
 from __future__ import annotations
@@ -24,9 +20,9 @@ from llama_c4.data.batch import Batch, BatchBuffer
 from llama_c4.data.cache import TokenCache, TokenSplit
 from llama_c4.data.loading.shuffle_order import Order, PassOrder, Span
 
-Identity = dict[str, int | str | None]
+OrderSettings = dict[str, int | str | None]
 
-_IDENTITY_LABELS = {
+_SETTING_LABELS = {
     "cache_identity": "the token cache (data.cache_dir)",
     "context_length": "model.context_length",
     "shuffle_group_size": "data.shuffle_group_size",
@@ -46,14 +42,14 @@ class _LoadedSpan:
 
     Attributes:
         sequences: Views into `buffer`, [num_sequences, T + 1].
-        rows: Indices into `sequences`, in shuffled order.
+        permutation: Indices into `sequences`, in shuffled order.
     """
 
     span_index: int
     span: Span
     buffer: np.ndarray
     sequences: np.ndarray
-    rows: np.ndarray
+    permutation: np.ndarray
 
 
 class ShuffledStream:
@@ -72,7 +68,7 @@ class ShuffledStream:
         device: Device of the batches.
         prefetch: Read ahead in a background thread.
         num_positions: Number of sequences that the run will read. Spans beyond them are not prefetched.
-        identity: The settings that determine the order, such as the loader's `version` and `cache_identity`. They are
+        settings: The settings that determine the order, such as the loader's `version` and `cache_identity`. They are
             saved in checkpoints and compared on resume.
     """
 
@@ -85,11 +81,11 @@ class ShuffledStream:
         device: torch.device,
         prefetch: bool,
         num_positions: int,
-        identity: Identity,
+        settings: OrderSettings,
     ) -> None:
         self._split, self._context_length, self._device = cache.train, context_length, device
         self._stride = cache.train.sequence_stride(context_length)
-        self._ancestors, self._identity = cache.ancestors, identity
+        self._ancestors, self._settings = cache.ancestors, settings
         self._num_positions, self._prefetch = num_positions, prefetch
         self._set_order(order)
         self._active: _LoadedSpan | None = None
@@ -100,7 +96,7 @@ class ShuffledStream:
     def _set_order(self, order: Order) -> None:
         self._order, self.capacity = order, order.capacity
         if isinstance(order, PassOrder):
-            self._identity = {**self._identity, "pass_blocks": order.pass_sequences}
+            self._settings = {**self._settings, "pass_blocks": order.pass_sequences}
         self._last_prefetched_span = order.find_span(self._num_positions - 1) if self._prefetch else -1
 
     def batch(self, first: int, count: int) -> Batch:
@@ -133,7 +129,7 @@ class ShuffledStream:
     def _iter_sequence_indices(self, num_sequences: int) -> Iterator[np.ndarray]:
         for span_index in range(self._order.find_span(num_sequences - 1) + 1):
             span = self._order.span(span_index)
-            yield span.first_sequence + self._order.rows(span)[: num_sequences - span.first_position]
+            yield span.first_sequence + self._order.permutation(span)[: num_sequences - span.first_position]
 
     def close(self) -> None:
         """Stop the background thread and free the buffers. Idempotent."""
@@ -144,17 +140,13 @@ class ShuffledStream:
         self._active = None
         self._free_buffers.clear()
 
-    def state_dict(self, cursor: int) -> dict[str, Any]:
-        """Return the cursor (sequences consumed so far) and the scalars that determine the order."""
-        return {**self._identity, "cursor": cursor}
+    def state_dict(self, position: int) -> dict[str, Any]:
+        """Return the position (sequences consumed so far) and the scalars that determine the order."""
+        return {**self._settings, "cursor": position}
 
-    def check_state(self, state: Mapping[str, Any]) -> None:
-        """Raise CheckpointError if a setting differs from the saved state. The message shows both values.
-
-        If the cache was extended since the checkpoint, a multi-pass stream is shortened to the saved number of
-        sequences per pass.
-        """
-        saved_version, version = state.get("version"), self._identity["version"]
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Check the saved settings, and shorten the passes to their saved length if the cache was extended since."""
+        saved_version, version = state.get("version"), self._settings["version"]
         if not self._is_compatible("version", saved_version, version):
             raise CheckpointError(
                 f"data.loader: the checkpoint was written with loader v{saved_version}, but this run uses "
@@ -162,24 +154,24 @@ class ShuffledStream:
             )
         if isinstance(self._order, PassOrder) and type(saved_pass_sequences := state.get("pass_blocks")) is int:
             self._restore_pass_length(saved_pass_sequences)
-        identity = dict(self._identity)
+        settings = dict(self._settings)
         if "pass_blocks" not in state:  # a single-pass run has the same order as the first of several passes
-            identity.pop("pass_blocks", None)
-        if mismatched := sorted(state.keys() ^ {*identity, "cursor"}):
+            settings.pop("pass_blocks", None)
+        if mismatched := sorted(state.keys() ^ {*settings, "cursor"}):
             raise CheckpointError(
                 f"the checkpoint's data loader state does not match loader v{version}; unexpected or missing keys: "
                 f"{', '.join(mismatched)}"
             )
-        for key, current in identity.items():
+        for key, current in settings.items():
             if not self._is_compatible(key, state[key], current):
                 raise CheckpointError(
-                    f"{_IDENTITY_LABELS[key]} is {current!r} in this run and {state[key]!r} in the checkpoint. "
+                    f"{_SETTING_LABELS[key]} is {current!r} in this run and {state[key]!r} in the checkpoint. "
                     "Resume with the saved value, or start a new run."
                 )
-        cursor = state["cursor"]
-        if type(cursor) is not int or not 0 <= cursor <= self.capacity:
+        position = state["cursor"]
+        if type(position) is not int or not 0 <= position <= self.capacity:
             raise CheckpointError(
-                f"the checkpoint's data cursor {cursor!r} is outside the loader's {self.capacity} sequences"
+                f"the checkpoint's data cursor {position!r} is outside the loader's {self.capacity} sequences"
             )
 
     def _restore_pass_length(self, pass_sequences: int) -> None:
@@ -206,9 +198,9 @@ class ShuffledStream:
         while num_copied < count:
             loaded = self._load(self._order.find_span(first + num_copied))
             offset = first + num_copied - loaded.span.first_position
-            rows = loaded.rows[offset : offset + count - num_copied]
-            buffer.put(num_copied, loaded.sequences[rows])
-            num_copied += len(rows)
+            indices = loaded.permutation[offset : offset + count - num_copied]
+            buffer.put(num_copied, loaded.sequences[indices])
+            num_copied += len(indices)
         if self._split.padding_id is not None:
             buffer.pad_after(self._split.padding_id)
         return buffer.to_batch()
@@ -254,7 +246,7 @@ class ShuffledStream:
             chunk = tokens[offset : offset + READ_TOKENS]
             self._split.read(start + offset, len(chunk), out=chunk)
         sequences = sliding_window_view(tokens, self._context_length + 1)[:: self._stride]  # [num_sequences, T + 1]
-        return _LoadedSpan(span_index, span, buffer, sequences, self._order.rows(span))
+        return _LoadedSpan(span_index, span, buffer, sequences, self._order.permutation(span))
 
 
 class _Prefetch:
@@ -303,7 +295,8 @@ def compute_stream_digest(
 ) -> str:
     """Hash the ordered sequence indices and the checksums of their shards into 16 hex digits of SHA-256.
 
-    Shards after the last sequence are not hashed, so appending shards to the cache does not change the digest.
+    Runs with equal digests read the same sequences in the same order. Shards after the last sequence are not hashed, so
+    appending shards to the cache does not change the digest.
 
     Args:
         split: The training split.

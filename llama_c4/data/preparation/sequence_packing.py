@@ -1,7 +1,7 @@
-"""Sequence packing as in modded-nanogpt: pack documents into rows that share no tokens.
+"""Sequence packing as in modded-nanogpt: fill sequences that share no tokens with whole or truncated documents.
 
-Documents are appended to a row until it is full. Each document is truncated to the maximum document length and to the
-space that remains in the row. The next row starts with the next document, so truncated tokens are dropped. Every row
+Documents are appended to a sequence until it is full. Each document is truncated to the maximum document length and to
+the space that remains. The next sequence starts with the next document, so truncated tokens are dropped. Every sequence
 therefore starts at a document boundary, and the last target of a complete document is the begin token of the next
 document.
 """
@@ -27,16 +27,16 @@ from llama_c4.data.sources.source import CacheRequest
 _PIECE_TOKENS = 1 << 24
 
 
-def pack(tokens: Tokens, *, begin: int, longest: int, row_tokens: int) -> tuple[Tokens, int]:
-    """Pack the documents in a token array into rows.
+def pack(tokens: Tokens, *, begin: int, longest: int, sequence_tokens: int) -> tuple[Tokens, int]:
+    """Pack the documents in a token array into sequences.
 
     Args:
         tokens: [n]. Tokens before the first begin token are skipped.
         begin: Id of the BOS token that starts every document.
         longest: Maximum tokens per document, including the begin token.
-        row_tokens: Tokens per row, T + 1 for context length T.
+        sequence_tokens: Tokens per sequence, T + 1 for context length T.
     Returns:
-        The full rows, [rows, T + 1], and the index in `tokens` of the first document after those rows.
+        The full sequences, [sequences, T + 1], and the index in `tokens` of the first document after those sequences.
     """
     starts = np.flatnonzero(tokens == begin)
     lengths = np.minimum(np.diff(starts, append=len(tokens)), longest)
@@ -44,22 +44,22 @@ def pack(tokens: Tokens, *, begin: int, longest: int, row_tokens: int) -> tuple[
         [tokens[:0], *(tokens[start : start + length] for start, length in zip(starts, lengths, strict=True))]
     )
     offsets = np.concatenate([[0], np.cumsum(lengths)])  # document starts in `truncated_documents`
-    rows, next_document = list[Tokens](), 0
-    while offsets[next_document] + row_tokens <= len(truncated_documents):
-        rows.append(truncated_documents[offsets[next_document] : offsets[next_document] + row_tokens])
-        next_document = int(np.searchsorted(offsets, offsets[next_document] + row_tokens))
+    sequences, next_document = list[Tokens](), 0
+    while offsets[next_document] + sequence_tokens <= len(truncated_documents):
+        sequences.append(truncated_documents[offsets[next_document] : offsets[next_document] + sequence_tokens])
+        next_document = int(np.searchsorted(offsets, offsets[next_document] + sequence_tokens))
     next_start = int(starts[next_document]) if next_document < len(starts) else len(tokens)
-    return np.stack(rows) if rows else np.empty((0, row_tokens), tokens.dtype), next_start
+    return np.stack(sequences) if sequences else np.empty((0, sequence_tokens), tokens.dtype), next_start
 
 
-def pack_stream(pieces: Iterable[Tokens], *, begin: int, longest: int, row_tokens: int) -> Iterator[Tokens]:
-    """Apply `pack` to a token stream that arrives in pieces. The rows do not depend on the piece boundaries."""
+def pack_stream(pieces: Iterable[Tokens], *, begin: int, longest: int, sequence_tokens: int) -> Iterator[Tokens]:
+    """Apply `pack` to a token stream that arrives in pieces. The result does not depend on the piece boundaries."""
     pending: Tokens = np.empty(0, np.uint16)  # concatenation widens it to the type of the pieces
     for piece in pieces:
         pending = np.concatenate([pending, piece])
-        rows, next_start = pack(pending, begin=begin, longest=longest, row_tokens=row_tokens)
+        sequences, next_start = pack(pending, begin=begin, longest=longest, sequence_tokens=sequence_tokens)
         pending = pending[next_start:]
-        yield rows
+        yield sequences
 
 
 def describe_packing(longest_document: int | None, context_length: int) -> dict[str, Any]:
@@ -135,7 +135,7 @@ def _pack_training_split(
     record = write_tokens(
         folder.path,
         "train",
-        pack_stream(tokens, begin=eos_id, longest=data.longest_document, row_tokens=request.context_length + 1),
+        pack_stream(tokens, begin=eos_id, longest=data.longest_document, sequence_tokens=request.context_length + 1),
         shard_tokens=data.shard_tokens,
         min_tokens=None,
         display=request.display,

@@ -75,7 +75,7 @@ class TextSplitBuilder:
         )
         try:
             record = self._write(base_record, start=working_folder.get_full_shards(name) or base_shards)
-        except CorpusChangedError:
+        except _CorpusChangedError:
             if base_record is not None:
                 raise DataError(
                     f"{name}: the corpus has changed since the cache was prepared. Restore the original files, or "
@@ -142,7 +142,7 @@ class TextSplitBuilder:
                 batch = batch.pad_documents(self._request.context_length)
             if offset:
                 if offset >= batch.ends[0]:
-                    raise CorpusChangedError
+                    raise _CorpusChangedError
                 batch, offset = batch.drop_tokens(offset), 0
             has_enough = min_tokens is not None and writer.num_tokens + int(batch.ends[-1]) >= min_tokens
             if min_tokens is not None and has_enough:
@@ -161,7 +161,7 @@ class TextSplitBuilder:
         return True
 
 
-class CorpusChangedError(Exception):
+class _CorpusChangedError(Exception):
     """The source no longer yields the documents that the full shards were built from."""
 
 
@@ -180,7 +180,7 @@ def _skip_to_cursor(documents: Iterator[Document], cursor: Cursor) -> None:
     for document in itertools.islice(documents, cursor.documents):
         position = position.advance(document)
     if position != replace(cursor, offset=0):
-        raise CorpusChangedError
+        raise _CorpusChangedError
 
 
 def _estimate_progress(writer: SplitWriter, read_progress: ReadProgress, min_tokens: int | None) -> float | None:

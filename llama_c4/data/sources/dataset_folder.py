@@ -1,6 +1,6 @@
-"""Recognize the data files and splits of dataset folders: Hugging Face repositories and `save_to_disk` output.
+"""Assign files to splits: by name, with the keywords of Hugging Face `datasets`, or as a dataset folder declares.
 
-Assign files to splits by name, using the split keywords of Hugging Face `datasets`.
+A dataset folder is a copy of a Hugging Face repository, or the output of `save_to_disk`.
 """
 
 from __future__ import annotations
@@ -16,6 +16,15 @@ from typing import Generic, TypeVar
 from llama_c4.config.errors import DataError
 from llama_c4.data.sources.text_files import has_row_suffix, translate_read_errors
 
+File = TypeVar("File", bound=str | PurePath)
+
+_SPLIT_KEYWORDS = {
+    **dict.fromkeys(("train", "training"), "train"),
+    **dict.fromkeys(("validation", "valid", "val", "dev", "heldout", "holdout"), "validation"),
+    **dict.fromkeys(("test", "testing", "eval", "evaluation"), "test"),
+}
+AMBIGUOUS_NAME = "ambiguous name"
+_DELIMITERS = re.compile(r"[-._ =0-9]+")
 _METADATA_FILE = re.compile(
     r"(readme([-_]\w+)?|licen[cs]e|copying|notice|citation|changelog|requirements|(md5|sha256|check)sums)"
     r"(\.(md|txt|rst))?"
@@ -23,6 +32,36 @@ _METADATA_FILE = re.compile(
     r"|cache-[0-9a-f]{16}\w*\.arrow|.*\.(py|pyc|sh|ipynb|ya?ml|toml|cff|bib|lock|md5|sha256|png|jpe?g|gif|svg)",
     re.IGNORECASE,
 )
+
+
+@dataclass
+class FileSelection(Generic[File]):
+    """The files of each split in reading order, and the skipped files with the reason for skipping each."""
+
+    train: list[File] = field(default_factory=list)
+    validation: list[File] = field(default_factory=list)
+    skipped: dict[File, str] = field(default_factory=dict)
+
+    def files(self, split: str) -> list[File]:
+        """Return the files of a split. Without validation files, both splits are drawn from the training files."""
+        return self.train if split == "train" else self.validation or self.train
+
+    def replace_validation(self, files: Sequence[File]) -> None:
+        """Use `files` for validation, and mark the previous validation files as skipped."""
+        self.skipped |= dict.fromkeys(self.validation, "unused validation split")
+        self.validation = list(files)
+        for file in files:
+            self.skipped.pop(file, None)
+
+    def skip_others(self, files: Iterable[File], reason: str) -> None:
+        """Mark files as skipped, unless they belong to a split or are already skipped."""
+        assigned = {*self.train, *self.validation, *self.skipped}
+        self.skipped |= {file: reason for file in files if file not in assigned}
+
+    def skipped_names(self) -> dict[str, str]:
+        """Map the relative name of each skipped file to the reason."""
+        names = compute_relative_names([*self.train, *self.skipped])
+        return {names[file]: reason for file, reason in self.skipped.items()}
 
 
 def find_metadata_files(names: Mapping[Path, str]) -> list[Path]:
@@ -108,47 +147,6 @@ def select_declared(splits: Mapping[str, Sequence[File]], *, by_name: bool = Tru
         selection.validation = selection.validation or [file for file in held_out if held_out[file] == "validation"]
         selection.skipped |= {file: f"{held_out[file]} split" for file in held_out if file not in selection.validation}
     return selection
-
-
-File = TypeVar("File", bound=str | PurePath)
-
-_SPLIT_KEYWORDS = {
-    **dict.fromkeys(("train", "training"), "train"),
-    **dict.fromkeys(("validation", "valid", "val", "dev", "heldout", "holdout"), "validation"),
-    **dict.fromkeys(("test", "testing", "eval", "evaluation"), "test"),
-}
-AMBIGUOUS_NAME = "ambiguous name"
-_DELIMITERS = re.compile(r"[-._ =0-9]+")
-
-
-@dataclass
-class FileSelection(Generic[File]):
-    """The files of each split in reading order, and the skipped files with the reason for skipping each."""
-
-    train: list[File] = field(default_factory=list)
-    validation: list[File] = field(default_factory=list)
-    skipped: dict[File, str] = field(default_factory=dict)
-
-    def files(self, split: str) -> list[File]:
-        """Return the files of a split. Without validation files, both splits are drawn from the training files."""
-        return self.train if split == "train" else self.validation or self.train
-
-    def replace_validation(self, files: Sequence[File]) -> None:
-        """Use `files` for validation, and mark the previous validation files as skipped."""
-        self.skipped |= dict.fromkeys(self.validation, "unused validation split")
-        self.validation = list(files)
-        for file in files:
-            self.skipped.pop(file, None)
-
-    def skip_others(self, files: Iterable[File], reason: str) -> None:
-        """Mark files as skipped, unless they belong to a split or are already skipped."""
-        assigned = {*self.train, *self.validation, *self.skipped}
-        self.skipped |= {file: reason for file in files if file not in assigned}
-
-    def skipped_names(self) -> dict[str, str]:
-        """Map the relative name of each skipped file to the reason."""
-        names = compute_relative_names([*self.train, *self.skipped])
-        return {names[file]: reason for file, reason in self.skipped.items()}
 
 
 def infer_split(name: str) -> str | None:

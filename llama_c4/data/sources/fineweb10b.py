@@ -96,7 +96,7 @@ class _TokenReader:
     Args:
         data: The data config.
         vocab_size: The model's vocabulary size; all token ids must be smaller.
-        context_length: T. With sequence packing, each row has T + 1 tokens.
+        context_length: T. With sequence packing, each sequence has T + 1 tokens.
     Raises:
         DataError: A split has no files.
     """
@@ -104,7 +104,7 @@ class _TokenReader:
     def __init__(self, data: TokenFilesConfig, *, vocab_size: int, context_length: int) -> None:
         if data.files is None:
             raise DataError("data.files=null: expected the folder of the .bin token files. Set data.files=FOLDER.")
-        self._data, self._vocab_size, self._row_tokens = data, vocab_size, context_length + 1
+        self._data, self._vocab_size, self._sequence_tokens = data, vocab_size, context_length + 1
         self.selection = _select_files(data.files, data.validation_files)
         self._paths = {"train": self.selection.train, "validation": self.selection.validation}
         self.packing = {"read": 0, "kept": 0}
@@ -144,7 +144,7 @@ class _TokenReader:
                     f"{path} has no token {begin}, but data.document_begin={begin}. Set it to the token that "
                     "precedes every document, or use data=tokens to read tokens without document boundaries."
                 )
-            rows = pack(tokens, begin=begin, longest=longest, row_tokens=self._row_tokens)[0]
+            rows = pack(tokens, begin=begin, longest=longest, sequence_tokens=self._sequence_tokens)[0]
             self.packing["read"] += tokens.size
             self.packing["kept"] += rows.size
             yield rows
@@ -174,13 +174,13 @@ class _TokenReader:
                 f"{path} contains {rows.dtype} {list(rows.shape)}; "
                 "expected uint16 or uint32 [sequences, context_length + 1]. Download it again."
             )
-        if rows.shape[1] != self._row_tokens:
+        if rows.shape[1] != self._sequence_tokens:
             raise DataError(
                 f"{path} has rows of {rows.shape[1] - 1} targets, but "
-                f"model.context_length={self._row_tokens - 1}. Set model.context_length={rows.shape[1] - 1}."
+                f"model.context_length={self._sequence_tokens - 1}. Set model.context_length={rows.shape[1] - 1}."
             )
         self._check_and_record(path, rows, "train")
-        rows_per_chunk = max(1, _PIECE_TOKENS // self._row_tokens)
+        rows_per_chunk = max(1, _PIECE_TOKENS // self._sequence_tokens)
         for first in range(0, len(rows), rows_per_chunk):
             yield rows[first : first + rows_per_chunk]
 

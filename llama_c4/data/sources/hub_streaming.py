@@ -49,12 +49,12 @@ def _limit_retries() -> Iterator[None]:
         yield
 
 
-DatasetRow = Mapping[str, Any]
+_DatasetRow = Mapping[str, Any]
 
 
 def stream_rows(
     open_stream: Callable[[], Any], name: str, sleep: Callable[[float], None]
-) -> Generator[DatasetRow, None, None]:
+) -> Generator[_DatasetRow, None, None]:
     """Yield each row of a stream exactly once, reopening the stream and resuming after failures.
 
     Args:
@@ -116,7 +116,7 @@ class _StreamPosition:
         self.num_yielded = 0
         self._bookmark: _Bookmark | None = None
 
-    def rows(self, stream: Any) -> Iterator[DatasetRow]:
+    def rows(self, stream: Any) -> Iterator[_DatasetRow]:
         """Yield the rows that were not yielded yet.
 
         In some releases of `datasets`, a second resume silently restarts from the beginning. The first row after a
@@ -139,7 +139,7 @@ class _StreamPosition:
                 state = stream.state_dict()
 
 
-def _hash_row(row: DatasetRow) -> str:
+def _hash_row(row: _DatasetRow) -> str:
     return hashlib.sha256(repr(row).encode("utf-8", "surrogatepass")).hexdigest()
 
 

@@ -14,7 +14,7 @@ from llama_c4.config.errors import DataError
 from llama_c4.config.formatting import format_count
 from llama_c4.data.sources import utf8
 
-SKIP_REASONS = {
+_SKIP_REASONS = {
     "not_utf8": "not UTF-8",
     "not_json": "not JSON",
     "not_an_object": "not a JSON object",
@@ -30,6 +30,11 @@ _HINTS = {
     "missing_text": "Set data.text_field (available with data=files and data=hub)",
 }
 _MAX_LISTED_FILES = 4
+LONG_STRING_BYTES = 1 << 20
+# Matches a bounded chunk of a string literal. A chunk never ends inside a character, an escape or a surrogate pair.
+_CHUNK_PATTERN = re.compile(
+    rb'(?:[^"\\]{1,256}[\x80-\xbf]{0,3}|\\u[dD][89abAB]\w\w\\u[dD][c-fC-F]\w\w|\\u\w{4}|\\.){1,256}', re.DOTALL
+)
 _DECODER = json.JSONDecoder()
 _SEPARATORS = re.compile(r"[\s,]*")
 
@@ -38,7 +43,7 @@ class SkippedRow(ValueError):
     """A row without usable text.
 
     Attributes:
-        kind: A key of `SKIP_REASONS`.
+        kind: A key of `_SKIP_REASONS`.
         fields: If the row lacks the text field, the names of the fields that it has.
     """
 
@@ -55,9 +60,9 @@ def parse_line(line: bytes) -> list[object]:
     """
     if len(line) < LONG_STRING_BYTES:
         return _parse(line)
-    shortened, strings = extract_long_strings(line)
+    shortened, strings = _extract_long_strings(line)
     values = _parse(shortened)
-    restore_long_strings(values, strings)
+    _restore_long_strings(values, strings)
     return values
 
 
@@ -70,10 +75,10 @@ def _parse(line: bytes) -> list[object]:
     except RecursionError:
         return [SkippedRow("not_json")]
     except ValueError:
-        return _parse_sequence(text)
+        return _parse_concatenated(text)
 
 
-def _parse_sequence(text: str) -> list[object]:
+def _parse_concatenated(text: str) -> list[object]:
     """Parse concatenated JSON values, with optional commas between and after them."""
     values: list[object] = []
     position = _skip_separators(text, 0)
@@ -159,7 +164,7 @@ class RowCounts:
         sufficient_limit = -(-100 * self.num_skipped // self.num_rows) / 100
         raise DataError(
             f"{file}: {self.num_skipped} of {self.num_rows} rows have no usable text "
-            f"({format_skip_counts(self._kinds)}), "
+            f"({_format_skip_counts(self._kinds)}), "
             f"more than data.max_skipped={limit:g} allows. The first is row {row_number}{fields}. "
             f"{_HINTS.get(kind, 'Fix the file')}, or skip them with data.max_skipped={sufficient_limit:g}."
         )
@@ -170,25 +175,18 @@ def describe_skipped_rows(manifest: Mapping[str, Any]) -> str | None:
     files = {name: kinds for split in manifest["splits"].values() for name, kinds in split.get("skipped", {}).items()}
     if not files:
         return None
-    listed = [f"{file} ({format_skip_counts(kinds)})" for file, kinds in list(files.items())[:_MAX_LISTED_FILES]]
+    listed = [f"{file} ({_format_skip_counts(kinds)})" for file, kinds in list(files.items())[:_MAX_LISTED_FILES]]
     remainder = [f"{len(files) - _MAX_LISTED_FILES:,} more files"] if len(files) > _MAX_LISTED_FILES else []
     num_skipped = sum(sum(kinds.values()) for kinds in files.values())
     return f"{format_count(num_skipped, 'row')} without usable text skipped: {', '.join([*listed, *remainder])}"
 
 
-def format_skip_counts(kinds: Mapping[str, int]) -> str:
+def _format_skip_counts(kinds: Mapping[str, int]) -> str:
     """Format counts by reason, such as `3 not UTF-8, 1 not JSON`."""
-    return ", ".join(f"{count:,} {SKIP_REASONS.get(kind, kind)}" for kind, count in kinds.items())
+    return ", ".join(f"{count:,} {_SKIP_REASONS.get(kind, kind)}" for kind, count in kinds.items())
 
 
-LONG_STRING_BYTES = 1 << 20
-# Matches a bounded chunk of a string literal. A chunk never ends inside a character, an escape or a surrogate pair.
-_CHUNK_PATTERN = re.compile(
-    rb'(?:[^"\\]{1,256}[\x80-\xbf]{0,3}|\\u[dD][89abAB]\w\w\\u[dD][c-fC-F]\w\w|\\u\w{4}|\\.){1,256}', re.DOTALL
-)
-
-
-def extract_long_strings(source: bytes) -> tuple[bytes, dict[str, bytes]]:
+def _extract_long_strings(source: bytes) -> tuple[bytes, dict[str, bytes]]:
     """Replace long string literals with placeholders, so that they need not be decoded into one large `str`.
 
     Returns:
@@ -218,8 +216,8 @@ def extract_long_strings(source: bytes) -> tuple[bytes, dict[str, bytes]]:
     return b"".join([*parts, source[copied_until:]]), strings
 
 
-def restore_long_strings(values: list[object], strings: dict[str, bytes]) -> None:
-    """Put the texts from `extract_long_strings` back, in place, into the top-level fields of the parsed rows."""
+def _restore_long_strings(values: list[object], strings: dict[str, bytes]) -> None:
+    """Put the texts from `_extract_long_strings` back, in place, into the top-level fields of the parsed rows."""
     for value in values:
         for row in value if isinstance(value, list) else [value]:
             if isinstance(row, dict):

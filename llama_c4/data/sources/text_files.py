@@ -1,10 +1,8 @@
-"""Read texts from local files: plain or compressed text, JSON, parquet and Arrow.
+"""Read documents from local files: plain or compressed text, JSON, parquet and Arrow.
 
 The format is detected from the first bytes. Gzip, zstd, xz and bzip2 are decompressed. Parquet, Arrow and JSON files
-are read as rows (records with a text field). A byte-order mark selects UTF-8, UTF-16 or UTF-32. Any other file must be
-valid UTF-8.
-
-Split a plain text file into documents.
+are read as rows (records with a text field), and plain text is split at a separator. A byte-order mark selects UTF-8,
+UTF-16 or UTF-32. Any other file must be valid UTF-8.
 """
 
 from __future__ import annotations
@@ -32,7 +30,6 @@ from llama_c4.config.errors import DataError
 from llama_c4.data.sources import utf8
 from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile
 from llama_c4.data.sources.json_rows import SkippedRow, extract_value_text, parse_line
-from llama_c4.data.sources.utf8 import concatenate
 
 _LINE_BUFFER_BYTES = 1 << 20
 _HEAD_BYTES = 1024
@@ -55,6 +52,9 @@ _UNSUPPORTED_MAGIC = {
     b"PK\x03\x04": "a zip archive or an office document. Extract it, or save it as text",
     b"%PDF": "a PDF. Save it as text",
 }
+_NEWLINE = ("\n", r"\n")
+_BLANK_LINE = ("\n\n", r"\n\n")
+_SPECIAL_TOKEN = re.compile(r"<\S+>|\[[A-Z]+\]")
 _GLOB_HINT = ". To select other files, use a glob: data.files='FOLDER/**/*.txt'"
 
 
@@ -65,7 +65,7 @@ class TextFormat:
     Attributes:
         field: The field of a row that contains the text.
         plain: Read a file that is not JSON, parquet or Arrow as plain text. If False, parse it as JSON Lines.
-        separator: Separates the documents of a plain text file; see `plain_text.split_documents`.
+        separator: Separates the documents of a plain text file; see `split_documents`.
         legacy: Match the separator only against whole lines, as older llama_c4 versions did.
     """
 
@@ -237,12 +237,12 @@ def _read_values(path: Path, file: _HashedFile, text_format: TextFormat) -> Iter
         raise DataError(f"{path} is an archive of an empty file. Download it again, or remove it{_GLOB_HINT}")
     lines = _read_utf8_lines(path, stream)
     first_line = next((line for line in lines if text_format.plain or line.strip()), b"")
-    if text_format.plain and not _has_rows(path, first_line):
+    if text_format.plain and not (has_row_suffix(path.name) or _JSON_START.match(first_line)):
         yield from split_documents(
             path, itertools.chain([first_line], lines), text_format.separator, legacy=text_format.legacy
         )
     elif first_line.lstrip()[:1] == b"[" or first_line.strip() == b"{":  # one value over many lines
-        values = parse_line(concatenate(itertools.chain([first_line], lines)))
+        values = parse_line(utf8.concatenate(itertools.chain([first_line], lines)))
         yield from values[0] if len(values) == 1 and isinstance(values[0], list) else values
     else:
         for line in itertools.chain([first_line], lines):
@@ -291,11 +291,7 @@ def _assemble_lines(read_fragment: Callable[[], bytes]) -> Iterator[bytes]:
             yield fragment
 
     while first := read_fragment():
-        yield first if first.endswith(b"\n") else concatenate(iter_fragments(first))
-
-
-def _has_rows(path: Path, first_line: bytes) -> bool:
-    return has_row_suffix(path.name) or _JSON_START.match(first_line) is not None
+        yield first if first.endswith(b"\n") else utf8.concatenate(iter_fragments(first))
 
 
 def has_row_suffix(name: str) -> bool:
@@ -351,11 +347,6 @@ def _read_table_rows(path: Path, file: _HashedFile, kind: str, text_field: str) 
         raise DataError(_format_corrupt_archive(path, error)) from error
 
 
-_NEWLINE = ("\n", r"\n")
-_BLANK_LINE = ("\n\n", r"\n\n")
-_SPECIAL_TOKEN = re.compile(r"<\S+>|\[[A-Z]+\]")
-
-
 def matches_legacy_rule(separator: str | None) -> bool:
     """Check whether a separator splits a file as in older llama_c4 versions, which matched only whole lines."""
     return not separator or not (separator in (*_NEWLINE, *_BLANK_LINE) or _SPECIAL_TOKEN.fullmatch(separator))
@@ -385,9 +376,7 @@ def split_documents(path: Path, lines: Iterator[bytes], separator: str | None, *
 
 def _isolate_marker(lines: Iterator[bytes], marker: bytes) -> Iterator[bytes]:
     """Yield every occurrence of the marker as a separate line."""
-    for line in (
-        part for input_line in lines for part in input_line.splitlines(keepends=True)
-    ):  # a lone CR ends a line too
+    for line in (part for whole in lines for part in whole.splitlines(keepends=True)):  # a lone CR ends a line too
         start = 0
         while (end := line.find(marker, start)) >= 0:
             if line[start:end].strip():

@@ -15,7 +15,6 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from types import TracebackType
-from typing import Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -37,20 +36,6 @@ MAX_WORKER_BYTES = 1 << 26
 Encoding = tuple[Tokens, NDArray[np.int64]]
 
 
-class Encoder(Protocol):
-    """Encodes batches of documents in one or more processes.
-
-    Attributes:
-        tokenizer: The tokenizer in use.
-    """
-
-    tokenizer: Tokenizer
-
-    def encode_in_order(self, batches: Iterator[list[Document]]) -> Generator[EncodedBatch, None, None]:
-        """Yield the encoded batches in input order. Close the generator to stop early."""
-        ...
-
-
 class SerialEncoder:
     """Encodes in this process."""
 
@@ -58,6 +43,7 @@ class SerialEncoder:
         self.tokenizer = tokenizer
 
     def encode_in_order(self, batches: Iterator[list[Document]]) -> Generator[EncodedBatch, None, None]:
+        """Yield the encoded batches in input order. Close the generator to stop early."""
         for batch in batches:
             yield _build_batch(batch, self.tokenizer.encoder.encode([document.text for document in batch]))
 
@@ -188,7 +174,10 @@ class _Worker:
         self._process.stdout.close()
 
 
-def build_encoder(tokenizer: Tokenizer, *, processes: int) -> SerialEncoder | EncoderPool:
+Encoder = SerialEncoder | EncoderPool
+
+
+def build_encoder(tokenizer: Tokenizer, *, processes: int) -> Encoder:
     """Build an in-process encoder for one process, or a pool for several."""
     return SerialEncoder(tokenizer) if processes == 1 else EncoderPool(tokenizer, processes=processes)
 

@@ -13,7 +13,7 @@ import signal
 import sys
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.tokenization.tokenizer import DocumentEncoder
+from llama_c4.data.tokenization.document_encoder import DocumentEncoder
 
 
 def main() -> None:

@@ -1,13 +1,12 @@
-"""Cut long texts at safe boundaries, where encoding the pieces gives the same ids as encoding the entire text.
+"""Cut long texts into pieces that bound the memory of encoding and of training a tokenizer.
 
-The `tokenizers` library needs about 125 times the size of its input in memory. A safe boundary lies between a visible
-ASCII character and a space. The normalizers listed below never merge or remove these two characters, and never turn the
-visible character into whitespace. The listed pre-tokenizers always split there, and tokenizer models encode one word at
-a time. Only an added token could span the boundary, so the added tokens are checked too.
+The `tokenizers` library needs about 125 times the size of its input in memory to encode it. Its BPE trainer needs
+memory in proportion to its longest input and to the total length of the distinct words.
 
-Select the text that a tokenizer is trained on, in pieces that bound the trainer's memory.
-
-The BPE trainer needs memory in proportion to its longest input and to the total length of the distinct words.
+A cut at a safe boundary does not change the ids. Such a boundary is between a visible ASCII character and a space. The
+normalizers listed below never merge or remove these two characters, and never turn the visible character into
+whitespace. The listed pre-tokenizers always split there, and tokenizer models encode one word at a time. Only an added
+token could span the boundary, so the added tokens are checked too.
 """
 
 from __future__ import annotations
@@ -39,6 +38,21 @@ _LOCAL_NORMALIZERS = {
 _WORD_SPLITTERS = {"BertPreTokenizer", "ByteLevel", "Metaspace", "Whitespace", "WhitespaceSplit"}
 # Pre-tokenizers that only add splits within words, and so can be combined with a word splitter.
 _FINER_SPLITTERS = {"Digits", "Punctuation"}
+
+SAMPLE_BYTES = 100_000_000
+LONG_DOCUMENT_BYTES = 1 << 23
+"""Documents up to this size are always used in full."""
+DISTINCT_WORD_BYTES = 6_000_000
+"""Maximum total bytes of distinct words from long documents. In text without spaces, nearly every word is distinct."""
+
+_PIECE_LENGTH = 1 << 14
+# The byte-level pre-tokenizer splits here too, so these cuts do not change the word counts.
+_SAMPLE_BOUNDARY_PATTERN = re.compile(f"[^{WHITESPACE}](?=[{WHITESPACE}])")
+# Approximates the pre-tokenizer's words. BPE training is quadratic in word length, so the length is capped.
+_MAX_WORD_LENGTH = 1024
+_WORD_PATTERN = re.compile(
+    "|".join(f"{kind}{{1,{_MAX_WORD_LENGTH}}}" for kind in (r" ?[^\W\d]", r" ?\d", r" ?[^\w\s]", r"\s"))
+)
 
 
 class ForcedPiece(str):
@@ -130,22 +144,6 @@ def _may_span_boundary(token: Mapping[str, Any]) -> bool:
         or (token.get("single_word") and content[:1].isspace())
         or (token.get("normalized") and not content.isascii())
     )
-
-
-SAMPLE_BYTES = 100_000_000
-LONG_DOCUMENT_BYTES = 1 << 23
-"""Documents up to this size are always used in full."""
-DISTINCT_WORD_BYTES = 6_000_000
-"""Maximum total bytes of distinct words from long documents. In text without spaces, nearly every word is distinct."""
-
-_PIECE_LENGTH = 1 << 14
-# The byte-level pre-tokenizer splits here too, so these cuts do not change the word counts.
-_SAMPLE_BOUNDARY_PATTERN = re.compile(f"[^{WHITESPACE}](?=[{WHITESPACE}])")
-# Approximates the pre-tokenizer's words. BPE training is quadratic in word length, so the length is capped.
-_MAX_WORD_LENGTH = 1024
-_WORD_PATTERN = re.compile(
-    "|".join(f"{kind}{{1,{_MAX_WORD_LENGTH}}}" for kind in (r" ?[^\W\d]", r" ?\d", r" ?[^\w\s]", r"\s"))
-)
 
 
 def sample_texts(documents: Generator[Document, None, None]) -> Generator[str, None, None]:

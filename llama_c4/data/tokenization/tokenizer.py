@@ -1,14 +1,4 @@
-"""Load, validate and train tokenizers.
-
-Streaming detokenization of arbitrary token sequences.
-
-A model can emit byte tokens that are not valid UTF-8. `tokenizers.decoders.DecodeStream` raises on them, because the
-byte-fallback decoder then replaces the whole run of bytes, including characters that were already returned.
-
-Encode prompts as transformers does. Unlike in a document, the text of a special token becomes that token.
-
-Check whether two tokenizers give the same ids. Their files may differ, because exports rewrite tokenizer.json.
-"""
+"""Load, validate, train and compare tokenizers, and apply them to prompts and generated tokens."""
 
 from __future__ import annotations
 
@@ -44,11 +34,20 @@ from llama_c4.data.tokenization.tokenizer_json import (
     remove_added_tokens,
 )
 
-MAX_UNKNOWN_FRACTION = 0.1
+_MAX_UNKNOWN_FRACTION = 0.1
 """Maximum fraction of `<unk>` tokens in a split. English text has a few per thousand, code a few per hundred."""
 
 UNUSED_PREFIX = "<unused"
 """Prefix of the filler entries that pad a trained vocabulary to its requested size."""
+_REPLACEMENT_CHAR = "\N{REPLACEMENT CHARACTER}"
+_BYTE_TOKEN = re.compile(r"<0x([0-9A-Fa-f]{2})>")
+_PROBES = (
+    "Hello World, HELLO world! It's 12345.678; we'll see (won't we?).",
+    "two  spaces,   three,\ttab\nline\r\n\n  indented ",
+    "Caf\u00e9 cafe\u0301 \ufb01n \uff21\u00a0\u00df \u4f60\u597d \u041c\u0438\u0440 \U0001f600",
+)
+"""Texts that reveal differences in case folding, Unicode normalization and the splitting of digits and spaces."""
+_TOKENS_PER_TEXT = 64
 
 
 class Tokenizer:
@@ -157,8 +156,8 @@ class Tokenizer:
             )
 
     def check_unknown(self, num_unknown: int, *, tokens: int) -> None:
-        """Raise DataError if more than `MAX_UNKNOWN_FRACTION` of `tokens`, the total count, are `<unk>`."""
-        if num_unknown > MAX_UNKNOWN_FRACTION * tokens:
+        """Raise DataError if more than `_MAX_UNKNOWN_FRACTION` of `tokens`, the total count, are `<unk>`."""
+        if num_unknown > _MAX_UNKNOWN_FRACTION * tokens:
             raise DataError(
                 f"data.tokenizer={self.name}: {num_unknown / tokens:.0%} of the first {tokens:,} tokens are unknown, "
                 "so their text is lost. Choose a tokenizer for this language, or train one with data.tokenizer=train."
@@ -249,14 +248,12 @@ def train_tokenizer(texts: Iterable[str], *, vocab_size: int, eos_token: str) ->
     return Tokenizer(tokenizer.to_str().encode(), eos_token=eos_token, name="train")
 
 
-REPLACEMENT_CHAR = "\N{REPLACEMENT CHARACTER}"
-_BYTE_TOKEN = re.compile(r"<0x([0-9A-Fa-f]{2})>")
-
-
 def stream_text(tokenizer: tokenizers.Tokenizer, ids: Iterable[int], prompt: Sequence[int] = ()) -> Iterator[str]:
     """Yield the text of `ids` as soon as its characters are complete.
 
     Invalid bytes become U+FFFD, except at the very end, where they may be an incomplete character and are omitted.
+    `tokenizers.decoders.DecodeStream` raises on such bytes, because the byte-fallback decoder then replaces the whole
+    run of bytes, including characters that were already returned.
 
     Args:
         tokenizer: Special tokens and ids outside its vocabulary are skipped.
@@ -277,10 +274,10 @@ def stream_text(tokenizer: tokenizers.Tokenizer, ids: Iterable[int], prompt: Seq
     for group in group_tokens(ids):
         pending += group
         text = join(context + pending)[len(join(context)) if context else 0 :]
-        if text and not text.endswith(REPLACEMENT_CHAR):
+        if text and not text.endswith(_REPLACEMENT_CHAR):
             yield text
             context, pending, text = pending, [], ""
-    if text := text.rstrip(REPLACEMENT_CHAR):
+    if text := text.rstrip(_REPLACEMENT_CHAR):
         yield text
 
 
@@ -295,7 +292,9 @@ def _repair_bytes(tokens: Iterable[str]) -> Iterator[list[str]]:
 
 
 class PromptEncoder:
-    """Encodes texts with the tokenizer.json of a Hugging Face model, which `name` identifies in messages.
+    """Encodes prompts as transformers does, with the tokenizer.json of a model that `name` identifies in messages.
+
+    Unlike in a document, the text of a special token becomes that token.
 
     Attributes:
         prefix: The special tokens that the tokenizer puts before every text.
@@ -332,17 +331,10 @@ class PromptEncoder:
         return self.add_prefix(ids) if ids and ids[0] in self._special_ids else [bos_id, *ids]
 
 
-_PROBES = (
-    "Hello World, HELLO world! It's 12345.678; we'll see (won't we?).",
-    "two  spaces,   three,\ttab\nline\r\n\n  indented ",
-    "Caf\u00e9 cafe\u0301 \ufb01n \uff21\u00a0\u00df \u4f60\u597d \u041c\u0438\u0440 \U0001f600",
-)
-"""Texts that reveal differences in case folding, Unicode normalization and the splitting of digits and spaces."""
-_TOKENS_PER_TEXT = 64
-
-
 def find_id_difference(a: Tokenizer, b: Tokenizer, texts: Sequence[str] = ()) -> str | None:
     """Describe how the ids of two tokenizers differ, or return None if they agree.
+
+    Their files may differ, because exports rewrite tokenizer.json.
 
     The vocabularies must be equal, except that one may have more special tokens, which text never produces. Unless the
     encoding rules are identical, both tokenizers then encode `texts`, some probes, and texts made of the whole

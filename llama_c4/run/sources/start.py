@@ -79,7 +79,7 @@ class Start:
             for optimizer, index, name, value in options:
                 (vars(optimizer) if index is None else optimizer.param_groups[index])[name] = value
             if self._has_same_cache() and not any(key.startswith(_DATA_KEYS) for key in changes):
-                stream.check_state(state["loader"])  # keeps the length of a pass if the cache was extended
+                stream.load_state_dict(state["loader"])  # keeps the length of a pass if the cache was extended
         except CheckpointError as error:
             raise CheckpointError(f"training.branch_from={origin.source}: {error}") from error
         update = find_branch_update(self.inputs.plan, origin)

@@ -160,7 +160,7 @@ def test_repeated_resumes_never_repeat_a_batch(cache: TokenCache) -> None:
     seen, cursor = [], 0
     for stop in (5, 13, 14, SEQUENCES):
         resumed = open_stream(cache)
-        resumed.check_state(open_stream(cache).state_dict(cursor))
+        resumed.load_state_dict(open_stream(cache).state_dict(cursor))
         while cursor < stop:
             count = min(3, stop - cursor)
             seen.append(resumed.batch(cursor, count).tokens.numpy().tobytes())
@@ -209,7 +209,7 @@ def test_state_is_scalar_and_excludes_prefetch(cache: TokenCache) -> None:
         "cursor": 7,
     }
     assert len(json.dumps(state)) < 250
-    open_stream(cache, prefetch=False).check_state(state)
+    open_stream(cache, prefetch=False).load_state_dict(state)
 
 
 @pytest.mark.parametrize(
@@ -233,7 +233,7 @@ def test_mismatched_state_is_rejected_with_both_values(
     stream: ShuffledStream, changes: dict[str, object], message: str
 ) -> None:
     with pytest.raises(CheckpointError, match=message):
-        stream.check_state({**stream.state_dict(0), **changes})
+        stream.load_state_dict({**stream.state_dict(0), **changes})
 
 
 @pytest.mark.parametrize("key", ["version", "cache_identity", "shuffle_group_size", "seed", "cursor"])
@@ -241,7 +241,7 @@ def test_state_with_a_missing_field_is_rejected(stream: ShuffledStream, key: str
     state = stream.state_dict(0)
     del state[key]
     with pytest.raises(CheckpointError):
-        stream.check_state(state)
+        stream.load_state_dict(state)
 
 
 def test_state_of_an_ancestor_cache_is_accepted(cache: TokenCache, tmp_path: Path) -> None:
@@ -250,10 +250,10 @@ def test_state_of_an_ancestor_cache_is_accepted(cache: TokenCache, tmp_path: Pat
         tmp_path / "cache", train=tokens, vocab_size=300, ancestors=((cache.identity, TRAIN_TOKENS),)
     )
     continued = open_stream(extended, prefetch=False)
-    continued.check_state(open_stream(cache).state_dict(SEQUENCES))
+    continued.load_state_dict(open_stream(cache).state_dict(SEQUENCES))
     assert read_sequence_indices(continued, 0, SEQUENCES) == read_sequence_indices(open_stream(cache), 0, SEQUENCES)
     with pytest.raises(CheckpointError, match="token cache"):
-        open_stream(cache).check_state(continued.state_dict(0))
+        open_stream(cache).load_state_dict(continued.state_dict(0))
 
 
 # --- capacity ---------------------------------------------------------------------------------------------------------

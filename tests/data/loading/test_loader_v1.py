@@ -84,14 +84,14 @@ def test_order_depends_on_the_budget_so_a_changed_budget_is_rejected(cache: Toke
     assert sorted(read_sequence_indices(short, 0, 20)) == list(range(20))
     assert read_sequence_indices(long, 0, 20) != read_sequence_indices(short, 0, 20)
     with pytest.raises(CheckpointError, match=r"budget.* 30 .*run.* 20 .*checkpoint"):
-        long.check_state(short.state_dict(4))
+        long.load_state_dict(short.state_dict(4))
 
 
 def test_buffer_size_is_part_of_the_state(cache: TokenCache) -> None:
     state = open_stream(cache).state_dict(5)
-    open_stream(cache, prefetch=True).check_state(state)
+    open_stream(cache, prefetch=True).load_state_dict(state)
     with pytest.raises(CheckpointError, match=r"data\.buffer_size_mib.* 2 .*run.* 1 .*checkpoint"):
-        open_stream(cache, mib=2).check_state(state)
+        open_stream(cache, mib=2).load_state_dict(state)
 
 
 def test_loaders_reject_each_others_state(cache: TokenCache) -> None:
@@ -106,9 +106,9 @@ def test_loaders_reject_each_others_state(cache: TokenCache) -> None:
         prefetch=False,
     )
     with pytest.raises(CheckpointError, match=r"loader v1.* v2.*loader=v1"):
-        v2.check_state(v1.state_dict(0))
+        v2.load_state_dict(v1.state_dict(0))
     with pytest.raises(CheckpointError, match=r"loader v2.* v1.*loader=v2"):
-        v1.check_state(v2.state_dict(0))
+        v1.load_state_dict(v2.state_dict(0))
 
 
 def test_excessive_budget_error_suggests_sufficient_tokens(cache: TokenCache) -> None:

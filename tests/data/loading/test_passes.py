@@ -80,7 +80,7 @@ def test_resume_from_any_position(cache: TokenCache, loader: dict[str, object]) 
     expected = read_sequence_indices(whole, 0, 80)
     for cursor in (1, 31, 32, 33, 70):
         resumed = open_stream(cache, 80, passes=3, **loader)
-        resumed.check_state(whole.state_dict(cursor))
+        resumed.load_state_dict(whole.state_dict(cursor))
         assert read_sequence_indices(resumed, cursor, 80 - cursor) == expected[cursor:]
 
 
@@ -93,9 +93,9 @@ def test_extra_passes_do_not_change_the_first_pass(cache: TokenCache, loader: di
 
 def test_single_pass_run_can_be_extended_to_several_passes(cache: TokenCache) -> None:
     once, thrice = open_stream(cache, SEQUENCES), open_stream(cache, 96, passes=3)
-    thrice.check_state(once.state_dict(SEQUENCES))
+    thrice.load_state_dict(once.state_dict(SEQUENCES))
     assert read_sequence_indices(thrice, 0, SEQUENCES) == read_sequence_indices(once, 0, SEQUENCES)
-    open_stream(cache, 128, passes=4).check_state(thrice.state_dict(96))
+    open_stream(cache, 128, passes=4).load_state_dict(thrice.state_dict(96))
 
 
 @pytest.mark.parametrize("loader", [{}, V1], ids=["v2", "v1"])
@@ -109,13 +109,13 @@ def test_resume_on_an_extended_cache_keeps_the_pass_length(loader: dict[str, obj
     state = original.state_dict(33)
     for _ in range(2):  # the second time from a state of the grown cache
         resumed = open_stream(grown, 80, passes=3, **loader)
-        resumed.check_state(state)
+        resumed.load_state_dict(state)
         assert read_sequence_indices(resumed, 33, 47) == expected[33:]
         state = resumed.state_dict(33)
     if not loader:
         with pytest.raises(CheckpointError, match=r"data\.passes=5\b"):
-            open_stream(grown, 120, passes=3).check_state(state)
-        open_stream(grown, 120, passes=5).check_state(state)
+            open_stream(grown, 120, passes=3).load_state_dict(state)
+        open_stream(grown, 120, passes=5).load_state_dict(state)
 
 
 def test_workers_share_every_pass(cache: TokenCache) -> None:

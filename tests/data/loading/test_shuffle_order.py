@@ -41,7 +41,7 @@ def stream(order: GroupOrder | RangeOrder) -> list[int]:
     sequences = []
     for position in range(order.capacity):
         span = order.span(order.find_span(position))
-        sequences.append(span.first_sequence + int(order.rows(span)[position - span.first_position]))
+        sequences.append(span.first_sequence + int(order.permutation(span)[position - span.first_position]))
     return sequences
 
 

@@ -97,16 +97,16 @@ def test_shared_and_separate_streams_match_single_runs(micro_batch: int, cache: 
 
 def test_only_a_matching_state_is_accepted(cache: TokenCache) -> None:
     for stream in (SplitStream(plain(cache), 4), SharedStream(plain(cache), 4)):
-        stream.check_state(stream.state_dict(8))
+        stream.load_state_dict(stream.state_dict(8))
     separate = SeparateStreams([plain(cache, seed=seed) for seed in (1, 2)])
-    separate.check_state(separate.state_dict(8))
+    separate.load_state_dict(separate.state_dict(8))
     exchanged = SeparateStreams([plain(cache, seed=seed) for seed in (2, 1)])
     with pytest.raises(CheckpointError, match="seed"):
-        exchanged.check_state(separate.state_dict(8))
+        exchanged.load_state_dict(separate.state_dict(8))
     with pytest.raises(CheckpointError, match="1 workers"):
-        SeparateStreams([plain(cache, seed=1)]).check_state(separate.state_dict(8))
+        SeparateStreams([plain(cache, seed=1)]).load_state_dict(separate.state_dict(8))
     with pytest.raises(CheckpointError, match="2 workers"):
-        separate.check_state(SplitStream(plain(cache), 2).state_dict(8))
+        separate.load_state_dict(SplitStream(plain(cache), 2).state_dict(8))
 
 
 def test_closing_ends_every_background_reader(cache: TokenCache) -> None:

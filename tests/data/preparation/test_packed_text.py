@@ -38,7 +38,7 @@ def test_training_split_is_packed_and_validation_stays_a_stream(data: C4FilesCon
     packed, stream = run(data, **PACKED), run(data, cache_dir=f"{data.cache_dir}-stream")
     assert packed.eos_id is not None
     text = np.concatenate([[packed.eos_id], read_tokens(stream)]).astype(np.uint16)
-    expected = pack(text, begin=packed.eos_id, longest=50, row_tokens=9)[0]
+    expected = pack(text, begin=packed.eos_id, longest=50, sequence_tokens=9)[0]
     assert read_tokens(packed).reshape(-1, 9).tolist() == expected.tolist()
     assert read_tokens(packed, "validation").tolist() == read_tokens(stream, "validation").tolist()
     assert packed.validation.text_bytes == stream.validation.text_bytes
