@@ -57,10 +57,7 @@ class WorkingFolder:
 
     def was_started_with(self, settings: dict[str, Any]) -> bool:
         """Check whether the folder contains an interrupted preparation with exactly these settings."""
-        try:
-            return json.loads((self.path / _JOURNAL_FILE).read_bytes())["settings"] == settings
-        except (OSError, ValueError, KeyError, TypeError):
-            return False
+        return self._read_journal().get("settings") == settings
 
     def resume(self, settings: dict[str, Any], *, base: str | None) -> bool:
         """Load the journal if it has these settings and its shards are intact. Otherwise clear the folder.
@@ -72,8 +69,8 @@ class WorkingFolder:
             True if an interrupted preparation is resumed.
         """
         expected = {"settings": settings, "base": base}
+        self._journal = self._read_journal()
         try:
-            self._journal = json.loads((self.path / _JOURNAL_FILE).read_bytes())
             can_resume = (
                 all(self._journal.get(key) == value for key, value in expected.items()) and self._verify_shards()
             )
@@ -187,7 +184,8 @@ class WorkingFolder:
 
     def discard_if_empty(self) -> None:
         """Remove the folder unless it contains work to resume from."""
-        has_work = any(self._journal.get(key) for key in ("tokenizer", "full_shards", "finished"))
+        journal = self._read_journal()  # an error may have come before `resume` loaded it
+        has_work = any(journal.get(key) for key in ("tokenizer", "full_shards", "finished"))
         if not has_work and not any(self.path.glob(f"{TEXT_CACHE_FOLDER}*")):
             self.discard()
 
@@ -215,6 +213,13 @@ class WorkingFolder:
         """Return the manifest records of all shards in the journal."""
         records = [*self._journal["full_shards"].values(), *self._journal["finished"].values()]
         return {shard["file"]: shard for record in records for shard in record["shards"]}.values()
+
+    def _read_journal(self) -> dict[str, Any]:
+        """Read the journal from disk; empty if it is missing or corrupt."""
+        try:
+            return dict(json.loads((self.path / _JOURNAL_FILE).read_bytes()))
+        except (OSError, ValueError, TypeError):
+            return {}
 
     def _save_split_record(self, section: str, split: str, record: dict[str, Any]) -> None:
         self._save({**self._journal, section: {**self._journal[section], split: record}})

@@ -99,6 +99,17 @@ def test_different_settings_discard_interrupted_work(data: C4FilesConfig, monkey
     assert shard_bytes(cache) == shard_bytes(run(data, shuffle_seed=7, cache_dir=f"{data.cache_dir}-fresh"))
 
 
+def test_missing_corpus_keeps_the_interrupted_work(data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        stop_before_shard(3, patch, Stopped())
+        with pytest.raises(Stopped):
+            run(data)
+    with pytest.raises(DataError, match="no training files"):
+        run(data, files=f"{data.files}-unmounted")
+    assert len(list(get_partial_path(Path(data.cache_dir)).glob("*.bin"))) == 3
+    assert shard_bytes(run(data)) == expected_bytes(data)
+
+
 def test_corrupt_shard_in_the_working_folder_is_detected(data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         stop_before_shard(3, patch, Stopped())
