@@ -15,11 +15,11 @@ from torch import Tensor, nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from llama_c4.dynamics.flat_params import FlatLayout, dot, norm
-from llama_c4.model.backends import DOUBLE_BACKWARD_BACKEND
 from llama_c4.model.double_backward.attention import double_backward_attention
 from llama_c4.model.fused_llama import FusedLlama
 from llama_c4.model.language_model import LanguageModel, LinearHeadModel
 from llama_c4.model.ops.attention import is_builtin_attention
+from llama_c4.model.ops.fused import DOUBLE_BACKWARD_BACKEND
 from llama_c4.runtime.seeding import make_generator
 from llama_c4.runtime.torch_modes import full_precision
 

@@ -65,8 +65,8 @@ def estimate_memory_bytes(
     Args:
         device_type: "cpu" or "cuda". Determines the chunk size of the loss.
         compiled: True under torch.compile. Affects only the GPU estimate.
-        num_workers: Number of model replicas in decentralized training, each with `micro_batch_size`
-            sequences. With several workers, evaluating their averaged model needs one more copy of the weights.
+        num_workers: Number of workers, each with `micro_batch_size` sequences. With several workers, evaluating their
+            averaged model needs one more copy of the weights.
         batch_workers: True if all workers share a forward pass, so that their activations and output head gradients
             exist simultaneously.
         recompute: True with activation checkpointing.

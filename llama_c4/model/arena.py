@@ -1,4 +1,4 @@
-"""The arena: one flat [N, D] buffer for the parameters of N workers (model replicas in decentralized training).
+"""The arena: one flat [N, D] buffer for the parameters of N workers.
 
 Row i holds all parameters of worker i, and every named parameter is a view of the buffer. A tensor with n elements
 occupies the columns [offset, offset + n). Offsets are multiples of 64, and the padding between tensors stays zero.

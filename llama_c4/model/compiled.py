@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from functools import cache
+from functools import cache, partial
 from types import FunctionType
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -11,8 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from llama_c4.log import get_logger
-from llama_c4.model.hooks import has_hooks, is_original_method
-from llama_c4.model.language_model import LinearHeadModel
+from llama_c4.model.language_model import LinearHeadModel, compute_loss_sum, has_hooks, is_original_method
 from llama_c4.model.ops.cross_entropy import EAGER_KERNELS, IGNORE_INDEX, ChunkKernels
 from llama_c4.model.ops.loss_chunks import SOFTMAX_ROWS
 from llama_c4.runtime.compilation import LossFunction, compile_for_shape
@@ -34,13 +33,14 @@ def compile_loss(model: nn.Module, *, shape: tuple[int, ...], mode: str | None) 
         mode: torch.compile mode; None disables compilation.
     """
     any_model: Any = model
-
-    def eager_loss(tokens: Tensor, targets: Tensor) -> Tensor:
-        return any_model.loss_sum(tokens, targets)
-
+    eager_loss = partial(compute_loss_sum, model)
     if mode is None:
         return eager_loss
-    whole_loss = cache(lambda: compile_for_shape(eager_loss, shape=shape, mode=mode, fullgraph=False))
+
+    def traced_loss(tokens: Tensor, targets: Tensor) -> Tensor:
+        return any_model.loss_sum(tokens, targets)
+
+    whole_loss = cache(lambda: compile_for_shape(traced_loss, shape=shape, mode=mode, fullgraph=False))
     fused_head_loss = cache(lambda fast: _compile_fused_head_loss(any_model, shape=shape, mode=mode, fast=fast))
     log_once = cache(logger.info)
 

@@ -190,9 +190,26 @@ class LlamaFamily(_TransformerFamily[LlamaConfig]):
         return Llama(self.config, attention="reference", loss="plain", device="meta", dtype=dtype)
 
     def check_code(self) -> None:
-        from llama_c4.model.fused_llama import check_fast_path
+        """Compare the fast path with the modules, on a toy model with this model's options, such as GQA and QK-norm."""
+        import torch
 
-        check_fast_path(self.config)
+        from llama_c4.model import fused_llama, llama
+
+        config = dataclasses.replace(
+            self.config, vocab_size=8, context_length=8, num_layers=2, hidden_size=16, num_heads=4, intermediate_size=8,
+            init_std=1.0, num_kv_heads=self.config.num_kv_heads and 2, head_dim=self.config.head_dim and 6,
+        )  # fmt: skip
+        with torch.no_grad():
+            model = llama.build_model(config, seed=0, device="cpu", dtype=torch.float64)
+            for scale in (p for p in model.parameters() if p.dim() == 1):  # ones would hide a missing or permuted scale
+                scale.copy_(torch.linspace(0.5, 1.5, len(scale), device="cpu"))
+            tokens, fast_hidden = torch.arange(8).view(1, 8), model.select_hidden(fast=True)
+            if model.can_use_fast_path() and not torch.allclose(fast_hidden(tokens), model.hidden(tokens)):
+                raise ConfigError(
+                    f"{llama.__file__} computes another function than {fused_llama.__file__}, which training uses. "
+                    "Make the same edit in both files, or put it in a model of your own and select that with "
+                    "model._target_ (docs/extending.md)."
+                )
 
     @property
     def _block_shapes(self) -> Shapes:

@@ -3,6 +3,7 @@
 Queries, keys and values come from one matmul, RoPE is one complex multiplication, and norms and SwiGLU use the kernels
 of a `Backend`. Each block prepares its own weights, so its gradients are complete as soon as backward has passed it.
 Blocks are not called as modules, so `FusedLlama.supports` must hold for every forward pass that uses this path.
+`llama` imports this module, so its classes are referred to by name.
 
 Notation: T sequence length, C hidden size, H query heads, G key and value heads, K head size. Weights and activations
 may have a leading worker axis.
@@ -10,7 +11,7 @@ may have a leading worker axis.
 
 from __future__ import annotations
 
-import dataclasses
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -19,30 +20,43 @@ from typing import Any, NamedTuple, cast
 import torch
 from torch import Tensor, nn
 
-from llama_c4.config.errors import ConfigError
-from llama_c4.config.schema import LlamaConfig
-from llama_c4.model import llama
-from llama_c4.model.backends import CPU_BACKEND, GPU_BACKEND, REFERENCE_BACKEND, Backend
-from llama_c4.model.hooks import calls_original_forward, has_hooks, is_original_function, is_original_method
-from llama_c4.model.llama import Attention, Block, Llama, RMSNorm, RotaryTable, SwiGLU
+from llama_c4.model.language_model import (
+    calls_original_forward,
+    has_hooks,
+    is_original_function,
+    is_plain_weight,
+)
 from llama_c4.model.ops.attention import Mask
-from llama_c4.model.ops.fused import apply_interleaved_rope, interleave_halves
-from llama_c4.model.ops.linear import is_plain_weight, linear
+from llama_c4.model.ops.fused import (
+    CPU_BACKEND,
+    GPU_BACKEND,
+    REFERENCE_BACKEND,
+    Backend,
+    apply_interleaved_rope,
+    interleave_halves,
+)
+from llama_c4.model.ops.linear import linear
 from llama_c4.model.worker_axis import WORKER_CLASSES
 from llama_c4.runtime.torch_internals import SkipIfMissing
 
-SUBMODULES: Mapping[type[nn.Module], Mapping[str, type[nn.Module]]] = {
-    Llama: {"embedding": nn.Embedding, "layers": nn.ModuleList, "norm": RMSNorm, "rotary": RotaryTable},
-    Block: {"attention_norm": RMSNorm, "attention": Attention, "ffn_norm": RMSNorm, "ffn": SwiGLU},
-    Attention: dict.fromkeys(("wq", "wk", "wv", "wo"), nn.Linear),
-    SwiGLU: dict.fromkeys(("w_gate", "w_up", "w_down"), nn.Linear),
+LLAMA_MODULE = "llama_c4.model.llama"
+"""The module whose classes the fast path implements. Subclasses and the classes of a copy of that file differ."""
+SUBMODULES: Mapping[str, Mapping[str, str]] = {
+    "Llama": {"embedding": "Embedding", "layers": "ModuleList", "norm": "RMSNorm", "rotary": "RotaryTable"},
+    "Block": {"attention_norm": "RMSNorm", "attention": "Attention", "ffn_norm": "RMSNorm", "ffn": "SwiGLU"},
+    "Attention": dict.fromkeys(("wq", "wk", "wv", "wo"), "Linear"),
+    "SwiGLU": dict.fromkeys(("w_gate", "w_up", "w_down"), "Linear"),
 }
 """The structure that the fast path implements. A model with any other submodule runs its ordinary modules."""
-OPTIONAL_SUBMODULES: Mapping[type[nn.Module], Mapping[str, type[nn.Module]]] = {
-    Llama: {"lm_head": nn.Linear},
-    Attention: dict.fromkeys(("q_norm", "k_norm"), RMSNorm),
+OPTIONAL_SUBMODULES: Mapping[str, Mapping[str, str]] = {
+    "Llama": {"lm_head": "Linear"},
+    "Attention": dict.fromkeys(("q_norm", "k_norm"), "RMSNorm"),
 }
 """Further submodules that the fast path implements, if a module has all of them."""
+_OTHER_CLASSES: Mapping[type, str] = {
+    **{cls: cls.__name__ for cls in (nn.Embedding, nn.Linear, nn.ModuleList)},
+    **{cls: name for name, cls in WORKER_CLASSES.items()},
+}
 
 
 @dataclass(frozen=True)
@@ -60,14 +74,15 @@ class FusedLlama:
         """Build the fast path for a value of `runtime.attention`. Reference attention implies reference kernels."""
         return cls(REFERENCE_BACKEND if attention == "reference" else None)
 
-    def supports(self, model: Llama) -> bool:
+    def supports(self, model: Any) -> bool:
         """Check that calling the model's modules would compute the same function, and would have no other effect."""
         with SkipIfMissing():
             return (
                 not has_hooks(model)
-                and is_original_method(model, "hidden", Llama)
-                and is_original_function(llama.apply_rope, llama.__name__, "apply_rope")
-                and _has_original_submodules(model, Llama)
+                and is_original_function(getattr(model.hidden, "__func__", None), LLAMA_MODULE, "Llama.hidden")
+                and model is model.hidden.__self__
+                and is_original_function(sys.modules[LLAMA_MODULE].apply_rope, LLAMA_MODULE, "apply_rope")
+                and _has_original_submodules(model, "Llama")
             )
         return False
 
@@ -75,49 +90,24 @@ class FusedLlama:
         """Return the kernels for inputs on `device`."""
         return self.backend or (CPU_BACKEND if device.type == "cpu" else GPU_BACKEND)
 
-    def hidden(self, model: Llama, tokens: Tensor) -> Tensor:
+    def hidden(self, model: Any, tokens: Tensor) -> Tensor:
         """Compute the final hidden states after the last norm: [..., T] → [..., T, C]."""
-        backend, rope, masks = (
-            self.get_backend(tokens.device),
-            model.rotary(tokens.shape[-1]),
-            model.build_masks(tokens),
-        )
+        backend = self.get_backend(tokens.device)
+        rope, masks = model.rotary(tokens.shape[-1]), model.build_masks(tokens)
         x = model.embedding(tokens)
-        for i, block in enumerate(get_blocks(model)):
+        for i, block in enumerate(model.layers):
             # Read the weights now: `functional_call` may have swapped them back when checkpointing recomputes a block.
             apply = partial(apply_block, block, BlockWeights.read(block), backend)
             x = model.maybe_checkpoint(apply, x, rope, masks[i % len(masks)])
         return backend.normalize_final(x, model.norm.weight, model.norm.eps)
 
 
-@torch.no_grad()
-def check_fast_path(config: LlamaConfig) -> None:
-    """Compare the fast path with the modules on a toy model, because an edit of llama.py would not affect training.
-
-    The toy model has the options of `config`, such as GQA and QK-norm.
-
-    Raises:
-        ConfigError: They compute different functions.
-    """
-    toy = {"vocab_size": 8, "num_layers": 2, "hidden_size": 16, "num_heads": 4, "intermediate_size": 8, "init_std": 1.0}
-    heads = {"num_kv_heads": config.num_kv_heads and 2, "head_dim": config.head_dim and 6}
-    toy_config = dataclasses.replace(cast("Any", config), context_length=8, **toy, **heads)
-    model, tokens = llama.build_model(toy_config, seed=0, device="cpu", dtype=torch.float64), torch.arange(8).view(1, 8)
-    for scale in (p for p in model.parameters() if p.dim() == 1):  # scales of 1 would hide a missing or permuted scale
-        scale.copy_(torch.linspace(0.5, 1.5, len(scale), device="cpu"))
-    if model.can_use_fast_path() and not torch.allclose(model.select_hidden(fast=True)(tokens), model.hidden(tokens)):
-        raise ConfigError(
-            f"{llama.__file__} computes another function than {__file__}, which training uses. Make the same edit in "
-            "both files, or put it in a model of your own and select that with model._target_ (docs/extending.md)."
-        )
+def _get_class_name(cls: type) -> str | None:
+    """Return the name under which `SUBMODULES` lists a class, or None for a class that is defined elsewhere."""
+    return cls.__qualname__ if cls.__module__ == LLAMA_MODULE else _OTHER_CLASSES.get(cls)
 
 
-def get_blocks(model: Llama) -> list[Block]:
-    """Return the blocks of a model that `FusedLlama` supports."""
-    return cast("list[Block]", list(model.layers))
-
-
-def _has_original_submodules(module: nn.Module, owner: type[nn.Module]) -> bool:
+def _has_original_submodules(module: nn.Module, owner: str) -> bool:
     children: dict[str, Any] = module._modules
     classes = SUBMODULES.get(owner, {})
     if len(children) > len(classes):
@@ -125,13 +115,13 @@ def _has_original_submodules(module: nn.Module, owner: type[nn.Module]) -> bool:
     return children.keys() == classes.keys() and all(_is_original(children[name], classes[name]) for name in classes)
 
 
-def _is_original(module: nn.Module, expected: type[nn.Module]) -> bool:
+def _is_original(module: nn.Module, expected: str) -> bool:
     """Check a module and its submodules for their classes, their `forward` methods and their parameters."""
     cls = type(module)
-    if cls is not expected and cls is not WORKER_CLASSES.get(expected):
+    if _get_class_name(cls) != expected:
         return False
     if cls is nn.ModuleList:
-        return all(_is_original(block, Block) for block in cast("nn.ModuleList", module))
+        return all(_is_original(block, "Block") for block in cast("nn.ModuleList", module))
     if not calls_original_forward(module, cls):
         return False
     return _has_original_submodules(module, expected) and all(
@@ -154,7 +144,7 @@ class BlockWeights(NamedTuple):
     qk_scales: tuple[Tensor, ...]
 
     @classmethod
-    def read(cls, block: Block) -> BlockWeights:
+    def read(cls, block: Any) -> BlockWeights:
         """Collect a block's parameters, without copying them."""
         attention, ffn = block.attention, block.ffn
         modules = (block.attention_norm, attention.wq, attention.wk, attention.wv, attention.wo)
@@ -163,7 +153,7 @@ class BlockWeights(NamedTuple):
         return cls(*weights)
 
 
-def _get_qk_norms(attention: Attention) -> list[RMSNorm]:
+def _get_qk_norms(attention: Any) -> list[Any]:
     return [norm for norm in (attention.q_norm, attention.k_norm) if norm is not None]
 
 
@@ -191,7 +181,7 @@ class KVCache:
 
 
 def apply_block(
-    block: Block,
+    block: Any,
     weights: BlockWeights,
     backend: Backend,
     x: Tensor,
@@ -210,13 +200,9 @@ def apply_block(
         wq, wk = (interleave_halves(weight, attention.head_size) for weight in (weights.wq, weights.wk))
         qkv_weight = backend.fold(torch.cat((wq, wk, weights.wv), dim=-2), weights.attention_scale)
     # On CPU, one matmul is about 20% faster than three.
-    q, k, v = _split_heads(
-        linear(backend.normalize(x, weights.attention_scale, block.attention_norm.eps), qkv_weight),
-        rope,
-        attention,
-        weights,
-        backend,
-    )
+    qkv = linear(backend.normalize(x, weights.attention_scale, block.attention_norm.eps), qkv_weight)
+    q, k, v = _split_heads(qkv, rope, attention, weights, backend)
+    del qkv
     if cache is not None:
         cache.qkv_weight = qkv_weight
         k, v = cache.extend(k, v)
@@ -228,7 +214,7 @@ def apply_block(
 
 
 def _split_heads(
-    qkv: Tensor, rope: Tensor, attention: Attention, weights: BlockWeights, backend: Backend
+    qkv: Tensor, rope: Tensor, attention: Any, weights: BlockWeights, backend: Backend
 ) -> tuple[Tensor, ...]:
     """Split the fused projection [..., T, (H + 2G)·K] into queries, keys and values, and apply QK-norm and RoPE.
 

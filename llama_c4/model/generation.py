@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.nn.attention import sdpa_kernel
 
 from llama_c4.config.errors import DivergedError
-from llama_c4.model.fused_llama import BlockWeights, FusedLlama, KVCache, apply_block, get_blocks
+from llama_c4.model.fused_llama import BlockWeights, FusedLlama, KVCache, apply_block
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.llama import Llama
 from llama_c4.model.ops.attention import BACKENDS_WITHOUT_CUDNN, build_layer_masks
@@ -60,7 +60,7 @@ class CachedDecoder:
         self._tokens = tokens if self._tokens is None else torch.cat((self._tokens, tokens), dim=-1)
         masks = build_layer_masks(self._tokens, model.config, first_query=start)
         x = model.embedding(tokens)
-        for i, (block, cache) in enumerate(zip(get_blocks(model), self._caches, strict=True)):
+        for i, (block, cache) in enumerate(zip(model.layers, self._caches, strict=True)):
             x = apply_block(block, BlockWeights.read(block), self._backend, x, rope, masks[i % len(masks)], cache)
         return model.logits(model.norm(x[..., -1:, :])).squeeze(-2)
 

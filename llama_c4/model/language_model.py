@@ -1,7 +1,11 @@
-"""Base classes of all architectures: the interface used by training, evaluation and analysis.
+"""Base classes of all architectures, and the checks for when a loss may bypass a model's modules.
 
-A model maps tokens to logits. Losses are sums over all targets (next-token labels) except -100. For simulated
-decentralized training, a model can hold N independent copies ("workers") along a leading axis of every parameter.
+A model maps tokens to logits. Losses are sums over all targets except -100. A model of packed workers has a leading
+axis N on every parameter.
+
+Fused operations, compiled code and CUDA graphs do not call a model's modules. They may run only while nobody could
+notice the difference, so hooks, replaced modules and patched methods are looked for before every forward pass. If torch
+lacks a private name that a check reads, the check gives the answer that selects the modules.
 
 Notation: N workers, B micro-batch size, T sequence length, C hidden size, V vocabulary size.
 """
@@ -16,11 +20,11 @@ from typing import Any, Protocol, Self, TypeVar
 import torch
 from torch import Tensor, nn
 from torch.func import functional_call
+from torch.nn.modules import module as torch_module
 from torch.utils.checkpoint import checkpoint
 
 from llama_c4.config.schema import ModelConfig
 from llama_c4.model.double_backward.linear import build_checkpoint_contexts
-from llama_c4.model.hooks import calls_original_forward, has_hooks, is_original_method, is_transformed
 from llama_c4.model.ops.cross_entropy import (
     EAGER_KERNELS,
     IGNORE_INDEX,
@@ -31,7 +35,8 @@ from llama_c4.model.ops.cross_entropy import (
     cross_entropy_from_logits,
     cross_entropy_sum,
 )
-from llama_c4.model.ops.linear import is_plain_linear, linear
+from llama_c4.model.ops.linear import WorkerLinear, is_transformed, linear
+from llama_c4.runtime.torch_internals import SkipIfMissing
 
 Result = TypeVar("Result")
 
@@ -41,8 +46,7 @@ class LanguageModel(nn.Module, ABC):
 
     Attributes:
         num_workers: Size N of the worker axis, or None for a model without that axis.
-        is_in_arena: True if the parameters are views of the workers' flat buffer (see `model.arena`). The model must
-            then not be moved or cast.
+        is_in_arena: True if the parameters are views of an arena. The model must then not be moved or cast.
         recompute: Enables activation checkpointing: only layer inputs are saved, and the rest is recomputed in
             backward.
         banks: Maps the name of each bank (a parameter that stacks matrices, [..., rows, columns]) to one learning-rate
@@ -170,7 +174,7 @@ class LinearHeadModel(LanguageModel):
             and calls_original_forward(self, LinearHeadModel)
             and is_original_method(self, "logits", LinearHeadModel)
             and self.dtype.itemsize >= 4
-            and ((head := self.head_module) is None or (is_plain_linear(head) and head.weight is self.output_head))
+            and ((head := self.head_module) is None or (_is_plain_linear(head) and head.weight is self.output_head))
         )
 
     def can_use_fast_path(self) -> bool:
@@ -246,3 +250,77 @@ class LinearHeadModel(LanguageModel):
             return super().token_losses(tokens, targets)
         hidden = self.hidden_by_subsequence(tokens, self.select_hidden(fast=self.can_use_fast_path()))
         return compute_token_losses(hidden, self.output_head, targets, cap=self.softcap)
+
+
+def compute_loss_sum(model: Any, tokens: Tensor, targets: Tensor) -> Tensor:
+    """Call the `loss_sum` that a module has now. A stored bound method would miss a later patch."""
+    return model.loss_sum(tokens, targets)
+
+
+def has_hooks(model: nn.Module, *, recurse: bool = True, parameters: bool = False) -> bool:
+    """Check for forward and backward hooks on a model, including the global hooks that apply to all modules.
+
+    Args:
+        recurse: Also check all submodules.
+        parameters: Also check for gradient hooks on parameters, which only the replay of a CUDA graph would skip.
+    """
+    with SkipIfMissing():
+        if (
+            torch_module._global_forward_hooks
+            or torch_module._global_forward_pre_hooks
+            or torch_module._global_backward_hooks
+            or torch_module._global_backward_pre_hooks
+        ):
+            return True
+        if parameters and any(p._backward_hooks or p._post_accumulate_grad_hooks for p in model.parameters(recurse)):
+            return True
+        return any(
+            module._forward_hooks or module._forward_pre_hooks or module._backward_hooks or module._backward_pre_hooks
+            for module in (model.modules() if recurse else (model,))
+        )
+    return True
+
+
+def module_fingerprint(model: nn.Module) -> tuple[object, ...]:
+    """Return a value that compares unequal once a submodule is replaced or a `forward` method is patched."""
+    return tuple((module, type(module), module.forward) for module in model.modules())
+
+
+def calls_original_forward(module: nn.Module, owner: type) -> bool:
+    """Check that calling a module runs its hooks and the `forward` written in the class `owner`, and nothing else."""
+    with SkipIfMissing():
+        return type(module).__call__ is nn.Module._wrapped_call_impl and is_original_method(module, "forward", owner)
+    return False
+
+
+def is_original_method(module: nn.Module, name: str, owner: type) -> bool:
+    """Check that a method is the one written in the class `owner`: not overridden, and not patched at any time."""
+    method = getattr(module, name)
+    return getattr(method, "__self__", None) is module and is_original_function(
+        method.__func__, owner.__module__, f"{owner.__qualname__}.{name}"
+    )
+
+
+def is_original_function(function: object, module_name: str, qualified_name: str) -> bool:
+    """Check where a function was defined. Unlike its `__name__`, this cannot be copied by `functools.wraps`."""
+    code, namespace = getattr(function, "__code__", None), getattr(function, "__globals__", {})
+    return code is not None and code.co_qualname == qualified_name and namespace.get("__name__") == module_name
+
+
+def _is_plain_linear(module: nn.Module) -> bool:
+    """Check that calling a module computes `linear(x, module.weight)` with an ordinary weight, and nothing else."""
+    return (
+        type(module) in (nn.Linear, WorkerLinear)
+        and calls_original_forward(module, type(module))
+        and not has_hooks(module)
+        and module.bias is None
+        and is_plain_weight(module.weight)
+    )
+
+
+def is_plain_weight(weight: object) -> bool:
+    """Check for an ordinary float32 or float64 tensor.
+
+    Tensor subclasses, such as quantized weights, may implement F.linear but not the operations that fuse weights.
+    """
+    return isinstance(weight, Tensor) and type(weight) in (nn.Parameter, Tensor) and weight.dtype.itemsize >= 4

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -25,6 +26,7 @@ from torch import Tensor, nn
 
 from llama_c4.config.architecture import check_attention_settings, get_head_size, get_num_kv_heads
 from llama_c4.config.schema import LlamaConfig, RopeScalingConfig
+from llama_c4.model.fused_llama import FusedLlama
 from llama_c4.model.language_model import FastPath, LinearHeadModel
 from llama_c4.model.ops.attention import (
     CausalAttention,
@@ -35,6 +37,7 @@ from llama_c4.model.ops.attention import (
     is_plain_causal,
 )
 from llama_c4.model.ops.cross_entropy import LossImpl
+from llama_c4.model.worker_axis import add_worker_axis
 from llama_c4.runtime.seeding import make_generator
 
 RESIDUAL_PROJECTIONS = ("attention.wo.weight", "ffn.w_down.weight")
@@ -310,15 +313,11 @@ def build_model(
 
     Args:
         seed: One seed for all workers, or one seed per worker.
-        num_workers: Number of model replicas for decentralized training (see `worker_axis`), or None.
+        num_workers: Number of packed workers (see `worker_axis`), or None for a single model.
 
     Raises:
         ValueError: The number of seeds differs from the number of workers.
     """
-    # Both modules import this one.
-    from llama_c4.model.fused_llama import FusedLlama
-    from llama_c4.model.worker_axis import add_worker_axis
-
     if not isinstance(seed, int) and len(seed) != num_workers:
         raise ValueError(f"got {len(seed)} seeds for {num_workers} workers; expected one seed per worker")
     seeds = [seed] * (num_workers or 1) if isinstance(seed, int) else seed
@@ -335,7 +334,7 @@ def build_model(
         initialize=initialize,
     )
     if num_workers is not None:
-        add_worker_axis(model, seeds)
+        add_worker_axis(model, seeds, partial(init_weights, model))
     return model
 
 

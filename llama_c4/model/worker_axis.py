@@ -8,18 +8,21 @@ Notation: N workers, B micro-batch size, T sequence length.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor, nn
 
-from llama_c4.model.llama import Llama, RMSNorm, init_weights
+from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.ops.fused import rms_norm
 from llama_c4.model.ops.linear import WorkerLinear
 
 
-class WorkerRMSNorm(RMSNorm):
-    """Applies worker i's scale to x[i]."""
+class WorkerRMSNorm(nn.Module):
+    """Computes `llama.RMSNorm` with worker i's scale for x[i]."""
+
+    weight: nn.Parameter
+    eps: float
 
     def forward(self, x: Tensor) -> Tensor:
         normalized = rms_norm(x.to(torch.promote_types(x.dtype, torch.float32)), self.weight, self.eps)
@@ -32,34 +35,34 @@ class WorkerEmbedding(nn.Embedding):
     def forward(self, tokens: Tensor) -> Tensor:
         if self.weight.dim() == 2:
             return super().forward(tokens)
-        # In the workers' flat buffer (`model.arena`), the tables are not adjacent, so F.embedding cannot use them.
+        # In an arena, the tables are not adjacent, so F.embedding cannot use them.
         worker = torch.arange(len(self.weight), device=tokens.device)
         return self.weight[worker.view(-1, *(1,) * (tokens.dim() - 1)), tokens]
 
 
-WORKER_CLASSES: dict[type[nn.Module], type[nn.Module]] = {
-    nn.Linear: WorkerLinear,
-    RMSNorm: WorkerRMSNorm,
-    nn.Embedding: WorkerEmbedding,
+WORKER_CLASSES: dict[str, type[nn.Module]] = {
+    "Linear": WorkerLinear,
+    "RMSNorm": WorkerRMSNorm,
+    "Embedding": WorkerEmbedding,
 }
-"""Maps each module class that has parameters to its equivalent with a worker axis."""
+"""Maps the name of each module class that has parameters to its equivalent with a worker axis."""
 
 
 @torch.no_grad()
-def add_worker_axis(model: Llama, seeds: Sequence[int]) -> None:
+def add_worker_axis(model: LanguageModel, seeds: Sequence[int], initialize: Callable[[int], None]) -> None:
     """Convert a model that was initialized from `seeds[0]` in place to one worker per seed.
 
-    Each worker starts from the same weights as a single model with its seed.
+    Each worker starts from the same weights as a single model on which `initialize(seed)` was called.
     """
     stacked = {
         module: p.new_empty(len(seeds), *p.shape) for module in model.modules() for p in module.parameters(False)
     }
     for worker, seed in enumerate(seeds):
         if worker and seed != seeds[worker - 1]:
-            init_weights(model, seed)
+            initialize(seed)
         for module, weights in stacked.items():
             weights[worker] = module.get_parameter("weight")
     for module, weights in stacked.items():
-        module.__class__ = WORKER_CLASSES[type(module)]
+        module.__class__ = WORKER_CLASSES[type(module).__name__]
         module.weight = nn.Parameter(weights)
     model.num_workers = len(seeds)

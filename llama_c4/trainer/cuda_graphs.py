@@ -25,7 +25,7 @@ from torch import Tensor, nn
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.data.batch import Batch
-from llama_c4.model.hooks import has_hooks, module_fingerprint
+from llama_c4.model.language_model import has_hooks, module_fingerprint
 from llama_c4.runtime.torch_internals import SkipIfMissing
 from llama_c4.storage.metrics.window import StepOutcome
 from llama_c4.trainer.decentralized.packed import PackedEngine

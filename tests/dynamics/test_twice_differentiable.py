@@ -15,10 +15,10 @@ from llama_c4.dynamics.hvp import DoubleBackward
 from llama_c4.dynamics.linear_operators import random_direction
 from llama_c4.dynamics.objective import Objective
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
-from llama_c4.model import backends
 from llama_c4.model.fused_llama import FusedLlama
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.llama import Llama, build_model
+from llama_c4.model.ops import fused
 from tests.dynamics.cases import dense_hessian, ragged_set, relative_error, trained_llama
 from tests.tiny_llama import llama_config, tiny_llama
 
@@ -47,8 +47,8 @@ def test_fast_model_has_exact_hvps_inside_the_context(form: type) -> None:
     assert all(p.grad is None for p in model.parameters()) and torch.equal(torch.get_rng_state(), rng_state)
 
 
-@pytest.mark.parametrize("backend", [backends.CPU_BACKEND, backends.GPU_BACKEND], ids=["cpu", "gpu"])
-def test_training_kernels_give_exact_hvps_outside_the_context(backend: backends.Backend) -> None:
+@pytest.mark.parametrize("backend", [fused.CPU_BACKEND, fused.GPU_BACKEND], ids=["cpu", "gpu"])
+def test_training_kernels_give_exact_hvps_outside_the_context(backend: fused.Backend) -> None:
     model = fast_llama()
     model.fast_path = FusedLlama(backend)
     operator = DoubleBackward(Objective(model, ragged_set()))
@@ -135,7 +135,7 @@ class _MissingTerm(torch.autograd.Function):
 def test_missing_second_derivative_term_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     model = fast_llama()
     before = get_backends(model)
-    monkeypatch.setattr(backends, "double_backward_swiglu", _MissingTerm.apply)
+    monkeypatch.setattr(fused, "double_backward_swiglu", _MissingTerm.apply)
     with pytest.raises(RuntimeError, match="not symmetric"), twice_differentiable(model):
         pass
     assert get_backends(model) == before
@@ -143,7 +143,7 @@ def test_missing_second_derivative_term_is_detected(monkeypatch: pytest.MonkeyPa
 
 def test_backend_with_different_loss_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     other: Callable[..., Tensor] = lambda gate, up: F.gelu(gate) * up  # noqa: E731
-    monkeypatch.setattr(backends, "double_backward_swiglu", other)
+    monkeypatch.setattr(fused, "double_backward_swiglu", other)
     with pytest.raises(RuntimeError, match="gives the loss"), twice_differentiable(fast_llama()):
         pass
 

@@ -15,22 +15,23 @@ from torch.func import functional_call
 from torch.nn.utils import parametrize, prune
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.model import backends, llama
+from llama_c4.model import llama
 from llama_c4.model.arena import Arena
-from llama_c4.model.fused_llama import FusedLlama, check_fast_path
+from llama_c4.model.family import get_family
+from llama_c4.model.fused_llama import FusedLlama
 from llama_c4.model.generation import generate_tokens
 from llama_c4.model.llama import Block, Llama, SwiGLU, build_model
-from llama_c4.model.ops import attention
+from llama_c4.model.ops import attention, fused
 from llama_c4.model.sampling import Sampling
 from tests.tiny_llama import llama_config
 from tests.tiny_training import tiny_runtime
 
 T, V = 8, 17
 BACKENDS = {
-    "cpu": backends.CPU_BACKEND,
-    "gpu": backends.GPU_BACKEND,
-    "reference": backends.REFERENCE_BACKEND,
-    "double backward": backends.DOUBLE_BACKWARD_BACKEND,
+    "cpu": fused.CPU_BACKEND,
+    "gpu": fused.GPU_BACKEND,
+    "reference": fused.REFERENCE_BACKEND,
+    "double backward": fused.DOUBLE_BACKWARD_BACKEND,
 }
 MASKS: dict[str, dict[str, Any]] = {
     "causal": {},
@@ -113,7 +114,7 @@ def test_models_of_single_workers_keep_the_fast_path() -> None:
 def test_a_block_has_its_gradients_before_backward_reaches_the_previous_block() -> None:
     """Data parallelism can then overlap the all-reduce with backward."""
     model, order = build(), list[int]()
-    model.fast_path = FusedLlama(backends.GPU_BACKEND)
+    model.fast_path = FusedLlama(fused.GPU_BACKEND)
     for index, block in enumerate(model.layers):
         for p in block.parameters():
             p.register_post_accumulate_grad_hook(lambda _, index=index: order.append(index))
@@ -238,9 +239,9 @@ def test_checkpointing_recomputes_with_the_weights_of_a_functional_call(fast: bo
 
 def test_an_edit_of_the_modules_that_the_fast_path_lacks_is_reported(monkeypatch):
     config = llama.build_llama_config(num_layers=1, hidden_size=16, num_heads=2, intermediate_size=16, document_end=3)
-    check_fast_path(config)
+    get_family(config).check_code()
     # A new function would count as a patch, which turns the fast path off. New code in the same function is an edit.
     edited = (lambda self, x: self.w_down(self.w_gate(x).relu() * self.w_up(x))).__code__
     monkeypatch.setattr(llama.SwiGLU.forward, "__code__", edited.replace(co_qualname="SwiGLU.forward"))
     with pytest.raises(ConfigError, match=r"fused_llama\.py"):
-        check_fast_path(config)
+        get_family(config).check_code()

@@ -11,7 +11,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.nn.modules import module as torch_module
 
-from llama_c4.model.hooks import has_hooks, module_fingerprint
+from llama_c4.model.language_model import has_hooks, module_fingerprint
 from llama_c4.model.llama import Llama, RMSNorm
 from tests.model.test_fused_llama import build, draw_batch
 

@@ -18,14 +18,14 @@ from llama_c4.config.schema import LlamaConfig, RopeScalingConfig
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
 from llama_c4.model import accounting, fused_llama
 from llama_c4.model.arena import Arena
-from llama_c4.model.backends import CPU_BACKEND, GPU_BACKEND, REFERENCE_BACKEND
 from llama_c4.model.compiled import compile_loss
 from llama_c4.model.family import get_family
-from llama_c4.model.fused_llama import FusedLlama, check_fast_path
+from llama_c4.model.fused_llama import FusedLlama
 from llama_c4.model.generation import CachedDecoder
 from llama_c4.model.llama import Llama, build_llama_config, build_model
 from llama_c4.model.ops import attention, linear
 from llama_c4.model.ops.attention import build_layer_masks
+from llama_c4.model.ops.fused import CPU_BACKEND, GPU_BACKEND, REFERENCE_BACKEND
 from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.param_groups import describe_parameters
 from llama_c4.run.compose import compose_config
@@ -302,14 +302,14 @@ def test_losses_follow_edits_of_the_optional_modules(edit: Callable[[Llama], obj
 
 def test_fast_path_check_uses_the_options_of_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
     for options in OPTIONS.values():
-        check_fast_path(configure(**options))
+        get_family(configure(**options)).check_code()
     interleave = fused_llama.interleave_halves
     monkeypatch.setattr(
         fused_llama, "interleave_halves", lambda w, size: w if w.shape[-1] == 1 else interleave(w, size)
     )
-    check_fast_path(configure())
+    get_family(configure()).check_code()
     with pytest.raises(ConfigError, match=r"fused_llama\.py"):  # the QK-norm scales are no longer permuted
-        check_fast_path(configure(qk_norm=True))
+        get_family(configure(qk_norm=True)).check_code()
 
 
 def test_python_configs_take_a_dictionary_for_rope_scaling_and_are_checked() -> None:

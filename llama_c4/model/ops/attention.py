@@ -1,13 +1,9 @@
-"""Causal self-attention: fused kernels for training, and a reference implementation for higher-order derivatives.
+"""Causal self-attention: fused kernels, a reference implementation, and masks for documents and sliding windows.
 
 All implementations compute softmax(q kᵀ / sqrt(K) + mask) v per head. The fused implementation is torch's
 scaled_dot_product_attention (SDPA), with a kernel that torch chooses or that the user selects. The reference
 implementation uses basic tensor operations and can be differentiated any number of times. SDPA has neither second
 derivatives nor full support for `torch.func`, so the fused implementation switches to the reference for those.
-
-Notation: T sequence length, H query heads, G key and value heads, K head size.
-
-Attention masks: causal, document masking and sliding windows.
 
 Document boundaries are derived from the end-of-document token, so callers of the model never pass masks. Position i
 attends to position j if
@@ -20,7 +16,7 @@ query and the 128 w positions before it, as in the kernels of the NanoGPT speedr
 not reset at document boundaries. Scores depend only on relative positions, so a document gives the same outputs as in
 isolation.
 
-Notation: T sequence length.
+Notation: T sequence length, H query heads, G key and value heads, K head size.
 """
 
 from __future__ import annotations
@@ -36,11 +32,16 @@ from torch.nn.attention.flex_attention import BlockMask
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import LlamaConfig
-from llama_c4.model.hooks import is_transformed
 from llama_c4.model.ops.flex_attention import build_block_mask, run_flex_attention
 from llama_c4.model.ops.higher_order import recompute_gradients
-from llama_c4.model.ops.linear import emulates_bfloat16
+from llama_c4.model.ops.linear import emulates_bfloat16, is_transformed
 from llama_c4.runtime.compilation import compile_static
+
+Mask = Tensor | BlockMask | None
+"""An attention mask; None means plain causal attention."""
+
+WINDOW_UNIT = 128
+"""Positions per unit of `model.window_blocks`."""
 
 
 class CausalAttention(Protocol):
@@ -221,13 +222,6 @@ def _check_kernel(
             f"runtime.attention={name}: cannot run on {device.type} in {precision} with head size {head_size} "
             f"({reason}). Set runtime.attention=auto."
         ) from error
-
-
-Mask = Tensor | BlockMask | None
-"""An attention mask; None means plain causal attention."""
-
-WINDOW_UNIT = 128
-"""Positions per unit of `model.window_blocks`."""
 
 
 def is_plain_causal(config: LlamaConfig) -> bool:

@@ -1,4 +1,4 @@
-"""Output head and cross-entropy, summed over the non-ignored targets (next-token labels).
+"""Output head and cross-entropy, summed over the non-ignored targets.
 
 The loss is the sum of logsumexp(z) - z_y over targets y ≠ -100, with logits z = E h, hidden state h and output head E.
 It is computed in float32 (float64 for float64 models). Three implementations give the same values and gradients:
@@ -13,8 +13,7 @@ It is computed in float32 (float64 for float64 models). Three implementations gi
 * *double_backward* has closed-form first and second derivatives, for Hessian-vector products (see
   `double_backward.cross_entropy`). It supports no worker axis, and falls back to *plain* for soft-capped logits.
 
-In decentralized training, the inputs have a worker axis (hidden [N, ..., T, C], weight [N, V, C]), and the
-result is one sum per worker, [N].
+With a worker axis (hidden [N, ..., T, C], weight [N, V, C]), the result is one sum per worker, [N].
 
 Notation: N workers, T sequence length, C hidden size, V vocabulary size. A row is one token position.
 """

@@ -1,36 +1,30 @@
-"""RMSNorm and the SwiGLU activation with hand-written backward passes, for training.
+"""Fused RMSNorm, SwiGLU and RoPE, and the backends that select among them for CPU, GPU and Hessian-vector products.
 
-Element-wise operations are bound by memory bandwidth. These implementations read and write less memory than autograd
-and save fewer activations: a norm saves its input or its output, and SwiGLU saves only its input. Under
-`create_graph=True`, backward uses differentiable operations instead.
+Element-wise operations are bound by memory bandwidth. The hand-written backward passes read and write less memory than
+autograd and save fewer activations: a norm saves its input or its output, and SwiGLU saves only its input. Under
+`create_graph=True`, backward uses differentiable operations instead. A backend affects only speed, memory and rounding.
 
-Notation: N workers (in decentralized training), C hidden size, F intermediate size.
-
-Rotary position embedding (RoPE) computed as one complex multiplication.
-
-In Llama's half-split layout (`llama.apply_rope`), feature i < K/2 of a head is paired with feature i + K/2.
-Reordering the rows of the query and key projections to 0, K/2, 1, K/2 + 1, … makes each pair adjacent, so it can be
-viewed as a complex number and multiplied by cos + i sin. Queries and keys are permuted identically, so the attention
-scores equal those of the half-split layout.
-
-Notation: T sequence length, C hidden size, H heads, K head size.
+Notation: N workers, T sequence length, C hidden size, F intermediate size, H heads, K head size.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from llama_c4.model.double_backward.swiglu import double_backward_swiglu
 from llama_c4.model.ops.higher_order import recompute_gradients
+from llama_c4.model.ops.linear import get_matmul_dtype, linear
 
 
 def rms_norm(x: Tensor, scale: Tensor, eps: float) -> Tensor:
     """Compute x / sqrt(mean(x²) + eps) · scale with basic operations. A scale [N, C] applies to x [N, ..., C]."""
-    return x * torch.rsqrt(x.square().mean(dim=-1, keepdim=True) + eps) * broadcast_scale(scale, x)
+    return x * torch.rsqrt(x.square().mean(dim=-1, keepdim=True) + eps) * _broadcast_scale(scale, x)
 
 
 def swiglu_of_halves(gate_up: Tensor) -> Tensor:
@@ -52,7 +46,7 @@ def fused_rms_norm(x: Tensor, scale: Tensor, eps: float) -> Tensor:
     return _RMSNorm.apply(x, scale, eps)
 
 
-def broadcast_scale(scale: Tensor, x: Tensor) -> Tensor:
+def _broadcast_scale(scale: Tensor, x: Tensor) -> Tensor:
     """Reshape a per-worker scale [N, C] to broadcast against x [N, ..., C]. A scale [C] is returned unchanged."""
     return scale if scale.dim() == 1 else scale.view(scale.shape[0], *(1,) * (x.dim() - 2), scale.shape[1])
 
@@ -86,7 +80,7 @@ class _RMSNorm(torch.autograd.Function):
         r = norm.square_().div_(x.shape[-1]).add_(eps).rsqrt_()
         ctx.save_for_backward(x, r, scale)
         ctx.eps = eps
-        return torch.mul(x, r).mul_(broadcast_scale(scale, x))
+        return torch.mul(x, r).mul_(_broadcast_scale(scale, x))
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
@@ -97,11 +91,10 @@ class _RMSNorm(torch.autograd.Function):
         buffer = grad * u
         row_dim = scale.dim() - 1  # first dimension after the worker axis, if any
         grad_scale = buffer.flatten(row_dim, -2).sum(dim=row_dim)
-        mean = (
-            torch.matmul(buffer, broadcast_scale(scale, x).mT) if row_dim else torch.matmul(buffer, scale).unsqueeze(-1)
-        )
+        broadcast = _broadcast_scale(scale, x)
+        mean = torch.matmul(buffer, broadcast.mT) if row_dim else torch.matmul(buffer, scale).unsqueeze(-1)
         mean.div_(x.shape[-1])
-        torch.mul(grad, broadcast_scale(scale, x), out=buffer)
+        torch.mul(grad, broadcast, out=buffer)
         return buffer.addcmul_(u, mean, value=-1).mul_(r), grad_scale, None
 
 
@@ -161,7 +154,12 @@ class _SwiGLUOfHalves(torch.autograd.Function):
 
 
 def interleave_halves(weight: Tensor, head_size: int) -> Tensor:
-    """Reorder the rows of a projection [H·K, C] so that the two features of each RoPE pair are adjacent."""
+    """Reorder the rows of a projection [H·K, C] so that the two features of each RoPE pair are adjacent.
+
+    Llama's half-split layout (`llama.apply_rope`) pairs feature i < K/2 of a head with feature i + K/2. In the order
+    0, K/2, 1, K/2 + 1, … a pair can be viewed as a complex number and multiplied by cos + i sin. Queries and keys are
+    permuted identically, so the attention scores do not change.
+    """
     halves = weight.unflatten(-2, (-1, 2, head_size // 2))  # [H, 2, K/2, C]
     return halves.transpose(-3, -2).flatten(-4, -2)
 
@@ -180,3 +178,75 @@ def apply_interleaved_rope(heads: Tensor, table: Tensor) -> Tensor:
         return torch.stack((a * cos - b * sin, b * cos + a * sin), dim=-1).flatten(-2)
     rotated = torch.view_as_complex(pairs) * torch.view_as_complex(angles)
     return torch.view_as_real(rotated).flatten(-2)
+
+
+class Backend(NamedTuple):
+    """Implementations of the block operations that differ between backends. Inputs may have a worker axis."""
+
+    normalize: Callable[[Tensor, Tensor, float], Tensor]
+    """RMSNorm inside a block: (x [..., C], scale [C], eps) → x / sqrt(mean(x²) + eps) · scale.
+
+    The scale is omitted if `fold` multiplies it into the weights of the next projection.
+    """
+    normalize_final: Callable[[Tensor, Tensor, float], Tensor]
+    """The final RMSNorm, which always applies the scale."""
+    fold: Callable[[Tensor, Tensor], Tensor]
+    """Folds the norm scale into a projection: (weight [out_features, C], scale [C]) → weight.
+
+    For normalized activations u, (u · scale) Wᵀ equals u (W · scale)ᵀ. Folding avoids the element-wise kernels that
+    scale the activations and compute the scale's gradient. Backends that do not fold return the weight unchanged.
+    """
+    gate: Callable[[Tensor, Tensor, Tensor], Tensor]
+    """First half of SwiGLU: (x [..., C], W_gate [F, C], W_up [F, C]) → silu(x W_gateᵀ) · x W_upᵀ, [..., F]."""
+
+
+def _fast_rms_norm(x: Tensor, scale: Tensor, eps: float) -> Tensor:
+    return (rms_norm if torch.compiler.is_compiling() else fused_rms_norm)(x, scale, eps)
+
+
+def _unscaled_rms_norm(x: Tensor, scale: Tensor, eps: float) -> Tensor:
+    return fused_unscaled_rms_norm(x, eps, get_matmul_dtype(x.device, scale.dtype))
+
+
+def _fold(weight: Tensor, scale: Tensor) -> Tensor:
+    return weight * scale.unsqueeze(-2)
+
+
+def _no_fold(weight: Tensor, scale: Tensor) -> Tensor:
+    return weight
+
+
+def _project_jointly(x: Tensor, w_gate: Tensor, w_up: Tensor) -> Tensor:
+    """Compute both projections with one matmul, [..., 2F], which reads and casts x only once."""
+    return linear(x, torch.cat((w_gate, w_up), dim=-2))
+
+
+def _reference_gate(x: Tensor, w_gate: Tensor, w_up: Tensor) -> Tensor:
+    return swiglu_of_halves(_project_jointly(x, w_gate, w_up))
+
+
+def _joint_gate(x: Tensor, w_gate: Tensor, w_up: Tensor) -> Tensor:
+    activate = swiglu_of_halves if torch.compiler.is_compiling() else fused_swiglu_of_halves
+    return activate(_project_jointly(x, w_gate, w_up))
+
+
+def _cpu_gate(x: Tensor, w_gate: Tensor, w_up: Tensor) -> Tensor:
+    """Use two matmuls, because a CPU's element-wise kernels are slower on the strided halves of one result."""
+    if torch.is_autocast_enabled("cpu"):  # each matmul would save its own bfloat16 copy of x
+        return _joint_gate(x, w_gate, w_up)
+    gate, up = linear(x, w_gate), linear(x, w_up)
+    return F.silu(gate) * up if torch.compiler.is_compiling() else fused_swiglu(gate, up)
+
+
+def _double_backward_gate(x: Tensor, w_gate: Tensor, w_up: Tensor) -> Tensor:
+    return double_backward_swiglu(*_project_jointly(x, w_gate, w_up).chunk(2, dim=-1))
+
+
+REFERENCE_BACKEND = Backend(rms_norm, rms_norm, _no_fold, _reference_gate)
+"""Basic tensor operations, differentiated by autograd."""
+CPU_BACKEND = Backend(_fast_rms_norm, _fast_rms_norm, _no_fold, _cpu_gate)
+"""Hand-written backward passes. CPU micro-batches are too small to benefit from folding."""
+GPU_BACKEND = Backend(_unscaled_rms_norm, _fast_rms_norm, _fold, _joint_gate)
+"""Folds the norm scales into the weights, which are much smaller than the activations of a GPU's micro-batch."""
+DOUBLE_BACKWARD_BACKEND = REFERENCE_BACKEND._replace(gate=_double_backward_gate)
+"""Closed-form second derivatives, for Hessian-vector products."""

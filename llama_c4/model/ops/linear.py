@@ -5,8 +5,7 @@ bfloat16. On CPUs without bfloat16 instructions, torch's fallback is 4 to 70 tim
 therefore emulates bfloat16 there: it rounds the inputs, multiplies them in float32 and rounds the result. The emulation
 does not round weight gradients, nor the logits and their gradient in the chunked loss.
 
-In decentralized training, a weight has a leading worker axis, [N, m, n]. A batched matmul then applies
-worker i's matrix to x[i].
+If a weight has a worker axis, [N, m, n], a batched matmul applies worker i's matrix to x[i].
 
 Notation: N workers, n input features, m output features.
 """
@@ -19,9 +18,10 @@ from typing import Any
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
+from torch.autograd import forward_ad
 
-from llama_c4.model.hooks import calls_original_forward, has_hooks, is_transformed
 from llama_c4.model.ops.higher_order import reject_double_backward
+from llama_c4.runtime.torch_internals import SkipIfMissing
 
 CPUINFO = Path("/proc/cpuinfo")
 _FLOAT16_ERROR = "float16 is not supported, because it needs loss scaling. Use bfloat16 or float32."
@@ -65,25 +65,6 @@ class WorkerLinear(nn.Linear):
         return linear(x, self.weight)
 
 
-def is_plain_linear(module: nn.Module) -> bool:
-    """Check that calling a module computes `linear(x, module.weight)` with an ordinary weight, and nothing else."""
-    return (
-        type(module) in (nn.Linear, WorkerLinear)
-        and calls_original_forward(module, type(module))
-        and not has_hooks(module)
-        and module.bias is None
-        and is_plain_weight(module.weight)
-    )
-
-
-def is_plain_weight(weight: object) -> bool:
-    """Check for an ordinary float32 or float64 tensor.
-
-    Tensor subclasses, such as quantized weights, may implement F.linear but not the operations that fuse weights.
-    """
-    return isinstance(weight, Tensor) and type(weight) in (nn.Parameter, Tensor) and weight.dtype.itemsize >= 4
-
-
 def _matmul(x: Tensor, weight: Tensor) -> Tensor:
     if weight.dim() == 2:
         return F.linear(x, weight)
@@ -98,6 +79,13 @@ def get_matmul_dtype(device: torch.device, parameter_dtype: torch.dtype) -> torc
     if dtype == torch.float16:
         raise ValueError(_FLOAT16_ERROR)
     return dtype
+
+
+def is_transformed() -> bool:
+    """Check whether a `torch.func` transform or forward-mode differentiation is active, or torch cannot tell."""
+    with SkipIfMissing():
+        return torch._C._are_functorch_transforms_active() or forward_ad._current_level >= 0
+    return True
 
 
 def emulates_bfloat16(device: torch.device) -> bool:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import pytest
 import torch
 
-from llama_c4.model import backends, llama
+from llama_c4.model import llama
 from llama_c4.model.fused_llama import FusedLlama
 from llama_c4.model.ops.fused import (
+    CPU_BACKEND,
+    GPU_BACKEND,
     fused_rms_norm,
     fused_swiglu,
     fused_swiglu_of_halves,
@@ -95,7 +97,7 @@ def test_folded_scales_are_as_accurate_in_bfloat16_as_unfolded_scales() -> None:
 
     def gradients(device: str, dtype: torch.dtype, *, autocast: bool) -> dict[str, torch.Tensor]:
         model = llama.build_model(config, seed=1, device="cpu", dtype=dtype, attention="auto", loss="plain")
-        model.fast_path = FusedLlama(backends.CPU_BACKEND if device == "cpu" else backends.GPU_BACKEND)
+        model.fast_path = FusedLlama(CPU_BACKEND if device == "cpu" else GPU_BACKEND)
         for p in model.parameters():
             p.data *= torch.linspace(0.5, 1.5, p.shape[-1]) if p.dim() == 1 else 1
         with torch.autocast("cpu", torch.bfloat16, enabled=autocast):
