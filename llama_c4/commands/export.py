@@ -105,11 +105,11 @@ def _export_weights(args: Namespace) -> int:
         from llama_c4.model.family import get_family
         from llama_c4.run.loading.inference import read_model
         from llama_c4.run.loading.model_tokenizer import find_tokenizer, read_tokenizer_record, serialize_tokenizer
-        from llama_c4.run.loading.pretrained import PretrainedWeights, find_conventions, has_only_weights
+        from llama_c4.run.loading.pretrained import ForeignWeights, has_only_weights
         from llama_c4.runtime.user_code.record import read_code_files
         from llama_c4.storage.checkpoint.huggingface import export_hugging_face, export_safetensors
         from llama_c4.storage.checkpoint.json_records import CONVENTIONS_FILE
-        from llama_c4.storage.checkpoint.paths import CONFIG_FILE, TOKENIZER_FILE, find_run_folder
+        from llama_c4.storage.checkpoint.paths import CONFIG_FILE, TOKENIZER_FILE
         from llama_c4.storage.checkpoint.rebuild_weights import rebuild_weights
         from llama_c4.storage.checkpoint.weights import load_weights
 
@@ -133,7 +133,7 @@ def _export_weights(args: Namespace) -> int:
         raise DataError(f"data={config.data.name}: this source has no tokenizer. Remove --tokenizer.")
     weights = checkpoint.select(worker)
     file_format = args.form or get_family(config.model).export_format
-    if isinstance(checkpoint, PretrainedWeights) and checkpoint.is_foreign:
+    if isinstance(checkpoint, ForeignWeights):
         if file_format == "safetensors":
             raise ConfigError(f"--as safetensors: needs a run's config, which {path} does not have. Remove the option.")
         model = require_llama(config.model, file_format)
@@ -142,11 +142,11 @@ def _export_weights(args: Namespace) -> int:
     elif file_format == "safetensors":
         files = {CONFIG_FILE: run_config.encode()}
         files |= serialize_tokenizer(find_tokenizer(config, checkpoint)) if tokenizer else {}
-        files |= read_code_files(find_run_folder(checkpoint.path) or checkpoint.path.parent)
-        if (conventions := find_conventions(checkpoint)) is not None:
+        files |= read_code_files(checkpoint.run_folder or checkpoint.path.parent)
+        if (conventions := checkpoint.find_conventions()) is not None:
             files[CONVENTIONS_FILE] = conventions.serialize().encode()
         export_safetensors(weights, destination, files=files)
-    elif (conventions := find_conventions(checkpoint)) is not None:
+    elif (conventions := checkpoint.find_conventions()) is not None:
         model = require_llama(config.model, "the transformers format", hint="Use --as safetensors")
         if tokenizer and TOKENIZER_FILE not in conventions.files:
             raise DataError(f"--tokenizer: {path} was exported without its tokenizer. Export the run instead.")

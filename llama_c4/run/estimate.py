@@ -1,8 +1,4 @@
-"""Derive a run's training plan and memory estimate from its config. Does not import torch.
-
-The training plan divides the token budget into epochs and updates. A fixed set is a subset of the training data
-(`data.fixed_tokens`) that the run reads repeatedly.
-"""
+"""Derive a run's training plan and memory estimate from its config. Does not import torch."""
 
 from __future__ import annotations
 

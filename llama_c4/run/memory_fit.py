@@ -1,6 +1,6 @@
 """Fit a run into its device's memory, or reject the run and suggest overrides that would fit.
 
-Fitting never changes the recipe (the settings that affect the result).
+Fitting never changes the recipe.
 """
 
 from __future__ import annotations
@@ -25,11 +25,9 @@ Settings = dict[str, Any]
 
 USABLE_MEMORY_FRACTION = 0.8
 """Fraction of the memory to plan for; the rest covers estimation error, fragmentation and the CUDA context."""
-MICRO_BATCH_KEY, BATCH_WORKERS_KEY, RECOMPUTE_KEY = (
-    "training.micro_batch_size",
-    "runtime.batch_workers",
-    "runtime.recompute",
-)
+MICRO_BATCH_KEY = "training.micro_batch_size"
+BATCH_WORKERS_KEY = "runtime.batch_workers"
+RECOMPUTE_KEY = "runtime.recompute"
 EVALUATION_BATCH = "evaluation.batch_size"
 
 
@@ -80,15 +78,8 @@ def fit_to_memory(config: RunConfig, runtime: Runtime) -> tuple[RunConfig, Runti
     gpu_memory, eval_batch_size = f"the GPU's {total_bytes / 2**30:.1f} GiB", config.evaluation.batch_size
     if settings:
         notes.append(f"using {_format(settings)} to fit {gpu_memory}; the recipe is unchanged")
-    if (
-        eval_batch_size > 1
-        and (
-            required_bytes := estimate_validation_memory(
-                resolve_auto(config, runtime), "cuda", batch_size=eval_batch_size
-            )
-        )
-        > total_bytes
-    ):
+    required_bytes = estimate_validation_memory(resolve_auto(config, runtime), "cuda", batch_size=eval_batch_size)
+    if eval_batch_size > 1 and required_bytes > total_bytes:
         notes.append(
             f"warning: {EVALUATION_BATCH}={eval_batch_size} may need {required_bytes / 2**30:.1f} GiB, "
             f"more than {gpu_memory}; lower it"

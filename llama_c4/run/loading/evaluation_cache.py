@@ -15,7 +15,7 @@ from llama_c4.log import get_logger
 from llama_c4.run.build import open_trained_cache
 from llama_c4.run.loading.inference import LoadedRun
 from llama_c4.run.loading.model_tokenizer import find_tokenizer, read_tokenizer_record
-from llama_c4.storage.checkpoint.paths import TOKENIZER_FILE, find_run_folder
+from llama_c4.storage.checkpoint.paths import TOKENIZER_FILE
 
 logger = get_logger(__name__)
 
@@ -41,7 +41,7 @@ def open_evaluation_cache(run: LoadedRun, cache_overrides: list[str]) -> tuple[T
     if not cache_overrides:
         return run.cache, True
     config = parse_config(to_yaml(run.config), cache_overrides, source=run.path)
-    identity = None if run.state is None else run.state.header.cache_identity
+    identity, folder = run.weights.cache_identity, run.weights.tokenizer_folder
     if not run.is_foreign:
         try:
             cache = open_trained_cache(config, identity, checkpoint=run.path)
@@ -50,7 +50,7 @@ def open_evaluation_cache(run: LoadedRun, cache_overrides: list[str]) -> tuple[T
                 raise
         else:
             # An export records no cache identity, and equal settings can train different tokenizers on other text.
-            if not identity and cache.manifest["tokenizer"] and (_find_folder(run) / TOKENIZER_FILE).is_file():
+            if not identity and cache.manifest["tokenizer"] and (folder / TOKENIZER_FILE).is_file():
                 _check_ids(run, cache, config)
             return cache, bool(identity)
     cache = TokenCache.open(Path(config.data.cache_dir))
@@ -61,7 +61,7 @@ def open_evaluation_cache(run: LoadedRun, cache_overrides: list[str]) -> tuple[T
 def _check_ids(run: LoadedRun, cache: TokenCache, config: RunConfig) -> None:
     """Check that the model can read `cache`, which is the `data.cache_dir` of `config`."""
     data, vocab_size, setting = run.config.data, run.config.model.vocab_size, f"data.cache_dir={cache.path}"
-    model = run.pretrained.name if run.pretrained and run.pretrained.repository else _find_folder(run)
+    model = run.pretrained.name if run.pretrained and run.pretrained.repository else run.weights.tokenizer_folder
     is_token_files = data.is_pretokenized and cache.manifest["source"]["kind"] == data.name
     if is_token_files and cache.eos_id == data.document_token and cache.vocab_size <= vocab_size:
         logger.warning(f"{setting}: token files have no tokenizer; assuming that it is the tokenizer of {model}")
@@ -85,9 +85,3 @@ def _check_ids(run: LoadedRun, cache: TokenCache, config: RunConfig) -> None:
             f"{setting}: documents end with token {cache.eos_id}, but {model} was trained with token "
             f"{tokenizer.eos_id}. Prepare another data.cache_dir with 'data.eos_token={tokenizer.eos_token}'."
         )
-
-
-def _find_folder(run: LoadedRun) -> Path:
-    """Return the run folder of a checkpoint, or the folder of exported weights."""
-    run_dir = None if run.state is None else find_run_folder(run.path)
-    return run_dir or (run.path if run.path.is_dir() else run.path.parent)

@@ -1,8 +1,4 @@
-"""Load a trained model with its tokenizer, config and metric records, for generation and analysis.
-
-A run that simulates decentralized training (a "packed" run) has one model per worker. By default, the mean of the
-workers' weights is loaded. The token cache is the tokenized dataset on disk, which also holds the tokenizer.
-"""
+"""Load a trained model with its tokenizer, config and metric records, for generation and analysis."""
 
 from __future__ import annotations
 
@@ -11,7 +7,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Literal, final
 
-from llama_c4.config.errors import CheckpointError, ConfigError, DataError
+from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.pretrained.config_json import IGNORE_KEY
 from llama_c4.config.pretrained.hub import parse_hub_name
@@ -27,7 +23,7 @@ from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.sampling import Sampling
 from llama_c4.run.build import build_run_model, open_trained_cache
 from llama_c4.run.loading.model_tokenizer import find_tokenizer
-from llama_c4.run.loading.pretrained import PretrainedWeights, find_conventions, read_pretrained
+from llama_c4.run.loading.pretrained import ForeignWeights, read_pretrained
 from llama_c4.run.loading.stored_model import resolve_stored_model
 from llama_c4.run.published.import_run import resolve_weights_path
 from llama_c4.runtime.device_and_precision import Runtime, build_runtime
@@ -38,7 +34,6 @@ from llama_c4.storage.checkpoint.paths import (
     TOKENIZER_FILE,
     WEIGHTS_FILE,
     find_config_folder,
-    find_run_folder,
     find_standalone_weights,
 )
 from llama_c4.storage.checkpoint.weights import StoredWeights, Weights, load_weights
@@ -81,8 +76,7 @@ class LoadedRun:
         self.weights, self.runtime = weights, runtime
         # The weights with their checkpoint's metadata; None if they come from a plain safetensors file.
         self.state = weights if isinstance(weights, StoredWeights) else None
-        self.pretrained = weights.pretrained if isinstance(weights, PretrainedWeights) else None
-        self.is_foreign = isinstance(weights, PretrainedWeights) and weights.is_foreign
+        self.pretrained, self.is_foreign = weights.pretrained, weights.is_foreign
 
     def take(self, worker: int | None) -> LanguageModel:
         """Load one worker's weights into the model, and return the model.
@@ -112,20 +106,11 @@ class LoadedRun:
 
         For a foreign model, this is the cache in `data.cache_dir`, which must have the model's tokenizer.
         """
-        if isinstance(self.weights, PretrainedWeights) and self.weights.is_foreign:
-            if not self.weights.has_cache:
-                pretrained = self.weights.pretrained
-                tokenizer = pretrained.repository or pretrained.folder / TOKENIZER_FILE
-                raise DataError(
-                    f"{self.path} was not trained by llama_c4, so it has no token cache. Prepare one with its "
-                    f"tokenizer (`llama-c4 prepare data.tokenizer={tokenizer} data.cache_dir=FOLDER`), and add "
-                    "data.cache_dir=FOLDER."
-                )
-            cache = TokenCache.open(Path(self.config.data.cache_dir))
-            check_same_ids(cache, self.tokenizer, vocab_size=self.config.model.vocab_size, model=self.path)
-            return cache
-        identity = None if self.state is None else self.state.header.cache_identity
-        return open_trained_cache(self.config, identity, checkpoint=self.path)
+        if not isinstance(self.weights, ForeignWeights):
+            return open_trained_cache(self.config, self.weights.cache_identity, checkpoint=self.path)
+        cache = self.weights.open_cache(self.config.data)
+        check_same_ids(cache, self.tokenizer, vocab_size=self.config.model.vocab_size, model=self.path)
+        return cache
 
     @cached_property
     def tokenizer(self) -> Tokenizer:
@@ -139,7 +124,7 @@ class LoadedRun:
 
     @cached_property
     def _inherited(self) -> Conventions | None:
-        return None if self.is_foreign else find_conventions(self.weights)
+        return None if self.is_foreign else self.weights.find_conventions()
 
     @cached_property
     def prompt_encoder(self) -> PromptEncoder | None:
@@ -238,8 +223,7 @@ class LoadedRun:
         Raises:
             UserError: The kind is unknown, or the weights are not inside their run folder.
         """
-        folder = None if self.is_foreign else find_run_folder(self.path)
-        if folder is None:
+        if (folder := self.weights.run_folder) is None:
             raise CheckpointError(f"{self.path} is not inside a run folder; load the run folder to read its records")
         errors: list[str] = []
         rows = [dict(record) for record in read_lines(folder / "metrics.jsonl", errors)]

@@ -21,11 +21,10 @@ from llama_c4.data.tokenization.tokenizer import (
 )
 from llama_c4.data.tokenization.tokenizer_json import as_utf8, parse, read_vocabulary
 from llama_c4.run.build import open_trained_cache
-from llama_c4.run.loading.pretrained import PretrainedWeights
 from llama_c4.runtime.atomic_io import format_strict_json
-from llama_c4.storage.checkpoint.paths import TOKENIZER_FILE, TOKENIZER_INFO_FILE, find_run_folder
+from llama_c4.storage.checkpoint.paths import TOKENIZER_FILE, TOKENIZER_INFO_FILE
 from llama_c4.storage.checkpoint.run_folder import ENVIRONMENT_FILE
-from llama_c4.storage.checkpoint.weights import StoredWeights, Weights
+from llama_c4.storage.checkpoint.weights import Weights
 from llama_c4.storage.metrics.records import read_json
 
 GPT2, GPT2_REVISION = "openai-community/gpt2", "607a30d783dfa663caf39e06633721c8d4cfcd7e"
@@ -34,7 +33,7 @@ EOS_TOKENS = ("<|endoftext|>", "</s>")
 
 
 def find_tokenizer(config: RunConfig, weights: Weights) -> Tokenizer:
-    """Load the tokenizer that was exported with the weights, or else the one in the token cache (tokenized dataset).
+    """Load the tokenizer that was exported with the weights, or else the one in the token cache.
 
     Pre-tokenized data (token files) comes without a tokenizer. In that case, use the tokenizer.json in the run folder.
     If there is none and documents begin with GPT-2's end-of-text token, download GPT-2's tokenizer.
@@ -46,19 +45,9 @@ def find_tokenizer(config: RunConfig, weights: Weights) -> Tokenizer:
         DataError: The model was not trained on text, or its tokenizer is missing or corrupt.
         CheckpointError: The token cache is not the one that the model was trained on.
     """
-    if isinstance(weights, PretrainedWeights) and weights.is_foreign:
-        pretrained, file = weights.pretrained, weights.pretrained.find_tokenizer_file()
-        tokenizer = Tokenizer(file.read_bytes(), eos_token=pretrained.read_eos_token(), name=pretrained.name)
-        if tokenizer.vocab_size > config.model.vocab_size:
-            raise DataError(
-                f"{file} has {tokenizer.vocab_size} entries, more than vocab_size={config.model.vocab_size} in "
-                "config.json. Use the tokenizer that the model was trained with."
-            )
+    if (tokenizer := weights.read_own_tokenizer(config.model.vocab_size)) is not None:
         return tokenizer
-    data = config.data
-    identity, folder = None, weights.path if weights.path.is_dir() else weights.path.parent
-    if isinstance(weights, StoredWeights):
-        identity, folder = weights.header.cache_identity, find_run_folder(weights.path) or folder
+    data, identity, folder = config.data, weights.cache_identity, weights.tokenizer_folder
     if (folder / TOKENIZER_INFO_FILE).is_file():
         return _read_exported(folder)
     if isinstance(data, TokenFilesConfig):
@@ -81,11 +70,11 @@ def find_tokenizer(config: RunConfig, weights: Weights) -> Tokenizer:
 
 def read_tokenizer_record(weights: Weights) -> dict[str, Any]:
     """Read the result of `describe_tokenizer` from the run's environment.json; empty if the run has no such record."""
-    if not isinstance(weights, StoredWeights) or (folder := find_run_folder(weights.path)) is None:
+    if weights.cache_identity is None or (folder := weights.run_folder) is None:
         return {}
     environment = read_json(folder / ENVIRONMENT_FILE, [])
     record = environment.get("tokenizer")
-    if not isinstance(record, dict) or environment.get("cache_identity") != weights.header.cache_identity:
+    if not isinstance(record, dict) or environment.get("cache_identity") != weights.cache_identity:
         return {}
     types = {"fingerprint": str, "eos_token": str, "eos_id": int, "whole": bool}
     return record if all(type(record.get(key)) is kind for key, kind in types.items()) else {}

@@ -10,23 +10,24 @@ import dataclasses
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 from llama_c4.config.architecture import require_llama
 from llama_c4.config.composition.command import compose_without_inputs
-from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.config.errors import CheckpointError, ConfigError, DataError
 from llama_c4.config.overrides.parser import read_overrides, read_values
 from llama_c4.config.pretrained.config_json import IGNORE_KEY
 from llama_c4.config.pretrained.source import PretrainedModel, find_model_files, find_pretrained
-from llama_c4.config.schema import RunConfig
+from llama_c4.config.schema import DataConfig, RunConfig
 from llama_c4.config.stored import load_config, restore_config
 from llama_c4.config.yaml_io import read_tree
+from llama_c4.data.cache import TokenCache
+from llama_c4.data.tokenization.tokenizer import Tokenizer
 from llama_c4.storage.checkpoint.huggingface import LazyWeights
 from llama_c4.storage.checkpoint.json_records import (
     CONVENTIONS_FILE,
     Conventions,
     collect_conventions,
-    read_conventions,
 )
 from llama_c4.storage.checkpoint.paths import (
     CONFIG_FILE,
@@ -46,41 +47,68 @@ _SHAPE_KEYS = ("vocab_size", "hidden_size", "num_layers", "intermediate_size")
 
 @dataclass(frozen=True, kw_only=True)
 class PretrainedWeights(Weights):
-    """Weights in the transformers format.
-
-    Attributes:
-        pretrained: The model's files and description.
-        is_foreign: No llama_c4 config describes how the model was trained.
-        has_cache: `data.cache_dir` is meaningful: it is the training cache, or the user has set it.
-    """
+    """Weights in the transformers format."""
 
     pretrained: PretrainedModel
-    is_foreign: bool
+
+    def find_conventions(self) -> Conventions | None:
+        if (stored := super().find_conventions()) is None:
+            return None
+        conventions = collect_conventions(self.pretrained)  # the files of a transformers folder take precedence
+        return dataclasses.replace(conventions, files={**stored.files, **conventions.files})
+
+
+@dataclass(frozen=True, kw_only=True)
+class ForeignWeights(PretrainedWeights):
+    """The weights of a foreign model, whose files also define its tokenizer.
+
+    Attributes:
+        has_cache: The user has set `data.cache_dir`.
+    """
+
     has_cache: bool
+    is_foreign: ClassVar[bool] = True
+
+    @property
+    def folder(self) -> Path:
+        return self.pretrained.folder
+
+    @property
+    def run_folder(self) -> None:
+        return None
+
+    def read_own_tokenizer(self, vocab_size: int) -> Tokenizer:
+        pretrained, file = self.pretrained, self.pretrained.find_tokenizer_file()
+        tokenizer = Tokenizer(file.read_bytes(), eos_token=pretrained.read_eos_token(), name=pretrained.name)
+        if tokenizer.vocab_size > vocab_size:
+            raise DataError(
+                f"{file} has {tokenizer.vocab_size} entries, more than vocab_size={vocab_size} in config.json. Use the "
+                "tokenizer that the model was trained with."
+            )
+        return tokenizer
+
+    def name_tokenizer(self, data: DataConfig) -> tuple[str | None, str | None, str] | None:
+        model = self.pretrained
+        return (model.repository, model.commit, model.read_eos_token()) if model.find_file(TOKENIZER_FILE) else None
+
+    def find_conventions(self) -> Conventions | None:
+        return collect_conventions(self.pretrained) if self.pretrained.find_file(TOKENIZER_FILE) else None
+
+    def open_cache(self, data: DataConfig) -> TokenCache:
+        """Open the token cache that the user has chosen. Raises DataError if there is none."""
+        if not self.has_cache:
+            tokenizer = self.pretrained.repository or self.folder / TOKENIZER_FILE
+            raise DataError(
+                f"{self.path} was not trained by llama_c4, so it has no token cache. Prepare one with its tokenizer "
+                f"(`llama-c4 prepare data.tokenizer={tokenizer} data.cache_dir=FOLDER`), and add data.cache_dir=FOLDER."
+            )
+        return TokenCache.open(Path(data.cache_dir))
 
 
 def has_only_weights(path: Path) -> bool:
     """Check whether a path is a Hugging Face model or a safetensors export, which have no training state."""
     is_in_epoch_checkpoint = any((folder / STATE_FILE).is_file() for folder in path.parents[:2])
     return not is_in_epoch_checkpoint and bool(find_standalone_weights(path) or find_model_files(path))
-
-
-def find_conventions(weights: Weights) -> Conventions | None:
-    """Find the conventions of a Hugging Face model, or of the one that a run or export descends from.
-
-    Returns:
-        None if there is no such model, or if it has no tokenizer.
-    Raises:
-        CheckpointError: A file is corrupt.
-    """
-    if isinstance(weights, PretrainedWeights) and weights.is_foreign:
-        return collect_conventions(weights.pretrained) if weights.pretrained.find_file(TOKENIZER_FILE) else None
-    folder = weights.path if weights.path.is_dir() else weights.path.parent
-    stored = read_conventions(folder) or read_conventions(find_run_folder(weights.path) or folder)
-    if stored is None or not isinstance(weights, PretrainedWeights):
-        return stored
-    own = collect_conventions(weights.pretrained)  # the files of a transformers folder take precedence
-    return dataclasses.replace(own, files={**stored.files, **own.files})
 
 
 def read_pretrained(path: Path, overrides: Sequence[str]) -> tuple[PretrainedWeights, RunConfig] | None:
@@ -124,14 +152,10 @@ def read_pretrained(path: Path, overrides: Sequence[str]) -> tuple[PretrainedWei
     config = restore_config(tree, overrides)
     files = pretrained.find_weight_files()
     tensors = LazyWeights(files, require_llama(config.model, "the transformers format"), source=pretrained.name)
-    weights = PretrainedWeights(
-        path=files[0] if pretrained.repository is None and len(files) == 1 else Path(pretrained.name),
-        weights=tensors,
-        workers={},
-        pretrained=pretrained,
-        is_foreign=run_config is None,
-        has_cache=run_config is not None or "data.cache_dir" in requested,
-    )
+    path = files[0] if pretrained.repository is None and len(files) == 1 else Path(pretrained.name)
+    fields: dict[str, Any] = {"path": path, "weights": tensors, "workers": {}, "pretrained": pretrained}
+    has_cache = "data.cache_dir" in requested
+    weights = ForeignWeights(**fields, has_cache=has_cache) if run_config is None else PretrainedWeights(**fields)
     return weights, dataclasses.replace(config, model=tensors.config)
 
 

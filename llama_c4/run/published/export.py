@@ -1,16 +1,13 @@
-"""Export a run and its dataset card for publication: `llama-c4 export RUN --as dataset`.
+"""Export runs as a dataset for publication: `llama-c4 export PATH --as dataset`.
 
-If the run trains on a fixed set (a fixed subset of the training data), those tokens are exported too.
-
-Export a folder of runs as a dataset of tables: `llama-c4 export FOLDER --as dataset`.
+One run is exported with its checkpoints, its dataset card and, if it trains on a fixed set, those tokens. A folder of
+runs is exported as tables, without weights:
 
     runs.jsonl            one row per run: state, results and the settings that differ between runs
-    recipes.jsonl         one row per configuration (all seeds together): mean loss, confidence interval and runs
+    recipes.jsonl         one row per recipe: mean loss, confidence interval and runs
     records.jsonl         the logged metrics of all runs, with `run` as in runs.jsonl
     configs/RUN.yaml      each run's full config
     README.md, SHA256SUMS
-
-Weights are not included. `llama-c4 export RUN --as dataset` exports one run with its checkpoints.
 """
 
 from __future__ import annotations
@@ -62,6 +59,28 @@ from llama_c4.studies.results.run_summary import RunSummary, find_run_folders, s
 
 logger = get_logger(__name__)
 
+README_TEMPLATE = """{header}
+{count} training runs of llama_c4.
+
+| file | content |
+| --- | --- |
+| `runs.jsonl` | one row per run: state, results (losses in nats per token) and the settings that differ |
+| `recipes.jsonl` | one row per config: mean `loss` over seeds, 95% CI half-width (`reach`) and `may_be_best` |
+| `records.jsonl` | the records of all runs; `run` refers to `runs.jsonl` |
+| `configs/RUN.yaml` | each run's full config, to reproduce it |
+
+```python
+import pandas as pd
+
+runs = pd.read_json("runs.jsonl", lines=True)
+records = pd.read_json("records.jsonl", lines=True).merge(runs, on="run", suffixes=("", "_of_run"))
+```
+
+The runs differ in: {keys}.
+
+`sha256sum -c SHA256SUMS` checks every file. No licence is stated here; add yours.
+"""
+
 
 def export_run_dataset(run_dir: Path, to: Path) -> int:
     """Export everything that a run has recorded.
@@ -90,7 +109,7 @@ def export_run_dataset(run_dir: Path, to: Path) -> int:
             finally:
                 (to / LOCK_FILE).unlink()  # do not publish the host name that the lock file contains
         return 0
-    with create_dataset_export(to, source=run_dir) as temp_folder:
+    with _create_dataset_export(to, source=run_dir) as temp_folder:
         _write_run(run_dir, config, temp_folder / card.run, fixed_set=temp_folder / "dataset")
         write_card(temp_folder, card)
     return 0
@@ -151,7 +170,7 @@ def _add_run(run_dir: Path, config: RunConfig, card: DatasetCard, to: Path) -> N
 
 
 @contextmanager
-def create_dataset_export(to: Path, *, source: Path) -> Iterator[Path]:
+def _create_dataset_export(to: Path, *, source: Path) -> Iterator[Path]:
     """Yield a temporary folder to fill, then add its checksums and atomically rename it to `to`.
 
     Args:
@@ -221,29 +240,6 @@ def _list_card_settings(config: RunConfig) -> Iterator[tuple[str, str]]:
     yield "seed", str(config.runtime.seed)
 
 
-README_TEMPLATE = """{header}
-{count} training runs of llama_c4.
-
-| file | content |
-| --- | --- |
-| `runs.jsonl` | one row per run: state, results (losses in nats per token) and the settings that differ |
-| `recipes.jsonl` | one row per config: mean `loss` over seeds, 95% CI half-width (`reach`) and `may_be_best` |
-| `records.jsonl` | the records of all runs; `run` refers to `runs.jsonl` |
-| `configs/RUN.yaml` | each run's full config, to reproduce it |
-
-```python
-import pandas as pd
-
-runs = pd.read_json("runs.jsonl", lines=True)
-records = pd.read_json("records.jsonl", lines=True).merge(runs, on="run", suffixes=("", "_of_run"))
-```
-
-The runs differ in: {keys}.
-
-`sha256sum -c SHA256SUMS` checks every file. No licence is stated here; add yours.
-"""
-
-
 def export_study_dataset(folder: Path, to: Path) -> int:
     """Export the tables of all runs in or below a folder. Unfinished runs are exported up to their current progress.
 
@@ -259,7 +255,7 @@ def export_study_dataset(folder: Path, to: Path) -> int:
     if errors := [error for run in runs for error in run.errors]:
         raise CheckpointError("\n".join([*errors, "Corrupt runs cannot be exported. Repair them or move them away."]))
     differing_keys = find_differing_keys([run.settings for run in runs])
-    with create_dataset_export(to, source=folder) as temp_folder:
+    with _create_dataset_export(to, source=folder) as temp_folder:
         (temp_folder / "recipes.jsonl").write_bytes(b"".join(map(to_line, _build_recipe_rows(runs, folder))))
         with (
             (temp_folder / "runs.jsonl").open("wb") as runs_file,

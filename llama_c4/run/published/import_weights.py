@@ -51,7 +51,7 @@ def convert_to_checkpoints(files: Mapping[int, Path], run_dir: Path, *, publishe
     if is_foreign_run:
         check_architecture(RunFiles(published))
     config = finish(CommandDraft(FOREIGN_OVERRIDES), None) if is_foreign_run else load_config(published)
-    read_weights = read_foreign_weights if is_foreign_run else read_weights_file
+    read_weights = _read_foreign_weights if is_foreign_run else read_weights_file
     header = _build_header(config).to_json()
     for update, file in files.items():
         mtime_ns = file.stat().st_mtime_ns
@@ -64,7 +64,7 @@ def convert_to_checkpoints(files: Mapping[int, Path], run_dir: Path, *, publishe
             (Path(temp_folder) / "state.pt").replace(run_dir / get_final_path(update))
 
 
-def read_foreign_weights(file: Path, model: ModelConfig) -> dict[str, Tensor]:
+def _read_foreign_weights(file: Path, model: ModelConfig) -> dict[str, Tensor]:
     """Read shawnghu/nanogpt-fullbatch weights and convert them to llama_c4's names and shapes, keeping their dtypes.
 
     Raises:

@@ -18,16 +18,14 @@ from llama_c4.config.identity import select_settings
 from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.pretrained.config_json import IGNORE_KEY
 from llama_c4.config.pretrained.source import find_pretrained
-from llama_c4.config.schema import RunConfig, TextConfig
+from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.exclusive_keys import is_on_hub
 from llama_c4.run.build import open_trained_cache
 from llama_c4.run.estimate import build_plan_without_schedule_checks
 from llama_c4.run.loading.inference import read_model
-from llama_c4.run.loading.pretrained import PretrainedWeights
 from llama_c4.run.published.import_run import resolve_weights_path
-from llama_c4.storage.checkpoint.format import read_checkpoint
 from llama_c4.storage.checkpoint.json_records import Origin, SourceKind, read_origin
-from llama_c4.storage.checkpoint.paths import STATE_FILE, TOKENIZER_FILE, find_run_folder
+from llama_c4.storage.checkpoint.paths import TOKENIZER_FILE, find_run_folder
 from llama_c4.storage.checkpoint.run_folder import read_status
 from llama_c4.storage.checkpoint.weights import StoredWeights, Weights
 
@@ -94,10 +92,8 @@ def _read(kind: SourceKind, name: str, ignored_fields: Sequence[str]) -> Source:
         )
     else:
         content = weights.select(None)
-    is_foreign = isinstance(weights, PretrainedWeights) and weights.is_foreign
-    parent = None if is_foreign else find_run_folder(weights.path)
+    parent, cache_dir = weights.run_folder, _find_cache(config, weights)
     settings = dataclasses.asdict(config)
-    cache_dir = None if is_foreign else _find_cache(config, weights)
     settings["data"]["cache_dir"] = str(cache_dir or config.data.cache_dir)
     origin = Origin(
         kind=kind,
@@ -107,7 +103,7 @@ def _read(kind: SourceKind, name: str, ignored_fields: Sequence[str]) -> Source:
         update=update,
         targets=sequences * config.model.context_length,
         run_id=None if parent is None else read_status(parent)["run_id"],
-        recipe=None if is_foreign else select_settings(config, "recipe"),
+        recipe=None if weights.is_foreign else select_settings(config, "recipe"),
         origin=None if parent is None else read_origin(parent),
         config=settings,
         tokenizer=_locate_tokenizer(config, weights, cache_dir),
@@ -119,7 +115,7 @@ def _read_state(weights: Weights, config: RunConfig) -> dict[str, Any]:
     """Read a checkpoint's state dicts. A checkpoint from the middle of an update is rewound to that update's start."""
     if not isinstance(weights, StoredWeights):
         raise CheckpointError(_NOT_A_CHECKPOINT)
-    state = dict(read_checkpoint(weights.path / STATE_FILE if weights.path.is_dir() else weights.path).parts)
+    state = dict(weights.read_state().parts)
     if not {"engine", "progress", "loader", "logger", "rng"} <= state.keys() or not state["engine"].get("optimizer"):
         raise CheckpointError(_NOT_A_CHECKPOINT)
     if weights.position.micro_step:
@@ -151,25 +147,17 @@ def compute_digest(content: Any) -> str:
 
 def _find_cache(config: RunConfig, weights: Weights) -> Path | None:
     """Return the folder of the token cache that the source was trained on, or None if it is not on this machine."""
-    with suppress(UserError):
-        identity = weights.header.cache_identity if isinstance(weights, StoredWeights) else None
-        return open_trained_cache(config, identity, checkpoint=weights.path).path
+    if not weights.is_foreign:
+        with suppress(UserError):
+            return open_trained_cache(config, weights.cache_identity, checkpoint=weights.path).path
     return None
 
 
 def _locate_tokenizer(config: RunConfig, weights: Weights, cache_dir: Path | None) -> dict[str, str | None]:
     """Return the `data` settings that select the source's tokenizer for any corpus; empty if it has none or is lost."""
-    data, folder = config.data, weights.path if weights.path.is_dir() else weights.path.parent
-    if isinstance(weights, PretrainedWeights) and weights.is_foreign:
-        model = weights.pretrained
-        if model.find_file(TOKENIZER_FILE) is None:
-            return {}
-        name, revision, eos_token = model.repository, model.commit, model.read_eos_token()
-        folder = model.folder
-    elif not isinstance(data, TextConfig):
+    if (named := weights.name_tokenizer(config.data)) is None:
         return {}
-    else:
-        name, revision, eos_token = data.tokenizer, data.tokenizer_revision, data.eos_token
+    (name, revision, eos_token), folder = named, weights.folder
     if name is None or not is_on_hub(name):
         files = [place / TOKENIZER_FILE for place in (cache_dir, folder, find_run_folder(folder)) if place is not None]
         name, revision = next((str(file) for file in files if file.is_file()), None), None

@@ -1,8 +1,6 @@
 """Put a new run into the state of its source.
 
 The run then saves this state as its first recovery checkpoint, so it never needs the source again.
-
-Detect a branch that undoes its parent's learning-rate decay.
 """
 
 from __future__ import annotations
@@ -30,14 +28,12 @@ from llama_c4.optim.optimizer import LR_FACTOR, list_members
 from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.estimate import build_plan_without_schedule_checks, build_run_plan
 from llama_c4.run.loading.model_tokenizer import find_tokenizer
-from llama_c4.run.loading.pretrained import PretrainedWeights, find_conventions
 from llama_c4.run.sources.read import Source, read_source
 from llama_c4.run.sources.rules import check_source_fits, find_branch_update, list_changes
 from llama_c4.runtime.seeding import restore_rng_state
 from llama_c4.storage.checkpoint.header import BUDGET_KEYS
 from llama_c4.storage.checkpoint.json_records import Conventions, find_runs_from, get_source
 from llama_c4.storage.checkpoint.paths import TOKENIZER_FILE, TRUNK_FILE
-from llama_c4.storage.checkpoint.weights import StoredWeights
 from llama_c4.trainer.engine import Engine
 from llama_c4.training_plan import Progress, TrainingPlan
 
@@ -45,6 +41,8 @@ logger = get_logger(__name__)
 
 _DATA_KEYS = ("data.", "runtime.seed", "runtime.data_seed")
 _GRADIENT_SCALE_KEYS = (*_DATA_KEYS, "training.batch_tokens", "training.micro_batch_size", "trainer.")
+_MIN_JUMP = 1.05
+"""The smallest ratio of two consecutive learning rates that is reported."""
 
 
 @dataclass(frozen=True)
@@ -78,7 +76,7 @@ class Start:
             engine.load_state_dict(engine_state)
             for optimizer, index, name, value in options:
                 (vars(optimizer) if index is None else optimizer.param_groups[index])[name] = value
-            if self._has_same_cache() and not any(key.startswith(_DATA_KEYS) for key in changes):
+            if self.has_same_cache() and not any(key.startswith(_DATA_KEYS) for key in changes):
                 stream.load_state_dict(state["loader"])  # keeps the length of a pass if the cache was extended
         except CheckpointError as error:
             raise CheckpointError(f"training.branch_from={origin.source}: {error}") from error
@@ -102,10 +100,10 @@ class Start:
                 f"warning: the parent mixed after its last update ({origin.update}), in the middle of a round of "
                 "topology.local_steps, so this branch differs from a longer run that starts from scratch"
             )
-        if not self._has_same_cache() or any(key.startswith(_DATA_KEYS) and key != "data.passes" for key in changes):
+        if not self.has_same_cache() or any(key.startswith(_DATA_KEYS) and key != "data.passes" for key in changes):
             yield f"the data order differs from the parent's; its first {origin.targets} targets are skipped"
         if any(key.startswith(("lr_schedule.", *BUDGET_KEYS)) for key in changes):
-            yield from describe_lr_jump(self.config, self.inputs.plan, self.source)
+            yield from _describe_lr_jump(self.config, self.inputs.plan, self.source)
             decay_start = max_tokens_for_extension(
                 self.config.lr_schedule,
                 batch_tokens=self.config.training.batch_tokens,
@@ -117,12 +115,10 @@ class Start:
                     f"{origin.targets}. For the whole decay, raise the budget or lower lr_schedule.decay_fraction."
                 )
 
-    def _has_same_cache(self) -> bool:
-        weights, cache = self.source.weights, self.inputs.cache
-        return isinstance(weights, StoredWeights) and weights.header.cache_identity in {
-            cache.identity,
-            *cache.ancestors,
-        }
+    def has_same_cache(self) -> bool:
+        """Check whether the run reads the cache that the source was trained on, or an extension of it."""
+        cache = self.inputs.cache
+        return self.source.weights.cache_identity in {cache.identity, *cache.ancestors}
 
 
 def open_start(config: RunConfig, inputs: RunInputs, run_dir: Path, source: Source | None = None) -> Start:
@@ -144,14 +140,14 @@ def open_start(config: RunConfig, inputs: RunInputs, run_dir: Path, source: Sour
         )
     location = {"run.output_dir": str(run_dir.parent), "run.name": run_dir.name or None}
     check_source_fits(apply_settings(config, location), source.origin, source.config)
-    window = source.weights.pretrained.sliding_window if isinstance(source.weights, PretrainedWeights) else None
+    window = None if source.weights.pretrained is None else source.weights.pretrained.sliding_window
     if window is not None and config.model.context_length > window:
         raise ConfigError(
             f"model.context_length={config.model.context_length}: {subject} has sliding_window={window}, but training "
             f"uses full attention. Use at most {window}, or set sliding_window to null in a local copy."
         )
     start = Start(config, inputs, source)
-    if not start._has_same_cache():
+    if not start.has_same_cache():
         _check_tokenizer(config, source, inputs.cache, subject)
     if earlier := [run for run, other in find_runs_from(run_dir.parent, kind, name) if other.digest != digest]:
         logger.warning(
@@ -163,7 +159,7 @@ def open_start(config: RunConfig, inputs: RunInputs, run_dir: Path, source: Sour
 
 def _inherit_conventions(source: Source, cache: TokenCache, subject: str) -> Conventions | None:
     """Take over the conventions of a Hugging Face model, and warn if the cache delimits its documents differently."""
-    conventions, separator = find_conventions(source.weights), cache.eos_id
+    conventions, separator = source.weights.find_conventions(), cache.eos_id
     if conventions is None or separator is None:
         return conventions
     if (tokenizer_json := conventions.files.get(TOKENIZER_FILE)) is not None:
@@ -202,7 +198,7 @@ def _check_tokenizer(config: RunConfig, source: Source, cache: TokenCache, subje
             raise DataError(f"data.cache_dir={cache.path} has no tokenizer")
         tokenizer = find_tokenizer(source.config, source.weights)
     except UserError as error:
-        if record and config.data.tokenizer_name == "train" and isinstance(source.weights, StoredWeights):
+        if record and config.data.tokenizer_name == "train" and source.weights.cache_identity is not None:
             raise DataError(
                 f"{subject}: data.cache_dir={cache.path} is not the source's cache and has trained its own tokenizer, "
                 f"which cannot be compared with the source's. Restore its cache in {source.config.data.cache_dir}."
@@ -250,11 +246,7 @@ def _list_changed_options(
             )
 
 
-_MIN_JUMP = 1.05
-"""The smallest ratio of two consecutive learning rates that is reported."""
-
-
-def describe_lr_jump(config: RunConfig, plan: TrainingPlan, source: Source) -> Iterator[str]:
+def _describe_lr_jump(config: RunConfig, plan: TrainingPlan, source: Source) -> Iterator[str]:
     """Yield a warning if the parent's learning rate has decayed and the branch's schedule raises it again."""
     parent, origin = source.config, source.origin
     if origin.update == 0 or isinstance(parent.lr_schedule, CustomScheduleConfig):  # a stored config never runs code

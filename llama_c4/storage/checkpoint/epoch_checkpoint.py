@@ -5,8 +5,6 @@
     checkpoints/epoch-0004/state.pt             the training state; it also records the SHA-256 of the other files
     checkpoints/epoch-0004/worker-002/model.safetensors    the weights of one packed worker
 
-Packed workers are the model replicas of decentralized training.
-
 The folder is written under a temporary name, renamed once everything is on disk, and never modified afterwards.
 """
 

@@ -1,8 +1,8 @@
 """The checkpoint file format: a `torch.save` payload, a JSON index, and a footer with checksums.
 
-Format version 2 stores a single model (kind `ordinary`). Version 3 stores the model replicas (workers) of simulated
-decentralized training (kind `packed`) as flat buffers with one row per worker, together with the layout that maps the
-buffers to parameters. Both versions have the same structure:
+Format version 2 stores a single model (kind `ordinary`). Version 3 stores packed workers (kind `packed`) as flat
+buffers with one row per worker, together with the layout that maps the buffers to parameters. Both versions have the
+same structure:
 
     payload     a zip archive written by torch.save: {"index": {…}, "parts": {component name: state dict}}
     index       UTF-8 JSON with kind, header and progress; a copy of the payload's index that is readable without torch

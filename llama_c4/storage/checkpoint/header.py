@@ -1,7 +1,6 @@
 """The checkpoint header, and the checks that a run may resume from a checkpoint. Does not import torch.
 
-A run's recipe consists of the settings that affect the result of training; they must match on resume. Machine settings
-(hardware and speed) may change. The budget is the total number of tokens to train on.
+Recipe settings must match on resume, except that the token budget may grow. Machine settings may change.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ class CheckpointHeader:
         recipe: Dotted key → value of every recipe setting.
         machine: Dotted key → value of every machine setting.
         config: The resolved config as self-contained YAML.
-        cache_identity: The hash that identifies the token cache (the tokenized dataset).
+        cache_identity: The hash that identifies the token cache.
         loader: The data loader's version and the settings that determine its data order, such as "v2, groups of 2
             shards".
         precision: The resolved precision: float32, bfloat16 or float64 (never `auto`).

@@ -1,13 +1,8 @@
-"""Export weights in the transformers format (Llama or Qwen3) or as plain safetensors, without importing transformers.
+"""Write and read weights in the transformers format (Llama, or Qwen3 with QK-norm) and as plain safetensors.
 
 llama_c4 and transformers both use the half-split RoPE layout, so no matrix needs permuting. A Hugging Face export
 contains config.json, model.safetensors, generation_config.json and, optionally, the tokenizer and the run's config.
-
-Translate a llama_c4 model config to the config.json of transformers' Llama, or of Qwen3 if it has QK-norm.
-
-transformers 4 reads `rope_theta` and transformers 5 reads `rope_parameters`, so both are written.
-
-Read the weights of a model in the transformers format one tensor at a time, so that loading needs little memory.
+transformers is not imported.
 """
 
 from __future__ import annotations
@@ -34,11 +29,10 @@ from llama_c4.data.tokenization.tokenizer_json import adapt_for_transformers, pa
 from llama_c4.log import get_logger
 from llama_c4.model.family import get_family
 from llama_c4.runtime.atomic_io import atomic_folder, format_strict_json, sync_file
-from llama_c4.storage.checkpoint.paths import CONFIG_FILE
+from llama_c4.storage.checkpoint.paths import CONFIG_FILE, WEIGHTS_FILE
 
 logger = get_logger(__name__)
 
-WEIGHTS_FILE = "model.safetensors"
 EMBEDDING_NAME = {"embedding.weight": "model.embed_tokens.weight"}
 LAYER_NAMES = {
     "attention_norm.weight": "input_layernorm.weight",
@@ -57,6 +51,11 @@ QK_NORM_NAMES = {
 }
 NORM_NAME = {"norm.weight": "model.norm.weight"}
 HEAD_NAME = {"lm_head.weight": "lm_head.weight"}
+_FLOAT_TYPES = ("F32", "BF16", "F16", "F64")
+_EMBEDDING, _HEAD = "model.embed_tokens.weight", "lm_head.weight"
+_ROPE_BUFFER = re.compile(r"model\.(layers\.\d+\.self_attn\.)?rotary_emb\.inv_freq")
+# Document masking (`document_end`) gives the same logits if each input is a single document.
+_EXPORTED_OPTIONS = ("document_end", "num_kv_heads", "head_dim", "tie_embeddings", "qk_norm", "rope_scaling")
 
 
 def export_hugging_face(
@@ -224,12 +223,10 @@ def _write_json(path: Path, value: dict[str, Any]) -> None:
     path.write_text(format_strict_json(value), encoding="utf-8")
 
 
-# Document masking (`document_end`) gives the same logits if each input is a single document.
-_EXPORTED_OPTIONS = ("document_end", "num_kv_heads", "head_dim", "tie_embeddings", "qk_norm", "rope_scaling")
-
-
 def build_hf_config(config: LlamaConfig, *, dtype: str, eos_id: int | None) -> dict[str, Any]:
     """Build the content of config.json, with an explicit value for every field that affects the logits.
+
+    transformers 4 reads `rope_theta` and transformers 5 reads `rope_parameters`, so both are written.
 
     Args:
         dtype: The torch name of the weights' dtype, such as `float32`.
@@ -291,13 +288,8 @@ def list_unsupported_settings(config: LlamaConfig) -> list[str]:
     return unsupported
 
 
-_FLOAT_TYPES = ("F32", "BF16", "F16", "F64")
-_EMBEDDING, _HEAD = "model.embed_tokens.weight", "lm_head.weight"
-_ROPE_BUFFER = re.compile(r"model\.(layers\.\d+\.self_attn\.)?rotary_emb\.inv_freq")
-
-
 class LazyWeights(Mapping[str, Tensor]):
-    """A state dict with llama_c4's names, whose tensors are read from safetensors files on each access.
+    """A state dict with llama_c4's names, whose tensors are read from their files on each access, to save memory.
 
     Half-precision tensors are converted to float32. Construction verifies that the files hold exactly the model's
     tensors. Stored RoPE frequencies must agree with the model.

@@ -1,10 +1,8 @@
-"""Read the optional JSON files of a run folder as dataclasses. Does not import torch.
+"""What a run keeps from its source, in two optional JSON files. Does not import torch.
 
-`origin.json`: the record of the source that a run was initialized or branched from. Does not import torch.
-
-`conventions.json`: the tokenizer files, special ids and length limit that a run keeps from a Hugging Face model.
-
-They share one file, so that no program mistakes the run for a transformers folder. Does not import torch.
+origin.json         the source that the run was initialized or branched from
+conventions.json    the tokenizer files, special ids and length limit of a Hugging Face source; they share one file,
+                    so that no program mistakes the run for a transformers folder
 """
 
 from __future__ import annotations
@@ -24,27 +22,11 @@ from llama_c4.config.schema import TrainingConfig
 from llama_c4.runtime.atomic_io import format_strict_json, read_json, write_json
 from llama_c4.storage.checkpoint.paths import TOKENIZER_FILE
 
-Record = TypeVar("Record")
-
-
-def read_optional_record(path: Path, record_type: type[Record]) -> Record | None:
-    """Read and validate a JSON file, or return None if it does not exist.
-
-    Raises:
-        CheckpointError: The file is unreadable or corrupt.
-    """
-    if not path.is_file():
-        return None
-    try:
-        return TypeAdapter(record_type).validate_python(read_json(path))
-    except ValidationError as error:
-        first = error.errors()[0]
-        key = ".".join(map(str, first["loc"])) or "content"
-        raise CheckpointError(f"{path}: invalid {key} ({first['msg']}). Restore the original file.") from error
-
-
 ORIGIN_FILE = "origin.json"
+CONVENTIONS_FILE = "conventions.json"
+TOKENIZER_FILES = (TOKENIZER_FILE, "tokenizer_config.json", "special_tokens_map.json", "chat_template.jinja")
 
+Record = TypeVar("Record")
 SourceKind = Literal["init", "branch"]
 
 
@@ -97,7 +79,7 @@ def read_origin(folder: Path) -> Origin | None:
     Raises:
         CheckpointError: The file is unreadable or corrupt.
     """
-    return read_optional_record(folder / ORIGIN_FILE, Origin)
+    return _read_optional_record(folder / ORIGIN_FILE, Origin)
 
 
 def find_runs_from(output_dir: Path, kind: SourceKind, source: str) -> Iterator[tuple[Path, Origin]]:
@@ -107,10 +89,6 @@ def find_runs_from(output_dir: Path, kind: SourceKind, source: str) -> Iterator[
             origin = read_origin(file.parent)
             if origin is not None and origin.kind == kind and Path(origin.source) == Path(source):
                 yield file.parent, origin
-
-
-CONVENTIONS_FILE = "conventions.json"
-TOKENIZER_FILES = (TOKENIZER_FILE, "tokenizer_config.json", "special_tokens_map.json", "chat_template.jinja")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -185,4 +163,20 @@ def read_conventions(folder: Path) -> Conventions | None:
     Raises:
         CheckpointError: The file is unreadable or corrupt.
     """
-    return read_optional_record(folder / CONVENTIONS_FILE, Conventions)
+    return _read_optional_record(folder / CONVENTIONS_FILE, Conventions)
+
+
+def _read_optional_record(path: Path, record_type: type[Record]) -> Record | None:
+    """Read and validate a JSON file, or return None if it does not exist.
+
+    Raises:
+        CheckpointError: The file is unreadable or corrupt.
+    """
+    if not path.is_file():
+        return None
+    try:
+        return TypeAdapter(record_type).validate_python(read_json(path))
+    except ValidationError as error:
+        first = error.errors()[0]
+        key = ".".join(map(str, first["loc"])) or "content"
+        raise CheckpointError(f"{path}: invalid {key} ({first['msg']}). Restore the original file.") from error

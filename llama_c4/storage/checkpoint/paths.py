@@ -131,7 +131,7 @@ def list_steps(folder: Path) -> list[tuple[Path, int]]:
 
 
 def get_recovery_path(run_dir: Path, position: Position) -> Path:
-    """Return the path of the recovery checkpoint (a periodic checkpoint for resuming) at a position in training."""
+    """Return the path of the recovery checkpoint at a position in training."""
     return run_dir / RECOVERY_FOLDER / f"update-{position.update:08d}-sequence-{position.sequences:012d}.pt"
 
 

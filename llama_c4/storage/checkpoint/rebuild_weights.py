@@ -25,7 +25,7 @@ from torch import Tensor
 from llama_c4.config.errors import CheckpointError
 from llama_c4.storage.checkpoint.format import CorruptCheckpointError
 from llama_c4.storage.checkpoint.paths import UPDATES_FOLDER
-from llama_c4.storage.checkpoint.resume import read_indexes
+from llama_c4.storage.checkpoint.resume import CheckpointSearch
 from llama_c4.storage.checkpoint.weights import StoredWeights, load_weights
 
 
@@ -65,12 +65,13 @@ def rebuild_weights(run_dir: Path, update: int, *, training: bool = False) -> Re
         CheckpointError: There is no such checkpoint. The message lists what each checkpoint lacks.
     """
     reasons = []
-    for position, file, _ in sorted(read_indexes(run_dir), key=lambda entry: abs(entry[0].update - update)):
+    for position, file, _ in sorted(CheckpointSearch(run_dir), key=lambda entry: abs(entry.position.update - update)):
         updates_between = range(min(position.update, update) + 1, max(position.update, update) + 1)
         if missing := [t for t in updates_between if not _get_update_path(run_dir, t).is_file()]:
-            reasons.append(
-                f"from {file.relative_to(run_dir)} (update {position.update}): {_describe_missing_updates(missing)}"
-            )
+            problem = f"update {missing[0]} is not stored"
+            if len(missing) > 1:
+                problem = f"{len(missing)} updates are not stored, starting with update {missing[0]}"
+            reasons.append(f"from {file.relative_to(run_dir)} (update {position.update}): {problem}")
             continue
         try:
             return _apply_updates(run_dir, load_weights(file, training=training), update, updates_between)
@@ -133,6 +134,8 @@ def _apply_updates(run_dir: Path, base: StoredWeights, update: int, updates_betw
     weights_float64 = {
         name: t.to(torch.float64, copy=True) for name, t in base.weights.items() if t.is_floating_point()
     }
+    # Imported checkpoints mix bfloat16 and float32.
+    weight_roundoff = max(_get_unit_roundoff(t.dtype) for t in base.weights.values() if t.is_floating_point())
     max_error, untracked = 0.0, set[str]()
     for update_number in updates_between:
         delta = _read_update(_get_update_path(run_dir, update_number), weights_float64)
@@ -140,11 +143,11 @@ def _apply_updates(run_dir: Path, base: StoredWeights, update: int, updates_betw
         for name, tensor in delta.items():
             weights_float64[name].add_(tensor.double(), alpha=sign)
         dtype = next(iter(delta.values())).dtype
-        max_error += (_get_unit_roundoff(dtype) + _get_unit_roundoff(_get_coarsest_dtype(base))) * _compute_norm(delta)
+        max_error += (_get_unit_roundoff(dtype) + weight_roundoff) * _compute_norm(delta)
     weights = {name: tensor.to(base.weights[name].dtype) for name, tensor in weights_float64.items()}
     norm = _compute_norm(weights)
     weights = {**base.weights, **weights}
-    max_error += _get_unit_roundoff(_get_coarsest_dtype(base)) * norm
+    max_error += weight_roundoff * norm
     return RebuiltWeights(
         weights=weights,
         update=update,
@@ -174,20 +177,9 @@ def _read_update(path: Path, reference: Mapping[str, Tensor]) -> dict[str, Tenso
     return valid
 
 
-def _get_coarsest_dtype(base: StoredWeights) -> torch.dtype:
-    """Return the least precise dtype of the weights: imported checkpoints mix bfloat16 and float32."""
-    return max((t.dtype for t in base.weights.values() if t.is_floating_point()), key=_get_unit_roundoff)
-
-
 def _get_unit_roundoff(dtype: torch.dtype) -> float:
     return torch.finfo(dtype).eps / 2
 
 
 def _compute_norm(tensors: Mapping[str, Tensor]) -> float:
     return math.sqrt(math.fsum(float(t.double().square().sum()) for t in tensors.values()))
-
-
-def _describe_missing_updates(updates: list[int]) -> str:
-    if len(updates) == 1:
-        return f"update {updates[0]} is not stored"
-    return f"{len(updates)} updates are not stored, starting with update {updates[0]}"

@@ -1,10 +1,12 @@
-"""Resume a run from its latest valid checkpoint."""
+"""Find the latest valid checkpoint of a run, and resume from it."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.runtime.atomic_io import move_aside
@@ -24,6 +26,52 @@ from llama_c4.storage.checkpoint.header import (
     list_machine_changes,
 )
 from llama_c4.storage.checkpoint.paths import RECOVERY_FOLDER, list_checkpoints
+
+_RESTART_HINT = "Move them away to train from scratch, or choose another run.name."
+
+
+class IndexedCheckpoint(NamedTuple):
+    """A checkpoint file whose metadata is readable. Its tensors have not been read or verified."""
+
+    position: Position
+    path: Path
+    metadata: Checkpoint
+
+
+class CheckpointSearch:
+    """Iterates over a run's checkpoints, latest first, and skips those that are known to be corrupt.
+
+    Attributes:
+        errors: Path → error message of each corrupt checkpoint found so far.
+    """
+
+    def __init__(self, run_dir: Path, log: Callable[[str], None] = lambda message: None) -> None:
+        self.errors: dict[Path, str] = {}
+        self._dir, self._log = run_dir, log
+
+    def __iter__(self) -> Iterator[IndexedCheckpoint]:
+        checkpoints = []
+        for path in list_checkpoints(self._dir):
+            if path not in self.errors:
+                with self.skip_if_corrupt(path):
+                    index = read_index(path)
+                    position = Position.from_json(index.progress, file=str(path))
+                    checkpoints.append(IndexedCheckpoint(position, path, index))
+        return iter(sorted(checkpoints, key=lambda checkpoint: checkpoint.position, reverse=True))
+
+    @contextmanager
+    def skip_if_corrupt(self, path: Path) -> Iterator[None]:
+        """Record and log a CorruptCheckpointError of the enclosed code, instead of raising it."""
+        try:
+            yield
+        except CorruptCheckpointError as error:
+            self.errors[path] = str(error)
+            self._log(f"warning: {error}; skipping this file")
+
+    def describe_failure(self) -> str:
+        """Report that all checkpoints are corrupt, with one line for each."""
+        listed = "".join(f"\n  {error}" for error in self.errors.values())
+        return f"{self._dir}: all checkpoints are corrupt:{listed}"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,43 +122,39 @@ class CheckpointLoader:
         if extend and extension_rule is None:
             raise ValueError("extend requires extension_rule")
         self.loaded: LoadedCheckpoint | None = None
-        self._corrupt: dict[Path, str] = {}
+        self._search = CheckpointSearch(run_dir, log)
         self._dir, self._header, self._components, self._log, self._kind = run_dir, header, components, log, kind
         self._cache_ancestors, self._extend, self._extension_rule = cache_ancestors, extend, extension_rule
 
     def load_latest(self) -> bool:
         """Load the latest valid checkpoint.
 
-        Corrupt checkpoints are skipped with a warning. If a checkpoint has a different recipe (the settings that affect
-        the result), cache, loader, precision or format version, raise an error instead: the folder belongs to another
-        run.
+        Corrupt checkpoints are skipped with a warning. If a checkpoint has a different recipe, cache, loader, precision
+        or format version, raise an error instead: the folder belongs to another run.
 
         Returns:
             False if the folder has no checkpoint.
         Raises:
             CheckpointError: The latest checkpoint does not match this run, or all checkpoints are corrupt.
         """
-        if any(self._try_load(path, checkpoint) for _, path, checkpoint in self._iter_latest_first()):
+        if any(map(self._try_load, self._search)):
             return True
-        if self._corrupt:
-            raise _build_corruption_error(self._dir, self._corrupt.values())
+        if self._search.errors:
+            raise CheckpointError(f"{self._search.describe_failure()}\n{_RESTART_HINT}")
         return False
 
     def load_at(self, position: Position) -> bool:
-        """Load the checkpoint at exactly this position, for runs that train together in one process (a pack).
+        """Load the checkpoint at exactly this position, for the runs of a pack.
 
         Returns:
             False if there is no valid checkpoint at the position. Corrupt checkpoints are skipped with a warning.
         Raises:
             CheckpointError: The checkpoint does not match this run.
         """
-        return any(
-            saved == position and self._try_load(path, checkpoint)
-            for saved, path, checkpoint in self._iter_latest_first()
-        )
+        return any(self._try_load(checkpoint) for checkpoint in self._search if checkpoint.position == position)
 
     def remove_later_checkpoints(self) -> None:
-        """Remove the recovery checkpoints (the periodic, rotated ones) that are later than the loaded checkpoint.
+        """Remove the recovery checkpoints that are later than the loaded checkpoint.
 
         Such checkpoints exist if this run trains in a pack with other runs, and the pack resumes from a position before
         this run's latest checkpoint. If they stayed, they would count toward the two recovery checkpoints that are
@@ -124,38 +168,34 @@ class CheckpointLoader:
             if position > self.loaded.position and path.parent.name == RECOVERY_FOLDER:
                 path.unlink()
 
-    def _iter_latest_first(self) -> Iterator[tuple[Position, Path, Checkpoint]]:
-        """Yield the checkpoints whose metadata is readable, latest first, and skip the others."""
-        for position, path, checkpoint in read_indexes(self._dir, self._skip_corrupt):
-            if path not in self._corrupt:
-                yield position, path, checkpoint
-
-    def _skip_corrupt(self, path: Path, error: CorruptCheckpointError) -> None:
-        if path not in self._corrupt:
-            self._corrupt[path] = str(error)
-            self._log(f"warning: {error}; skipping this file")
-
-    def _try_load(self, path: Path, checkpoint: Checkpoint) -> bool:
+    def _try_load(self, checkpoint: IndexedCheckpoint) -> bool:
         """Load a checkpoint, and return False if it is corrupt.
 
         Corrupt recovery checkpoints are renamed only after another checkpoint has loaded. Otherwise, repeating the
         command would find no checkpoint, train from scratch and truncate the records.
         """
-        try:
-            self._load(path, checkpoint)
-        except CorruptCheckpointError as error:
-            self._skip_corrupt(path, error)
+        with self._search.skip_if_corrupt(checkpoint.path):
+            self._load(*checkpoint)
+        if checkpoint.path in self._search.errors:
             return False
-        for corrupt_path in self._corrupt:
+        for corrupt_path in self._search.errors:
             if corrupt_path.parent.name == RECOVERY_FOLDER and corrupt_path.exists():
                 # The file must not count as one of the two checkpoints kept, or block a new one at its position.
                 move_aside(corrupt_path, label="damaged")
         return True
 
-    def _load(self, path: Path, checkpoint: Checkpoint) -> None:
-        header = CheckpointHeader.from_json(checkpoint.header, file=str(path))
-        position = Position.from_json(checkpoint.progress, file=str(path))
-        is_extended = self._check(path, checkpoint, header, position)
+    def _load(self, position: Position, path: Path, index: Checkpoint) -> None:
+        header, rule = CheckpointHeader.from_json(index.header, file=str(path)), self._extension_rule
+        if index.kind != self._kind:
+            raise CheckpointError(f"{path}: checkpoint has kind {index.kind}, but this run needs kind {self._kind}")
+        is_extended = check_header(
+            header,
+            self._header,
+            file=str(path),
+            cache_ancestors=self._cache_ancestors,
+            extend=self._extend,
+            find_extension_error=lambda: None if rule is None else rule(header, position),
+        )
         self._components.restore(path, read_checkpoint(path))
         self.loaded = LoadedCheckpoint(
             path=path,
@@ -165,52 +205,15 @@ class CheckpointLoader:
         )
         self._log(f"resuming from {path} ({position})")
 
-    def _check(self, path: Path, checkpoint: Checkpoint, header: CheckpointHeader, position: Position) -> bool:
-        if checkpoint.kind != self._kind:
-            raise CheckpointError(
-                f"{path}: checkpoint has kind {checkpoint.kind}, but this run needs kind {self._kind}"
-            )
-        rule = self._extension_rule
-        return check_header(
-            header,
-            self._header,
-            file=str(path),
-            cache_ancestors=self._cache_ancestors,
-            extend=self._extend,
-            find_extension_error=(lambda: None) if rule is None else (lambda: rule(header, position)),
-        )
-
 
 def read_latest_header(run_dir: Path) -> tuple[Path, CheckpointHeader, Position]:
     """Read the metadata of a run's latest checkpoint, without its tensors. Raises CheckpointError if all is corrupt."""
-    errors: list[str] = []
-    for position, path, checkpoint in read_indexes(run_dir, lambda path, error: errors.append(str(error))):
-        return path, CheckpointHeader.from_json(checkpoint.header, file=str(path)), position
-    raise _build_corruption_error(run_dir, errors)
-
-
-def _build_corruption_error(run_dir: Path, errors: Collection[str]) -> CheckpointError:
-    listed = "".join(f"\n  {error}" for error in errors)
-    return CheckpointError(
-        f"{run_dir}: all checkpoints are corrupt:{listed}\n"
-        "Move them away to train from scratch, or choose another run.name."
-    )
-
-
-def read_indexes(
-    run_dir: Path, on_corrupt: Callable[[Path, CorruptCheckpointError], None] = lambda path, error: None
-) -> list[tuple[Position, Path, Checkpoint]]:
-    """Read the metadata of a run's checkpoints, latest first. A corrupt file is skipped and passed to `on_corrupt`."""
-    entries = []
-    for path in list_checkpoints(run_dir):
-        try:
-            checkpoint = read_index(path)
-            entries.append((Position.from_json(checkpoint.progress, file=str(path)), path, checkpoint))
-        except CorruptCheckpointError as error:
-            on_corrupt(path, error)
-    return sorted(entries, key=lambda entry: entry[0], reverse=True)
+    search = CheckpointSearch(run_dir)
+    for position, path, index in search:
+        return path, CheckpointHeader.from_json(index.header, file=str(path)), position
+    raise CheckpointError(f"{search.describe_failure()}\n{_RESTART_HINT}")
 
 
 def index_checkpoints(run_dir: Path) -> dict[Position, Path]:
     """Map the position of each checkpoint with intact metadata to its file, preferring a recovery checkpoint."""
-    return {position: path for position, path, _ in read_indexes(run_dir)}
+    return {position: path for position, path, _ in CheckpointSearch(run_dir)}

@@ -5,16 +5,8 @@
     rescue/update-…-sequence-….pt   the two latest recovery checkpoints of an unfinished run, under every policy
 
 Recovery checkpoints are saved on a timer and when the run is stopped, so that it can resume. Checkpoints are written
-atomically and never modified. Periodic recovery checkpoints are written asynchronously. All other checkpoints,
-including the recovery checkpoint of a stopping run, are written synchronously.
-
-Asynchronous checkpointing: stage a copy of the state in host memory, then write it in a background thread.
-
-Training blocks only for the copy and for a previous write that is still running. With one write at a time, the saved
-checkpoint never lags by more than the save interval, and a slow disk shows up as a stall instead of a growing backlog.
-
-The copy is complete when `start` returns. On a GPU it could overlap with the micro-steps until the next weight update,
-but that would save only milliseconds per checkpoint.
+atomically and never modified. Periodic recovery checkpoints are copied to host memory and written in a background
+thread. All other checkpoints, including the recovery checkpoint of a stopping run, are written synchronously.
 """
 
 from __future__ import annotations
@@ -283,7 +275,12 @@ def _to_counters(position: Position) -> dict[str, int]:
 
 
 class AsyncWriter:
-    """Writes one checkpoint at a time in the background, from a private copy of the state."""
+    """Writes one checkpoint at a time in the background, from a private copy of the state.
+
+    Training blocks only for the copy and for a previous write that is still running. The saved checkpoint therefore
+    never lags by more than the save interval, and a slow disk shows up as a stall instead of a growing backlog. On a
+    GPU the copy could overlap with the next micro-steps, but that would save only milliseconds per checkpoint.
+    """
 
     def __init__(self) -> None:
         self._staging = _StagingBuffers()

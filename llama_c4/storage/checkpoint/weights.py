@@ -1,7 +1,6 @@
 """Load model weights and their metadata from a run folder, an epoch checkpoint or a checkpoint file.
 
 An epoch checkpoint is a folder, `checkpoints/epoch-NNNN`; a checkpoint file is a single `.pt` file such as final.pt.
-Packed workers are the model replicas of decentralized training.
 """
 
 from __future__ import annotations
@@ -9,24 +8,27 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 from torch import Tensor
 
 from llama_c4.config.errors import CheckpointError
+from llama_c4.config.pretrained.source import PretrainedModel
+from llama_c4.config.schema import DataConfig, TextConfig
+from llama_c4.data.tokenization.tokenizer import Tokenizer
 from llama_c4.model.arena import ArenaLayout
 from llama_c4.optim.packed_optimizer import select_moments
 from llama_c4.storage.checkpoint.epoch_checkpoint import read_epoch_weights
 from llama_c4.storage.checkpoint.format import (
     KIND_ORDINARY,
     Checkpoint,
-    CorruptCheckpointError,
     read_checkpoint,
     read_index,
 )
 from llama_c4.storage.checkpoint.header import CheckpointHeader, Position
-from llama_c4.storage.checkpoint.paths import STATE_FILE, check_path_exists, list_checkpoints
-from llama_c4.storage.checkpoint.resume import read_indexes
+from llama_c4.storage.checkpoint.json_records import Conventions, read_conventions
+from llama_c4.storage.checkpoint.paths import STATE_FILE, check_path_exists, find_run_folder, list_checkpoints
+from llama_c4.storage.checkpoint.resume import CheckpointSearch
 from llama_c4.storage.checkpoint.run_folder import RESULT_FILE
 
 
@@ -38,11 +40,53 @@ class Weights:
         path: The source file or epoch checkpoint.
         weights: The state dict of a single model, on the CPU. For packed workers, the mean over `workers`.
         workers: Worker index → state dict, excluding diverged workers. Empty for a single model.
+        pretrained: The files and description of a model in the transformers format; None for other formats.
+        is_foreign: No llama_c4 config describes how the weights were trained.
     """
 
     path: Path
     weights: Mapping[str, Tensor]
     workers: Mapping[int, Mapping[str, Tensor]]
+    pretrained: PretrainedModel | None = None
+    is_foreign: ClassVar[bool] = False
+
+    @property
+    def folder(self) -> Path:
+        """The folder that holds the weights."""
+        return self.path if self.path.is_dir() else self.path.parent
+
+    @property
+    def run_folder(self) -> Path | None:
+        """The run folder that the weights are in, if any."""
+        return find_run_folder(self.path)
+
+    @property
+    def tokenizer_folder(self) -> Path:
+        """The folder in which a tokenizer may accompany the weights."""
+        return self.folder
+
+    @property
+    def cache_identity(self) -> str | None:
+        """The identity of the token cache that the weights were trained on; None if the format does not record it."""
+        return None
+
+    def read_own_tokenizer(self, vocab_size: int) -> Tokenizer | None:
+        """Read the tokenizer that defines the model's ids. Return None if the `data` settings of a run define them."""
+        return None
+
+    def name_tokenizer(self, data: DataConfig) -> tuple[str | None, str | None, str] | None:
+        """Return the tokenizer's name, revision and EOS token, given the run's `data`; None without a tokenizer."""
+        return (data.tokenizer, data.tokenizer_revision, data.eos_token) if isinstance(data, TextConfig) else None
+
+    def find_conventions(self) -> Conventions | None:
+        """Find the conventions of a Hugging Face model, or of the one that a run or export descends from.
+
+        Returns:
+            None if there is no such model, or if it has no tokenizer.
+        Raises:
+            CheckpointError: A file is corrupt.
+        """
+        return read_conventions(self.folder) or read_conventions(self.run_folder or self.folder)
 
     def select(self, worker: int | None) -> Mapping[str, Tensor]:
         """Return one packed worker's weights. With `worker=None`, return `weights`.
@@ -79,6 +123,18 @@ class StoredWeights(Weights):
     skipped_errors: tuple[str, ...] = ()
     are_evaluation_weights: bool = False
 
+    @property
+    def tokenizer_folder(self) -> Path:
+        return self.run_folder or self.folder
+
+    @property
+    def cache_identity(self) -> str:
+        return self.header.cache_identity
+
+    def read_state(self) -> Checkpoint:
+        """Read the whole checkpoint, with the state of all components."""
+        return read_checkpoint(self.path / STATE_FILE if self.path.is_dir() else self.path)
+
 
 def load_weights(path: Path, *, training: bool = False) -> StoredWeights:
     """Verify a checkpoint and load its weights.
@@ -112,14 +168,13 @@ def load_weights(path: Path, *, training: bool = False) -> StoredWeights:
 
 def _load_latest(run_dir: Path, training: bool) -> StoredWeights:
     """Load the latest valid checkpoint of a run. If all are corrupt, the error lists each of them."""
-    errors: list[str] = []
-    indexes = read_indexes(run_dir, lambda file, error: errors.append(str(error)))
-    for _, file in sorted(((position, file) for position, file, _ in indexes), reverse=True):
-        try:
-            return replace(_extract_weights(file, read_checkpoint(file), training), skipped_errors=tuple(errors))
-        except CorruptCheckpointError as error:
-            errors.append(str(error))
-    listed = "".join(f"\n  {message}" for message in errors)
+    search = CheckpointSearch(run_dir)
+    for _, file, _ in sorted(search, key=lambda checkpoint: (checkpoint.position, checkpoint.path), reverse=True):
+        with search.skip_if_corrupt(file):
+            stored = _extract_weights(file, read_checkpoint(file), training)
+            return replace(stored, skipped_errors=tuple(search.errors.values()))
+    if search.errors:
+        raise CheckpointError(search.describe_failure())
     no_checkpoint = "no checkpoint found; pass a run folder that contains a checkpoint, or the path of a checkpoint"
     trainer_folders = [file.parent for file in run_dir.glob("checkpoint-*/*config.json")]  # of transformers' Trainer
     if names := sorted({folder.name for folder in trainer_folders}, key=lambda name: (len(name), name)):
@@ -130,8 +185,7 @@ def _load_latest(run_dir: Path, training: bool) -> StoredWeights:
     if (run_dir / RESULT_FILE).is_file():
         overrides = "run.on_finished=restart training.checkpoint_policy=final"
         no_checkpoint = f"the run finished without keeping a checkpoint; to get one, train it again with {overrides}"
-    reason = f"all checkpoints are corrupt:{listed}" if errors else no_checkpoint
-    raise CheckpointError(f"{run_dir}: {reason}")
+    raise CheckpointError(f"{run_dir}: {no_checkpoint}")
 
 
 def _extract_weights(path: Path, checkpoint: Checkpoint, training: bool) -> StoredWeights:
@@ -176,8 +230,7 @@ def load_optimizer(stored: StoredWeights, worker: int | None) -> dict[str, Any] 
     Returns:
         None for the mean of packed workers, which has no optimizer state.
     """
-    path = stored.path / STATE_FILE if stored.path.is_dir() else stored.path
-    checkpoint = read_checkpoint(path)
+    checkpoint = stored.read_state()
     optimizer_state: dict[str, Any] = checkpoint.parts["engine"]["optimizer"]
     if checkpoint.kind == KIND_ORDINARY:
         return optimizer_state
