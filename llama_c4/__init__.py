@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from llama_c4.config.errors import TrainingError, UserError
     from llama_c4.run.loading.inference import load
     from llama_c4.studies.recipes import recipes
-    from llama_c4.studies.trials.trial import trial
+    from llama_c4.studies.trial import trial
     from llama_c4.trainer.callback import Callback, TrainingContext
 
 sys.meta_path.insert(0, MovedModuleFinder)
@@ -46,7 +46,7 @@ _MODULE_BY_EXPORT = {
     "prepare": "llama_c4.api",
     "recipes": "llama_c4.studies.recipes",
     "train": "llama_c4.api",
-    "trial": "llama_c4.studies.trials.trial",
+    "trial": "llama_c4.studies.trial",
 }
 
 

@@ -41,8 +41,8 @@ def run(args: Namespace) -> int:
         CheckpointError: A path does not exist or contains no comparable runs.
         DataError: The loss table is invalid, or the losses cannot be compared.
     """
-    from llama_c4.studies.comparison import Comparison, comparison_to_json, read_comparable_runs
-    from llama_c4.studies.comparison_output import build_table, format_text
+    from llama_c4.studies.comparable_runs import read_comparable_runs
+    from llama_c4.studies.comparison import Comparison, build_table, comparison_to_json, format_text
     from llama_c4.studies.descriptions import drop_redundant_columns
     from llama_c4.studies.results.evaluations import TASKS_FOLDER
     from llama_c4.studies.results.run_summary import find_run_folders

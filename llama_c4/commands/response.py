@@ -35,8 +35,7 @@ def run(args: Namespace) -> int:
         CheckpointError: A path contains no readable runs.
         DataError: The losses carry no information about the hyperparameter.
     """
-    from llama_c4.studies.optima import estimate_optima
-    from llama_c4.studies.optima_output import format_optima, optima_to_json, tabulate_optima
+    from llama_c4.studies.optima import estimate_optima, format_optima, optima_to_json, tabulate_optima
     from llama_c4.studies.table_formats import print_table
 
     check_format(args)

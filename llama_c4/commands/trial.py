@@ -49,8 +49,7 @@ def run(args: Namespace) -> int:
         UserError: The runs cannot be compared, or this baseline has reached its limit of tested changes.
     """
     from llama_c4.studies.table_formats import print_table
-    from llama_c4.studies.trials.output import tabulate_trial
-    from llama_c4.studies.trials.trial import trial
+    from llama_c4.studies.trial import tabulate_trial, trial
 
     check_format(args)
     result = trial(

@@ -1,52 +1,53 @@
-"""Compute the results of `llama-c4 compare`, which tests loss differences between configurations across seeds.
-
-In names, `recipe` means a configuration apart from its seeds, and `seed_variance` means seed variance. A run has
-"failed" if its loss is not finite.
-
-Read the run folders that `llama-c4 compare` is given as one study, rejecting losses that are not comparable.
-"""
+"""Compare every recipe of a study with a reference, as the text, table or JSON of `llama-c4 compare`."""
 
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Hashable, Sequence
-from dataclasses import dataclass, replace
+import textwrap
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from functools import cached_property
-from pathlib import Path
 from statistics import fmean, median
 from typing import Any
 
-from llama_c4.config.errors import CheckpointError
-from llama_c4.config.formatting import format_percent
-from llama_c4.data.cache import TokenCache
-from llama_c4.storage.checkpoint.paths import is_hydra_output
-from llama_c4.storage.checkpoint.validation_sums import read_validation_sums
+from llama_c4.config.fields import get_legacy_defaults, leaves
+from llama_c4.config.formatting import align_columns, escape_control_characters, format_count
 from llama_c4.storage.metrics.records import nonfinite_to_none
-from llama_c4.studies.descriptions import describe_methods, format_list
-from llama_c4.studies.diagnostics import format_seed
-from llama_c4.studies.json_keys import to_json
-from llama_c4.studies.results.evaluations import get_results_folder, select_cache_losses
-from llama_c4.studies.results.final_losses import (
-    GetLoss,
-    Recipe,
-    find_recipes_near,
-    get_final_loss,
-    get_final_subset_loss,
-    group_by_corpus,
+from llama_c4.studies.descriptions import (
+    TEST_COLUMNS,
+    advise_seeds,
+    build_contrast_cells,
+    describe_methods,
+    describe_power,
+    describe_variance,
+    drop_redundant_columns,
+    format_interval,
+    format_test,
 )
-from llama_c4.studies.results.run_summary import RunSummary, merge_runs, read_folder, read_run
-from llama_c4.studies.results.sources import get_seeds
-from llama_c4.studies.stats.multiple_comparisons import Contrast, order_by_mean
-from llama_c4.studies.stats.sampling_error import SamplingError, add_sampling_error, estimate_sampling_error
+from llama_c4.studies.diagnostics import find_outliers, format_seed
+from llama_c4.studies.json_keys import to_json
+from llama_c4.studies.results.final_losses import (
+    Recipe,
+)
+from llama_c4.studies.results.run_summary import RunSummary
+from llama_c4.studies.stats.multiple_comparisons import Contrast, Verdict, order_by_mean
+from llama_c4.studies.stats.sampling_error import add_sampling_error
 from llama_c4.studies.stats.seed_variance import SeedVariance, sample_variance
-from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN, pairing_gain
+from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN, Difference, pairing_gain
 from llama_c4.studies.study import Study
+from llama_c4.studies.table_formats import Cell, Number, Table, render_table
+
+Facts = Iterator[tuple[str, str]]
+"""(label, text) rows of the report."""
+_NO_VARIANCE = (
+    "no test: the variance across seeds is unknown. Add seeds, such as runtime.seed=43,44, or pass a known sd with "
+    "--noise"
+)
 
 
 @dataclass(frozen=True)
 class Comparison:
-    """The comparison of every configuration of a study with a reference configuration.
+    """The comparison of every recipe of a study with a reference recipe.
 
     Attributes:
         equivalence_margin: Smaller loss differences are negligible. In nats per token.
@@ -57,19 +58,19 @@ class Comparison:
 
     @cached_property
     def recipes(self) -> dict[str, Recipe]:
-        """Label → configuration: in the given order if there are two, otherwise by rank, with failures last."""
+        """Label → recipe: in the given order if there are two, otherwise by rank, with failures last."""
         study = self.study
         return {recipe.label: recipe for recipe in (study.best_first if len(study.recipes) > 2 else study.recipes)}
 
     @cached_property
     def reference(self) -> str:
-        """The first configuration if there are two, otherwise the best configuration."""
+        """The first recipe if there are two, otherwise the best recipe."""
         all_have_failures = len(self.recipes) > 2 and not self.study.ranking
         return [*(order_by_mean(self.study.samples) if all_have_failures else []), *self.recipes][0]
 
     @cached_property
     def contrasts(self) -> dict[str, Contrast]:
-        """Configuration → test of its finished runs against the reference, if a test is possible."""
+        """Recipe → test of its finished runs against the reference, if a test is possible."""
         study, has_many = self.study, len(self.recipes) > 2
         tests = {
             name: study.contrasts.get(name)
@@ -82,24 +83,217 @@ class Comparison:
 
     @property
     def seed_variance(self) -> SeedVariance | None:
-        """The variance estimate used in the tests; None if a test of two configurations uses only their runs."""
+        """The variance estimate used in the tests; None if a test of two recipes uses only their runs."""
         return self.study.external_variance if len(self.recipes) == 2 else self.study.finished_runs_variance
 
     def is_complete(self, name: str) -> bool:
-        """Check that neither a configuration nor the reference has failed runs."""
+        """Check that neither a recipe nor the reference has failed runs."""
         return not self.count_failed(name) and not self.count_failed(self.reference)
 
     def count_failed(self, name: str) -> int:
         return len(self.study.losses[name]) - len(self.study.samples.get(name, ()))
 
     def summarize(self, name: str) -> tuple[float | None, float | None, float | None]:
-        """Compute the mean, standard deviation and median of a configuration's finished runs; None where unknown."""
+        """Compute the mean, standard deviation and median of a recipe's finished runs; None where unknown."""
         if name not in self.study.samples:
             return None, None, None
-        if self.study.is_mean:  # the input has only each configuration's mean, not individual runs
+        if self.study.is_mean:  # the input has only each recipe's mean, not individual runs
             return next(iter(self.study.losses[name].values())), self.recipes[name].sd, None
         losses = self.study.samples[name].values()
         return fmean(losses), math.sqrt(sample_variance(losses).value) if len(losses) > 1 else None, median(losses)
+
+
+def build_table(comparison: Comparison) -> Table:
+    """Build one row per recipe, with the methods and warnings as notes."""
+    finite_losses, reference = comparison.study.samples, comparison.reference
+    reference_mean = comparison.summarize(reference)[0]
+    worse = {entry.recipe for entry in comparison.study.ranking if entry.may_be_best is False}
+    rows: list[list[Cell]] = []
+    for name in comparison.recipes:
+        mean, sd, _ = comparison.summarize(name)
+        contrast, count = comparison.contrasts.get(name), len(finite_losses.get(name, ()))
+        diff = None if name == reference or mean is None or reference_mean is None else mean - reference_mean
+        result = "reference" if name == reference else "worse (one run, no CI)" if name in worse else "not tested"
+        if contrast is not None:
+            diff = contrast.difference.mean
+            result = contrast.verdict(comparison.equivalence_margin).name.lower() + _format_caveats(comparison, name)
+        counts = [Number(count, "d"), Number(comparison.count_failed(name), "d")]
+        numbers = [Number(mean, ".4f"), Number(sd, ".4f"), Number(diff, "+.4f")]
+        rows.append([name, *counts, *numbers, *build_contrast_cells(contrast), result])
+    caption = (
+        f"Mean and sd of the final loss over n finished runs, in nats per token; differences from {reference}; "
+        f"equivalence margin {comparison.equivalence_margin:g}. {describe_methods(comparison.contrasts.values())}"
+    )
+    header = ["recipe", "n", "failed", "mean", "sd", "difference", *TEST_COLUMNS, "result"]
+    return Table(header, rows, [caption, *(f"Warning: {warning}" for warning in comparison.study.warnings)])
+
+
+def format_text(comparison: Comparison) -> str:
+    """Format the human-readable report."""
+    names, loss_source = list(comparison.recipes), comparison.study.source
+    if len(names) == 1:
+        lines = [f"{names[0]}, {loss_source}: only one recipe; pass a second recipe to compare"]
+        facts = [("loss", _format_summary(comparison, names[0]))]
+    elif len(names) == 2:
+        lines, facts = [f"{names[1]} vs. {names[0]}, {loss_source}"], list(_describe_two_recipes(comparison))
+    else:
+        lines = [
+            f"{format_count(len(names), 'recipe')}, {loss_source}, lowest mean first",
+            *_format_table_lines(comparison),
+            "",
+        ]
+        facts = list(_describe_many_recipes(comparison))
+    if comparison.contrasts:
+        methods = textwrap.wrap(describe_methods(comparison.contrasts.values()), 96, break_on_hyphens=False)
+        facts += [("" if index else "methods", line) for index, line in enumerate(methods)]
+    facts += [("warning", warning) for warning in comparison.study.warnings]
+    lines += align_columns([(f"  {label}", escape_control_characters(text)) for label, text in facts]).splitlines()
+    return "\n".join(map(escape_control_characters, lines))
+
+
+def _format_table_lines(comparison: Comparison) -> list[str]:
+    table = drop_redundant_columns(build_table(comparison))
+    return [f"  {line}" for line in render_table(Table(table.header, table.rows), "text").splitlines()]
+
+
+def _describe_two_recipes(comparison: Comparison) -> Facts:
+    study, losses = comparison.study, comparison.study.samples
+    a, b = comparison.recipes
+    for name in (a, b):
+        yield "loss", f"{name}: {_format_summary(comparison, name)}"
+    if len(losses) < 2:
+        yield "result", "no test: both recipes need a finished run"
+        return
+    if (contrast := comparison.contrasts.get(b)) is None:
+        gap = fmean(losses[b].values()) - fmean(losses[a].values())
+        yield "difference", f"{gap:+.4f}{_format_caveats(comparison, b)}"
+        yield "result", _NO_VARIANCE
+        return
+    diff, verdict = contrast.difference, contrast.verdict(comparison.equivalence_margin)
+    yield from _describe_seed_variance(comparison)
+    yield "pairs", _describe_pairing(comparison, diff)
+    yield "difference", f"{diff.mean:+.4f}, 95% CI {format_interval(contrast.interval)}"
+    yield "test", format_test(contrast)
+    if study.sampling_error is not None:
+        interval = format_interval(add_sampling_error(diff, study.sampling_error))
+        yield "with eval noise", f"95% CI {interval}, including the sampling error of the validation text"
+    elif _describe_shared_state(study.runs) and comparison.is_complete(b):
+        yield "with eval noise", "unknown: no per-batch validation losses; run `llama-c4 evaluate` to add them"
+    if math.isfinite(correlation := pairing_gain(losses[a], losses[b])[0]):
+        yield "correlation", f"{correlation:.2f} across {len(losses[a].keys() & losses[b].keys())} shared seeds"
+    yield "detectable effect", f"{diff.detectable_effect:.4f} at 80% power"
+    margin = comparison.equivalence_margin
+    result = {
+        Verdict.SIGNIFICANT: f"{b} is significantly {'worse' if diff.mean > 0 else 'better'} than {a}",
+        Verdict.EQUIVALENT: f"equivalent within {margin:g} (TOST)",
+        Verdict.INCONCLUSIVE: f"inconclusive: neither significant nor equivalent within {margin:g}",
+    }[verdict]
+    if diff.standard_error == 0:
+        result = "identical losses for every shared seed: the difference is exactly 0"
+    yield "result", result + _format_caveats(comparison, b)
+    yield from _advise(comparison, b)
+
+
+def _describe_many_recipes(comparison: Comparison) -> Facts:
+    study = comparison.study
+    if len(study.ranking) < 2:
+        yield "result", "no ranking: fewer than two recipes finished all their runs"
+        return
+    if study.runner_up_difference is None:
+        yield "result", _NO_VARIANCE
+        return
+    yield from _describe_seed_variance(comparison)
+    if shared_state := _describe_shared_state(study.runs):
+        yield "pairs", shared_state
+    yield "detectable effect", describe_power(study.runner_up_difference)
+    yield (
+        "selection bias",
+        f"{study.selection_bias:.4f} if all recipes were equal; rerun the best on new seeds before reporting it",
+    )
+    result = "all others are significantly worse"
+    if contenders := study.contenders:
+        result = f"not significantly worse: {format_count(len(contenders), 'other recipe')}"
+    scope = "" if len(study.ranking) == len(study.losses) else " of the recipes without failed runs"
+    yield "result", f"{comparison.reference} has the lowest mean{scope}; {result}"
+    yield from _advise(comparison, study.ranking[1].recipe)
+
+
+def _advise(comparison: Comparison, name: str) -> Facts:
+    """Yield the number of seeds that would settle an inconclusive test, unless an outlier needs inspection first."""
+    study, pair, contrast = comparison.study, (comparison.reference, name), comparison.contrasts.get(name)
+    if contrast is None or contrast.verdict(comparison.equivalence_margin) != Verdict.INCONCLUSIVE:
+        return
+    if study.is_mean or find_outliers(study.samples, study.seed_variance).keys().isdisjoint(pair):
+        num_seeds = min(len(study.samples[recipe]) for recipe in pair)
+        scope = "for the best two, " if len(study.losses) > 2 else ""
+        yield "next", scope + advise_seeds(contrast.difference, num_seeds, comparison.equivalence_margin)
+
+
+def _describe_seed_variance(comparison: Comparison) -> Facts:
+    if comparison.seed_variance is not None:
+        yield "sd across seeds", describe_variance(comparison.seed_variance, comparison.study.variance_source)
+
+
+def _describe_pairing(comparison: Comparison, diff: Difference) -> str:
+    study = comparison.study
+    a, b = comparison.study.samples.values()
+    seeds = [format_seed(seed) for seed in a if seed in b]
+    if not seeds:
+        return f"none: {'only means are known' if study.is_mean else 'no seed in common'}"
+    if not diff.num_pairs:
+        return (
+            f"not used ({format_count(len(seeds), 'shared seed')}): all {len(a) + len(b):,} runs are compared unpaired"
+        )
+    seed_list = " ".join(seeds[:10]) + (" …" if len(seeds) > 10 else "")
+    text = f"{diff.num_pairs} (seeds {seed_list}): {_describe_shared_state(study.runs) or 'matched by seed label'}"
+    unmatched = len(a) + len(b) - 2 * diff.num_pairs
+    return f"{text}; --unpaired also uses the {format_count(unmatched, 'unmatched run')}" if unmatched else text
+
+
+def _describe_shared_state(runs: Sequence[RunSummary]) -> str:
+    """Describe what runs with the same seed have in common; empty for a table or the runs of another program."""
+    if not runs or not all("model.name" in run.settings and "data.name" in run.settings for run in runs):
+        return ""
+    if any(run.is_branch for run in runs):
+        return "same seed of the trunk"
+    states = [{key: value for line in run.lineage for key, value in line.items()} for run in runs]
+    if not (has_digests := all({"initial_weights", "blocks"} <= state.keys() for state in states)):
+        states = [_select_state_settings(run) for run in runs]
+
+    def describe(key: str) -> str:
+        variants = {(run.pairing_seed, repr(state[key])) for run, state in zip(runs, states, strict=True)}
+        return "same" if len(variants) == len({run.pairing_seed for run in runs}) else "different"
+
+    data = "data order" if has_digests else "data settings"
+    return f"{describe('initial_weights')} initial weights, {describe('blocks')} {data}"
+
+
+def _select_state_settings(run: RunSummary) -> dict[str, Any]:
+    """Select the settings that, with the seed, determine the initial weights and the training sequences (`blocks`)."""
+    settings = {**get_legacy_defaults(), **run.settings}
+    order = [settings.get(key) for key, (leaf, *_) in leaves().items() if leaf.selects == "order"]
+    cache = run.environment.get("cache_identity") or run.result.get("cache_identity")
+    return {
+        "initial_weights": sorted(item for item in settings.items() if item[0].startswith("model.")),
+        "blocks": [*order, settings.get("model.context_length"), cache, run.total_targets],
+    }
+
+
+def _format_caveats(comparison: Comparison, name: str) -> str:
+    """Format the caveats of a result that does not use all runs; empty if it uses them all."""
+    caveats = [] if comparison.is_complete(name) else ["finished runs only"]
+    if (contrast := comparison.contrasts.get(name)) and (pairs := contrast.difference.num_pairs):
+        has_unmatched = pairs < max(len(comparison.study.samples[recipe]) for recipe in (name, comparison.reference))
+        caveats += [f"{pairs} shared seeds only"] if has_unmatched else []
+    return f" ({', '.join(caveats)})" if caveats else ""
+
+
+def _format_summary(comparison: Comparison, name: str) -> str:
+    count, total = len(comparison.study.samples.get(name, ())), len(comparison.study.losses[name])
+    mean, sd, median = comparison.summarize(name)
+    values = {"mean": mean, "sd": sd, "median": median if count > 2 else None}
+    parts = [f"{label} {value:.4f}" for label, value in values.items() if value is not None]
+    return ", ".join([*parts, f"n = {count}" if count == total else f"{count} of {total} runs finished"])
 
 
 def comparison_to_json(comparison: Comparison) -> dict[str, Any]:
@@ -125,7 +319,7 @@ def comparison_to_json(comparison: Comparison) -> dict[str, Any]:
             interval = None if entry.gap_low is None else [entry.gap_low, entry.gap_high]
             row |= {"behind_best": interval, "may_be_best": entry.may_be_best}
         if name in comparison.contrasts:
-            # Use a separate key if runs failed, so that scripts reading `difference` cannot pick an unstable config.
+            # Use a separate key if runs failed, so that scripts reading `difference` cannot pick an unstable recipe.
             key = "difference" if comparison.is_complete(name) else "finished_runs_difference"
             (result if len(study.losses) == 2 else row)[key] = _contrast_to_json(comparison, name)
         result["recipes"].append(row)
@@ -146,135 +340,3 @@ def _contrast_to_json(comparison: Comparison, name: str) -> dict[str, Any]:
             None if study.sampling_error is None else list(add_sampling_error(diff, study.sampling_error))
         )
     return nonfinite_to_none(values | {"verdict": contrast.verdict(comparison.equivalence_margin)})
-
-
-_SUBSET_KEYS = (
-    "evaluation.subset_blocks",
-    "evaluation.subset_seed",
-    "evaluation.context_length",
-    "model.context_length",
-)
-
-
-def read_comparable_runs(paths: Sequence[Path], *, pool_code: bool = False, cache_dir: Path | None = None) -> Study:
-    """Read the final losses of the finished runs in the given folders.
-
-    Runs that differ only in their seeds (and with `pool_code`, in their user code) form a configuration. If there is
-    only one configuration and a seed occurs in several folders, the folders are compared with each other. If no
-    configuration has two seeds, the variance is estimated from the other runs in the same parent folders. With
-    `cache_dir`, the losses are those that `llama-c4 evaluate` has measured on that token cache.
-
-    Raises:
-        CheckpointError: There is nothing to compare, or the losses are not comparable.
-    """
-    if models := [path for path in paths if (path / "config.json").is_file() and any(path.glob("*.safetensors"))]:
-        raise CheckpointError(
-            f"{models[0]} is a model, not a run, so it has no stored losses. To print its loss next to a run's, use "
-            "`llama-c4 evaluate MODEL RUN data.cache_dir=CACHE`."
-        )
-    runs_by_path = [read_folder(path) for path in paths]
-    runs = merge_runs((run for group in runs_by_path for run in group), pool_code=pool_code)
-    if (cache := None if cache_dir is None else TokenCache.open(cache_dir)) is None:
-        _check_same_validation_split(runs)
-    else:
-        runs = select_cache_losses(runs, cache)
-    is_subset = _has_only_subset_losses(runs)
-    get_loss = get_final_subset_loss if is_subset else get_final_loss
-    finished = {run.path: run for run in runs if run.is_diverged or get_loss(run) is not None}
-    skipped = _describe_unfinished_runs([run for run in runs if run.path not in finished])
-    if not finished:
-        raise CheckpointError(f"no run has finished: {skipped[0]}")
-    study = Study.from_runs(list(finished.values()), get_loss)
-    if len(study.recipes) == 1:
-        groups = [[finished[run.path] for run in group if run.path in finished] for group in runs_by_path]
-        single = replace(study.recipes[0], label=study.runs[0].name)
-        study = replace(study, recipes=_split_by_folder(paths, groups, get_loss) or [single])
-    study = replace(study, notes=[*skipped, *study.notes, *_describe_repeated_seeds(study.recipes, get_loss)])
-    if is_subset:
-        return replace(study, source="validation subset")
-    study = replace(study, sampling_error=_read_sampling_error(study.recipes, cache))
-    if cache is not None:
-        return replace(study, source=f"{study.source} of {cache.path}")
-    if any(len(recipe.losses) > 1 for recipe in study.recipes):
-        return study
-    return replace(
-        study, borrowed_variance=_estimate_variance_from_siblings(paths, study), variance_source="the same folder"
-    )
-
-
-def _split_by_folder(paths: Sequence[Path], groups: Sequence[Sequence[RunSummary]], get_loss: GetLoss) -> list[Recipe]:
-    """Make each folder a recipe if a seed occurs in several of them; otherwise return no recipes."""
-    if max(Counter(seed for group in groups for seed in {run.pairing_seed for run in group}).values()) == 1:
-        return []
-    names = [str(path) + " again" * paths[:index].count(path) for index, path in enumerate(paths)]
-    return [Recipe.from_runs(name, group, get_loss) for name, group in zip(names, groups, strict=True) if group]
-
-
-def _describe_repeated_seeds(recipes: Sequence[Recipe], get_loss: GetLoss) -> list[str]:
-    warnings = []
-    for recipe in recipes:
-        losses: dict[tuple[Hashable, Hashable], set[float | None]] = {}
-        for run in recipe.runs:
-            losses.setdefault((run.pairing_seed, get_seeds(run.settings)), set()).add(get_loss(run))
-        if repeated := ", ".join(format_seed(seed) for (seed, _), values in losses.items() if len(values) > 1):
-            warnings.append(f"{recipe.label} has runs with different losses for seed {repeated}; using the first")
-    return warnings
-
-
-def _estimate_variance_from_siblings(paths: Sequence[Path], study: Study) -> SeedVariance | None:
-    """Estimate the variance from sibling run folders whose losses are near the study's best."""
-    if not study.ranking:
-        return None
-    folders = {path.resolve().parent for path in paths if (path / "config.yaml").is_file()}
-    siblings = (file.parent for folder in folders for file in sorted(folder.glob("*/config.yaml")))
-    sibling_runs = [read_run(sibling) for sibling in siblings if not is_hydra_output(sibling)]
-    return Study(find_recipes_near(study.ranking[0].loss, [study.runs[0], *sibling_runs])).seed_variance
-
-
-def _check_same_validation_split(runs: Sequence[RunSummary]) -> None:
-    """Raise CheckpointError unless all runs were evaluated on the same validation split."""
-    run_by_split = {name: group[0] for name, group in group_by_corpus(runs).items()}
-    if len(run_by_split) == 1:
-        run_by_split = {f"{num_tokens:,} targets": run for run in runs if (num_tokens := run.result.get("num_targets"))}
-    if len(run_by_split) > 1:
-        examples = "; ".join(f"{run.name}: {split}" for split, run in list(run_by_split.items())[:2])
-        raise CheckpointError(
-            f"the runs have different validation splits, so their losses are not comparable ({examples})"
-        )
-
-
-def _read_sampling_error(recipes: Sequence[Recipe], cache: TokenCache | None) -> SamplingError | None:
-    """Estimate the sampling error of the validation text, if there are two recipes and all runs store their sums."""
-
-    def locate(run: RunSummary) -> Path:
-        return run.path if cache is None or run.final_loss is not None else get_results_folder(run.path, cache)
-
-    if len(recipes) != 2:
-        return None
-    sums = [[read_validation_sums(locate(run), run.update or 0) for run in recipe.runs] for recipe in recipes]
-    a, b = ([run_sums for run_sums in recipe_sums if run_sums is not None] for recipe_sums in sums)
-    return estimate_sampling_error(a, b) if len(a) + len(b) == sum(map(len, sums)) else None
-
-
-def _has_only_subset_losses(runs: Sequence[RunSummary]) -> bool:
-    """Check whether the finished runs were evaluated only on the validation subset, and all on the same subset."""
-    subset_only = [run for run in runs if get_final_loss(run) is None and get_final_subset_loss(run) is not None]
-    with_full_loss = [run for run in runs if not run.is_diverged and get_final_loss(run) is not None]
-    if subset_only and with_full_loss:
-        raise CheckpointError(
-            f"{subset_only[0].name} was evaluated only on the validation subset, but {with_full_loss[0].name} on the "
-            f"full split. Run `llama-c4 evaluate {subset_only[0].path}` to add the missing loss."
-        )
-    for run in subset_only:
-        if any(run.settings.get(key) != subset_only[0].settings.get(key) for key in _SUBSET_KEYS):
-            raise CheckpointError(
-                f"{subset_only[0].name} and {run.name} were evaluated on different validation subsets. Evaluate both "
-                f"on the full split: llama-c4 evaluate {subset_only[0].path} {run.path}"
-            )
-    return bool(subset_only)
-
-
-def _describe_unfinished_runs(runs: Sequence[RunSummary]) -> list[str]:
-    """Return a warning that lists the runs without a final loss, if there are any."""
-    examples = [f"{run.name} ({run.state}, {format_percent(run.targets, run.total_targets)})" for run in runs]
-    return [f"skipped runs without a final loss: {format_list(examples)}"] if runs else []

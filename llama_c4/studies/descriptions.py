@@ -1,18 +1,11 @@
-"""Describe significance tests, their assumptions and sample sizes, with the same wording for every command.
-
-A `Contrast` is a test of the loss difference between two configurations (`recipes` in names and output). In field
-names, `freedom` means degrees of freedom, and `spread` is the standard deviation across seeds.
-
-Describe a study's ranking in sentences and table cells. A recipe is a configuration apart from its seeds.
-"""
+"""Describe significance tests, their assumptions and rankings, with the same wording for every command."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Collection, Sequence
 
-from llama_c4.config import formatting
-from llama_c4.config.formatting import format_count
+from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_count
 from llama_c4.studies.diagnostics import find_outliers
 from llama_c4.studies.results.run_summary import SEED_KEY
 from llama_c4.studies.stats.multiple_comparisons import Contrast, Verdict
@@ -22,6 +15,14 @@ from llama_c4.studies.study import RankingEntry, Study
 from llama_c4.studies.table_formats import Cell, Number, Table, format_p
 
 TEST_COLUMNS = ("95% CI low", "95% CI high", "t", "df", "p", "test")
+_MAX_LISTED_NAMES = 5
+"""Maximum number of names in a sentence. The rest are summarized as a count."""
+CAPTION = (
+    "Mean loss across seeds ± the half-width of its 95% confidence interval (CI), in nats per token. Δ loss: the "
+    "difference from the lowest mean, with its 95% CI and p-value, adjusted for all pairs of recipes. A recipe may be "
+    "the best unless it is significantly worse."
+)
+"""Caption of a ranking table."""
 
 
 def format_interval(interval: tuple[float, float] | None, spec: str = "+.4f") -> str:
@@ -47,15 +48,13 @@ def build_contrast_cells(contrast: Contrast | None) -> list[Cell]:
 
 def drop_redundant_columns(table: Table) -> Table:
     """Drop the columns `t`, `failed` if no run failed, `test` if all rows use the same test, and any empty column."""
-    kept_columns = []
+    redundant = {"t"}
     for column, name in enumerate(table.header):
         values = {str(row[column]) for row in table.rows} - {""}
-        is_redundant = name == "t" or (name == "test" and len(values) == 1) or (name == "failed" and values == {"0"})
-        if not is_redundant and (values or not table.rows):
-            kept_columns.append(column)
-    return Table(
-        [table.header[i] for i in kept_columns], [[row[i] for i in kept_columns] for row in table.rows], table.notes
-    )
+        is_constant = (name == "test" and len(values) == 1) or (name == "failed" and values == {"0"})
+        if is_constant or (table.rows and not values):
+            redundant.add(name)
+    return table.drop_columns(redundant)
 
 
 def describe_methods(contrasts: Collection[Contrast]) -> str:
@@ -107,8 +106,8 @@ def advise_seeds(diff: Difference, num_seeds: int, equivalence_margin: float) ->
     """Recommend a sample size for an inconclusive difference.
 
     Args:
-        diff: The test of two configurations.
-        num_seeds: Seed count of the configuration that has fewer seeds.
+        diff: The test of two recipes.
+        num_seeds: Seed count of the recipe that has fewer seeds.
         equivalence_margin: Smallest loss difference that matters, in nats per token.
     """
     effect = max(equivalence_margin, abs(diff.mean))
@@ -120,27 +119,17 @@ def advise_seeds(diff: Difference, num_seeds: int, equivalence_margin: float) ->
     return f"{plan} (run them all, then test once)"
 
 
-MAX_LISTED_NAMES = 5
-"""Maximum number of names in a sentence. The rest are summarized as a count."""
-CAPTION = (
-    "Mean loss across seeds ± the half-width of its 95% confidence interval (CI), in nats per token. Δ loss: the "
-    "difference from the lowest mean, with its 95% CI and p-value, adjusted for all pairs of recipes. A recipe may be "
-    "the best unless it is significantly worse."
-)
-"""Caption of a ranking table."""
-
-
 def format_loss_with_ci(entry: RankingEntry | None, *, digits: int = 4) -> str:
     """Format the mean loss and its CI half-width: `3.5644 ± 0.0041`."""
     if entry is None:
-        return formatting.MISSING_VALUE_TEXT
+        return MISSING_VALUE_TEXT
     return f"{entry.loss:.{digits}f}" + ("" if entry.half_width is None else f" ± {entry.half_width:.4f}")
 
 
 def format_gap_to_best(entry: RankingEntry | None) -> str:
     """Format the difference from the lowest mean: `+0.0037 [-0.0043, +0.0118], p = 0.41`."""
     if entry is None or not entry.gap:
-        return formatting.MISSING_VALUE_TEXT
+        return MISSING_VALUE_TEXT
     if entry.gap_low is None or entry.gap_high is None or entry.p is None:
         return f"{entry.gap:+.4f}"
     return f"{entry.gap:+.4f} {format_interval((entry.gap_low, entry.gap_high))}, {format_p(entry.p)}"
@@ -148,12 +137,12 @@ def format_gap_to_best(entry: RankingEntry | None) -> str:
 
 def format_list(names: Sequence[str]) -> str:
     """Join names for a sentence, truncating a long list with `and N more`."""
-    remainder = f" and {len(names) - MAX_LISTED_NAMES} more" if len(names) > MAX_LISTED_NAMES else ""
-    return ", ".join(names[:MAX_LISTED_NAMES]) + remainder
+    remainder = f" and {len(names) - _MAX_LISTED_NAMES} more" if len(names) > _MAX_LISTED_NAMES else ""
+    return ", ".join(names[:_MAX_LISTED_NAMES]) + remainder
 
 
 def summarize_ranking(study: Study) -> list[str]:
-    """Summarize a ranking in sentences; a single configuration gives none."""
+    """Summarize a ranking in sentences; a single recipe gives none."""
     if len(study.ranking) < 2:
         return []
     best, second = study.ranking[:2]
@@ -178,7 +167,7 @@ def summarize_ranking(study: Study) -> list[str]:
 
 
 def advise_on_contender(study: Study) -> str:
-    """Recommend how to decide between the best configuration and the next best that is not significantly worse."""
+    """Recommend how to decide between the best recipe and the next best that is not significantly worse."""
     best, contender = study.ranking[0].recipe, study.contenders[0]
     contrast = study.contrasts.get(contender)
     if contrast is None or find_outliers(study.samples, study.seed_variance).keys() & {best, contender}:

@@ -28,7 +28,7 @@ MAX_WARNINGS = 3
 
 
 def drop_failed_runs(losses: Losses) -> dict[str, dict[Any, float]]:
-    """Drop failed runs, then drop configurations that have no runs left."""
+    """Drop failed runs, then drop recipes that have no runs left."""
     finite = {name: {seed: x for seed, x in runs.items() if math.isfinite(x)} for name, runs in losses.items()}
     return {name: runs for name, runs in finite.items() if runs}
 
@@ -39,11 +39,11 @@ def format_seed(seed: Any) -> str:
 
 
 def find_outliers(losses: Losses, seed_variance: SeedVariance | None) -> dict[str, Any]:
-    """Map each configuration that has an outlying run to the seed of that run, lowest mean first.
+    """Map each recipe that has an outlying run to the seed of that run, lowest mean first.
 
-    The run furthest from each configuration's median is tested by its externally studentized residual, at
-    `PRETEST_LEVEL` with a Bonferroni correction for all runs. The test uses the variance of the configuration's other
-    runs or the variance estimated from all configurations, whichever is larger.
+    The run furthest from each recipe's median is tested by its externally studentized residual, at `PRETEST_LEVEL` with
+    a Bonferroni correction for all runs. The test uses the variance of the recipe's other runs or the variance
+    estimated from all recipes, whichever is larger.
     """
     losses = {name: runs for name, runs in drop_failed_runs(losses).items() if len(set(runs.values())) > 1}
     samples = {name: sample_variance(runs.values()) for name, runs in losses.items()}
@@ -61,9 +61,9 @@ def find_outliers(losses: Losses, seed_variance: SeedVariance | None) -> dict[st
         squares = total_squares - samples[name].value * samples[name].df + other_variance.value * other_variance.df
         shared_variance = Variance(squares / (total_df - 1), total_df - 1)
         if center > cutoff:
-            shared_variance = other_variance  # configurations far from the best often vary much more
+            shared_variance = other_variance  # recipes far from the best often vary much more
         elif seed_variance is not None and seed_variance.num_recipes > 2:
-            # Unstable configurations would inflate a pooled variance and mask the outlier, so use the median variance.
+            # Unstable recipes would inflate a pooled variance and mask the outlier, so use the median variance.
             # A median is about half as efficient as a mean, hence half the degrees of freedom.
             shared_variance = Variance(seed_variance.sd**2, seed_variance.df / 2)
         variance = max(other_variance.value, shared_variance.value, infer_rounding_step(runs.values()) ** 2 / 12)
@@ -77,9 +77,9 @@ def check_losses(losses: Losses, seed_variance: SeedVariance | None, *, is_mean:
     """List the warnings about a set of losses.
 
     Args:
-        losses: Configuration → seed → final loss.
+        losses: Recipe → seed → final loss.
         seed_variance: The estimate that the tests use, if any.
-        is_mean: Whether each configuration's losses are copies of its mean, because individual runs are unknown.
+        is_mean: Whether each recipe's losses are copies of its mean, because individual runs are unknown.
     """
     losses = {name or "the recipe": runs for name, runs in losses.items()}
     finite = drop_failed_runs(losses)

@@ -1,7 +1,7 @@
 """Estimate the optimum of a hyperparameter for each combination of the other settings, and plan the next sweep.
 
-A response is the loss as a function of that hyperparameter. In names, `recipe` means a configuration apart from its
-seeds, and `seed_variance` means seed variance.
+The results are the text, table and JSON of `llama-c4 response`. A response is the loss as a function of that
+hyperparameter.
 """
 
 from __future__ import annotations
@@ -13,21 +13,28 @@ from collections.abc import Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from statistics import fmean
+from typing import Any
 
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.config.fields import to_stored_key
-from llama_c4.config.formatting import escape_control_characters, format_count
+from llama_c4.config.formatting import align_columns, escape_control_characters, format_compact, format_count
 from llama_c4.config.overrides.from_config import format_override, to_overrides
 from llama_c4.config.stored import load_config
-from llama_c4.studies.descriptions import format_list
+from llama_c4.storage.metrics.records import nonfinite_to_none
+from llama_c4.studies.descriptions import format_interval, format_list, format_test
 from llama_c4.studies.diagnostics import check_losses
+from llama_c4.studies.json_keys import to_json
 from llama_c4.studies.results.final_losses import Recipe, format_evaluate_command
 from llama_c4.studies.results.labels import Settings, build_run_labels, find_differing_keys, join_label, spell_key
 from llama_c4.studies.results.run_summary import DATA_SEED, SEED_KEY, RunSummary
 from llama_c4.studies.stats.multiple_comparisons import Contrast
 from llama_c4.studies.stats.optimum_fit import (
+    LACK_OF_FIT,
     LOG_SCALE,
+    POWER_LAW_SD,
     TIME_CONSTANT_SCALE,
+    Bounds,
     LossesByValue,
     OptimumFit,
     Scale,
@@ -38,6 +45,7 @@ from llama_c4.studies.stats.optimum_fit import (
 from llama_c4.studies.stats.seed_variance import SeedVariance, select_non_diverged_recipes
 from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
 from llama_c4.studies.study import Study
+from llama_c4.studies.table_formats import Cell, Number, Table
 
 _DECAY_KEY = re.compile(r"(beta_?\d?|momentum)$")
 _LOGARITHM_KEY = re.compile(r"log_?(2|10)")
@@ -45,7 +53,7 @@ _MODEL_SIZE_PATTERN = re.compile(
     r"(\S+\.)?(model_|n_?|num_|d_|hidden_)?(model|size|params|parameters|width|depth|dim|embd|layers?)=.*|[\d.]+[kmb]",
     re.IGNORECASE,
 )
-"""Matches the model size in a table's configuration name, such as `model=20m`, `n_layer=6` or `90M`."""
+"""Matches the model size in a table's recipe name, such as `model=20m`, `n_layer=6` or `90M`."""
 _SIGNIFICANT_DIGITS = 3
 _EXTRA_SEEDS = 2
 
@@ -117,7 +125,7 @@ class Optima:
     Attributes:
         equivalence_margin: Smaller loss differences are negligible. In nats per token.
         size_scaling: How the optimum scales with model size, if the responses differ only in model size.
-        warnings: Messages that name skipped configurations and suspicious runs.
+        warnings: Messages that name skipped recipes and suspicious runs.
     """
 
     key: str
@@ -269,7 +277,7 @@ def suggest_next_sweep(optimum: Optimum) -> str:
         load the run's config.
     """
     seeds = sorted({run.seed for run in optimum.runs if isinstance(run.seed, int)})
-    if optimum.fit is None or not seeds or optimum.runs[0].is_branch:  # each seed of a branch has its own trunk
+    if optimum.fit is None or not seeds or optimum.runs[0].is_branch:  # each seed of a branch has its own parent
         return ""
     values = optimum.values_outside or optimum.values_between
     is_flat = optimum.fit.interval == (None, None) and optimum.fit.minimum is None
@@ -290,13 +298,191 @@ def suggest_next_sweep(optimum: Optimum) -> str:
     output_override = format_override(
         "run.output_dir", config.run.output_dir if is_in_output_dir else str(run.path.parent)
     )
-    return shlex.join(
-        [
-            "llama-c4",
-            "train",
-            "-m",
-            *fixed,
-            *swept,
-            *([] if output_override == "run.output_dir=outputs" else [output_override]),
-        ]
+    folder = [] if output_override == "run.output_dir=outputs" else [output_override]
+    return shlex.join(["llama-c4", "train", "-m", *fixed, *swept, *folder])
+
+
+def format_optima(optima: Optima) -> str:
+    """Format one section per combination of the other settings, followed by the methods."""
+    sections = [f"{optima.key}: {format_count(sum(optimum.num_runs for optimum in optima.responses), 'run')}"]
+    for optimum in optima.responses:
+        rows = [(f"  {label}", text) for label, text in _describe_optimum(optimum, optima.equivalence_margin)]
+        sections.append("\n".join(filter(None, [escape_control_characters(optimum.label), align_columns(rows)])))
+    if optima.size_scaling:
+        sections.append(align_columns(_describe_transfer(optima.size_scaling, optima.equivalence_margin)))
+    return "\n\n".join(filter(None, [*sections, "\n".join(_describe_fit_methods(optima))]))
+
+
+def format_optimum(optimum: Optimum) -> str:
+    """Format the location of an optimum, such as `0.0039, 95% CI [0.0033, 0.0047]`."""
+    fit = optimum.fit
+    if fit is None:
+        return "none: every value has diverged runs"
+    if fit.minimum:
+        return f"{optimum.round_value(fit.minimum.optimum)}, 95% CI {_format_range(optimum, fit.interval)}"
+    (low, high), tested = fit.interval, optimum.tested
+    best = f"{fit.best} is the best tested value"
+    if low is None and high is None:
+        return f"inconclusive from {tested[0]} to {tested[-1]}; {best}"
+    if low is not None and high is not None:
+        return f"between {low} and {high}; {best}" if optimum.seed_variance else f"unknown; {best}"
+    edge, side = (tested[0], f"below {high}") if low is None else (tested[-1], f"above {low}")
+    return (
+        f"{side}: the loss is still decreasing at {edge}"
+        if fit.best == edge
+        else f"{side}, perhaps beyond {edge}; {best}"
     )
+
+
+def tabulate_optima(optima: Optima) -> Table:
+    """Build a table with one row per combination of the other settings."""
+    header = ["settings", "runs", f"best tested {optima.key}", "optimum", "95% CI low", "95% CI high", "method"]
+    rows: list[list[Cell]] = []
+    notes = [*_describe_fit_methods(optima), "An empty CI limit is unknown or beyond the tested values."]
+    for optimum in optima.responses:
+        fit, seed_variance = optimum.fit, optimum.seed_variance
+        minimum = fit.minimum if fit else None
+        interval = fit.interval if fit and seed_variance else (None, None)
+        values = [fit.best if fit else None, minimum.optimum if minimum else None, *interval]
+        numbers = [
+            Number(value, "g" if value is None else f".{max(0, optimum.count_decimals(value))}f") for value in values
+        ]
+        method = "cubic fit" if minimum else "bracket" if fit and seed_variance else ""
+        variance = [
+            Number(seed_variance.sd if seed_variance else None, ".4f"),
+            Number(seed_variance.df if seed_variance else None),
+        ]
+        rows.append([optimum.label, Number(optimum.num_runs, "d"), *numbers, method, *variance])
+        notes += [f"{optimum.label} {label}: {text}".strip() for label, text in _describe_unfitted_values(optimum)]
+    if optima.size_scaling:
+        notes += [
+            f"{label}: {text}" for label, text in _describe_transfer(optima.size_scaling, optima.equivalence_margin)
+        ]
+    return Table([*header, "seed sd", "df"], rows, notes)
+
+
+def _describe_fit_methods(optima: Optima) -> list[str]:
+    """Name the methods behind the intervals, and their assumptions."""
+    minima = [optimum.fit.minimum for optimum in optima.responses if optimum.fit and optimum.seed_variance]
+    sentences = []
+    if any(minima):
+        sentences.append(
+            "Optima are minima of a weighted cubic fit. Their CIs invert a t-test of its slope, assuming normal losses "
+            f"and a lack of fit with an sd of {LACK_OF_FIT:.0%} of the loss above the minimum."
+        )
+    if not all(minima):
+        sentences.append(
+            "Without a fit, the 95% CI brackets all values that are not significantly worse than the best, assuming "
+            "normal losses and a single minimum."
+        )
+    if optima.size_scaling:
+        sentences.append(f"The exponent assumes that ln(optimum) follows a line in ln(size) with sd {POWER_LAW_SD:g}.")
+    return sentences
+
+
+def _describe_optimum(optimum: Optimum, equivalence_margin: float) -> list[tuple[str, str]]:
+    rows = [("optimum", format_optimum(optimum))]
+    if optimum.fit and (minimum := optimum.fit.minimum):
+        rows.append(
+            ("plateau", f"{_format_range(optimum, minimum.plateau)}: within {equivalence_margin:g} of the minimum loss")
+        )
+        if (misfit := minimum.curve.misfit or 0.0) > 1.05:
+            rows.append(("lack of fit", f"residuals are {misfit:.1f} standard errors, which widens the CI"))
+    rows += [("seed sd", _format_variance(optimum.seed_variance)), *_describe_unfitted_values(optimum)]
+    command = suggest_next_sweep(optimum)
+    return [*rows, ("next", command)] if command else rows
+
+
+def _describe_unfitted_values(optimum: Optimum) -> list[tuple[str, str]]:
+    """Describe the values left out of the fit: values that diverged, and values such as 0 that have no logarithm."""
+    rows = []
+    for value, losses in optimum.losses.items():
+        if diverged := sum(not math.isfinite(loss) for loss in losses.values()):
+            rows.append(("diverged", f"{diverged} of {format_count(len(losses), 'run')} at {value:g}"))
+        elif optimum.fit and value in optimum.off_axis:
+            best, contrast = optimum.fit.best, optimum.off_axis[value]
+            delta = fmean(losses.values()) - fmean(optimum.losses[best].values())
+            text = f"Δ loss {contrast.difference.mean if contrast else delta:+.4f} vs. {best:g}"
+            text += f", 95% CI {format_interval(contrast.interval)} ({format_test(contrast)})" if contrast else ""
+            rows.append((f"at {value:g}", text))
+    return rows
+
+
+def _describe_transfer(transfer: Transfer, equivalence_margin: float) -> list[tuple[str, str]]:
+    """Describe how the optimum scales with model size, and the cost of reusing the smallest model's optimum."""
+    small, large = format_compact(transfer.sizes[0]), format_compact(transfer.sizes[-1])
+    low, high = transfer.interval
+    caveat = "; a line through two points" if len(transfer.sizes) == 2 else ""
+    result = (
+        "the optimum transfers"
+        if transfer.max_loss_increase < equivalence_margin
+        else f"cannot rule out a loss increase above {equivalence_margin:g}"
+    )
+    delta = f"Δ loss {transfer.loss_increase:.4f}, at most {transfer.max_loss_increase:.4f}"
+    return [
+        ("size scaling", f"optimum ~ parameters^{transfer.slope:.2f}, 95% CI [{low:.2f}, {high:.2f}]{caveat}"),
+        ("transfer", f"using the {small} optimum at {large}: {delta}; {result}"),
+    ]
+
+
+def _format_variance(variance: SeedVariance | None) -> str:
+    if variance is None:
+        return "unknown at this model size, so there is no CI; add seeds or pass --noise"
+    return f"{variance.sd:.4f} ({'given' if math.isinf(variance.residual_df) else f'df = {variance.df:g}'})"
+
+
+def _format_range(optimum: Optimum, bounds: Bounds) -> str:
+    low, high = bounds
+    first = f"below {optimum.tested[0]}" if low is None else optimum.round_value(low)
+    return f"[{first}, {f'above {optimum.tested[-1]}' if high is None else optimum.round_value(high)}]"
+
+
+def optima_to_json(optima: Optima) -> dict[str, Any]:
+    """Convert to JSON values. The top-level `noise` is the estimate with the most degrees of freedom."""
+    seed_variances = [optimum.seed_variance for optimum in optima.responses if optimum.seed_variance]
+    return {
+        "over": optima.key,
+        "tie": optima.equivalence_margin,
+        "noise": _variance_to_json(max(seed_variances, key=lambda seed_variance: seed_variance.df, default=None)),
+        "responses": [_optimum_to_json(optimum) for optimum in optima.responses],
+        "over_sizes": to_json(optima.size_scaling),
+        "methods": " ".join(_describe_fit_methods(optima)),
+        "warnings": list(optima.warnings),
+    }
+
+
+def _optimum_to_json(optimum: Optimum) -> dict[str, Any]:
+    """Convert one optimum to JSON values."""
+    fit = optimum.fit
+    losses = {
+        str(value): [x if math.isfinite(x) else None for x in runs.values()] for value, runs in optimum.losses.items()
+    }
+    fields: dict[str, Any] = {
+        "others": optimum.label,
+        "losses": losses,
+        "noise": _variance_to_json(optimum.seed_variance),
+    }
+    if fit is None:
+        return fields | {"best": None}
+    minimum = fit.minimum
+    return fields | {
+        "best": fit.best,
+        "interval": optimum.seed_variance and fit.interval,
+        "optimum": minimum and minimum.optimum,
+        "plateau": minimum and minimum.plateau,
+        "misfit": minimum and minimum.curve.misfit,
+        "walls": {str(value): {"diverged": count, "runs": runs} for value, (count, runs) in fit.diverged.items()},
+        "beyond": optimum.values_outside,
+        "between": optimum.values_between,
+        "at_zero": _difference_to_json(optimum.off_axis.get(0)),
+        "off_axis": {str(value): _difference_to_json(difference) for value, difference in optimum.off_axis.items()},
+        "next": suggest_next_sweep(optimum) or None,
+    }
+
+
+def _variance_to_json(variance: SeedVariance | None) -> dict[str, Any] | None:
+    return None if variance is None else nonfinite_to_none({"spread": variance.sd, "freedom": variance.df})
+
+
+def _difference_to_json(contrast: Contrast | None) -> dict[str, Any] | None:
+    return None if contrast is None else {"difference": contrast.difference.mean, "interval": contrast.interval}

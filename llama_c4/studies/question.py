@@ -1,7 +1,4 @@
-"""Preregister the question of a study (a folder of runs) before its first result.
-
-This distinguishes confirmatory from exploratory findings.
-"""
+"""Preregister the question of a study before its first result, to separate confirmatory from exploratory findings."""
 
 from __future__ import annotations
 

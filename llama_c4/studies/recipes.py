@@ -1,4 +1,4 @@
-"""Summarize recipes (configurations apart from their seeds) as dicts: settings, mean loss and confidence intervals."""
+"""Summarize recipes as dicts: settings, mean loss and confidence intervals."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from typing import Any
 from llama_c4.log import get_logger
 from llama_c4.storage.metrics.records import Record
 from llama_c4.studies.json_keys import to_json
-from llama_c4.studies.results.final_losses import group_by_corpus, list_pooling_warnings
+from llama_c4.studies.results.final_losses import group_by_corpus
 from llama_c4.studies.results.labels import find_differing_keys, spell_key
+from llama_c4.studies.results.pooling import list_pooling_warnings
 from llama_c4.studies.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, scan
 from llama_c4.studies.study import RankingEntry, Study
 

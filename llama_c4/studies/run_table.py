@@ -1,8 +1,4 @@
-"""The output of `llama-c4 runs`: a table on a terminal, and tab-separated values (TSV) otherwise.
-
-In the columns, `targets` counts training tokens, `subset loss` is the latest loss on a fixed subset of the validation
-split, and `recipe` names a configuration apart from its seeds.
-"""
+"""Print the output of `llama-c4 runs`: a table on a terminal, and tab-separated values (TSV) otherwise."""
 
 from __future__ import annotations
 
@@ -20,12 +16,23 @@ from rich.cells import cell_len
 from rich.console import Console
 from rich.text import Text
 
-from llama_c4.config import formatting
-from llama_c4.config.formatting import format_count
-from llama_c4.studies.results.final_losses import group_by_corpus, group_by_recipe, list_pooling_warnings
+from llama_c4.config.formatting import (
+    MISSING_VALUE_TEXT,
+    escape_control_characters,
+    format_age,
+    format_compact,
+    format_count,
+    format_integer,
+    format_loss,
+    format_percent,
+    format_setting,
+)
+from llama_c4.studies.results.final_losses import group_by_corpus, group_by_recipe
 from llama_c4.studies.results.labels import GENERATED_SUFFIX, build_run_labels, strip_recipe_hash
+from llama_c4.studies.results.pooling import list_pooling_warnings
 from llama_c4.studies.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, scan
 from llama_c4.studies.study import Study
+from llama_c4.studies.table_formats import escape_for_spreadsheet
 
 COLUMN_GAP = 2
 """Number of spaces between columns."""
@@ -50,41 +57,38 @@ class Column:
 
 
 def _format_setting(value: object) -> str:
-    """Format a setting, abbreviating a list (one value per model replica) to its first and last entries."""
+    """Format a setting, abbreviating a list (one value per worker) to its first and last entries."""
     if isinstance(value, list) and len(value) > 2:
-        return f"[{formatting.format_setting(value[0])}, …, {formatting.format_setting(value[-1])}]"
-    return formatting.format_setting(value)
+        return f"[{format_setting(value[0])}, …, {format_setting(value[-1])}]"
+    return format_setting(value)
 
 
 def _format_final_loss(run: RunSummary) -> str:
     """Format the final loss or, if there is none, the loss from `llama-c4 evaluate` marked with `*`."""
-    return (
-        formatting.format_loss(run.final_loss)
-        if run.posthoc_evaluation is None
-        else f"{formatting.format_loss(run.posthoc_evaluation['loss'])}*"
-    )
+    evaluation = run.posthoc_evaluation
+    return format_loss(run.final_loss) if evaluation is None else f"{format_loss(evaluation['loss'])}*"
 
 
 COLUMNS = (
-    Column("run", lambda r: formatting.escape_control_characters(r.name), lambda r: r.name, is_left_aligned=True),
-    Column("state", lambda r: formatting.escape_control_characters(r.state), lambda r: r.state, is_left_aligned=True),
+    Column("run", lambda r: escape_control_characters(r.name), lambda r: r.name, is_left_aligned=True),
+    Column("state", lambda r: escape_control_characters(r.state), lambda r: r.state, is_left_aligned=True),
     Column(
         "done",
-        lambda r: formatting.format_percent(r.targets, r.total_targets),
-        lambda r: compute_fraction(r.targets, r.total_targets),
+        lambda r: format_percent(r.targets, r.total_targets),
+        lambda r: None if r.targets is None or not r.total_targets else r.targets / r.total_targets,
         drop_priority=1,
     ),
-    Column("update", lambda r: formatting.format_integer(r.update), lambda r: r.update, drop_priority=5),
-    Column("targets", lambda r: formatting.format_compact(r.targets), lambda r: r.targets, drop_priority=7),
-    Column("budget", lambda r: formatting.format_compact(r.total_targets), lambda r: r.total_targets, drop_priority=8),
-    Column("subset loss", lambda r: formatting.format_loss(r.subset_loss), lambda r: r.subset_loss, drop_priority=3),
+    Column("update", lambda r: format_integer(r.update), lambda r: r.update, drop_priority=5),
+    Column("targets", lambda r: format_compact(r.targets), lambda r: r.targets, drop_priority=7),
+    Column("budget", lambda r: format_compact(r.total_targets), lambda r: r.total_targets, drop_priority=8),
+    Column("subset loss", lambda r: format_loss(r.subset_loss), lambda r: r.subset_loss, drop_priority=3),
     Column("final loss", _format_final_loss, lambda r: r.final_loss),
     Column("lr", lambda r: _format_setting(r.lr), lambda r: r.lr, drop_priority=4),
     Column("seed", lambda r: _format_setting(r.seed), lambda r: r.seed, drop_priority=9),
-    Column("targets/s", lambda r: formatting.format_compact(r.throughput), lambda r: r.throughput, drop_priority=6),
+    Column("targets/s", lambda r: format_compact(r.throughput), lambda r: r.throughput, drop_priority=6),
     Column(
         "age",
-        lambda r: formatting.format_age(time.time() - r.modified_at),
+        lambda r: format_age(time.time() - r.modified_at),
         lambda r: round(time.time() - r.modified_at),
         drop_priority=2,
     ),
@@ -111,7 +115,7 @@ def build_columns(runs: Sequence[RunSummary]) -> list[Column]:
     names = _qualify_names(runs)
     name_column = replace(
         COLUMNS[0],
-        display=lambda run: formatting.escape_control_characters(names[run.path]),
+        display=lambda run: escape_control_characters(names[run.path]),
         value=lambda run: names[run.path],
     )
     return [
@@ -156,7 +160,7 @@ def format_table_lines(runs: Sequence[RunSummary], *, width: int) -> list[Text]:
     Users copy run names, so names are never truncated or wrapped here. If they leave no room for the required columns,
     each name gets a separate line above its row.
     """
-    columns, has_name_lines = fit_columns(runs, width=width)
+    columns, has_name_lines = _fit_columns(runs, width=width)
     row_columns = columns[1:] if has_name_lines else columns
     widths = [_measure_width(column, runs) for column in row_columns]
     head = _format_row([(column, column.heading, "bold") for column in row_columns], widths)
@@ -175,13 +179,13 @@ def format_table_lines(runs: Sequence[RunSummary], *, width: int) -> list[Text]:
     return [Text(columns[0].heading, style="bold"), Text(indent) + head, *chain.from_iterable(line_pairs)]
 
 
-def fit_columns(runs: Sequence[RunSummary], *, width: int) -> tuple[list[Column], bool]:
+def _fit_columns(runs: Sequence[RunSummary], *, width: int) -> tuple[list[Column], bool]:
     """Select the columns that fit, hiding empty columns first. Also return whether run names need separate lines."""
     columns = [column for column in build_columns(runs) if column.display is not None]
     widths = {column.heading: _measure_width(column, runs) for column in columns}
     drop_priorities = {
         column.heading: math.inf
-        if {_format_display_cell(column, run) for run in runs} == {formatting.MISSING_VALUE_TEXT}
+        if {_format_display_cell(column, run) for run in runs} == {MISSING_VALUE_TEXT}
         else column.drop_priority
         for column in columns
     }
@@ -224,7 +228,7 @@ def _choose_style(column: Column, run: RunSummary) -> str:
 
 def list_footnotes(runs: Sequence[RunSummary], *, width: int) -> list[str]:
     """List the footnotes: hidden columns, uncertain states, insignificant differences and corrupt files."""
-    visible = [column.heading for column in fit_columns(runs, width=width)[0]] if runs else []
+    visible = [column.heading for column in _fit_columns(runs, width=width)[0]] if runs else []
     hidden = [c.heading for c in COLUMNS if runs and c.display and c.heading not in visible]
     footnotes = [f"columns hidden at this width: {', '.join(hidden)}"] if hidden else []
     if any(run.state.endswith("?") for run in runs):
@@ -235,11 +239,7 @@ def list_footnotes(runs: Sequence[RunSummary], *, width: int) -> list[str]:
         others = format_count(num_contenders, "other recipe")
         footnotes.append(f"ranking: {others} not significantly worse than the best; see `llama-c4 card`")
     footnotes += list_pooling_warnings(runs)
-    return footnotes + [
-        f"corrupt: {formatting.escape_control_characters(error)}"
-        for run in runs
-        for error in run.errors  # errors from reading the run's files
-    ]
+    return footnotes + [f"corrupt: {escape_control_characters(error)}" for run in runs for error in run.errors]
 
 
 def format_tsv(runs: Sequence[RunSummary]) -> str:
@@ -261,11 +261,6 @@ def format_tsv(runs: Sequence[RunSummary]) -> str:
 
 
 def _format_tsv_cell(value: object) -> str:
-    """Format a value, prefixing an apostrophe to text that a spreadsheet would evaluate as a formula."""
-    text = "" if value is None else formatting.escape_control_characters(str(value))
-    return f"'{text}" if isinstance(value, str) and text.startswith(("=", "+", "-", "@")) else text
-
-
-def compute_fraction(part: float | None, total: float | None) -> float | None:
-    """Divide `part` by `total`; return None if either is unknown or `total` is 0."""
-    return None if part is None or not total else part / total
+    if isinstance(value, str):
+        return escape_for_spreadsheet(value)
+    return "" if value is None else escape_control_characters(str(value))

@@ -1,8 +1,7 @@
 """Estimate the effect of each setting that varies in a set of runs. `report.study_summary` formats the results.
 
-Each value of a setting is represented by the configuration with the lowest mean loss among those with that value, so an
-effect is the loss increase that remains after tuning all other settings. In names, `recipe` means a configuration apart
-from its seeds, and `seed_variance` means seed variance.
+Each value of a setting is represented by the recipe with the lowest mean loss among those with that value, so an effect
+is the loss increase that remains after tuning all other settings.
 """
 
 from __future__ import annotations
@@ -38,13 +37,13 @@ class SettingEffect:
     Attributes:
         setting: Dotted key.
         value: The non-best value.
-        best: The setting's value in the best configuration.
-        loss_increase: Loss increase over the best configuration, in nats per token.
+        best: The setting's value in the best recipe.
+        loss_increase: Loss increase over the best recipe, in nats per token.
         interval: 95% confidence interval (CI), simultaneous for all effects; None if the seed variance is unknown.
         num_seeds: Number of runs of `recipe`.
         is_far: Whether `recipe` is a single run that is clearly worse, but too far from the best to estimate a CI.
-        recipe: The best configuration with this value.
-        p: Adjusted p-value of the test of `recipe` against the best configuration.
+        recipe: The best recipe with this value.
+        p: Adjusted p-value of the test of `recipe` against the best recipe.
         verdict: `worse`, `equal`, `undecided` (inconclusive) or `observed` (no test), by the rule `relevance`.
     """
 
@@ -61,14 +60,14 @@ class SettingEffect:
 
 
 def list_effects(study: Study) -> list[SettingEffect]:
-    """List the effects of all non-best values of the settings that differ between the ranked configurations."""
+    """List the effects of all non-best values of the settings that differ between the ranked recipes."""
     settings, effects = _collect_settings(study), []
     for key in _find_varied_keys([settings[entry.recipe] for entry in study.ranking]):
         best_by_value: dict[str, RankingEntry] = {}
         for entry in study.ranking:  # sorted best first
             best_by_value.setdefault(format_setting_value(settings[entry.recipe], key), entry)
         (best, _), *others = best_by_value.items()
-        for value, entry in sorted(others, key=lambda item: item[1].gap):  # loss gap to the best
+        for value, entry in sorted(others, key=lambda item: item[1].gap):
             contrast = study.contrasts.get(entry.recipe)
             effects.append(
                 SettingEffect(
@@ -112,7 +111,7 @@ def find_boundary_optima(study: Study) -> dict[str, str]:
 
 
 def list_diverging_values(study: Study) -> list[str]:
-    """List the values that occur in diverged configurations but in no finished one, such as `optim.lr=0.016`."""
+    """List the values that occur in diverged recipes but in no finished one, such as `optim.lr=0.016`."""
     settings = _collect_settings(study)
     finished = [settings[entry.recipe] for entry in study.ranking]
     diverged = [settings[label] for label, runs in study.losses.items() if not all(map(math.isfinite, runs.values()))]
@@ -126,7 +125,7 @@ def list_diverging_values(study: Study) -> list[str]:
 
 
 def _collect_settings(study: Study) -> Mapping[str, Mapping[str, Any]]:
-    """Map each configuration to its settings.
+    """Map each recipe to its settings.
 
     In a table, the words of a label that are not KEY=VALUE become the setting `recipe`. If the labels do not all have
     the same keys, or if two have the same settings, each whole label is used as the setting `recipe`.
@@ -153,7 +152,7 @@ def _parse_value(text: str) -> int | float | str:
 
 
 def _find_varied_keys(recipes: Sequence[Mapping[str, Any]]) -> list[str]:
-    """List the settings in which configurations differ. If several always change together, list only the first."""
+    """List the settings in which recipes differ. If several always change together, list only the first."""
     key_by_pattern: dict[tuple[int, ...], str] = {}
     for key in sorted(filter(is_recipe_key, find_differing_keys(recipes)), key=label_sort_key):
         value_indices: dict[str, int] = {}

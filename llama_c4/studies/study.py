@@ -1,7 +1,6 @@
-"""`Study`: final losses by recipe and seed, from runs or a table, with their ranking and significance tests.
+"""`Study`: comparable final losses by recipe and seed, from runs or a table, with their ranking and significance tests.
 
-Every command takes its intervals from here. A recipe is a configuration apart from its seeds, and runs of different
-recipes are paired if they have the same seed. In names, `seed_variance` means seed variance.
+Every command takes its intervals from here. Runs of different recipes are paired if they have the same seed.
 """
 
 from __future__ import annotations
@@ -19,13 +18,8 @@ from llama_c4.studies.diagnostics import check_losses, drop_failed_runs
 from llama_c4.studies.json_keys import json_key
 from llama_c4.studies.loss_table.options import TableOptions
 from llama_c4.studies.loss_table.reader import read_table
-from llama_c4.studies.results.final_losses import (
-    GetLoss,
-    Recipe,
-    get_final_loss,
-    group_by_recipe,
-    list_pooling_warnings,
-)
+from llama_c4.studies.results.final_losses import GetLoss, Recipe, get_final_loss, group_by_recipe
+from llama_c4.studies.results.pooling import list_pooling_warnings
 from llama_c4.studies.results.run_summary import RunSummary
 from llama_c4.studies.stats.distributions import t_quantile
 from llama_c4.studies.stats.multiple_comparisons import Contrast, Rule, Verdict, compute_selection_bias, order_by_mean
@@ -42,17 +36,17 @@ from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN, Difference, compa
 
 @dataclass(frozen=True)
 class RankingEntry:
-    """A ranked configuration. The field names are JSON keys; losses are in nats per token, and None means unknown.
+    """A ranked recipe. The field names are JSON keys; losses are in nats per token, and None means unknown.
 
     Attributes:
         num_seeds: Number of runs.
         loss: Mean loss.
         half_width: Half-width of the mean's 95% confidence interval (CI).
-        gap: Loss difference from the best configuration. If the test is paired, it uses only the shared seeds.
+        gap: Loss difference from the best recipe. If the test is paired, it uses only the shared seeds.
         gap_low: Lower bound of the simultaneous 95% CI of that difference.
         gap_high: Upper bound of that CI.
-        may_be_best: Whether the configuration is not significantly worse than the best configuration.
-        test: Name of the test against the best configuration.
+        may_be_best: Whether the recipe is not significantly worse than the best recipe.
+        test: Name of the test against the best recipe.
         df: Degrees of freedom of the test; None if infinite.
         p: Adjusted p-value of the test.
     """
@@ -191,13 +185,8 @@ class Study:
                 f"--paired: {a!r} and {b!r} have {format_count(pairs, 'pair')} of finished runs with the same seed; "
                 "expected at least 2. Run both on the same seeds, or remove --paired."
             )
-        seed_variance = (
-            self.external_variance
-            if len(family) == 2
-            else self.seed_variance
-            if is_ranked
-            else self.finished_runs_variance
-        )
+        shared = self.seed_variance if is_ranked else self.finished_runs_variance
+        seed_variance = self.external_variance if len(family) == 2 else shared
         difference = compare_means(family[a], family[b], seed_variance, are_pairs=self.paired)
         return Contrast(difference, len(family)) if difference else None
 

@@ -6,7 +6,7 @@ import csv
 import io
 import math
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 
 from llama_c4.config.formatting import align_columns, escape_control_characters, escape_markdown
@@ -59,6 +59,11 @@ class Table:
     rows: Sequence[Sequence[Cell]]
     notes: Sequence[str] = ()
 
+    def drop_columns(self, names: Collection[str]) -> Table:
+        """Return the table without these columns."""
+        kept = [column for column, name in enumerate(self.header) if name not in names]
+        return Table([self.header[i] for i in kept], [[row[i] for i in kept] for row in self.rows], self.notes)
+
     @property
     def numeric_columns(self) -> list[bool]:
         return [any(isinstance(row[column], Number) for row in self.rows) for column in range(len(self.header))]
@@ -107,12 +112,16 @@ def join_markdown_rows(rows: Sequence[Sequence[str]], numeric_columns: Sequence[
     return "\n".join(f"| {' | '.join(row)} |" for row in (rows[0], rule, *rows[1:]))
 
 
+def escape_for_spreadsheet(text: str) -> str:
+    """Escape control characters, and prefix an apostrophe to text that a spreadsheet would evaluate as a formula."""
+    return ("'" if text.startswith(("=", "+", "-", "@")) else "") + escape_control_characters(text)
+
+
 def _render_csv(table: Table) -> str:
     def format_cell(cell: Cell) -> str:
         if isinstance(cell, Number):
             return "" if cell.is_missing else str(cell.value)
-        # The apostrophe stops a spreadsheet from evaluating a name as a formula, as in `llama-c4 runs`.
-        return ("'" if cell.startswith(("=", "+", "-", "@")) else "") + escape_control_characters(cell)
+        return escape_for_spreadsheet(cell)
 
     output = io.StringIO()
     csv.writer(output, lineterminator="\n").writerows(map(format_cell, row) for row in (table.header, *table.rows))

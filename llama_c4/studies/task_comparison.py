@@ -1,9 +1,7 @@
-"""Compare recipes on downstream tasks, item by item.
+"""Tabulate the results of downstream tasks for the console, the report and W&B, and compare recipes item by item.
 
-A recipe is a configuration apart from its seeds. Its score on an item is the mean over its runs. The paired interval
-over items treats those runs as fixed, so a second interval across seeds is added wherever both recipes have several.
-
-Tabulate task results for the console, the report and W&B.
+A recipe's score on an item is the mean over its runs. The paired interval over items treats those runs as fixed, so a
+second interval across seeds is added wherever both recipes have several.
 """
 
 from __future__ import annotations
@@ -29,7 +27,8 @@ from llama_c4.studies.results.evaluations import (
     read_results,
     select_largest,
 )
-from llama_c4.studies.results.final_losses import group_by_recipe, group_by_seed, list_pooling_warnings
+from llama_c4.studies.results.final_losses import group_by_recipe, group_by_seed
+from llama_c4.studies.results.pooling import list_pooling_warnings
 from llama_c4.studies.results.run_summary import RunSummary, merge_runs, read_run, scan
 from llama_c4.studies.stats.sampling_error import Ratio, estimate_difference
 from llama_c4.studies.stats.t_tests import compare_means
@@ -37,9 +36,12 @@ from llama_c4.studies.table_formats import Cell, Number, Table
 
 logger = get_logger(__name__)
 
-Results = Mapping[Path, TaskResult]
-Models = Sequence[tuple[Hashable, Results]]
-"""The trained models of a recipe, each with its seed. The branches of one trunk have the same seed."""
+HEADER = ("task", "metric", "value", "95% CI", "chance", "items", "ties", "truncated")
+INTERVAL_NOTE = "Confidence intervals (CI) cover the sampling of items, not seed variance."
+
+ResultsByFile = Mapping[Path, TaskResult]
+SeededResults = Sequence[tuple[Hashable, ResultsByFile]]
+"""The results of each run of a recipe, with the run's seed. The branches of one parent have the same seed."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -101,9 +103,9 @@ def compare_tasks(
     (label_a, recipe_a), *others = recipes.items()
     differences = []
     for label_b, recipe_b in others:
-        models = [model for _, model in (*recipe_a, *recipe_b)]
-        for files in _match_results(models, names, f"{label_a} and {label_b}", warnings):
-            results = [model[file] for model, file in zip(models, files, strict=True)]
+        run_results = [run for _, run in (*recipe_a, *recipe_b)]
+        for files in _match_results(run_results, names, f"{label_a} and {label_b}", warnings):
+            results = [run[file] for run, file in zip(run_results, files, strict=True)]
             ratios = [read_ratios(file, result) for file, result in zip(files, results, strict=True)]
             seeded = list(zip((seed for seed, _ in (*recipe_a, *recipe_b)), ratios, strict=True))
             by_seed = [seeded[: len(recipe_a)], seeded[len(recipe_a) :]]
@@ -126,14 +128,14 @@ def compare_tasks(
     return TaskComparison(differences, list(dict.fromkeys(warnings)))
 
 
-def _collect_recipes(paths: Sequence[Path], warnings: list[str], *, pool_code: bool) -> dict[str, Models]:
+def _collect_recipes(paths: Sequence[Path], warnings: list[str], *, pool_code: bool) -> dict[str, SeededResults]:
     """Group runs by recipe, in the order of the paths. Any other path is a recipe of its own."""
     runs_by_path: dict[Path, list[RunSummary]] = {}
-    recipes: list[tuple[Path, str, Models]] = []
+    recipes: list[tuple[Path, str, SeededResults]] = []
     for path in paths:
         run_dir = find_run_folder(path)
         if holds_task_results(path):
-            results: Results = read_results(path, warnings)
+            results: ResultsByFile = read_results(path, warnings)
             if len({result.weights_digest for result in results.values()}) > 1:
                 raise DataError(f"{path} holds the results of several models. Pass result files, or one folder each.")
         elif run_dir is not None and run_dir != path:
@@ -169,7 +171,7 @@ def _collect_recipes(paths: Sequence[Path], warnings: list[str], *, pool_code: b
     return {label: recipe for _, label, recipe in sorted(recipes, key=lambda entry: paths.index(entry[0]))}
 
 
-def _read_checkpoint_results(run_dir: Path, checkpoint: str | None, warnings: list[str]) -> Results:
+def _read_checkpoint_results(run_dir: Path, checkpoint: str | None, warnings: list[str]) -> ResultsByFile:
     """Read a run's results for a checkpoint, or for the latest evaluated update. Single workers are ignored."""
     results = {file: r for file, r in read_results(run_dir / TASKS_FOLDER, warnings).items() if r.worker is None}
     update = max((r.update or 0 for r in results.values() if checkpoint in (None, r.checkpoint)), default=-1)
@@ -177,12 +179,14 @@ def _read_checkpoint_results(run_dir: Path, checkpoint: str | None, warnings: li
 
 
 def _match_results(
-    models: Sequence[Results], names: Sequence[str], subject: str, warnings: list[str]
+    run_results: Sequence[ResultsByFile], names: Sequence[str], subject: str, warnings: list[str]
 ) -> list[list[Path]]:
-    """For each task and few-shot setting, find the largest evaluation that all models share: one file per model."""
-    available = [{r.name for r in model.values()} for model in models]
+    """For each task and few-shot setting, find the largest evaluation that all runs share: one file per run."""
+    available = [{r.name for r in run.values()} for run in run_results]
     common = set.intersection(*available)
-    contents = {r.name: {r.name, *(score.task for score in r.scores)} for r in models[0].values() if r.name in common}
+    contents = {
+        r.name: {r.name, *(score.task for score in r.scores)} for r in run_results[0].values() if r.name in common
+    }
     missing = [name for name in names if not any(name in tasks for tasks in contents.values())]
     if missing or not common:
         raise DataError(
@@ -193,10 +197,12 @@ def _match_results(
         warnings.append(f"{subject}: not every run has results for {', '.join(sorted(skipped))}")
     matches = []
     for name in sorted(name for name in common if not names or contents[name] & set(names)):
-        files = [{(r.config_digest, r.items_digest): f for f, r in model.items() if r.name == name} for model in models]
-        shared = {key: models[0][file] for key, file in files[0].items() if all(key in other for other in files)}
+        files = [
+            {(r.config_digest, r.items_digest): f for f, r in run.items() if r.name == name} for run in run_results
+        ]
+        shared = {key: run_results[0][file] for key, file in files[0].items() if all(key in other for other in files)}
         if not shared:
-            latest = [model[list(by_key.values())[-1]] for model, by_key in zip(models, files, strict=True)]
+            latest = [run[list(by_key.values())[-1]] for run, by_key in zip(run_results, files, strict=True)]
             raise DataError(
                 f"{name}: {subject} cannot be paired, because {_describe_mismatch(latest)}. Evaluate them with the "
                 "same task definition, --num_fewshot and --limit."
@@ -221,10 +227,10 @@ def _compare_score(
     recipes: Sequence[Sequence[tuple[Hashable, Mapping[tuple[str, str], Ratio]]]],
     paired: bool | None,
 ) -> TaskDifference:
-    """Compare one metric, given the seed and the (task, metric) → ratio of each recipe's models."""
+    """Compare one metric, given the seed and the (task, metric) → ratio of each recipe's runs."""
     weights, values, averages = list(score.weights.values()), [], []
     for recipe in recipes:
-        dependent: dict[Hashable, list[list[Ratio]]] = {}  # the branches of one trunk count as one seed
+        dependent: dict[Hashable, list[list[Ratio]]] = {}  # the branches of one parent count as one seed
         for seed, ratios in recipe:
             dependent.setdefault(seed, []).append([ratios[task, score.metric] for task in score.weights])
         runs = {seed: _average_runs(group) for seed, group in dependent.items()}
@@ -285,7 +291,6 @@ def build_comparison_table(comparison: TaskComparison) -> Table:
         for entry in differences
     ]
     hidden = {"recipe b": len(others) == 1, "95% CI (seeds)": not has_seeds}
-    columns = [index for index, name in enumerate(header) if not hidden.get(name)]
     notes = [f"a: {entry.a} ({format_count(entry.seeds[0], 'seed')})" for entry in differences[:1]]
     notes += [f"b: {label} ({format_count(count, 'seed')})" for label, count in others.items()]
     notes.append("The paired CI over items covers item sampling, not seed variance: it compares these trained models.")
@@ -296,11 +301,10 @@ def build_comparison_table(comparison: TaskComparison) -> Table:
     )
     if len(differences) > 1:
         notes.append("The intervals are not adjusted for multiple comparisons.")
-    return Table([header[i] for i in columns], [[row[i] for i in columns] for row in rows], notes + warnings)
+    return Table(header, rows, notes + warnings).drop_columns([name for name in hidden if hidden[name]])
 
 
-HEADER = ("task", "metric", "value", "95% CI", "chance", "items", "ties", "truncated")
-INTERVAL_NOTE = "Confidence intervals (CI) cover the sampling of items, not seed variance."
+# --- the scores of one model ------------------------------------------------------------------------------------------
 
 
 def build_score_rows(result: TaskResult, *, subtasks: bool = False) -> list[list[Cell]]:

@@ -27,7 +27,7 @@ from llama_c4.launch.campaign.significance import StageSignificance
 from llama_c4.studies.descriptions import CAPTION
 from llama_c4.studies.question import read_question
 from llama_c4.studies.report.html import write_page
-from llama_c4.studies.report.markup import EMPTY_MARKUP, Markup, element, join_markup, render_table
+from llama_c4.studies.report.markup import EMPTY_MARKUP, Markup, element, escape_multiline, join_markup, render_table
 from llama_c4.studies.report.plotting.palette import LIGHT_COLORS
 from llama_c4.studies.report.run_details import render_metric_card
 from llama_c4.studies.report.sections import RANKING_COLUMNS, format_ranking_cells, render_predictions, score_records
@@ -121,10 +121,7 @@ def _render_stage(campaign: Campaign, stage: StageResult, significance: StageSig
     return join_markup(
         element("h2", f"Stage {stage.name}"),
         element("p.muted", f"{cost_text}{promotion_note}{pending_note}."),
-        [
-            element("p", formatting.escape_control_characters(sentence))
-            for sentence in (*significance.remarks, *format_risk(stage.analyses))
-        ],
+        [element("p", sentence) for sentence in (*significance.remarks, *format_risk(stage.analyses))],
         [element("p", f"Warning: {warning}.") for warning in stage.warnings],
         _render_ranking(stage, significance),
         [
@@ -158,7 +155,7 @@ def _render_ranking(stage: StageResult, significance: StageSignificance) -> Mark
                 *format_ranking_cells(significance.find_estimate(entry.recipe), digits=6),
                 formatting.format_loss(stage.find_best_subset_loss(entry.recipe)),
                 "yes" if stage.is_promoted(entry.recipe) else "",
-                formatting.escape_control_characters("; ".join(filter(None, remarks))),
+                "; ".join(filter(None, remarks)),
             ]
         )
     return render_table([*columns, ("min subset loss", "number"), ("promoted", ""), ("remarks", "")], rows)
@@ -168,12 +165,15 @@ def _render_presets(campaign: Campaign, stages: Sequence[StageResult]) -> Markup
     presets = build_presets(campaign, stages)
     if not presets:
         return EMPTY_MARKUP
-    presets_dir = formatting.escape_control_characters(str(campaign.folder / "presets"))
+    presets_dir = str(campaign.folder / "presets")
     caption = (
         f"The best recipes as presets, which llama-c4 collect writes to {presets_dir}. Copy one to conf/experiment "
         "and select it with experiment=NAME."
     )
-    blocks = [element("details", element("summary", name), element("pre", text)) for name, text in presets.items()]
+    blocks = [
+        element("details", element("summary", name), element("pre", escape_multiline(text)))
+        for name, text in presets.items()
+    ]
     return join_markup(element("h2", "Presets"), element("p.muted", caption), blocks)
 
 

@@ -16,8 +16,7 @@ from llama_c4.config.formatting import format_count
 from llama_c4.config.identity import run_folder
 from llama_c4.log import get_logger
 from llama_c4.run.sweep import Job
-from llama_c4.studies.optima import estimate_optima
-from llama_c4.studies.optima_output import format_optimum
+from llama_c4.studies.optima import estimate_optima, format_optimum
 from llama_c4.studies.results.final_losses import get_final_loss
 from llama_c4.studies.results.run_summary import SEED_KEY, RunSummary, read_run
 from llama_c4.studies.study import Study

@@ -1,12 +1,4 @@
-"""Aggregate updates (optimizer steps) into metric records and dispatch them to the sinks and displays.
-
-The journal is the run's `metrics.jsonl`, and `targets` is a count of (predicted) tokens. An attempt is one execution of
-a run; each resume starts a new attempt.
-
-Track the best loss of the periodic evaluations, which use a subset of the validation split.
-
-Sum a run's communication over its updates and attempts.
-"""
+"""Aggregate updates into metric records and dispatch them to the journal (`metrics.jsonl`), sinks and displays."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Share one console display among several runs of a sweep that train together in one process (a pack).
-
-Each of these runs is called a lane. The lanes' metric records are merged, and their messages are labelled.
-"""
+"""Share one console display among the runs (lanes) of a pack: merge their records and label their messages."""
 
 from __future__ import annotations
 

@@ -1,13 +1,10 @@
-"""Define the required fields and the strict JSON encoding of metric records (flat dicts of scalars with a `kind`).
+"""Define metric records (flat dicts of scalars with a `kind`) and their strict JSON encoding, and read them from files.
 
 `docs/runs.md` gives the meaning and unit of each field. Strict JSON cannot represent non-finite numbers, so they are
 written as null, with a sibling "<field>_nonfinite" whose value is "nan", "inf" or "-inf".
 
-Read the files of a run folder, collecting errors with their file and line instead of raising them.
-
-Each reader appends to a list of error messages. A partial last JSONL line, which a crash can leave, is not an error.
-
-Select the scalar metrics that W&B and TensorBoard receive, and read a run's logged records.
+Readers with an `errors` argument append a message with the file and line instead of raising. A partial last JSONL line,
+which a crash can leave, is not an error.
 """
 
 from __future__ import annotations
@@ -74,6 +71,16 @@ BUILT_IN_KINDS = (
     ),
 )
 """The kinds that this package writes or reads. A callback's records have its name as their kind."""
+LAYER_GRADIENT_NORMS = "norm/grad/"
+"""Prefix of the only per-layer statistic that W&B and TensorBoard receive. The others would add hundreds of charts."""
+_SCALAR_TYPES = (bool, int, float, str, type(None))
+# Fields that must be numeric in every file, because tables and figures do arithmetic on them.
+_NUMERIC_FIELDS = {
+    *("update", "epoch", "targets", "total_targets", "num_targets", "loss", "perplexity", "bits_per_byte"),
+    *("lr", "grad_norm", "targets_per_second", "training_seconds", "elapsed_seconds", "peak_memory_bytes"),
+    *("num_parameters", "parameters", "non_embedding_parameters", "bytes_sent", "wait_seconds"),
+}
+_MAX_ERRORS_PER_FILE = 5
 
 
 def perplexity(loss: float) -> float:
@@ -85,7 +92,7 @@ def perplexity(loss: float) -> float:
 
 
 def build_worker_fields(name: str, values: Iterable[tuple[int, float]]) -> dict[str, float]:
-    """Build one field per worker (model replica): `worker_003_loss` is the loss of worker 3."""
+    """Build one field per worker: `worker_003_loss` is the loss of worker 3."""
     return {f"worker_{worker:03d}_{name}": value for worker, value in values}
 
 
@@ -101,7 +108,18 @@ def check_record(record: Record) -> None:
         )
 
 
-_SCALAR_TYPES = (bool, int, float, str, type(None))
+def select_scalars(record: Record) -> dict[str, float]:
+    """Return the numeric fields of a record, under names such as `train/loss` (the record's kind, then the field)."""
+    return {
+        f"{record['kind']}/{key}": value
+        for key, value in record.items()
+        if key != "update"
+        and isinstance(value, (int, float))
+        and (key.count("/") < 2 or key.startswith(LAYER_GRADIENT_NORMS) or record["kind"] not in BUILT_IN_KINDS)
+    }
+
+
+# --- strict JSON ------------------------------------------------------------------------------------------------------
 
 
 def to_strict(record: Record) -> dict[str, Any]:
@@ -155,13 +173,7 @@ _DECODER = json.JSONDecoder(parse_constant=_reject_constant)
 _NONFINITE_SUFFIX_BYTES = NONFINITE_SUFFIX.encode()
 
 
-_MAX_ERRORS_PER_FILE = 5
-# Fields that must be numeric in every file, because tables and figures do arithmetic on them.
-_NUMERIC_FIELDS = {
-    *("update", "epoch", "targets", "total_targets", "num_targets", "loss", "perplexity", "bits_per_byte"),
-    *("lr", "grad_norm", "targets_per_second", "training_seconds", "elapsed_seconds", "peak_memory_bytes"),
-    *("num_parameters", "parameters", "non_embedding_parameters", "bytes_sent", "wait_seconds"),
-}
+# --- reading files ----------------------------------------------------------------------------------------------------
 
 
 def read_settings(path: Path, errors: list[str]) -> dict[str, Any]:
@@ -219,21 +231,6 @@ def _parse_record(text: bytes) -> Record:
         if key in _NUMERIC_FIELDS and not isinstance(value, (int, float, type(None))):
             raise ValueError(f"{key} is {value!r}, not a number")
     return record
-
-
-LAYER_GRADIENT_NORMS = "norm/grad/"
-"""Prefix of the only per-layer statistic that W&B and TensorBoard receive. The others would add hundreds of charts."""
-
-
-def select_scalars(record: Record) -> dict[str, float]:
-    """Return the numeric fields of a record, under names such as `train/loss` (the record's kind, then the field)."""
-    return {
-        f"{record['kind']}/{key}": value
-        for key, value in record.items()
-        if key != "update"
-        and isinstance(value, (int, float))
-        and (key.count("/") < 2 or key.startswith(LAYER_GRADIENT_NORMS) or record["kind"] not in BUILT_IN_KINDS)
-    }
 
 
 def read_history(run_dir: Path) -> list[Record]:

@@ -1,7 +1,4 @@
-"""Define the sink and display interfaces, and write `metrics.jsonl`, the source of truth for all other sinks.
-
-A record is a flat dict of metrics. Progress is counted in updates (optimizer steps) and tokens.
-"""
+"""Define the sink and display interfaces, and write `metrics.jsonl`, the source of truth for all other sinks."""
 
 from __future__ import annotations
 

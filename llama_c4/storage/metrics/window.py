@@ -1,8 +1,6 @@
-"""Accumulate the measurements of each update (optimizer step) over a logging window: the updates between two log
-records.
+"""Accumulate the measurements of each update over a logging window: the updates between two records.
 
-The sums stay on the device until a record is due. In decentralized training, each measurement has one value
-for each of the N workers (model replicas).
+The sums stay on the device until a record is due. With N packed workers, each measurement has N values.
 """
 
 from __future__ import annotations

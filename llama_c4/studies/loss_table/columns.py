@@ -1,7 +1,4 @@
-"""Determine the role of each column in a table of final losses: loss, seed, status, recipe or hyperparameter.
-
-A recipe is a configuration apart from its seeds, and `recipe` is the column that names it.
-"""
+"""Determine the role of each column in a table of final losses: loss, seed, status, recipe or hyperparameter."""
 
 from __future__ import annotations
 
@@ -85,7 +82,7 @@ def normalize(name: str) -> str:
 def find_config_key(name: str) -> str | None:
     """Return the llama_c4 config key that a column holds, if any."""
     key = name.removeprefix("config.")
-    return key if to_schema_key(key) in leaves() else None  # leaves(): all settings in the schema
+    return key if to_schema_key(key) in leaves() else None
 
 
 def is_known_column(name: str, options: TableOptions) -> bool:

@@ -13,7 +13,7 @@ class TableOptions:
     """Column names and the size limit of a loss table. Columns that are not named are detected.
 
     Attributes:
-        recipe_column: Columns whose values together identify a recipe (a configuration apart from its seeds).
+        recipe_column: Columns whose values together identify a recipe.
         max_table_runs: Largest number of runs. A row that holds a mean counts as its number of seeds.
         over: Key of the swept hyperparameter. If the table has such a column, recipe names include it as `KEY=VALUE`.
         has_sizes: Also read each row's parameters, tokens and learning rate, and match recipes across sizes.

@@ -32,8 +32,8 @@ def read_table(path: Path, options: TableOptions) -> tuple[list[Recipe], bool, l
     """Read a table with one row per run, or one mean per recipe with its number of `seeds` and optional `sd`.
 
     Returns:
-        The recipes (configurations apart from their seeds), whether the rows are means, and warnings. Every non-empty
-        row is either used or listed in a warning.
+        The recipes, whether the rows are means, and warnings. Every non-empty row is either used or listed in a
+        warning.
 
     Raises:
         DataError: The table is malformed, ambiguous or too large, or has no completed run.

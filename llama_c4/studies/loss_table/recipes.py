@@ -1,7 +1,6 @@
-"""Derive the recipe (configuration apart from the seeds) and the seed of each run in a table of final losses.
+"""Derive the recipe and the seed of each run in a table of final losses.
 
-Numbers are compared by value, so `lr=4e-3` and `lr=0.004` are the same recipe. `columns.over` is the column of the
-swept hyperparameter (`--over`), and `columns.is_native` means that llama-c4 wrote the table.
+Numbers are compared by value, so `lr=4e-3` and `lr=0.004` are the same recipe.
 """
 
 from __future__ import annotations

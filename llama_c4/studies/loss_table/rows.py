@@ -76,7 +76,7 @@ def select_runs(path: Path, rows: list[Row], columns: Columns) -> tuple[list[Row
     summary_lines = _find_summary_lines(complete, columns)
     runs, losses, unknown_status = [], [], []
     for row in complete:
-        result = "summary, not a run" if row.line in summary_lines else _read_loss(path, row, columns)
+        result = "summary, not a run" if row.line in summary_lines else _read_loss_or_skip_reason(path, row, columns)
         if isinstance(result, str):
             skipped[result].append(row)
             continue
@@ -99,7 +99,7 @@ def select_runs(path: Path, rows: list[Row], columns: Columns) -> tuple[list[Row
 
 
 def list_rows(rows: list[Row], columns: Columns) -> str:
-    """Format rows for a warning: by line number, with the configuration, seed and status of the first few."""
+    """Format rows for a warning: by line number, with the recipe, seed and status of the first few."""
     names = columns.recipe or ([columns.name] if columns.name is not None else columns.settings[:3])
     label_columns = [index for index in (*names, columns.seed, *columns.status) if index is not None]
     parts = []
@@ -121,13 +121,13 @@ def _classify_status(text: str) -> str | None:
     return next((kind for kind, pattern in _STATUSES.items() if re.match(rf"({pattern})\b", normalize(text))), None)
 
 
-def _read_loss(path: Path, row: Row, columns: Columns) -> float | str:
+def _read_loss_or_skip_reason(path: Path, row: Row, columns: Columns) -> float | str:
     """Return the loss of a run, NaN if it diverged, or the reason to skip it."""
     text = row.cells[columns.loss].lower()
     statuses = {_classify_status(cell) for cell in (text, *(row.cells[index] for index in columns.status))}
     if "unfinished" in statuses:
         return "unfinished run"
-    # Checked before failure: dropping a run that crashed on a NaN would make an unstable config look good.
+    # Checked before failure: dropping a run that crashed on a NaN would make an unstable recipe look good.
     if "diverged" in statuses or _NOT_FINITE.fullmatch(text):
         return math.nan
     if "failed" in statuses:
@@ -153,7 +153,7 @@ def _read_loss(path: Path, row: Row, columns: Columns) -> float | str:
 def _find_summary_lines(rows: list[Row], columns: Columns) -> set[int]:
     """Find the line numbers of summary rows, such as totals and means.
 
-    A label such as `mean` that occurs with several seeds is taken to be a configuration's name, not a summary.
+    A label such as `mean` that occurs with several seeds is taken to be a recipe's name, not a summary.
     """
     if columns.is_native:  # tables written by llama-c4 have no summary rows
         return set()

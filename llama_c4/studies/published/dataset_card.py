@@ -10,6 +10,7 @@ import yaml
 
 from llama_c4.config.formatting import escape_markdown
 from llama_c4.storage.metrics.records import read_lines
+from llama_c4.studies.table_formats import join_markdown_rows
 
 LOSS_DESCRIPTIONS = {
     "train": "training, mean over the last logging window",
@@ -130,5 +131,4 @@ def _read_last_losses(metrics: Path) -> Iterator[tuple[str, ...]]:
 
 
 def _format_table(header: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
-    lines = [header, ("---",) * len(header), *rows]
-    return "".join(f"| {' | '.join(line)} |\n" for line in lines)
+    return join_markdown_rows([header, *rows], [False] * len(header)) + "\n"

@@ -3,8 +3,6 @@
 A published run is a dataset export (see `studies/published/layout.py`) or the run folder of another program, which
 `published/readers/` translates. Commands store their results in the linked folder; the published folder is never
 modified. Does not import torch.
-
-Recognize the format of another program's run folder by its keys.
 """
 
 from __future__ import annotations
@@ -144,13 +142,22 @@ def _write_atomically(file: Path, content: bytes, *, published: Path) -> None:
     temporary.replace(file)
 
 
+def read_foreign_run(files: RunFiles) -> ForeignRun:
+    """Translate a run with the reader for its format. Corrupt input is skipped and listed in `files.errors`."""
+    if nanogpt_fullbatch.matches(files):
+        return nanogpt_fullbatch.read(files)
+    if tiny_llm.matches(files):
+        return tiny_llm.read(files)
+    return generic.read(files)
+
+
 def _translate(published: Path, folder: Path) -> None:
     """Write the files of a run folder from another program's run."""
     files = RunFiles(published)
     run = read_foreign_run(files)
     settings = dict(run.settings)
     if "runtime.seed" not in settings or all(key.startswith(("run.", "runtime.")) for key in settings):
-        # Runs can be grouped as seeds of one configuration only if both the seed and the settings are known.
+        # Runs can be grouped as seeds of one recipe only if both the seed and the settings are known.
         # Otherwise, add a setting that is unique to this folder, so that the run is not grouped with others.
         settings["folder"] = "/".join(published.parts[-2:])
     errors = list(dict.fromkeys(files.errors))
@@ -177,12 +184,3 @@ def _translate(published: Path, folder: Path) -> None:
         (STATUS_FILE, [status]),
     ):
         _write_atomically(folder / name, b"".join(map(to_line, records)), published=published)
-
-
-def read_foreign_run(files: RunFiles) -> ForeignRun:
-    """Translate a run with the reader for its format. Corrupt input is skipped and listed in `files.errors`."""
-    if nanogpt_fullbatch.matches(files):
-        return nanogpt_fullbatch.read(files)
-    if tiny_llm.matches(files):
-        return tiny_llm.read(files)
-    return generic.read(files)

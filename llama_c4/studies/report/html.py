@@ -7,17 +7,15 @@ from datetime import UTC, datetime
 from importlib import resources
 from pathlib import Path
 
-from llama_c4.config import formatting
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError
 from llama_c4.runtime.atomic_io import atomic_write_files, describe_write_error
 from llama_c4.studies.question import read_question
-from llama_c4.studies.report.markup import EMPTY_MARKUP, Markup, element, join_markup
+from llama_c4.studies.report.markup import EMPTY_MARKUP, Markup, element, join_markup, render_figure
 from llama_c4.studies.report.plotting.catalog import select_plots
 from llama_c4.studies.report.plotting.curves import Line, build_lines, select_plotted_runs
 from llama_c4.studies.report.plotting.palette import DARK_COLORS, LIGHT_COLORS
 from llama_c4.studies.report.plotting.spec import LAYOUTS, Layout, Plot
 from llama_c4.studies.report.run_details import (
-    render_legend_key,
     render_metric_cards,
     render_run_details,
     render_runs_table,
@@ -90,17 +88,15 @@ def write_page(
         out: The HTML file.
         title: Page title; defaults to the run's name or the number of runs.
         front: HTML to insert at the top of the page, below the title.
-        is_ranked: Whether `front` already contains a ranking of the configurations.
+        is_ranked: Whether `front` already contains a ranking of the recipes.
         formats: Figure formats to write in addition to PNG: `svg` and `pdf`.
         figures: File name → content of further figures to save.
 
     Raises:
         TrainingError: The files cannot be written.
     """
-    from llama_c4.studies.report.plotting.render import (  # imports matplotlib, which takes a second
-        render_figure_file,
-        render_svg,
-    )
+    # Importing matplotlib takes a second.
+    from llama_c4.studies.report.plotting.render import render_figure_file, render_svg
 
     _check_out(out)
     runs_with_dynamics = {run.path: load_dynamics(run) for run in select_plotted_runs(runs)}
@@ -164,7 +160,7 @@ def render_page(
         element("meta", attributes={"http-equiv": "Content-Security-Policy", "content": CONTENT_SECURITY_POLICY}),
         element("meta", attributes={"name": "viewport", "content": "width=device-width, initial-scale=1"}),
         element("link", attributes={"rel": "icon", "href": "data:,"}),
-        element("title", formatting.escape_control_characters(title)),
+        element("title", title),
         element("style", _render_css()),
     )
     document = element("html", head, element("body", body), attributes={"lang": "en"})
@@ -182,15 +178,13 @@ def _render_css() -> Markup:
 def _render_header(title: str, runs: Sequence[RunSummary]) -> Markup:
     subtitle = f"Generated {datetime.now(UTC):%Y-%m-%d %H:%M} UTC. A target is a token that counts in the loss."
     badge = [" ", render_state_badge(runs[0])] if len(runs) == 1 else []
-    return element(
-        "header", element("h1", formatting.escape_control_characters(title), badge), element("p.muted", subtitle)
-    )
+    return element("header", element("h1", title, badge), element("p.muted", subtitle))
 
 
 def _render_alerts(runs: Sequence[RunSummary]) -> Markup:
     alerts = [_describe_failure(run) for run in runs if run.is_diverged or run.state == "failed"]
     alerts += [_describe_diverged_workers(run) for run in runs if run.diverged_workers]
-    alerts += [f"Corrupt: {formatting.escape_control_characters(error)}" for run in runs for error in run.errors]
+    alerts += [f"Corrupt: {error}" for run in runs for error in run.errors]
     if len(alerts) > MAX_ALERTS:
         alerts[MAX_ALERTS - 1 :] = [f"{len(alerts) - MAX_ALERTS + 1:,} more; see the state column of the run table"]
     return element("div.alert", element("ul", [element("li", text) for text in alerts])) if alerts else EMPTY_MARKUP
@@ -199,19 +193,12 @@ def _render_alerts(runs: Sequence[RunSummary]) -> Markup:
 def _describe_failure(run: RunSummary) -> str:
     outcome = "diverged, ranked last" if run.is_diverged else "failed"
     reason = run.status.get("message") or "a loss or gradient norm is not finite"
-    return (
-        f"{formatting.escape_control_characters(run.name)} {outcome}: "
-        f"{formatting.escape_control_characters(str(reason))}"
-    )
+    return f"{run.name} {outcome}: {reason}"
 
 
 def _describe_diverged_workers(run: RunSummary) -> str:
-    """Name the model replicas (workers) that diverged in a decentralized run."""
     workers = ", ".join(map(str, run.diverged_workers))
-    return (
-        f"{formatting.escape_control_characters(run.name)}: diverged workers: {workers}; "
-        f"the other workers continued training"
-    )
+    return f"{run.name}: diverged workers: {workers}; the other workers continued training"
 
 
 def _render_overview(runs: Sequence[RunSummary], lines: Sequence[Line], *, is_ranked: bool) -> Markup:
@@ -235,8 +222,8 @@ def _render_corpus(
     runs: Sequence[RunSummary], style_indices: Mapping[Path, int], corpus: str, ranking: Markup
 ) -> Markup:
     """Render the tables of one corpus. Losses on different corpora or vocabularies are not comparable."""
-    best, corpus_suffix = runs[0], f" on {formatting.escape_control_characters(corpus)}" if corpus else ""
-    heading = element("h2", f"Best of {len(runs):,}{corpus_suffix}: ", formatting.escape_control_characters(best.name))
+    best, corpus_suffix = runs[0], f" on {corpus}" if corpus else ""
+    heading = element("h2", f"Best of {len(runs):,}{corpus_suffix}: ", best.name)
     best_run_cards = EMPTY_MARKUP if best.is_diverged else join_markup(heading, render_metric_cards(best))
     table = render_runs_table(runs, style_indices)
     return join_markup(best_run_cards, ranking, element("h2", f"Runs{corpus_suffix}"), table)
@@ -258,15 +245,9 @@ def _render_figures(runs: Sequence[RunSummary], lines: Sequence[Line], drawings:
 
 
 def _render_figure(plot: Plot, lines: Sequence[Line], drawings: Drawings) -> Markup:
-    svgs = [element(f"div.{layout.name}", drawings[plot, layout]) for layout in LAYOUTS]
-    legend_items = [
-        element("li", render_legend_key(style_index), element("span", formatting.escape_control_characters(name)))
-        for style_index, name in plot.list_legend_entries(lines)
-    ]
     symbols = {"x": "× and shading", "v": "▼"}
     notes = "".join(f" {symbols[marker]}: {meaning}." for marker, meaning in plot.list_undrawable_marks(lines))
     if band_description := plot.describe_bands(lines):
         notes += f" Curves are means across seeds; bands and bars: {band_description}."
-    legend = element("ul.legend", legend_items) if legend_items else EMPTY_MARKUP
-    caption = element("figcaption", plot.caption + notes)
-    return element("figure", element("h3", plot.title), svgs, legend, caption, attributes={"id": plot.name})
+    legend, caption = plot.list_legend_entries(lines), plot.caption + notes
+    return render_figure(plot.title, lambda layout: drawings[plot, layout], legend, caption, anchor=plot.name)

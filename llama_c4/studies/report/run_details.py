@@ -1,8 +1,4 @@
-"""Render the per-run parts of the report: metric cards, the run table, and each run's settings and resume history.
-
-`targets` counts training tokens, the subset loss is the latest loss on a fixed subset of the validation split, and a
-run's `lineage` has one entry per start or resume.
-"""
+"""Render the per-run parts of the report: metric cards, the run table, and each run's settings and attempts."""
 
 from __future__ import annotations
 
@@ -12,32 +8,35 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config import formatting
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import leaves, to_schema_key
-from llama_c4.config.formatting import format_duration
+from llama_c4.config.formatting import (
+    MISSING_VALUE_TEXT,
+    escape_control_characters,
+    format_compact,
+    format_duration,
+    format_integer,
+    format_loss,
+    format_memory,
+    format_percent,
+    format_setting,
+)
 from llama_c4.config.overrides.from_config import format_override, to_overrides
 from llama_c4.config.stored import load_config
 from llama_c4.storage.checkpoint.run_folder import ACCEPTED_KEY
 from llama_c4.studies.published.linked_folder import is_foreign
-from llama_c4.studies.report.markup import EMPTY_MARKUP, Markup, element, join_markup, render_table
-from llama_c4.studies.report.plotting.palette import get_line_style
-from llama_c4.studies.results.code_versions import CODE_SUFFIX
+from llama_c4.studies.report.markup import (
+    EMPTY_MARKUP,
+    Markup,
+    element,
+    escape_multiline,
+    join_markup,
+    render_legend_key,
+    render_table,
+)
 from llama_c4.studies.results.labels import find_differing_keys, format_setting_value, spell_key
-from llama_c4.studies.results.run_summary import RunSummary
-from llama_c4.studies.results.sources import SOURCE_KEY
-
-# Outlines of matplotlib's markers in a box of 30 x 12 around (15, 6).
-MARKER_PATHS = {
-    "o": "M11 6a4 4 0 1 0 8 0a4 4 0 1 0-8 0z",
-    "s": "M11.5 2.5h7v7h-7z",
-    "^": "M15 1.5l4.5 8.5h-9z",
-    "D": "M15 1l5 5l-5 5l-5-5z",
-    "v": "M15 10.5l4.5-8.5h-9z",
-    "P": "M13.5 1.5h3v3h3v3h-3v3h-3v-3h-3v-3h3z",
-}
-
+from llama_c4.studies.results.run_summary import CODE_SUFFIX, SOURCE_KEY, RunSummary
 
 MAX_DETAILS, TRUNCATED_DETAILS = 50, 10
 """A report with more than `MAX_DETAILS` runs shows details only for the best `TRUNCATED_DETAILS`."""
@@ -45,52 +44,38 @@ MAX_DETAILS, TRUNCATED_DETAILS = 50, 10
 
 def render_state_badge(run: RunSummary) -> Markup:
     is_bad = run.is_diverged or run.state == "failed"
-    return element("span.state bad" if is_bad else "span.state", formatting.escape_control_characters(run.state))
-
-
-def render_legend_key(index: int) -> Markup:
-    """Render the legend key (colour, dashes and marker) of a style index."""
-    style = get_line_style(index)
-    dashes = {"stroke-dasharray": " ".join(f"{2 * dash:g}" for dash in style.dashes)} if style.dashes else {}
-    colour = f"var(--{style.colour})"
-    line = element("path", attributes={"d": "M0 6h30", "stroke": colour, "stroke-width": "2", **dashes})
-    marker = element("path", attributes={"d": MARKER_PATHS[style.marker], "fill": colour})
-    return element("svg.key", line, marker, attributes={"viewBox": "0 0 30 12", "aria-hidden": "true"})
+    return element("span.state bad" if is_bad else "span.state", run.state)
 
 
 def render_metric_cards(run: RunSummary) -> Markup:
     """Render a run's key metrics."""
-    evaluation = (
-        run.posthoc_evaluation or run.main_evaluation
-    )  # `llama-c4 evaluate` result, or else the last validation
+    evaluation = run.posthoc_evaluation or run.main_evaluation
     scope = "full validation split" if run.final_loss is not None else "latest validation subset"
     if run.posthoc_evaluation:
         scope = f"full validation split, from `llama-c4 evaluate` after update {run.posthoc_evaluation.get('update')}"
     non_embedding_parameters = run.environment.get("non_embedding_parameters")
     training_seconds, elapsed_seconds = run.seconds("training_seconds"), run.seconds("elapsed_seconds")
     items = [
-        ("loss", formatting.format_loss(evaluation.get("loss")), f"nats per token, {scope}"),
-        ("perplexity", formatting.format_compact(evaluation.get("perplexity")), scope),
-        ("bits per byte", formatting.format_loss(evaluation.get("bits_per_byte")), scope),
+        ("loss", format_loss(evaluation.get("loss")), f"nats per token, {scope}"),
+        ("perplexity", format_compact(evaluation.get("perplexity")), scope),
+        ("bits per byte", format_loss(evaluation.get("bits_per_byte")), scope),
         (
             "targets",
-            formatting.format_compact(run.targets),
-            f"of {formatting.format_compact(run.total_targets)}; {formatting.format_integer(run.update)} updates",
+            format_compact(run.targets),
+            f"of {format_compact(run.total_targets)}; {format_integer(run.update)} updates",
         ),
         (
             "parameters",
-            formatting.format_compact(run.num_parameters),
-            f"unique; {formatting.format_compact(non_embedding_parameters)} without the embedding",
+            format_compact(run.num_parameters),
+            f"unique; {format_compact(non_embedding_parameters)} without the embedding",
         ),
-        ("throughput", formatting.format_compact(run.throughput), "targets per second, median over windows"),
-        ("peak memory", formatting.format_memory(run.peak_memory_bytes), "during training"),
+        ("throughput", format_compact(run.throughput), "targets per second, median over windows"),
+        ("peak memory", format_memory(run.peak_memory_bytes), "during training"),
         ("time", format_duration(training_seconds), f"training; {format_duration(elapsed_seconds)} in total"),
     ]
-    if losses := run.worker_losses:  # one per model replica, in decentralized training
-        loss_range = (
-            f"packed; losses from {formatting.format_loss(min(losses))} to {formatting.format_loss(max(losses))}"
-        )
-        items.insert(3, ("workers", formatting.format_integer(run.settings.get("topology.num_workers")), loss_range))
+    if losses := run.worker_losses:
+        loss_range = f"packed; losses from {format_loss(min(losses))} to {format_loss(max(losses))}"
+        items.insert(3, ("workers", format_integer(run.settings.get("topology.num_workers")), loss_range))
     return element("dl.cards", [render_metric_card(*item) for item in items])
 
 
@@ -105,7 +90,7 @@ def find_table_keys(runs: Sequence[RunSummary]) -> list[str]:
 
 
 def _get_table_settings(run: RunSummary) -> dict[str, Any]:
-    """Return a run's settings with its source as it was typed, which distinguishes the trunks of one recipe."""
+    """Return a run's settings with its source as it was typed, which distinguishes the parents of one recipe."""
     sources = {key: run.other_settings.get(key) for key in ("training.init_from", "training.branch_from")}
     return {key: value for key, value in run.settings.items() if key != SOURCE_KEY} | sources
 
@@ -121,19 +106,19 @@ def render_runs_table(runs: Sequence[RunSummary], style_indices: Mapping[Path, i
 def _format_row(run: RunSummary, style_index: int | None, keys: Sequence[str]) -> list[str]:
     legend_key, settings = "" if style_index is None else render_legend_key(style_index), _get_table_settings(run)
     return [
-        *(join_markup(legend_key, formatting.escape_control_characters(run.name)), render_state_badge(run)),
-        *(format_final_loss(run), formatting.format_loss(run.subset_loss)),
-        formatting.format_percent(run.targets, run.total_targets),
+        *(join_markup(legend_key, run.name), render_state_badge(run)),
+        *(_format_final_loss(run), format_loss(run.subset_loss)),
+        format_percent(run.targets, run.total_targets),
         *(format_setting_value(settings, key) for key in keys),
-        *(formatting.format_compact(run.throughput), format_duration(run.seconds("training_seconds"))),
+        *(format_compact(run.throughput), format_duration(run.seconds("training_seconds"))),
     ]
 
 
-def format_final_loss(run: RunSummary) -> str:
+def _format_final_loss(run: RunSummary) -> str:
     """Format the final loss or, if there is none, the loss from `llama-c4 evaluate` with its update."""
     if (evaluation := run.posthoc_evaluation) is None:
-        return formatting.format_loss(run.final_loss)
-    return f"{formatting.format_loss(evaluation['loss'])} (evaluated after update {evaluation.get('update')})"
+        return format_loss(run.final_loss)
+    return f"{format_loss(evaluation['loss'])} (evaluated after update {evaluation.get('update')})"
 
 
 def render_run_details(runs: Sequence[RunSummary]) -> Markup:
@@ -147,7 +132,7 @@ def render_run_details(runs: Sequence[RunSummary]) -> Markup:
 
 
 def _render_details(run: RunSummary, is_only_run: bool) -> Markup:
-    title = "Settings, environment, lineage" if is_only_run else formatting.escape_control_characters(run.name)
+    title = "Settings, environment, lineage" if is_only_run else run.name
     message = run.status.get("message")
     return element(
         "details",
@@ -156,9 +141,9 @@ def _render_details(run: RunSummary, is_only_run: bool) -> Markup:
             "p",
             "Status: ",
             render_state_badge(run),
-            f" {formatting.escape_control_characters(str(message))}" if message else "",
+            f" {message}" if message else "",
         ),
-        element("p.muted", formatting.escape_control_characters(str(run.display_path))),  # the run's folder
+        element("p.muted", str(run.display_path)),
         _render_origin(run),
         EMPTY_MARKUP if is_only_run else render_metric_cards(run),
         element("h3", "How to reproduce"),
@@ -174,10 +159,9 @@ def _render_details(run: RunSummary, is_only_run: bool) -> Markup:
 def _render_origin(run: RunSummary) -> Markup:
     if (origin := run.origin) is None:
         return EMPTY_MARKUP
-    source = formatting.escape_control_characters(origin.source)
     if origin.kind == "init":
-        return element("p", f"Initialized from the weights of {source}.")
-    return element("p", f"Branched from {source} after update {origin.update:,} ({origin.targets:,} targets).")
+        return element("p", f"Initialized from the weights of {origin.source}.")
+    return element("p", f"Branched from {origin.source} after update {origin.update:,} ({origin.targets:,} targets).")
 
 
 def _render_collapsed(title: str, content: Markup) -> Markup:
@@ -191,12 +175,11 @@ def _render_reproduction(run: RunSummary) -> Markup:
     try:
         overrides = to_overrides(load_config(run.path))
     except ConfigError as error:
-        return element(
-            "p.muted", "This version cannot run these settings: ", formatting.escape_control_characters(str(error))
-        )
+        return element("p.muted", "This version cannot run these settings: ", str(error))
     args = shlex.join(overrides)
     name = shlex.quote(format_override("run.name", f"{run.display_path.name}-again"))
-    return element("pre", f"{_format_commit_comment(run)}llama-c4 prepare {args}\nllama-c4 train {args} {name}")
+    commands = f"{_format_commit_comment(run)}llama-c4 prepare {args}\nllama-c4 train {args} {name}"
+    return element("pre", escape_multiline(commands))
 
 
 def _format_commit_comment(run: RunSummary) -> str:
@@ -204,7 +187,7 @@ def _format_commit_comment(run: RunSummary) -> str:
     if not git.get("commit"):
         return ""
     changed = ", with uncommitted changes" if git.get("dirty") else ""
-    return f"# at commit {formatting.escape_control_characters(str(git['commit']))}{changed}\n"
+    return f"# at commit {escape_control_characters(str(git['commit']))}{changed}\n"
 
 
 def _render_lineage(run: RunSummary) -> Markup:
@@ -217,7 +200,7 @@ def _render_lineage(run: RunSummary) -> Markup:
 
 def _render_settings(run: RunSummary) -> Markup:
     settings = {**run.settings, **run.other_settings}
-    rows = [(spell_key(key), formatting.format_setting(x), *_describe_setting(key)) for key, x in settings.items()]
+    rows = [(spell_key(key), format_setting(x), *_describe_setting(key)) for key, x in settings.items()]
     return render_table([("setting", "setting"), ("value", "setting"), ("kind", ""), ("meaning", "muted")], rows)
 
 
@@ -228,7 +211,7 @@ def _describe_setting(key: str) -> tuple[str, str]:
     if key == SOURCE_KEY:
         return "recipe", "The source and, for a branch, its update."
     leaf = leaves().get(to_schema_key(key))
-    return (leaf[0].kind, leaf[0].doc) if leaf else ("unknown to this version", "")
+    return (leaf[0].kind, escape_multiline(leaf[0].doc)) if leaf else ("unknown to this version", "")
 
 
 def _render_key_values(values: Mapping[str, Any]) -> Markup:
@@ -238,5 +221,5 @@ def _render_key_values(values: Mapping[str, Any]) -> Markup:
 
 def _format_value(value: Any) -> str:
     if isinstance(value, (dict, list)):
-        return formatting.escape_control_characters(json.dumps(value, ensure_ascii=False))
-    return formatting.MISSING_VALUE_TEXT if value is None else formatting.format_setting(value)
+        return json.dumps(value, ensure_ascii=False)
+    return MISSING_VALUE_TEXT if value is None else format_setting(value)

@@ -1,32 +1,22 @@
-"""Show recorded scaling predictions and their scores on study cards and in reports.
-
-Render the report's table of configurations, with their mean losses across seeds and confidence intervals.
-
-In names and output, `recipe` means a configuration apart from its seeds. The subset loss is measured on a fixed subset
-of the validation split.
-
-Render the report section with the results of `llama-c4 evaluate --tasks`.
-
-Render the report section with the text that a model generated at the end of its run.
-"""
+"""Render the report's optional sections: scaling predictions, results across seeds, tasks and generated text."""
 
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from llama_c4.config import formatting
-from llama_c4.config.formatting import escape_control_characters, escape_markdown, format_compact
+from llama_c4.config.formatting import escape_markdown, format_compact, format_integer
 from llama_c4.storage.metrics.records import read_json
 from llama_c4.studies.descriptions import CAPTION, format_gap_to_best, format_loss_with_ci
-from llama_c4.studies.report.markup import EMPTY_MARKUP, Markup, element, join_markup, render_table
+from llama_c4.studies.report.markup import EMPTY_MARKUP, Markup, element, join_markup, render_figure, render_table
 from llama_c4.studies.report.plotting.palette import get_line_style
-from llama_c4.studies.report.plotting.spec import LAYOUTS, Layout
-from llama_c4.studies.report.run_details import render_legend_key
+from llama_c4.studies.report.plotting.spec import Layout
 from llama_c4.studies.results.final_losses import Recipe, get_final_loss, get_final_subset_loss
 from llama_c4.studies.results.labels import find_differing_keys, format_setting_value, spell_key
 from llama_c4.studies.results.run_summary import DATA_SEED, SEED_KEY, RunSummary
@@ -46,8 +36,11 @@ from llama_c4.studies.study import RankingEntry, Study
 from llama_c4.studies.table_formats import Cell, Number, Table
 from llama_c4.studies.task_comparison import HEADER, build_score_rows, list_notes, read_run_results
 
-TITLE = "Predictions"
-PREDICTION_CAPTION = (
+RANKING_COLUMNS = (("may be the best", ""), ("Δ loss", "number"))
+"""The columns that follow the loss in every ranking table."""
+
+_PREDICTION_TITLE = "Predictions"
+_PREDICTION_CAPTION = (
     "Lines and bands: the predicted loss and its prediction interval. Open markers: the losses that the prediction "
     "was made from. Filled markers: observed losses. × at the top: diverged."
 )
@@ -55,11 +48,8 @@ PREDICTION_CAPTION = (
 
 def score_records(folder: Path, runs: Sequence[RunSummary]) -> list[ScoredRecord]:
     """Score the predictions recorded in a folder against its runs."""
-    return (
-        read_records(folder, observe(Study.from_runs(runs)))
-        if folder.is_dir() and locate_records(folder).is_dir()
-        else []
-    )
+    has_records = folder.is_dir() and locate_records(folder).is_dir()
+    return read_records(folder, observe(Study.from_runs(runs))) if has_records else []
 
 
 def format_predictions(records: Sequence[ScoredRecord]) -> list[str]:
@@ -68,7 +58,7 @@ def format_predictions(records: Sequence[ScoredRecord]) -> list[str]:
     for record in records:
         items = [f"* {escape_markdown(_describe(score))}" for score in record.scores]
         parts += [escape_markdown(describe_record(record)), "\n".join(items)]
-    return [f"## {TITLE}", *parts, CAVEAT] if records else []
+    return [f"## {_PREDICTION_TITLE}", *parts, CAVEAT] if records else []
 
 
 def render_predictions(records: Sequence[ScoredRecord]) -> Markup:
@@ -82,8 +72,9 @@ def render_predictions(records: Sequence[ScoredRecord]) -> Markup:
         )
         for record in records
     ]
-    figure = _render_figure([score for record in records for score in record.scores if score.prediction.interval])
-    return join_markup(element("h2", TITLE), lists, element("p.muted", CAVEAT), figure)
+    scores = [score for record in records for score in record.scores if score.prediction.interval]
+    figure = _render_prediction_figure(scores) if scores else EMPTY_MARKUP
+    return join_markup(element("h2", _PREDICTION_TITLE), lists, element("p.muted", CAVEAT), figure)
 
 
 def _describe(score: Score) -> str:
@@ -91,21 +82,10 @@ def _describe(score: Score) -> str:
     return f"{describe_target(score.prediction)}. {lines}."
 
 
-def _render_figure(scores: Sequence[Score]) -> Markup:
-    if not scores:
-        return EMPTY_MARKUP
-    charts = [element(f"div.{layout.name}", _draw_chart(scores, layout)) for layout in LAYOUTS]
-    legend = [
-        element("li", render_legend_key(index), element("span", describe_target(score.prediction)))
-        for index, score in enumerate(scores)
-    ]
-    parts = (
-        element("h3", "Loss by model size"),
-        charts,
-        element("ul.legend", legend),
-        element("figcaption", PREDICTION_CAPTION),
-    )
-    return element("div.plots", element("figure", *parts))
+def _render_prediction_figure(scores: Sequence[Score]) -> Markup:
+    legend = enumerate(describe_target(score.prediction) for score in scores)
+    figure = render_figure("Loss by model size", partial(_draw_chart, scores), legend, _PREDICTION_CAPTION)
+    return element("div.plots", figure)
 
 
 def _draw_chart(scores: Sequence[Score], layout: Layout) -> Markup:
@@ -127,8 +107,7 @@ def _draw_chart(scores: Sequence[Score], layout: Layout) -> Markup:
                 means, sds = np.array([(point.mean, point.sd) for point in curve]).T
                 half_widths = Z_95 * (sds + prediction.sd - sds[-1])  # includes the error of a longer budget
                 axes.fill_between(sizes, means - half_widths, means + half_widths, color=colour, alpha=0.15, lw=0)
-                dashes = (0, style.dashes) if style.dashes else "-"
-                axes.plot([small[0], *sizes], [small[1], *means], color=colour, linestyle=dashes)
+                axes.plot([small[0], *sizes], [small[1], *means], color=colour, linestyle=style.linestyle)
                 axes.plot(*zip(small, large, strict=True), style.marker, color=colour, fillstyle="none", markersize=7)
             axes.plot([size, size], prediction.interval, color=colour, gid=f"point-{index}")
             if score.observed == math.inf:
@@ -142,12 +121,8 @@ def _draw_chart(scores: Sequence[Score], layout: Layout) -> Markup:
     return render_custom_svg("predictions", draw, layout, titles=tooltips)
 
 
-RANKING_COLUMNS = (("may be the best", ""), ("Δ loss", "number"))
-"""The columns that follow the loss in every ranking table."""
-
-
 def render_seed_table(runs: Sequence[RunSummary]) -> Markup:
-    """Render one row per configuration, best first; empty if no configuration has several finished seeds."""
+    """Render one row per recipe, best first; empty if no recipe has several finished seeds."""
     has_final_loss = any(get_final_loss(run) is not None for run in runs if not run.is_diverged)
     get_loss, heading = (get_final_loss, "final loss") if has_final_loss else (get_final_subset_loss, "subset loss")
     study = Study.from_runs(runs, get_loss)
@@ -182,12 +157,12 @@ def format_ranking_cells(entry: RankingEntry | None, *, digits: int = 4) -> list
 
 
 def _format_seed_counts(recipe: Recipe) -> str:
-    """Format the number of runs (for branches, of trunks), and how many of them diverged or are unfinished."""
+    """Format the number of runs (for branches, of parents), and how many of them diverged or are unfinished."""
     diverged = sum(run.is_diverged for run in recipe.runs)
     unfinished = len({run.pairing_seed for run in recipe.runs}) - len(recipe.losses)
     parts = [f"{diverged} diverged" if diverged else "", f"{unfinished} not finished" if unfinished else ""]
     count = len({run.pairing_seed for run in recipe.runs}) if recipe.runs[0].is_branch else len(recipe.runs)
-    return ", ".join(filter(None, [formatting.format_integer(count), *parts]))
+    return ", ".join(filter(None, [format_integer(count), *parts]))
 
 
 def render_task_table(runs: Sequence[RunSummary]) -> Markup:
@@ -204,32 +179,26 @@ def render_task_table(runs: Sequence[RunSummary]) -> Markup:
     columns = [
         (name, "number" * is_number) for name, is_number in zip(table.header, table.numeric_columns, strict=True)
     ]
-    content = render_table(columns, ([escape_control_characters(str(x)) for x in row] for row in rows), noun="scores")
+    content = render_table(columns, ([*map(str, row)] for row in rows), noun="scores")
     return join_markup(element("h2", "Downstream tasks"), content, element("p.muted", " ".join(table.notes)))
 
 
 def render_samples(runs: Sequence[RunSummary]) -> Markup:
-    """Render the samples of the best run that has any. `runs` must be sorted best first."""
+    """Render the prompts and continuations of the best run that has any. `runs` must be sorted best first."""
     for run in runs:
         record = read_json(run.path / "samples.json", [])
         if samples := record.get("samples"):
-            return _render_section(run, record["update"], samples)
+            caption = (
+                f"Generated by {run.name} after update {record['update']}. "
+                "The prompts, in bold, are the beginnings of validation documents."
+            )
+            texts = [
+                element("p", element("strong", _to_one_line(sample["text"])), _to_one_line(sample["written"]))
+                for sample in samples
+            ]
+            return join_markup(element("h2", "Generated text"), texts, element("p.muted", caption))
     return EMPTY_MARKUP
 
 
-def _render_section(run: RunSummary, update: int, samples: Sequence[dict[str, str]]) -> Markup:
-    """Render samples, each of which holds a prompt (`text`) and the model's continuation (`written`)."""
-    caption = (
-        f"Generated by {formatting.escape_control_characters(run.name)} after update {update}. "
-        "The prompts, in bold, are the beginnings of validation documents."
-    )
-    texts = [
-        element("p", element("strong", _to_printable_line(sample["text"])), _to_printable_line(sample["written"]))
-        for sample in samples
-    ]
-    return join_markup(element("h2", "Generated text"), texts, element("p.muted", caption))
-
-
-def _to_printable_line(text: str) -> str:
-    """Put text on one line and escape unprintable characters, which an undertrained model can generate."""
-    return "".join(" " if c.isspace() else formatting.escape_control_characters(c) for c in text)
+def _to_one_line(text: str) -> str:
+    return re.sub(r"\s", " ", text)

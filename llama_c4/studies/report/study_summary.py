@@ -1,7 +1,4 @@
-"""The study card: a one-page summary of results and limitations, as Markdown, JSON or a report's first section.
-
-A study is a set of runs with comparable losses, and a campaign is a multi-stage sweep. In names and output,
-`recipe` means a configuration apart from its seeds, and `seed_variance` means seed variance.
+"""Build the study card: a one-page summary of results and limitations, as Markdown, JSON or a report's first section.
 
 Backticks in the generated text delimit code spans, so `_escape_backticks` replaces them in user-supplied text.
 """
@@ -14,10 +11,16 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from llama_c4.config import formatting
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import CheckpointError
-from llama_c4.config.formatting import escape_markdown, format_count, format_duration, quote_path
+from llama_c4.config.formatting import (
+    escape_control_characters,
+    escape_markdown,
+    format_compact,
+    format_count,
+    format_duration,
+    quote_path,
+)
 from llama_c4.storage.metrics.records import nonfinite_to_none
 from llama_c4.studies.descriptions import (
     TEST_COLUMNS,
@@ -104,7 +107,7 @@ def build_studies(runs: Sequence[RunSummary], *, is_campaign: bool = False) -> l
 # --- prose ------------------------------------------------------------------------------------------------------------
 
 
-def describe_study(study: Study) -> Iterator[tuple[str, str]]:
+def _describe_study(study: Study) -> Iterator[tuple[str, str]]:
     """Yield (JSON key, description) pairs in page order."""
     if study.ranking:
         yield "best", _describe_best(study)
@@ -195,7 +198,7 @@ def _describe_fixed_settings(study: Study) -> str:
     keys = (k.replace(".name", ".class_path") if fixed_settings.get(k) == "custom" else k for k in IMPORTANT_KEYS)
     listed_keys = [key for key in keys if fixed_settings.get(key, "null") != "null"][:10]
     sizes = {run.num_parameters for run in study.runs if run.num_parameters is not None}
-    parts = [f"{formatting.format_compact(size)} parameters" for size in sizes] if len(sizes) == 1 else []
+    parts = [f"{format_compact(size)} parameters" for size in sizes] if len(sizes) == 1 else []
     parts += [_format_override(key, fixed_settings[key]) for key in listed_keys]
     num_unlisted = len(fixed_settings) - len(listed_keys)
     return ", ".join([*parts, *([f"{num_unlisted} more settings"] if num_unlisted else [])])
@@ -241,7 +244,7 @@ def _format_commit(git: Mapping[str, Any]) -> str:
 
 def _describe_question(question: Mapping[str, str] | None) -> str:
     if question is not None:
-        return formatting.escape_control_characters(
+        return escape_control_characters(
             f"Preregistered on {question['time'][:10]}, before the first result: {question['question']}"
         )
     return (
@@ -302,7 +305,7 @@ def _format_seed_count(num_seeds: int) -> str:
 
 
 def _escape_backticks(text: str) -> str:
-    return formatting.escape_control_characters(text).replace("`", "'")
+    return escape_control_characters(text).replace("`", "'")
 
 
 def _format_code(text: str) -> str:
@@ -329,8 +332,7 @@ def build_table(all_studies: Sequence[Study]) -> Table:
             texts.append(f"Warning: {format_count(len(missing), 'run')} without a final loss")
         notes += [f"{study.name}: {text}" if study.name else text for text in texts]
     header = ["study", "setting", "value", "best value", "n", "difference", *TEST_COLUMNS, "result"]
-    first_column = 0 if any(study.name for study in all_studies) else 1
-    return Table(header[first_column:], [row[first_column:] for row in rows], notes)
+    return Table(header, rows, notes).drop_columns([] if any(study.name for study in all_studies) else ["study"])
 
 
 def render_markdown(folder: Path, all_studies: Sequence[Study] | None = None) -> str:
@@ -342,16 +344,13 @@ def render_markdown(folder: Path, all_studies: Sequence[Study] | None = None) ->
     ]
     for study in all_studies:
         if study.name:
-            parts.append(f"## {escape_markdown(formatting.escape_control_characters(study.name))}")
+            parts.append(f"## {escape_markdown(escape_control_characters(study.name))}")
         rows, notes = _format_rows(study)
         if rows:
             cells = [[name for name, _ in COLUMNS], *([cell.replace("|", r"\|") for cell in row] for row in rows)]
             parts += [join_markdown_rows(cells, [style == "number" for _, style in COLUMNS]), *notes]
-        items = [f"* **{LABELS.get(name, name)}**: {text}." for name, text in describe_study(study)]
-        items += [
-            f"* **warning**: {escape_markdown(formatting.escape_control_characters(warning))}"
-            for warning in study.warnings
-        ]
+        items = [f"* **{LABELS.get(name, name)}**: {text}." for name, text in _describe_study(study)]
+        items += [f"* **warning**: {escape_markdown(escape_control_characters(warning))}" for warning in study.warnings]
         parts.append("\n".join(items))
     if not all_studies:
         parts.append("No run has started yet.")
@@ -381,7 +380,7 @@ def _study_to_json(study: Study) -> dict[str, Any]:
             label: nonfinite_to_none({str(seed): loss for seed, loss in runs.items()}) for label, runs in losses.items()
         },
         "claims": [to_json(effect) for effect in list_effects(study)],
-        "facts": dict(describe_study(study)),
+        "facts": dict(_describe_study(study)),
         "warnings": study.warnings,
     }
 
@@ -398,9 +397,9 @@ def render_study_section(all_studies: Sequence[Study], question: Mapping[str, st
 def _render_study(study: Study) -> Markup:
     title = element("h3", _escape_backticks(study.name)) if study.name else EMPTY_MARKUP
     items: list[tuple[str, str]] = [
-        (LABELS.get(name, name), _render_code_spans(f"{text}.")) for name, text in describe_study(study)
+        (LABELS.get(name, name), _render_code_spans(f"{text}.")) for name, text in _describe_study(study)
     ]
-    items += [("warning", formatting.escape_control_characters(warning)) for warning in study.warnings]
+    items += [("warning", warning) for warning in study.warnings]
     fact_list = element("ul", [element("li", element("strong", label), ": ", text) for label, text in items])
     rows, notes = _format_rows(study)
     if not rows:

@@ -9,14 +9,20 @@ import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain
 from typing import Any
 
-from llama_c4.config import formatting
-from llama_c4.studies.report.markup import EMPTY_MARKUP, Markup, element, join_markup, render_scrolling_table
+from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_loss, format_setting, format_tick
+from llama_c4.studies.report.markup import (
+    EMPTY_MARKUP,
+    Markup,
+    element,
+    render_figure,
+    render_scrolling_table,
+)
 from llama_c4.studies.report.plotting.palette import NUM_HUES, get_line_style
-from llama_c4.studies.report.plotting.spec import LAYOUTS, Layout
-from llama_c4.studies.report.run_details import render_legend_key
+from llama_c4.studies.report.plotting.spec import Layout
 from llama_c4.studies.stats.optimum_fit import FittedMinimum, fit_optimum
 from llama_c4.studies.stats.seed_variance import estimate_moderated_variance
 
@@ -26,10 +32,10 @@ DARKEST_PERCENT = 60
 
 @dataclass(frozen=True, kw_only=True)
 class SweepPoint:
-    """One configuration of a sweep, with its losses across seeds.
+    """One recipe of a sweep, with its losses across seeds.
 
     Attributes:
-        recipe: The configuration, as swept key → value.
+        recipe: Swept key → value.
         loss: Mean across seeds, in nats per token; None if missing.
         losses: Seed → loss.
         half_width: Half-width of the mean's 95% confidence interval; None if unknown.
@@ -46,7 +52,7 @@ class SweepPoint:
 def find_swept_keys(points: Sequence[SweepPoint]) -> list[str]:
     """List the keys that have more than one value, in the order of `SweepPoint.recipe`."""
     keys = points[0].recipe if points else ()
-    return [key for key in keys if len({formatting.format_setting(point.recipe[key]) for point in points}) > 1]
+    return [key for key in keys if len({format_setting(point.recipe[key]) for point in points}) > 1]
 
 
 # --- one setting ------------------------------------------------------------------------------------------------------
@@ -63,22 +69,15 @@ def render_response_chart(points: Sequence[SweepPoint], key: str, *, title: str)
     series: dict[str, list[SweepPoint]] = {}
     other_keys = [other for other in find_swept_keys(points) if other != key]
     for point in sorted(points, key=lambda p: p.recipe[key]):
-        name = " ".join(f"{other}={formatting.format_setting(point.recipe[other])}" for other in other_keys)
+        name = " ".join(f"{other}={format_setting(point.recipe[other])}" for other in other_keys)
         series.setdefault(name, []).append(point)
     minima = _fit_minima(list(series.values()), key)
-    svgs = [
-        element(f"div.{layout.name}", _draw_chart(list(series.values()), minima, key, layout, title))
-        for layout in LAYOUTS
-    ]
-    legend_items = [
-        element("li", join_markup(render_legend_key(i), element("span", name))) for i, name in enumerate(series)
-    ]
-    legend = element("ul.legend", legend_items) if len(series) > 1 else EMPTY_MARKUP
     has_bars = any(p.half_width for p in points)
     caption = "Final loss on the full validation split" + (", mean across seeds; bars: 95% CI. " if has_bars else ". ")
     caption += "× at the top: no loss, see the ranking. " if any(p.loss is None for p in points) else ""
     caption += "At the bottom: the fitted optimum with its 95% CI." if any(minima) else ""
-    return element("figure", element("h3", title), svgs, legend, element("figcaption", caption))
+    draw = partial(_draw_chart, list(series.values()), minima, key, title)
+    return render_figure(title, draw, enumerate(series) if len(series) > 1 else (), caption)
 
 
 def _fit_minima(series: Sequence[Sequence[SweepPoint]], key: str) -> list[FittedMinimum | None]:
@@ -95,7 +94,7 @@ def _fit_minima(series: Sequence[Sequence[SweepPoint]], key: str) -> list[Fitted
 
 
 def _draw_chart(
-    series: Sequence[Sequence[SweepPoint]], minima: Sequence[FittedMinimum | None], key: str, layout: Layout, title: str
+    series: Sequence[Sequence[SweepPoint]], minima: Sequence[FittedMinimum | None], key: str, title: str, layout: Layout
 ) -> Markup:
     from llama_c4.studies.report.plotting.render import render_custom_svg  # imports matplotlib, which takes a second
 
@@ -107,12 +106,11 @@ def _draw_chart(
             style = get_line_style(index)
             colour = colours[style.colour]
             losses = [math.nan if point.loss is None else point.loss for point in points]
-            dashes = (0, style.dashes) if style.dashes else "-"
-            axes.plot([point.recipe[key] for point in points], losses, color=colour, linestyle=dashes)
+            axes.plot([point.recipe[key] for point in points], losses, color=colour, linestyle=style.linestyle)
             for point in points:
                 x, gid = point.recipe[key], f"point-{len(tooltips)}"
                 if point.loss is None:
-                    tooltips[gid] = formatting.escape_control_characters(point.reason)
+                    tooltips[gid] = point.reason
                     mark = {"transform": axes.get_xaxis_transform(), "markersize": 8, "markeredgewidth": 2}
                     axes.plot(x, 0.97 - 0.05 * (index % NUM_HUES), "x", color=colour, gid=gid, **mark)
                     continue
@@ -132,7 +130,7 @@ def _draw_chart(
                 axes.plot(bounds, [height, height], linewidth=2, **plot_args)
                 axes.plot(minimum.optimum, height, "D", markersize=7, gid=gid, **plot_args)
         ticks = _select_ticks(sorted({float(point.recipe[key]) for points in series for point in points}), layout)
-        axes.set_xticks(ticks, [formatting.format_tick(value) for value in ticks])
+        axes.set_xticks(ticks, [format_tick(value) for value in ticks])
         axes.set_xticks([], minor=True)
         axes.set(xlabel=key, ylabel="nats per token")
 
@@ -145,7 +143,7 @@ def _select_ticks(values: Sequence[float], layout: Layout) -> list[float]:
     next_free_position = -math.inf
     for value in values:
         position = 0.75 * layout.width * math.log(value / values[0]) / math.log(values[-1] / values[0])
-        half_width = 0.33 * layout.font * len(formatting.format_tick(value))
+        half_width = 0.33 * layout.font * len(format_tick(value))
         if position - half_width > next_free_position:
             ticks.append(value)
             next_free_position = position + half_width + 4
@@ -168,7 +166,7 @@ def render_heat_map(points: Sequence[SweepPoint], *, title: str) -> Markup:
     rows, columns = _list_values(points, row_key), _list_values(points, column_key)
     best_by_cell: dict[tuple[str, str], SweepPoint] = {}
     for point in points:
-        cell = (formatting.format_setting(point.recipe[row_key]), formatting.format_setting(point.recipe[column_key]))
+        cell = (format_setting(point.recipe[row_key]), format_setting(point.recipe[column_key]))
         best_by_cell[cell] = min(
             best_by_cell.get(cell, point), point, key=lambda p: math.inf if p.loss is None else p.loss
         )
@@ -192,17 +190,17 @@ def _list_values(points: Sequence[SweepPoint], key: str) -> list[str]:
     values = [p.recipe[key] for p in points]
     if all(isinstance(value, (int, float)) for value in values):
         values = sorted(values)
-    return list(dict.fromkeys(formatting.format_setting(value) for value in values))
+    return list(dict.fromkeys(format_setting(value) for value in values))
 
 
 def _render_cell(point: SweepPoint | None, best: float, worst: float) -> Markup:
     if point is None or point.loss is None:
         return element(
             "td.cell",
-            formatting.MISSING_VALUE_TEXT,
-            attributes={"title": formatting.escape_control_characters(point.reason if point else "not run")},
+            MISSING_VALUE_TEXT,
+            attributes={"title": point.reason if point else "not run"},
         )
     intensity = 1.0 if worst == best else (worst - point.loss) / (worst - best)
     shade = f"background: color-mix(in srgb, var(--s0) {DARKEST_PERCENT * intensity:.0f}%, transparent)"
     tag = "td.cell best" if point.loss == best else "td.cell"
-    return element(tag, formatting.format_loss(point.loss), attributes={"style": shade})
+    return element(tag, format_loss(point.loss), attributes={"style": shade})

@@ -1,13 +1,12 @@
-"""Store and read the results of `llama-c4 evaluate --tasks`. Imports neither torch nor the harness.
+"""Store and read the results of `llama-c4 evaluate` that are kept apart from a run's own validation.
 
-Each task or group that the user asked for has two files: NAME-DIGEST.json with its settings and scores, and
-NAME-DIGEST.items.jsonl.gz with one line per item. The digest covers the weights, the settings and the items, so a
-result replaces only an earlier result of the same evaluation.
+* `tasks/`: each task or group has NAME-DIGEST.json with its settings and scores, and NAME-DIGEST.items.jsonl.gz with
+  one line per item. The digest covers the weights, the settings and the items, so a result replaces only an earlier
+  result of the same evaluation.
+* `other_caches/DIGEST/`: the `evaluations.jsonl` and `validation_sums/` of a token cache that the run was not trained
+  on, such as a test set. The digest identifies the validation tokens.
 
-Locate and read a run's losses on token caches that it was not trained on, such as a test set.
-
-They are kept apart from the run's own validation, in `other_caches/DIGEST/` of the run folder, where DIGEST identifies
-the validation tokens. That folder has its own `evaluations.jsonl` and `validation_sums/`.
+Imports neither torch nor the harness.
 """
 
 from __future__ import annotations
@@ -35,6 +34,7 @@ from llama_c4.studies.results.run_summary import Metrics, RunSummary
 from llama_c4.studies.stats.sampling_error import Ratio
 
 TASKS_FOLDER = "tasks"
+OTHER_CACHES_FOLDER = "other_caches"
 ANSWER_BITS = "answer_bits_per_byte"
 """The metric that every likelihood task gets: the mean over items of the correct answer's bits per UTF-8 byte."""
 
@@ -194,7 +194,7 @@ def _get_items_path(path: Path) -> Path:
     return path.with_suffix(".items.jsonl.gz")
 
 
-OTHER_CACHES_FOLDER = "other_caches"
+# --- losses on other caches -------------------------------------------------------------------------------------------
 
 
 def get_results_folder(run_dir: Path, cache: TokenCache) -> Path:

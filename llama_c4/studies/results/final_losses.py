@@ -1,10 +1,4 @@
-"""Group final losses by configuration and seed, as input for `llama_c4.studies.stats`.
-
-In names, `recipe` means a configuration apart from its seeds. `run.draw` is a run's seed, or (seed, data seed) if the
-two differ.
-
-Group runs by corpus and vocabulary, since only losses within such a group are comparable.
-"""
+"""Group final losses by recipe and seed, and runs by corpus: only losses on one corpus are comparable."""
 
 from __future__ import annotations
 
@@ -18,14 +12,14 @@ from typing import Any
 
 from llama_c4.config.fields import leaves
 from llama_c4.config.formatting import escape_control_characters, quote_path
-from llama_c4.studies.results.code_versions import list_code_warnings
 from llama_c4.studies.results.labels import build_run_labels, disambiguate, shorten_names
-from llama_c4.studies.results.run_summary import RunSummary, merge_runs
-from llama_c4.studies.results.sources import DATA_SEED, SEED_KEY, get_seeds, list_branch_warnings
+from llama_c4.studies.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, get_seeds, merge_runs
 from llama_c4.studies.stats.seed_variance import NEAR_BEST_MARGIN
 
-_MAX_LISTED_RUNS = 4
 GetLoss = Callable[[RunSummary], float | None]
+
+
+_MAX_LISTED_RUNS = 4
 
 
 @dataclass(frozen=True)
@@ -33,7 +27,7 @@ class Recipe:
     """Runs, or rows of a loss table, that differ only in their seeds.
 
     Attributes:
-        label: The settings that distinguish the configuration from the others; empty if it is the only configuration.
+        label: The settings that distinguish the recipe from the others; empty if it is the only recipe.
         losses: Seed → final loss, in nats per token; NaN if the run diverged. Runs without a loss are omitted.
         settings: The first run's settings. For a table, the text of the label's settings; see `labels.parse_label`.
         runs: All runs, including unfinished runs; empty for a table.
@@ -50,7 +44,7 @@ class Recipe:
 
     @classmethod
     def from_runs(cls, label: str, runs: Sequence[RunSummary], get_loss: GetLoss) -> Recipe:
-        """Collect one loss per seed. The branches of one trunk are not independent, so they give their mean."""
+        """Collect one loss per seed. The branches of one parent are not independent, so they give their mean."""
         losses = {
             run.path: loss for run in runs if (loss := math.nan if run.is_diverged else get_loss(run)) is not None
         }
@@ -75,7 +69,7 @@ def get_final_loss(run: RunSummary) -> float | None:
     if run.is_diverged:
         return math.nan
     evaluated = run.posthoc_evaluation or {}
-    is_final_checkpoint = evaluated.get("targets") == run.total_targets  # token counts
+    is_final_checkpoint = evaluated.get("targets") == run.total_targets
     if run.result.get("status") == "finished" and "update" in evaluated:
         is_final_checkpoint = evaluated["update"] == run.result.get("update")
     return evaluated.get("loss") if run.final_loss is None and is_final_checkpoint else run.final_loss
@@ -84,17 +78,6 @@ def get_final_loss(run: RunSummary) -> float | None:
 def get_final_subset_loss(run: RunSummary) -> float | None:
     """Return a finished run's last loss on the validation subset. For an unfinished run, a full loss may follow."""
     return run.subset_loss if run.result.get("status") == "finished" else None
-
-
-def list_pooling_warnings(runs: Sequence[RunSummary]) -> list[str]:
-    """Warn about runs that have different code or precisions, or that are not independent."""
-    warnings = [*list_code_warnings(runs), *list_branch_warnings(runs)]
-    automatic = (run for run in runs if run.settings.get("runtime.precision") == "auto")
-    precisions = {run.environment["precision"]: run.name for run in automatic if run.environment.get("precision")}
-    if len(precisions) > 1:
-        examples = escape_control_characters(" and ".join(f"{kind} ({name})" for kind, name in precisions.items()))
-        warnings.append(f"runtime.precision=auto resolved to {examples}; set it explicitly for comparable runs")
-    return warnings
 
 
 def format_evaluate_command(runs: Sequence[RunSummary]) -> str:
@@ -106,7 +89,7 @@ def format_evaluate_command(runs: Sequence[RunSummary]) -> str:
 
 
 def group_by_recipe(runs: Sequence[RunSummary], get_loss: GetLoss = get_final_loss) -> list[Recipe]:
-    """Group runs by configuration, in order of first appearance."""
+    """Group runs by recipe, in order of first appearance."""
     groups: dict[str, list[RunSummary]] = {}
     for run in runs:
         groups.setdefault(run.recipe, []).append(run)
@@ -120,7 +103,7 @@ def group_by_recipe(runs: Sequence[RunSummary], get_loss: GetLoss = get_final_lo
 
 
 def find_recipes_near(loss: float, runs: Sequence[RunSummary]) -> list[Recipe]:
-    """Find the configurations on the first run's corpus whose mean loss is within `NEAR_BEST_MARGIN` of `loss`."""
+    """Find the recipes on the first run's corpus whose mean loss is within `NEAR_BEST_MARGIN` of `loss`."""
     groups: dict[str, list[RunSummary]] = {}
     # Also group by parent folder, because runs in different folders may have been trained with different code.
     for run in next(iter(group_by_corpus(merge_runs(runs)).values())):

@@ -1,8 +1,4 @@
-"""Build short labels for runs from the settings in which they differ.
-
-Recipe settings are the settings that affect the results, other than the seeds. The recipe hash is the 8-digit hex
-suffix of a default run name.
-"""
+"""Build short labels for runs from the settings in which they differ."""
 
 from __future__ import annotations
 
@@ -12,11 +8,10 @@ from functools import cache
 from itertools import takewhile
 from typing import Any
 
-from llama_c4.config import formatting
 from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names
 from llama_c4.config.fields import CUSTOM_GROUPS, ENTRY_SCHEMAS, get_legacy_defaults, leaves, to_schema_key
-from llama_c4.studies.results.code_versions import CODE_SUFFIX
-from llama_c4.studies.results.sources import DATA_SEED, SEED_KEY, SOURCE_KEY
+from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_setting
+from llama_c4.studies.results.run_summary import CODE_SUFFIX, DATA_SEED, SEED_KEY, SOURCE_KEY
 
 Settings = Mapping[str, Any]
 
@@ -111,7 +106,7 @@ def find_differing_keys(runs: Sequence[Settings]) -> list[str]:
 
 def format_setting_value(settings: Settings, key: str) -> str:
     value = _get_value(settings, key)
-    return formatting.MISSING_VALUE_TEXT if value is ... else formatting.format_setting(value)
+    return MISSING_VALUE_TEXT if value is ... else format_setting(value)
 
 
 def _get_value(settings: Settings, key: str) -> Any:
@@ -165,7 +160,7 @@ def is_recipe_key(key: str) -> bool:
 
     So are callbacks, because `RunSummary.settings` omits those that only observe.
     """
-    leaf = leaves().get(to_schema_key(key))  # the setting's schema entry
+    leaf = leaves().get(to_schema_key(key))
     return key not in (SEED_KEY, DATA_SEED) and (
         leaf is None or leaf[0].kind == "recipe" or key.startswith("callbacks.")
     )
@@ -231,7 +226,7 @@ _RECIPE_HASH = re.compile("[0-9a-f]{8}")
 
 
 def strip_recipe_hash(name: str) -> str:
-    """Remove the trailing recipe hash from a run name."""
+    """Remove the recipe hash, 8 hex digits, from the end of a run name."""
     head, _, end = name.rpartition("-")
     return head if head and _RECIPE_HASH.fullmatch(end) else name
 

@@ -2,23 +2,23 @@
 
 This module only reads files and does not import torch, so it works while a run is training. It also reads runs of older
 llama_c4 releases, because settings are plain dotted keys and values that are not validated against the current schema.
-
 A truncated last line, which a crash can leave, is ignored. Any other corruption is recorded with its file and line, and
-does not prevent reading the remaining data.
-
-In names, `targets` counts training tokens, and a worker is one model replica in decentralized training. A
-"published" run is a run in the dataset layout of `llama-c4 export`, or the run folder of another program.
+does not prevent reading the remaining data. Published runs are read through `published.linked_folder`.
 """
 
 from __future__ import annotations
 
+import hashlib
+import json
 import math
+import os
 import re
 import socket
+from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, partial
-from pathlib import Path
+from pathlib import Path, PurePath
 from statistics import median
 from typing import Any
 
@@ -33,23 +33,22 @@ from llama_c4.storage.checkpoint.json_records import Origin, read_origin
 from llama_c4.storage.checkpoint.paths import CHECKSUMS_FILE, is_hydra_output, list_checkpoints
 from llama_c4.storage.metrics.records import Record, iter_lines, read_json, read_lines, read_settings
 from llama_c4.studies.published.linked_folder import as_run_folder, is_published
-from llama_c4.studies.results.code_versions import distinguish_code
-from llama_c4.studies.results.sources import (
-    DATA_SEED,
-    SEED_KEY,
-    SOURCE_KEY,
-    STORED_SOURCE_KEYS,
-    get_seeds,
-    get_trunk_seeds,
-    identify_source,
-    relate_runs,
-)
 
 logger = get_logger(__name__)
 
+SEED_KEY, DATA_SEED = "runtime.seed", "runtime.data_seed"
+SOURCE_KEY = "training._source_"
+_BRANCH_KEY, _DIGEST_KEY = "training.branch_from", "training.source_digest"
+_STORED_SOURCE_KEYS = ("training.init_from", _BRANCH_KEY, _DIGEST_KEY)
+CODE_SUFFIX = "._code_"
+_UNRECORDED = "unrecorded"
+"""The code of a run from a release that did not record it."""
+LABEL_DIGITS = 8
+_Version = tuple[str, str]  # import path and digest
+
 LIVE_STATES = ("starting", "training", "evaluating")
 _OLD_RUN = re.compile(r"\.old-\d+$")
-_WORKER_LOSS = re.compile(r"worker_\d+_loss")
+WORKER_LOSS = re.compile(r"worker_\d+_loss")
 
 
 class Metrics:
@@ -79,7 +78,7 @@ class Metrics:
             self.last[kind] = record
             self.latest.setdefault(kind, {}).update(item for item in record.items() if item[1] is not None)
             self.is_finite &= _has_finite_loss(record)
-            if any(map(_WORKER_LOSS.fullmatch, record)):
+            if any(map(WORKER_LOSS.fullmatch, record)):
                 self.worker_record = record
             if kind == "diverged":
                 self.diverged_workers.append(record.get("worker"))
@@ -116,7 +115,7 @@ class RunSummary:
 
     Attributes:
         settings: Dotted key → value from config.yaml, in file order, except for `other_settings`. See also
-            `code_versions.distinguish_code` and `sources`.
+            `merge_runs`.
         status: Contents of status.json; empty if the file is missing.
         result: Contents of result.json; empty until the run has ended.
         environment: Contents of environment.json.
@@ -175,7 +174,7 @@ class RunSummary:
 
     @cached_property
     def recipe(self) -> str:
-        """A key that identifies the configuration. Runs that differ only in their seeds share it."""
+        """A key that identifies the recipe. Runs that differ only in their seeds share it."""
         legacy_defaults = get_legacy_defaults()  # for runs that predate a setting
         # In full-batch training, the micro-batch size affects rounding, so it is part of the key.
         is_full_batch = self.settings.get("trainer.name") == "full_batch"
@@ -222,7 +221,7 @@ class RunSummary:
     def worker_losses(self) -> list[float]:
         """The finite per-worker losses of the latest record that has per-worker losses."""
         latest = self.metrics.worker_record
-        return [value for key, value in latest.items() if _WORKER_LOSS.fullmatch(key) and _is_finite(value)]
+        return [value for key, value in latest.items() if WORKER_LOSS.fullmatch(key) and _is_finite(value)]
 
     @property
     def final_loss(self) -> float | None:
@@ -281,15 +280,25 @@ class RunSummary:
 
     @property
     def pairing_seed(self) -> Hashable:
-        """The run's seeds, as a key for pairing runs: the seed, or (seed, data seed) if the two differ.
+        """The key by which runs are paired: the seed, or (seed, data seed) if the two differ.
 
-        A branch has the seeds of its trunk, because the branches of one trunk are not independent.
+        A branch has the seeds of the root of its ancestry, because branches with one root are not independent.
         """
-        return get_trunk_seeds(self) if self.is_branch else get_seeds(self.settings)
+        return self._root_seeds if self.is_branch else get_seeds(self.settings)
 
     @property
     def is_branch(self) -> bool:
-        return get_trunk_seeds(self) is not None
+        return self._root_seeds is not None
+
+    @property
+    def _root_seeds(self) -> Hashable | None:
+        origin, seeds = self.origin, None
+        if origin is None and self.other_settings.get(_BRANCH_KEY):  # the checkpoint is all that is known of the parent
+            return str(self.other_settings.get(_DIGEST_KEY))[:LABEL_DIGITS]
+        while origin is not None and origin.kind == "branch":
+            seeds = get_seeds(origin.recipe or {})
+            origin = origin.origin
+        return seeds
 
     @property
     def run_id(self) -> str | None:
@@ -332,12 +341,19 @@ class RunSummary:
         return self.metrics.latest.get(kind, {}).get(field)
 
 
+def get_seeds(settings: Mapping[str, Any]) -> Hashable:
+    """Return the seed, or (seed, data seed) if the two differ."""
+    seed, data_seed = settings.get(SEED_KEY), settings.get(DATA_SEED)
+    seed = tuple(seed) if isinstance(seed, list) else seed
+    return seed if data_seed in (None, seed) else (seed, data_seed)
+
+
 @cache
 def _defines_recipe(key: str, is_full_batch: bool) -> bool:
-    """Check whether a setting distinguishes configurations. Unknown settings are assumed to distinguish them."""
+    """Check whether a setting distinguishes recipes. Unknown settings are assumed to distinguish them."""
     if key in (SEED_KEY, DATA_SEED) or key.startswith(("run.", "logging.")):
         return False
-    leaf = leaves().get(to_schema_key(key))  # the setting's schema entry
+    leaf = leaves().get(to_schema_key(key))
     is_recipe = (
         leaf is None or leaf[0].kind == "recipe" or has_tag(key, "evaluation_data") or key.startswith("callbacks.")
     )
@@ -350,8 +366,11 @@ def _is_other_setting(key: str, settings: Mapping[str, Any]) -> bool:
         return True
     is_new_section = key.startswith(("model.", "optim.groups.", "aux_losses.", "callbacks."))
     is_unset_option = key.startswith("optim.groups.") and ".init_args." not in key and settings[key] is None
-    is_derived = key in (*COUNTED_KEYS, *STORED_SOURCE_KEYS)
+    is_derived = key in (*COUNTED_KEYS, *_STORED_SOURCE_KEYS)
     return is_derived or is_unset_option or (is_new_section and key.endswith(".init_args"))
+
+
+# --- reading ----------------------------------------------------------------------------------------------------------
 
 
 def read_run(run_dir: Path) -> RunSummary:
@@ -380,7 +399,7 @@ def read_run(run_dir: Path) -> RunSummary:
     except CheckpointError as error:
         origin = None
         errors.append(str(error))
-    if source := identify_source(settings, origin):
+    if source := _identify_source(settings, origin):
         settings = {**settings, SOURCE_KEY: source}
     return RunSummary(
         path=run_dir.resolve(),
@@ -430,8 +449,15 @@ def read_folders(folders: Sequence[Path], *, pool_code: bool = False) -> list[Ru
 
 
 def merge_runs(runs: Iterable[RunSummary], *, pool_code: bool = False) -> list[RunSummary]:
-    """Combine runs that were read separately: remove duplicates, and distinguish their code and their sources."""
-    return relate_runs(distinguish_code(list({run.path: run for run in runs}.values()), pool_code=pool_code))
+    """Combine runs that were read separately: remove duplicates, and distinguish their code and their sources.
+
+    Both become settings, so that everything that groups or labels runs treats them like any other setting:
+
+    * If the same `_target_` has different code in the runs, a setting such as `optim._code_` has the code's digest.
+    * `training._source_` replaces the path and digest of the checkpoint that a run started from. For a branch, it
+      ignores the parent's seeds: the same branch of several parents is one recipe, and each parent is one of its seeds.
+    """
+    return _relate_runs(distinguish_code(list({run.path: run for run in runs}.values()), pool_code=pool_code))
 
 
 def _warn_about_foreign_runs(runs: Sequence[RunSummary]) -> None:
@@ -496,3 +522,98 @@ def _has_process(run_dir: Path, status: Record) -> bool | None:
 def _last_modified_time(run_dir: Path) -> float:
     paths = (run_dir / name for name in ("config.yaml", "status.json", "metrics.jsonl", "result.json"))
     return max(path.stat().st_mtime for path in paths if path.exists())
+
+
+# --- sources and user code --------------------------------------------------------------------------------------------
+
+
+def _identify_source(settings: Mapping[str, Any], origin: Origin | None) -> str | None:
+    """Compute a short hash of a run's source, or return None for a run that started from random weights."""
+    digest = settings.get(_DIGEST_KEY)
+    if origin is not None and origin.kind == "branch":
+        parent = origin.recipe or {}
+        recipe = {key: value for key, value in parent.items() if key not in (SEED_KEY, DATA_SEED, _DIGEST_KEY)}
+        text = json.dumps([recipe, origin.targets, _identify_source(parent, origin.origin)], sort_keys=True)
+        digest = hashlib.sha256(text.encode()).hexdigest()
+    return None if digest is None else str(digest)[:LABEL_DIGITS]
+
+
+def _relate_runs(runs: Sequence[RunSummary]) -> list[RunSummary]:
+    """Replace the hashes of the runs' sources with distinct names, and link each branch to its parent among `runs`."""
+    hashes = [_identify_source(run.other_settings, run.origin) for run in runs]
+    origins: dict[str, list[Origin]] = {}
+    for run, digest in zip(runs, hashes, strict=True):
+        if digest is not None and run.origin is not None:
+            origins.setdefault(digest, []).append(run.origin)
+    names = {digest: _name_source(group) for digest, group in origins.items()}
+    counts = Counter(names.values())
+    names = {digest: name if counts[name] == 1 else f"{name}#{digest}" for digest, name in names.items()}
+    by_id = {run.run_id: run for run in runs if run.run_id}
+    related = []
+    for run, digest in zip(runs, hashes, strict=True):
+        if digest is not None:
+            is_branch = run.origin is not None and run.origin.kind == "branch"
+            parent = by_id.get(run.origin.run_id or "") if run.origin and is_branch else None
+            run = replace(run, settings={**run.settings, SOURCE_KEY: names.get(digest, digest)}, parent=parent)
+        related.append(run)
+    return related
+
+
+def _name_source(origins: Sequence[Origin]) -> str:
+    """Name a source by its folder or Hub name, and a branch point by its update: `trunk@200`, or `trunk-s*@200`."""
+    names = sorted({PurePath(origin.path or origin.source).name for origin in origins})
+    name = names[0] if len(names) == 1 else f"{os.path.commonprefix(names)}*"  # noqa: RUF071 (not paths)
+    return f"{name}@{origins[0].update}" if origins[0].kind == "branch" else name
+
+
+def distinguish_code(runs: Sequence[RunSummary], *, pool_code: bool = False) -> list[RunSummary]:
+    """Return the runs with a `KEY._code_` setting for each target whose code differs between them.
+
+    Two versions count as the same code if any of the runs has accepted the edit from one to the other.
+
+    Args:
+        pool_code: Remove these settings instead, so that runs with different code count as the same recipe.
+    """
+    parents: dict[_Version, _Version] = {}
+
+    def find_root(version: _Version) -> _Version:
+        while parents.setdefault(version, version) != version:
+            version = parents[version]
+        return version
+
+    histories = [{} if pool_code else dict(_list_histories(run)) for run in runs]
+    for history in (history for run_histories in histories for history in run_histories.values()):
+        roots = sorted({find_root(version) for version in history})
+        parents.update(dict.fromkeys(roots, roots[0]))
+    versions: dict[str, set[_Version]] = {}
+    for version in list(parents):
+        versions.setdefault(version[0], set()).add(find_root(version))
+    result = []
+    for run, run_histories in zip(runs, histories, strict=True):
+        settings = {key: value for key, value in run.settings.items() if not key.endswith(CODE_SUFFIX)}
+        for key, ((target, digest), *_) in run_histories.items():
+            if len(versions[target]) > 1:
+                root = find_root((target, digest))[1]
+                settings[key + CODE_SUFFIX] = _UNRECORDED if root.startswith(_UNRECORDED) else root[:LABEL_DIGITS]
+        result.append(run if settings == run.settings else replace(run, settings=settings))
+    return result
+
+
+def _list_histories(run: RunSummary) -> Iterator[tuple[str, list[_Version]]]:
+    """Yield the key of each target that affects training, with the versions that the run treats as the same code."""
+    unrecorded = {
+        key.removesuffix(".class_path"): value
+        for key, value in run.settings.items()
+        if key.endswith(".class_path") and isinstance(value, str) and not value.startswith(("torch.", "llama_c4."))
+    }
+    histories = {key: [(target, _UNRECORDED)] for key, target in unrecorded.items()} | {
+        key: [(version.target, version.digest) for version in history if version.target == history[-1].target]
+        for key, history in run.code.items()
+        if history[-1].affects_training and history[-1].digest
+    }
+    cache = run.environment.get("cache_identity") or run.result.get("cache_identity")
+    for key, history in histories.items():
+        if key.partition(".")[0] == "data" and cache:  # whichever code made it, one token cache is one dataset
+            by_cache = (history[0][0], f"{_UNRECORDED} {cache}")
+            history = [*(version for version in history if version[1] != _UNRECORDED), by_cache]
+        yield key, history

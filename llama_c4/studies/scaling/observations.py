@@ -109,7 +109,7 @@ def count_parameters(total: int, settings: Settings) -> int:
     return total - int(settings["model.vocab_size"] * settings["model.hidden_size"])
 
 
-def is_size_setting(key: str, value: Any) -> bool:
+def _is_size_setting(key: str, value: Any) -> bool:
     """Check whether a setting is a dimension of the model or the token budget."""
     return key in BUDGET_KEYS or (key.startswith("model.") and type(value) is int)
 
@@ -122,7 +122,7 @@ def assign_recipes(targets: Sequence[T]) -> list[T]:
     """
     groups: dict[Hashable, list[Settings]] = {}
     for target in targets:
-        shape = repr(sorted(item for item in target.settings.items() if is_size_setting(*item)))
+        shape = repr(sorted(item for item in target.settings.items() if _is_size_setting(*item)))
         for size in (shape, (target.parameters, target.tokens)):
             groups.setdefault(size, []).append(target.settings)
     varying = {key for group in groups.values() for key in find_differing_keys(group)} - set(BUDGET_KEYS)

@@ -1,7 +1,4 @@
-"""Record predictions before their target runs, and score them on reading. A record is never changed.
-
-Format predictions and their scores as text and as JSON.
-"""
+"""Record predictions before their target runs, score them on reading, and format them. A record is never changed."""
 
 from __future__ import annotations
 
@@ -26,6 +23,10 @@ from llama_c4.studies.scaling.prediction import Prediction, Score, format_grid, 
 from llama_c4.studies.stats.scaling import CONSTANTS
 
 PREDICTIONS_FOLDER = "predictions"
+CAVEAT = (
+    "These intervals can reveal a broken run and estimate the gain from a larger run. They cannot rank recipes that "
+    "differ by 0.01 nats."
+)
 
 
 @dataclass(frozen=True)
@@ -117,10 +118,7 @@ def read_records(source: Path, observations: Sequence[Observation]) -> list[Scor
     return sorted(records, key=lambda record: record.time)
 
 
-CAVEAT = (
-    "These intervals can reveal a broken run and estimate the gain from a larger run. They cannot rank recipes that "
-    "differ by 0.01 nats."
-)
+# --- output -----------------------------------------------------------------------------------------------------------
 
 
 def describe_target(prediction: Prediction) -> str:

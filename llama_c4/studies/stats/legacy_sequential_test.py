@@ -2,11 +2,10 @@
 
 New files use `sequential_test.py`.
 
-A "change" is a variant of the baseline configuration that is under test. Let g_n be the baseline's mean loss minus the
-mean loss of the change's first n runs, and s the standard deviation (sd) across seeds. The change gets a second run if
-g_1 > 0.86 s, gets two more if g_2 > 1.14 s, and is kept if g_4 > a s. All changes share the baseline runs and the
-estimate of s, so their tests are correlated. The threshold `a` accounts for this correlation, and limits the
-family-wise error rate over 100 ineffective changes to 5%.
+Let g_n be the baseline's mean loss minus the mean loss of the change's first n runs, and s the standard deviation (sd)
+across seeds. The change gets a second run if g_1 > 0.86 s, gets two more if g_2 > 1.14 s, and is kept if g_4 > a s. All
+changes share the baseline runs and the estimate of s, so their tests are correlated. The threshold `a` accounts for
+this correlation, and limits the family-wise error rate over 100 ineffective changes to 5%.
 
 The integrals below use units in which the true sd is 1; b is the sampling error of the baseline's mean.
 """
@@ -67,7 +66,7 @@ class LegacyRule:
     Attributes:
         mean: Mean loss of the baseline, in nats per token.
         baseline_runs: Number of baseline runs.
-        sd: Standard deviation across the seeds of a configuration.
+        sd: Standard deviation across the seeds of a recipe.
         df: Degrees of freedom of `sd`.
         final_threshold: The final threshold `a`, in standard deviations.
         max_runs: Maximum runs per change, a multiple of 4. If it exceeds 4, one "run" in the formulas above stands for

@@ -1,7 +1,4 @@
-"""Compare many configurations with the best one: simultaneous intervals, subset selection and selection bias.
-
-Each configuration (`recipe` in names) is run with one or more seeds, and the best has the lowest mean loss.
-"""
+"""Compare many recipes with the best one: simultaneous intervals, subset selection and selection bias."""
 
 from __future__ import annotations
 
@@ -39,11 +36,11 @@ class Verdict(StrEnum):
 class Contrast:
     """A loss difference, adjusted for all pairwise comparisons (Tukey's method, as in Games-Howell).
 
-    The adjustment allows the reference configuration to be chosen after seeing the losses. With only two
-    configurations, it has no effect.
+    The adjustment allows the reference recipe to be chosen after seeing the losses. With only two recipes, it has no
+    effect.
 
     Attributes:
-        num_recipes: Number of configurations that are compared.
+        num_recipes: Number of recipes that are compared.
     """
 
     difference: Difference
@@ -65,8 +62,8 @@ class Contrast:
 
         Args:
             rule: Decides the case in which both hold. With `relevance`, the difference is equivalent. With
-                `significance`, it is significant, and the equivalence of only two configurations is judged by the 90%
-                interval (two one-sided tests).
+                `significance`, it is significant, and the equivalence of only two recipes is judged by the 90% interval
+                (two one-sided tests).
         """
         is_significant = self.interval[0] > 0 or self.interval[1] < 0
         if is_significant and rule == "significance":
@@ -78,22 +75,22 @@ class Contrast:
 
 
 def order_by_mean(losses: Losses) -> list[str]:
-    """List the configurations whose losses are all finite, lowest mean first."""
+    """List the recipes whose losses are all finite, lowest mean first."""
     return sorted(select_non_diverged_recipes(losses), key=lambda name: fmean(losses[name].values()))
 
 
 def contrast_with_best(losses: Losses, seed_variance: SeedVariance | None) -> dict[str, Contrast]:
-    """Test each configuration whose losses are all finite against the best, omitting any that cannot be tested."""
+    """Test each recipe whose losses are all finite against the best, omitting any that cannot be tested."""
     names = order_by_mean(losses)
     diffs = {name: compare_means(losses[names[0]], losses[name], seed_variance) for name in names[1:]}
     return {name: Contrast(diff, len(names)) for name, diff in diffs.items() if diff is not None}
 
 
 def select_best_subset(losses: Losses, seed_variance: SeedVariance) -> list[str]:
-    """Select a subset that contains the true best configuration with 95% probability (Gupta), lowest mean first.
+    """Select a subset that contains the true best recipe with 95% probability (Gupta), lowest mean first.
 
-    The subset can be smaller than the set of configurations whose `Contrast.interval` includes zero. Do not report
-    both, because they would appear to contradict each other.
+    The subset can be smaller than the set of recipes whose `Contrast.interval` includes zero. Do not report both,
+    because they would appear to contradict each other.
     """
     excluded = set()
     for name, contrast in contrast_with_best(losses, seed_variance).items():
@@ -120,7 +117,7 @@ def gupta_critical(num_recipes: int, df: float) -> float:
 
 
 def compute_selection_bias(num_recipes: int, num_seeds: int, sd: float) -> float:
-    """Compute the selection bias: how far the lowest mean of equally good configurations is below their true loss."""
+    """Compute the selection bias: how far the lowest mean of equally good recipes is below their true loss."""
     from scipy.special import ndtr
 
     z = np.linspace(-9, 9, 3601)

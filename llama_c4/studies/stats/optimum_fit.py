@@ -9,7 +9,7 @@ A cubic only approximates the real curve, and more seeds do not reduce that erro
 therefore includes a lack-of-fit term (model discrepancy) that grows with the distance of that loss from the minimum
 loss.
 
-Fit how a hyperparameter's optimum x* scales with the number of parameters N: ln x* = a + b ln N.
+`fit_transfer` fits how the optimum x* scales with the number of parameters N: ln x* = a + b ln N.
 """
 
 from __future__ import annotations
@@ -40,6 +40,9 @@ LACK_OF_FIT = 0.3
 
 Calibrated on the learning-rate sweeps of Li et al. 2025 (Step Law, arXiv 2503.04715).
 """
+POWER_LAW_SD = 0.15
+"""Assumed standard deviation of the true ln x* around the line. Two or three model sizes are too few to estimate it."""
+_Z_95 = NormalDist().inv_cdf(0.975)
 _MIN_SKEW = 0.01  # lower bound on the prior standard deviation of q
 _GRID_POINTS = 4001
 _RATIO_TOLERANCE = 1.001
@@ -282,7 +285,7 @@ def _fit_minimum(
         math.sqrt(variance / len(losses_by_value[value])) for variance, value in zip(variances, window, strict=True)
     ]
     losses = [means[index] for index in range(first, last + 1)]
-    df = seed_variance.residual_df if is_paired else seed_variance.df  # degrees of freedom
+    df = seed_variance.residual_df if is_paired else seed_variance.df
     critical_t, parabola = t_quantile(0.975, df), fit_polynomial(x, losses, errors)
     if parabola.curvature < critical_t:
         return None
@@ -337,9 +340,7 @@ def _refine_grid(x: Sequence[float]) -> tuple[float, ...]:
     return tuple(math.sqrt(a * b) for a, b in pairwise(x) if b / a > MIN_GRID_RATIO * _RATIO_TOLERANCE)
 
 
-POWER_LAW_SD = 0.15
-"""Assumed standard deviation of the true ln x* around the line. Two or three model sizes are too few to estimate it."""
-_Z_95 = NormalDist().inv_cdf(0.975)
+# --- transfer across model sizes --------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)

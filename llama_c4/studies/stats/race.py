@@ -1,8 +1,8 @@
-"""Race configurations: give more seeds to any that may be among the best, and eliminate the clearly worse ones.
+"""Race recipes: give more seeds to any that may be among the best, and eliminate the clearly worse ones.
 
-This is the sequential selection procedure of Kim and Nelson (2001), with the seed variance pooled over all
-configurations. Each of k configurations has losses for the same n seeds, and the goal is to select the best m. In each
-elimination round, j beats i if mean_i - mean_j > W(n), and i is eliminated once m configurations beat it:
+This is the sequential selection procedure of Kim and Nelson (2001), with the seed variance pooled over all recipes.
+Each of k recipes has losses for the same n seeds, and the goal is to select the best m. In each elimination round, j
+beats i if mean_i - mean_j > W(n), and i is eliminated once m recipes beat it:
 
     W(n) = max(0, h2 s2 / (2 tie n) - tie / 2)
     h2   = f ((2 risk / (m (k - m)))^(-2/f) - 1)
@@ -13,17 +13,7 @@ elimination round, j beats i if mean_i - mean_j > W(n), and i is eliminated once
     s2     variance of the difference between a run of i and a run of j in the first round; at least 2 sigma²
 
 If the true best m are better than the rest by `tie`, each survives with probability at least 1 - risk. That bound
-covers only elimination. `race_risk.py` also accounts for the final cut to a fixed number of configurations.
-
-Estimate the probability that a race (see `race.py`) loses one of the truly best configurations.
-
-A race eliminates configurations in rounds of more and more seeds, then promotes a fixed number of survivors to the next
-stage of a sweep. A good configuration can be lost at either step. This module runs a seeded Monte Carlo simulation of
-the least favourable case: the best configurations are equal, all others are worse by exactly the smallest loss
-difference that matters, and losses are normal with a common standard deviation.
-
-The simulation uses the same elimination margin for all pairs, so it eliminates slightly more configurations than
-`Race`, which widens the margin of a noisy pair.
+covers only elimination. `estimate_risk` also accounts for the final cut to a fixed number of recipes.
 """
 
 from __future__ import annotations
@@ -41,16 +31,19 @@ from llama_c4.studies.json_keys import json_key
 from llama_c4.studies.stats.seed_variance import Losses, SeedVariance, estimate_pooled_variance
 
 DEFAULT_RISK = 0.05
-"""Default probability of eliminating a true best configuration."""
+"""Default probability of eliminating a true best recipe."""
+_NUM_RACES = 10_000
+"""Number of simulated races. The standard error of a 5% risk is then 0.2 percentage points."""
+_MAX_SEEDS = 1000
 
 
 @dataclass(frozen=True)
 class Elimination:
-    """The reason for a configuration's elimination.
+    """The reason for a recipe's elimination.
 
     Attributes:
-        by: The configurations that beat it, best first.
-        gap: Its mean loss minus the mean loss of the worst configuration in `by`, in nats per token.
+        by: The recipes that beat it, best first.
+        gap: Its mean loss minus the mean loss of the worst recipe in `by`, in nats per token.
         margin: The elimination margin W(n) that `gap` exceeded.
     """
 
@@ -64,10 +57,9 @@ class Race:
     """The parameters of a race, which are fixed in the first elimination round.
 
     Attributes:
-        top: m, the number of configurations to select.
+        top: m, the number of recipes to select.
         tie: Indifference zone: smaller differences need not be resolved. In nats per token.
-        risk: Allowed probability of eliminating a true best configuration.
-        seed_variance: The seed variance.
+        risk: Allowed probability of eliminating a true best recipe.
         initial_losses: The losses in the first round, all finite.
     """
 
@@ -81,10 +73,10 @@ class Race:
     def begin(
         cls, initial_losses: Losses, *, top: int, tie: float, risk: float, seed_variance: SeedVariance | None = None
     ) -> Race:
-        """Start a race of configurations that share at least two seeds. The class docstring describes the arguments.
+        """Start a race of recipes that share at least two seeds. The class docstring describes the arguments.
 
-        If `seed_variance` (a seed variance from other runs) is None, the variance is pooled over all configurations or,
-        if their variances differ significantly, only over the configurations near the best.
+        If `seed_variance` (an estimate from other runs) is None, the variance is pooled over all recipes or, if their
+        variances differ significantly, only over the recipes near the best.
         """
         estimate = seed_variance or estimate_pooled_variance(initial_losses, near=math.inf)
         if seed_variance is None and _fails_levene(initial_losses):
@@ -99,13 +91,13 @@ class Race:
 
     def pooled_margin(self, num_seeds: int) -> float:
         """Compute the elimination margin W(n) for n = `num_seeds`, using the pooled variance."""
-        return float(elimination_margin(self.h2, 2 * self.seed_variance.residual_sd**2, self.tie, num_seeds))
+        return float(_elimination_margin(self.h2, 2 * self.seed_variance.residual_sd**2, self.tie, num_seeds))
 
     def eliminate(self, losses: Losses) -> dict[str, Elimination]:
-        """Run an elimination round and return the eliminated configurations.
+        """Run an elimination round and return the eliminated recipes.
 
         Args:
-            losses: Losses of the surviving configurations, all finite and with the same seeds.
+            losses: Losses of the surviving recipes, all finite and with the same seeds.
         """
         means = {name: math.fsum(runs.values()) / len(runs) for name, runs in losses.items()}
         names = sorted(losses, key=means.__getitem__)
@@ -116,7 +108,7 @@ class Race:
         pair_variance = np.var(initial[:, None] - initial, axis=2, ddof=1)
         gaps = sorted_means[:, None] - sorted_means
         variance = np.maximum(2 * self.seed_variance.residual_sd**2, pair_variance)
-        margins = elimination_margin(self.h2, variance, self.tie, len(losses[names[0]]))
+        margins = _elimination_margin(self.h2, variance, self.tie, len(losses[names[0]]))
         eliminated = {}
         for index, name in enumerate(names):
             better = np.flatnonzero(gaps[index] > margins[index])
@@ -129,7 +121,7 @@ class Race:
 
 
 def _fails_levene(losses: Losses) -> bool:
-    """Check whether the configurations' variances differ, by Levene's test at the 1% level.
+    """Check whether the recipes' variances differ, by Levene's test at the 1% level.
 
     Do not switch to another test: that would change the decisions of multi-stage sweeps that are already submitted.
     """
@@ -141,22 +133,17 @@ def _fails_levene(losses: Losses) -> bool:
     return bool(math.isfinite(result.statistic) and result.pvalue < 0.01)
 
 
-def elimination_margin(h2: float, variance: Any, indifference_zone: float, num_seeds: int) -> Any:
+def _elimination_margin(h2: float, variance: Any, indifference_zone: float, num_seeds: int) -> Any:
     """Compute W(n) from the variance of the difference of two runs, a number or an array."""
     return np.maximum(0, h2 * variance / (2 * indifference_zone * num_seeds) - indifference_zone / 2)
 
 
 def compute_h2(num_recipes: int, num_best: int, df: float, risk: float) -> float:
-    """Compute the Kim-Nelson constant h² (see the module docstring); 0 if no configuration needs to be eliminated."""
+    """Compute the Kim-Nelson constant h² (see the module docstring); 0 if no recipe needs to be eliminated."""
     if num_recipes <= num_best:
         return 0.0
     log_term = 2 * math.log(num_best * (num_recipes - num_best) / (2 * risk))
     return log_term if math.isinf(df) else df * math.expm1(log_term / df)
-
-
-_NUM_RACES = 10_000
-"""Number of simulated races. The standard error of a 5% risk is then 0.2 percentage points."""
-_MAX_SEEDS = 1000
 
 
 @dataclass(frozen=True)
@@ -166,9 +153,9 @@ class RaceRisk:
     `carry` and `seeds` are None if the allowed risk is already met, or if no value meets it.
 
     Attributes:
-        total: Probability that a truly best configuration is not promoted.
-        carry: Fewest configurations to promote in order to meet the allowed risk.
-        seeds: Fewest seeds per configuration that one extra elimination round would need to meet the allowed risk.
+        total: Probability that a truly best recipe is not promoted.
+        carry: Fewest recipes to promote in order to meet the allowed risk.
+        seeds: Fewest seeds per recipe that one extra elimination round would need to meet the allowed risk.
     """
 
     total: float
@@ -186,14 +173,18 @@ def estimate_risk(
     tie: float,
     target: float,
 ) -> RaceRisk:
-    """Estimate the risk of a race by simulation.
+    """Estimate the probability that a race loses a truly best recipe, by elimination or in the final cut.
+
+    This is a seeded Monte Carlo simulation of the least favourable case: the best recipes are equal, all others are
+    worse by exactly `tie`, and losses are normal with a common standard deviation. It uses the same elimination margin
+    for all pairs, so it eliminates slightly more recipes than `Race`, which widens the margin of a noisy pair.
 
     Args:
-        num_recipes: Number of configurations, more than `top`.
-        seeds_per_round: Cumulative number of seeds per configuration in each elimination round.
+        num_recipes: Number of recipes, more than `top`.
+        seeds_per_round: Cumulative number of seeds per recipe in each elimination round.
         seed_variance: The true variance in the simulation. Each simulated race estimates it with the same degrees of
             freedom.
-        top: Number of truly best configurations, all of which must be promoted.
+        top: Number of truly best recipes, all of which must be promoted.
         carry: Number of survivors that are promoted.
         tie: Smallest loss difference that matters (the indifference zone), in nats per token.
         target: The allowed risk.
@@ -203,7 +194,7 @@ def estimate_risk(
     h2 = compute_h2(num_recipes, top, df, target)  # the constant h² that sets the width of the elimination margin
 
     def simulate_worst_ranks(seed_counts: Sequence[int]) -> np.ndarray:
-        """Simulate the final rank of the worst-ranked truly best configuration, [races]; inf if one was eliminated."""
+        """Simulate the final rank of the worst-ranked truly best recipe, [races]; inf if one was eliminated."""
         rng = np.random.default_rng(0)
         variance = (
             2 * seed_variance.residual_sd**2 * (1.0 if math.isinf(df) else rng.chisquare(df, (_NUM_RACES, 1)) / df)
@@ -216,7 +207,7 @@ def estimate_risk(
                 loss_sums.shape,
             )
             reference = np.partition(loss_sums, top - 1, axis=1)[:, [top - 1]]
-            loss_sums[(loss_sums - reference) / count > elimination_margin(h2, variance, tie, count)] = np.inf
+            loss_sums[(loss_sums - reference) / count > _elimination_margin(h2, variance, tie, count)] = np.inf
             previous_count = count
         worst_top_sum = loss_sums[:, :top].max(axis=1)
         return np.where(np.isinf(worst_top_sum), np.inf, (loss_sums <= worst_top_sum[:, None]).sum(axis=1))

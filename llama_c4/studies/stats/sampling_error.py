@@ -1,13 +1,11 @@
-"""Estimate the sampling error that a finite validation set adds to the loss difference of two configurations.
+"""Estimate the sampling error of a finite evaluation set: a validation text, or the items of a task.
 
-Notation: the validation text has B segments. Segment b has n_b tokens, and d_b is the difference between the two
-configurations' summed losses on that segment, each averaged over seeds.
+The validation text has B segments. Segment b has n_b tokens, and d_b is the difference between two recipes' summed
+losses on that segment, each averaged over seeds.
 
-Estimate task metrics and paired differences, with 95% confidence intervals (CI) over the sampling of items.
-
-Every metric is a ratio R = Σ x_i / Σ w_i over a task's items; a plain mean has w_i = 1. By the delta method, R has the
-variance of the mean of the residuals (x_i - R w_i) / mean(w). A group of tasks is a weighted mean of their ratios, and
-its tasks are independent strata.
+Every task metric is a ratio R = Σ x_i / Σ w_i over the task's items; a plain mean has w_i = 1. By the delta method, R
+has the variance of the mean of the residuals (x_i - R w_i) / mean(w). A group of tasks is a weighted mean of their
+ratios, and its tasks are independent strata.
 """
 
 from __future__ import annotations
@@ -43,14 +41,14 @@ class SamplingError:
 
 
 def estimate_sampling_error(runs_a: Sequence[np.ndarray], runs_b: Sequence[np.ndarray]) -> SamplingError | None:
-    """Estimate the standard error that the validation text adds to the difference of two configurations' mean losses.
+    """Estimate the standard error that the validation text adds to the difference of two recipes' mean losses.
 
     With m = Σ d_b / Σ n_b, the error of this ratio estimator is √(B / (B - 1) Σ (d_b - m n_b)²) / Σ n_b.
 
     Args:
-        runs_a: One array per run of the first configuration, [2, segments]: the loss sums and token counts of
-            consecutive segments. Segment boundaries may differ between runs.
-        runs_b: One such array per run of the second configuration.
+        runs_a: One array per run of the first recipe, [2, segments]: the loss sums and token counts of consecutive
+            segments. Segment boundaries may differ between runs.
+        runs_b: One such array per run of the second recipe.
 
     Returns:
         None if the runs share fewer than two segments or differ in their total number of tokens.
@@ -91,8 +89,11 @@ def add_sampling_error(diff: Difference, sampling_error: SamplingError) -> tuple
     return diff.mean - half_width, diff.mean + half_width
 
 
+# --- task metrics -----------------------------------------------------------------------------------------------------
+
+
 class Estimate(NamedTuple):
-    """A value and its 95% CI. The CI is None if there are too few items."""
+    """A value and its 95% confidence interval (CI). The CI is None if there are too few items."""
 
     value: float
     interval: tuple[float, float] | None

@@ -1,14 +1,8 @@
-"""Estimate the variance of the final loss across seeds, sharing information between configurations.
+"""Estimate the variance of the final loss across seeds, sharing information between recipes.
 
-In names, `seed_variance` means this seed variance, and `recipe` means a configuration apart from its seeds. With
-configuration i and seed j, the model is loss_ij = config_i + seed_j + residual_ij, in nats per token.
-`estimate_moderated_variance` gives each configuration a separate variance, shrunk towards a robust prior.
+With recipe i and seed j, the model is loss_ij = recipe_i + seed_j + residual_ij, in nats per token.
+`estimate_moderated_variance` gives each recipe a separate variance, shrunk towards a robust prior.
 `estimate_pooled_variance` assumes that all variances are equal.
-
-Split the variance of the final loss between initialization and data order, by a two-way random-effects ANOVA.
-
-With initialization seed i and data seed j, the loss is y_ij = m + w_i + d_j + e_ij. All terms but m are random, and e
-is the interaction. The design must be fully crossed: one run per pair of seeds.
 """
 
 from __future__ import annotations
@@ -22,21 +16,20 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from llama_c4.studies.json_keys import json_key
-from llama_c4.studies.stats.distributions import f_tail, t_quantile
+from llama_c4.studies.stats.distributions import f_tail
 
 Losses = Mapping[str, Mapping[Any, float]]
-"""Configuration → seed → final loss, nats per token; not finite if the run diverged."""
+"""Recipe → seed → final loss, nats per token; not finite if the run diverged."""
 
 NEAR_BEST_MARGIN = 0.05
-"""Variance estimates prefer configurations within this many nats of the best, because unstable configurations vary
-more.
-"""
+"""Variance estimates prefer recipes within this many nats of the best, because unstable recipes vary more."""
 PRIOR_DF = 4
 """Weight of the prior in a moderated variance, in degrees of freedom."""
 MIN_REFERENCE_DF = 8
-"""Configurations beyond `NEAR_BEST_MARGIN` are added to the prior until it has this many degrees of freedom."""
+"""Recipes beyond `NEAR_BEST_MARGIN` are added to the prior until it has this many degrees of freedom."""
 PRETEST_LEVEL = 0.01
 """Significance level of the tests for a seed effect and for unequal variances."""
+_NUM_SAMPLES = 100_000
 
 
 class Variance(NamedTuple):
@@ -51,16 +44,15 @@ class SeedVariance:
     """The variation of the final loss across seeds.
 
     Attributes:
-        residual_sd: Residual standard deviation (sd) after removing the configuration and seed effects.
+        residual_sd: Residual standard deviation (sd) after removing the recipe and seed effects.
         residual_df: Degrees of freedom of `residual_sd`.
         sd: The sd across seeds, including the seed effect: the prior sd if `is_moderated`, else the pooled sd.
         df: Degrees of freedom of `sd`.
-        seed_f_statistic: F statistic of the seed effect; NaN if the configurations share too few seeds.
+        seed_f_statistic: F statistic of the seed effect; NaN if the recipes share too few seeds.
         seed_fraction: Fraction of the variance that the seed explains (intraclass correlation).
-        num_recipes: Number of configurations in the estimate.
-        is_uneven: Whether the configurations' variances differ (Bartlett's test at `PRETEST_LEVEL`).
-        is_moderated: Whether `sd` is a prior for per-configuration variances rather than the sd of every
-            configuration.
+        num_recipes: Number of recipes in the estimate.
+        is_uneven: Whether the recipes' variances differ (Bartlett's test at `PRETEST_LEVEL`).
+        is_moderated: Whether `sd` is a prior for per-recipe variances rather than the sd of every recipe.
     """
 
     residual_sd: float = field(metadata=json_key("sigma"))
@@ -75,7 +67,7 @@ class SeedVariance:
 
     @classmethod
     def from_sd(cls, sd: float, df: float = math.inf) -> SeedVariance:
-        """Wrap an sd that was measured elsewhere and applies to every configuration."""
+        """Wrap an sd that was measured elsewhere and applies to every recipe."""
         return cls(sd, df, sd, df)
 
     @property
@@ -96,17 +88,13 @@ class SeedVariance:
         return self.residual_sd if self.has_seed_effect else self.sd
 
     def variance(self, losses: Collection[float]) -> Variance:
-        """Estimate the variance across seeds of the configuration with these losses (one or more, all finite)."""
+        """Estimate the variance across seeds of the recipe with these losses (one or more, all finite)."""
         shared = Variance(self.sd**2, self.df)
         return moderate(sample_variance(losses), shared) if self.is_moderated else shared
 
-    def half_width(self, num_seeds: int) -> float:
-        """Compute the half-width of the 95% confidence interval of a mean over `num_seeds` runs with sd `sd`."""
-        return t_quantile(0.975, self.df) * self.sd / math.sqrt(num_seeds)
-
 
 def select_non_diverged_recipes(losses: Losses) -> dict[str, dict[Any, float]]:
-    """Select the configurations whose runs all have a finite loss."""
+    """Select the recipes whose runs all have a finite loss."""
     return {name: dict(runs) for name, runs in losses.items() if runs and all(map(math.isfinite, runs.values()))}
 
 
@@ -120,24 +108,24 @@ def moderate(sample: Variance, prior: Variance) -> Variance:
     """Shrink a sample variance s² with f degrees of freedom (df) towards a prior v0, but only upwards.
 
     v = max(s², (4 v0 + f s²) / (4 + f)), with df = max(f, min(4 + f, df of v0)). Unlike the usual empirical Bayes
-    estimate, v is never below s², because an unstable configuration really is noisier.
+    estimate, v is never below s², because an unstable recipe really is noisier.
     """
     shrunk = (PRIOR_DF * prior.value + sample.df * sample.value) / (PRIOR_DF + sample.df)
     return Variance(max(sample.value, shrunk), max(sample.df, min(PRIOR_DF + sample.df, prior.df)))
 
 
 def estimate_moderated_variance(losses: Losses) -> SeedVariance | None:
-    """Estimate the prior for the per-configuration variances of `SeedVariance.variance`. Call this once per model size.
+    """Estimate the prior for the per-recipe variances of `SeedVariance.variance`. Call this once per model size.
 
-    The prior is estimated from reference configurations. Among the configurations with several seeds, these are all
-    configurations within `NEAR_BEST_MARGIN` of the best. While they have fewer than `MIN_REFERENCE_DF` degrees of
-    freedom, the next-best configuration is added, unless it is significantly noisier.
+    The prior is estimated from reference recipes. Among the recipes with several seeds, these are all recipes within
+    `NEAR_BEST_MARGIN` of the best. While they have fewer than `MIN_REFERENCE_DF` degrees of freedom, the next-best
+    recipe is added, unless it is significantly noisier.
 
-    The prior is the median of s² / median(χ²_f / f), weighted by the degrees of freedom f, so that one unstable
-    configuration cannot inflate it. With only one or two reference configurations, the prior is their pooled variance.
+    The prior is the median of s² / median(χ²_f / f), weighted by the degrees of freedom f, so that one unstable recipe
+    cannot inflate it. With only one or two reference recipes, the prior is their pooled variance.
 
     Returns:
-        None if no configuration has only finite losses, at least two of which differ.
+        None if no recipe has only finite losses, at least two of which differ.
     """
     replicated = [runs for runs in select_non_diverged_recipes(losses).values() if len(set(runs.values())) > 1]
     if not replicated:
@@ -152,7 +140,7 @@ def estimate_moderated_variance(losses: Losses) -> SeedVariance | None:
         if fmean(runs.values()) > cutoff:
             if total_df >= MIN_REFERENCE_DF:
                 break
-            # In a small sweep, unstable configurations can be the majority and would dominate the median.
+            # In a small sweep, unstable recipes can be the majority and would dominate the median.
             if f_tail(variance * total_df / total_squares, df, total_df) < PRETEST_LEVEL:
                 continue
         reference.append(runs)
@@ -166,7 +154,7 @@ def estimate_moderated_variance(losses: Losses) -> SeedVariance | None:
 
 
 def estimate_pooled_variance(losses: Losses, *, near: float = NEAR_BEST_MARGIN) -> SeedVariance | None:
-    """Pool the variance of the configurations that have only finite losses and are within `near` nats of the best.
+    """Pool the variance of the recipes that have only finite losses and are within `near` nats of the best.
 
     Returns:
         None if none of them has two seeds.
@@ -180,7 +168,7 @@ def estimate_pooled_variance(losses: Losses, *, near: float = NEAR_BEST_MARGIN) 
 def pool_reported_sds(
     recipes: Iterable[tuple[float, float, int]], *, near: float = NEAR_BEST_MARGIN
 ) -> SeedVariance | None:
-    """Pool the variance like `estimate_pooled_variance`, from the (mean, sd, number of seeds) of each configuration."""
+    """Pool the variance like `estimate_pooled_variance`, from the (mean, sd, number of seeds) of each recipe."""
     replicated = [(mean, sd, seeds - 1) for mean, sd, seeds in recipes if seeds > 1 and math.isfinite(mean + sd)]
     if not replicated:
         return None
@@ -192,7 +180,7 @@ def pool_reported_sds(
 
 
 def _fit_anova(recipes: Sequence[Mapping[Any, float]]) -> SeedVariance:
-    """Fit the additive two-way ANOVA of configuration and seed, in memory linear in the number of runs N."""
+    """Fit the additive two-way ANOVA of recipe and seed, in memory linear in the number of runs N."""
     from scipy.sparse import csr_matrix
     from scipy.sparse.csgraph import connected_components
     from scipy.sparse.linalg import LinearOperator, lsqr
@@ -212,7 +200,7 @@ def _fit_anova(recipes: Sequence[Mapping[Any, float]]) -> SeedVariance:
     estimate = SeedVariance.from_sd(math.sqrt(within_squares / within_df), within_df)
     estimate = replace(estimate, num_recipes=len(recipes), is_uneven=_variances_differ(recipes))
 
-    # Each connected set of configurations and seeds has one seed effect that is not identifiable.
+    # Each connected set of recipes and seeds has one seed effect that is not identifiable.
     num_nodes = len(recipes) + len(index_by_seed)
     graph = csr_matrix((np.ones(len(y)), (recipe_index, len(recipes) + seed_index)), shape=(num_nodes, num_nodes))
     seed_df = len(index_by_seed) - int(connected_components(graph, directed=False, return_labels=False))
@@ -238,14 +226,14 @@ def _fit_anova(recipes: Sequence[Mapping[Any, float]]) -> SeedVariance:
 
 
 def _variances_differ(recipes: Sequence[Mapping[Any, float]]) -> bool:
-    """Apply Bartlett's test, which unlike Levene's keeps its level with two or three seeds per configuration."""
+    """Apply Bartlett's test, which unlike Levene's keeps its level with two or three seeds per recipe."""
     from scipy.stats import bartlett
 
     samples = [np.fromiter(runs.values(), float) for runs in recipes if len(set(runs.values())) > 1]
     return len(samples) > 1 and bool(bartlett(*samples).pvalue < PRETEST_LEVEL)
 
 
-_NUM_SAMPLES = 100_000
+# --- initialization against data order --------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
@@ -266,11 +254,14 @@ class VarianceComponent:
 def estimate_variance_components(losses: np.ndarray) -> tuple[VarianceComponent, VarianceComponent, VarianceComponent]:
     """Estimate the variance components of the rows, the columns and their interaction.
 
+    This is a two-way random-effects ANOVA. With initialization seed i and data seed j, the loss is
+    y_ij = m + w_i + d_j + e_ij. All terms but m are random, and e is the interaction.
+
     The CIs use generalized pivotal quantities (Weerahandi 1993): each sum of squares is divided by chi-square samples
     from a generator with a fixed seed.
 
     Args:
-        losses: Final losses, [initialization seeds, data seeds], at least 2 x 2.
+        losses: Final losses, [initialization seeds, data seeds], at least 2 x 2: one run per pair of seeds.
 
     Raises:
         ValueError: The array is too small, or a loss is not finite.

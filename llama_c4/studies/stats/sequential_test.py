@@ -1,7 +1,7 @@
 """Sequential tests of up to 100 changes against a baseline, with a family-wise error rate of 5%.
 
-A "change" is a variant of the baseline configuration, trained on several seeds. Its "gain" is the baseline's loss minus
-the variant's loss. Each change gets two one-sided tests of its gain, which split the error rate equally:
+The gain of a change is the baseline's loss minus its own. Each change gets two one-sided tests of its gain, which split
+the error rate equally:
 
 * A paired t-test on the seeds shared with the baseline, Bonferroni-corrected. It is the stronger test if a seed shifts
   the losses of the baseline and the change alike. That correlation depends on the change, so the variance of the

@@ -1,4 +1,4 @@
-"""Test the difference between the mean losses of two configurations, in nats per token.
+"""Test the difference between the mean losses of two recipes, in nats per token.
 
 Every test is a t-test, either paired by seed or unpaired. `compare_means` chooses between them.
 """
@@ -27,21 +27,20 @@ DEFAULT_TIE_MARGIN = 0.005
 MIN_PARTIAL_PAIRS = 3
 """Minimum number of shared seeds for a paired test that leaves out unmatched runs."""
 Runs = Mapping[Any, float]
-"""Seed → final loss of a configuration, all finite."""
+"""Seed → final loss of a recipe, all finite."""
 
 
 @dataclass(frozen=True)
 class Difference:
-    """The loss of configuration B minus the loss of configuration A.
+    """The loss of recipe B minus the loss of recipe A.
 
     Attributes:
         mean: Negative if B is better.
         standard_error: Standard error of the mean.
         df: Degrees of freedom of the error.
         num_pairs: Number of seeds in a paired test; 0 for an unpaired test.
-        sd: Standard deviation of the difference between one run of each configuration.
-        is_borrowed: Whether a configuration's variance comes at least partly from other configurations or from the
-            user.
+        sd: Standard deviation of the difference between one run of each recipe.
+        is_borrowed: Whether a recipe's variance comes at least partly from other recipes or from the user.
         test: Name of the test.
     """
 
@@ -78,7 +77,7 @@ class Difference:
         return minimum_detectable_effect(self.df) * self.standard_error
 
     def required_seeds(self, effect: float) -> int:
-        """Compute the total seeds per configuration needed to detect a true difference of `effect` with 80% power."""
+        """Compute the total seeds per recipe needed to detect a true difference of `effect` with 80% power."""
         ratio = self.sd / effect
 
         def degrees_of_freedom(seeds: int) -> float:
@@ -95,11 +94,11 @@ class Difference:
 def compare_means(
     a: Runs, b: Runs, seed_variance: SeedVariance | None = None, *, are_pairs: bool | None = None
 ) -> Difference | None:
-    """Test the mean loss of configuration B minus the mean loss of configuration A.
+    """Test the mean loss of recipe B minus the mean loss of recipe A.
 
-    If A and B have the same seeds and no variance is borrowed from other configurations, this is the paired t-test.
-    Otherwise the test is unpaired and uses every run, unless runs with the same seed are clearly correlated and pairing
-    gives the narrower interval.
+    If A and B have the same seeds and no variance is borrowed from other recipes, this is the paired t-test. Otherwise
+    the test is unpaired and uses every run, unless runs with the same seed are clearly correlated and pairing gives the
+    narrower interval.
 
     Args:
         a: Seed → final loss of A.
@@ -158,9 +157,9 @@ def _paired_test(a: Runs, b: Runs, seed_variance: SeedVariance | None) -> Differ
         prior = Variance(2 * seed_variance.residual_sd**2, seed_variance.residual_df)
         if is_sd_given and prior.value:
             estimate, test = prior, _name_common_sd_test(prior)
-        # Near-identical configurations give a tiny prior. Use it only if this pair is not significantly noisier.
+        # Near-identical recipes give a tiny prior. Use it only if this pair is not significantly noisier.
         elif prior.value and f_tail(sample.value / prior.value, sample.df, prior.df) >= PRETEST_LEVEL:
-            # Similar configurations have correlated residuals, so the ANOVA overstates the prior's degrees of freedom.
+            # Similar recipes have correlated residuals, so the ANOVA overstates the prior's degrees of freedom.
             prior = Variance(prior.value, min(prior.df, 2 * sample.df))
             estimate, test = moderate(sample, prior), "moderated paired t-test"
     if not estimate.df:
@@ -207,8 +206,8 @@ def pairing_gain(a: Runs, b: Runs) -> tuple[float, float]:
     """Measure the benefit of pairing by seed.
 
     Returns:
-        The correlation of the two configurations across shared seeds, and the factor by which an unpaired test needs
-        more seeds. Both are NaN if a variance is zero or there are fewer than three shared seeds, since two points are
+        The correlation of the two recipes across shared seeds, and the factor by which an unpaired test needs more
+        seeds. Both are NaN if a variance is zero or there are fewer than three shared seeds, since two points are
         always perfectly correlated.
     """
     common = [seed for seed in a if seed in b]

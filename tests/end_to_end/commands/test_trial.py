@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import llama_c4
-from llama_c4.studies.trials.trial import trial
+from llama_c4.studies.trial import trial
 from tests.end_to_end.conftest import ROOT, micro_overrides
 
 LOOP = re.search(

@@ -11,7 +11,7 @@ import pytest
 
 from llama_c4.commands.main import main
 from llama_c4.config.errors import DataError
-from llama_c4.studies.comparison import read_comparable_runs
+from llama_c4.studies.comparable_runs import read_comparable_runs
 from llama_c4.studies.diagnostics import format_seed
 from llama_c4.studies.loss_table.options import MAX_RUNS, TableOptions
 from llama_c4.studies.results.run_summary import scan

@@ -11,7 +11,7 @@ from scipy import stats
 from llama_c4.config.errors import CheckpointError
 from llama_c4.storage.checkpoint.json_records import ORIGIN_FILE, Origin, read_origin, write_origin
 from llama_c4.storage.checkpoint.paths import check_path_exists
-from llama_c4.studies.comparison import read_comparable_runs
+from llama_c4.studies.comparable_runs import read_comparable_runs
 from llama_c4.studies.report.plotting.curves import build_lines, extract_curve
 from llama_c4.studies.report.plotting.spec import Layer, Plot
 from llama_c4.studies.report.run_details import render_run_details, render_runs_table

@@ -42,4 +42,5 @@ def test_a_root_outside_the_bracket_is_clipped():
 @pytest.mark.slow
 def test_scipy_is_imported_only_when_used():
     modules = "llama_c4.commands.main, llama_c4.launch.campaign.definition, llama_c4.studies.comparison"
+    modules += ", llama_c4.studies.comparable_runs"
     subprocess.run([sys.executable, "-c", f"import sys, {modules}; assert 'scipy' not in sys.modules"], check=True)

@@ -6,8 +6,6 @@ the defaults. There are two exceptions, both for the entity, project and id:
 * WANDB_* variables cannot change them for a resumed run.
 * Under a W&B sweep agent, the agent's values override both the settings and the stored values.
 
-Read and validate the WANDB_* environment variables.
-
 The variables are read when a run starts, not when its config is composed, so that a job script can export them.
 """
 
@@ -32,6 +30,29 @@ from llama_c4.runtime.atomic_io import read_json, write_json
 
 DEFAULT_PROJECT = "llama-c4"
 WANDB_FILE = "wandb.json"
+WANDB_ENV_VARS = {
+    "mode": "WANDB_MODE",
+    "id": "WANDB_RUN_ID",
+    "project": "WANDB_PROJECT",
+    "entity": "WANDB_ENTITY",
+    "group": "WANDB_RUN_GROUP",
+    "tags": "WANDB_TAGS",
+    "name": "WANDB_NAME",
+    "notes": "WANDB_NOTES",
+    "job_type": "WANDB_JOB_TYPE",
+    "dir": "WANDB_DIR",
+    "sweep_id": "WANDB_SWEEP_ID",
+    "sweep_file": "WANDB_SWEEP_PARAM_PATH",
+}
+MODES = {
+    **dict.fromkeys(("online", "run", "shared"), "online"),
+    **dict.fromkeys(("offline", "dryrun"), "offline"),
+    **dict.fromkeys(("disabled", "off"), "off"),
+}
+# The limits of wandb.Settings, which would reject a value only after training has started.
+RESERVED_CHARACTERS = {"project": "/\\#?%:", "id": ":;,#?/'"}
+MAX_PROJECT_LENGTH = 128
+MAX_TAG_LENGTH = 64
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -193,29 +214,7 @@ def build_init_arguments(run_dir: Path, run: WandbRun, config: Mapping[str, Any]
     }
 
 
-WANDB_ENV_VARS = {
-    "mode": "WANDB_MODE",
-    "id": "WANDB_RUN_ID",
-    "project": "WANDB_PROJECT",
-    "entity": "WANDB_ENTITY",
-    "group": "WANDB_RUN_GROUP",
-    "tags": "WANDB_TAGS",
-    "name": "WANDB_NAME",
-    "notes": "WANDB_NOTES",
-    "job_type": "WANDB_JOB_TYPE",
-    "dir": "WANDB_DIR",
-    "sweep_id": "WANDB_SWEEP_ID",
-    "sweep_file": "WANDB_SWEEP_PARAM_PATH",
-}
-MODES = {
-    **dict.fromkeys(("online", "run", "shared"), "online"),
-    **dict.fromkeys(("offline", "dryrun"), "offline"),
-    **dict.fromkeys(("disabled", "off"), "off"),
-}
-# The limits of wandb.Settings, which would reject a value only after training has started.
-RESERVED_CHARACTERS = {"project": "/\\#?%:", "id": ":;,#?/'"}
-MAX_PROJECT_LENGTH = 128
-MAX_TAG_LENGTH = 64
+# --- environment variables --------------------------------------------------------------------------------------------
 
 
 def read_variable(setting: str) -> str | None:

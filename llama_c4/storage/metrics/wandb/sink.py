@@ -4,14 +4,9 @@ A missing, slow, unreachable or killed W&B must not affect training. The run wri
 subprocess queues the records for as long as the server is unavailable. Any other error disables the sink with one
 warning. `metrics.jsonl` has every record, and `rebuild_wandb` uploads it as a complete W&B run.
 
-Each resume of a run starts a new attempt, and all attempts share one W&B id. W&B drops records at steps that it has
+All attempts of a run share one W&B id. W&B drops records at steps that it has
 already passed. Each record therefore has a unique, increasing step, and a record that is recomputed after a resume gets
 its original step. Each offline attempt writes a separate `offline-run-*` folder, and `wandb sync` merges them.
-
-Add results that are computed after training to the summary of a run's existing W&B run.
-
-They do not go to the history, because W&B's steps only increase: rows after the last step would make it drop the
-records of a resumed or extended run.
 """
 
 from __future__ import annotations
@@ -57,7 +52,7 @@ _READ_BYTES = 65_536
 class WandbSink:
     """Sends records to W&B. Never raises, and blocks only for a few seconds in `close`.
 
-    Keys are "<kind>/<field>"; `global_step` is the update (optimizer step).
+    Keys are "<kind>/<field>"; `global_step` is the update.
     """
 
     def __init__(
@@ -346,6 +341,9 @@ def _read_run_id(run_dir: Path) -> str:
 
 def update_summary(run_dir: Path, values: Mapping[str, float | None]) -> None:
     """Add values to the summary. Do nothing if the run has not logged to W&B, or WANDB_MODE disables it.
+
+    They do not go to the history, because W&B's steps only increase: rows after the last step would make it drop the
+    records of a resumed or extended run.
 
     Raises:
         TrainingError: The run is training, or W&B failed.

@@ -1,1 +1,1 @@
-"""Readers for run folders that other programs wrote: one module per format, chosen by `detect.read_foreign_run`."""
+"""Readers for other programs' run folders: one module per format, chosen by `linked_folder.read_foreign_run`."""

@@ -1,8 +1,7 @@
-"""A training run that another program wrote, translated to llama_c4's names and step numbering.
+"""Read the files of another program's run, and hold the run in llama_c4's names and step numbering.
 
-Read the files of another program's run, collecting errors instead of raising them.
-
-Unlike our own files, these may contain an unquoted NaN or Infinity and may lack the final newline.
+Unlike our own files, these may contain an unquoted NaN or Infinity and may lack the final newline. Errors are collected
+instead of raised.
 """
 
 from __future__ import annotations
@@ -21,6 +20,10 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.yaml_io import read_text
 from llama_c4.storage.metrics.records import Record, read_settings
 
+RECORDS_FILE, SETTINGS_FILE, RESULT_FILE = "metrics.jsonl", "config.json", "result.json"
+ENVIRONMENT_FILE = "environment.json"
+_NUMBER_PATTERN = re.compile(r"-?(0|[1-9][0-9]{0,30})(\.[0-9]+)?([eE][-+]?[0-9]{1,2})?")
+
 UNKNOWN_STATE = "published"
 """The state shown for an imported run whose files do not record how it ended."""
 
@@ -30,7 +33,7 @@ class ForeignRun:
     """An imported run, in the structure of a llama_c4 run folder.
 
     Attributes:
-        settings: Dotted key → value. Keys under `run.` are ignored when runs are grouped by configuration.
+        settings: Dotted key → value. Keys under `run.` are ignored when runs are grouped by recipe.
         records: Rows of metrics.jsonl. `update` counts finished optimizer steps, and `targets` counts the tokens
             trained on so far.
         state: How the run ended, such as `finished`, or `UNKNOWN_STATE`.
@@ -81,11 +84,6 @@ def rename_settings(
         f"run.{key}" if any(fnmatchcase(key, pattern) for pattern in metadata_patterns) else names.get(key, key): value
         for key, value in settings.items()
     }
-
-
-RECORDS_FILE, SETTINGS_FILE, RESULT_FILE = "metrics.jsonl", "config.json", "result.json"
-ENVIRONMENT_FILE = "environment.json"
-_NUMBER_PATTERN = re.compile(r"-?(0|[1-9][0-9]{0,30})(\.[0-9]+)?([eE][-+]?[0-9]{1,2})?")
 
 
 @dataclass(frozen=True)

@@ -11,10 +11,8 @@ The format is the one written by its `train_fb.py` at commit b8f6854 and exporte
 
 Rows with an `event` are not measurements, although some have a `step`.
 
-Read the training dynamics (norms, curvature, gradient noise) of a run of github.com/shawnghu/nanogpt-fullbatch.
-
-That repository measures them during training (`instr/fb_hooks.py`) and at checkpoints (`posthoc_curvature.py`). In both
-cases, step t is measured at the weights after t updates, in the direction of update t + 1.
+Training dynamics are measured during training (`instr/fb_hooks.py`) and at checkpoints (`posthoc_curvature.py`). In
+both cases, step t is measured at the weights after t updates, in the direction of update t + 1.
 """
 
 from __future__ import annotations
@@ -56,6 +54,25 @@ _ARCHITECTURE = {
 """The values that `model=speedrun` assumes. Other values change the forward pass, even if the weights load."""
 _EVALUATION_KINDS = {"val_loss": "validation", "train_eval": "training_sample"}
 _ATTEMPT_EVENTS = ("start", "resume")
+METRIC_NAMES = {
+    "norm/weights": "norm/weight",
+    "gns/B_simple_tokens": "gns/b_simple_of_set",
+    "gns/frac_mb_neg_align_prevG": "gns/anti_aligned",
+    "line/g_dot_u": "line/slope",
+    "line/uHu_fit": "line/curvature",
+    "line/dL_actual": "line/change",
+    "curv/uHv": "curv/update_quadratic",
+    "curv/uHv_over_vv": "curv/update",
+    "curv/gHv_over_vv": "curv/grad",
+    "curv/uHu_over_neg2gu": "curv/stability_ratio",
+    "sharp/lambda_max": "extremes/top_1",
+    "sharp/lambda_min": "extremes/bottom_1",
+}
+"""Name in nanogpt-fullbatch → name of the same quantity in llama_c4."""
+_SINGULAR_VALUES = re.compile(r"spec/sv/([wgu])/(\w+)/(\w+)")
+_TENSOR_NAMES = {"w": "weight", "g": "grad", "u": "update"}
+# Their eff_rank uses the entropy of σ²/Σσ² and our effective_rank uses that of σ/Σσ, so the names must differ.
+_SUMMARY_NAMES = {"top": "largest", "eff_rank": "energy_rank"}
 
 
 def matches(files: RunFiles) -> bool:
@@ -102,7 +119,7 @@ def read(files: RunFiles) -> ForeignRun:
         message="written by nanogpt-fullbatch",
         lr=None if base_lr is None or peak_ratio is None else float(f"{base_lr * peak_ratio:.12g}"),
         total_targets=steps * batch_tokens if steps and batch_tokens else None,
-        dynamics=read_dynamics(files, batch_tokens),
+        dynamics=_read_dynamics(files, batch_tokens),
         environment={
             key: str(start_row.values[key])
             for key in ("torch", "world", "dataset_tokens", "dataset_checksum")
@@ -153,28 +170,7 @@ def _read_records(rows: list[Row], batch_tokens: int | None, base_lr: float | No
             yield make_record(kind, step + 1, batch_tokens) | {"loss": loss, "perplexity": perplexity(loss)}
 
 
-METRIC_NAMES = {
-    "norm/weights": "norm/weight",
-    "gns/B_simple_tokens": "gns/b_simple_of_set",
-    "gns/frac_mb_neg_align_prevG": "gns/anti_aligned",
-    "line/g_dot_u": "line/slope",
-    "line/uHu_fit": "line/curvature",
-    "line/dL_actual": "line/change",
-    "curv/uHv": "curv/update_quadratic",
-    "curv/uHv_over_vv": "curv/update",
-    "curv/gHv_over_vv": "curv/grad",
-    "curv/uHu_over_neg2gu": "curv/stability_ratio",
-    "sharp/lambda_max": "extremes/top_1",
-    "sharp/lambda_min": "extremes/bottom_1",
-}
-"""Name in nanogpt-fullbatch → name of the same quantity in llama_c4."""
-_SINGULAR_VALUES = re.compile(r"spec/sv/([wgu])/(\w+)/(\w+)")
-_TENSOR_NAMES = {"w": "weight", "g": "grad", "u": "update"}
-# Their eff_rank uses the entropy of σ²/Σσ² and our effective_rank uses that of σ/Σσ, so the names must differ.
-_SUMMARY_NAMES = {"top": "largest", "eff_rank": "energy_rank"}
-
-
-def read_dynamics(files: RunFiles, batch_tokens: int | None) -> list[dict[str, Any]]:
+def _read_dynamics(files: RunFiles, batch_tokens: int | None) -> list[dict[str, Any]]:
     """Read the measurements made during training, then those made at checkpoints."""
     # metrics.jsonl repeats the scalars, which helps when dynamics/ was not downloaded.
     logged = files.read_jsonl(SCALARS_FILE) or files.metrics

@@ -1,7 +1,4 @@
-"""Draw curves, markers and reference lines on matplotlib axes.
-
-Draw the legend at the bottom of a standalone figure file.
-"""
+"""Draw curves, markers and reference lines on matplotlib axes, and the legend of a standalone figure."""
 
 from __future__ import annotations
 
@@ -105,8 +102,7 @@ class CurvePainter:
         self.axes.fill_between(band.x, band.low, band.high, color=self.colour, alpha=BAND_ALPHA, linewidth=0)
 
     def _draw_line(self, visible: Curve, layer: Layer) -> None:
-        dashes = (0, self.style.dashes) if self.style.dashes else "solid"
-        (line,) = self.axes.plot(visible.x, visible.y, color=self.colour, linestyle=dashes)
+        (line,) = self.axes.plot(visible.x, visible.y, color=self.colour, linestyle=self.style.linestyle)
         line.set(linewidth=layer.width * self.scale, alpha=layer.alpha)
         # A point between two NaNs has no line segment, so it needs a marker.
         is_isolated = _find_isolated_points(visible.y)
@@ -173,13 +169,7 @@ def add_legend(figure: Figure, plot: Plot, lines: Sequence[Line], layout: Layout
     scale = layout.scale
     styles = [get_line_style(index) for index, _ in plot.list_legend_entries(lines) or [(0, "")]]
     handles: list[Any] = [
-        Line2D(
-            [],
-            [],
-            color=LIGHT_COLORS[style.colour],
-            marker=style.marker,
-            linestyle=(0, style.dashes) if style.dashes else "-",
-        )
+        Line2D([], [], color=LIGHT_COLORS[style.colour], marker=style.marker, linestyle=style.linestyle)
         for style in styles
     ]
     for handle in handles:

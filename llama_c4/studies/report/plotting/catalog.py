@@ -1,41 +1,17 @@
-"""Definitions of the standard figures of a report. `render.py` draws them.
-
-In labels, a target is a predicted token, and packed workers are the model replicas of decentralized training.
-"""
+"""Define the standard figures of a report. `render.py` draws them."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
+from dataclasses import replace
 
-from llama_c4.config import formatting
+from llama_c4.config.formatting import format_loss, format_setting
 from llama_c4.studies.report.plotting.dynamics_catalog import DYNAMICS_PLOTS
 from llama_c4.studies.report.plotting.spec import BYTES_AXIS_LABEL, Layer, Plot
-from llama_c4.studies.results.run_summary import RunSummary
+from llama_c4.studies.results.run_summary import WORKER_LOSS, RunSummary
 
 MAX_WORKERS = 16
 """Maximum number of workers to plot; more curves would be unreadable."""
-
-
-def _build_worker_layers(run: RunSummary) -> tuple[Layer, ...]:
-    """Build a thin loss curve for each worker, all in the colour of their run."""
-    layers = []
-    for kind in ("train", "validation", "final_validation"):
-        names = {key for record in run.get_records(kind) for key in record if _WORKER_LOSS.fullmatch(key)}
-        for name in sorted(names)[:MAX_WORKERS]:
-            layers.append(
-                Layer(
-                    kind,
-                    name,
-                    marker_size=_WORKER_MARKER_SIZES[kind],
-                    width=0.9,
-                    alpha=0.5,
-                    marker_label=MARKER_LABELS[kind],
-                )
-            )
-    return tuple(layers)
-
-
 MARKER_LABELS = {
     "train": "",
     "validation": "validation subset",
@@ -44,7 +20,16 @@ MARKER_LABELS = {
 }
 """`kind` of a metrics record → legend label of its markers."""
 _WORKER_MARKER_SIZES = {"train": 0.0, "validation": 4.0, "final_validation": 7.0}
-_WORKER_LOSS = re.compile(r"worker_\d+_loss")
+
+
+def _build_worker_layers(run: RunSummary) -> tuple[Layer, ...]:
+    """Build a thin loss curve for each worker, all in the colour of their run."""
+    layers = []
+    for kind in ("train", "validation", "final_validation"):
+        names = {key for record in run.get_records(kind) for key in record if WORKER_LOSS.fullmatch(key)}
+        style = Layer(kind, "", _WORKER_MARKER_SIZES[kind], width=0.9, alpha=0.5, marker_label=MARKER_LABELS[kind])
+        layers += [replace(style, field=name) for name in sorted(names)[:MAX_WORKERS]]
+    return tuple(layers)
 
 
 def _build_gamma_layers(run: RunSummary) -> tuple[Layer, ...]:
@@ -63,15 +48,13 @@ LOSSES = (
 
 def _get_clip_threshold(run: RunSummary) -> tuple[float, str] | None:
     clip = run.settings.get("optim.grad_clip")
-    return (
-        (float(clip), f"optim.grad_clip {formatting.format_setting(clip)}") if isinstance(clip, (int, float)) else None
-    )
+    return (float(clip), f"optim.grad_clip {format_setting(clip)}") if isinstance(clip, (int, float)) else None
 
 
 def _get_entropy_floor(run: RunSummary) -> tuple[float, str] | None:
     """Return the lowest achievable loss and its label, if the data source has a known entropy."""
     floor = run.result.get("entropy_floor")
-    return (floor, f"entropy floor {formatting.format_loss(floor)}") if isinstance(floor, (int, float)) else None
+    return (floor, f"entropy floor {format_loss(floor)}") if isinstance(floor, (int, float)) else None
 
 
 PLOTS = (

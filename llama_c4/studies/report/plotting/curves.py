@@ -1,7 +1,4 @@
-"""Extract curves from run records, downsample them, and compute means and confidence bands across seeds.
-
-Group runs that differ only in their seed into the lines of a figure, and label the lines.
-"""
+"""Group runs into the lines of a figure, extract their curves, and compute means and bands across seeds."""
 
 from __future__ import annotations
 
@@ -15,19 +12,20 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from llama_c4.config import formatting
+from llama_c4.config.formatting import format_percent
 from llama_c4.storage.metrics.records import Record
 from llama_c4.studies.report.plotting.palette import NUM_STYLES
 from llama_c4.studies.results.final_losses import group_by_corpus
 from llama_c4.studies.results.labels import build_run_labels, disambiguate, shorten_names
-from llama_c4.studies.results.run_summary import SEED_KEY, RunSummary
-from llama_c4.studies.results.sources import get_seeds
+from llama_c4.studies.results.run_summary import SEED_KEY, RunSummary, get_seeds
 from llama_c4.studies.stats.distributions import t_quantile
 from llama_c4.studies.stats.seed_variance import NEAR_BEST_MARGIN, PRIOR_DF
 
 Points = NDArray[np.float64]
 
 MAX_POINTS = 1000
+MAX_LINES = 12
+"""Number of lines to plot if there are more recipes than line styles."""
 MIN_CI_DF = 4
 """With fewer degrees of freedom, figures show the range across seeds, since a confidence interval is far wider."""
 
@@ -134,7 +132,7 @@ def _compute_ci_band(
     is_near = mean <= lowest_mean[indices] + NEAR_BEST_MARGIN
     df = np.where(is_near, pooled_df[indices], len(y) - 1)
     variance = np.where(is_near, pooled_squares[indices], y.var(axis=0) * len(y)) / df
-    # As in `seed_variance.moderate`: pooling must not hide an unstable configuration.
+    # As in `seed_variance.moderate`: pooling must not hide an unstable recipe.
     variance, df = np.maximum(variance, y.var(axis=0, ddof=1)), np.minimum(df, PRIOR_DF + len(y) - 1)
     half_width = np.sqrt(variance / len(y))
     for value in np.unique(df):
@@ -190,8 +188,7 @@ def trim_start(curve: Curve, start: float) -> Curve:
     return Curve(curve.x[curve.x >= start], curve.y[curve.x >= start])
 
 
-MAX_LINES = 12
-"""Number of lines to plot if there are more configurations than line styles."""
+# --- lines ------------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
@@ -199,7 +196,7 @@ class Line:
     """Runs that a figure shows as one line.
 
     Attributes:
-        runs: One run, or runs of one configuration with distinct seeds and equal progress.
+        runs: One run, or runs of one recipe with distinct seeds and equal progress.
         label: Text that distinguishes the line from the others; empty if it is the only line.
     """
 
@@ -209,25 +206,20 @@ class Line:
 
 def build_lines(runs: Sequence[RunSummary]) -> list[Line]:
     """Group runs into labelled lines, in order of first appearance."""
-    groups = group_by_line(runs)
+    groups = _group_by_line(runs)
     return [Line(group, name) for group, name in zip(groups, _label_lines(groups), strict=True)]
 
 
-def group_sort_key(group: Sequence[RunSummary]) -> tuple[bool, int, float]:
-    """Combine the runs' sort keys (is diverged, kind of loss available, loss), so that groups sort by mean loss."""
-    sort_keys = [run.sort_key for run in group]
-    return (
-        any(sort_key[0] for sort_key in sort_keys),
-        max(sort_key[1] for sort_key in sort_keys),
-        fmean(sort_key[2] for sort_key in sort_keys),
-    )
+def _combine_sort_keys(group: Sequence[RunSummary]) -> tuple[bool, int, float]:
+    """Combine the runs' sort keys, so that groups sort by mean loss."""
+    is_diverged, tiers, losses = zip(*(run.sort_key for run in group), strict=True)
+    return any(is_diverged), max(tiers), fmean(losses)
 
 
-def group_by_line(runs: Sequence[RunSummary]) -> list[tuple[RunSummary, ...]]:
+def _group_by_line(runs: Sequence[RunSummary]) -> list[tuple[RunSummary, ...]]:
     """Group the runs that share a line. Each diverged run gets a separate line."""
     groups: dict[tuple[object, ...], list[RunSummary]] = {}
     for run in runs:
-        # `recipe` identifies the configuration, `targets` counts tokens trained on, and `draw` holds the seeds.
         key: tuple[object, ...] = (run.recipe, run.path if run.is_diverged else run.targets)
         while any(_get_all_seeds(other) == _get_all_seeds(run) for other in groups.get(key, ())):
             key = (*key, "again")  # runs with the same seed are not independent replicates
@@ -236,7 +228,7 @@ def group_by_line(runs: Sequence[RunSummary]) -> list[tuple[RunSummary, ...]]:
 
 
 def _get_all_seeds(run: RunSummary) -> tuple[object, object]:
-    return run.pairing_seed, get_seeds(run.settings)  # they differ only for a branch with other seeds than its trunk
+    return run.pairing_seed, get_seeds(run.settings)  # they differ only for a branch with other seeds than its parent
 
 
 def _label_lines(groups: Sequence[tuple[RunSummary, ...]]) -> list[str]:
@@ -249,22 +241,22 @@ def _label_lines(groups: Sequence[tuple[RunSummary, ...]]) -> list[str]:
     names = disambiguate(
         names,
         lambda indices: [
-            formatting.format_percent(first_runs[index].targets, first_runs[index].total_targets) for index in indices
+            format_percent(first_runs[index].targets, first_runs[index].total_targets) for index in indices
         ],
     )
     return disambiguate(names, lambda indices: shorten_names([first_runs[index].name for index in indices]))
 
 
 def select_plotted_runs(runs: Sequence[RunSummary]) -> list[RunSummary]:
-    """Select all runs or, if there are more lines than styles, the runs of each corpus's best configurations."""
-    if len(group_by_line(runs)) <= NUM_STYLES:
+    """Select all runs or, if there are more lines than styles, the runs of each corpus's best recipes."""
+    if len(_group_by_line(runs)) <= NUM_STYLES:
         return list(runs)
     corpora = group_by_corpus(runs).values()
     lines_per_corpus = math.ceil(MAX_LINES / len(corpora))
     best = [
         group
         for corpus_runs in corpora
-        for group in sorted(group_by_line(corpus_runs), key=group_sort_key)[:lines_per_corpus]
+        for group in sorted(_group_by_line(corpus_runs), key=_combine_sort_keys)[:lines_per_corpus]
     ]
     selected = {run.path for group in best[:NUM_STYLES] for run in group}
     return [run for run in runs if run.path in selected]

@@ -1,7 +1,7 @@
 """Definitions of the training dynamics figures, which appear only for runs that have the measurements.
 
 "As published" marks quantities read from the logs of nanogpt-fullbatch. ANVIL is a variant of the NorMuon optimizer,
-from modded-nanogpt. A target is a predicted token.
+from modded-nanogpt.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from llama_c4.config import formatting
+from llama_c4.config.formatting import format_compact
 from llama_c4.studies.report.plotting.curves import Curve
 from llama_c4.studies.report.plotting.spec import Layer, Plot
 from llama_c4.studies.results.dynamics_records import subsample_rows
@@ -23,11 +23,7 @@ MIN_DENSITY = 1e-6
 
 def _get_batch_size(run: RunSummary) -> tuple[float, str] | None:
     batch = run.settings.get("training.batch_tokens")
-    return (
-        (float(batch), f"training.batch_tokens {formatting.format_compact(batch)}")
-        if isinstance(batch, (int, float))
-        else None
-    )
+    return (float(batch), f"training.batch_tokens {format_compact(batch)}") if isinstance(batch, (int, float)) else None
 
 
 def _build_line_probe_curves(run: RunSummary) -> list[tuple[Layer, Curve]]:

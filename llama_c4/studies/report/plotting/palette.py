@@ -7,6 +7,7 @@ markers, and in their dashes once the colours repeat.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Any
 
 # Colour name → value, for light and dark pages. The series colours s0 to s5 are the Okabe-Ito palette, minimally
 # adjusted so that each has at least 3:1 contrast with the page and any two are at least 25 apart in CIELAB, for normal
@@ -50,6 +51,11 @@ class LineStyle:
     colour: str
     marker: str
     dashes: tuple[float, ...]
+
+    @property
+    def linestyle(self) -> Any:
+        """The dash pattern as matplotlib takes it."""
+        return (0, self.dashes) if self.dashes else "-"
 
 
 def get_line_style(index: int) -> LineStyle:

@@ -2,10 +2,6 @@
 
 Inline SVG keeps text as text and uses CSS variables for colours (`var(--ink)`), so one drawing serves both the light
 and the dark theme. matplotlib's global state is left unchanged.
-
-Select installed fallback fonts for characters that the default font lacks.
-
-Convert SVG files to inline elements that use the page's colours and fonts and do not clash with each other.
 """
 
 from __future__ import annotations
@@ -23,7 +19,7 @@ from matplotlib.figure import Figure
 from matplotlib.font_manager import FontEntry, FontProperties, findfont, fontManager, get_font
 from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter, NullLocator
 
-from llama_c4.config import formatting
+from llama_c4.config.formatting import escape_control_characters, format_tick
 from llama_c4.studies.report.markup import Markup, element
 from llama_c4.studies.report.plotting.axes import CurvePainter, add_legend, list_legend_labels
 from llama_c4.studies.report.plotting.curves import MAX_POINTS, Line, build_lines
@@ -46,6 +42,8 @@ MAX_LINEAR_BUDGET_RATIO = 30
 """Above this ratio of the runs' token budgets, a linear x axis would squeeze the short runs into its left edge."""
 PNG_DPI = 2 * POINTS_PER_INCH
 FORMATS = ("png", "svg", "pdf")
+DEFAULT_FONT = "DejaVu Sans"
+"""Bundled with matplotlib, so figures look the same on every machine."""
 _NO_METADATA = {
     "png": {"Software": None},
     "svg": dict.fromkeys(("Date", "Creator", "Format", "Type")),
@@ -63,13 +61,13 @@ def render_figure_file(plot: Plot, runs: Sequence[RunSummary], file_format: str)
             selectable text and embedded fonts.
     """
     lines, layout = build_lines(runs), WIDE_LAYOUT if file_format == "png" else PAPER_LAYOUT
-    texts = [formatting.escape_control_characters(text) for text in list_legend_labels(plot, lines)]
+    texts = [escape_control_characters(text) for text in list_legend_labels(plot, lines)]
     families, missing_glyphs = select_font_families(texts)
     if file_format != "svg":  # the viewer renders an SVG's text with its own fonts
-        texts = [escape_missing_glyphs(text, missing_glyphs) for text in texts]
+        texts = [_escape_missing_glyphs(text, missing_glyphs) for text in texts]
     rc_params = {"font.family": families, "pdf.fonttype": 42, "svg.fonttype": "none", "svg.hashsalt": "fixed"}
     image = io.BytesIO()
-    with style.context(["default", build_rc_params(layout, LIGHT_COLORS) | rc_params]), warnings.catch_warnings():
+    with style.context(["default", _build_rc_params(layout, LIGHT_COLORS) | rc_params]), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "Glyph .* missing")  # for SVG, matplotlib only measures the text
         figure = _draw(plot, lines, layout, LIGHT_COLORS)
         if file_format == "png":
@@ -83,7 +81,7 @@ def render_figure_file(plot: Plot, runs: Sequence[RunSummary], file_format: str)
 def render_custom_png(title: str, draw: Callable[[Axes], None]) -> bytes:
     """Render a custom figure as a PNG in the report's style."""
     image = io.BytesIO()
-    with style.context(["default", build_rc_params(WIDE_LAYOUT, LIGHT_COLORS)]):
+    with style.context(["default", _build_rc_params(WIDE_LAYOUT, LIGHT_COLORS)]):
         figure = Figure(layout="constrained")
         FigureCanvasAgg(figure)
         axes = figure.add_subplot()
@@ -91,7 +89,7 @@ def render_custom_png(title: str, draw: Callable[[Axes], None]) -> bytes:
         if axes.get_legend() is None:
             axes.legend(frameon=False)
         figure.suptitle(title, fontsize=WIDE_LAYOUT.font + 1)
-        figure.savefig(image, format="png", dpi=PNG_DPI, metadata={"Software": None})
+        figure.savefig(image, format="png", dpi=PNG_DPI, metadata=_NO_METADATA["png"])
     return image.getvalue()
 
 
@@ -131,17 +129,39 @@ def _render_inline_svg(
     draw: Callable[[Mapping[str, str]], Figure], layout: Layout, *, name: str, titles: Mapping[str, str] | None = None
 ) -> Markup:
     placeholders = {name: f"#fe{index:04x}" for index, name in enumerate(LIGHT_COLORS)}
-    rc_params = build_rc_params(layout, placeholders) | {"svg.fonttype": "none", "svg.hashsalt": "fixed"}
+    rc_params = _build_rc_params(layout, placeholders) | {"svg.fonttype": "none", "svg.hashsalt": "fixed"}
     text = io.StringIO()
     with style.context(["default", rc_params]):
         figure = draw(placeholders)
         _set_margins(figure, layout, above=0.5 * layout.font, below=0)
-        no_metadata = dict.fromkeys(("Date", "Creator", "Format", "Type"))
-        figure.savefig(text, format="svg", transparent=True, metadata=no_metadata)
-    return inline_svg(text.getvalue(), colours=placeholders, prefix=f"{name}-{layout.name}-", titles=titles or {})
+        figure.savefig(text, format="svg", transparent=True, metadata=_NO_METADATA["svg"])
+    return _to_inline_svg(text.getvalue(), colours=placeholders, prefix=f"{name}-{layout.name}-", titles=titles or {})
 
 
-def build_rc_params(layout: Layout, colours: Mapping[str, str]) -> dict[str, object]:
+def _to_inline_svg(svg_text: str, *, colours: Mapping[str, str], prefix: str, titles: Mapping[str, str]) -> Markup:
+    """Convert a matplotlib SVG file to an element without a prologue, style sheet, font or fixed size.
+
+    Args:
+        svg_text: Contents of the file. They are not escaped, so they must not contain untrusted text.
+        colours: CSS variable name → its placeholder colour in the file.
+        prefix: Prepended to every id, since ids must be unique within the page.
+        titles: Group id → tooltip text, which is escaped.
+    """
+    drawing = svg_text[svg_text.index("<svg") :]
+    drawing = re.sub(r"<defs>\s*<style.*?</style>\s*</defs>", "", drawing, flags=re.DOTALL)
+    drawing = re.sub(r"font-family: [^;\"]*;?\s*", "", drawing)
+    drawing = re.sub(r'(\bid="|xlink:href="#|url\(#)', rf"\g<1>{prefix}", drawing)
+    for name, colour in colours.items():
+        drawing = drawing.replace(colour, f"var(--{name})")
+    for group, title in titles.items():
+        start = f'<g id="{prefix}{group}">'
+        drawing = drawing.replace(start, start + element("title", title))
+    return Markup(
+        re.sub(r'<svg [^>]*?viewBox="([^"]*)"[^>]*>', r'<svg viewBox="\1" aria-hidden="true">', drawing, count=1)
+    )
+
+
+def _build_rc_params(layout: Layout, colours: Mapping[str, str]) -> dict[str, object]:
     """Build matplotlib's rcParams for a layout and a palette."""
     ink, muted = colours["ink"], colours["muted"]
     return {
@@ -201,7 +221,7 @@ def _draw(plot: Plot, lines: Sequence[Line], layout: Layout, colours: Mapping[st
         axes.set_xlabel(f"{BYTES_AXIS_LABEL} (log scale)")
     else:
         axes.xaxis.set_major_locator(MaxNLocator(7 if layout is WIDE_LAYOUT else 5))
-    format_x = _format_bytes_tick if is_bytes else formatting.format_tick
+    format_x = _format_bytes_tick if is_bytes else format_tick
     axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: format_x(value)))
     if plot.from_zero:
         axes.set_ylim(bottom=0)
@@ -216,7 +236,7 @@ def _spans_decades(all_series: Sequence[Series]) -> bool:
 
 def _format_bytes_tick(value: float) -> str:
     """Format a byte count with a decimal unit, as in 1.5GB. `format_tick` writes billions as B."""
-    return f"{formatting.format_tick(value).replace('B', 'G')}B"
+    return f"{format_tick(value).replace('B', 'G')}B"
 
 
 def _format_y_ticks(axes: Axes, *, log: bool) -> None:
@@ -227,7 +247,7 @@ def _format_y_ticks(axes: Axes, *, log: bool) -> None:
         axes.yaxis.set_minor_locator(NullLocator())
     elif high < 1000 * low:
         axes.yaxis.set_major_locator(LogLocator(subs=(1.0, 2.0, 5.0)))
-    axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: formatting.format_tick(value)))
+    axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: format_tick(value)))
     axes.yaxis.set_minor_formatter(NullFormatter())
 
 
@@ -237,7 +257,7 @@ def _set_margins(figure: Figure, layout: Layout, *, above: float, below: float) 
     matplotlib's layout engine would draw every figure twice and give each figure's axes a different width.
     """
     axes = figure.axes[0]
-    tick_chars = max(5, *(len(formatting.format_tick(value)) for value in axes.get_yticks()))
+    tick_chars = max(5, *(len(format_tick(value)) for value in axes.get_yticks()))
     width, height = (size * POINTS_PER_INCH for size in figure.get_size_inches())
     left = (0.64 * tick_chars + 2.4) * layout.font  # a digit is 0.64 em wide
     figure.subplots_adjust(
@@ -249,8 +269,7 @@ def _set_margins(figure: Figure, layout: Layout, *, above: float, below: float) 
     axes.yaxis.set_label_coords(-(left - 1.5 * layout.font) / (width - left - 1.2 * layout.font), 0.5)
 
 
-DEFAULT_FONT = "DejaVu Sans"
-"""Bundled with matplotlib, so figures look the same on every machine."""
+# --- fallback fonts ---------------------------------------------------------------------------------------------------
 
 
 def select_font_families(texts: Sequence[str]) -> tuple[list[str], set[str]]:
@@ -274,29 +293,6 @@ def _read_charset(path: str) -> set[str]:
     return {chr(code) for code in get_font(path).get_charmap()}
 
 
-def escape_missing_glyphs(text: str, missing: set[str]) -> str:
+def _escape_missing_glyphs(text: str, missing: set[str]) -> str:
     r"""Replace the characters in `missing` with escape sequences, such as \u6a21."""
     return "".join(char.encode("unicode_escape").decode() if char in missing else char for char in text)
-
-
-def inline_svg(svg_text: str, *, colours: Mapping[str, str], prefix: str, titles: Mapping[str, str]) -> Markup:
-    """Convert a matplotlib SVG file to an element without a prologue, style sheet, font or fixed size.
-
-    Args:
-        svg_text: Contents of the file. They are not escaped, so they must not contain untrusted text.
-        colours: CSS variable name → its placeholder colour in the file.
-        prefix: Prepended to every id, since ids must be unique within the page.
-        titles: Group id → tooltip text, which is escaped.
-    """
-    drawing = svg_text[svg_text.index("<svg") :]
-    drawing = re.sub(r"<defs>\s*<style.*?</style>\s*</defs>", "", drawing, flags=re.DOTALL)
-    drawing = re.sub(r"font-family: [^;\"]*;?\s*", "", drawing)
-    drawing = re.sub(r'(\bid="|xlink:href="#|url\(#)', rf"\g<1>{prefix}", drawing)
-    for name, colour in colours.items():
-        drawing = drawing.replace(colour, f"var(--{name})")
-    for group, title in titles.items():
-        start = f'<g id="{prefix}{group}">'
-        drawing = drawing.replace(start, start + element("title", title))
-    return Markup(
-        re.sub(r'<svg [^>]*?viewBox="([^"]*)"[^>]*>', r'<svg viewBox="\1" aria-hidden="true">', drawing, count=1)
-    )

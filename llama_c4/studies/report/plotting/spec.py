@@ -34,7 +34,6 @@ class Layout:
 
 
 TARGETS_AXIS_LABEL = "prediction targets consumed"
-"""The default x label. A target is a predicted token."""
 BYTES_AXIS_LABEL = "bytes sent per worker"
 """The x label that plots a figure's layers against communication."""
 
@@ -166,7 +165,7 @@ class Plot:
         )
 
     def _group_curves_by_layer(self, line: Line) -> list[tuple[Layer, list[Curve]]]:
-        """Collect each layer's curves, one per independent seed. The branches of one trunk are averaged."""
+        """Collect each layer's curves, one per independent seed. The branches of one parent are averaged."""
         by_layer: dict[tuple[str, str], tuple[Layer, dict[object, list[Curve]]]] = {}
         for run in line.runs:
             for layer, curve in self.extract_curves(run):

@@ -1,4 +1,4 @@
-"""Test one change (a variant of a baseline configuration), and decide to keep it, run another seed, or drop it.
+"""Test one change to a baseline recipe, and decide to keep it, run another seed, or drop it.
 
 The gain of a change is the baseline's loss minus the change's loss. The probability of keeping any ineffective change
 (the family-wise error rate) is limited over all changes that are tested in one folder.
@@ -18,28 +18,19 @@ from llama_c4.config.errors import CheckpointError, ConfigError, DataError
 from llama_c4.config.formatting import escape_control_characters, format_count, quote_path
 from llama_c4.config.overrides.from_config import format_override, to_overrides
 from llama_c4.config.stored import load_config
-from llama_c4.studies.results.code_versions import list_version_warnings
-from llama_c4.studies.results.final_losses import (
-    find_recipes_near,
-    get_final_loss,
-    group_by_corpus,
-    group_by_recipe,
-    list_pooling_warnings,
-)
+from llama_c4.studies.results.final_losses import find_recipes_near, get_final_loss, group_by_corpus, group_by_recipe
+from llama_c4.studies.results.pooling import list_pooling_warnings, list_version_warnings
 from llama_c4.studies.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, merge_runs, read_run, scan
 from llama_c4.studies.stats.legacy_sequential_test import FAMILY_WISE_ALPHA, MAX_CHANGES, RUNS_PER_CHANGE, LegacyRule
 from llama_c4.studies.stats.seed_variance import SeedVariance, estimate_pooled_variance
 from llama_c4.studies.stats.sequential_test import Decision, GainTest, SequentialRule, decide_unpaired
-from llama_c4.studies.trials.history import HISTORY_FILE, BaselineRecord, ChangeRecord, TrialHistory, open_history
-from llama_c4.studies.trials.output import (
-    RECOMMENDED_BASELINE_RUNS,
-    RECOMMENDED_CONFIRM_SEEDS,
-    describe_guarantee,
-    format_gain,
-    format_verdict,
-)
+from llama_c4.studies.table_formats import Cell, Number, Table
+from llama_c4.studies.trial_history import HISTORY_FILE, BaselineRecord, ChangeRecord, TrialHistory, open_history
 
 MIN_CONFIRM_SEEDS = 3
+RECOMMENDED_BASELINE_RUNS = 16
+"""Beyond this number, more baseline runs add little power."""
+RECOMMENDED_CONFIRM_SEEDS = 6
 
 
 def trial(
@@ -102,7 +93,7 @@ def trial(
             "(freedom) must be positive numbers, such as 0.0035 and 18."
         )
     options = _Options(noise, _finite_or_none(freedom), runs, confirm)
-    base, variant = (_Recipe.read(Path(folder), pool_code=pool_code) for folder in (baseline, change))
+    base, variant = (_Arm.read(Path(folder), pool_code=pool_code) for folder in (baseline, change))
     _check_comparable(base, variant, pool_code=pool_code)
     with open_history(base.folder.resolve().parent) as history:
         change_record = history.find(set(base.losses), set(variant.losses)) if variant.losses else None
@@ -133,17 +124,13 @@ class _Options:
 
     @classmethod
     def from_record(cls, baseline_record: BaselineRecord) -> _Options:
-        return cls(
-            baseline_record.given_sd_and_df[0],  # standard deviation across seeds
-            baseline_record.given_sd_and_df[1],  # its degrees of freedom
-            baseline_record.rule.max_runs,  # maximum runs per change
-            baseline_record.rule.confirm_seeds,
-        )
+        sd, df, *_ = baseline_record.given_sd_and_df
+        return cls(sd, df, baseline_record.rule.max_runs, baseline_record.rule.confirm_seeds)
 
 
 @dataclass(frozen=True)
-class _Recipe:
-    """Runs that differ only in their seeds.
+class _Arm:
+    """The runs of the baseline or of the change.
 
     Attributes:
         losses: Run id → final loss, one entry per seed; None if the run diverged.
@@ -170,7 +157,7 @@ class _Recipe:
         return {seeds[run]: loss for run, loss in losses.items() if loss is not None}
 
     @classmethod
-    def read(cls, folder: Path, *, pool_code: bool) -> _Recipe:
+    def read(cls, folder: Path, *, pool_code: bool) -> _Arm:
         runs = [read_run(folder)] if (folder / "config.yaml").is_file() else scan(folder, pool_code=pool_code)
         if not runs:
             raise CheckpointError(f"{folder} contains no run folder. Train with run.output_dir={quote_path(folder)}")
@@ -190,7 +177,7 @@ def _get_run_id(run: RunSummary) -> str:
     return run.run_id or run.name
 
 
-def _check_comparable(base: _Recipe, variant: _Recipe, *, pool_code: bool) -> None:
+def _check_comparable(base: _Arm, variant: _Arm, *, pool_code: bool) -> None:
     if base.folder.resolve().parent != variant.folder.resolve().parent:
         raise CheckpointError(
             f"{variant.folder} must have the same parent folder as {base.folder}, where {HISTORY_FILE} records the "
@@ -218,15 +205,15 @@ def _check_comparable(base: _Recipe, variant: _Recipe, *, pool_code: bool) -> No
         raise CheckpointError(f"{base.folder}: no baseline run has finished. {_format_resume_hint(base)}")
 
 
-def _format_resume_hint(recipe: _Recipe) -> str:
-    overrides = _build_next_overrides(recipe)
+def _format_resume_hint(arm: _Arm) -> str:
+    overrides = _build_next_overrides(arm)
     return f"Resume with\n  {_format_train_command(overrides)}" if overrides else "Finish at least one run first."
 
 
 # --- decision rule ----------------------------------------------------------------------------------------------------
 
 
-def _select_baseline_record(history: TrialHistory, base: _Recipe, variant: _Recipe, options: _Options) -> int:
+def _select_baseline_record(history: TrialHistory, base: _Arm, variant: _Arm, options: _Options) -> int:
     """Return the index of the baseline record for a new change, appending a record if the runs or options changed."""
     folder, ids = base.folder.resolve().parent, list(base.losses)
     if len(history.changes) >= MAX_CHANGES:
@@ -241,12 +228,10 @@ def _select_baseline_record(history: TrialHistory, base: _Recipe, variant: _Reci
         return len(history.baselines) - 1
     if options.noise:
         seed_variance: SeedVariance | None = SeedVariance.from_sd(options.noise, options.freedom or math.inf)
-    else:  # the confirmation test allows unequal variances, so it must not pool the variance over other configs
-        seed_variance = (
-            _estimate_baseline_variance(base)
-            if options.confirm
-            else _pool_variance_with_siblings(history, base, variant)
-        )
+    elif options.confirm:  # the confirmation test allows unequal variances, so it must not pool over other recipes
+        seed_variance = _estimate_baseline_variance(base)
+    else:
+        seed_variance = _pool_variance_with_siblings(history, base, variant)
     if seed_variance is None or seed_variance.sd == 0:
         raise DataError(
             f"{base.folder}: cannot estimate the standard deviation across seeds from {format_count(len(ids), 'run')}"
@@ -279,16 +264,13 @@ def _select_baseline_record(history: TrialHistory, base: _Recipe, variant: _Reci
     return len(history.baselines) - 1
 
 
-def _estimate_baseline_variance(base: _Recipe) -> SeedVariance | None:
-    return (
-        SeedVariance.from_sd(stdev(base.finite_losses), len(base.finite_losses) - 1)
-        if len(base.finite_losses) > 1
-        else None
-    )
+def _estimate_baseline_variance(base: _Arm) -> SeedVariance | None:
+    losses = base.finite_losses
+    return SeedVariance.from_sd(stdev(losses), len(losses) - 1) if len(losses) > 1 else None
 
 
-def _pool_variance_with_siblings(history: TrialHistory, base: _Recipe, variant: _Recipe) -> SeedVariance | None:
-    """Pool the variance over the baseline and the other configurations in its parent folder that have a similar loss.
+def _pool_variance_with_siblings(history: TrialHistory, base: _Arm, variant: _Arm) -> SeedVariance | None:
+    """Pool the variance over the baseline and the other recipes in its parent folder that have a similar loss.
 
     Changes that were not kept are excluded. They got more runs only if their first loss was low, and that selection
     biases their variance.
@@ -301,18 +283,12 @@ def _pool_variance_with_siblings(history: TrialHistory, base: _Recipe, variant: 
     nearby_losses = {
         recipe.label: recipe.losses for recipe in recipes if excluded.isdisjoint(map(_get_run_id, recipe.runs))
     }
-    baseline_variance, pooled_variance = (
-        _estimate_baseline_variance(base),
-        estimate_pooled_variance(nearby_losses, near=math.inf) if nearby_losses else None,
-    )
-    return (
-        baseline_variance
-        if pooled_variance is None or (baseline_variance and pooled_variance.is_uneven)
-        else pooled_variance
-    )
+    baseline = _estimate_baseline_variance(base)
+    pooled = estimate_pooled_variance(nearby_losses, near=math.inf) if nearby_losses else None
+    return baseline if pooled is None or (baseline and pooled.is_uneven) else pooled
 
 
-def _add_runs(change_record: ChangeRecord, variant: _Recipe, rule: LegacyRule | SequentialRule) -> None:
+def _add_runs(change_record: ChangeRecord, variant: _Arm, rule: LegacyRule | SequentialRule) -> None:
     """Append the runs that have finished since the last analysis."""
     finished = [run for run in variant.losses if run not in change_record.losses]
     if isinstance(rule, LegacyRule):
@@ -323,7 +299,7 @@ def _add_runs(change_record: ChangeRecord, variant: _Recipe, rule: LegacyRule | 
     change_record.losses |= {run: variant.losses[run] for run in finished}
 
 
-def _decide(rule: LegacyRule | SequentialRule, change_record: ChangeRecord, variant: _Recipe) -> Decision:
+def _decide(rule: LegacyRule | SequentialRule, change_record: ChangeRecord, variant: _Arm) -> Decision:
     losses = variant.by_seed(change_record.losses)
     if None in change_record.losses.values():
         return Decision("drop", len(losses))
@@ -334,7 +310,7 @@ def _decide(rule: LegacyRule | SequentialRule, change_record: ChangeRecord, vari
 
 
 def _build_result(
-    variant: _Recipe, history: TrialHistory, baseline_record: BaselineRecord, decision: Decision
+    variant: _Arm, history: TrialHistory, baseline_record: BaselineRecord, decision: Decision
 ) -> dict[str, Any]:
     rule, test = baseline_record.rule, decision.test
     if decision.verdict == "again":
@@ -342,7 +318,7 @@ def _build_result(
         text = _format_pending(variant, decision)
     else:
         overrides = None
-        text = format_verdict(escape_control_characters(str(variant.folder)), decision, baseline_record)
+        text = _format_verdict(escape_control_characters(str(variant.folder)), decision, baseline_record)
     return {
         "verdict": decision.verdict,
         "said": text,
@@ -353,7 +329,7 @@ def _build_result(
         "runs": decision.runs,
         "test": test and _test_to_json(test),
         "confirmation": decision.confirmation and _test_to_json(decision.confirmation),
-        "guarantee": describe_guarantee(rule),
+        "guarantee": _describe_guarantee(rule),
         "baseline": {"mean": rule.mean, "runs": rule.baseline_runs},
         "noise": {"deviation": rule.sd, "freedom": _finite_or_none(rule.df)},
         "mostly_missed": baseline_record.detectable_gains[0],
@@ -371,7 +347,7 @@ def _finite_or_none(value: float) -> float | None:
     return None if math.isinf(value) else value
 
 
-def _collect_warnings(baseline_record: BaselineRecord, options: _Options, base: _Recipe, variant: _Recipe) -> list[str]:
+def _collect_warnings(baseline_record: BaselineRecord, options: _Options, base: _Arm, variant: _Arm) -> list[str]:
     rule, stored = baseline_record.rule, asdict(_Options.from_record(baseline_record))
     warnings = [
         f"{key}={value} applies only to new changes: the test of this change began with {key}={stored[key]}."
@@ -411,10 +387,10 @@ def _collect_warnings(baseline_record: BaselineRecord, options: _Options, base: 
     return warnings
 
 
-def _format_pending(variant: _Recipe, decision: Decision) -> str:
+def _format_pending(variant: _Arm, decision: Decision) -> str:
     name = escape_control_characters(str(variant.folder))
     states = "".join(f" ({escape_control_characters(run.name)}: {run.state})" for run in variant.unfinished[:1])
-    reason = format_gain(name, decision.test) if decision.test else f"{name} has too few finished runs{states}"
+    reason = _format_gain(name, decision.test) if decision.test else f"{name} has too few finished runs{states}"
     if training := [run.name for run in variant.unfinished if run.has_process]:
         return f"run again: {reason}; repeat this command when {escape_control_characters(training[0])} has finished"
     if _is_run_folder(variant) and not variant.unfinished:
@@ -423,39 +399,108 @@ def _format_pending(variant: _Recipe, decision: Decision) -> str:
     return f"run again: {reason}; next analysis after {format_count(decision.missing_runs, 'more run')}"
 
 
-def _is_run_folder(recipe: _Recipe) -> bool:
-    return (recipe.folder / "config.yaml").is_file()
+def _is_run_folder(arm: _Arm) -> bool:
+    return (arm.folder / "config.yaml").is_file()
 
 
-def _build_next_overrides(recipe: _Recipe, baseline_seeds: Iterable[str] = ()) -> list[str] | None:
+def _build_next_overrides(arm: _Arm, baseline_seeds: Iterable[str] = ()) -> list[str] | None:
     """Build the overrides of the next run.
 
-    Resume a stopped run if there is one. Otherwise use a baseline seed that this configuration lacks, or else a new
-    seed.
+    Resume a stopped run if there is one. Otherwise use a baseline seed that this recipe lacks, or else a new seed.
 
     Returns:
         None while a run is training, or if the configuration cannot be expressed as overrides.
     """
-    if any(run.has_process for run in recipe.unfinished):
+    if any(run.has_process for run in arm.unfinished):
         return None
-    seeds = [run.seed for run in recipe.runs if isinstance(run.seed, int)]
+    seeds = [run.seed for run in arm.runs if isinstance(run.seed, int)]
     try:
-        if recipe.unfinished:
-            run = recipe.unfinished[0]
+        if arm.unfinished:
+            run = arm.unfinished[0]
             location_overrides = [
                 format_override("run.output_dir", str(run.path.parent)),
                 format_override("run.name", run.name),
             ]
             return [*to_overrides(load_config(run.path)), *location_overrides]
-        if _is_run_folder(recipe) or not seeds or recipe.runs[0].is_branch:  # another seed needs another trunk
+        if _is_run_folder(arm) or not seeds or arm.runs[0].is_branch:  # another seed needs another parent
             return None
         unused = {int(seed) for seed in baseline_seeds if seed.isdecimal()} - set(seeds)
         seed = min(unused, default=max(seeds) + 1)
-        config = load_config(recipe.runs[0].path, [f"{SEED_KEY}={seed}", f"{DATA_SEED}=null"])
-        return [*to_overrides(config), format_override("run.output_dir", str(recipe.folder))]
+        config = load_config(arm.runs[0].path, [f"{SEED_KEY}={seed}", f"{DATA_SEED}=null"])
+        return [*to_overrides(config), format_override("run.output_dir", str(arm.folder))]
     except ConfigError:
         return None
 
 
 def _format_train_command(overrides: Sequence[str]) -> str:
     return f"llama-c4 train {shlex.join(overrides)}"
+
+
+# --- text and tables --------------------------------------------------------------------------------------------------
+
+
+def _format_gain(name: str, test: GainTest) -> str:
+    """Format the estimated gain of a change and the gain that the test required."""
+    gain = f"{'gains' if test.gain > 0 else 'loses'} {abs(test.gain):.4f} nats per token"
+    return f"{name} {gain} over {format_count(test.runs, 'run')} (required gain: {test.critical_gain:.4f})"
+
+
+def _format_verdict(name: str, decision: Decision, baseline: BaselineRecord) -> str:
+    """Format a final verdict and its tests. Add the error rate for a kept change, or the power for a dropped change."""
+    test, confirmation, rule = decision.test, decision.confirmation, baseline.rule
+    if test is None:
+        return f"drop: {name} diverged"
+    unconfirmed = ", but the new seeds do not confirm it" if test.passed and decision.verdict == "drop" else ""
+    lines = [f"{decision.verdict}: {_format_gain(name, test)}{unconfirmed if confirmation else ''}", _format_test(test)]
+    if confirmation:
+        lines.append(f"confirmation on {format_count(confirmation.runs, 'new seed')}: {_format_test(confirmation)}")
+    if decision.verdict == "keep":
+        lines.append(_describe_guarantee(rule))
+    else:
+        min_gain, min_gain_with_more_runs = baseline.detectable_gains
+        lines.append(
+            f"Without pairing, true gains below {min_gain:.4f} are detected with less than 50% power "
+            f"({min_gain_with_more_runs:.4f} with {max(RECOMMENDED_BASELINE_RUNS, rule.baseline_runs)} baseline runs "
+            f"and --runs {3 * rule.max_runs})."
+        )
+    return "\n  ".join(lines)
+
+
+def _describe_guarantee(rule: LegacyRule | SequentialRule) -> str:
+    """State the error rate of a rule and its assumptions."""
+    rate = (
+        f"The probability of any false positive in {MAX_CHANGES} changes is at most {FAMILY_WISE_ALPHA:.0%} if "
+        "losses are normally distributed across seeds"
+    )
+    if rule.confirm_seeds:
+        return f"{rate}; variances may differ."
+    return (
+        f"{rate} and no change has a larger variance than the baseline; "
+        f"--confirm {RECOMMENDED_CONFIRM_SEEDS} allows any variance."
+    )
+
+
+def tabulate_trial(name: str, result: Mapping[str, Any]) -> Table:
+    """Build a table with one row per test from the return value of `trial`."""
+    header = ["change", "verdict", "test", "runs", "gain", "95% CI low", "95% CI high", "t", "df", "p", "level"]
+    rows: list[list[Cell]] = []
+    for test, suffix in ((result["test"], ""), (result["confirmation"], " (new seeds)")):
+        if test:
+            numbers = [Number(test["runs"]), *(Number(value, "+.4f") for value in (test["gain"], *test["interval"]))]
+            numbers += [Number(test["t"], ".2f"), Number(test["df"] or math.inf, ".3g")]
+            numbers += [Number(test["p"], ".2g"), Number(test["alpha"], ".2g")]
+            rows.append([name, result["verdict"], test["name"] + suffix, *numbers])
+    methods = (
+        "The gain is the baseline's loss minus the change's, in nats per token. One-sided p-values and two-sided CIs "
+        f"are unadjusted; the level accounts for multiple testing. {result['guarantee']}"
+    )
+    notes = [methods if rows else result["said"], *([f"Next run: {result['command']}"] if result["command"] else [])]
+    return Table(header, rows or [[name, result["verdict"], *[""] * (len(header) - 2)]], notes)
+
+
+def _format_test(test: GainTest) -> str:
+    low, high = test.interval
+    return (
+        f"{test.name}, t({round(test.df, 1):g}) = {test.t:.2f}, one-sided p = {test.p:.2g} (level {test.alpha:.2g}), "
+        f"gain {test.gain:+.4f}, unadjusted 95% CI [{low:+.4f}, {high:+.4f}]"
+    )

@@ -1,7 +1,7 @@
-"""The history of `llama-c4 trial`, which tests changes (variants of a configuration) against a baseline.
+"""Store the baselines and changes that `llama-c4 trial` has tested.
 
-It is stored in `trials.json`, in the parent folder of the baseline and the changes. Runs are identified by id, so
-folders may be moved, renamed or reused. The dataclass field names are JSON keys.
+The history is `trials.json`, in the parent folder of the baseline and the changes. Runs are identified by id, so
+folders may be moved, renamed or reused.
 """
 
 from __future__ import annotations
@@ -75,9 +75,8 @@ class TrialHistory:
     def find(self, baseline_run_ids: set[str], change_run_ids: set[str]) -> ChangeRecord | None:
         """Find the record of a change by its run ids and its baseline's. Runs added since then are allowed."""
         for record in self.changes:
-            if baseline_run_ids.issuperset(self.baselines[record.baseline_index].run_ids) and change_run_ids.issuperset(
-                record.losses
-            ):
+            baseline = self.baselines[record.baseline_index]
+            if baseline_run_ids.issuperset(baseline.run_ids) and change_run_ids.issuperset(record.losses):
                 return record
         return None
 
@@ -117,7 +116,7 @@ def _wait_for_lock(folder: Path) -> FolderLock:
 def _history_to_json(history: TrialHistory) -> dict[str, Any]:
     record = to_json(history)
     for baseline in record["against"]:
-        if math.isinf(baseline["rule"]["freedom"]):  # degrees of freedom; JSON has no infinity
+        if math.isinf(baseline["rule"]["freedom"]):  # JSON has no infinity
             baseline["rule"]["freedom"] = None
     return record
 

@@ -15,8 +15,8 @@ import pytest
 import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.run.compose import compose_config
+from llama_c4.studies import trial_history
 from llama_c4.studies.results.run_summary import read_run
-from llama_c4.studies.trials import history as tried
 from tests.fake_runs import always_nan, write_run
 
 SEED_ERRORS = np.random.default_rng(0).normal(0, 0.003, 16).tolist()
@@ -60,7 +60,7 @@ def run_trial(capsys, *args, code):
 
 
 def read_changes(folder):
-    return json.loads((folder.parent / tried.HISTORY_FILE).read_text())["changes"]
+    return json.loads((folder.parent / trial_history.HISTORY_FILE).read_text())["changes"]
 
 
 @pytest.mark.slow
@@ -176,19 +176,19 @@ def test_a_stored_unpaired_history_keeps_its_rule(baseline, write):
     ids = [f"baseline-{seed}" for seed in range(42, 58)]
     against = {"baseline": "baseline", "runs": ids, "asked": [None, None], "rule": rule, "limits": [0.006, 0.004]}
     pending = {"change": "change", "against": 0, "losses": {"change-42": 3.393}, "verdict": "again"}
-    file = baseline.parent / tried.HISTORY_FILE
+    file = baseline.parent / trial_history.HISTORY_FILE
     file.write_text(json.dumps({"against": [against], "changes": [pending]}))
     kept = write("change", [3.393, 3.394, 3.393, 3.394, 3.41])
     result = llama_c4.trial(baseline, kept)
     assert (result["verdict"], result["runs"], result["needed"]) == ("keep", 4, pytest.approx(2.1 * 0.003))
-    assert tried.HISTORY_FILE in result["warnings"][0]
+    assert trial_history.HISTORY_FILE in result["warnings"][0]
     assert llama_c4.trial(kept, write("next", [3.42]))["verdict"] == "drop"
     small_gain = [3.4 + SEED_ERRORS[0] - 0.001]
     assert llama_c4.trial(baseline, write("unpaired", small_gain))["verdict"] == "drop"
     assert llama_c4.trial(baseline, write("paired", small_gain), confirm=6)["verdict"] == "again"
     stored = json.loads(file.read_text())["against"]
     assert stored[0] == against and ["factor" in entry["rule"] for entry in stored] == [True, True, True, False]
-    with tried.open_history(baseline.parent) as history:
+    with trial_history.open_history(baseline.parent) as history:
         changes, risk = history.remaining_budget()
         assert history.baselines[-1].rule.risk_spent(changes) == pytest.approx(risk) and risk < 0.048
 
@@ -199,20 +199,20 @@ def test_a_stored_unpaired_history_keeps_its_rule(baseline, write):
 @pytest.mark.slow
 @pytest.mark.parametrize("is_written", [False, True])
 def test_kill_does_not_change_the_verdict(is_written, baseline, write, monkeypatch):
-    change, true_write = write("change", [3.405]), tried.write_json
+    change, true_write = write("change", [3.405]), trial_history.write_json
 
     def killed(path: Path, value: object) -> None:
         if is_written:
             true_write(path, value)
         os.kill(os.getpid(), signal.SIGKILL)
 
-    monkeypatch.setattr(tried, "write_json", killed)
+    monkeypatch.setattr(trial_history, "write_json", killed)
     if (child := os.fork()) == 0:
         llama_c4.trial(baseline, change)
         os._exit(0)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -signal.SIGKILL
     monkeypatch.undo()
-    assert (baseline.parent / tried.HISTORY_FILE).exists() == is_written
+    assert (baseline.parent / trial_history.HISTORY_FILE).exists() == is_written
     assert llama_c4.trial(baseline, change)["verdict"] == "drop"
     assert len(read_changes(baseline)) == 1
 
@@ -229,7 +229,7 @@ def test_concurrent_trials_are_all_recorded(baseline, write):
 @pytest.mark.slow
 def test_history_is_full_after_100_changes(baseline, write, capsys):
     run_trial(capsys, baseline, write("first", [3.41]), code=12)
-    file = baseline.parent / tried.HISTORY_FILE
+    file = baseline.parent / trial_history.HISTORY_FILE
     stored = json.loads(file.read_text())
     others = [stored["changes"][0] | {"losses": {f"run {number}": 3.41}} for number in range(99)]
     file.write_text(json.dumps(stored | {"changes": [*stored["changes"], *others]}))
@@ -242,8 +242,10 @@ def test_history_is_full_after_100_changes(baseline, write, capsys):
 
 def test_corrupt_history_is_rejected(baseline, write, capsys):
     for text in ("{", "{}", '{"against": [{}], "changes": []}'):
-        (baseline.parent / tried.HISTORY_FILE).write_text(text)
-        assert tried.HISTORY_FILE in run_trial(capsys, baseline, write("change", [3.3], first=50 + len(text)), code=2)
+        (baseline.parent / trial_history.HISTORY_FILE).write_text(text)
+        assert trial_history.HISTORY_FILE in run_trial(
+            capsys, baseline, write("change", [3.3], first=50 + len(text)), code=2
+        )
 
 
 # --- unusable runs ----------------------------------------------------------------------------------------------------
@@ -262,7 +264,7 @@ def test_stopped_run_is_resumed_first(baseline, capsys, tmp_path):
     assert "(half: interrupted)" in output and "1 more run" in output
     config = compose_config(re.search(r"\n  llama-c4 train (.*)\n", output)[1].split())
     assert (config.run.name, config.run.output_dir, config.optim.lr) == ("half", str(tmp_path / "change"), 0.002)
-    assert not (tmp_path / tried.HISTORY_FILE).exists() or read_changes(baseline) == []
+    assert not (tmp_path / trial_history.HISTORY_FILE).exists() or read_changes(baseline) == []
     assert "run.name=half" in run_trial(capsys, tmp_path / "change", baseline, code=2)
 
 

@@ -1,0 +1,160 @@
+"""Read the run folders of `llama-c4 compare` as one study, rejecting losses that are not comparable."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Hashable, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from llama_c4.config.errors import CheckpointError
+from llama_c4.config.formatting import format_percent
+from llama_c4.data.cache import TokenCache
+from llama_c4.storage.checkpoint.paths import is_hydra_output
+from llama_c4.storage.checkpoint.validation_sums import read_validation_sums
+from llama_c4.studies.descriptions import format_list
+from llama_c4.studies.diagnostics import format_seed
+from llama_c4.studies.results.evaluations import get_results_folder, select_cache_losses
+from llama_c4.studies.results.final_losses import (
+    GetLoss,
+    Recipe,
+    find_recipes_near,
+    get_final_loss,
+    get_final_subset_loss,
+    group_by_corpus,
+)
+from llama_c4.studies.results.run_summary import RunSummary, get_seeds, merge_runs, read_folder, read_run
+from llama_c4.studies.stats.sampling_error import SamplingError, estimate_sampling_error
+from llama_c4.studies.stats.seed_variance import SeedVariance
+from llama_c4.studies.study import Study
+
+_SUBSET_KEYS = (
+    "evaluation.subset_blocks",
+    "evaluation.subset_seed",
+    "evaluation.context_length",
+    "model.context_length",
+)
+
+
+def read_comparable_runs(paths: Sequence[Path], *, pool_code: bool = False, cache_dir: Path | None = None) -> Study:
+    """Read the final losses of the finished runs in the given folders.
+
+    Runs that differ only in their seeds (and with `pool_code`, in their user code) form a recipe. If there is only one
+    recipe and a seed occurs in several folders, the folders are compared with each other. If no recipe has two seeds,
+    the variance is estimated from the other runs in the same parent folders. With `cache_dir`, the losses are those
+    that `llama-c4 evaluate` has measured on that token cache.
+
+    Raises:
+        CheckpointError: There is nothing to compare, or the losses are not comparable.
+    """
+    if models := [path for path in paths if (path / "config.json").is_file() and any(path.glob("*.safetensors"))]:
+        raise CheckpointError(
+            f"{models[0]} is a model, not a run, so it has no stored losses. To print its loss next to a run's, use "
+            "`llama-c4 evaluate MODEL RUN data.cache_dir=CACHE`."
+        )
+    runs_by_path = [read_folder(path) for path in paths]
+    runs = merge_runs((run for group in runs_by_path for run in group), pool_code=pool_code)
+    if (cache := None if cache_dir is None else TokenCache.open(cache_dir)) is None:
+        _check_same_validation_split(runs)
+    else:
+        runs = select_cache_losses(runs, cache)
+    is_subset = _has_only_subset_losses(runs)
+    get_loss = get_final_subset_loss if is_subset else get_final_loss
+    finished = {run.path: run for run in runs if run.is_diverged or get_loss(run) is not None}
+    skipped = _describe_unfinished_runs([run for run in runs if run.path not in finished])
+    if not finished:
+        raise CheckpointError(f"no run has finished: {skipped[0]}")
+    study = Study.from_runs(list(finished.values()), get_loss)
+    if len(study.recipes) == 1:
+        groups = [[finished[run.path] for run in group if run.path in finished] for group in runs_by_path]
+        single = replace(study.recipes[0], label=study.runs[0].name)
+        study = replace(study, recipes=_split_by_folder(paths, groups, get_loss) or [single])
+    study = replace(study, notes=[*skipped, *study.notes, *_describe_repeated_seeds(study.recipes, get_loss)])
+    if is_subset:
+        return replace(study, source="validation subset")
+    study = replace(study, sampling_error=_read_sampling_error(study.recipes, cache))
+    if cache is not None:
+        return replace(study, source=f"{study.source} of {cache.path}")
+    if any(len(recipe.losses) > 1 for recipe in study.recipes):
+        return study
+    return replace(
+        study, borrowed_variance=_estimate_variance_from_siblings(paths, study), variance_source="the same folder"
+    )
+
+
+def _split_by_folder(paths: Sequence[Path], groups: Sequence[Sequence[RunSummary]], get_loss: GetLoss) -> list[Recipe]:
+    """Make each folder a recipe if a seed occurs in several of them; otherwise return no recipes."""
+    if max(Counter(seed for group in groups for seed in {run.pairing_seed for run in group}).values()) == 1:
+        return []
+    names = [str(path) + " again" * paths[:index].count(path) for index, path in enumerate(paths)]
+    return [Recipe.from_runs(name, group, get_loss) for name, group in zip(names, groups, strict=True) if group]
+
+
+def _describe_repeated_seeds(recipes: Sequence[Recipe], get_loss: GetLoss) -> list[str]:
+    warnings = []
+    for recipe in recipes:
+        losses: dict[tuple[Hashable, Hashable], set[float | None]] = {}
+        for run in recipe.runs:
+            losses.setdefault((run.pairing_seed, get_seeds(run.settings)), set()).add(get_loss(run))
+        if repeated := ", ".join(format_seed(seed) for (seed, _), values in losses.items() if len(values) > 1):
+            warnings.append(f"{recipe.label} has runs with different losses for seed {repeated}; using the first")
+    return warnings
+
+
+def _estimate_variance_from_siblings(paths: Sequence[Path], study: Study) -> SeedVariance | None:
+    """Estimate the variance from sibling run folders whose losses are near the study's best."""
+    if not study.ranking:
+        return None
+    folders = {path.resolve().parent for path in paths if (path / "config.yaml").is_file()}
+    siblings = (file.parent for folder in folders for file in sorted(folder.glob("*/config.yaml")))
+    sibling_runs = [read_run(sibling) for sibling in siblings if not is_hydra_output(sibling)]
+    return Study(find_recipes_near(study.ranking[0].loss, [study.runs[0], *sibling_runs])).seed_variance
+
+
+def _check_same_validation_split(runs: Sequence[RunSummary]) -> None:
+    """Raise CheckpointError unless all runs were evaluated on the same validation split."""
+    run_by_split = {name: group[0] for name, group in group_by_corpus(runs).items()}
+    if len(run_by_split) == 1:
+        run_by_split = {f"{num_tokens:,} targets": run for run in runs if (num_tokens := run.result.get("num_targets"))}
+    if len(run_by_split) > 1:
+        examples = "; ".join(f"{run.name}: {split}" for split, run in list(run_by_split.items())[:2])
+        raise CheckpointError(
+            f"the runs have different validation splits, so their losses are not comparable ({examples})"
+        )
+
+
+def _read_sampling_error(recipes: Sequence[Recipe], cache: TokenCache | None) -> SamplingError | None:
+    """Estimate the sampling error of the validation text, if there are two recipes and all runs store their sums."""
+
+    def locate(run: RunSummary) -> Path:
+        return run.path if cache is None or run.final_loss is not None else get_results_folder(run.path, cache)
+
+    if len(recipes) != 2:
+        return None
+    sums = [[read_validation_sums(locate(run), run.update or 0) for run in recipe.runs] for recipe in recipes]
+    a, b = ([run_sums for run_sums in recipe_sums if run_sums is not None] for recipe_sums in sums)
+    return estimate_sampling_error(a, b) if len(a) + len(b) == sum(map(len, sums)) else None
+
+
+def _has_only_subset_losses(runs: Sequence[RunSummary]) -> bool:
+    """Check whether the finished runs were evaluated only on the validation subset, and all on the same subset."""
+    subset_only = [run for run in runs if get_final_loss(run) is None and get_final_subset_loss(run) is not None]
+    with_full_loss = [run for run in runs if not run.is_diverged and get_final_loss(run) is not None]
+    if subset_only and with_full_loss:
+        raise CheckpointError(
+            f"{subset_only[0].name} was evaluated only on the validation subset, but {with_full_loss[0].name} on the "
+            f"full split. Run `llama-c4 evaluate {subset_only[0].path}` to add the missing loss."
+        )
+    for run in subset_only:
+        if any(run.settings.get(key) != subset_only[0].settings.get(key) for key in _SUBSET_KEYS):
+            raise CheckpointError(
+                f"{subset_only[0].name} and {run.name} were evaluated on different validation subsets. Evaluate both "
+                f"on the full split: llama-c4 evaluate {subset_only[0].path} {run.path}"
+            )
+    return bool(subset_only)
+
+
+def _describe_unfinished_runs(runs: Sequence[RunSummary]) -> list[str]:
+    """Return a warning that lists the runs without a final loss, if there are any."""
+    examples = [f"{run.name} ({run.state}, {format_percent(run.targets, run.total_targets)})" for run in runs]
+    return [f"skipped runs without a final loss: {format_list(examples)}"] if runs else []

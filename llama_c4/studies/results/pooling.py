@@ -1,0 +1,80 @@
+"""Warn about runs whose losses may not be poolable: other user code, library versions or precisions, or one parent."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+
+from llama_c4.config.formatting import escape_control_characters
+from llama_c4.studies.results.run_summary import CODE_SUFFIX, LABEL_DIGITS, RunSummary, distinguish_code, get_seeds
+
+
+def list_pooling_warnings(runs: Sequence[RunSummary]) -> list[str]:
+    """Warn about runs that have different code or precisions, or that are not independent."""
+    warnings = [*list_code_warnings(runs), *_list_branch_warnings(runs)]
+    automatic = (run for run in runs if run.settings.get("runtime.precision") == "auto")
+    precisions = {run.environment["precision"]: run.name for run in automatic if run.environment.get("precision")}
+    if len(precisions) > 1:
+        examples = escape_control_characters(" and ".join(f"{kind} ({name})" for kind, name in precisions.items()))
+        warnings.append(f"runtime.precision=auto resolved to {examples}; set it explicitly for comparable runs")
+    return warnings
+
+
+def list_code_warnings(runs: Sequence[RunSummary]) -> list[str]:
+    """Warn about differences between runs in the user's code, in the libraries that it uses, and in llama_c4."""
+    warnings = []
+    separated = {key: None for run in runs for key in run.settings if key.endswith(CODE_SUFFIX)}
+    differing = {key: None for run in distinguish_code(runs) for key in run.settings if key.endswith(CODE_SUFFIX)}
+    for setting in differing:
+        key = setting.removesuffix(CODE_SUFFIX)
+        outcome = "they are pooled as requested"
+        if setting in separated:
+            outcome = "they are separate recipes. If the difference is harmless, pool them with --pool-code"
+        warnings.append(f"the runs have different code for {key}._target_{_name_changes(runs, key)}; {outcome}")
+    return [*map(escape_control_characters, warnings), *list_version_warnings(runs)]
+
+
+def list_version_warnings(runs: Sequence[RunSummary]) -> list[str]:
+    """Warn about different versions of llama_c4, and of the libraries that the user's code uses."""
+    warnings = []
+    libraries: dict[str, set[str]] = {}
+    for version in (version for run in runs for history in run.code.values() for version in history):
+        for name, number in version.libraries.items() if version.affects_training else ():
+            libraries.setdefault(name, set()).add(number)
+    if upgrades := [
+        f"{name} {' and '.join(sorted(numbers))}" for name, numbers in libraries.items() if len(numbers) > 1
+    ]:
+        warnings.append(f"the runs' custom code used different library versions: {'; '.join(upgrades)}")
+    releases = sorted({str(line["code_version"]) for run in runs for line in run.lineage if line.get("code_version")})
+    sources = sorted({str(digest)[:LABEL_DIGITS] for run in runs if (digest := run.environment.get("source_sha256"))})
+    if len(sources) > 1 or len({release.partition(" ")[0] for release in releases}) > 1:
+        names = releases if len(releases) > 1 else [f"source {digest}" for digest in sources]
+        listed = ", ".join(names[:4]) + (", …" if len(names) > 4 else "")
+        warnings.append(
+            f"the runs were trained with different versions of llama_c4 ({listed}), which can affect losses"
+        )
+    return [escape_control_characters(warning) for warning in warnings]
+
+
+def _name_changes(runs: Sequence[RunSummary], key: str) -> str:
+    versions = [run.code[key][-1] for run in runs if key in run.code]
+    first_by_target = {version.target: version for version in reversed(versions)}
+    changes = sorted({change for new in versions for change in first_by_target[new.target].list_changes(new)})
+    return f" ({', '.join(changes[:4])})" if changes else ""
+
+
+def _list_branch_warnings(runs: Sequence[RunSummary]) -> list[str]:
+    """Warn about branches of one parent that could be taken for independent runs."""
+    groups: dict[tuple[str, Hashable], list[RunSummary]] = {}
+    for run in runs:
+        if run.is_branch:
+            groups.setdefault((run.recipe, run.pairing_seed), []).append(run)
+    dependent = next((group for group in groups.values() if len({get_seeds(run.settings) for run in group}) > 1), None)
+    if groups and len(runs) > 1 and len({run.pairing_seed for run in runs}) == 1:
+        dependent = dependent or list(runs)
+    if dependent is None:
+        return []
+    warning = (
+        f"runs that share a trunk, such as {dependent[0].name} and {dependent[1].name}, are not independent and count "
+        "as one seed. For more seeds, branch from trunks with other seeds"
+    )
+    return [escape_control_characters(warning)]
