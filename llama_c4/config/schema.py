@@ -27,7 +27,7 @@ from __future__ import annotations
 import dataclasses
 import json
 from collections.abc import Collection, Iterator
-from typing import Annotated, Any, ClassVar, Literal, TypeVar, cast, dataclass_transform
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple, TypeVar, cast, dataclass_transform
 
 from pydantic import AfterValidator, ConfigDict, Field
 from pydantic.dataclasses import dataclass
@@ -1294,8 +1294,7 @@ DynamicsName = Literal[
 HessianForm = Literal["exact", "finite_differences"]
 
 
-@dataclasses.dataclass(frozen=True, kw_only=True)
-class Needs:
+class Needs(NamedTuple):
     """What a measurement of the dynamics needs. Checks and estimates read this without importing torch.
 
     Attributes:
