@@ -1,7 +1,7 @@
 """The Python API: compose a config, prepare its data, and train one run or a sweep.
 
 It runs the same code as the commands and logs the same messages, but raises exceptions instead of exiting.
-`llama_c4.run` and the sweeps are imported inside the functions, after validation, so that a config error is
+The modules that train or launch are imported inside the functions, after validation, so that a config error is
 reported without waiting for NumPy, tokenizers and torch.
 """
 
@@ -85,7 +85,8 @@ def train(config: RunConfig | DictConfig) -> Path:
 @share_startup_errors()
 def _train_config(config: RunConfig, *, standalone: bool) -> int:
     from llama_c4.run.checks import check_run
-    from llama_c4.run.hydra.job import describe_job, run_hydra_job
+    from llama_c4.run.hydra.description import describe_job
+    from llama_c4.run.hydra.job import run_hydra_job
     from llama_c4.run.state import inspect_run
 
     try:
@@ -108,7 +109,8 @@ def train_single_run(overrides: Sequence[str]) -> int:
         check_single_run(overrides)
         config = apply_legacy_presets(compose_config(overrides), overrides)
         from llama_c4.run.checks import check_run
-        from llama_c4.run.hydra.job import describe_job, run_hydra_job
+        from llama_c4.run.hydra.description import describe_job
+        from llama_c4.run.hydra.job import run_hydra_job
         from llama_c4.run.state import inspect_run
         from llama_c4.run.wandb_agent import is_sweep_trial, run_agent_command
 

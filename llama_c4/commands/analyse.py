@@ -51,7 +51,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 def complete_analysis_override(prefix: str, **_: object) -> list[str]:
     """Complete an override of `analysis.*`, or of a run setting that an analysis may change."""
     from llama_c4.analysis.settings import ANALYSIS_GROUP, ANALYSIS_KEYS
-    from llama_c4.config.overrides.completion import complete_override
+    from llama_c4.config.overrides.hints import complete_override
 
     key, equals, _value = prefix.partition("=")
     analysis_keys = {f"{ANALYSIS_GROUP.name}.{name}": leaf for name, leaf in ANALYSIS_GROUP.leaves.items()}

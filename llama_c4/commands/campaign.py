@@ -1,7 +1,4 @@
-"""`llama-c4 campaign`, and the commands that manage a campaign: `status`, `collect`, `cancel` and `resume`.
-
-A campaign is a multi-stage sweep in which the best configurations of each stage are promoted to the next.
-"""
+"""`llama-c4 campaign`, and the commands that manage a campaign: `status`, `collect`, `cancel` and `resume`."""
 
 from __future__ import annotations
 

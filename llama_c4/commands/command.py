@@ -1,9 +1,7 @@
-"""The `Command` type, and the arguments that several commands share.
+"""The `Command` type, and the arguments and the error handling that the commands share.
 
 Every invocation of `llama-c4`, including `--help` and shell completion, imports all command modules. They therefore
 defer slow imports until a command runs.
-
-Turn expected errors and interrupts into a message and an exit code.
 """
 
 from __future__ import annotations
@@ -80,7 +78,7 @@ def format_config_dirs(args: Namespace) -> list[str]:
 
 
 def _complete(prefix: str, parsed_args: Namespace | None = None, **_: object) -> list[str]:
-    from llama_c4.config.overrides.completion import complete_override
+    from llama_c4.config.overrides.hints import complete_override
 
     return complete_override(
         prefix, [] if parsed_args is None else [*format_config_dirs(parsed_args), *parsed_args.rest]

@@ -1,8 +1,4 @@
-"""Options shared by the statistics commands: loss tables, output format and pairing.
-
-A *loss table* is a file with one final loss per run. In option names and help, a *recipe* is a configuration without
-its seeds.
-"""
+"""Options shared by the statistics commands: loss tables, output format and pairing."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ import argcomplete
 
 from llama_c4.commands.command import Command
 from llama_c4.config.conf_files import join_config_dir_args
-from llama_c4.config.overrides.completion import complete_override
+from llama_c4.config.overrides.hints import complete_override
 
 
 def add_arguments(parser: ArgumentParser) -> None:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from llama_c4.commands.command import DEFAULT_OUTPUT_DIR, resolve_run_path
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError, UserError
+from llama_c4.config.overrides.aliases import read_override_key
 from llama_c4.log import get_logger
 from llama_c4.runtime.process_state import fast_torch_import
 
@@ -115,7 +116,7 @@ def read_task_options(args: Namespace) -> TaskOptions | None:
     if args.subset:
         errors.append("--subset: applies only to the validation loss. Use --limit to score fewer items.")
     for override in args.rest:
-        key = override.lstrip("+").partition("=")[0]
+        key = read_override_key(override)
         if "=" in override and key.startswith("evaluation.") and key not in _TASK_KEYS:
             errors.append(f"{override}: has no effect on tasks, which use only {' and '.join(_TASK_KEYS)}. Remove it.")
         elif key == "evaluation.batch_size" and args.batch_size is not None:
@@ -228,7 +229,7 @@ def _evaluate(
     from llama_c4.studies.table_formats import render_table
     from llama_c4.studies.task_comparison import build_score_table
 
-    keys, evaluation = {override.lstrip("+").partition("=")[0] for override in overrides}, run.config.evaluation
+    keys, evaluation = {read_override_key(override) for override in overrides}, run.config.evaluation
     batch_size = evaluation.batch_size if "evaluation.batch_size" in keys else options.batch_size
     run_dir = None if run.state is None or options.output_path else find_run_folder(run.path)
     folder = Path(options.output_path) if options.output_path else run_dir and run_dir / TASKS_FOLDER

@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 from argparse import SUPPRESS, ArgumentParser, Namespace, RawDescriptionHelpFormatter
 from collections.abc import Sequence
-from difflib import get_close_matches
 
 import argcomplete
 
@@ -33,6 +32,7 @@ from llama_c4.commands import (
     wandb,
 )
 from llama_c4.commands.command import Command, format_config_dirs, run_with_error_handling, suggest_override
+from llama_c4.config.errors import did_you_mean
 from llama_c4.config.overrides.aliases import translate_flags
 
 COMMAND_GROUPS: dict[str, list[Command]] = {
@@ -103,8 +103,8 @@ def _format_command_groups() -> str:
 def _run(parser: ArgumentParser, argv: Sequence[str] | None) -> int:
     # argparse ends a list of positionals at the first option. The later positionals are appended to `rest` below.
     arguments = sys.argv[1:] if argv is None else argv
-    if arguments and arguments[0] not in COMMANDS and (similar := get_close_matches(arguments[0], COMMANDS, n=2)):
-        parser.error(f"unknown command {arguments[0]}; did you mean {' or '.join(similar)}?")
+    if arguments and arguments[0] not in COMMANDS and (hint := did_you_mean(arguments[0], COMMANDS, limit=2)):
+        parser.error(f"unknown command {arguments[0]}; {hint}")
     if arguments and arguments[0] in COMPOSING_COMMANDS:
         arguments = translate_flags(arguments)
     args, extra = parser.parse_known_args(arguments)
@@ -127,8 +127,8 @@ def _suggest_fix(args: Namespace, flag: str, arguments: Sequence[str]) -> str:
         parser = ArgumentParser(add_help=False)
         COMMANDS[args.command].add_arguments(parser)
         options = [option for action in parser._actions for option in action.option_strings]
-        if similar := get_close_matches(flag.partition("=")[0], options, n=1):
-            return f"did you mean {similar[0]}?"
+        if hint := did_you_mean(flag.partition("=")[0], options):
+            return hint
     return suggest_override(flag, arguments) if hasattr(args, "rest") else ""
 
 

@@ -1,4 +1,4 @@
-"""`llama-c4 preflight`: validate a run, sweep or campaign (multi-stage sweep), and estimate its cost."""
+"""`llama-c4 preflight`: validate a run, sweep or campaign, and estimate its cost."""
 
 from __future__ import annotations
 
@@ -22,7 +22,6 @@ def add_arguments(parser: ArgumentParser) -> None:
 def run(args: Namespace) -> int:
     from llama_c4.launch.campaign.preflight import run_preflight
 
-    # `on` is the launcher's name, and `rates` are throughputs in tokens per second.
     return run_preflight(
         args.rest, multirun=args.multirun, launcher_flag=args.on, rates=args.rate, measure=args.measure
     )

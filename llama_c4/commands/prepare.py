@@ -1,4 +1,4 @@
-"""`llama-c4 prepare`: build the token cache (tokenized dataset) of a configuration. Does not import torch."""
+"""`llama-c4 prepare`: build the token cache of a configuration. Does not import torch."""
 
 from __future__ import annotations
 

@@ -5,13 +5,12 @@ from __future__ import annotations
 import dataclasses
 import json
 from collections.abc import Mapping, Sequence
-from difflib import get_close_matches
 from functools import cached_property
 from typing import Any, Generic, TypeVar
 
 from pydantic import TypeAdapter, ValidationError
 
-from llama_c4.config.errors import ConfigError
+from llama_c4.config.errors import ConfigError, did_you_mean
 from llama_c4.config.fields import Leaf, list_leaves
 from llama_c4.config.formatting import format_value
 from llama_c4.config.overrides.parser import Override, quote_text, read_values, split_top_level
@@ -117,6 +116,5 @@ class AuxiliaryGroup(Generic[C]):
     def explain_unknown(self, override: str, name: str) -> str:
         """Format the error for an override whose setting, `name`, does not exist."""
         prefix = override.partition("=")[0].removesuffix(name).lstrip("+")
-        similar = [f"{prefix}{key}" for key in get_close_matches(name, self.leaves, n=2)]
-        hint = f"did you mean {' or '.join(similar)}?" if similar else f"valid settings: {', '.join(self.leaves)}"
+        hint = did_you_mean(name, self.leaves, prefix=prefix, limit=2) or f"valid settings: {', '.join(self.leaves)}"
         return f"{override}: unknown setting for {self.subject}; {hint}"

@@ -1,9 +1,7 @@
-"""Locate the built-in YAML files and list the choices of each config group.
+"""Locate the built-in and the user's YAML files, and list the choices of each config group.
 
-The user's config directories, which are passed in the override list as `--config-dir=DIR` or `hydra.searchpath`.
-
-Such a directory is laid out like `conf/`: `experiment=mine` selects `DIR/experiment/mine.yaml`, and `sweep=mine`
-selects `DIR/sweep/mine.yaml`. Campaign (multi-stage sweep) files are in `DIR` itself.
+The user's config directories are part of the override list, as `--config-dir=DIR` or `hydra.searchpath`. They are laid
+out like `conf/`: `experiment=mine` selects `DIR/experiment/mine.yaml`. Campaign files are in `DIR` itself.
 """
 
 from __future__ import annotations
@@ -20,7 +18,20 @@ import yaml
 from llama_c4.config.dotted_keys import get_dotted
 from llama_c4.config.errors import ConfigError
 
+CONFIG_DIR = "--config-dir"
+SEARCH_PATH = "hydra.searchpath"
 SHAPE_FIELDS = ("num_layers", "hidden_size", "num_heads", "intermediate_size")
+LAUNCH_KEY = "launch"
+"""The directory of the launcher settings. It is not a config group: launcher settings are not in a run's config."""
+WIDEN_KEY = "widen"
+"""The key for the maximum number of automatic extensions of a sweep's grid. Valid only in a multirun."""
+CONTROL_GROUP = "control"
+"""The config group that derives a mini-batch or fresh-data baseline from a full-batch run.
+
+Its keys are used only during composition (see `composition/full_batch_controls.py`) and are not stored with the run.
+"""
+TUNED_CONFIG_NAME = "runtime/tuned"
+"""The config file in which `llama-c4 benchmark` saves a machine's fastest settings; select it with `runtime=tuned`."""
 
 
 @lru_cache(maxsize=1)
@@ -31,10 +42,7 @@ def conf_dir() -> Path:
 
 @lru_cache(maxsize=1)
 def sweeps_dir() -> Path:
-    """Return `sweeps/`, which is next to `conf_dir()`.
-
-    It holds the `sweep` config group and the files that define campaigns (multi-stage sweeps).
-    """
+    """Return `sweeps/`, next to `conf_dir()`. It holds the `sweep` config group and the campaign files."""
     return _find_data_dir("sweeps", "sweep")
 
 
@@ -52,22 +60,6 @@ def _find_data_dir(name: str, marker: str) -> Path:
     raise ConfigError(
         f"config files not found: neither {candidates[0]} nor {candidates[1]} contains {marker}. Reinstall the package."
     )
-
-
-LAUNCH_KEY = "launch"
-"""The directory of the launcher settings. It is not a config group: launcher settings are not in a run's config."""
-WIDEN_KEY = "widen"
-"""The key for the maximum number of automatic extensions of a sweep's grid. Valid only in a multirun."""
-
-CONTROL_GROUP = "control"
-"""The config group that derives a mini-batch or fresh-data baseline from a full-batch run.
-
-Its keys are used only during composition (see `composition/full_batch_controls.py`) and are not stored with the run.
-"""
-
-
-TUNED_CONFIG_NAME = "runtime/tuned"
-"""The config file in which `llama-c4 benchmark` saves a machine's fastest settings; select it with `runtime=tuned`."""
 
 
 def list_tuned_paths() -> tuple[Path, Path]:
@@ -145,10 +137,6 @@ def _read_model_shape(path: Path) -> tuple[int, ...] | None:
         return None
     shape = tuple(get_dotted(tree, f"model.{field}") for field in SHAPE_FIELDS)
     return shape if all(isinstance(size, int) for size in shape) else None
-
-
-CONFIG_DIR = "--config-dir"
-SEARCH_PATH = "hydra.searchpath"
 
 
 def is_config_dir_arg(text: str) -> bool:

@@ -1,6 +1,30 @@
 """Expected errors, which are shown without a traceback. A message gives the key or file, value, rule and fix."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from difflib import get_close_matches
+
+
+def did_you_mean(
+    name: str,
+    candidates: Iterable[str],
+    *,
+    prefix: str = "",
+    limit: int = 1,
+    cutoff: float = 0.6,
+    capital: bool = False,
+) -> str:
+    """Suggest the candidates that resemble a mistyped name: `did you mean A or B?`, or "" if there are none.
+
+    Args:
+        name: The mistyped name.
+        candidates: The valid names.
+        prefix: Precedes each suggestion, such as `optim.`.
+        limit: The maximum number of suggestions.
+        cutoff: The minimum similarity, from 0 to 1.
+        capital: Whether the question starts a sentence.
+    """
+    similar = " or ".join(prefix + match for match in get_close_matches(name, candidates, n=limit, cutoff=cutoff))
+    return similar and f"{'Did' if capital else 'did'} you mean {similar}?"
 
 
 class _ExpectedError(Exception):

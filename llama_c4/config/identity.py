@@ -1,8 +1,6 @@
 """Hash and compare configurations, and name runs.
 
-Every setting has one of three kinds: `recipe` (affects the results), `machine` (hardware and speed) or `observation`
-(logging, evaluation and checkpoints). A run's *recipe* consists of its recipe settings, including the seeds, and the
-*recipe identity* is their hash.
+A run's identity is the hash of its settings of the kind `recipe`, which include the seeds.
 """
 
 from __future__ import annotations

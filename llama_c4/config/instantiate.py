@@ -22,7 +22,7 @@ from typing import Any
 
 from pydantic import ConfigDict, PydanticUserError, TypeAdapter, ValidationError
 
-from llama_c4.config.errors import ConfigError, TrainingError, UserError
+from llama_c4.config.errors import ConfigError, TrainingError, UserError, did_you_mean
 from llama_c4.config.fields import leaves
 from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import CustomClass
@@ -259,12 +259,11 @@ def _check_unlisted(
     listed = [p for owner in owners for p in _read_signature(owner).parameters.values()]
     names = [p.name for p in listed if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY) and p.name not in reserved]
     if not has_var_kwargs:
-        similar = get_close_matches(name, names, n=1)
-        return f"did you mean {key}.{similar[0]}?" if similar else f"valid arguments: {', '.join(names) or 'none'}"
+        return did_you_mean(name, names, prefix=f"{key}.") or f"valid arguments: {', '.join(names) or 'none'}"
     if name in names or any(name in _read_identifiers(owner) for owner in owners):
         return None
-    if similar := get_close_matches(name, names, n=1, cutoff=0.85):
-        return f"did you mean {key}.{similar[0]}?"
+    if hint := did_you_mean(name, names, prefix=f"{key}.", cutoff=0.85):
+        return hint
     label = getattr(factory, "__name__", "the target")
     message = f"{key}.{name} is passed to the **kwargs of {label}, so it cannot be checked and may have no effect"
     log_once(logger.warning, message)

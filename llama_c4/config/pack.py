@@ -15,8 +15,7 @@ from llama_c4.config.dotted_keys import apply_settings, flatten_keys
 from llama_c4.config.fields import has_tag, leaves
 from llama_c4.config.param_groups import list_optimizer_classes
 from llama_c4.config.schema import PackedConfig, RunConfig
-from llama_c4.config.validation.custom_rules import list_single_model_parts
-from llama_c4.config.validation.rules import list_measured_dynamics
+from llama_c4.config.validation.rules import list_measured_dynamics, list_single_model_parts
 from llama_c4.config.workers import num_workers, require_scalar
 from llama_c4.config.world import world_size
 

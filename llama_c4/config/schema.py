@@ -10,16 +10,6 @@ three kinds:
 * *observation*: determines what is measured and saved, and where. It may change at any time.
 
 `before=VALUE` marks a setting that older versions lack, and gives the value that reproduces their behavior.
-
-Terms used below:
-
-* A *target* is one predicted token, and an *update* is one optimizer step.
-* The *cache* is the tokenized dataset on disk. The *fixed set* is a subset of it that a run trains on repeatedly.
-* A *virtual epoch* is the interval between two validations, not a pass over the data.
-* *Packed workers* are model replicas for decentralized training, in one process or on ranks. They are unrelated to
-  sequence packing.
-* A *matrix optimizer*, such as Muon, orthogonalizes the updates of the weight matrices. ANVIL, from modded-nanogpt, is
-  NorMuon with a fast and a slow momentum buffer.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Query the settings of packed workers: the model replicas of decentralized training."""
+"""Query the settings of packed workers."""
 
 from __future__ import annotations
 

@@ -15,6 +15,7 @@ from typing import Any
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import CacheMismatchError, ConfigError, DataError, MissingCacheError
 from llama_c4.config.fields import leaves, list_tagged
+from llama_c4.config.overrides.aliases import read_override_key
 from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.pretrained.hub import forbid_downloads
 from llama_c4.config.schema import RunConfig
@@ -67,7 +68,7 @@ def open_run_inputs(config: RunConfig, overrides: Sequence[str] | None) -> RunIn
 
 def _drop_plus(override: str) -> str:
     """Remove `+` from an override unless it is required, as it is for custom groups and variables."""
-    return override.lstrip("+") if override.lstrip("+").partition("=")[0] in {*leaves(), *group_choices()} else override
+    return override.lstrip("+") if read_override_key(override) in {*leaves(), *group_choices()} else override
 
 
 def _suggest_cache_dir(config: RunConfig) -> str:
@@ -182,5 +183,5 @@ def _compute_budget_multiplier(overrides: Sequence[str], total_targets: int) -> 
 
 def _build_budget_resets(overrides: Sequence[str]) -> list[str]:
     """Return the overrides that unset any budget given by a key other than `training.total_tokens`."""
-    keys = {arg.lstrip("+").partition("=")[0] for arg in overrides}
+    keys = {read_override_key(arg) for arg in overrides}
     return [f"{key}=null" for key in EXCLUSIVE_KEYS["the budget"] if key in keys and key != _TOTAL_TOKENS_KEY]

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from difflib import get_close_matches
 from pathlib import Path
 
 import torch
 from torch import nn
 
-from llama_c4.config.errors import ConfigError
+from llama_c4.config.errors import ConfigError, did_you_mean
 from llama_c4.config.instantiate import bind_target, translate_user_errors
 from llama_c4.config.schema import CallbackConfig, CustomScheduleConfig, RunConfig
 from llama_c4.config.workers import broadcast_to_workers
@@ -106,8 +105,7 @@ def _build_callback(name: str, config: CallbackConfig) -> NamedCallback:
     if {"on_job_start", "on_job_end", "on_run_start", "on_multirun_end"} & {*methods}:
         raise ConfigError(f"{target.subject}: this is a Hydra callback. Move it to hydra.callbacks.{name}.")
     if unknown := [method for method in methods if method not in EVENTS]:
-        similar = get_close_matches(unknown[0], EVENTS, n=1, cutoff=0.85)
-        hint = f"did you mean {similar[0]}?" if similar else f"training calls {', '.join(EVENTS)}."
+        hint = did_you_mean(unknown[0], EVENTS, cutoff=0.85) or f"training calls {', '.join(EVENTS)}."
         raise ConfigError(f"{target.subject}: {unknown[0]} would never be called; {hint}")
     if not any(map(named.find_method, EVENTS)):
         raise ConfigError(f"{target.subject}: has no method that training calls. Define one of {', '.join(EVENTS)}.")

@@ -1,8 +1,7 @@
 """Resume runs that an older llama_c4 release started with different presets (built-in config files).
 
-The default run folder is named after a hash of the recipe (the settings that determine the results). If a preset has
-changed since a run started, the same command would compose a new recipe and train from scratch. This module finds the
-existing run and restores the old values.
+The default run folder is named after the run's identity. If a preset has changed since a run started, the same command
+would compose another config and train from scratch. This module finds the existing run and restores the old values.
 
 A *superseded default* is an old default that differed from the method as its authors describe it, and has since been
 corrected.

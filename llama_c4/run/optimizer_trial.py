@@ -11,13 +11,12 @@ import re
 import warnings
 from collections.abc import Callable, Collection
 from dataclasses import replace
-from difflib import get_close_matches
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from llama_c4.config.errors import ConfigError
+from llama_c4.config.errors import ConfigError, did_you_mean
 from llama_c4.config.formatting import format_value
 from llama_c4.config.instantiate import describe_exception
 from llama_c4.config.param_groups import get_reference_lr
@@ -230,8 +229,7 @@ class _Trial:
 
 def _describe_unused_option(key: str, name: str, value: Any, class_path: str, used: Collection[str]) -> str:
     valid = sorted(option for option in used if isinstance(option, str) and option.isidentifier() and option[0] != "_")
-    similar = get_close_matches(name, valid, n=1)
-    hint = f"Did you mean {key}.{similar[0]}?" if similar else f"Its group options are {', '.join(valid)}."
+    hint = did_you_mean(name, valid, prefix=f"{key}.", capital=True) or f"Its group options are {', '.join(valid)}."
     return (
         f"{key}.{name}={format_value(value)} has no effect: {class_path} neither has it in its `defaults` nor reads it "
         f"from this group. {hint}"

@@ -50,9 +50,9 @@ class Job:
 def plan_sweep(overrides: Sequence[str], *, check: Callable[[RunConfig], object] = lambda config: None) -> list[Job]:
     """Compose and validate all jobs of a sweep, each with a separate run folder.
 
-    `run.on_finished=refuse` becomes `skip`, so that repeating a sweep resumes it. Jobs with the same recipe (the
-    settings that determine the results) would get the same run name, so their names get a suffix. Every other job uses
-    the same folder as the equivalent single run.
+    `run.on_finished=refuse` becomes `skip`, so that repeating a sweep resumes it. Jobs with the same identity would
+    get the same run name, so their names get a suffix. Every other job uses the same folder as the equivalent single
+    run.
 
     Args:
         overrides: Hydra overrides; comma-separated values are swept.
@@ -88,6 +88,7 @@ def plan_jobs(
     check: Callable[[RunConfig], object] = lambda config: None,
     earlier: Sequence[Job] = (),
     job_nums: Sequence[int] | None = None,
+    labels_errors: bool = True,
 ) -> list[Job]:
     """Plan jobs from one override list per job. All lists must have the same keys. See `plan_sweep`.
 
@@ -99,6 +100,7 @@ def plan_jobs(
         check: Additional validation of each configuration. Raises ConfigError.
         earlier: Previously planned jobs of the same sweep, which these jobs extend.
         job_nums: Each job's `hydra.job.num`; by default the numbering continues after `earlier`.
+        labels_errors: Whether each error message starts with the jobs that it concerns.
     """
     unset_overrides = keep_legacy_directories(expanded, is_sweep=True)
     expanded = [[*job, *unset_overrides] for job in expanded]
@@ -120,6 +122,8 @@ def plan_jobs(
             jobs.append(Job(number, tuple(job), label, config, job_nums[number]))
         except ConfigError as error:
             errors += [(f"job {number} ({label})", message) for message in error.messages]
+    if errors and not labels_errors:
+        raise ConfigError(*dict.fromkeys(message for _, message in errors))
     if errors:
         raise ConfigError(*merge_job_errors(errors, len(expanded), all_jobs_label="every job"))
     warn_uncorrected(old_defaults)

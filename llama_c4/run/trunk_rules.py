@@ -28,7 +28,7 @@ from llama_c4.config.fields import has_tag
 from llama_c4.config.identity import diff_settings, select_settings
 from llama_c4.config.schema import RunConfig, WsdConfig
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
-from llama_c4.config.validation.rules import list_measured_dynamics
+from llama_c4.config.validation.rules import list_budget_dependencies, list_measured_dynamics
 from llama_c4.optim.lr_schedule import max_tokens_for_extension
 from llama_c4.run.code_changes import get_digests, take_run_snapshots
 from llama_c4.run.estimate import build_run_plan
@@ -77,24 +77,18 @@ def shares_trunks(config: RunConfig) -> bool:
 
 def find_obstacle(config: RunConfig) -> str | None:
     """Return the reason why a WSD run can neither keep a trunk nor start from one, or None."""
-    assert isinstance(config.lr_schedule, WsdConfig)
+    for key, reason, fix in list_budget_dependencies(config):
+        # Adaptive consensus only ends the trunk early, and a fixed set has its own data order.
+        if key != "topology.adaptive_consensus" and (key != "data.loader" or config.data.fixed_tokens is None):
+            return f"{reason}; {fix[0].lower()}{fix[1:]}"
     obstacles = {
-        "lr_schedule.warmup_fraction makes the warm-up depend on the budget; use lr_schedule.warmup_steps": (
-            config.lr_schedule.warmup_fraction is not None
-        ),
-        "the data order of loader v1 depends on the budget": (
-            config.data.loader == "v1" and config.data.fixed_tokens is None
-        ),
-        "optim.rescaled_from makes the momentum schedule depend on the budget": (
-            getattr(config.optim, "rescaled_from", None) is not None
-        ),
         "callbacks and auxiliary losses can read the budget and write files": config.callbacks or config.aux_losses,
         "a trunk does not contain dynamics records": list_measured_dynamics(config.dynamics),
         "a trunk does not contain the micro-batch records of full-batch training": config.trainer.is_full_batch,
         "the run starts from training.init_from or training.branch_from": config.training.source_digest,
     }
-    reason = next((reason for reason, applies in obstacles.items() if applies), None)
-    return reason or (None if _find_last_update(config) else "the decay begins with the first update")
+    obstacle = next((reason for reason, applies in obstacles.items() if applies), None)
+    return obstacle or (None if _find_last_update(config) else "the decay begins with the first update")
 
 
 def _find_last_update(config: RunConfig) -> int:

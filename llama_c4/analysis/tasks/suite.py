@@ -8,7 +8,6 @@ import random
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from difflib import get_close_matches
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -23,7 +22,7 @@ from lm_eval.tasks._yaml_loader import load_yaml
 
 from llama_c4.analysis.tasks.harness_model import HarnessModel
 from llama_c4.analysis.tasks.items import build_items, build_scores
-from llama_c4.config.errors import ConfigError, DataError, DivergedError, TrainingError, UserError
+from llama_c4.config.errors import ConfigError, DataError, DivergedError, TrainingError, UserError, did_you_mean
 from llama_c4.log import get_logger
 from llama_c4.runtime.seeding import fork_global_generators
 from llama_c4.studies.results.evaluations import Item, TaskResult, compute_digest, compute_items_digest
@@ -279,6 +278,8 @@ def _describe_unknown_name(name: str, manager: TaskManager, include_paths: Seque
         if name in file.read_text(encoding="utf-8", errors="replace") or file.stem == name:
             _read_task_file(file)  # the harness skips invalid files silently
     built_in = (match for text in _read_built_in_folders().values() for match in _DEFINED_NAME.findall(text))
-    similar = get_close_matches(name.lower(), sorted({*manager.all_tasks, *built_in}), n=3)
-    hint = f"Did you mean {' or '.join(similar)}?" if similar else "Add --include_path for custom tasks."
+    hint = (
+        did_you_mean(name.lower(), sorted({*manager.all_tasks, *built_in}), limit=3, capital=True)
+        or "Add --include_path for custom tasks."
+    )
     return f"--tasks {name}: no such task, group or tag. {hint} `lm_eval ls tasks` lists the built-in tasks."

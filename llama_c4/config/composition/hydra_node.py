@@ -6,7 +6,6 @@ import os
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +16,7 @@ from omegaconf.errors import ConfigAttributeError, ConfigKeyError, OmegaConfBase
 from llama_c4.config.composition.hydra_files import LoadedFile
 from llama_c4.config.composition.interpolation import explain_unresolved, read_unresolved
 from llama_c4.config.dotted_keys import flatten_keys
-from llama_c4.config.errors import ConfigError
+from llama_c4.config.errors import ConfigError, did_you_mean
 from llama_c4.config.formatting import to_hydra_value
 from llama_c4.config.overrides.parser import SWEEP_PARAMS, Override, Request, read_overrides
 
@@ -74,8 +73,7 @@ def apply_hydra_override(config: DictConfig, override: Override) -> None:
         OmegaConf.update(config, key, value, force_add=allows_new_keys)
     except (ConfigAttributeError, ConfigKeyError) as error:
         hydra_settings = flatten_keys({"hydra": OmegaConf.to_container(config.hydra)})
-        similar = get_close_matches(key, hydra_settings, n=1, cutoff=0.8)
-        fix = f"did you mean {similar[0]}?" if similar else "--cfg hydra lists Hydra's settings"
+        fix = did_you_mean(key, hydra_settings, cutoff=0.8) or "--cfg hydra lists Hydra's settings"
         if error.object_type is dict:
             fix += f" (to add a key, use +{text})"
         raise ConfigError(f"{text}: unknown setting; {fix}") from error

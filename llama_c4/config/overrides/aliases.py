@@ -28,6 +28,11 @@ def resolve_alias(key: str) -> str:
     return ALIASES.get(key, key)
 
 
+def read_override_key(override: str) -> str:
+    """Return an override's key as it is spelled, without the optional `+` or `++`. A deletion keeps its `~`."""
+    return override.partition("=")[0].lstrip("+")
+
+
 def translate_flags(arguments: Iterable[str]) -> list[str]:
     """Turn `--optim.lr=0.002`, the form that a W&B agent passes, into `optim.lr=0.002`; keep all other arguments."""
     translated = []

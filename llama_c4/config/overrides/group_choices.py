@@ -1,7 +1,6 @@
 """Explain group choices and defaults lists that Hydra has rejected.
 
-A *choice* is a file of a config group (`optim=adamw`). A *variant* is a value of a group's `name` setting
-(`topology.name=complete`); some variants have no file. `folders` always holds the user's config directories.
+Some variants have no file, and are selected only by `GROUP.name`. `folders` holds the user's config directories.
 """
 
 from __future__ import annotations
@@ -101,7 +100,7 @@ def _explain_entry(group: str, choice: str, file_group: str, folders: Sequence[P
 
 
 def _explain_campaign(group: str, name: str, folders: Sequence[Path]) -> str:
-    """Suggest `llama-c4 campaign` if the file `name` defines a campaign (multi-stage sweep). Otherwise return ""."""
+    """Suggest `llama-c4 campaign` if the file `name` defines a campaign. Otherwise return ""."""
     for folder in (sweeps_dir(), *folders):
         path = folder / f"{name}.yaml"
         if group in ("experiment", "sweep") and path.is_file() and re.search("^stages:", path.read_text(), re.M):

@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Mapping
-from difflib import get_close_matches
 from fractions import Fraction
 from typing import Any
 
 from pydantic import ValidationError
 
+from llama_c4.config.errors import did_you_mean
 from llama_c4.config.fields import Leaf, list_leaves
 from llama_c4.config.formatting import format_value, reveal_confusable_characters
 
@@ -77,8 +77,8 @@ def _suggest_fix(leaf: Leaf, value: Any, *, is_override: bool) -> str:
         value = float(Fraction(abbreviated[1]) * _SUFFIX_MULTIPLIERS[abbreviated[2].upper()])
     if isinstance(value, float) and value.is_integer() and int in leaf.types and abs(value) < 1e18:
         return f"Write it in digits: {leaf.key}={int(value)}"
-    if isinstance(value, str) and (similar := get_close_matches(value, leaf.choices, n=1)):
-        return f"Did you mean {leaf.key}={similar[0]}?"
+    if isinstance(value, str) and (hint := did_you_mean(value, leaf.choices, prefix=f"{leaf.key}=", capital=True)):
+        return hint
     if isinstance(value, str) and not leaf.is_text and _NEEDS_QUOTES.fullmatch(value):
         return "The quotes make it a string; remove them."
     if leaf.is_list and isinstance(value, (str, int)) and not isinstance(value, bool):

@@ -3,9 +3,6 @@
 Each function covers one subject and yields a message per violated rule. A message must name every key that its rule
 depends on, with its value, and end with a fix. A setting that would have no effect is an error. The value `auto` is
 always accepted, because it resolves to a value that the other settings allow.
-
-The *fixed set* is the training subset that a run repeats if `data.fixed_tokens` is set. *Packed workers* are the
-model replicas of decentralized training.
 """
 
 from __future__ import annotations
@@ -16,7 +13,7 @@ from dataclasses import is_dataclass
 from functools import partial
 from operator import attrgetter
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from llama_c4.config.architecture import check_attention_settings
 from llama_c4.config.formatting import format_value
@@ -35,7 +32,6 @@ from llama_c4.config.schema import (
     TrainerConfig,
     WsdConfig,
 )
-from llama_c4.config.validation.custom_rules import check_custom_parts, list_single_model_parts
 from llama_c4.config.validation.exclusive_keys import check_exactly_one, is_on_hub
 from llama_c4.config.validation.group_rules import check_embedding_ratio, check_param_groups
 from llama_c4.config.validation.worker_rules import (
@@ -242,34 +238,49 @@ def list_measured_dynamics(dynamics: DynamicsConfig) -> list[str]:
     return [name for name, schedule in schedules.items() if schedule is not None or name in dynamics.on_event]
 
 
-def check_extension(config: RunConfig) -> Iterator[str]:
-    """Allow `training.extend` only if the updates already trained would be the same with a larger token budget."""
+class BudgetDependency(NamedTuple):
+    """A setting that makes the first updates of a run depend on its token budget."""
+
+    key: str
+    reason: str
+    fix: str
+
+
+def list_budget_dependencies(config: RunConfig) -> Iterator[BudgetDependency]:
+    """List the settings because of which a larger token budget would change the updates before a final decay."""
     schedule, topology, optim = config.lr_schedule, config.topology, config.optim
-    if not config.training.extend:
-        return
-    prefix = "training.extend=true changes the budget, but"
     if not isinstance(schedule, (ConstantConfig, WsdConfig)):
-        yield (
-            f"{prefix} the decay of lr_schedule={schedule.name} depends on the budget. "
-            "Select lr_schedule=wsd or constant, or start a new run from a checkpoint with training.branch_from."
+        yield BudgetDependency(
+            "lr_schedule.name",
+            f"the decay of lr_schedule={schedule.name} depends on the budget",
+            "Select lr_schedule=wsd or constant, or start a new run from a checkpoint with training.branch_from",
         )
     if not isinstance(schedule, CustomScheduleConfig) and schedule.warmup_fraction is not None:
-        yield (
-            f"{prefix} lr_schedule.warmup_fraction={schedule.warmup_fraction} is relative to the budget. "
-            "Set lr_schedule.warmup_steps=NUMBER."
+        yield BudgetDependency(
+            "lr_schedule.warmup_fraction",
+            f"lr_schedule.warmup_fraction={schedule.warmup_fraction} is relative to the budget",
+            "Set lr_schedule.warmup_steps=NUMBER",
         )
     if isinstance(optim, ScheduledMomentumConfig) and optim.rescaled_from is not None:
-        yield (
-            f"{prefix} optim.rescaled_from={optim.rescaled_from} makes the momentum schedule depend on it. "
-            "Set optim.rescaled_from=null."
+        yield BudgetDependency(
+            "optim.rescaled_from",
+            f"optim.rescaled_from={optim.rescaled_from} makes the momentum schedule depend on the budget",
+            "Set optim.rescaled_from=null",
         )
     if config.data.loader == "v1":
-        yield f"{prefix} the data order of data.loader=v1 depends on it. Select loader=v2."
-    if topology.is_packed and topology.adaptive_consensus is not None and topology.adaptive_consensus.p > 0:
-        yield (
-            f"{prefix} topology.adaptive_consensus.p={topology.adaptive_consensus.p} makes the mixing strength depend "
-            "on it. Set topology.adaptive_consensus=null."
+        yield BudgetDependency("data.loader", "the data order of loader v1 depends on the budget", "Select loader=v2")
+    if topology.is_packed and (adaptive := topology.adaptive_consensus) is not None and adaptive.p > 0:
+        yield BudgetDependency(
+            "topology.adaptive_consensus",
+            f"topology.adaptive_consensus.p={adaptive.p} makes the mixing strength depend on the budget",
+            "Set topology.adaptive_consensus=null",
         )
+
+
+def check_extension(config: RunConfig) -> Iterator[str]:
+    """Allow `training.extend` only if the updates already trained would be the same with a larger token budget."""
+    for dependency in list_budget_dependencies(config) if config.training.extend else ():
+        yield f"training.extend=true changes the budget, but {dependency.reason}. {dependency.fix}."
 
 
 def check_run_name(config: RunConfig) -> Iterator[str]:
@@ -473,6 +484,33 @@ def check_source(config: RunConfig) -> Iterator[str]:
             "training.source_digest is set, but training.init_from and training.branch_from are null. Name the source, "
             "or set training.source_digest=null to start from random weights."
         )
+
+
+def list_single_model_parts(config: RunConfig) -> list[str]:
+    """List the custom parts that need an ordinary model, which packed workers do not have, as overrides."""
+    parts = {"model": config.model} if isinstance(config.model, CustomModelConfig) else {}
+    entries = {
+        f"{key}.{name}": entry for key in ("aux_losses", "callbacks") for name, entry in getattr(config, key).items()
+    }
+    return [f"{key}._target_={part.class_path}" for key, part in (parts | entries).items()]
+
+
+def check_custom_parts(config: RunConfig) -> Iterator[str]:
+    topology, runtime = config.topology, config.runtime
+    for part in list_single_model_parts(config) if topology.is_packed else ():
+        yield (
+            f"{part}: needs a single model, but packed workers (topology.name={topology.name}) run as one built-in "
+            "Llama with a worker axis. Select topology=sync."
+        )
+    if isinstance(config.model, CustomModelConfig):
+        defaults = {"attention": ("auto",), "loss": ("auto", "plain"), "recompute": (False,)}
+        for name, allowed in defaults.items():
+            value = getattr(runtime, name)
+            if value not in allowed and not (name == "attention" and runtime.deterministic):
+                yield (
+                    f"runtime.{name}={format_value(value)} has no effect on model.name=custom, which implements its "
+                    f"own forward pass. Set runtime.{name}={format_value(allowed[0])}."
+                )
 
 
 RULES = (

@@ -1,8 +1,4 @@
-"""Validate a config tree (nested dictionaries) against the schema and the cross-key rules, and report all errors.
-
-A *leaf* is the schema entry of one setting. A *variant* is one of the dataclasses between which a section's `name`
-selects, such as `AdamWConfig` for `optim.name=adamw`.
-"""
+"""Validate nested settings against the schema and the cross-key rules, and report all errors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Cross-key rules for packed workers (the model replicas of decentralized training).
+"""Cross-key rules for packed workers.
 
 They cover the batch size, the workers' data streams, seeds, per-worker lists and the gossip topology. With
 `topology.name=identity` the workers never average their parameters. See `rules` for the message conventions.

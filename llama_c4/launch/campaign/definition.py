@@ -10,7 +10,6 @@ import json
 import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, cast
 
@@ -19,9 +18,10 @@ from pydantic import TypeAdapter, ValidationError
 from llama_c4.config.composition.sweep_axes import check_sweep_size
 from llama_c4.config.conf_files import CONFIG_DIR, group_choices, sweeps_dir
 from llama_c4.config.dotted_keys import flatten_keys, set_dotted
-from llama_c4.config.errors import ConfigError
+from llama_c4.config.errors import ConfigError, did_you_mean
 from llama_c4.config.fields import CUSTOM_GROUPS, get_fields, get_nullable_sections, leaves, list_leaves, to_schema_key
 from llama_c4.config.formatting import format_value, reveal_confusable_characters
+from llama_c4.config.overrides.aliases import read_override_key
 from llama_c4.config.overrides.hints import suggest_keys
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.yaml_io import keep_as_typed, read_as_text, read_tree
@@ -69,7 +69,7 @@ def add_overrides(definition: CampaignDefinition, overrides: Sequence[str]) -> C
         raise ConfigError(*errors)
     # A budget in updates replaces the file's budget in tokens, as it replaces the budget of an experiment file.
     unset = read_overrides(overrides).keys_to_unset
-    kept = [text for text in definition.overrides if text.partition("=")[0].lstrip("+") not in unset]
+    kept = [text for text in definition.overrides if read_override_key(text) not in unset]
     return dataclasses.replace(cast("Any", definition), overrides=(*kept, *overrides))
 
 
@@ -152,8 +152,7 @@ def _format_schema_error(error: Any) -> str:
     if kind == "missing":
         return f"{key} is missing. {_MISSING_HINTS.get(path[-1], f'Set {path[-1]}: VALUE.')}"
     if kind in ("unexpected_keyword_argument", "extra_forbidden"):
-        similar = get_close_matches(path[-1], _FIELD_NAMES, n=1)
-        return f"{key}: unknown key. {f'Did you mean {similar[0]}?' if similar else 'Remove it.'}"
+        return f"{key}: unknown key. {did_you_mean(path[-1], _FIELD_NAMES, capital=True) or 'Remove it.'}"
     if kind in ("dataclass_type", "dict_type"):
         return f"{key}={value}: expected KEY: VALUE pairs."
     if leaf := _FIELDS_BY_KEY.get(".".join(path[2:] if path[0] == "stages" else path)):

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
+from llama_c4.config.overrides.aliases import read_override_key
 from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import load_config
@@ -181,11 +182,11 @@ def _parse_count(key: str, text: str) -> int:
 def _apply_overrides(run: Observation, overrides: Sequence[str]) -> RunConfig:
     """Compose a run's config with another model or budget. A model preset replaces the run's own dimensions."""
     config = load_config(run.runs[0])
-    keys = {override.partition("=")[0].lstrip("+") for override in overrides}
+    keys = {read_override_key(override) for override in overrides}
     if "model" not in keys and not keys & set(BUDGET_KEYS):
         return load_config(run.runs[0], overrides)
     replaced = keys | set(_SHAPE_KEYS if "model" in keys else ())
     unset = [f"{key}=null" for key in BUDGET_KEYS if key not in keys] if keys & set(BUDGET_KEYS) else []
     replaced |= set(BUDGET_KEYS if unset else ())
-    kept = [override for override in to_overrides(config) if override.partition("=")[0].lstrip("+") not in replaced]
+    kept = [override for override in to_overrides(config) if read_override_key(override) not in replaced]
     return compose_config([*kept, *unset, *overrides])

@@ -60,10 +60,7 @@ class SearchSpace:
         """Plan the job of trial `number` from its sampled overrides. Raises ConfigError if they are invalid."""
         prefixes = {key: dimension.prefix for key, dimension in self.dimensions.items()}
         sampled = [prefixes.get(override.partition("=")[0], "") + override for override in overrides]
-        try:
-            (job,) = plan_jobs([[*self.fixed, *sampled]], check=check_config, job_nums=[number])
-        except ConfigError as error:
-            raise ConfigError(*(message.removeprefix("every job: ") for message in error.messages)) from error
+        (job,) = plan_jobs([[*self.fixed, *sampled]], check=check_config, job_nums=[number], labels_errors=False)
         if not job.config.evaluation.full_at_end:
             raise ConfigError(
                 "evaluation.full_at_end=false: a search needs each trial's final validation loss. Set it to true."

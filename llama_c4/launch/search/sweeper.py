@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import pkgutil
 from collections.abc import Sequence
-from difflib import get_close_matches
 from importlib.metadata import version
 from typing import Any, NamedTuple, cast
 
@@ -17,10 +16,11 @@ from hydra.utils import get_object, instantiate
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from llama_c4.config.errors import ConfigError
+from llama_c4.config.errors import ConfigError, did_you_mean
 from llama_c4.config.fields import to_stored_key
 from llama_c4.config.formatting import format_value
 from llama_c4.config.identity import diff_settings, select_settings
+from llama_c4.config.overrides.aliases import read_override_key
 from llama_c4.launch.search.search_space import SearchSpace
 from llama_c4.run.hydra.settings import make_launch_directory_importable
 from llama_c4.run.sweep import Job
@@ -58,9 +58,8 @@ def check_plugin(config: DictConfig, kind: str) -> None:
     errors = []
     for key in map(str, node):
         if key not in valid_keys and not key.startswith("_"):
-            similar = get_close_matches(key, valid_keys, n=1)
             hint = f"Use one of {', '.join(valid_keys)}, or select another plugin with hydra/{kind}=NAME."
-            hint = f"Did you mean hydra.{kind}.{similar[0]}?" if similar else hint
+            hint = did_you_mean(key, valid_keys, prefix=f"hydra.{kind}.", capital=True) or hint
             errors.append(f"hydra.{kind}.{key}: not a setting of {plugin.__name__}. {hint}")
     if errors:
         raise ConfigError(*errors)
@@ -207,7 +206,7 @@ def _list_changes(reference: dict[str, Any], space: SearchSpace) -> Sequence[str
         config = space.plan_job(reference["point"], reference["number"]).config
     except ConfigError as error:
         return error.messages
-    added_keys = space.dimensions.keys() - {override.lstrip("+").partition("=")[0] for override in reference["point"]}
+    added_keys = space.dimensions.keys() - {read_override_key(override) for override in reference["point"]}
     changes = diff_settings(reference["recipe"], select_settings(config, "recipe"))
     added_keys |= {to_stored_key(key, changes) for key in added_keys}
     return [text for key, text in changes.items() if not added_keys & {key, key.partition(".")[0]}]

@@ -10,14 +10,13 @@ import math
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from difflib import get_close_matches
 from functools import cache
 from typing import Any, NamedTuple
 
 from pydantic import ValidationError
 
 from llama_c4.config.conf_files import LAUNCH_KEY, conf_dir
-from llama_c4.config.errors import ConfigError
+from llama_c4.config.errors import ConfigError, did_you_mean
 from llama_c4.config.formatting import format_value, reveal_confusable_characters
 from llama_c4.config.yaml_io import read_tree
 from llama_c4.launch.settings.schema import (
@@ -203,8 +202,10 @@ def check_keys(launcher: str, layer: Layer, *, portable: bool = False) -> dict[s
         base_field = ADDITIONAL_PARAMETERS if field.startswith(f"{ADDITIONAL_PARAMETERS}.") else field
         if base_field not in LAUNCH_FIELDS:
             prefix = setting.key.removesuffix(field)
-            similar = get_close_matches(field, [*supported, *read_defaults(launcher)], n=1, cutoff=0.7)
-            hint = f"Did you mean {prefix}{similar[0]}?" if similar else f"Available: {', '.join(supported)}."
+            hint = (
+                did_you_mean(field, [*supported, *read_defaults(launcher)], prefix=prefix, cutoff=0.7, capital=True)
+                or f"Available: {', '.join(supported)}."
+            )
             if ADDITIONAL_PARAMETERS in supported:
                 hint += f" Other sbatch options belong in {prefix}{ADDITIONAL_PARAMETERS}."
             errors[field] = f"{setting}: unknown launcher setting. {hint}"

@@ -18,8 +18,8 @@ from llama_c4.config.world import read_rank_info
 from llama_c4.log import get_logger
 from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.estimate import build_run_plan, estimate_run_memory
-from llama_c4.run.hydra.description import describe_jobs
-from llama_c4.run.hydra.job import HydraJob, activate_jobs, run_hydra_job
+from llama_c4.run.hydra.description import HydraJob, describe_jobs
+from llama_c4.run.hydra.job import activate_jobs, run_hydra_job
 from llama_c4.run.sweep import Job
 from llama_c4.runtime.child_process import run_in_child_process
 from llama_c4.runtime.outcome import JobOutcome, run_job

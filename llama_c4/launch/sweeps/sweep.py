@@ -45,9 +45,9 @@ from llama_c4.log import get_logger
 from llama_c4.run.checks import check_config
 from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.hydra.description import describe_jobs
-from llama_c4.run.hydra.job import check_job_settings, load_callbacks, read_jobs
+from llama_c4.run.hydra.job import read_jobs
 from llama_c4.run.hydra.job_logging import configure_logging
-from llama_c4.run.hydra.settings import read_logging
+from llama_c4.run.hydra.settings import check_job_settings, load_callbacks, read_logging
 from llama_c4.run.state import inspect_run, prepare_folder
 from llama_c4.run.sweep import Job, plan_jobs, plan_sweep
 from llama_c4.runtime.outcome import JobOutcome, report_outcomes

@@ -17,7 +17,8 @@ from llama_c4.config.errors import RankError
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import parse_config, to_yaml
 from llama_c4.config.world import AGENT_STORE_VARIABLE
-from llama_c4.run.hydra.job import HydraJob, find_active_job
+from llama_c4.run.hydra.description import HydraJob
+from llama_c4.run.hydra.job import find_active_job
 from llama_c4.runtime.distributed.torchrun_env import build_rank_environments
 from llama_c4.runtime.distributed.watchdog import last_failure
 from llama_c4.runtime.process_state import override_environment

@@ -36,8 +36,6 @@ from llama_c4.run.hydra.job_logging import JobLog, configure_logging
 from llama_c4.run.hydra.output_dir import select_task_config, warn_about_dropped_settings, write_output
 from llama_c4.run.hydra.settings import (
     JobSettings,
-    check_job_settings,
-    load_callbacks,
     load_job_callbacks,
     make_launch_directory_importable,
     read_job_settings,
@@ -47,8 +45,6 @@ from llama_c4.run.state import read_loss
 from llama_c4.runtime.distributed.torchrun_env import share_startup_errors
 from llama_c4.runtime.process_state import override_environment
 from llama_c4.storage.checkpoint.run_folder import read_status
-
-__all__ = ["HydraJob", "check_job_settings", "describe_job", "load_callbacks", "run_hydra_job"]
 
 logger = get_logger(__name__)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from llama_c4.config.errors import CheckpointError, DataError
+from llama_c4.config.overrides.aliases import read_override_key
 from llama_c4.config.schema import RunConfig, TextConfig
 from llama_c4.config.stored import parse_config, to_yaml
 from llama_c4.config.validation.exclusive_keys import is_on_hub
@@ -22,7 +23,7 @@ logger = get_logger(__name__)
 
 def split_cache_overrides(overrides: list[str]) -> tuple[list[str], list[str]]:
     """Separate the overrides of `data.cache_dir` from the others, with which the run is opened."""
-    cache_overrides = [text for text in overrides if text.lstrip("+").partition("=")[0] == "data.cache_dir"]
+    cache_overrides = [text for text in overrides if read_override_key(text) == "data.cache_dir"]
     return cache_overrides, [text for text in overrides if text not in cache_overrides]
 
 

@@ -23,6 +23,7 @@ from llama_c4.config.errors import ConfigError, TrainingError
 from llama_c4.config.fields import leaves
 from llama_c4.config.formatting import format_count, format_duration
 from llama_c4.config.identity import select_settings
+from llama_c4.config.overrides.aliases import read_override_key
 from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
@@ -396,7 +397,7 @@ def build_tuned_overrides(overrides: Sequence[str]) -> list[str]:
     """
     config = compose_config(overrides)
     preset_keys = {"runtime", *get_machine_settings(config)}
-    non_preset_overrides = [item for item in overrides if item.lstrip("+").partition("=")[0] not in preset_keys]
+    non_preset_overrides = [item for item in overrides if read_override_key(item) not in preset_keys]
     recipe, default_recipe = (
         select_settings(c, "recipe") for c in (config, compose_config([*non_preset_overrides, "runtime=auto"]))
     )

@@ -11,7 +11,7 @@ from llama_c4.commands.analyse import complete_analysis_override as complete_ana
 from llama_c4.config.composition.sweep_axes import expand_sweep
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.overrides.completion import complete_override
+from llama_c4.config.overrides.hints import complete_override
 from llama_c4.config.overrides.parser import quote_text, read_overrides, split_top_level
 from llama_c4.run.compose import compose_config
 
