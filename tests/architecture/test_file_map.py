@@ -1,4 +1,4 @@
-"""Keep the package table of docs/architecture.md in sync with the enforced import layers."""
+"""Keep the diagram of docs/architecture.md in sync with the enforced import layers."""
 
 from __future__ import annotations
 
@@ -9,12 +9,13 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_package_table_matches_the_import_layers() -> None:
+def test_diagram_matches_the_import_layers() -> None:
     page = (ROOT / "docs/architecture.md").read_text()
-    documented = {name: int(layer) for layer, name in re.findall(r"^\| (\d+) \| `(\w+)` \|", page, flags=re.MULTILINE)}
+    documented = re.findall(r"^│ (\w+(?: \| \w+)*)", page, flags=re.MULTILINE)
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
-    (layers,) = [contract["layers"] for contract in contracts if contract["type"] == "layers"]
-    enforced = {name: number for number, layer in enumerate(reversed(layers), 1) for name in layer.split(" | ")}
-    del enforced["__main__"]
-    assert documented == enforced
-    assert {path.parent.name for path in ROOT.glob("llama_c4/*/__init__.py")} <= documented.keys()
+    enforced = [layer.removesuffix(" | _moved") for layer in contracts[0]["layers"]]
+    assert ["__main__", *documented] == enforced
+
+
+def test_there_are_at_most_fifteen_packages() -> None:
+    assert len(list(ROOT.glob("llama_c4/*/__init__.py"))) <= 15
