@@ -172,7 +172,7 @@ def test_an_invalid_number_of_confirmation_seeds_is_rejected(confirm):
 
 @pytest.mark.slow
 def test_a_stored_unpaired_history_keeps_its_rule(baseline, write):
-    rule = {"mean": 3.4, "runs": 16, "noise": 0.003, "freedom": 15, "factor": 2.1, "max_runs": 4}
+    rule = {"mean": 3.4, "runs": 16, "noise": 0.003, "freedom": 15, "factor": 2.1, "most_runs": 4}
     ids = [f"baseline-{seed}" for seed in range(42, 58)]
     against = {"baseline": "baseline", "runs": ids, "asked": [None, None], "rule": rule, "limits": [0.006, 0.004]}
     pending = {"change": "change", "against": 0, "losses": {"change-42": 3.393}, "verdict": "again"}
