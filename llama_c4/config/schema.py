@@ -752,7 +752,7 @@ class _DataBase:
         """True if training sequences share no token, because of sequence packing or padding."""
         return False
 
-    def find_errors(self, vocab_size: int) -> Iterator[str]:
+    def find_errors(self, model: ModelConfig) -> Iterator[str]:
         """Yield a message for each combination of settings that the source cannot prepare."""
         yield from ()
 
@@ -854,7 +854,7 @@ class C4FilesConfig(_TextData):
     validation_files: str | None = machine(min_length=1, tags={"path"})
     """Glob of validation files. null uses the c4-validation.* files next to the training files."""
 
-    def find_errors(self, vocab_size: int) -> Iterator[str]:
+    def find_errors(self, model: ModelConfig) -> Iterator[str]:
         if self.files is None:
             yield (
                 "data.files=null: data=c4_files reads local files. Set data.files=FOLDER, where FOLDER contains "
@@ -892,7 +892,7 @@ class FilesConfig(_TextData):
     def is_evaluation_only(self) -> bool:
         return self.files is None and self.validation_files is not None
 
-    def find_errors(self, vocab_size: int) -> Iterator[str]:
+    def find_errors(self, model: ModelConfig) -> Iterator[str]:
         if self.files is None and self.validation_files is None:
             yield (
                 "data.files=null: data=files reads local text files. Set data.files=FOLDER, or use a file or a glob."
@@ -937,11 +937,11 @@ class MarkovConfig(_DataBase):
     def is_synthetic(self) -> bool:
         return True
 
-    def find_errors(self, vocab_size: int) -> Iterator[str]:
-        if self.successors >= vocab_size:
+    def find_errors(self, model: ModelConfig) -> Iterator[str]:
+        if self.successors >= model.vocab_size:
             yield (
-                f"data.successors={self.successors}: must be less than model.vocab_size={vocab_size}. "
-                f"Set data.successors to at most {vocab_size - 1}."
+                f"data.successors={self.successors}: must be less than model.vocab_size={model.vocab_size}. "
+                f"Set data.successors to at most {model.vocab_size - 1}."
             )
 
 
@@ -980,16 +980,16 @@ class TokenFilesConfig(_DataBase):
     def has_separate_sequences(self) -> bool:
         return self.longest_document is not None
 
-    def find_errors(self, vocab_size: int) -> Iterator[str]:
+    def find_errors(self, model: ModelConfig) -> Iterator[str]:
         if self.document_begin is None and self.longest_document is not None:
             yield (
                 f"data.longest_document={self.longest_document}: sequence packing needs document boundaries, but "
                 "data.document_begin=null. Set data.document_begin (50256 for GPT-2) or data.longest_document=null."
             )
-        if self.document_begin is not None and self.document_begin >= vocab_size:
+        if self.document_begin is not None and self.document_begin >= model.vocab_size:
             yield (
                 f"data.document_begin={self.document_begin}: expected a token id below "
-                f"model.vocab_size={vocab_size}. Set the vocabulary size of the files (50257 or more for "
+                f"model.vocab_size={model.vocab_size}. Set the vocabulary size of the files (50257 or more for "
                 "GPT-2), or select data=tokens."
             )
 
@@ -1322,7 +1322,7 @@ class DynamicsConfig:
     """How often to measure the directional curvature along the update and along the gradient."""
     blocks: Annotated[Cadence, Needs(model_copies=14, probe_set=True)] = observation()
     """How often to measure the loss after updating each layer separately, and the cross-layer curvature."""
-    sharpness: Annotated[Cadence, Needs(model_copies=55, probe_set=True)] = observation()
+    sharpness: Annotated[Cadence, Needs(model_copies=56, probe_set=True)] = observation()
     """How often to measure sharpness (the extreme Hessian eigenvalues) and the distance to the optimizer's edge of
     stability.
     """

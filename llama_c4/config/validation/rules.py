@@ -13,6 +13,7 @@ from dataclasses import is_dataclass
 from functools import partial
 from operator import attrgetter
 from pathlib import Path
+from types import FunctionType
 from typing import Any, NamedTuple, cast
 
 from llama_c4.config.architecture import check_attention_settings
@@ -85,7 +86,7 @@ class _ReadRecorder:
         section, prefix, read_keys = object.__getattribute__(self, "_state")
         if not name.startswith("__") and name not in vars(section) and hasattr(type(section), name):
             read_keys.add(f"{prefix}name")  # the section's class answers, and `name` selects the class
-            if isinstance(attribute := getattr(type(section), name, None), property):
+            if isinstance(attribute := getattr(type(section), name, None), property | FunctionType):
                 return attribute.__get__(self)
         if is_dataclass(value := getattr(section, name)) and name != "__class__":
             return _ReadRecorder(value, f"{prefix}{name}.", read_keys)
@@ -268,7 +269,9 @@ def list_budget_dependencies(config: RunConfig) -> Iterator[BudgetDependency]:
             "Set optim.rescaled_from=null",
         )
     if config.data.loader == "v1":
-        yield BudgetDependency("data.loader", "the data order of loader v1 depends on the budget", "Select loader=v2")
+        yield BudgetDependency(
+            "data.loader", "the data order of data.loader=v1 depends on the budget", "Select loader=v2"
+        )
     if topology.is_packed and (adaptive := topology.adaptive_consensus) is not None and adaptive.p > 0:
         yield BudgetDependency(
             "topology.adaptive_consensus",
@@ -428,7 +431,7 @@ def check_data_source(config: RunConfig) -> Iterator[str]:
     data = config.data
     if isinstance(data, TextConfig):
         yield from _check_tokenizer_revision(data)
-    yield from data.find_errors(config.model.vocab_size)
+    yield from data.find_errors(config.model)
     if data.is_pretokenized and config.model.document_begin not in (None, data.document_token):
         yield (
             f"model.document_begin={config.model.document_begin} differs from "

@@ -348,3 +348,18 @@ def test_recording_the_keys_changes_no_rule(monkeypatch: pytest.MonkeyPatch) -> 
     for overrides, _ in VIOLATIONS:
         with pytest.raises(ConfigError):
             compose_config(overrides)
+
+
+@pytest.mark.parametrize(
+    ("overrides", "is_reported"),
+    [
+        (["data=files", "data.files=${oc.env:LLAMA_C4_UNSET}"], False),
+        (["data=files", "data.validation_files=${oc.env:LLAMA_C4_UNSET}"], False),
+        (["data=c4_files", "data.files=''"], False),
+        (["data=files", "model.vocab_size=0"], True),
+    ],
+)
+def test_a_source_reports_missing_files_unless_it_has_read_an_invalid_key(overrides, is_reported):
+    with pytest.raises(ConfigError) as error:
+        compose_config(overrides)
+    assert ("data.files=null" in str(error.value)) == is_reported
