@@ -91,7 +91,7 @@ class Submission:
             condition=line["condition"],
             resources=load_resources(line["resources"]),
         )
-        return cls(
+        submission = cls(
             name=line["name"],
             launcher=line["cluster"],
             array=array,
@@ -100,6 +100,9 @@ class Submission:
             cwd=line["cwd"],
             slurm_cluster=line.get("slurm_cluster"),
         )
+        if unknown := line.keys() - {"event", "time", *submission.to_json()}:
+            raise ValueError(f"unknown keys {sorted(unknown)}")
+        return submission
 
 
 def begin_submission(
