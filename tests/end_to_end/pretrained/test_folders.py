@@ -18,7 +18,7 @@ from llama_c4 import load
 from llama_c4.commands.main import main
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError
 from llama_c4.run.loading.inference import open_run
-from tests.config.test_config_json import LLAMA3_ROPE
+from tests.config.pretrained.test_config_json import LLAMA3_ROPE
 from tests.end_to_end.pretrained.conftest import edit_json
 from tests.end_to_end.pretrained.test_hub_names import QUICK
 
