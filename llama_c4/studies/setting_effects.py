@@ -1,7 +1,7 @@
-"""Estimate the effect of each setting that varies in a set of runs. `report.study_summary` formats the results.
+"""Estimate the effect of each setting that varies in a set of runs.
 
 Each value of a setting is represented by the recipe with the lowest mean loss among those with that value, so an effect
-is the loss increase that remains after tuning all other settings.
+is the loss increase that remains after tuning all other settings. `studies.report.study_summary` formats the results.
 """
 
 from __future__ import annotations

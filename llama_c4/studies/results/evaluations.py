@@ -1,12 +1,12 @@
 """Store and read the results of `llama-c4 evaluate` that are kept apart from a run's own validation.
 
+A run folder holds them in two subfolders, which this module handles without importing torch or the harness:
+
 * `tasks/`: each task or group has NAME-DIGEST.json with its settings and scores, and NAME-DIGEST.items.jsonl.gz with
   one line per item. The digest covers the weights, the settings and the items, so a result replaces only an earlier
   result of the same evaluation.
 * `other_caches/DIGEST/`: the `evaluations.jsonl` and `validation_sums/` of a token cache that the run was not trained
   on, such as a test set. The digest identifies the validation tokens.
-
-Imports neither torch nor the harness.
 """
 
 from __future__ import annotations
