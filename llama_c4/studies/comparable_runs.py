@@ -61,7 +61,9 @@ def read_comparable_runs(paths: Sequence[Path], *, pool_code: bool = False, cach
     is_subset = _has_only_subset_losses(runs)
     get_loss = get_final_subset_loss if is_subset else get_final_loss
     finished = {run.path: run for run in runs if run.is_diverged or get_loss(run) is not None}
-    skipped = _describe_unfinished_runs([run for run in runs if run.path not in finished])
+    unfinished = [run for run in runs if run.path not in finished]
+    examples = [f"{run.name} ({run.state}, {format_percent(run.targets, run.total_targets)})" for run in unfinished]
+    skipped = [f"skipped runs without a final loss: {format_list(examples)}"] if unfinished else []
     if not finished:
         raise CheckpointError(f"no run has finished: {skipped[0]}")
     study = Study.from_runs(list(finished.values()), get_loss)
@@ -152,9 +154,3 @@ def _has_only_subset_losses(runs: Sequence[RunSummary]) -> bool:
                 f"on the full split: llama-c4 evaluate {subset_only[0].path} {run.path}"
             )
     return bool(subset_only)
-
-
-def _describe_unfinished_runs(runs: Sequence[RunSummary]) -> list[str]:
-    """Return a warning that lists the runs without a final loss, if there are any."""
-    examples = [f"{run.name} ({run.state}, {format_percent(run.targets, run.total_targets)})" for run in runs]
-    return [f"skipped runs without a final loss: {format_list(examples)}"] if runs else []

@@ -137,9 +137,10 @@ def format_text(comparison: Comparison) -> str:
     elif len(names) == 2:
         lines, facts = [f"{names[1]} vs. {names[0]}, {loss_source}"], list(_describe_two_recipes(comparison))
     else:
+        table = drop_redundant_columns(build_table(comparison))
         lines = [
             f"{format_count(len(names), 'recipe')}, {loss_source}, lowest mean first",
-            *_format_table_lines(comparison),
+            *(f"  {line}" for line in render_table(Table(table.header, table.rows), "text").splitlines()),
             "",
         ]
         facts = list(_describe_many_recipes(comparison))
@@ -149,11 +150,6 @@ def format_text(comparison: Comparison) -> str:
     facts += [("warning", warning) for warning in comparison.study.warnings]
     lines += align_columns([(f"  {label}", escape_control_characters(text)) for label, text in facts]).splitlines()
     return "\n".join(map(escape_control_characters, lines))
-
-
-def _format_table_lines(comparison: Comparison) -> list[str]:
-    table = drop_redundant_columns(build_table(comparison))
-    return [f"  {line}" for line in render_table(Table(table.header, table.rows), "text").splitlines()]
 
 
 def _describe_two_recipes(comparison: Comparison) -> Facts:

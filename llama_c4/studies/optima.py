@@ -170,7 +170,11 @@ def estimate_optima(study: Study, key: str, *, equivalence_margin: float = DEFAU
         for label, group in zip(labels, swept, strict=True)
     ]
     used = {recipe.label for group in swept for recipe in group.values()}
-    warnings = [*study.notes, *_check_runs(responses, is_mean=study.is_mean)]
+    problems = []
+    for optimum in responses:
+        losses = {f"{optimum.label} {optimum.key}={value}".strip(): runs for value, runs in optimum.losses.items()}
+        problems += check_losses(select_non_diverged_recipes(losses), optimum.seed_variance, is_mean=study.is_mean)
+    warnings = [*study.notes, *dict.fromkeys(problems)]
     if unused := [escape_control_characters(recipe.label) for recipe in recipes if recipe.label not in used]:
         count = format_count(len(unused), "recipe")
         warnings.append(f"skipped {count} outside any sweep over numeric values of {key}: {format_list(unused)}")
@@ -237,14 +241,6 @@ def _choose_scale(key: str, values: Iterable[float]) -> Scale:
     if finite[0] < 0 or _LOGARITHM_KEY.search(key) or not any(value in scale for value in finite):
         return Scale.linear(finite)
     return scale
-
-
-def _check_runs(responses: Sequence[Optimum], *, is_mean: bool = False) -> list[str]:
-    warnings = []
-    for optimum in responses:
-        losses = {f"{optimum.label} {optimum.key}={value}".strip(): runs for value, runs in optimum.losses.items()}
-        warnings += check_losses(select_non_diverged_recipes(losses), optimum.seed_variance, is_mean=is_mean)
-    return list(dict.fromkeys(warnings))
 
 
 def _estimate(key: str, label: str, series: Mapping[float, Recipe], study: Study, equivalence_margin: float) -> Optimum:
@@ -388,7 +384,11 @@ def _describe_optimum(optimum: Optimum, equivalence_margin: float) -> list[tuple
         )
         if (misfit := minimum.curve.misfit or 0.0) > 1.05:
             rows.append(("lack of fit", f"residuals are {misfit:.1f} standard errors, which widens the CI"))
-    rows += [("seed sd", _format_variance(optimum.seed_variance)), *_describe_unfitted_values(optimum)]
+    if (variance := optimum.seed_variance) is None:
+        seed_sd = "unknown at this model size, so there is no CI; add seeds or pass --noise"
+    else:
+        seed_sd = f"{variance.sd:.4f} ({'given' if math.isinf(variance.residual_df) else f'df = {variance.df:g}'})"
+    rows += [("seed sd", seed_sd), *_describe_unfitted_values(optimum)]
     command = suggest_next_sweep(optimum)
     return [*rows, ("next", command)] if command else rows
 
@@ -423,12 +423,6 @@ def _describe_transfer(transfer: Transfer, equivalence_margin: float) -> list[tu
         ("size scaling", f"optimum ~ parameters^{transfer.slope:.2f}, 95% CI [{low:.2f}, {high:.2f}]{caveat}"),
         ("transfer", f"using the {small} optimum at {large}: {delta}; {result}"),
     ]
-
-
-def _format_variance(variance: SeedVariance | None) -> str:
-    if variance is None:
-        return "unknown at this model size, so there is no CI; add seeds or pass --noise"
-    return f"{variance.sd:.4f} ({'given' if math.isinf(variance.residual_df) else f'df = {variance.df:g}'})"
 
 
 def _format_range(optimum: Optimum, bounds: Bounds) -> str:

@@ -112,7 +112,10 @@ def build_columns(runs: Sequence[RunSummary]) -> list[Column]:
         differences |= {run.path: label for run, label in zip(group, run_labels, strict=True)}
     has_differences = any(differences.values())
     display = (lambda run: differences[run.path]) if has_differences else None
-    names = _qualify_names(runs)
+    # Runs with the same name are shown by their path below the runs' common parent.
+    counts = Counter(run.name for run in runs)
+    root = os.path.commonpath([run.display_path.absolute().parent for run in runs]) if runs else ""
+    names = {run.path: run.name if counts[run.name] == 1 else os.path.relpath(run.display_path, root) for run in runs}
     name_column = replace(
         COLUMNS[0],
         display=lambda run: escape_control_characters(names[run.path]),
@@ -123,13 +126,6 @@ def build_columns(runs: Sequence[RunSummary]) -> list[Column]:
         *COLUMNS[1:],
         Column("differs in", display, lambda run: differences[run.path], is_left_aligned=True),
     ]
-
-
-def _qualify_names(runs: Sequence[RunSummary]) -> dict[Path, str]:
-    """Map each run to its name or, if several runs have that name, to its path below the runs' common parent."""
-    counts = Counter(run.name for run in runs)
-    root = os.path.commonpath([run.display_path.absolute().parent for run in runs]) if runs else ""
-    return {run.path: run.name if counts[run.name] == 1 else os.path.relpath(run.display_path, root) for run in runs}
 
 
 def print_runs(folder: Path, *, pool_code: bool = False) -> None:

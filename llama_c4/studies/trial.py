@@ -202,12 +202,9 @@ def _check_comparable(base: _Arm, variant: _Arm, *, pool_code: bool) -> None:
     if None in base.losses.values():
         raise CheckpointError(f"{base.folder}: a baseline run diverged, so there is no mean. Use another baseline.")
     if not base.losses:
-        raise CheckpointError(f"{base.folder}: no baseline run has finished. {_format_resume_hint(base)}")
-
-
-def _format_resume_hint(arm: _Arm) -> str:
-    overrides = _build_next_overrides(arm)
-    return f"Resume with\n  {_format_train_command(overrides)}" if overrides else "Finish at least one run first."
+        overrides = _build_next_overrides(base)
+        hint = f"Resume with\n  {_format_train_command(overrides)}" if overrides else "Finish at least one run first."
+        raise CheckpointError(f"{base.folder}: no baseline run has finished. {hint}")
 
 
 # --- decision rule ----------------------------------------------------------------------------------------------------

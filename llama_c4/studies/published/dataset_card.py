@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -93,12 +93,16 @@ def format_run_section(folder: Path, card: DatasetCard) -> str:
         )
         if (folder / path).exists()
     ]
+    last = {record["kind"]: record for record in read_lines(folder / card.run / "metrics.jsonl", [])}
+    losses = [
+        (description, f"{last[kind]['loss']:.4f}", str(last[kind]["update"]))
+        for kind, description in LOSS_DESCRIPTIONS.items()
+        if kind in last
+    ]
     parts = [
         f"## `{card.run}`\n\nRun: {escape_markdown(card.title)}\n",
         _format_table(("setting", "value"), ((name, escape_markdown(value)) for name, value in card.settings.items())),
-        _format_table(
-            ("loss, nats per token", "value", "after update"), _read_last_losses(folder / card.run / "metrics.jsonl")
-        ),
+        _format_table(("loss, nats per token", "value", "after update"), losses),
         _format_table(("path", "contents"), contents),
     ]
     if (folder / card.run / "updates").exists():
@@ -120,14 +124,6 @@ def write_analyses_card(folder: Path) -> None:
         _format_table(("key", "meaning"), ((f"`{key}`", meaning) for key, meaning in ANALYSIS_DESCRIPTIONS.items())),
     ]
     (folder / "README.md").write_text("\n".join(parts), encoding="utf-8")
-
-
-def _read_last_losses(metrics: Path) -> Iterator[tuple[str, ...]]:
-    """Yield a table row with the last loss of each record kind that the run logged."""
-    last = {record["kind"]: record for record in read_lines(metrics, [])}
-    for kind, description in LOSS_DESCRIPTIONS.items():
-        if kind in last:
-            yield description, f"{last[kind]['loss']:.4f}", str(last[kind]["update"])
 
 
 def _format_table(header: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:

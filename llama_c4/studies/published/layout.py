@@ -56,7 +56,14 @@ def copy_run(run_dir: Path, folder: Path) -> None:
     """
     folder.mkdir(parents=True)
     # Copy checkpoints first: if the run is still training, the copied records then cover every copied checkpoint.
-    _copy_checkpoints(run_dir, folder / "checkpoints")
+    for checkpoint in list_checkpoints(run_dir):
+        try:
+            with checkpoint.open("rb") as source:
+                _copy_checkpoint(load_weights(checkpoint), source, folder / "checkpoints")
+        except (FileNotFoundError, CheckpointError):
+            if checkpoint.exists():
+                raise
+            # The run is still training and has replaced this checkpoint with a newer one.
     probe_sets = (path.relative_to(run_dir) for path in sorted((run_dir / SCALARS_FILE.parent).glob(PROBE_SET_PATTERN)))
     for file in filter(lambda name: (run_dir / name).is_file(), (*PLAIN_FILES, *probe_sets)):
         (folder / file).parent.mkdir(exist_ok=True)
@@ -80,19 +87,8 @@ def copy_run(run_dir: Path, folder: Path) -> None:
             shutil.copytree(path, subfolder, ignore=shutil.ignore_patterns("*.parts"))
 
 
-def _copy_checkpoints(run_dir: Path, folder: Path) -> None:
-    """Copy each checkpoint, and write its weights as safetensors."""
-    for file in list_checkpoints(run_dir):
-        try:
-            with file.open("rb") as source:
-                _copy_checkpoint(load_weights(file), source, folder)
-        except (FileNotFoundError, CheckpointError):
-            if file.exists():
-                raise
-            # The run is still training and has replaced this checkpoint with a newer one.
-
-
 def _copy_checkpoint(stored: StoredWeights, source: BinaryIO, folder: Path) -> None:
+    """Copy a checkpoint, and write its weights as safetensors."""
     step_dir = folder / f"step_{stored.position.update:06d}"
     if step_dir.exists():
         return

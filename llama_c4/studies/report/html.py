@@ -153,7 +153,9 @@ def render_page(
         render_samples(runs),
         render_run_details(runs),
     )
-    body = element("main", _render_header(title, runs), front, *parts)
+    subtitle = f"Generated {datetime.now(UTC):%Y-%m-%d %H:%M} UTC. A target is a token that counts in the loss."
+    badge = [" ", render_state_badge(runs[0])] if len(runs) == 1 else []
+    body = element("main", element("header", element("h1", title, badge), element("p.muted", subtitle)), front, *parts)
     head = element(
         "head",
         element("meta", attributes={"charset": "utf-8"}),
@@ -175,15 +177,14 @@ def _render_css() -> Markup:
     return Markup(f":root {{ {light} }}\n@media (prefers-color-scheme: dark) {{ :root {{ {dark} }} }}\n{sheet}")
 
 
-def _render_header(title: str, runs: Sequence[RunSummary]) -> Markup:
-    subtitle = f"Generated {datetime.now(UTC):%Y-%m-%d %H:%M} UTC. A target is a token that counts in the loss."
-    badge = [" ", render_state_badge(runs[0])] if len(runs) == 1 else []
-    return element("header", element("h1", title, badge), element("p.muted", subtitle))
-
-
 def _render_alerts(runs: Sequence[RunSummary]) -> Markup:
     alerts = [_describe_failure(run) for run in runs if run.is_diverged or run.state == "failed"]
-    alerts += [_describe_diverged_workers(run) for run in runs if run.diverged_workers]
+    alerts += [
+        f"{run.name}: diverged workers: {', '.join(map(str, run.diverged_workers))}; "
+        "the other workers continued training"
+        for run in runs
+        if run.diverged_workers
+    ]
     alerts += [f"Corrupt: {error}" for run in runs for error in run.errors]
     if len(alerts) > MAX_ALERTS:
         alerts[MAX_ALERTS - 1 :] = [f"{len(alerts) - MAX_ALERTS + 1:,} more; see the state column of the run table"]
@@ -196,37 +197,20 @@ def _describe_failure(run: RunSummary) -> str:
     return f"{run.name} {outcome}: {reason}"
 
 
-def _describe_diverged_workers(run: RunSummary) -> str:
-    workers = ", ".join(map(str, run.diverged_workers))
-    return f"{run.name}: diverged workers: {workers}; the other workers continued training"
-
-
 def _render_overview(runs: Sequence[RunSummary], lines: Sequence[Line], *, is_ranked: bool) -> Markup:
     """Render, for each corpus, the key metrics of the best run and a table of all runs if there are several."""
     if len(runs) == 1:
         return render_metric_cards(runs[0])
     style_indices = {run.path: style_index for style_index, line in enumerate(lines) for run in line.runs}
     corpora = group_by_corpus(runs)
-    return join_markup(
-        _render_corpus(
-            corpus_runs,
-            style_indices,
-            name if len(corpora) > 1 else "",
-            EMPTY_MARKUP if is_ranked else render_seed_table(corpus_runs),
-        )
-        for name, corpus_runs in corpora.items()
-    )
-
-
-def _render_corpus(
-    runs: Sequence[RunSummary], style_indices: Mapping[Path, int], corpus: str, ranking: Markup
-) -> Markup:
-    """Render the tables of one corpus. Losses on different corpora or vocabularies are not comparable."""
-    best, corpus_suffix = runs[0], f" on {corpus}" if corpus else ""
-    heading = element("h2", f"Best of {len(runs):,}{corpus_suffix}: ", best.name)
-    best_run_cards = EMPTY_MARKUP if best.is_diverged else join_markup(heading, render_metric_cards(best))
-    table = render_runs_table(runs, style_indices)
-    return join_markup(best_run_cards, ranking, element("h2", f"Runs{corpus_suffix}"), table)
+    parts = []
+    for name, corpus_runs in corpora.items():  # losses on different corpora or vocabularies are not comparable
+        ranking = EMPTY_MARKUP if is_ranked else render_seed_table(corpus_runs)
+        best, suffix = corpus_runs[0], f" on {name}" if len(corpora) > 1 else ""
+        if not best.is_diverged:
+            parts += [element("h2", f"Best of {len(corpus_runs):,}{suffix}: ", best.name), render_metric_cards(best)]
+        parts += [ranking, element("h2", f"Runs{suffix}"), render_runs_table(corpus_runs, style_indices)]
+    return join_markup(parts)
 
 
 def _render_figures(runs: Sequence[RunSummary], lines: Sequence[Line], drawings: Drawings, num_runs: int) -> Markup:

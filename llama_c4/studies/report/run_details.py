@@ -105,20 +105,17 @@ def render_runs_table(runs: Sequence[RunSummary], style_indices: Mapping[Path, i
 
 def _format_row(run: RunSummary, style_index: int | None, keys: Sequence[str]) -> list[str]:
     legend_key, settings = "" if style_index is None else render_legend_key(style_index), _get_table_settings(run)
+    if (evaluation := run.posthoc_evaluation) is None:
+        final_loss = format_loss(run.final_loss)
+    else:
+        final_loss = f"{format_loss(evaluation['loss'])} (evaluated after update {evaluation.get('update')})"
     return [
         *(join_markup(legend_key, run.name), render_state_badge(run)),
-        *(_format_final_loss(run), format_loss(run.subset_loss)),
+        *(final_loss, format_loss(run.subset_loss)),
         format_percent(run.targets, run.total_targets),
         *(format_setting_value(settings, key) for key in keys),
         *(format_compact(run.throughput), format_duration(run.seconds("training_seconds"))),
     ]
-
-
-def _format_final_loss(run: RunSummary) -> str:
-    """Format the final loss or, if there is none, the loss from `llama-c4 evaluate` with its update."""
-    if (evaluation := run.posthoc_evaluation) is None:
-        return format_loss(run.final_loss)
-    return f"{format_loss(evaluation['loss'])} (evaluated after update {evaluation.get('update')})"
 
 
 def render_run_details(runs: Sequence[RunSummary]) -> Markup:
@@ -178,16 +175,11 @@ def _render_reproduction(run: RunSummary) -> Markup:
         return element("p.muted", "This version cannot run these settings: ", str(error))
     args = shlex.join(overrides)
     name = shlex.quote(format_override("run.name", f"{run.display_path.name}-again"))
-    commands = f"{_format_commit_comment(run)}llama-c4 prepare {args}\nllama-c4 train {args} {name}"
+    commands = f"llama-c4 prepare {args}\nllama-c4 train {args} {name}"
+    if (git := run.environment.get("git") or {}).get("commit"):
+        changed = ", with uncommitted changes" if git.get("dirty") else ""
+        commands = f"# at commit {escape_control_characters(str(git['commit']))}{changed}\n{commands}"
     return element("pre", escape_multiline(commands))
-
-
-def _format_commit_comment(run: RunSummary) -> str:
-    git = run.environment.get("git") or {}
-    if not git.get("commit"):
-        return ""
-    changed = ", with uncommitted changes" if git.get("dirty") else ""
-    return f"# at commit {escape_control_characters(str(git['commit']))}{changed}\n"
 
 
 def _render_lineage(run: RunSummary) -> Markup:

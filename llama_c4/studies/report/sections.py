@@ -73,19 +73,17 @@ def render_predictions(records: Sequence[ScoredRecord]) -> Markup:
         for record in records
     ]
     scores = [score for record in records for score in record.scores if score.prediction.interval]
-    figure = _render_prediction_figure(scores) if scores else EMPTY_MARKUP
+    figure = EMPTY_MARKUP
+    if scores:
+        legend = enumerate(describe_target(score.prediction) for score in scores)
+        chart = render_figure("Loss by model size", partial(_draw_chart, scores), legend, _PREDICTION_CAPTION)
+        figure = element("div.plots", chart)
     return join_markup(element("h2", _PREDICTION_TITLE), lists, element("p.muted", CAVEAT), figure)
 
 
 def _describe(score: Score) -> str:
     lines = ". ".join(f"{name.capitalize()}: {text}" for name, text in describe_score(score))
     return f"{describe_target(score.prediction)}. {lines}."
-
-
-def _render_prediction_figure(scores: Sequence[Score]) -> Markup:
-    legend = enumerate(describe_target(score.prediction) for score in scores)
-    figure = render_figure("Loss by model size", partial(_draw_chart, scores), legend, _PREDICTION_CAPTION)
-    return element("div.plots", figure)
 
 
 def _draw_chart(scores: Sequence[Score], layout: Layout) -> Markup:

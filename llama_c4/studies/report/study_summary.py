@@ -242,17 +242,6 @@ def _format_commit(git: Mapping[str, Any]) -> str:
     return str(git.get("commit") or "unknown")[:12] + ("+changes" if git.get("dirty") else "")
 
 
-def _describe_question(question: Mapping[str, str] | None) -> str:
-    if question is not None:
-        return escape_control_characters(
-            f"Preregistered on {question['time'][:10]}, before the first result: {question['question']}"
-        )
-    return (
-        "No question was preregistered, so these results are exploratory. Before you publish a difference, run it "
-        "again with new seeds."
-    )
-
-
 def _format_row(study: Study, effect: SettingEffect) -> tuple[str, ...]:
     """Format an effect for `COLUMNS`."""
     contrast = study.contrasts.get(effect.recipe)
@@ -277,7 +266,15 @@ def _format_result(effect: SettingEffect) -> str:
 
 def _build_introduction(all_studies: Sequence[Study], question: Mapping[str, str] | None) -> list[str]:
     """Build the paragraphs before the first study, as unescaped plain text."""
-    return [_describe_question(question), *([TABLE_CAPTION] if any(map(list_effects, all_studies)) else [])]
+    if question is None:
+        text = (
+            "No question was preregistered, so these results are exploratory. Before you publish a difference, run it "
+            "again with new seeds."
+        )
+    else:
+        text = f"Preregistered on {question['time'][:10]}, before the first result: {question['question']}"
+        text = escape_control_characters(text)
+    return [text, *([TABLE_CAPTION] if any(map(list_effects, all_studies)) else [])]
 
 
 def _format_rows(study: Study) -> tuple[list[tuple[str, ...]], list[str]]:

@@ -120,7 +120,11 @@ def group_by_corpus(runs: Iterable[RunSummary]) -> dict[str, list[RunSummary]]:
     for run in runs:
         groups.setdefault(repr(_get_corpus_settings(run)), []).append(run)
     corpora = [_get_corpus_settings(group[0]) for group in groups.values()]
-    names = [f"{corpus.get('data.name', 'unknown')}, {_format_vocabulary(corpus)}" for corpus in corpora]
+    names = []
+    for corpus in corpora:
+        size = corpus["model.vocab_size"]
+        vocabulary = f"vocabulary of {size:,}" if isinstance(size, int) else "unknown vocabulary"
+        names.append(f"{corpus.get('data.name', 'unknown')}, {vocabulary}")
     names = disambiguate(names, lambda indices: build_run_labels([corpora[index] for index in indices]))
     return dict(zip(names, groups.values(), strict=True))
 
@@ -137,8 +141,3 @@ def _get_corpus_settings(run: RunSummary) -> dict[str, Any]:
         key: value for key, value in run.settings.items() if key.startswith("data.") and is_corpus_key(key)
     }
     return data_settings | {"model.vocab_size": run.settings.get("model.vocab_size")}
-
-
-def _format_vocabulary(corpus: dict[str, Any]) -> str:
-    size = corpus["model.vocab_size"]
-    return f"vocabulary of {size:,}" if isinstance(size, int) else "unknown vocabulary"

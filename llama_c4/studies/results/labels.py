@@ -237,18 +237,14 @@ def shorten_names(names: Sequence[str]) -> list[str]:
     Names that are still too long are elided in the middle.
     """
     split_names = [strip_recipe_hash(name).split("-") for name in names]
-    for candidates in (_strip_common_parts(split_names), split_names):
+    start = _count_common_prefix(split_names)
+    rest = [parts[start:] for parts in split_names]
+    end = _count_common_prefix([parts[::-1] for parts in rest])
+    for candidates in ([parts[: len(parts) - end] for parts in rest], split_names):
         joined = ["-".join(parts) for parts in candidates]
         if all(joined) and len(set(joined)) == len(names) > 1:
             return [elide_middle(name) for name in joined]
     return [elide_middle(name) for name in names]
-
-
-def _strip_common_parts(names: Sequence[list[str]]) -> list[list[str]]:
-    start = _count_common_prefix(names)
-    rest = [parts[start:] for parts in names]
-    end = _count_common_prefix([parts[::-1] for parts in rest])
-    return [parts[: len(parts) - end] for parts in rest]
 
 
 def _count_common_prefix(names: Sequence[list[str]]) -> int:

@@ -29,7 +29,11 @@ def list_code_warnings(runs: Sequence[RunSummary]) -> list[str]:
         outcome = "they are pooled as requested"
         if setting in separated:
             outcome = "they are separate recipes. If the difference is harmless, pool them with --pool-code"
-        warnings.append(f"the runs have different code for {key}._target_{_name_changes(runs, key)}; {outcome}")
+        versions = [run.code[key][-1] for run in runs if key in run.code]
+        first_by_target = {version.target: version for version in reversed(versions)}
+        changes = sorted({change for new in versions for change in first_by_target[new.target].list_changes(new)})
+        details = f" ({', '.join(changes[:4])})" if changes else ""
+        warnings.append(f"the runs have different code for {key}._target_{details}; {outcome}")
     return [*map(escape_control_characters, warnings), *list_version_warnings(runs)]
 
 
@@ -53,13 +57,6 @@ def list_version_warnings(runs: Sequence[RunSummary]) -> list[str]:
             f"the runs were trained with different versions of llama_c4 ({listed}), which can affect losses"
         )
     return [escape_control_characters(warning) for warning in warnings]
-
-
-def _name_changes(runs: Sequence[RunSummary], key: str) -> str:
-    versions = [run.code[key][-1] for run in runs if key in run.code]
-    first_by_target = {version.target: version for version in reversed(versions)}
-    changes = sorted({change for new in versions for change in first_by_target[new.target].list_changes(new)})
-    return f" ({', '.join(changes[:4])})" if changes else ""
 
 
 def _list_branch_warnings(runs: Sequence[RunSummary]) -> list[str]:

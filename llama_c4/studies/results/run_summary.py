@@ -3,7 +3,7 @@
 This module only reads files and does not import torch, so it works while a run is training. It also reads runs of older
 llama_c4 releases, because settings are plain dotted keys and values that are not validated against the current schema.
 A truncated last line, which a crash can leave, is ignored. Any other corruption is recorded with its file and line, and
-does not prevent reading the remaining data. Published runs are read through `published.linked_folder`.
+does not prevent reading the remaining data. Published runs are read through `studies.published.linked_folder`.
 """
 
 from __future__ import annotations
@@ -401,6 +401,7 @@ def read_run(run_dir: Path) -> RunSummary:
         errors.append(str(error))
     if source := _identify_source(settings, origin):
         settings = {**settings, SOURCE_KEY: source}
+    files = (run_dir / name for name in ("config.yaml", "status.json", "metrics.jsonl", "result.json"))
     return RunSummary(
         path=run_dir.resolve(),
         settings={key: value for key, value in settings.items() if key not in other_settings},
@@ -414,7 +415,7 @@ def read_run(run_dir: Path) -> RunSummary:
         metrics=Metrics(partial(iter_lines, run_dir.absolute() / "metrics.jsonl"), errors),
         errors=tuple(errors),
         has_process=_has_process(run_dir, status),
-        modified_at=_last_modified_time(run_dir),
+        modified_at=max(file.stat().st_mtime for file in files if file.exists()),
         evaluations=evaluations,
         has_checkpoint=bool(list_checkpoints(run_dir)),
     )
@@ -431,7 +432,9 @@ def scan(folder: Path, *, pool_code: bool = False) -> list[RunSummary]:
     """
     if not folder.is_dir():
         raise CheckpointError(f"{folder} is not a folder. Pass the folder that contains the runs (run.output_dir).")
-    runs = [read_run(path) for path in _read_planned_runs(folder) or find_run_folders(folder)]
+    plan = read_json(folder / "stages" / "sweep" / "plan.json", [])  # only a sweep's job folder has one
+    planned = [path for entry in plan.get("runs", []) if ((path := Path(entry["run"])) / "config.yaml").is_file()]
+    runs = [read_run(path) for path in planned or find_run_folders(folder)]
     _warn_about_foreign_runs(runs)
     return merge_runs(runs, pool_code=pool_code)
 
@@ -473,13 +476,6 @@ def _warn_about_foreign_runs(runs: Sequence[RunSummary]) -> None:
         logger.warning(escape_control_characters(f"{names}: unknown log format. Assumed: {assumptions}"))
 
 
-def _read_planned_runs(folder: Path) -> list[Path]:
-    """List the run folders in the plan of a sweep's job folder; empty for any other folder."""
-    plan = folder / "stages" / "sweep" / "plan.json"
-    runs = [Path(entry["run"]) for entry in read_json(plan, []).get("runs", [])]
-    return [run for run in runs if (run / "config.yaml").is_file()]
-
-
 def find_run_folders(folder: Path) -> Iterator[Path]:
     """Yield the run folders at or below a folder, with the exclusions listed in `scan`."""
     if is_hydra_output(folder):
@@ -517,11 +513,6 @@ def _has_process(run_dir: Path, status: Record) -> bool | None:
     # A lock held on another machine may not be visible through a network file system.
     is_this_host = status.get("host") in (None, socket.gethostname())
     return False if is_this_host else None
-
-
-def _last_modified_time(run_dir: Path) -> float:
-    paths = (run_dir / name for name in ("config.yaml", "status.json", "metrics.jsonl", "result.json"))
-    return max(path.stat().st_mtime for path in paths if path.exists())
 
 
 # --- sources and user code --------------------------------------------------------------------------------------------

@@ -221,7 +221,10 @@ def fit_optimum(
     )
     if minimum:
         # The slope is imprecise at the ends of the fit, so a significantly worse value can give a tighter bound.
-        interval = _intersect_intervals(minimum, interval)
+        # Intersect both intervals, ignoring any bound that would exclude the optimum.
+        lows = [end for end in (minimum.interval[0], interval[0]) if end is not None and end < minimum.optimum]
+        highs = [end for end in (minimum.interval[1], interval[1]) if end is not None and end > minimum.optimum]
+        interval = max(lows, default=None), min(highs, default=None)
         minimum = replace(minimum, interval=interval)
     diverged = {
         value: sum(not math.isfinite(loss) for loss in seed_losses.values())
@@ -229,23 +232,17 @@ def fit_optimum(
     }
     x = [scale.x(value) for value in values]
     between = () if minimum or None in interval else _refine_grid(x[max(0, best_index - 1) : best_index + 2])
+    is_open = interval[0] is None, interval[1] is None
+    if minimum is None and all(is_open):  # a flat response is extended only where its best value is at an edge
+        is_open = best_index == 0, best_index == len(x) - 1
     return OptimumFit(
         best=values[best_index],
         interval=interval,
         minimum=minimum,
         diverged={value: (count, len(losses_by_value[value])) for value, count in diverged.items() if count},
-        values_outside=tuple(
-            map(scale.value, _extend_grid(x, _find_open_sides(interval, best_index, len(x), is_flat=minimum is None)))
-        ),
+        values_outside=tuple(map(scale.value, _extend_grid(x, is_open))),
         values_between=tuple(map(scale.value, between)),
     )
-
-
-def _intersect_intervals(minimum: FittedMinimum, bracket: Bounds) -> Bounds:
-    """Intersect a fit's CI with a bracket of tested values, ignoring any bound that would exclude the optimum."""
-    lows = [end for end in (minimum.interval[0], bracket[0]) if end is not None and end < minimum.optimum]
-    highs = [end for end in (minimum.interval[1], bracket[1]) if end is not None and end > minimum.optimum]
-    return max(lows, default=None), min(highs, default=None)
 
 
 def _get_or_none(values: Sequence[float], index: int) -> float | None:
@@ -318,13 +315,6 @@ def _fit_minimum(
         interval=find_range(abs(curve.slope(grid)) <= critical_t),
         plateau=find_range(fitted_losses <= fitted_losses[lowest] + equivalence_margin),
     )
-
-
-def _find_open_sides(interval: Bounds, best_index: int, num_values: int, *, is_flat: bool) -> tuple[bool, bool]:
-    """Decide whether to extend the grid (below, above) the tested range."""
-    if is_flat and interval == (None, None):
-        return best_index == 0, best_index == num_values - 1
-    return interval[0] is None, interval[1] is None
 
 
 def _extend_grid(x: Sequence[float], is_open: tuple[bool, bool]) -> tuple[float, ...]:

@@ -1,11 +1,12 @@
-"""Estimate the sampling error of a finite evaluation set: a validation text, or the items of a task.
+"""Estimate the sampling error of a finite evaluation set.
 
-The validation text has B segments. Segment b has n_b tokens, and d_b is the difference between two recipes' summed
-losses on that segment, each averaged over seeds.
+A score is a ratio R = Σ x_i / Σ w_i over the set's units. By the delta method, R has the variance of the mean of the
+residuals (x_i - R w_i) / mean(w). The units are
 
-Every task metric is a ratio R = Σ x_i / Σ w_i over the task's items; a plain mean has w_i = 1. By the delta method, R
-has the variance of the mean of the residuals (x_i - R w_i) / mean(w). A group of tasks is a weighted mean of their
-ratios, and its tasks are independent strata.
+* the B segments of a validation text: segment b has w = n_b tokens, and x = d_b is the difference between two recipes'
+  summed losses on it, each averaged over seeds;
+* the items of a task, where a plain mean has w_i = 1. A group of tasks is a weighted mean of their ratios, and its
+  tasks are independent strata.
 """
 
 from __future__ import annotations
@@ -56,8 +57,9 @@ def estimate_sampling_error(runs_a: Sequence[np.ndarray], runs_b: Sequence[np.nd
     segment_ends = reduce(np.intersect1d, [np.cumsum(run[1]) for run in (*runs_a, *runs_b)])
     if len(segment_ends) < 2 or len({run[1].sum() for run in (*runs_a, *runs_b)}) > 1:
         return None
-    cumulative_a, cumulative_b = (
-        np.mean([_compute_cumulative_loss(segment_ends, run) for run in runs], axis=0) for runs in (runs_a, runs_b)
+    cumulative_a, cumulative_b = (  # loss sums from the start of the text to each segment's end
+        np.mean([np.cumsum(run[0])[np.searchsorted(np.cumsum(run[1]), segment_ends)] for run in runs], axis=0)
+        for runs in (runs_a, runs_b)
     )
     d, n = np.diff(cumulative_b - cumulative_a, prepend=0), np.diff(segment_ends, prepend=0)
     residuals = d - n * d.sum() / n.sum()
@@ -69,11 +71,6 @@ def estimate_sampling_error(runs_a: Sequence[np.ndarray], runs_b: Sequence[np.nd
     return SamplingError(
         math.sqrt(num_segments / (num_segments - 1) * np.dot(residuals, residuals)) / n.sum(), num_segments
     )
-
-
-def _compute_cumulative_loss(segment_ends: np.ndarray, run: np.ndarray) -> np.ndarray:
-    """Compute the loss sum from the start of the text to each position in `segment_ends`."""
-    return np.cumsum(run[0])[np.searchsorted(np.cumsum(run[1]), segment_ends)]
 
 
 def add_sampling_error(diff: Difference, sampling_error: SamplingError) -> tuple[float, float]:

@@ -184,6 +184,7 @@ def _fit_anova(recipes: Sequence[Mapping[Any, float]]) -> SeedVariance:
     from scipy.sparse import csr_matrix
     from scipy.sparse.csgraph import connected_components
     from scipy.sparse.linalg import LinearOperator, lsqr
+    from scipy.stats import bartlett
 
     index_by_seed: dict[Any, int] = {}
     counts = np.array([len(runs) for runs in recipes])
@@ -198,7 +199,10 @@ def _fit_anova(recipes: Sequence[Mapping[Any, float]]) -> SeedVariance:
     y = np.array([loss - mean for runs in recipes for mean in [fmean(runs.values())] for loss in runs.values()])
     within_squares, within_df = float(y @ y), len(y) - len(recipes)
     estimate = SeedVariance.from_sd(math.sqrt(within_squares / within_df), within_df)
-    estimate = replace(estimate, num_recipes=len(recipes), is_uneven=_variances_differ(recipes))
+    # Unlike Levene's test, Bartlett's keeps its level with two or three seeds per recipe.
+    samples = [np.fromiter(runs.values(), float) for runs in recipes if len(set(runs.values())) > 1]
+    is_uneven = len(samples) > 1 and bool(bartlett(*samples).pvalue < PRETEST_LEVEL)
+    estimate = replace(estimate, num_recipes=len(recipes), is_uneven=is_uneven)
 
     # Each connected set of recipes and seeds has one seed effect that is not identifiable.
     num_nodes = len(recipes) + len(index_by_seed)
@@ -223,14 +227,6 @@ def _fit_anova(recipes: Sequence[Mapping[Any, float]]) -> SeedVariance:
         seed_f_statistic=seed_mean_square / variance if variance else math.inf,
         seed_fraction=seed_effect_variance / (seed_effect_variance + variance) if seed_effect_variance else 0.0,
     )
-
-
-def _variances_differ(recipes: Sequence[Mapping[Any, float]]) -> bool:
-    """Apply Bartlett's test, which unlike Levene's keeps its level with two or three seeds per recipe."""
-    from scipy.stats import bartlett
-
-    samples = [np.fromiter(runs.values(), float) for runs in recipes if len(set(runs.values())) > 1]
-    return len(samples) > 1 and bool(bartlett(*samples).pvalue < PRETEST_LEVEL)
 
 
 # --- initialization against data order --------------------------------------------------------------------------------

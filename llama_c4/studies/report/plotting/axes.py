@@ -11,9 +11,8 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
-from numpy.typing import NDArray
 
-from llama_c4.studies.report.plotting.curves import MAX_POINTS, Band, Curve, Line, Points
+from llama_c4.studies.report.plotting.curves import MAX_POINTS, Band, Curve, Line
 from llama_c4.studies.report.plotting.palette import LIGHT_COLORS, NUM_HUES, LineStyle, get_line_style
 from llama_c4.studies.report.plotting.spec import POINTS_PER_INCH, Layer, Layout, Plot, Series
 from llama_c4.studies.results.labels import elide_middle
@@ -105,7 +104,8 @@ class CurvePainter:
         (line,) = self.axes.plot(visible.x, visible.y, color=self.colour, linestyle=self.style.linestyle)
         line.set(linewidth=layer.width * self.scale, alpha=layer.alpha)
         # A point between two NaNs has no line segment, so it needs a marker.
-        is_isolated = _find_isolated_points(visible.y)
+        is_break = np.concatenate(([True], np.isnan(visible.y), [True]))
+        is_isolated = ~is_break[1:-1] & is_break[:-2] & is_break[2:]
         (points,) = self.axes.plot(
             visible.x[is_isolated], visible.y[is_isolated], color=self.colour, linestyle="none", marker="."
         )
@@ -136,23 +136,12 @@ class CurvePainter:
         mark.set(marker=marker, markersize=8 * self.scale, markeredgewidth=2 * self.scale, clip_on=False, zorder=5)
 
 
-def _find_isolated_points(y: Points) -> NDArray[np.bool_]:
-    """Return a mask of the finite values that have no finite neighbour."""
-    is_break = np.concatenate(([True], np.isnan(y), [True]))
-    return ~is_break[1:-1] & is_break[:-2] & is_break[2:]
-
-
 def list_legend_labels(plot: Plot, lines: Sequence[Line]) -> list[str]:
     """List the labels of the runs or quantities, in the order of `Plot.list_legend_entries`."""
-    return [name for _, name in plot.list_legend_entries(lines)] or [_label_single_line(lines)]
-
-
-def _label_single_line(lines: Sequence[Line]) -> str:
-    """Label a figure's only line with its run name or its number of seeds."""
-    runs = lines[0].runs
-    if len(runs) == 1:
-        return runs[0].name
-    return f"mean of {len(runs)} {'branches' if runs[0].is_branch else 'seeds'}"
+    if labels := [name for _, name in plot.list_legend_entries(lines)]:
+        return labels
+    runs = lines[0].runs  # the figure's only line
+    return [runs[0].name if len(runs) == 1 else f"mean of {len(runs)} {'branches' if runs[0].is_branch else 'seeds'}"]
 
 
 def add_legend(figure: Figure, plot: Plot, lines: Sequence[Line], layout: Layout, texts: Sequence[str]) -> float:

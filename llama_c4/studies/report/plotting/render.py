@@ -32,7 +32,6 @@ from llama_c4.studies.report.plotting.spec import (
     WIDE_LAYOUT,
     Layout,
     Plot,
-    Series,
 )
 from llama_c4.studies.results.run_summary import RunSummary
 
@@ -64,7 +63,10 @@ def render_figure_file(plot: Plot, runs: Sequence[RunSummary], file_format: str)
     texts = [escape_control_characters(text) for text in list_legend_labels(plot, lines)]
     families, missing_glyphs = select_font_families(texts)
     if file_format != "svg":  # the viewer renders an SVG's text with its own fonts
-        texts = [_escape_missing_glyphs(text, missing_glyphs) for text in texts]
+        texts = [
+            "".join(char.encode("unicode_escape").decode() if char in missing_glyphs else char for char in text)
+            for text in texts
+        ]
     rc_params = {"font.family": families, "pdf.fonttype": 42, "svg.fonttype": "none", "svg.hashsalt": "fixed"}
     image = io.BytesIO()
     with style.context(["default", _build_rc_params(layout, LIGHT_COLORS) | rc_params]), warnings.catch_warnings():
@@ -207,6 +209,7 @@ def _draw(plot: Plot, lines: Sequence[Line], layout: Layout, colours: Mapping[st
         painter.draw_lower_bound(*lower_bound)
     axes.set(xlabel=plot.x_label, ylabel=plot.y_label)
     is_bytes = plot.x_label == BYTES_AXIS_LABEL
+    x_ends = [value for series in all_series for value in (*series.curve.x[:1], *series.curve.x[-1:])]
     token_budgets = [run.total_targets for line in lines for run in line.runs if run.total_targets]
     has_wide_range = bool(token_budgets) and max(token_budgets) > MAX_LINEAR_BUDGET_RATIO * min(token_budgets)
     if (
@@ -216,7 +219,7 @@ def _draw(plot: Plot, lines: Sequence[Line], layout: Layout, colours: Mapping[st
     ):
         axes.set_xscale("log", nonpositive="mask")
         axes.set_xlabel(f"{TARGETS_AXIS_LABEL} (log scale)")
-    elif is_bytes and _spans_decades(all_series):
+    elif is_bytes and x_ends and max(x_ends) > MAX_LINEAR_BUDGET_RATIO * min(x_ends):
         axes.set_xscale("log")
         axes.set_xlabel(f"{BYTES_AXIS_LABEL} (log scale)")
     else:
@@ -227,11 +230,6 @@ def _draw(plot: Plot, lines: Sequence[Line], layout: Layout, colours: Mapping[st
         axes.set_ylim(bottom=0)
     _format_y_ticks(axes, log=plot.log)
     return figure
-
-
-def _spans_decades(all_series: Sequence[Series]) -> bool:
-    x = [value for series in all_series for value in (*series.curve.x[:1], *series.curve.x[-1:])]
-    return bool(x) and max(x) > MAX_LINEAR_BUDGET_RATIO * min(x)
 
 
 def _format_bytes_tick(value: float) -> str:
@@ -291,8 +289,3 @@ def _is_regular(font: FontEntry) -> bool:
 @cache
 def _read_charset(path: str) -> set[str]:
     return {chr(code) for code in get_font(path).get_charmap()}
-
-
-def _escape_missing_glyphs(text: str, missing: set[str]) -> str:
-    r"""Replace the characters in `missing` with escape sequences, such as \u6a21."""
-    return "".join(char.encode("unicode_escape").decode() if char in missing else char for char in text)

@@ -83,10 +83,6 @@ class Series:
     band: Band | None = None
 
 
-def _no_layers(run: RunSummary) -> tuple[Layer, ...]:
-    return ()
-
-
 @dataclass(frozen=True)
 class Plot:
     """The specification of a figure.
@@ -116,7 +112,7 @@ class Plot:
     start_fraction: float = 0.0
     reference_line: Callable[[RunSummary], tuple[float, str] | None] = lambda run: None
     lower_bound: Callable[[RunSummary], tuple[float, str] | None] = lambda run: None
-    build_layers: Callable[[RunSummary], tuple[Layer, ...]] = _no_layers
+    build_layers: Callable[[RunSummary], tuple[Layer, ...]] = lambda run: ()
     is_optional: bool = False
     x_label: str = TARGETS_AXIS_LABEL
     build_curves: Callable[[RunSummary], list[tuple[Layer, Curve]]] | None = None
