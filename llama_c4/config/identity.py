@@ -17,13 +17,7 @@ from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.fields import Leaf, find_leaf
 from llama_c4.config.formatting import format_value
-from llama_c4.config.schema import (
-    CustomModelConfig,
-    CustomOptimConfig,
-    ModelConfig,
-    RunConfig,
-    TopologyConfig,
-)
+from llama_c4.config.schema import CustomModelConfig, ModelConfig, RunConfig, TopologyConfig
 from llama_c4.config.validation.exclusive_keys import is_local_tokenizer
 
 Kind = Literal["recipe", "machine", "observation"]
@@ -74,9 +68,8 @@ def diff_settings(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, s
     changes = {}
     for key in sorted({*old, *new}):
         old_value, new_value = old.get(key, ...), new.get(key, ...)
-        if (
-            type(old_value) is not type(new_value) or old_value != new_value
-        ):  # True equals 1 for Python, and `compile: true` is not `compile: 1`
+        # True equals 1 for Python, and `compile: true` is not `compile: 1`.
+        if type(old_value) is not type(new_value) or old_value != new_value:
             values = ["absent" if value is ... else format_value(value) for value in (old_value, new_value)]
             changes[key] = f"{key}: {values[0]} → {values[1]}"
     return changes
@@ -92,16 +85,15 @@ def build_run_label(config: RunConfig) -> str:
     `20m-kv1-untied-qknorm-adamw-…`. The name contains only letters, digits and `-._`.
     """
     optim = config.optim
-    window = f"-w{optim.window}" if hasattr(optim, "window") else ""
-    abbreviations = {"lr": "lr", "momentum": "m", "beta2": "b2_", "weight_decay": "wd"}
+    abbreviations = {"window": "w", "lr": "lr", "momentum": "m", "beta2": "b2_", "weight_decay": "wd"}
     hyperparameters = "".join(
         f"-{abbreviation}{_format_number(getattr(optim, key))}"
         for key, abbreviation in abbreviations.items()
         if hasattr(optim, key)
     )
-    optimizer_name = optim.class_path.split(".")[-1].lower() if isinstance(optim, CustomOptimConfig) else optim.name
+    optimizer_name = (optim.custom_class or optim.name).split(".")[-1].lower()
     seed_suffix = "" if config.runtime.data_seed is None else f"d{config.runtime.data_seed}"
-    details = f"{optimizer_name}{window}{hyperparameters}-s{_format_number(config.runtime.seed)}{seed_suffix}"
+    details = f"{optimizer_name}{hyperparameters}-s{_format_number(config.runtime.seed)}{seed_suffix}"
     label = (
         f"{_format_model_size(config.model)}-{_format_topology(config.topology)}{details}-{recipe_identity(config)[:8]}"
     )

@@ -1,7 +1,7 @@
 """Decide which runs of a sweep can be trained together in one process, and build their combined configuration.
 
-Such a group of runs is a *pack* (unrelated to sequence packing). It reuses the code for simulated decentralized
-training: each run is one worker (model replica), and the workers never average their parameters.
+Such a group of runs is a *pack*. It reuses the code for simulated decentralized training: each run is one worker, and
+the workers never average their parameters.
 """
 
 from __future__ import annotations

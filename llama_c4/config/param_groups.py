@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from llama_c4.config.schema import CustomOptimConfig, OptimConfig, ParamGroupConfig
+from llama_c4.config.schema import OptimConfig, ParamGroupConfig
 
 T = TypeVar("T")
 
@@ -20,8 +20,8 @@ def get_reference_lr(optim: OptimConfig) -> float:
 
 def list_optimizer_classes(optim: OptimConfig) -> list[str]:
     """List the import paths of the custom optimizer and of the groups' optimizers."""
-    paths = [optim.class_path] if isinstance(optim, CustomOptimConfig) else []
-    return paths + [group.class_path for group in optim.groups.values() if group.class_path is not None]
+    paths = [optim.custom_class, *(group.class_path for group in optim.groups.values())]
+    return [path for path in paths if path is not None]
 
 
 def list_roles(name: str, group: ParamGroupConfig) -> tuple[str, ...]:

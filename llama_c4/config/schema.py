@@ -341,6 +341,11 @@ class _OptimBase:
     groups: Annotated[dict[str, ParamGroupConfig], recipe(before={})] = _no_entries()
     """Parameter groups, by name."""
 
+    @property
+    def custom_class(self) -> str | None:
+        """The import path of the user's optimizer, or None for a built-in one."""
+        return None
+
 
 @frozen
 class AdamWConfig(_OptimBase):
@@ -609,6 +614,11 @@ class CustomOptimConfig(_OptimBase, CustomClass):
     """Weight decay of tensors with two or more dimensions, as the class implements it. Norm scales are not decayed."""
     grad_clip: PositiveFloat | None = recipe()
     """Gradient clipping: maximum global gradient norm. null measures the norm without clipping."""
+
+    @property
+    def custom_class(self) -> str:
+        """The import path of the user's optimizer."""
+        return self.class_path
 
 
 ElementwiseConfig = AdamWConfig | AccumAdamWConfig | SGDConfig | MomentumConfig

@@ -69,7 +69,7 @@ def describe_packing(longest_document: int | None, context_length: int) -> dict[
     return {"rows": {"longest_document": longest_document, "context_length": context_length}}
 
 
-def write_packed_text(
+def write_with_sequence_packing(
     data: TextConfig,
     request: CacheRequest,
     folder: WorkingFolder,

@@ -30,7 +30,7 @@ from llama_c4.data.preparation.cache_tokenizer import (
 )
 from llama_c4.data.preparation.partial_cache import WorkingFolder
 from llama_c4.data.preparation.progress import PreparationDisplay
-from llama_c4.data.preparation.sequence_packing import write_packed_text
+from llama_c4.data.preparation.sequence_packing import write_with_sequence_packing
 from llama_c4.data.preparation.text_split import TextSplitBuilder
 from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile
 from llama_c4.data.sources.source import CacheRequest, Source
@@ -149,7 +149,7 @@ class TextSource(Source[Config]):
 
     def write(self, request: CacheRequest, folder: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
         if self.data.longest_document is not None:
-            return write_packed_text(self.data, request, folder, base, tokenize=self._tokenize)
+            return write_with_sequence_packing(self.data, request, folder, base, tokenize=self._tokenize)
         return self._tokenize(request, folder, base)
 
     def _tokenize(self, request: CacheRequest, folder: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
