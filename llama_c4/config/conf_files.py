@@ -123,20 +123,14 @@ def get_model_names() -> dict[tuple[int, ...], str]:
     """Map the shape (layers, hidden size, heads, intermediate size) of each built-in model size to its name."""
     names: dict[tuple[int, ...], str] = {}
     for choice in group_choices()["model"]:
-        shape = _read_model_shape(conf_dir() / "model" / f"{choice}.yaml")
-        if shape is not None:
+        try:
+            tree = yaml.safe_load((conf_dir() / "model" / f"{choice}.yaml").read_bytes())
+        except yaml.YAMLError:  # an invalid file is reported only if it is selected
+            continue
+        shape = tuple(get_dotted(tree, f"model.{field}") for field in SHAPE_FIELDS)
+        if all(isinstance(size, int) for size in shape):
             names[shape] = choice
     return names
-
-
-def _read_model_shape(path: Path) -> tuple[int, ...] | None:
-    """Read the shape from a model file, or return None. An invalid file is reported only if it is selected."""
-    try:
-        tree = yaml.safe_load(path.read_bytes())
-    except yaml.YAMLError:
-        return None
-    shape = tuple(get_dotted(tree, f"model.{field}") for field in SHAPE_FIELDS)
-    return shape if all(isinstance(size, int) for size in shape) else None
 
 
 def is_config_dir_arg(text: str) -> bool:

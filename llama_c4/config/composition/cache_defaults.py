@@ -82,7 +82,8 @@ def _read_settings(folder: Path, _mtime_ns: int) -> dict[str, Any]:
     if shuffle is not None:
         data |= {"shuffle_documents": shuffle["documents"], "shuffle_seed": shuffle["seed"]}
     if tokenizer is not None:
-        data |= _read_tokenizer_settings(folder, tokenizer)
+        origin = str(folder / "tokenizer.json") if tokenizer["origin"] == "file" else tokenizer["origin"]
+        data |= {"tokenizer": origin, "tokenizer_revision": tokenizer["revision"], "eos_token": tokenizer["eos_token"]}
     data |= _read_source_paths(
         folder, manifest, has_tokenizer_file=tokenizer is not None and tokenizer["origin"] == "file"
     )
@@ -95,12 +96,6 @@ def _read_settings(folder: Path, _mtime_ns: int) -> dict[str, Any]:
     rows = packing or manifest.get("padded_rows")
     length_setting = {"model.context_length": rows["context_length"]} if rows else {}
     return {**settings, **length_setting, "model.vocab_size": manifest["vocab_size"]}
-
-
-def _read_tokenizer_settings(folder: Path, record: Mapping[str, Any]) -> dict[str, Any]:
-    cached_copy = str(folder / "tokenizer.json")
-    origin = cached_copy if record["origin"] == "file" else record["origin"]
-    return {"tokenizer": origin, "tokenizer_revision": record["revision"], "eos_token": record["eos_token"]}
 
 
 def _read_source_paths(folder: Path, manifest: Mapping[str, Any], *, has_tokenizer_file: bool) -> dict[str, Any]:

@@ -49,7 +49,9 @@ def to_overrides(config: RunConfig) -> list[str]:
         changed += [key for key in (EOS_KEY, VOCAB_KEY, CACHE_KEY) if key not in changed]
     unset_implicitly = list_keys_to_unset({key: settings[key] for key in changed if settings[key] is not None})
     override_keys = [key for key in changed if not key.startswith(_FOLDER_KEYS) and key not in unset_implicitly]
-    overrides = [*choices, *(format_override(_spell(key), settings[key]) for key in override_keys)]
+    overrides = choices + [
+        format_override(re.sub(r"\.class_path$", "._target_", key), settings[key]) for key in override_keys
+    ]
     if interpolated := [override for override in overrides if re.search(r"\$\\*\{", override)]:
         # The config may come from someone else's run folder, whose text must never reach a resolver.
         key = interpolated[0].partition("=")[0]
@@ -74,10 +76,6 @@ def _is_entry_default(key: str, value: Any) -> bool:
     if key in ENTRY_SCHEMAS:
         return True
     return to_schema_key(key) in ENTRY_SCHEMAS and ".init_args." not in key and value in (None, {})
-
-
-def _spell(key: str) -> str:
-    return key.removesuffix("class_path") + "_target_" if key.endswith(".class_path") else key
 
 
 def _infer_choices(config: RunConfig) -> list[str]:

@@ -50,7 +50,10 @@ def explain_choice(choice: Override, folders: Sequence[Path] = ()) -> str | None
         return f"{choice.text}: give the choice without its directory: {group}={stem}"
     if campaign_hint := _explain_campaign(group, stem, folders):
         return f"{group}={value}: {campaign_hint}"
-    location_hint = "".join(f"; {_explain_missing_file(folder / group, value)}" for folder in folders)
+    location_hint = ""
+    for folder in folders:
+        path = folder / group / f"{value}.yml"
+        location_hint += f"; {path} must end in .yaml" if path.is_file() else f"; {folder / group} has no {value}.yaml"
     if not folders and group in ("experiment", "sweep"):
         location_hint = f"; for custom files, add {CONFIG_DIR}=FOLDER"
     suggestion = _suggest_choice(group, value, valid_choices)
@@ -110,11 +113,6 @@ def _explain_campaign(group: str, name: str, folders: Sequence[Path]) -> str:
                 "(or submitit_local)."
             )
     return ""
-
-
-def _explain_missing_file(folder: Path, name: str) -> str:
-    yml_path = folder / f"{name}.yml"
-    return f"{yml_path} must end in .yaml" if yml_path.is_file() else f"{folder} has no {name}.yaml"
 
 
 def _suggest_choice(group: str, value: str, choices: Sequence[str]) -> str:

@@ -64,7 +64,11 @@ def explain_syntax(text: str, key: str, error: Exception) -> str:
         error: The parser's exception.
     """
     if "=" not in text:
-        return f"{text}: expected KEY=VALUE. Use {_suggest_full_override(text)}."
+        for group, names in group_choices().items():
+            if text in (group, *names):
+                return f"{text}: expected KEY=VALUE. Use {group}={text if text in names else '|'.join(names)}."
+        suggestion = suggest_keys(text) or "GROUP=CHOICE or a dotted key such as optim.lr"
+        return f"{text}: expected KEY=VALUE. Use {suggestion}=VALUE."
     if not re.fullmatch(r"[\w-]+([./@][\w-]+)*", key, re.ASCII):
         return f"{text}: {key!r} is not a valid key. Use GROUP=CHOICE or a dotted key such as optim.lr=0.001."
     if text.endswith("\r"):
@@ -82,13 +86,6 @@ def explain_syntax(text: str, key: str, error: Exception) -> str:
     may_be_text = is_text_key(key) or key not in leaves()
     fix = f"{key}='\"…\"' with both quotes" if may_be_text else f"{key}=VALUE"
     return f"{text}: cannot parse the value ({reason}). Use {fix}."
-
-
-def _suggest_full_override(argument: str) -> str:
-    for group, names in group_choices().items():
-        if argument in (group, *names):
-            return f"{group}={argument if argument in names else '|'.join(names)}"
-    return f"{suggest_keys(argument) or 'GROUP=CHOICE or a dotted key such as optim.lr'}=VALUE"
 
 
 def explain_unassignable(key: str) -> str | None:
@@ -152,7 +149,13 @@ def complete_override(prefix: str, previous_args: Sequence[str] = ()) -> list[st
     plus_signs = prefix[: len(prefix) - len(prefix.lstrip("+"))]
     partial = prefix.removeprefix(plus_signs)
     key, equals, _ = partial.partition("=")
-    candidates = [f"{key}={value}" for value in _list_values(key, previous_args)] if equals else _list_keys(key)
+    if equals:
+        candidates = [f"{key}={value}" for value in _list_values(key, previous_args)]
+    elif "." in key:
+        candidates = [f"{name}=" for name in leaves()]
+    else:
+        candidates = [f"{group}=" for group in group_choices()]
+        candidates += [f"{section}." for section in sorted(get_sections()) if "." not in section]
     return [plus_signs + candidate for candidate in candidates if candidate.startswith(partial)]
 
 
@@ -166,11 +169,3 @@ def _list_values(key: str, previous_args: Sequence[str]) -> list[str]:
     if key in get_nullable_sections():
         return ["null"]
     return list(dict.fromkeys(choice for leaf in leaves().get(key, ()) for choice in leaf.choices))
-
-
-def _list_keys(partial: str) -> list[str]:
-    if "." in partial:
-        return [f"{key}=" for key in leaves()]
-    return [f"{group}=" for group in group_choices()] + [
-        f"{section}." for section in sorted(get_sections()) if "." not in section
-    ]

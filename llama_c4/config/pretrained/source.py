@@ -82,7 +82,14 @@ class ModelFiles:
         if file := self.find_file(SINGLE_FILE, optional=(self.folder / INDEX_FILE).is_file()):
             return [file]
         if self.find_file(INDEX_FILE) is None:
-            raise CheckpointError(f"{self.name}: {self._explain_missing_weights()}")
+            # For a Hub model, only small files are tried: pytorch_model.bin would be downloaded in vain.
+            if self.find_file(ADAPTER_CONFIG, optional=True):
+                raise CheckpointError(f"{self.name}: {_ADAPTER_ERROR}")
+            pickle_name = min((path.name for path in self.folder.glob("pytorch_model*.bin")), default="a .bin file")
+            raise CheckpointError(
+                f"{self.name}: found neither {SINGLE_FILE} nor {INDEX_FILE}. Weights in {pickle_name} "
+                "are not read: load them with transformers and call save_pretrained, which writes safetensors."
+            )
         weight_map = self.read_json(INDEX_FILE).get("weight_map")
         shards = list(weight_map.values()) if isinstance(weight_map, dict) else []
         if not shards or not all(isinstance(shard, str) and Path(shard).name == shard for shard in shards):
@@ -93,16 +100,6 @@ class ModelFiles:
                 f"{self.name}: {INDEX_FILE} lists missing files: {', '.join(missing)}. Copy or download them again."
             )
         return [file for file in files.values() if file is not None]
-
-    def _explain_missing_weights(self) -> str:
-        # For a Hub model, only small files are tried: pytorch_model.bin would be downloaded in vain.
-        if self.find_file(ADAPTER_CONFIG, optional=True):
-            return _ADAPTER_ERROR
-        pickles = sorted(file.name for file in self.folder.glob("pytorch_model*.bin"))
-        return (
-            f"found neither {SINGLE_FILE} nor {INDEX_FILE}. Weights in {pickles[0] if pickles else 'a .bin file'} "
-            "are not read: load them with transformers and call save_pretrained, which writes safetensors."
-        )
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -125,7 +125,10 @@ class TreeValidator:
         Raises:
             ConfigError: The tree is invalid. The message lists every error in structure, types, bounds and rules.
         """
-        self.fallback = copy.deepcopy(self.fallback) if _has_custom_parts(self.fallback) else self.fallback
+        # Fallback trees are shared. Copying each would slow down sweeps, so copy only one that folding would change.
+        has_entries = any(get_dotted(self.fallback, key) for key in ENTRY_SCHEMAS)
+        if has_entries or any(get_dotted(self.fallback, f"{group}.name") == "custom" for group in CUSTOM_GROUPS):
+            self.fallback = copy.deepcopy(self.fallback)
         fold_custom_arguments(self.fallback, ())
         self.errors += fold_custom_arguments(self.tree, self.overrides)
         _fill_missing(self.tree, self.fallback)
@@ -198,7 +201,9 @@ class TreeValidator:
 
     def _explain_unknown(self, key: str) -> str:
         text = f"{key}={self.overrides[key]}" if key in self.overrides else reveal_confusable_characters(key)
-        variants, group = _find_variants_with_key(key), key.split(".")[0]
+        schema_key, group = to_schema_key(key), key.split(".")[0]
+        matches = [leaf for k, found in leaves().items() if f"{k}.".startswith(f"{schema_key}.") for leaf in found]
+        variants = list(dict.fromkeys(leaf.variants for leaf in matches if leaf.variants))
         if key not in self.overrides and group in group_choices() and group not in get_fields(RunConfig):
             return (
                 f"{text}: {group} is not a config section. Start the file with the same `# @package` line as the "
@@ -254,12 +259,6 @@ def _validate_schema(tree: Tree) -> tuple[RunConfig | None, dict[str, _SchemaErr
     return None, errors
 
 
-def _has_custom_parts(tree: Tree) -> bool:
-    """Check whether folding would change a tree. Fallback trees are shared, and copying each would slow down sweeps."""
-    has_entries = any(get_dotted(tree, key) for key in ENTRY_SCHEMAS)
-    return has_entries or any(get_dotted(tree, f"{group}.name") == "custom" for group in CUSTOM_GROUPS)
-
-
 def _parent(key: str) -> str:
     """Return the dotted key of the section that contains a key."""
     return key.rpartition(".")[0]
@@ -271,13 +270,6 @@ def _fill_missing(tree: Tree, fallback: Tree, prefix: str = "") -> None:
         value = tree.setdefault(name, copy.deepcopy(default))
         if f"{prefix}{name}" in get_sections() and isinstance(value, dict) and isinstance(default, dict):
             _fill_missing(value, default, f"{prefix}{name}.")
-
-
-def _find_variants_with_key(key: str) -> list[tuple[str, ...]]:
-    """List the names of each variant that has this setting or section."""
-    key = to_schema_key(key)
-    matches = [leaf for k, group in leaves().items() if k == key or k.startswith(f"{key}.") for leaf in group]
-    return list(dict.fromkeys(leaf.variants for leaf in matches if leaf.variants))
 
 
 def _list_nested_keys(key: str, value: Any, overrides: Mapping[str, str]) -> Iterator[str]:

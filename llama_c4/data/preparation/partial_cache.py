@@ -71,9 +71,9 @@ class WorkingFolder:
         expected = {"settings": settings, "base": base}
         self._journal = self._read_journal()
         try:
-            can_resume = (
-                all(self._journal.get(key) == value for key, value in expected.items()) and self._verify_shards()
-            )
+            if can_resume := all(self._journal.get(key) == value for key, value in expected.items()):
+                for record in self._list_shards():  # a machine crash may have corrupted them
+                    Shard(self._locate(record), record["tokens"], record["sha256"]).check_hash()
         except (OSError, ValueError, KeyError, TypeError, DataError):
             can_resume = False
         if not can_resume:
@@ -197,12 +197,6 @@ class WorkingFolder:
         sync_folder(self._cache_path)
         _write_json(self._cache_path / MANIFEST_FILE, manifest)
         self.discard()
-
-    def _verify_shards(self) -> bool:
-        """Hash the journal's shards, which a machine crash may have corrupted. Raises DataError on a mismatch."""
-        for record in self._list_shards():
-            Shard(self._locate(record), record["tokens"], record["sha256"]).check_hash()
-        return True
 
     def _locate(self, shard: dict[str, Any]) -> Path:
         """Find a shard in the working folder or in the cache that is being extended."""

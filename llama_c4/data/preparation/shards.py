@@ -177,7 +177,10 @@ class SplitWriter:
         """Append a batch. Its first document may have started in the previous shard (see `Cursor.offset`)."""
         num_written = num_complete = 0
         while num_written < len(batch.tokens):
-            shard = self._open_shard()
+            stem = f"{self._name}-{len(self._full_shards.shards):05d}"
+            if self._shard is None:
+                self._shard = _OpenShard(self._folder / f"{stem}.writing")
+            shard = self._shard
             length = min(self._shard_tokens - shard.num_tokens, len(batch.tokens) - num_written)
             tokens = batch.tokens[num_written : num_written + length]
             shard.write(tokens.astype(self._dtype, copy=False))
@@ -194,7 +197,10 @@ class SplitWriter:
             num_complete = new_num_complete
             if shard.num_tokens == self._shard_tokens:
                 start = int(batch.ends[num_complete - 1]) if num_complete else batch.start
-                self._close_full(replace(self._next_document, offset=num_written - start))
+                cursor = replace(self._next_document, offset=num_written - start)
+                record = self._close(shard, f"{stem}.bin")
+                self._full_shards = FullShards((*self._full_shards.shards, record), cursor)
+                self._on_full_shard(self._full_shards)
 
     def finish(self) -> dict[str, Any]:
         """Close the partial last shard and return the manifest record of the split."""
@@ -215,11 +221,6 @@ class SplitWriter:
             self._shard.remove()
             self._shard = None
 
-    def _open_shard(self) -> _OpenShard:
-        if self._shard is None:
-            self._shard = _OpenShard(self._folder / f"{self._name}-{len(self._full_shards.shards):05d}.writing")
-        return self._shard
-
     def _close(self, shard: _OpenShard, name: str) -> dict[str, Any]:
         record = shard.close(name)
         if self._shard_unknown:
@@ -228,12 +229,6 @@ class SplitWriter:
             record["targets"] = self._shard_targets
         self._shard, self._shard_unknown, self._shard_targets = None, 0, 0
         return record
-
-    def _close_full(self, cursor: Cursor) -> None:
-        assert self._shard is not None
-        record = self._close(self._shard, f"{self._name}-{len(self._full_shards.shards):05d}.bin")
-        self._full_shards = FullShards((*self._full_shards.shards, record), cursor)
-        self._on_full_shard(self._full_shards)
 
 
 def write_tokens(

@@ -62,7 +62,10 @@ def parse_line(line: bytes) -> list[object]:
         return _parse(line)
     shortened, strings = _extract_long_strings(line)
     values = _parse(shortened)
-    _restore_long_strings(values, strings)
+    for value in values:  # put the long strings back into the top-level fields
+        for row in value if isinstance(value, list) else [value]:
+            if isinstance(row, dict):
+                row.update({key: strings.get(cell, cell) for key, cell in row.items() if isinstance(cell, str)})
     return values
 
 
@@ -118,21 +121,17 @@ def extract_row_text(row: Mapping[str, object], text_field: str) -> bytes:
     if text is None:
         raise SkippedRow("null_text")
     if isinstance(text, bytes):  # parquet files sometimes store text in a binary column
-        return _validate_utf8(text)
+        try:
+            utf8.validate(text)
+        except UnicodeDecodeError:
+            raise SkippedRow("not_utf8") from None
+        return text
     if not isinstance(text, str):
         raise SkippedRow("text_not_a_string")
     try:
         return text.encode("utf-8")
     except UnicodeEncodeError:
         raise SkippedRow("lone_surrogate") from None
-
-
-def _validate_utf8(text: bytes) -> bytes:
-    try:
-        utf8.validate(text)
-    except UnicodeDecodeError:
-        raise SkippedRow("not_utf8") from None
-    return text
 
 
 class RowCounts:
@@ -214,11 +213,3 @@ def _extract_long_strings(source: bytes) -> tuple[bytes, dict[str, bytes]]:
         parts += [source[copied_until:start], replacement]
         copied_until = end
     return b"".join([*parts, source[copied_until:]]), strings
-
-
-def _restore_long_strings(values: list[object], strings: dict[str, bytes]) -> None:
-    """Put the texts from `_extract_long_strings` back, in place, into the top-level fields of the parsed rows."""
-    for value in values:
-        for row in value if isinstance(value, list) else [value]:
-            if isinstance(row, dict):
-                row.update({key: strings.get(cell, cell) for key, cell in row.items() if isinstance(cell, str)})

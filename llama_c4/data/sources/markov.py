@@ -87,7 +87,9 @@ class MarkovChain:
         self._steps = np.concatenate([[1 % vocab_size], candidates[candidates != 1 % vocab_size]])[:successors]
         self.probabilities: NDArray[np.float64] = rng.dirichlet(np.ones(successors))
         self._thresholds = np.cumsum(self.probabilities)[:-1]
-        self.entropy_rate, self.entropy_std = _compute_entropy(self.probabilities)
+        nats = -np.log(self.probabilities)
+        self.entropy_rate = float(self.probabilities @ nats)
+        self.entropy_std: float = float(self.probabilities @ np.square(nats - self.entropy_rate)) ** 0.5
         token_positions = np.argsort(self._token_at)
         self.successors: NDArray[np.int64] = self._token_at[(token_positions[:, None] + self._steps) % vocab_size]
 
@@ -107,10 +109,3 @@ class MarkovChain:
             positions = (position + np.cumsum(self._steps[step_indices])) % vocab_size
             position = int(positions[-1])
             yield self._token_at[positions[: num_tokens - start]].astype(get_token_dtype(vocab_size))
-
-
-def _compute_entropy(probabilities: NDArray[np.float64]) -> tuple[float, float]:
-    """Compute the mean and standard deviation of -ln p under p, in nats."""
-    nats = -np.log(probabilities)
-    mean = float(probabilities @ nats)
-    return mean, float(probabilities @ np.square(nats - mean)) ** 0.5

@@ -158,13 +158,8 @@ class DocumentEncoder:
         """Encode with the library, cutting long texts because it needs about 125 times the input size in memory."""
         if all(len(text) <= PIECE_LENGTH for text in texts):
             return self._encode_with_library(texts)
-        return [
-            b"".join(ids for piece in self._cut_text(text) for ids in self._encode_with_library([piece]))
-            for text in texts
-        ]
-
-    def _cut_text(self, text: str) -> Iterator[str]:
-        return split_at_boundaries([text], self._settings.boundary, PIECE_LENGTH)
+        cut_texts = (split_at_boundaries([text], self._settings.boundary, PIECE_LENGTH) for text in texts)
+        return [b"".join(ids for piece in pieces for ids in self._encode_with_library([piece])) for pieces in cut_texts]
 
     def _encode_with_library(self, texts: Sequence[str]) -> list[bytes]:
         encoded = (np.array(ids, np.uint32) for ids in self._encode(self._library, texts))

@@ -96,7 +96,9 @@ def find_boundary_pattern(settings: Mapping[str, Any]) -> re.Pattern[str] | None
     first_splitter = next((splitter for splitter in splitters if splitter["type"] not in _FINER_SPLITTERS), None)
     is_safe = (
         first_splitter is not None
-        and _splits_words(first_splitter)
+        and first_splitter["type"] in _WORD_SPLITTERS
+        and first_splitter.get("use_regex", True)
+        and first_splitter.get("split", True)
         and {splitter["type"] for splitter in splitters} <= _WORD_SPLITTERS | _FINER_SPLITTERS
         and all(
             _is_local(component, first_splitter["type"])
@@ -118,10 +120,6 @@ def _flatten(component: Mapping[str, Any] | None, children_key: str) -> list[Map
         if component["type"] == "Sequence"
         else [component]
     )
-
-
-def _splits_words(splitter: Mapping[str, Any]) -> bool:
-    return splitter["type"] in _WORD_SPLITTERS and splitter.get("use_regex", True) and splitter.get("split", True)
 
 
 def _is_local(normalizer: Mapping[str, Any], first_splitter: str) -> bool:

@@ -114,7 +114,9 @@ class Tokenizer:
             name=name,
         )
         self.encoder = DocumentEncoder(self.encoder_settings)
-        self._check_eos_text_stays_text()
+        for text in (eos_token, f"a{eos_token}b", f"a {eos_token} b"):
+            if self.eos_id in np.frombuffer(self.encoder.encode_texts([text])[0], self.dtype):
+                raise DataError(f"data.tokenizer={name} encodes the text {text!r} as EOS. {AMBIGUOUS_EOS_HINT}")
 
     @cached_property
     def _library(self) -> tokenizers.Tokenizer:
@@ -162,11 +164,6 @@ class Tokenizer:
                 f"data.tokenizer={self.name}: {num_unknown / tokens:.0%} of the first {tokens:,} tokens are unknown, "
                 "so their text is lost. Choose a tokenizer for this language, or train one with data.tokenizer=train."
             )
-
-    def _check_eos_text_stays_text(self) -> None:
-        for text in (self.eos_token, f"a{self.eos_token}b", f"a {self.eos_token} b"):
-            if self.eos_id in np.frombuffer(self.encoder.encode_texts([text])[0], self.dtype):
-                raise DataError(f"data.tokenizer={self.name} encodes the text {text!r} as EOS. {AMBIGUOUS_EOS_HINT}")
 
 
 def read_tokenizer(path: Path, *, eos_token: str, whole: bool = True) -> Tokenizer:
