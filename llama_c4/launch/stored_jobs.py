@@ -24,24 +24,24 @@ CODE_FILE = "code.json"
 ENV_FILE = ".env_copy.json"
 
 
-def store_jobs(stage_folder: Path, jobs: Sequence[HydraJob]) -> None:
+def store_jobs(array_folder: Path, jobs: Sequence[HydraJob]) -> None:
     """Store the Hydra settings of jobs, in the order of their config files. Raises TrainingError if writing fails."""
     if copied_env := {name: value for job in jobs for name, value in job.copied_env.items()}:
-        with explain_write_errors(stage_folder / ENV_FILE), atomic_write(stage_folder / ENV_FILE) as file:
+        with explain_write_errors(array_folder / ENV_FILE), atomic_write(array_folder / ENV_FILE) as file:
             os.fchmod(file.fileno(), 0o600)
             file.write(json.dumps(copied_env).encode())
-    store_code_digests(stage_folder, [job.config for job in jobs])
+    store_code_digests(array_folder, [job.config for job in jobs])
     indices = {settings: index for index, settings in enumerate(dict.fromkeys(job.settings for job in jobs))}
     entries = [{"settings": indices[job.settings], "overrides": job.overrides, "num": job.num} for job in jobs]
-    write_json(stage_folder / SETTINGS_FILE, {"settings": list(indices), "jobs": entries})
+    write_json(array_folder / SETTINGS_FILE, {"settings": list(indices), "jobs": entries})
     if not copied_env:  # delete last: queued jobs need these values until the settings file is replaced
-        (stage_folder / ENV_FILE).unlink(missing_ok=True)
+        (array_folder / ENV_FILE).unlink(missing_ok=True)
 
 
-def store_code_digests(stage_folder: Path, configs: Sequence[RunConfig]) -> None:
+def store_code_digests(array_folder: Path, configs: Sequence[RunConfig]) -> None:
     """Store the digests of the jobs' user code, so that a job that starts after an edit does not train other code."""
     if digests := list_training_digests(configs):
-        write_json(stage_folder / CODE_FILE, digests)
+        write_json(array_folder / CODE_FILE, digests)
 
 
 def load_job(config_file: Path, overrides: Sequence[str] = ()) -> HydraJob:
@@ -54,13 +54,13 @@ def load_job(config_file: Path, overrides: Sequence[str] = ()) -> HydraJob:
     """
     # The submitting command has applied run.code_change. It must not extend to later edits.
     config = load_config(config_file, ["run.on_finished=skip", "run.code_change=refuse", *overrides])
-    stage_folder, index = config_file.parent.parent, int(config_file.stem)
-    if (stage_folder / CODE_FILE).exists():
+    array_folder, index = config_file.parent.parent, int(config_file.stem)
+    if (array_folder / CODE_FILE).exists():
         reason = "this job was submitted. Restore the code, or run the same command to submit the new code."
-        check_same_code(config, read_json(stage_folder / CODE_FILE), reason=reason)
-    if not (stage_folder / SETTINGS_FILE).exists():
+        check_same_code(config, read_json(array_folder / CODE_FILE), reason=reason)
+    if not (array_folder / SETTINGS_FILE).exists():
         return describe_config(config, job_num=index)
-    stored = read_json(stage_folder / SETTINGS_FILE)
+    stored = read_json(array_folder / SETTINGS_FILE)
     entry = stored["jobs"][index]
     return HydraJob(
         config=config,
@@ -68,5 +68,5 @@ def load_job(config_file: Path, overrides: Sequence[str] = ()) -> HydraJob:
         overrides=tuple(entry["overrides"]),
         num=entry["num"],
         # If the file was deleted or belongs to another user, the job's own environment must provide the variables.
-        copied_env=read_json(stage_folder / ENV_FILE) if os.access(stage_folder / ENV_FILE, os.R_OK) else {},
+        copied_env=read_json(array_folder / ENV_FILE) if os.access(array_folder / ENV_FILE, os.R_OK) else {},
     )

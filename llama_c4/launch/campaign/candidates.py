@@ -21,7 +21,7 @@ from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
 from llama_c4.launch.campaign.paths import runs_folder
-from llama_c4.launch.campaign.promotion import Recipe
+from llama_c4.launch.campaign.promotion import Hyperparameters
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.run.checks import check_config
 from llama_c4.run.compose import compose_config
@@ -43,7 +43,7 @@ class CandidateRun:
         hydra_overrides: The command's overrides of `hydra/launcher` and of Hydra's job settings.
     """
 
-    recipe: Recipe
+    recipe: Hyperparameters
     seed: int
     overrides: tuple[str, ...]
     config: RunConfig

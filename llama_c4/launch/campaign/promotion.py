@@ -16,7 +16,7 @@ from typing import Any
 
 from llama_c4.config.formatting import format_value
 
-Recipe = Mapping[str, Any]
+Hyperparameters = Mapping[str, Any]
 """Key or config group → value, for the swept settings. The recipes of a stage share all other settings."""
 
 
@@ -31,7 +31,7 @@ class Outcome:
         ties: Tie-breaker key → its value in the run's config.
     """
 
-    recipe: Recipe
+    recipe: Hyperparameters
     seed: int
     label: str
     loss: float | None
@@ -53,19 +53,19 @@ class RankedRecipe:
     """
 
     rank: int | None
-    recipe: Recipe
+    recipe: Hyperparameters
     loss: float | None
     losses: Mapping[int, float]
     tie: str = ""
     reasons: Mapping[str, str]
 
 
-def serialize_recipe(recipe: Recipe) -> str:
+def serialize_recipe(recipe: Hyperparameters) -> str:
     """Serialize a recipe to a dictionary key that does not depend on the order of its settings."""
     return json.dumps(dict(recipe), sort_keys=True)
 
 
-def restrict_recipe(recipe: Recipe, keys: Sequence[str]) -> dict[str, Any]:
+def restrict_recipe(recipe: Hyperparameters, keys: Sequence[str]) -> dict[str, Any]:
     """Return the recipe with only the given keys."""
     return {key: recipe[key] for key in keys}
 

@@ -18,8 +18,8 @@ from llama_c4.launch.campaign.candidates import format_recipe
 from llama_c4.launch.campaign.paths import analysis_file
 from llama_c4.launch.campaign.plans import read_outcomes
 from llama_c4.launch.campaign.promotion import (
+    Hyperparameters,
     RankedRecipe,
-    Recipe,
     format_too_few_error,
     rank_by_loss,
     serialize_recipe,
@@ -57,7 +57,7 @@ def read_analyses(folder: Path, stage: str, rule: Promotion | None) -> list[Inte
     return [read_json(path) for path in paths if path.exists()]
 
 
-def list_survivors(analysis: InterimAnalysis) -> list[Recipe]:
+def list_survivors(analysis: InterimAnalysis) -> list[Hyperparameters]:
     """List the recipes that survive an interim analysis, best first."""
     return [entry["recipe"] for entry in analysis["recipes"] if entry["goes_on"]]
 

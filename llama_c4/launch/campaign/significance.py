@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from statistics import fmean
 from typing import Any
 
-from llama_c4.launch.campaign.promotion import RankedRecipe, Recipe, serialize_recipe
+from llama_c4.launch.campaign.promotion import Hyperparameters, RankedRecipe, serialize_recipe
 from llama_c4.storage.metrics.records import to_strict
 from llama_c4.studies.descriptions import (
     describe_methods,
@@ -50,7 +50,7 @@ class StageSignificance:
         """Notes for the ranking table: the source of the seed variance, if it is borrowed, and `decision`."""
         return list(filter(None, [self.study.variance_source and format_seed_variance(self.study), self.decision]))
 
-    def find_estimate(self, recipe: Recipe) -> RankingEntry | None:
+    def find_estimate(self, recipe: Hyperparameters) -> RankingEntry | None:
         """Return a recipe's entry in the ranking, or None if one of its seeds has no loss."""
         label = self.names.get(serialize_recipe(recipe))
         return None if label is None else self.study.entries.get(label)
@@ -72,7 +72,7 @@ class StageSignificance:
 
 
 def assess_significance(
-    stages: Mapping[str, tuple[Sequence[RankedRecipe], Sequence[Recipe]]],
+    stages: Mapping[str, tuple[Sequence[RankedRecipe], Sequence[Hyperparameters]]],
 ) -> dict[str, StageSignificance]:
     """Test the ranking and the promotions of every stage.
 
@@ -105,12 +105,12 @@ def _label_recipes(entries: Sequence[RankedRecipe]) -> dict[str, RankedRecipe]:
     return dict(zip(names, complete, strict=True))
 
 
-def matches_recipe(partial_recipe: Recipe, recipe: Recipe) -> bool:
+def matches_recipe(partial_recipe: Hyperparameters, recipe: Hyperparameters) -> bool:
     """Check whether a recipe agrees with `partial_recipe` on every key of `partial_recipe`."""
     return all(recipe.get(key) == value for key, value in partial_recipe.items())
 
 
-def _describe_cutoff(study: Study, entries: Mapping[str, RankedRecipe], promoted: Sequence[Recipe]) -> str:
+def _describe_cutoff(study: Study, entries: Mapping[str, RankedRecipe], promoted: Sequence[Hyperparameters]) -> str:
     """Compare the worst promoted and the best rejected recipe in a sentence; return "" if either is missing."""
     promoted_labels = [
         next((name for name, entry in entries.items() if matches_recipe(partial_recipe, entry.recipe)), None)

@@ -65,14 +65,14 @@ def train_job(job: Job, hydra_job: HydraJob, train: Callable[[], int], *, num_jo
     )
 
 
-def run_packed_sweep(jobs: Sequence[Job], run_inputs: Sequence[RunInputs | None]) -> Iterator[tuple[Job, JobOutcome]]:
+def run_sweep_in_packs(jobs: Sequence[Job], run_inputs: Sequence[RunInputs | None]) -> Iterator[tuple[Job, JobOutcome]]:
     """Train the jobs, packing compatible runs together, and yield their outcomes until a pack is stopped.
 
     Raises:
         ConfigError: A Hydra setting is invalid, or differs between jobs that share this process.
     """
     hydra_jobs = describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs)
-    with activate_jobs(hydra_jobs, run_packed_sweep, packed=True):
+    with activate_jobs(hydra_jobs, run_sweep_in_packs, packed=True):
         from llama_c4.run.pack import PackJob, run_pack  # imports torch, so hydra.job.env_set comes first
 
         job_by_label = {job.label: job for job in jobs}

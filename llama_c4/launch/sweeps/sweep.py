@@ -35,7 +35,7 @@ from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.settings.world_size import assign_ranks, check_single_submitter
 from llama_c4.launch.sweeps.cluster_sweep import run_cluster_sweep
 from llama_c4.launch.sweeps.cost_forecast import format_forecast
-from llama_c4.launch.sweeps.in_process import Train, run_basic_sweep, run_packed_sweep
+from llama_c4.launch.sweeps.in_process import Train, run_basic_sweep, run_sweep_in_packs
 from llama_c4.launch.sweeps.plugin_sweep import check_plugin_launcher, run_plugin_sweep
 from llama_c4.launch.sweeps.submitted_runs import SWEEP_ARRAY
 from llama_c4.launch.sweeps.trunk_plan import find_queued_trunks, order_in_waves, plan_trunks
@@ -252,5 +252,5 @@ def _launch(
     if sweep.launch is not None:
         return run_cluster_sweep(jobs, launcher=sweep.launcher, resources=sweep.launch)
     if sweep.launcher == "packed":
-        return run_packed_sweep(jobs, run_inputs)
+        return run_sweep_in_packs(jobs, run_inputs)
     return run_basic_sweep(jobs, run_inputs, train)

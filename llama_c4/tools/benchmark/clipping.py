@@ -1,8 +1,8 @@
 """Benchmark gradient clipping plus an AdamW step: torch's two calls against our version with clipping fused in.
 
 torch runs `clip_grad_norm_` and then fused AdamW. We compute the norm and let the same AdamW kernel scale the
-gradients. The candidates run interleaved, in separate processes (see `profiling.interleave`). We measure CPU time,
-because a step is so short that other load on the machine would dominate wall time.
+gradients. The candidates run interleaved, in separate processes (see `tools.profiling.interleave`). We measure CPU
+time, because a step is so short that other load on the machine would dominate wall time.
 
     python -m llama_c4.tools.benchmark.clipping --model 20m
 """

@@ -1,8 +1,8 @@
 """Benchmark an exact Hessian-vector product (HVP) against a gradient and against other libraries.
 
 All candidates use the same weights, tokens, direction and allocator. They run interleaved, in separate processes (see
-`profiling.interleave`). We measure CPU time, which is less sensitive to other load than wall time. `error` is the
-relative error against a float64 HVP, and `peak` is the peak memory of the process.
+`tools.profiling.interleave`). We measure CPU time, which is less sensitive to other load than wall time. `error` is
+the relative error against a float64 HVP, and `peak` is the peak memory of the process.
 
     python -m llama_c4.tools.benchmark.curvature --micro-batch-size 4 --context-length 256
 

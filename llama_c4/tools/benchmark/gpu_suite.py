@@ -3,7 +3,7 @@
     python -m llama_c4.tools.benchmark.gpu_suite
 
 The suite runs `llama-c4 parity`, the training runs that have performance goals, and the output head benchmark. If
-it finds two GPUs, it also checks that two ranks train like one process (`benchmark.two_ranks`).
+it finds two GPUs, it also checks that two ranks train like one process (`tools.benchmark.two_ranks`).
 It spends the remaining time on `llama-c4 benchmark`, which saves the fastest settings as `runtime=tuned`. All steps use
 random tokens, so there is nothing to prepare or download. Each step runs in separate processes with a time limit.
 Results are saved after every step: training runs in the --records file, and other commands' output in text files. A

@@ -1,7 +1,7 @@
 """Benchmark one Muon step on a model's layer matrices: torch's per-matrix loop against our batched version.
 
-The candidates run interleaved, in separate processes (see `profiling.interleave`). torch always orthogonalizes in
-bfloat16; our version is measured in both float32 and bfloat16.
+The candidates run interleaved, in separate processes (see `tools.profiling.interleave`). torch always orthogonalizes
+in bfloat16; our version is measured in both float32 and bfloat16.
 
     python -m llama_c4.tools.benchmark.muon --model 20m
 """

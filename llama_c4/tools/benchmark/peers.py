@@ -1,8 +1,8 @@
 """Benchmark a training update or an evaluation pass against other libraries, with the same weights and tokens.
 
-The candidates run in separate processes and take turns, one pass each (see `profiling.interleave`). The table shows
-the median seconds per pass, the median per-round speedup, the peak memory of the process, and the final loss, which
-confirms that all candidates did the same work.
+The candidates run in separate processes and take turns, one pass each (see `tools.profiling.interleave`). The table
+shows the median seconds per pass, the median per-round speedup, the peak memory of the process, and the final loss,
+which confirms that all candidates did the same work.
 
     python -m llama_c4.tools.benchmark.peers --model 20m --precision float32
     python -m llama_c4.tools.benchmark.peers --evaluation --candidates llama_c4 "plain torch" transformers litgpt

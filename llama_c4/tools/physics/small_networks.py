@@ -1,15 +1,16 @@
 """Reproduce the critical batch size and the edge of stability on tiny tanh MLPs, which afford thousands of updates.
 
-Critical batch size: with the learning rate tuned for each batch size B, reaching a given loss takes
-S = S_min (1 + B_noise / B) updates. Below B_noise, a larger batch averages out noise; above it, the extra examples are
-mostly wasted (McCandlish et al. 2018, arXiv 1812.06162). The task is to fit a small MLP (the student) to the noisy
-outputs of a random MLP (the teacher). The law describes the expected loss, so we average over many replicas of the
-student that each draw fresh examples.
+Each experiment checks one of our estimators against a published law:
 
-Edge of stability: while full-batch training is stable, the optimizer moves toward regions of higher curvature. Once
-the preconditioned sharpness reaches the threshold in `optim.stability_threshold`, the iterates oscillate along the top
-eigenvector. This holds the sharpness at the threshold while the loss keeps falling (Cohen et al. 2021, 2022: arXiv
-2103.00065, 2207.14484).
+- Gradient noise. With the learning rate tuned for each batch size B, reaching a given loss takes
+  S = S_min (1 + B_noise / B) updates. Below B_noise, a larger batch averages out noise; above it, the extra examples
+  are mostly wasted (McCandlish et al. 2018, arXiv 1812.06162). The task is to fit a small MLP (the student) to the
+  noisy outputs of a random MLP (the teacher). The law describes the expected loss, so we average over many replicas of
+  the student that each draw fresh examples.
+- Sharpness. While full-batch training is stable, the optimizer moves toward regions of higher curvature. Once the
+  preconditioned sharpness reaches the threshold in `optim.stability_threshold`, the iterates oscillate along the top
+  eigenvector. This holds the sharpness at the threshold while the loss keeps falling (Cohen et al. 2021, 2022: arXiv
+  2103.00065, 2207.14484).
 """
 
 from __future__ import annotations
