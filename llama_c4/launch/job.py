@@ -100,7 +100,14 @@ def run_job_function(paths: JobPaths, submission: Submission) -> JobOutcome:
         num_planned = count_planned_jobs(paths)
         if not (is_needed := num_planned is None or paths.index < num_planned):
             return None
-        _check_code_version(submission)
+        if compute_source_sha256() != submission.source_hash:
+            message = f"the llama_c4 source code has changed since {submission.name} was submitted"
+            if submission.resources.code_change == "refuse":
+                setting = submission.resources.describe("code_change")
+                raise UserError(
+                    f"{message} ({setting}). Restore the code, or run the same command to resume with the new code"
+                )
+            logger.info(f"{message}; continuing with the current code")
         if minutes := submission.resources.timeout_min:
             timer = threading.Timer(60 * minutes, _stop_at_time_limit, [submission])
             timer.daemon = True
@@ -123,14 +130,3 @@ def import_run_training() -> Callable[..., int]:
 def _stop_at_time_limit(submission: Submission) -> None:
     logger.info(f"{submission.resources.describe('timeout_min')}: time limit reached")
     os.kill(os.getpid(), signal.SIGTERM)
-
-
-def _check_code_version(submission: Submission) -> None:
-    """Raise UserError if the source code has changed since submission and the setting `code_change` is `refuse`."""
-    if compute_source_sha256() == submission.source_hash:
-        return
-    message = f"the llama_c4 source code has changed since {submission.name} was submitted"
-    if submission.resources.code_change == "refuse":
-        setting = submission.resources.describe("code_change")
-        raise UserError(f"{message} ({setting}). Restore the code, or run the same command to resume with the new code")
-    logger.info(f"{message}; continuing with the current code")

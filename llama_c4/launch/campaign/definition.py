@@ -106,22 +106,17 @@ def parse_definition(tree: Mapping[str, Any], *, source: Path, check_size: bool 
     except ValidationError as error:
         messages = map(_format_schema_error, error.errors(include_url=False))
         raise ConfigError(*(f"{source}: {message}" for message in messages)) from error
-    if check_size:
-        _check_size(definition, source)
+    if check_size:  # count the candidate runs without enumerating them
+        axis_sizes: dict[str, int] = {}
+        for name, stage in definition.stages.items():
+            axis_sizes |= {key: len(values) for key, values in stage.axes.items()}
+            race_seeds = (stage.promote.seeds or ()) if stage.promote else ()
+            num_seeds = max(1, len(stage.seeds or definition.seeds or ()), *race_seeds)
+            num_recipes = math.prod(axis_sizes[key] for key in definition.recipe_keys(name))
+            check_sweep_size(num_recipes * num_seeds, f"{source}: stages.{name}")
     if errors := dict.fromkeys(_check_rules(definition)):
         raise ConfigError(*(f"{source}: {message}" for message in errors))
     return definition
-
-
-def _check_size(campaign: CampaignDefinition, source: Path) -> None:
-    """Reject a stage with more candidate runs than a sweep may have. The runs are counted, not enumerated."""
-    axis_sizes: dict[str, int] = {}
-    for name, stage in campaign.stages.items():
-        axis_sizes |= {key: len(values) for key, values in stage.axes.items()}
-        race_seeds = (stage.promote.seeds or ()) if stage.promote else ()
-        num_seeds = max(1, len(stage.seeds or campaign.seeds or ()), *race_seeds)
-        num_recipes = math.prod(axis_sizes[key] for key in campaign.recipe_keys(name))
-        check_sweep_size(num_recipes * num_seeds, f"{source}: stages.{name}")
 
 
 def diff_definitions(stored: CampaignDefinition, current: CampaignDefinition) -> list[str]:

@@ -78,7 +78,13 @@ def set_up_campaign(
         ConfigError: The folder holds another campaign. The message lists the differences.
         CheckpointError: The folder cannot be created or used, or another process is setting it up.
     """
-    _check_usable(folder)
+    if folder.exists():
+        names = {entry.name for entry in folder.iterdir()} - {QUESTION} if folder.is_dir() else {folder.name}
+        if names and not names & {DEFINITION_FILE, LOCK_FILE}:
+            listing = ", ".join(sorted(names)[:5])
+            raise CheckpointError(
+                f"{folder} is not empty ({listing}) and not a campaign folder. Choose another --folder."
+            )
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
@@ -148,16 +154,6 @@ def _write_campaign(
             write_plan(folder, stage, [run for run in planned if run.seed in seeds])
     write_json(folder / CLUSTER_FILE, {"on": launcher})
     write_text(folder / DEFINITION_FILE, write_tree(definition.to_dict()))
-
-
-def _check_usable(folder: Path) -> None:
-    """Reject a non-empty folder that does not belong to a campaign. The research question's file is ignored."""
-    if not folder.exists():
-        return
-    names = {entry.name for entry in folder.iterdir()} - {QUESTION} if folder.is_dir() else {folder.name}
-    if names and not names & {DEFINITION_FILE, LOCK_FILE}:
-        listing = ", ".join(sorted(names)[:5])
-        raise CheckpointError(f"{folder} is not empty ({listing}) and not a campaign folder. Choose another --folder.")
 
 
 def _check_same_campaign(

@@ -80,18 +80,6 @@ def write_campaign_report(folder: Path, out: Path, *, formats: Collection[str] =
 def render_overview(campaign: Campaign, stages: Sequence[StageResult]) -> Markup:
     """Render the sections that precede the table of runs."""
     significance_by_stage = assess_results(stages)
-    return join_markup(
-        _render_cost_cards(stages),
-        element("p.muted", LOSS_EXPLANATION),
-        element("p.muted", CAPTION)
-        if any(significance.study.seed_variance for significance in significance_by_stage.values())
-        else EMPTY_MARKUP,
-        [_render_stage(campaign, stage, significance_by_stage[stage.name]) for stage in stages if stage.runs],
-        _render_presets(campaign, stages),
-    )
-
-
-def _render_cost_cards(stages: Sequence[StageResult]) -> Markup:
     cost = compute_cost(stages)
     num_finished = sum(len(entry.losses) for stage in stages for entry in stage.ranking)
     cards = [
@@ -100,7 +88,15 @@ def _render_cost_cards(stages: Sequence[StageResult]) -> Markup:
         ("training", format_duration(3600 * cost.training_hours), "summed over all runs"),
         ("time", format_duration(3600 * cost.elapsed_hours), "including startup, evaluation and checkpointing"),
     ]
-    return element("dl.cards", [render_metric_card(*fields) for fields in cards])
+    return join_markup(
+        element("dl.cards", [render_metric_card(*fields) for fields in cards]),
+        element("p.muted", LOSS_EXPLANATION),
+        element("p.muted", CAPTION)
+        if any(significance.study.seed_variance for significance in significance_by_stage.values())
+        else EMPTY_MARKUP,
+        [_render_stage(campaign, stage, significance_by_stage[stage.name]) for stage in stages if stage.runs],
+        _render_presets(campaign, stages),
+    )
 
 
 def _render_stage(campaign: Campaign, stage: StageResult, significance: StageSignificance) -> Markup:

@@ -147,8 +147,18 @@ def compute_cost(stages: Sequence[StageResult]) -> Cost:
 
 def write_results(campaign: Campaign, stages: Sequence[StageResult]) -> list[Path]:
     """Write comparison.json and the presets, and return their paths."""
+    significance = assess_results(stages)
+    comparison = {
+        "campaign": campaign.definition.name,
+        "folder": str(campaign.folder),
+        "on": campaign.launcher,
+        "time": current_timestamp(),
+        # "shown" holds the results of the significance tests.
+        "stages": [_serialize_stage(stage) | {"shown": significance[stage.name].to_dict()} for stage in stages],
+        "cost": dataclasses.asdict(compute_cost(stages)),
+    }
     written = [campaign.folder / COMPARISON_FILE]
-    write_json(written[0], _build_comparison(campaign, stages))
+    write_json(written[0], comparison)
     presets = build_presets(campaign, stages)
     if presets:
         make_folder(campaign.folder / PRESETS_FOLDER)
@@ -158,20 +168,6 @@ def write_results(campaign: Campaign, stages: Sequence[StageResult]) -> list[Pat
         written.append(campaign.folder / PRESETS_FOLDER / f"{name}.yaml")
         write_text(written[-1], text)
     return written
-
-
-def _build_comparison(campaign: Campaign, stages: Sequence[StageResult]) -> dict[str, Any]:
-    """Build the contents of comparison.json."""
-    significance = assess_results(stages)
-    return {
-        "campaign": campaign.definition.name,
-        "folder": str(campaign.folder),
-        "on": campaign.launcher,
-        "time": current_timestamp(),
-        # "shown" holds the results of the significance tests.
-        "stages": [_serialize_stage(stage) | {"shown": significance[stage.name].to_dict()} for stage in stages],
-        "cost": dataclasses.asdict(compute_cost(stages)),
-    }
 
 
 def _serialize_stage(stage: StageResult) -> dict[str, Any]:

@@ -26,18 +26,15 @@ def format_status_table(statuses: Sequence[JobStatus], stages: Sequence[StageRes
     for status in statuses:
         job = (status.array_name, str(status.index), status.state, str(status.attempts), status.job or "")
         rows.append((*job, *_format_run_columns(status, stages)))
-    races = [race for stage in stages if (race := _format_race(stage))]
+    races = []
+    for stage in stages:
+        verdicts = {
+            format_recipe(entry.recipe): stage.get_verdict(entry.recipe) for entry in stage.ranking if stage.analyses
+        }
+        if lines := [*(f"{recipe}: {verdict}" for recipe, verdict in verdicts.items()), *format_risk(stage.analyses)]:
+            races.append("\n".join(formatting.escape_control_characters(f"{stage.name}: {line}") for line in lines))
     warnings = [f"{stage.name}: warning: {warning}" for stage in stages for warning in stage.warnings]
     return "\n\n".join([align_columns(summary), align_columns(rows), *races, *warnings])
-
-
-def _format_race(stage: StageResult) -> str:
-    """Format a race's verdict on each recipe, or return "" if the stage is not a race."""
-    verdicts = {
-        format_recipe(entry.recipe): stage.get_verdict(entry.recipe) for entry in stage.ranking if stage.analyses
-    }
-    lines = [*(f"{recipe}: {verdict}" for recipe, verdict in verdicts.items()), *format_risk(stage.analyses)]
-    return "\n".join(formatting.escape_control_characters(f"{stage.name}: {line}") for line in lines)
 
 
 def _format_run_columns(status: JobStatus, stages: Sequence[StageResult]) -> tuple[str, str, str, str]:

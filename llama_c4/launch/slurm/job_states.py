@@ -77,7 +77,10 @@ def observe(folder: Path, arrays: Sequence[JobArray], *, require_squeue: bool = 
         for key, observation in zip(keys, observations, strict=True)
         if observation.status.state in ("unknown", "stopped") and not observation.is_live and (s := latest[key])
     }
-    return observe_all(_query_accounting(unresolved.values())) if unresolved else observations
+    sacct_states: dict[str, str] = {}
+    for cluster, group in _group_by_cluster(unresolved.values()).items():
+        sacct_states |= scheduler.query_accounting([s.job for s in group if s.job is not None], cluster)
+    return observe_all(sacct_states) if unresolved else observations
 
 
 def find_active(folder: Path, array: JobArray) -> set[int]:
@@ -100,14 +103,6 @@ def query_queue(submissions: Iterable[Submission]) -> list[QueueEntry]:
     """Query squeue for the submissions' jobs, on the cluster of each submission."""
     groups = _group_by_cluster(submissions).items()
     return [row for cluster, group in groups for row in scheduler.query_queue([s.name for s in group], cluster)]
-
-
-def _query_accounting(submissions: Iterable[Submission]) -> dict[str, str]:
-    """Return job id → latest state in the accounting database of its cluster."""
-    states: dict[str, str] = {}
-    for cluster, group in _group_by_cluster(submissions).items():
-        states |= scheduler.query_accounting([s.job for s in group if s.job is not None], cluster)
-    return states
 
 
 def _group_by_cluster(submissions: Iterable[Submission]) -> dict[str | None, list[Submission]]:
@@ -179,8 +174,14 @@ def _resolve_status(
                 ("stopped" if current_record else "unknown"),
                 "no longer in the queue; sacct is not up to date",
             )
+    elif index in submission.cancelled:
+        state, reason = "cancelled", "cancelled"
+    elif queue is None:
+        state, reason = "unknown", "squeue did not respond"
+    elif current_record is not None and current_record.state == "stopped":
+        state, reason = "stopped", f"{current_record.reason}; no longer in the queue"
     else:
-        state, reason = _infer_unlisted_state(submission, index, current_record, has_queue=queue is not None)
+        state, reason = "unknown", "neither squeue nor sacct lists the job"
     return Observation(
         JobStatus(array_name=array_name, index=index, state=state, job=job, attempts=num_attempts, reason=reason),
         is_live,
@@ -204,15 +205,3 @@ def _translate_slurm_state(slurm_state: str, current_record: JobRecord | None) -
         return "cancelled", "cancelled"
     explanation = "the process was killed or crashed" if slurm_state == "FAILED" else "reported by SLURM"
     return "failed", f"{slurm_state}: {explanation}"
-
-
-def _infer_unlisted_state(
-    submission: Submission, index: int, current_record: JobRecord | None, *, has_queue: bool
-) -> tuple[JobState, str]:
-    if index in submission.cancelled:
-        return "cancelled", "cancelled"
-    if not has_queue:
-        return "unknown", "squeue did not respond"
-    if current_record is not None and current_record.state == "stopped":
-        return "stopped", f"{current_record.reason}; no longer in the queue"
-    return "unknown", "neither squeue nor sacct lists the job"

@@ -216,21 +216,13 @@ def _reconcile_submission(folder: Path, submission: Submission, rows: Sequence[Q
     if rows and not all(row.is_held for row in rows if row.is_live):
         record_event(folder, "submitted", submission, job=_parse_array_id(rows[0]))
         return
-    job_id = _find_recorded_job_id(folder, submission)
-    if job_id is not None:
-        record_event(folder, "submitted", submission, job=job_id)
-        return
-    scheduler.cancel(sorted({_parse_array_id(row) for row in rows if row.is_live}), submission.slurm_cluster)
-    record_event(folder, "abandoned", submission, reason="was never released" if rows else reason)
-
-
-def _find_recorded_job_id(folder: Path, submission: Submission) -> str | None:
-    """Return the chunk's job id from the status file of any of its jobs, or None if none has started."""
-    for index in submission.indices:
+    for index in submission.indices:  # a job that has started has recorded the chunk's id
         record = read_record(JobPaths(folder, submission.array.name, index))
         if record is not None and record.submission == submission.name and record.job is not None:
-            return record.job.split("_")[0]
-    return None
+            record_event(folder, "submitted", submission, job=record.job.split("_")[0])
+            return
+    scheduler.cancel(sorted({_parse_array_id(row) for row in rows if row.is_live}), submission.slurm_cluster)
+    record_event(folder, "abandoned", submission, reason="was never released" if rows else reason)
 
 
 def _parse_array_id(row: QueueEntry) -> str:

@@ -96,30 +96,25 @@ def _build_parameters(
         srun_args += [f"--ntasks={resources.num_tasks}", "--kill-on-bad-exit=1", "--wait=0"]
     if "export" in options:  # srun would apply the same filter to the variables that the setup commands export
         srun_args.append("--export=ALL")
+    by_architecture = dict(resources.environment or {})
+    exports = _format_exports(by_architecture.pop(ANY_ARCHITECTURE, {}))
+    if by_architecture:
+        cases = [
+            line for key, values in by_architecture.items() for line in (f"{key})", *_format_exports(values), ";;")
+        ]
+        exports += ['case "$(uname -m)" in', *cases, "esac"]
     return {
         "job_name": name,
         "time": resources.time,
         "dependency": ",".join(dependencies) or None,
         "wckey": None,
         "array_parallelism": num_jobs if parallel is None else parallel,
-        "setup": _build_setup(resources),
+        "setup": [*exports, *(resources.setup or ())],
         "stderr_to_stdout": resources.stderr_to_stdout,
         "use_srun": resources.use_srun,
         "srun_args": [*srun_args, *(resources.srun_args or ())],
         "additional_parameters": options,
     }
-
-
-def _build_setup(resources: LaunchConfig) -> list[str]:
-    """Build the bash commands that precede srun: the exports for the node's architecture, then the user's `setup`."""
-    by_architecture = dict(resources.environment or {})
-    lines = _format_exports(by_architecture.pop(ANY_ARCHITECTURE, {}))
-    if by_architecture:
-        cases = [
-            line for key, values in by_architecture.items() for line in (f"{key})", *_format_exports(values), ";;")
-        ]
-        lines += ['case "$(uname -m)" in', *cases, "esac"]
-    return [*lines, *(resources.setup or ())]
 
 
 def _format_exports(values: dict[str, str | int]) -> list[str]:

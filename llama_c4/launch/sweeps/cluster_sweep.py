@@ -28,7 +28,6 @@ from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.stored_jobs import store_jobs
 from llama_c4.launch.sweeps.submitted_runs import (
     SWEEP_ARRAY,
-    SubmittedRun,
     find_submitted,
     list_sweep_dirs,
     read_planned_runs,
@@ -61,7 +60,12 @@ def run_cluster_sweep(
     submitted = find_submitted(jobs, folder, launcher=launcher)
     if all(run.folder == folder for run in submitted):
         submitted = []  # `Cluster.submit` resumes this sweep's own folder
-    other_sweeps = _report_submitted(submitted, len(jobs))
+    other_sweeps: dict[Path, dict[int, Job]] = {}
+    for run in submitted:
+        other_sweeps.setdefault(run.folder, {})[run.index] = run.job
+    for other_folder, by_index in other_sweeps.items():
+        count = f"{len(by_index)} of {format_count(len(jobs), 'job')}"
+        logger.info(f"{count} already submitted, with the earlier settings: `llama-c4 jobs {quote_path(other_folder)}`")
     submitted_numbers = {run.job.number for run in submitted}
     ended: list[tuple[JobStatus, Job, Path]] = []
     if remaining := [job for job in jobs if job.number not in submitted_numbers]:
@@ -85,17 +89,6 @@ def run_cluster_sweep(
             (status, by_index[status.index], other_folder) for status in wait_for_jobs(other_folder, set(by_index))
         ]
     yield from ((job, read_outcome(sweep_folder, status)) for status, job, sweep_folder in ended)
-
-
-def _report_submitted(submitted: Sequence[SubmittedRun], num_jobs: int) -> dict[Path, dict[int, Job]]:
-    """Log which sweeps already have some of the jobs, and return sweep folder → index → job."""
-    folders: dict[Path, dict[int, Job]] = {}
-    for run in submitted:
-        folders.setdefault(run.folder, {})[run.index] = run.job
-    for folder, by_index in folders.items():
-        count = f"{len(by_index)} of {format_count(num_jobs, 'job')}"
-        logger.info(f"{count} already submitted, with the earlier settings: `llama-c4 jobs {quote_path(folder)}`")
-    return folders
 
 
 def _restore_order(folder: Path, jobs: Sequence[Job]) -> list[Job]:

@@ -8,7 +8,7 @@ throughput from another number of GPUs is scaled linearly. A plain sweep or a si
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
@@ -207,21 +207,20 @@ def format_forecast(forecasts: Sequence[Forecast]) -> str:
     accuracy = "accurate to about ±33%"
     if any(f.omits_activations for f in forecasts):
         accuracy += "; `>` marks a custom model, whose activations are unknown and not included"
+    notes = []
+    for f in forecasts:
+        if f.num_ranks > 1:
+            has_gpu_hours = f.device == "cuda" and f.hours is not None
+            cost = f", {f.num_ranks * (f.hours or 0):.3g} GPU-hours in total" if has_gpu_hours else ""
+            notes.append(f"{f.stage}: {f.num_ranks} ranks per run{cost}. Throughput is per run, memory per rank.")
+        if f.trunks is not None:
+            notes.extend(f.trunks.describe())
     return (
         f"{align_columns(rows)}\n"
         f"throughput: {sources}. Times cover training only and assume sequential runs.\n"
         f"disk: size of the finished runs; a run needs up to {working_disk} more while it trains. memory: training "
         f"tensors on {forecasts[0].device}, {accuracy}."
-    ) + "".join(f"\n{line}" for f in forecasts for line in _list_notes(f))
-
-
-def _list_notes(forecast: Forecast) -> Iterator[str]:
-    if forecast.num_ranks > 1:
-        has_gpu_hours = forecast.device == "cuda" and forecast.hours is not None
-        cost = f", {forecast.num_ranks * (forecast.hours or 0):.3g} GPU-hours in total" if has_gpu_hours else ""
-        yield f"{forecast.stage}: {forecast.num_ranks} ranks per run{cost}. Throughput is per run, memory per rank."
-    if forecast.trunks is not None:
-        yield from forecast.trunks.describe()
+    ) + "".join(f"\n{line}" for line in notes)
 
 
 def _format_row(forecast: Forecast) -> tuple[str, ...]:

@@ -18,7 +18,7 @@ from llama_c4.log import get_logger
 from llama_c4.run.sweep import Job
 from llama_c4.studies.optima import estimate_optima, format_optimum
 from llama_c4.studies.results.final_losses import get_final_loss
-from llama_c4.studies.results.run_summary import SEED_KEY, RunSummary, read_run
+from llama_c4.studies.results.run_summary import SEED_KEY, read_run
 from llama_c4.studies.study import Study
 
 logger = get_logger(__name__)
@@ -62,7 +62,12 @@ def read_widening(override_value: str | None, jobs: Sequence[Job]) -> Widening |
     setting = f"{WIDEN_KEY}={max_extensions}"
     if not str(max_extensions).isdecimal():
         raise ConfigError(f"{setting}: expected the maximum number of grid extensions, such as {WIDEN_KEY}=3.")
-    keys = [key for key in _list_swept_numeric_keys(jobs) if key != SEED_KEY]
+    values: dict[str, set[str]] = {}
+    for override in (override for job in jobs for override in job.overrides):
+        key, _, value = override.lstrip("+").partition("=")
+        values.setdefault(key, set()).add(value)
+    values.pop(SEED_KEY, None)
+    keys = [key for key, swept in values.items() if len(swept) > 1 and all(map(_is_non_negative, swept))]
     if LR not in keys and len(keys) != 1:
         problem = f"{' and '.join(keys)} are swept" if keys else "no positive number is swept"
         raise ConfigError(
@@ -71,15 +76,6 @@ def read_widening(override_value: str | None, jobs: Sequence[Job]) -> Widening |
     if not all(job.config.evaluation.full_at_end for job in jobs):
         raise ConfigError(f"{setting}: needs the final loss of every run. Set evaluation.full_at_end=true.")
     return Widening(LR if LR in keys else keys[0], int(str(max_extensions)))
-
-
-def _list_swept_numeric_keys(jobs: Sequence[Job]) -> list[str]:
-    """List the keys that are swept over several non-negative numbers."""
-    values: dict[str, set[str]] = {}
-    for override in (override for job in jobs for override in job.overrides):
-        key, _, value = override.lstrip("+").partition("=")
-        values.setdefault(key, set()).add(value)
-    return [key for key, swept in values.items() if len(swept) > 1 and all(map(_is_non_negative, swept))]
 
 
 def _is_non_negative(text: str) -> bool:
@@ -99,7 +95,9 @@ def extend_grid(jobs: Sequence[Job], key: str, *, may_grow: bool) -> list[list[s
         key: The setting that gets new values.
         may_grow: If False, only print the optima, which show where the grid is still too narrow.
     """
-    runs = [run for run in map(_read_finished_run, jobs) if run is not None]
+    folders = (run_folder(job.config) for job in jobs)
+    started = (read_run(folder) for folder in folders if (folder / "config.yaml").is_file())
+    runs = [run for run in started if get_final_loss(run) is not None]  # includes diverged runs
     if len(runs) < len(jobs):
         missing_runs = format_count(len(jobs) - len(runs), "run")
         logger.info(
@@ -125,13 +123,6 @@ def extend_grid(jobs: Sequence[Job], key: str, *, may_grow: bool) -> list[list[s
         print(f"{label}: optimum {format_optimum(optimum)}{extension_note}", flush=True)
         new_overrides += extension
     return new_overrides
-
-
-def _read_finished_run(job: Job) -> RunSummary | None:
-    """Read a job's run if it has a final loss or diverged; otherwise return None."""
-    folder = run_folder(job.config)
-    run = read_run(folder) if (folder / "config.yaml").is_file() else None
-    return None if run is None or get_final_loss(run) is None else run
 
 
 def _replace_value(job: Job, key: str, value: float) -> list[str]:

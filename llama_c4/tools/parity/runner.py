@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from llama_c4.config.errors import ConfigError, DivergedError
-from llama_c4.config.schema import CustomModelConfig, ModelConfig, RunConfig
+from llama_c4.config.schema import CustomModelConfig, RunConfig
 from llama_c4.config.workers import num_workers
 from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.model.family import get_family
@@ -107,18 +107,14 @@ def _compare(case: ParityCase, tracer: _CaseTracer) -> tuple[str, Literal["passe
     cells = (case.label, case.reference_label, reference.precision, *(f"{d:.1e}" for d in differences))
     if not case.is_bounded:
         return ROW_FORMAT.format(*cells, "not checked", ""), "unbounded"
-    tolerances = _get_tolerances(case, reference)
+    # transformers computes norms and RoPE tables in float32, even in a float64 model.
+    is_hf_float64 = case.kind == "transformers" and reference.precision == "float64"
+    tolerances = TOLERANCES["float32" if is_hf_float64 else reference.precision]
     is_within = all(d <= tolerance for d, tolerance in zip(differences, tolerances, strict=True))
     line = ROW_FORMAT.format(
         *cells, " ".join(f"{tolerance:.0e}" for tolerance in tolerances), "yes" if is_within else "NO"
     )
     return line, "passed" if is_within else "failed"
-
-
-def _get_tolerances(case: ParityCase, reference: Trace) -> Differences:
-    # transformers computes norms and RoPE tables in float32, even in a float64 model.
-    is_hf_float64 = case.kind == "transformers" and reference.precision == "float64"
-    return TOLERANCES["float32" if is_hf_float64 else reference.precision]
 
 
 class _CaseTracer:
@@ -167,9 +163,16 @@ class _CaseTracer:
         ]
 
     def trace_reference(self, case: ParityCase) -> Trace:
-        """Train the reference configuration of a case."""
+        """Train the reference configuration of a case, once per worker, and concatenate the traces."""
         workers = range(NUM_WORKERS if case.kind == "workers" else 1)
-        return _concat_traces([self._cached_reference(case.shared_overrides, worker) for worker in workers])
+        traces = [self._cached_reference(case.shared_overrides, worker) for worker in workers]
+        losses = torch.cat([trace.losses for trace in traces], dim=1)
+        gradient, start, end = (
+            torch.cat([getattr(trace, name) for trace in traces]) for name in ("gradient", "start", "end")
+        )
+        return Trace(
+            traces[0].precision, losses, gradient, start, end, tuple(size for trace in traces for size in trace.sizes)
+        )
 
     def trace_variant(self, case: ParityCase) -> Trace:
         """Train the implementation under test. Raises `ConfigError` if this machine does not support it."""
@@ -223,17 +226,6 @@ class Trace:
         return float(losses), float(gradient), float(max_tensor_error), float(weight_change)
 
 
-def _concat_traces(traces: Sequence[Trace]) -> Trace:
-    """Concatenate single-model traces into one trace with a worker for each."""
-    losses = torch.cat([trace.losses for trace in traces], dim=1)
-    gradient, start, end = (
-        torch.cat([getattr(trace, name) for trace in traces]) for name in ("gradient", "start", "end")
-    )
-    return Trace(
-        traces[0].precision, losses, gradient, start, end, tuple(size for trace in traces for size in trace.sizes)
-    )
-
-
 def trace_losses(config: RunConfig, *, worker: int = 0, build: Build = build_engine) -> Trace:
     """Train a configuration for all its updates and return the trace. The first update ignores every eighth target.
 
@@ -246,7 +238,9 @@ def trace_losses(config: RunConfig, *, worker: int = 0, build: Build = build_eng
     runtime = build_runtime(config.runtime)
     plan, workers = build_run_plan(config), num_workers(config.topology)
     engine = build(config, runtime, plan)
-    tokens = torch.stack([_sample_tokens(config.model, plan, i) for i in (range(workers) if workers else [worker])])
+    shape = (plan.total_sequences, config.model.context_length + 1)
+    generators = [make_generator(i, "parity") for i in (range(workers) if workers else [worker])]
+    tokens = torch.stack([torch.randint(config.model.vocab_size, shape, generator=g) for g in generators])
     if not workers:
         tokens = tokens[0]
     initial_weights, labels = _flatten(_get_weights(engine)), tokens[..., 1:].clone()
@@ -266,12 +260,6 @@ def trace_losses(config: RunConfig, *, worker: int = 0, build: Build = build_eng
     weights = _get_weights(engine)
     sizes = tuple(tensors[name].numel() for tensors in weights for name in sorted(tensors))
     return Trace(runtime.precision, torch.stack(losses).cpu(), gradient, initial_weights, _flatten(weights), sizes)
-
-
-def _sample_tokens(model: ModelConfig, plan: TrainingPlan, worker: int) -> Tensor:
-    """Sample a worker's random token sequences, [sequences, T + 1]."""
-    shape = (plan.total_sequences, model.context_length + 1)
-    return torch.randint(model.vocab_size, shape, generator=make_generator(worker, "parity"))
 
 
 def _get_gradients(engine: Engine) -> list[Tensors]:

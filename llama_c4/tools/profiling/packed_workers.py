@@ -60,7 +60,13 @@ def run_packed_benchmark(
     """
     config = compose_config(overrides)
     if not config.topology.is_packed:
-        packed_overrides = _build_packed_overrides(config.training.batch_tokens, config.model.context_length)
+        batch_tokens = config.training.batch_tokens  # the four workers share the single model's batch
+        micro_batch_size = max(1, batch_tokens // (4 * config.model.context_length))
+        packed_overrides = [
+            "topology=packed4_awc",
+            f"training.batch_tokens={batch_tokens}",
+            f"training.micro_batch_size={micro_batch_size}",
+        ]
         config, num_workers = compose_config([*overrides, *packed_overrides]), num_workers or NUM_WORKERS
     worker_counts = num_workers or [cast("PackedConfig", config.topology).num_workers]
     configs = {count: replace_num_workers(config, count) for count in dict.fromkeys(worker_counts)}
@@ -86,16 +92,6 @@ def run_packed_benchmark(
 
     write_figure(records.with_name("benchmark-packed.png"), render_packed_figure(results))
     return int(not all(succeeded))
-
-
-def _build_packed_overrides(batch_tokens: int, context_length: int) -> list[str]:
-    """Build the overrides that turn a single-model run into four packed workers with the same global batch."""
-    micro_batch_size = max(1, batch_tokens // (4 * context_length))
-    return [
-        "topology=packed4_awc",
-        f"training.batch_tokens={batch_tokens}",
-        f"training.micro_batch_size={micro_batch_size}",
-    ]
 
 
 def replace_num_workers(config: RunConfig, num_workers: int) -> RunConfig:

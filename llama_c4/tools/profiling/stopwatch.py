@@ -119,8 +119,12 @@ class Stopwatch:
             if self._profile is not None:
                 self._phase_timer.is_traced = True
                 self._profile.begin()
-        elif updates_done >= self._warmup:
-            self._begin_window()
+        elif updates_done >= self._warmup:  # begin the next window
+            self._turns.wait(self._runtime.device.type)
+            if not self.windows:
+                self._graphs_after_warmup = counters["stats"]["unique_graphs"]
+            self._phase_timer.pop_seconds()
+            self._start = time.perf_counter()
 
     def _check_limit(self, update_seconds: float) -> None:
         """Fail early if the first update shows that the run cannot finish in time.
@@ -137,13 +141,6 @@ class Stopwatch:
                 f"{self._limit_seconds / 60:.3g} "
                 "minutes per candidate. Reduce --warmup, --windows, --updates or training.batch_tokens."
             )
-
-    def _begin_window(self) -> None:
-        self._turns.wait(self._runtime.device.type)
-        if not self.windows:
-            self._graphs_after_warmup = counters["stats"]["unique_graphs"]
-        self._phase_timer.pop_seconds()
-        self._start = time.perf_counter()
 
     def log_record(self, record: Record) -> None: ...
     def phase(self, name: str) -> AbstractContextManager[object]:

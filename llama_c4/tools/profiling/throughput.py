@@ -63,7 +63,15 @@ def run_throughput_benchmark(overrides: Sequence[str], protocol: TimingProtocol,
         TrainingError: The results cannot be written.
     """
     jobs = plan_sweep(overrides)
-    _check_jobs(jobs)
+    user_keys = {key for job in jobs for key in read_overrides(job.overrides).values}
+    if conflicts := [key for key in SWEPT_KEYS if key in user_keys]:
+        raise ConfigError(f"{conflicts[0]}: this benchmark varies the batch size itself. Remove the override.")
+    for job in jobs:
+        MeasuredRun(job.config)
+        if job.config.trainer.is_full_batch:
+            raise ConfigError(
+                "trainer=full_batch: the batch is always the whole fixed set. Use `llama-c4 benchmark` instead."
+            )
     check_output_writable(records)
     results_by_config: dict[str, list[CandidateResult]] = {}
     is_interrupted = False
@@ -93,18 +101,6 @@ def run_throughput_benchmark(overrides: Sequence[str], protocol: TimingProtocol,
         for candidates in results_by_config.values()
     ]
     return int(not all(ended_normally))
-
-
-def _check_jobs(jobs: Sequence[Job]) -> None:
-    user_keys = {key for job in jobs for key in read_overrides(job.overrides).values}
-    if conflicts := [key for key in SWEPT_KEYS if key in user_keys]:
-        raise ConfigError(f"{conflicts[0]}: this benchmark varies the batch size itself. Remove the override.")
-    for job in jobs:
-        MeasuredRun(job.config)
-        if job.config.trainer.is_full_batch:
-            raise ConfigError(
-                "trainer=full_batch: the batch is always the whole fixed set. Use `llama-c4 benchmark` instead."
-            )
 
 
 def _sweep_batch_sizes(

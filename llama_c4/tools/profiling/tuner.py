@@ -302,8 +302,15 @@ def run_benchmark(
         return EXIT_INTERRUPTED
     _save_best(best, results, overrides, records)
     if profile is not None:
-        short_protocol = replace(protocol, windows=1, updates=1)
-        _profile(best, overrides, _limit_time(short_protocol, deadline - time.monotonic()), profile)
+        short_protocol = _limit_time(replace(protocol, windows=1, updates=1), deadline - time.monotonic())
+        profiled = run_candidate(
+            _apply_settings(overrides, best.settings), best.settings, short_protocol, profile
+        ).result
+        if profiled["status"] != "measured":
+            raise TrainingError(f"--profile: {profiled['status']}: {profiled['reason']}")
+        logger.info(
+            f"profile: {profile / 'trace.json'} (for chrome://tracing or ui.perfetto.dev), {profile / 'operators.txt'}"
+        )
     return 0
 
 
@@ -328,16 +335,6 @@ def _save_best(
     from llama_c4.tools.profiling.figures import render_tuning_figure, write_figure
 
     write_figure(records.with_name("benchmark.png"), render_tuning_figure(results))
-
-
-def _profile(best: CandidateResult, overrides: Sequence[str], protocol: TimingProtocol, folder: Path) -> None:
-    """Profile the best candidate. Raises `TrainingError` on failure."""
-    profiled = run_candidate(_apply_settings(overrides, best.settings), best.settings, protocol, folder).result
-    if profiled["status"] != "measured":
-        raise TrainingError(f"--profile: {profiled['status']}: {profiled['reason']}")
-    logger.info(
-        f"profile: {folder / 'trace.json'} (for chrome://tracing or ui.perfetto.dev), {folder / 'operators.txt'}"
-    )
 
 
 def format_result(candidate: CandidateResult) -> str:
