@@ -19,7 +19,7 @@ from llama_c4.storage.checkpoint.epoch_checkpoint import verify_epoch_checkpoint
 from llama_c4.storage.checkpoint.format import CorruptCheckpointError, read_index, verify_checkpoint
 from llama_c4.storage.checkpoint.header import Position
 from llama_c4.storage.checkpoint.paths import CHECKPOINTS_FOLDER, STATE_FILE, find_run_folder, list_checkpoints
-from llama_c4.storage.checkpoint.weights import StoredWeights, Weights
+from llama_c4.storage.checkpoint.weights import Weights
 
 STANDALONE_RESULTS = Path("outputs", "analyses")
 """Holds the results for weights without a checkpoint, whose own folder may be an export or the Hub cache."""
@@ -101,7 +101,7 @@ class AnalyzedWeights:
 
 def select_weights(stored: Weights, topology: TopologyConfig, worker: int | None) -> AnalyzedWeights:
     """Select a checkpoint's model, or for decentralized training the workers' mean or one worker."""
-    if not isinstance(stored, StoredWeights):
+    if (checkpoint := stored.checkpoint) is None:
         source = stored.path.absolute().parent if stored.path.is_file() else stored.path.absolute()
         folder = STANDALONE_RESULTS / source.name
         return AnalyzedWeights(name="model", update=0, weights=stored.select(worker), workers=[], folder=folder)
@@ -109,10 +109,10 @@ def select_weights(stored: Weights, topology: TopologyConfig, worker: int | None
     is_mean = worker is None and bool(stored.workers)
     name = "model" if not stored.workers else "mean" if worker is None else f"worker_{worker:03d}"
     run_dir = find_run_folder(stored.path) or stored.path.parent
-    folder_name = f"update_{stored.position.update:08d}" + ("" if worker is None else f"_{name}")
+    folder_name = f"update_{checkpoint.position.update:08d}" + ("" if worker is None else f"_{name}")
     return AnalyzedWeights(
         name=name,
-        update=stored.position.update,
+        update=checkpoint.position.update,
         weights=stored.select(worker),
         workers=list(stored.workers.values()) if is_mean else [],
         folder=run_dir / "dynamics" / "analysis" / folder_name,

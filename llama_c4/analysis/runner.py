@@ -40,7 +40,7 @@ from llama_c4.runtime.device_and_precision import Runtime, build_runtime
 from llama_c4.runtime.stop_signals import exit_on_stop_signal
 from llama_c4.storage.checkpoint.paths import find_run_folder
 from llama_c4.storage.checkpoint.rebuild_weights import read_next_update
-from llama_c4.storage.checkpoint.weights import StoredWeights, Weights, load_optimizer, load_weights
+from llama_c4.storage.checkpoint.weights import Weights, load_optimizer, load_weights
 
 logger = get_logger(__name__)
 
@@ -169,7 +169,7 @@ def open_analysis(
     if cache.train.padding_id is not None:
         raise DataError(f"{cache.path}: analyze needs sequences without padding, but data.padded_rows=true.")
     run.take(worker)
-    inputs = _Inputs(settings, config, cache, runtime, stored, analyzed, model, worker, run.is_foreign)
+    inputs = _Inputs(settings, config, cache, runtime, stored, analyzed, model, worker)
 
     def check_loss() -> str | None:
         run_dir = None if checkpoint is None else find_run_folder(stored.path)
@@ -232,14 +232,13 @@ class _Inputs:
     analyzed: AnalyzedWeights
     model: LanguageModel
     worker: int | None
-    is_foreign: bool
 
 
 def _build_curvature(inputs: _Inputs) -> list[Measurement]:
     probe_set = _build_probe_set(inputs)
     threshold = Threshold(math.nan, has_single_lr=False)  # without a checkpoint, the learning rate is unknown
-    if isinstance(inputs.stored, StoredWeights):
-        optimizer_state = load_optimizer(inputs.stored, inputs.worker)
+    if (checkpoint := inputs.stored.checkpoint) is not None:
+        optimizer_state = load_optimizer(checkpoint, inputs.worker)
         threshold = build_threshold(
             inputs.config, inputs.model, optimizer_state, update=inputs.analyzed.update, worker=inputs.worker
         )
@@ -278,25 +277,26 @@ def _build_probe_set(inputs: _Inputs) -> ProbeSet:
         return _load_saved_probe_set(inputs, inputs.settings.probe_set)
     config, settings, cache = inputs.config, inputs.settings, inputs.cache
     trained_length = config.model.context_length
-    if inputs.is_foreign:
+    if inputs.stored.is_foreign:
         context_length = settings.context_length or min(trained_length, DEFAULT_SEQUENCE_LENGTH)
         num_trained = cache.train.num_sequences(context_length)
+        if num_trained < 2:
+            raise DataError(
+                f"{cache.path} has {cache.train.num_tokens} training tokens, fewer than two sequences of "
+                f"{context_length}. Prepare more, or lower analysis.context_length."
+            )
+        holder, default_batch_size = f"{cache.path} has", 1
     else:
         context_length = settings.context_length or trained_length
         num_trained = min(build_run_plan(config).total_sequences, cache.train.num_sequences(trained_length))
         if config.data.fixed_tokens is not None:
             num_trained = config.data.fixed_tokens // trained_length
         num_trained = min(num_trained * trained_length // context_length, cache.train.num_sequences(context_length))
-    if num_trained < 2 and inputs.is_foreign:
-        raise DataError(
-            f"{cache.path} has {cache.train.num_tokens} training tokens, fewer than two sequences of {context_length}. "
-            "Prepare more, or lower analysis.context_length."
-        )
+        holder, default_batch_size = "the run was trained on", min(settings.probe_sequences, num_trained)
     num_sequences = min(settings.probe_sequences, num_trained)
     if num_sequences < settings.probe_sequences:
-        holder = f"{cache.path} has" if inputs.is_foreign else "the run was trained on"
         logger.info(f"{holder} only {num_trained} sequences; using all of them as the probe set")
-    batch_size = settings.batch_size or (1 if inputs.is_foreign else num_sequences)
+    batch_size = settings.batch_size or default_batch_size
     return spread_set(
         cache.train,
         num_blocks=num_trained,

@@ -124,9 +124,9 @@ def _run_as_jobs(
                 build_unit(label=f"{checkpoint}, {label}", call=MEASURE_CALL, arguments=part_arguments)
                 for label, part_arguments in parts.items()
             ]
-    stages = {"analyse": measure_units, "results": merge_units}
+    arrays = {"analyse": measure_units, "results": merge_units}
     return run_work(
-        stages,
+        arrays,
         num_jobs=args.jobs or len(merge_units),
         launcher=args.on,
         resources=resources,

@@ -28,7 +28,7 @@ from llama_c4.run.hydra.job import find_active_job, scratch_job
 from llama_c4.run.memory_fit import check_memory
 from llama_c4.run.model_checks import check_custom_model
 from llama_c4.run.probes import SharedContext
-from llama_c4.run.sources.read import Source
+from llama_c4.run.sources.read import SourceRun
 from llama_c4.run.sources.start import Start, open_start
 from llama_c4.run.state import RunState
 from llama_c4.runtime.device_and_precision import Runtime
@@ -76,7 +76,7 @@ def check_unlocked(state: RunState) -> None:
 
 
 def check_start(
-    state: RunState, inputs: RunInputs, precision: str | None, source: Source | None = None
+    state: RunState, inputs: RunInputs, precision: str | None, source: SourceRun | None = None
 ) -> Start | None:
     """Check that a run can continue from its latest checkpoint or start from its source, and return that start.
 

@@ -29,7 +29,7 @@ from llama_c4.run.estimate import build_run_plan
 from llama_c4.runtime.atomic_io import move_aside, read_json
 from llama_c4.runtime.folder_lock import FolderLock
 from llama_c4.runtime.outcome import JobState
-from llama_c4.storage.checkpoint.header import BUDGET_KEYS
+from llama_c4.storage.checkpoint.header import EXTENDABLE_KEYS
 from llama_c4.storage.checkpoint.paths import CONFIG_FILE, RESULT_FILE, STATUS_FILE, TRUNK_FILE, list_checkpoints
 from llama_c4.storage.checkpoint.run_folder import OLD_LABEL, RunFolder, check_usable, read_status
 from llama_c4.storage.metrics.records import from_strict
@@ -105,7 +105,7 @@ def _choose_action(config: RunConfig, folder: Path, *, in_sweep: bool) -> RunSta
     result_name = RESULT_FILE
     if changes and in_sweep and (earlier := _find_earlier_result(config, folder)):
         changes, is_finished, result_name = {}, True, earlier.name
-    if changes and not (config.training.extend and changes.keys() <= {*BUDGET_KEYS}):
+    if changes and not (config.training.extend and changes.keys() <= {*EXTENDABLE_KEYS}):
         raise CheckpointError(_describe_other_recipe(config, folder, changes))
     if wants_restart and (is_finished or is_diverged) and not changes:
         return RunState(config, folder, "restart")
@@ -147,12 +147,12 @@ def _describe_other_recipe(config: RunConfig, folder: Path, changes: Mapping[str
         f"{folder} holds a run with a different recipe (saved → requested):{listed}\n"
         "Revert these settings, or choose another run.name"
     )
-    if changes.keys() <= {*BUDGET_KEYS} and _can_extend(config, folder):
+    if changes.keys() <= {*EXTENDABLE_KEYS} and _can_extend(config, folder):
         return f"{message}, or set training.extend=true to resume with the larger budget"
     if not list_checkpoints(folder) or any(key.startswith(("model.", "training.source_digest")) for key in changes):
         return message
     advice = f"with these settings, start a new run with training.branch_from={folder}"
-    if not any(key.startswith(("lr_schedule.", *BUDGET_KEYS)) for key in changes):
+    if not any(key.startswith(("lr_schedule.", *EXTENDABLE_KEYS)) for key in changes):
         return f"{message}. To continue from its checkpoint {advice}"
     if (folder / TRUNK_FILE).is_file():
         return f"{message}. To continue from before its learning-rate decay {advice}/{TRUNK_FILE}"

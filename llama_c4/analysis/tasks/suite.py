@@ -85,7 +85,7 @@ class TaskSuite:
         weights = compute_weights_digest(run.language_model.state_dict())
         weights_digest = compute_digest([weights, run.config.model, run.tokenizer.fingerprint, model.tok_encode("")])
         for name, loaded in self._entries.items():
-            tasks, model.num_merged_spaces = loaded["tasks"], 0
+            tasks, num_merged_before = loaded["tasks"], model.num_merged_spaces
             items, harness_scores = self._run_harness(name, loaded, model)
             configs = {task: [tasks[task].VERSION, *map(tasks[task].get_config, _SCORING_KEYS)] for task in tasks}
             scores = build_scores(loaded, items, harness_scores)
@@ -106,7 +106,7 @@ class TaskSuite:
                 ),
                 items_digest=compute_items_digest(items),
                 scores=scores,
-                merged_spaces=model.num_merged_spaces > 0,
+                merged_spaces=model.num_merged_spaces > num_merged_before,
             )
             yield result, items
 

@@ -72,7 +72,7 @@ def run_sweep_in_packs(jobs: Sequence[Job], run_inputs: Sequence[RunInputs | Non
         ConfigError: A Hydra setting is invalid, or differs between jobs that share this process.
     """
     hydra_jobs = describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs)
-    with activate_jobs(hydra_jobs, run_sweep_in_packs, packed=True):
+    with activate_jobs(hydra_jobs, run_sweep_in_packs, in_pack=True):
         from llama_c4.run.pack import PackJob, run_pack  # imports torch, so hydra.job.env_set comes first
 
         job_by_label = {job.label: job for job in jobs}

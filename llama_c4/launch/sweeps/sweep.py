@@ -118,7 +118,7 @@ def read_sweep(overrides: list[str]) -> Sweep:
         if launcher is None:
             check_plugin_launcher(job_config)
     if launcher == "packed":
-        read_jobs(describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs), packed=True)
+        read_jobs(describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs), in_pack=True)
     if launcher != "basic" or space is not None:
         check_single_submitter("the same search" if launcher == "basic" else "the same jobs")
     if launcher is not None and resources is not None:

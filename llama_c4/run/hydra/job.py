@@ -120,17 +120,17 @@ def run_hydra_job(job: HydraJob, train: Callable[[], int]) -> int:
 
 @contextmanager
 def activate_jobs(
-    jobs: Sequence[HydraJob], task: Callable[..., object], *, packed: bool = False
+    jobs: Sequence[HydraJob], task: Callable[..., object], *, in_pack: bool = False
 ) -> Iterator[list[ActiveJob]]:
     """Set up this process for one job, or for the jobs of the packed launcher.
 
     Args:
         task: Passed to callbacks as `task_function`.
-        packed: True if the jobs train together in this process.
+        in_pack: True if the jobs train together in this process.
     Raises:
         ConfigError: A Hydra setting is invalid, or cannot be used by jobs that share a process.
     """
-    configs, settings = read_jobs(jobs, packed=packed)
+    configs, settings = read_jobs(jobs, in_pack=in_pack)
     process_settings, in_sweep, is_rank_zero = settings[0], jobs[0].num is not None, read_rank_info().rank == 0
     with ExitStack() as stack:
         if is_rank_zero:
@@ -150,20 +150,20 @@ def activate_jobs(
         for job, config, job_settings in zip(jobs, configs, settings, strict=True):
             with use_as_hydra_config(config):
                 callbacks = (
-                    load_job_callbacks(config, in_sweep=in_sweep, packed=packed) if is_rank_zero else Callbacks()
+                    load_job_callbacks(config, in_sweep=in_sweep, in_pack=in_pack) if is_rank_zero else Callbacks()
                 )
             active.append(ActiveJob(job, job.folder, config, job_settings, callbacks, log, task))
         stack.callback(_active.reset, _active.set(active))
         yield active
 
 
-def read_jobs(jobs: Sequence[HydraJob], *, packed: bool) -> tuple[list[DictConfig], list[JobSettings]]:
-    """Build each job's full config and read its settings. See `activate_jobs` for `packed` and the errors."""
+def read_jobs(jobs: Sequence[HydraJob], *, in_pack: bool) -> tuple[list[DictConfig], list[JobSettings]]:
+    """Build each job's full config and read its settings. See `activate_jobs` for `in_pack` and the errors."""
     configs, settings = [build_full_config(job) for job in jobs], []
     for job, config in zip(jobs, configs, strict=True):
         with override_environment(job.copied_env), use_as_hydra_config(config):
             settings.append(read_job_settings(config))
-    if packed:
+    if in_pack:
         _check_packable(settings)
     return configs, settings
 

@@ -138,17 +138,17 @@ def load_callbacks(full_config: DictConfig) -> Callbacks:
     return callbacks
 
 
-def load_job_callbacks(full_config: DictConfig, *, in_sweep: bool, packed: bool) -> Callbacks:
+def load_job_callbacks(full_config: DictConfig, *, in_sweep: bool, in_pack: bool) -> Callbacks:
     """Return the running sweep's callbacks if the callback settings match, and new instances otherwise.
 
-    Packed jobs (`hydra/launcher=packed`) run at the same time in one process, so each gets shallow copies. An attribute
-    assigned in `on_job_start` then belongs to one job, while a list that collects results remains shared.
+    The jobs of a pack run at the same time in one process, so each gets shallow copies. An attribute assigned in
+    `on_job_start` then belongs to one job, while a list that collects results remains shared.
     """
     sweep_callbacks = _live_callbacks.get(repr(resolve_setting(full_config, "hydra.callbacks")))
     if sweep_callbacks is None or not in_sweep:
         return _instantiate_callbacks(full_config)
     callbacks = Callbacks()
-    callbacks.callbacks = [copy.copy(callback) if packed else callback for callback in sweep_callbacks.callbacks]
+    callbacks.callbacks = [copy.copy(callback) if in_pack else callback for callback in sweep_callbacks.callbacks]
     return callbacks
 
 

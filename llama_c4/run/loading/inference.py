@@ -36,7 +36,7 @@ from llama_c4.storage.checkpoint.paths import (
     find_config_folder,
     find_standalone_weights,
 )
-from llama_c4.storage.checkpoint.weights import StoredWeights, Weights, load_weights
+from llama_c4.storage.checkpoint.weights import Weights, load_weights
 from llama_c4.storage.metrics.records import FIELDS_BY_KIND, read_lines
 from llama_c4.trainer.evaluation.text import compute_text_loss, generate_text
 
@@ -73,9 +73,7 @@ class LoadedRun:
     def __init__(self, weights: Weights, config: RunConfig, runtime: Runtime, model: LanguageModel) -> None:
         self.path, self.config, self.model = weights.path, config, unwrap_model(model)
         self.language_model = model.eval()  # `model` with the interface that evaluation and generation use
-        self.weights, self.runtime = weights, runtime
-        # The weights with their checkpoint's metadata; None if they come from a plain safetensors file.
-        self.state = weights if isinstance(weights, StoredWeights) else None
+        self.weights, self.state, self.runtime = weights, weights.checkpoint, runtime
         self.pretrained, self.is_foreign = weights.pretrained, weights.is_foreign
 
     def take(self, worker: int | None) -> LanguageModel:

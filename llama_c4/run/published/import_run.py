@@ -1,7 +1,8 @@
 """Resolve a published run, or a checkpoint in it, to the run folder or checkpoint file that commands expect.
 
 A published run is a folder in the dataset layout of `studies.published.layout`, written by `llama-c4 export --as
-dataset` or by another program. Commands read it through a run folder of symbolic links (`published.linked_folder`).
+dataset` or by another program. Commands read it through a run folder of symbolic links, which
+`studies.published.linked_folder` creates.
 """
 
 from __future__ import annotations

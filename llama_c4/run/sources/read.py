@@ -36,7 +36,7 @@ _NOT_A_CHECKPOINT = (
 
 
 @dataclass(frozen=True)
-class Source:
+class SourceRun:
     """The contents of a source.
 
     Attributes:
@@ -52,7 +52,7 @@ class Source:
     state: Mapping[str, Any] | None
 
 
-def read_source(kind: SourceKind, name: str, ignored_fields: Sequence[str] = ()) -> Source:
+def read_source(kind: SourceKind, name: str, ignored_fields: Sequence[str] = ()) -> SourceRun:
     """Read and verify a source, without running any of its code.
 
     Args:
@@ -67,7 +67,7 @@ def read_source(kind: SourceKind, name: str, ignored_fields: Sequence[str] = ())
         raise CheckpointError(f"training.{kind}_from={name}: {str(error).removeprefix(f'{name}: ')}") from error
 
 
-def _read(kind: SourceKind, name: str, ignored_fields: Sequence[str]) -> Source:
+def _read(kind: SourceKind, name: str, ignored_fields: Sequence[str]) -> SourceRun:
     if (pretrained := find_pretrained(name, ignored_fields)) is not None:  # reject it before downloading the weights
         if kind == "branch":
             raise CheckpointError(_NOT_A_CHECKPOINT)
@@ -81,7 +81,7 @@ def _read(kind: SourceKind, name: str, ignored_fields: Sequence[str]) -> Source:
         weights, config = read_model(resolve_weights_path(Path(name)))
     state, update, sequences = None, 0, 0
     if kind == "branch":
-        state = _read_state(weights, config)
+        state = _read_state(weights.checkpoint, config)
         update, sequences = state["progress"]["update"], state["progress"]["sequences"]
         # A full-batch engine also holds the losses of its last micro-batches, which do not affect training.
         content: Any = [update, sequences, state["engine"] | {"micro_batches": None}]
@@ -108,18 +108,18 @@ def _read(kind: SourceKind, name: str, ignored_fields: Sequence[str]) -> Source:
         config=settings,
         tokenizer=_locate_tokenizer(config, weights, cache_dir),
     )
-    return Source(origin, config, weights, state)
+    return SourceRun(origin, config, weights, state)
 
 
-def _read_state(weights: Weights, config: RunConfig) -> dict[str, Any]:
+def _read_state(checkpoint: StoredWeights | None, config: RunConfig) -> dict[str, Any]:
     """Read a checkpoint's state dicts. A checkpoint from the middle of an update is rewound to that update's start."""
-    if not isinstance(weights, StoredWeights):
+    if checkpoint is None:
         raise CheckpointError(_NOT_A_CHECKPOINT)
-    state = dict(weights.read_state().parts)
+    state = dict(checkpoint.read_state().parts)
     if not {"engine", "progress", "loader", "logger", "rng"} <= state.keys() or not state["engine"].get("optimizer"):
         raise CheckpointError(_NOT_A_CHECKPOINT)
-    if weights.position.micro_step:
-        first_sequence = build_plan_without_schedule_checks(config).update(weights.position.update).first_sequence
+    if checkpoint.position.micro_step:
+        first_sequence = build_plan_without_schedule_checks(config).update(checkpoint.position.update).first_sequence
         state["progress"] = state["progress"] | {"micro_step": 0, "sequences": first_sequence}
         state["engine"] = state["engine"] | {"accumulated": None}
     return state

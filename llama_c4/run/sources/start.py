@@ -28,10 +28,10 @@ from llama_c4.optim.optimizer import LR_FACTOR, list_members
 from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.estimate import build_plan_without_schedule_checks, build_run_plan
 from llama_c4.run.loading.model_tokenizer import find_tokenizer
-from llama_c4.run.sources.read import Source, read_source
+from llama_c4.run.sources.read import SourceRun, read_source
 from llama_c4.run.sources.rules import check_source_fits, find_branch_update, list_changes
 from llama_c4.runtime.seeding import restore_rng_state
-from llama_c4.storage.checkpoint.header import BUDGET_KEYS
+from llama_c4.storage.checkpoint.header import EXTENDABLE_KEYS
 from llama_c4.storage.checkpoint.json_records import Conventions, find_runs_from, get_source
 from llama_c4.storage.checkpoint.paths import TOKENIZER_FILE, TRUNK_FILE
 from llama_c4.trainer.engine import Engine
@@ -51,7 +51,7 @@ class Start:
 
     config: RunConfig
     inputs: RunInputs
-    source: Source
+    source: SourceRun
     conventions: Conventions | None = None
 
     @property
@@ -102,7 +102,7 @@ class Start:
             )
         if not self.has_same_cache() or any(key.startswith(_DATA_KEYS) and key != "data.passes" for key in changes):
             yield f"the data order differs from the parent's; its first {origin.targets} targets are skipped"
-        if any(key.startswith(("lr_schedule.", *BUDGET_KEYS)) for key in changes):
+        if any(key.startswith(("lr_schedule.", *EXTENDABLE_KEYS)) for key in changes):
             yield from _describe_lr_jump(self.config, self.inputs.plan, self.source)
             decay_start = max_tokens_for_extension(
                 self.config.lr_schedule,
@@ -121,7 +121,7 @@ class Start:
         return self.source.weights.cache_identity in {cache.identity, *cache.ancestors}
 
 
-def open_start(config: RunConfig, inputs: RunInputs, run_dir: Path, source: Source | None = None) -> Start:
+def open_start(config: RunConfig, inputs: RunInputs, run_dir: Path, source: SourceRun | None = None) -> Start:
     """Read a run's source, unless it is given, and check that the run can start from it. Nothing is written.
 
     Raises:
@@ -157,7 +157,7 @@ def open_start(config: RunConfig, inputs: RunInputs, run_dir: Path, source: Sour
     return replace(start, conventions=_inherit_conventions(source, inputs.cache, subject))
 
 
-def _inherit_conventions(source: Source, cache: TokenCache, subject: str) -> Conventions | None:
+def _inherit_conventions(source: SourceRun, cache: TokenCache, subject: str) -> Conventions | None:
     """Take over the conventions of a Hugging Face model, and warn if the cache delimits its documents differently."""
     conventions, separator = source.weights.find_conventions(), cache.eos_id
     if conventions is None or separator is None:
@@ -183,7 +183,7 @@ def _inherit_conventions(source: Source, cache: TokenCache, subject: str) -> Con
     return replace(conventions, eos_ids=(*conventions.eos_ids, separator))
 
 
-def _check_tokenizer(config: RunConfig, source: Source, cache: TokenCache, subject: str) -> None:
+def _check_tokenizer(config: RunConfig, source: SourceRun, cache: TokenCache, subject: str) -> None:
     """Raise DataError if the cache's token ids mean something else than the source's, and warn if that is unknown."""
     record, expected = cache.manifest["tokenizer"], source.origin.tokenizer
     if record is None and not expected:
@@ -246,7 +246,7 @@ def _list_changed_options(
             )
 
 
-def _describe_lr_jump(config: RunConfig, plan: TrainingPlan, source: Source) -> Iterator[str]:
+def _describe_lr_jump(config: RunConfig, plan: TrainingPlan, source: SourceRun) -> Iterator[str]:
     """Yield a warning if the parent's learning rate has decayed and the branch's schedule raises it again."""
     parent, origin = source.config, source.origin
     if origin.update == 0 or isinstance(parent.lr_schedule, CustomScheduleConfig):  # a stored config never runs code

@@ -15,7 +15,7 @@ from llama_c4.config.formatting import format_count
 from llama_c4.config.identity import diff_settings
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
 
-BUDGET_KEYS = (*EXCLUSIVE_KEYS["the budget"], "data.passes")
+EXTENDABLE_KEYS = (*EXCLUSIVE_KEYS["the budget"], "data.passes")
 """The recipe settings that `training.extend` may change."""
 
 
@@ -128,7 +128,7 @@ def check_header(
     if saved.loader != expected.loader:
         raise _build_mismatch_error(file, "loader", saved.loader, expected.loader, "resume with the same loader")
     changes = diff_settings(_to_json_value(saved.recipe), _to_json_value(expected.recipe))
-    if [key for key in changes if key not in BUDGET_KEYS]:
+    if [key for key in changes if key not in EXTENDABLE_KEYS]:
         raise CheckpointError(_describe_recipe_mismatch(file, changes.values()))
     if saved.cache_identity != expected.cache_identity and saved.cache_identity not in cache_ancestors:
         hint = "set data.cache_dir to the cache that the checkpoint was trained on"

@@ -66,6 +66,11 @@ class Weights:
         return self.folder
 
     @property
+    def checkpoint(self) -> StoredWeights | None:
+        """These weights with their checkpoint's metadata and training state; None if the format has only weights."""
+        return None
+
+    @property
     def cache_identity(self) -> str | None:
         """The identity of the token cache that the weights were trained on; None if the format does not record it."""
         return None
@@ -126,6 +131,10 @@ class StoredWeights(Weights):
     @property
     def tokenizer_folder(self) -> Path:
         return self.run_folder or self.folder
+
+    @property
+    def checkpoint(self) -> StoredWeights:
+        return self
 
     @property
     def cache_identity(self) -> str:
