@@ -141,9 +141,15 @@ def _open_unseen(
             context_length=context_length,
             stride=cache.train.sequence_stride(context_length),
         )
+        hint = (
+            "The corpus has no more tokens. Set analysis.epochs=[seen] or reduce analysis.updates."
+            if cache.train.complete
+            else f"Prepare more with the run's settings (`llama-c4 prepare … data.train_tokens={required_tokens}`), "
+            "or set analysis.epochs=[seen]."
+        )
         raise DataError(
             f"analysis.epochs=[unseen]: {cache.path} has {cache.train.num_tokens} training tokens, but an unseen "
-            f"epoch after the run's training data needs {required_tokens}. {_format_hint(cache, required_tokens)}"
+            f"epoch after the run's training data needs {required_tokens}. {hint}"
         )
     stream = open_group_stream(
         cache,
@@ -155,12 +161,3 @@ def _open_unseen(
         prefetch=False,
     )
     return stream, start
-
-
-def _format_hint(cache: TokenCache, required_tokens: int) -> str:
-    if cache.train.complete:
-        return "The corpus has no more tokens. Set analysis.epochs=[seen] or reduce analysis.updates."
-    return (
-        f"Prepare more with the run's settings (`llama-c4 prepare … data.train_tokens={required_tokens}`), or set "
-        "analysis.epochs=[seen]."
-    )

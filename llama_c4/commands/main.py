@@ -70,10 +70,15 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def build_parser() -> ArgumentParser:
     """Build the parser of all commands. It stores the command's name in `command` and its overrides in `rest`."""
+    width = max(map(len, COMMANDS))
+    groups = "\n\n".join(
+        "\n".join([f"{title}:", *(f"  {command.name:{width}}  {command.summary}" for command in commands)])
+        for title, commands in COMMAND_GROUPS.items()
+    )
     parser = ArgumentParser(
         prog="llama-c4",
         usage="%(prog)s [-h] [--version] COMMAND ...",
-        description=f"Pre-train and study small Llama-style language models.\n\n{_format_command_groups()}",
+        description=f"Pre-train and study small Llama-style language models.\n\n{groups}",
         epilog="Run `llama-c4 COMMAND --help` for a command's options and examples.",
         formatter_class=RawDescriptionHelpFormatter,
     )
@@ -90,14 +95,6 @@ def build_parser() -> ArgumentParser:
         )
         command.add_arguments(subparser)
     return parser
-
-
-def _format_command_groups() -> str:
-    width = max(map(len, COMMANDS))
-    return "\n\n".join(
-        "\n".join([f"{title}:", *(f"  {command.name:{width}}  {command.summary}" for command in commands)])
-        for title, commands in COMMAND_GROUPS.items()
-    )
 
 
 def _run(parser: ArgumentParser, argv: Sequence[str] | None) -> int:

@@ -32,6 +32,9 @@ def build_checkpoint_header(
     config: RunConfig, inputs: RunInputs, precision: str, environment: Mapping[str, Any]
 ) -> CheckpointHeader:
     """Build the metadata that every checkpoint stores. `environment` comes from `runtime.environment_record`."""
+    code_version = __version__
+    if git := environment.get("git"):
+        code_version += f" ({git['commit'][:12]}{', changed' if git.get('dirty') else ''})"
     return CheckpointHeader(
         recipe_identity=recipe_identity(config),
         recipe=select_settings(config, "recipe"),  # the settings that affect the result
@@ -41,7 +44,7 @@ def build_checkpoint_header(
         loader=_describe_loader(config.data),
         precision=precision,
         total_targets=inputs.plan.total_targets,
-        code_version=_format_code_version(environment),
+        code_version=code_version,
     )
 
 
@@ -52,13 +55,6 @@ def _describe_loader(data: DataConfig) -> str:
     if data.loader == "v1":
         return f"v1, ranges of {data.buffer_size_mib} MiB"
     return f"v2, groups of {data.shuffle_group_size} shards"
-
-
-def _format_code_version(environment: Mapping[str, Any]) -> str:
-    git = environment.get("git")
-    if not git:
-        return __version__
-    return f"{__version__} ({git['commit'][:12]}{', changed' if git.get('dirty') else ''})"
 
 
 def hash_weights(engine: Engine) -> str:

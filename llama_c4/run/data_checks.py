@@ -54,7 +54,9 @@ def open_run_inputs(config: RunConfig, overrides: Sequence[str] | None) -> RunIn
     if overrides is None:
         return RunInputs(plan, open_run_cache(config))
     # Remove the `+` prefixes and quotes that sweeps add, so that suggested commands look hand-typed.
-    args = [re.sub(r"='(?!null')([\w./:-]+)'$", r"=\1", _drop_plus(arg)) for arg in overrides]
+    # Custom groups and variables require their `+`.
+    args = [arg.lstrip("+") if read_override_key(arg) in {*leaves(), *group_choices()} else arg for arg in overrides]
+    args = [re.sub(r"='(?!null')([\w./:-]+)'$", r"=\1", arg) for arg in args]
     inputs = RunInputs(plan, _open_sufficient_cache(config, plan, args))
     keys = {arg.partition("=")[0] for arg in args}
     # If the command names only a cache and not its source, use the cache without looking for changes to the source.
@@ -64,11 +66,6 @@ def open_run_inputs(config: RunConfig, overrides: Sequence[str] | None) -> RunIn
     for warning in list_split_warnings(inputs.cache):
         warn_once(warning)
     return inputs
-
-
-def _drop_plus(override: str) -> str:
-    """Remove `+` from an override unless it is required, as it is for custom groups and variables."""
-    return override.lstrip("+") if read_override_key(override) in {*leaves(), *group_choices()} else override
 
 
 def _suggest_cache_dir(config: RunConfig) -> str:

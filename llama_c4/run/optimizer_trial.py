@@ -9,7 +9,7 @@ from __future__ import annotations
 import io
 import re
 import warnings
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -159,7 +159,13 @@ class _Trial:
                 )
             options = self.plan.list_options(group)
             for name in options.keys() - used:
-                raise ConfigError(_describe_unused_option(group.key, name, options[name], class_path, used))
+                valid = sorted(key for key in used if isinstance(key, str) and key.isidentifier() and key[0] != "_")
+                hint = did_you_mean(name, valid, prefix=f"{group.key}.", capital=True)
+                hint = hint or f"Its group options are {', '.join(valid)}."
+                raise ConfigError(
+                    f"{group.key}.{name}={format_value(options[name])} has no effect: {class_path} neither has it in "
+                    f"its `defaults` nor reads it from this group. {hint}"
+                )
             self._check_values(group.key, {k: v for k, v in options.items() if k in self.plan.target.parameters})
         if self._changes_lr:
             return [f"{self.plan.subject} adapts its own learning rate, but the schedule resets it before every update"]
@@ -225,15 +231,6 @@ class _Trial:
                     load_custom_state(optimizer, torch.load(file, map_location="cpu", weights_only=True))
             self._step(optimizer, parameters, update)
         return parameters
-
-
-def _describe_unused_option(key: str, name: str, value: Any, class_path: str, used: Collection[str]) -> str:
-    valid = sorted(option for option in used if isinstance(option, str) and option.isidentifier() and option[0] != "_")
-    hint = did_you_mean(name, valid, prefix=f"{key}.", capital=True) or f"Its group options are {', '.join(valid)}."
-    return (
-        f"{key}.{name}={format_value(value)} has no effect: {class_path} neither has it in its `defaults` nor reads it "
-        f"from this group. {hint}"
-    )
 
 
 def _describe_step_error(trial: _Trial, error: Exception) -> str:

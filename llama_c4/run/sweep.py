@@ -183,7 +183,15 @@ def _assign_unique_folders(jobs: list[Job]) -> list[Job]:
     for job in renamed.values():
         first = folders.setdefault(run_folder(job.config), job)
         if first is not job:
-            raise ConfigError(_explain_shared_folder(first, job, jobs))
+            keys = "-".join(f"${{{key}}}" for key in _find_distinguishing_keys(jobs))
+            name = first.config.run.name
+            hint = f"Set run.name=null to name each run after its settings, or use run.name='{name}-{keys}'"
+            if recipe_identity(first.config) == recipe_identity(job.config):
+                hint = "They are the same run; remove one of them."
+            raise ConfigError(
+                f"jobs {first.number} ({first.label}) and {job.number} ({job.label}) would share the run folder "
+                f"{run_folder(first.config)}. {hint}"
+            )
     return list(renamed.values())
 
 
@@ -193,15 +201,6 @@ def _add_name_suffix(job: Job) -> Job:
         return job
     name = f"{build_run_label(job.config)}{_format_name_suffix(job.label)}"[:MAX_NAME_BYTES]
     return dataclasses.replace(job, config=apply_settings(job.config, {"run.name": name}))
-
-
-def _explain_shared_folder(a: Job, b: Job, jobs: Sequence[Job]) -> str:
-    folder, name = run_folder(a.config), a.config.run.name
-    keys = "-".join(f"${{{key}}}" for key in _find_distinguishing_keys(jobs))
-    hint = f"Set run.name=null to name each run after its settings, or use run.name='{name}-{keys}'"
-    if recipe_identity(a.config) == recipe_identity(b.config):
-        hint = "They are the same run; remove one of them."
-    return f"jobs {a.number} ({a.label}) and {b.number} ({b.label}) would share the run folder {folder}. {hint}"
 
 
 def _find_distinguishing_keys(jobs: Sequence[Job]) -> list[str]:

@@ -15,7 +15,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -99,7 +99,10 @@ def export_run_dataset(run_dir: Path, to: Path) -> int:
         raise CheckpointError(f"{run_dir} is not a run folder with a checkpoint; `llama-c4 runs` lists the runs")
     config = load_config(run_dir)
     check_model_selection(config.topology, None, source=run_dir)
-    card = _build_card(run_dir, choose_subfolder(config), config)
+    name, settings = choose_subfolder(config), dict(_list_card_settings(config))
+    card = DatasetCard(
+        title=run_dir.absolute().name, run=name, settings=settings, stored_dtype=config.dynamics.stored_dtype
+    )
     if (to / CHECKSUMS_FILE).is_file() and any(find_run_folders(to)):
         with FolderLock(to):
             try:
@@ -218,13 +221,6 @@ def _find_nearest_preset(model: ModelConfig) -> str | None:
     return min(distances, key=distances.__getitem__, default=None)
 
 
-def _build_card(run_dir: Path, name: str, config: RunConfig) -> DatasetCard:
-    title = run_dir.absolute().name
-    return DatasetCard(
-        title=title, run=name, settings=dict(_list_card_settings(config)), stored_dtype=config.dynamics.stored_dtype
-    )
-
-
 def _list_card_settings(config: RunConfig) -> Iterator[tuple[str, str]]:
     """Yield the main settings for the dataset card, as (label, value) pairs."""
     model, plan = config.model, build_run_plan(config)
@@ -256,7 +252,10 @@ def export_study_dataset(folder: Path, to: Path) -> int:
         raise CheckpointError("\n".join([*errors, "Corrupt runs cannot be exported. Repair them or move them away."]))
     differing_keys = find_differing_keys([run.settings for run in runs])
     with _create_dataset_export(to, source=folder) as temp_folder:
-        (temp_folder / "recipes.jsonl").write_bytes(b"".join(map(to_line, _build_recipe_rows(runs, folder))))
+        recipes = (  # with the run names of the other tables
+            row | {"runs": [_get_run_name(Path(run), folder) for run in row["runs"]]} for row in build_recipe_rows(runs)
+        )
+        (temp_folder / "recipes.jsonl").write_bytes(b"".join(map(to_line, recipes)))
         with (
             (temp_folder / "runs.jsonl").open("wb") as runs_file,
             (temp_folder / "records.jsonl").open("wb") as records_file,
@@ -277,12 +276,6 @@ def export_study_dataset(folder: Path, to: Path) -> int:
 
 def _get_run_name(run: Path, folder: Path) -> str:
     return run.resolve().relative_to(folder.resolve()).as_posix()
-
-
-def _build_recipe_rows(runs: Sequence[RunSummary], folder: Path) -> Iterator[dict[str, Any]]:
-    """Yield the rows of `llama_c4.recipes`, with run paths replaced by the names used in the other tables."""
-    for row in build_recipe_rows(runs):
-        yield row | {"runs": [_get_run_name(Path(run), folder) for run in row["runs"]]}
 
 
 def _build_run_row(name: str, run: RunSummary, keys: list[str]) -> dict[str, Any]:

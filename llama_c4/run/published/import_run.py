@@ -61,7 +61,11 @@ def resolve_published_run(path: Path, *, at: Updates = None, rebuild: int | None
     weight_files = {
         n: file for folder, n in list_steps(run / CHECKPOINTS_FOLDER) if (file := folder / WEIGHTS_FILE).is_file()
     }
-    _remove_stale_conversions(linked_folder, weight_files)
+    # Delete the conversions whose source has changed. Those without a source stay, because they cannot be recreated.
+    for n, source in weight_files.items():
+        file = linked_folder / get_final_path(n)
+        if file.is_file() and not file.is_symlink() and file.stat().st_mtime_ns != source.stat().st_mtime_ns:
+            file.unlink(missing_ok=True)
     available_steps = [
         n
         for _, n in list_steps(run / CHECKPOINTS_FOLDER)
@@ -87,17 +91,6 @@ def _locate(path: Path) -> tuple[Path | None, int | None]:
             names = map(STEP_NAME.fullmatch, absolute.relative_to(folder).parts)
             return folder.parent, next((int(name[1]) for name in names if name), None)
     return _find_single_run(path), None
-
-
-def _remove_stale_conversions(linked_folder: Path, weight_files: dict[int, Path]) -> None:
-    """Delete the converted checkpoints whose source file has changed, which is detected by a different mtime.
-
-    Checkpoints without a source file are kept, because they cannot be recreated.
-    """
-    for step, source in weight_files.items():
-        file = linked_folder / get_final_path(step)
-        if file.is_file() and not file.is_symlink() and file.stat().st_mtime_ns != source.stat().st_mtime_ns:
-            file.unlink(missing_ok=True)
 
 
 def _select_checkpoints(run: Path, available: list[int], at: Updates, rebuild: int | None) -> list[int]:

@@ -92,7 +92,10 @@ def _read(kind: SourceKind, name: str, ignored_fields: Sequence[str]) -> SourceR
         )
     else:
         content = weights.select(None)
-    parent, cache_dir = weights.run_folder, _find_cache(config, weights)
+    parent, cache_dir = weights.run_folder, None
+    if not weights.is_foreign:
+        with suppress(UserError):  # the training cache may not be on this machine
+            cache_dir = open_trained_cache(config, weights.cache_identity, checkpoint=weights.path).path
     settings = dataclasses.asdict(config)
     settings["data"]["cache_dir"] = str(cache_dir or config.data.cache_dir)
     origin = Origin(
@@ -143,14 +146,6 @@ def compute_digest(content: Any) -> str:
 
     add(content)
     return hasher.hexdigest()
-
-
-def _find_cache(config: RunConfig, weights: Weights) -> Path | None:
-    """Return the folder of the token cache that the source was trained on, or None if it is not on this machine."""
-    if not weights.is_foreign:
-        with suppress(UserError):
-            return open_trained_cache(config, weights.cache_identity, checkpoint=weights.path).path
-    return None
 
 
 def _locate_tokenizer(config: RunConfig, weights: Weights, cache_dir: Path | None) -> dict[str, str | None]:

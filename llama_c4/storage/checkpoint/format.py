@@ -108,20 +108,14 @@ def write_checkpoint(
         ValueError: A state dict contains an unsupported type, or keys of a compiled module.
         TrainingError: The write failed (disk full, read-only, I/O error). No partial file remains.
     """
-    index = _encode_index(
-        {"kind": kind, "header": dict(header), "progress": dict(progress), "files": dict(files or {})}
-    )
+    fields = {"kind": kind, "header": dict(header), "progress": dict(progress), "files": dict(files or {})}
+    index = json.dumps(fields, allow_nan=False, ensure_ascii=False, separators=(",", ":")).encode()
+    if len(index) > MAX_INDEX_BYTES:
+        raise ValueError(f"the checkpoint index has {len(index)} bytes; at most {MAX_INDEX_BYTES} can be read back")
     plain = {name: to_plain(state_dict, key_path=name) for name, state_dict in state_dicts.items()}
     payload = {"index": json.loads(index), "parts": plain}
     with explain_write_errors(path, needed_bytes=count_tensor_bytes(payload)), atomic_write(path) as file:
         return _write(file, payload, index, FORMAT_VERSIONS[kind])
-
-
-def _encode_index(index: Mapping[str, Any]) -> bytes:
-    text = json.dumps(index, allow_nan=False, ensure_ascii=False, separators=(",", ":")).encode()
-    if len(text) > MAX_INDEX_BYTES:
-        raise ValueError(f"the checkpoint index has {len(text)} bytes; at most {MAX_INDEX_BYTES} can be read back")
-    return text
 
 
 def _write(file: BinaryIO, payload: Mapping[str, Any], index: bytes, version: int) -> int:
@@ -286,7 +280,12 @@ def _read_footer(file: BinaryIO, path: Path) -> _Footer:
             f"{path}: checkpoint is corrupt (footer checksum mismatch); {_OLDER_CHECKPOINT_HINT}"
         )
     if version not in FORMAT_VERSIONS.values():
-        raise CheckpointError(_describe_version_error(path, version))
+        oldest, newest = min(FORMAT_VERSIONS.values()), max(FORMAT_VERSIONS.values())
+        raise CheckpointError(
+            f"{path}: format version {version} is {'newer' if version > newest else 'older'} than the supported "
+            f"versions ({oldest} to {newest}). Resume with the version of llama_c4 that wrote it "
+            "(see environment.json)."
+        )
     if index_bytes + payload_bytes + FOOTER_BYTES != size:
         expected_size = index_bytes + payload_bytes + FOOTER_BYTES
         raise CorruptCheckpointError(
@@ -303,15 +302,6 @@ def _read_footer(file: BinaryIO, path: Path) -> _Footer:
 
 _OLDER_CHECKPOINT_HINT = "use an older checkpoint"
 _FOREIGN_FILE = "has valid checksums but was not written by llama_c4"
-
-
-def _describe_version_error(path: Path, version: int) -> str:
-    supported = sorted(FORMAT_VERSIONS.values())
-    age = "newer" if version > supported[-1] else "older"
-    return (
-        f"{path}: format version {version} is {age} than the supported versions ({supported[0]} to {supported[-1]}). "
-        "Resume with the version of llama_c4 that wrote it (see environment.json)."
-    )
 
 
 def _read_index(file: BinaryIO, path: Path, footer: _Footer) -> dict[str, Any]:

@@ -137,7 +137,9 @@ class RunLogger:
             self.log_record(self._build_train_record(progress, update, outcome, lr))
             self._window = Window()
         for worker, reason in outcome.diverged.items():
-            self._log_worker_divergence(worker, reason, progress, update)
+            position = {"update": progress.update, "epoch": update.epoch, "targets": update.end_targets}
+            self.log_record({"kind": "diverged", "worker": worker, **position})
+            self.message(f"warning: worker {worker} diverged and is frozen; the other workers continue: {reason}")
 
     def count_unpadded(self, targets: int) -> dict[str, int]:
         """Return the field `unpadded_targets` for the run's current `targets`; empty if there was no padding."""
@@ -152,11 +154,6 @@ class RunLogger:
             return None
         self._synchronize()
         return self._clock.training_seconds, self._clock.elapsed_seconds
-
-    def _log_worker_divergence(self, worker: int, reason: str, progress: Progress, update: Update) -> None:
-        position = {"update": progress.update, "epoch": update.epoch, "targets": update.end_targets}
-        self.log_record({"kind": "diverged", "worker": worker, **position})
-        self.message(f"warning: worker {worker} diverged and is frozen; the other workers continue: {reason}")
 
     def _build_train_record(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> Record:
         window_totals = self._window.fetch(outcome)  # waits for the device, so the timings below include its work
@@ -224,25 +221,19 @@ class RunLogger:
             self._synchronize()
             self._clock.pause()
             self._memory.pause()
-        self._enter(name)
+        self._phases.append(name)
+        for display in self._displays:
+            display.phase(name)
         try:
             yield
         finally:
-            self._leave()
+            self._phases.pop()
+            for display in self._displays:
+                display.phase(self._phases[-1] if self._phases else TRAINING_PHASE)
             if not self._phases:
                 self._synchronize()
                 self._memory.resume()
                 self._clock.resume()
-
-    def _enter(self, name: str) -> None:
-        self._phases.append(name)
-        for display in self._displays:
-            display.phase(name)
-
-    def _leave(self) -> None:
-        self._phases.pop()
-        for display in self._displays:
-            display.phase(self._phases[-1] if self._phases else TRAINING_PHASE)
 
     def close(self, exit_code: int = 0) -> None:
         """Close all sinks and displays. Idempotent. Displays close last, because a closing sink may show a message."""

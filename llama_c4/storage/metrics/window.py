@@ -95,8 +95,9 @@ class Window:
         num_workers = norms.numel()
         losses, grad_norms = [value / self.targets for value in host_values[:num_workers]], host_values[num_workers:-1]
         has_worker_axis = norms.dim() == 1
+        finite_losses = list(filter(math.isfinite, losses))
         return WindowStats(
-            loss=_average_finite(losses),
+            loss=math.fsum(finite_losses) / len(finite_losses) if finite_losses else losses[0],
             grad_norm=max(filter(math.isfinite, grad_norms), default=grad_norms[0]),
             clipped=int(host_values[-1]),
             worker_losses=tuple(losses) if has_worker_axis else (),
@@ -116,8 +117,3 @@ class Window:
         """Restore the output of `state_dict`."""
         self.updates, self.targets = state["updates"], state["targets"]
         self._loss_sum, self._clipped = state["loss_sum"], state["clipped"]
-
-
-def _average_finite(losses: list[float]) -> float:
-    finite = [loss for loss in losses if math.isfinite(loss)]
-    return math.fsum(finite) / len(finite) if finite else losses[0]

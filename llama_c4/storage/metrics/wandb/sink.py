@@ -21,6 +21,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal
@@ -212,18 +213,13 @@ class WandbPipe:
         """Return the reason why W&B cannot accept more records, or None."""
         exit_code = self._process.poll()  # poll first: if it has exited, its report is already in the pipe
         if self.result is None:
-            self._read_result()
+            with suppress(BlockingIOError):
+                self._received += os.read(self._output.fileno(), _READ_BYTES)
+                if self._received.endswith(b"}\n"):
+                    self.result = json.loads(self._received)
         if self.result is not None:
             return self.result.get("failed")
         return self._pipe_error if exit_code is None else f"its process exited with code {exit_code}"
-
-    def _read_result(self) -> None:
-        try:
-            self._received += os.read(self._output.fileno(), _READ_BYTES)
-        except BlockingIOError:
-            return
-        if self._received.endswith(b"}\n"):
-            self.result = json.loads(self._received)
 
     def finish(self, seconds: float) -> None:
         """Flush pending items, close stdin, and wait up to `seconds` for the final report."""

@@ -107,11 +107,14 @@ def save_workspace(
     settings = settings or DEFAULT_SETTING_KEYS
     # W&B column names have ".value" after the first component of a config key.
     columns = [f"summary:{FINAL_LOSS}", *(f"config:{key.replace('.', '.value.', 1)}" for key in settings)]
+    sections = [_build_sweep_section(settings)]
+    for title, charts in CURVES.items():
+        sections.append(library.Section(title, panels=list(map(_build_plot, charts)), is_open=title == "Losses"))
     workspace = library.Workspace(
         entity=entity,
         project=project,
         name=name,
-        sections=[_build_sweep_section(settings), *(_build_section(title, charts) for title, charts in CURVES.items())],
+        sections=sections,
         settings=library.WorkspaceSettings(x_axis="global_step", max_runs=50),
         runset_settings=library.RunsetSettings(
             filters=expr.And(expr.Metric("Name").isin(list(runs))) if runs else "", pinned_columns=columns
@@ -125,12 +128,6 @@ def save_workspace(
         raise TrainingError(
             f"{entity}/{project}: cannot save the workspace: {type(error).__name__}: {reason}"
         ) from error
-
-
-def _build_section(name: str, charts: Sequence[Chart]) -> Any:
-    import wandb_workspaces.workspaces as library
-
-    return library.Section(name, panels=[_build_plot(chart) for chart in charts], is_open=name == "Losses")
 
 
 def _build_plot(chart: Chart) -> Any:
