@@ -56,7 +56,8 @@ def __getattr__(name: str) -> Any:
     from llama_c4.runtime.platform_check import exit_on_windows
 
     exit_on_windows()
-    from llama_c4.runtime.process_state import defer_interrupts, restore_process_state
+    from llama_c4.runtime.process_state import restore_process_state
+    from llama_c4.runtime.torch_import import defer_interrupts
 
     with restore_process_state(), defer_interrupts():
         globals()[name] = value = getattr(import_module(_MODULE_BY_EXPORT[name]), name)

@@ -31,8 +31,9 @@ from llama_c4.run.compose import compose_config, inherit_from_source
 from llama_c4.run.legacy_presets import apply_legacy_presets
 from llama_c4.run.sweep import check_first_job
 from llama_c4.runtime.distributed.torchrun_env import report_errors_on_rank_zero, share_startup_errors
-from llama_c4.runtime.process_state import defer_interrupts, restore_process_state
+from llama_c4.runtime.process_state import restore_process_state
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
+from llama_c4.runtime.torch_import import defer_interrupts
 from llama_c4.storage.checkpoint.paths import find_run_folder
 
 logger = get_logger(__name__)

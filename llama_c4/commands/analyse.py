@@ -21,7 +21,7 @@ from llama_c4.commands.command import (
     resolve_checkpoint,
     split_paths_and_overrides,
 )
-from llama_c4.runtime.process_state import fast_torch_import
+from llama_c4.runtime.torch_import import fast_torch_import
 
 if TYPE_CHECKING:
     from llama_c4.analysis.settings import AnalysisConfig, UpdateSelection

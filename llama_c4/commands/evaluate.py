@@ -25,7 +25,7 @@ from llama_c4.commands.command import (
 from llama_c4.commands.evaluate_tasks import add_task_arguments, read_task_options, run_tasks
 from llama_c4.config.errors import DivergedError
 from llama_c4.log import get_logger
-from llama_c4.runtime.process_state import fast_torch_import
+from llama_c4.runtime.torch_import import fast_torch_import
 
 if TYPE_CHECKING:
     from llama_c4.config.schema import RunConfig

@@ -17,7 +17,7 @@ from llama_c4.commands.command import DEFAULT_OUTPUT_DIR, resolve_run_path
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError, UserError
 from llama_c4.config.overrides.aliases import read_override_key
 from llama_c4.log import get_logger
-from llama_c4.runtime.process_state import fast_torch_import
+from llama_c4.runtime.torch_import import fast_torch_import
 
 if TYPE_CHECKING:
     from llama_c4.analysis.tasks.suite import TaskSuite

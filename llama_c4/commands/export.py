@@ -20,7 +20,7 @@ from llama_c4.config.architecture import require_llama
 from llama_c4.config.errors import ConfigError, DataError, UserError
 from llama_c4.config.pretrained.config_json import IGNORE_KEY
 from llama_c4.log import get_logger
-from llama_c4.runtime.process_state import fast_torch_import
+from llama_c4.runtime.torch_import import fast_torch_import
 
 if TYPE_CHECKING:
     from llama_c4.config.pretrained.source import PretrainedModel

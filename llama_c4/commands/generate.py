@@ -18,7 +18,7 @@ from llama_c4.commands.command import (
 )
 from llama_c4.config.errors import ConfigError
 from llama_c4.model.sampling import Sampling
-from llama_c4.runtime.process_state import fast_torch_import
+from llama_c4.runtime.torch_import import fast_torch_import
 
 GENERATION_KEYS = ("runtime.", "data.cache_dir")
 _OVERRIDE_PATTERN = re.compile(r"[a-z_]+\.[a-z_.]+=")

@@ -23,7 +23,7 @@ from llama_c4.launch.paths import JobPaths, JobRecord, count_planned_jobs, read_
 from llama_c4.log import get_logger
 from llama_c4.runtime.code_version import compute_source_sha256
 from llama_c4.runtime.outcome import JobOutcome, run_job
-from llama_c4.runtime.process_state import fast_torch_import, preload_dynamo
+from llama_c4.runtime.torch_import import fast_torch_import, preload_dynamo
 
 logger = get_logger(__name__)
 

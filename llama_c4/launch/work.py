@@ -30,8 +30,8 @@ from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import make_folder, read_json, write_json, write_text
 from llama_c4.runtime.code_version import compute_source_sha256
 from llama_c4.runtime.outcome import JobState, run_job
-from llama_c4.runtime.process_state import fast_torch_import
 from llama_c4.runtime.stop_signals import exit_on_stop_signal
+from llama_c4.runtime.torch_import import fast_torch_import
 
 logger = get_logger(__name__)
 

@@ -1,6 +1,7 @@
 """Resolve the `runtime` settings and configure the process: ranks, device, precision, determinism and threads.
 
-In a run, only this module, `compile_cache`, `process_state`, `torchrun_env` and `config.world` read the environment.
+In a run, only this module, `compile_cache`, `process_state`, `torch_import`, `torchrun_env` and `config.world` read
+the environment.
 """
 
 from __future__ import annotations

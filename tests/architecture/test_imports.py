@@ -109,6 +109,7 @@ def test_only_the_runtime_reads_the_environment() -> None:
         "run/hydra/job.py",
         "runtime/device_and_precision.py",
         "runtime/process_state.py",
+        "runtime/torch_import.py",
         "runtime/distributed/rendezvous.py",  # respects the user's GLOO_SOCKET_IFNAME
         "config/world.py",
         "data/tokenization/document_encoder.py",

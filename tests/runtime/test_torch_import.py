@@ -6,11 +6,11 @@ import sys
 
 import pytest
 
-from llama_c4.runtime.process_state import OPENMP_SPIN_COUNT
+from llama_c4.runtime.torch_import import OPENMP_SPIN_COUNT
 
 SCRIPT = """
 import os
-from llama_c4.runtime.process_state import fast_torch_import
+from llama_c4.runtime.torch_import import fast_torch_import
 with fast_torch_import():
     print(os.environ.get("GOMP_SPINCOUNT"))
 """

@@ -27,7 +27,7 @@ CHILD_SCRIPT = """
 import ctypes, signal, sys
 if sys.platform == "linux":  # PR_SET_PDEATHSIG: end with rank 0, even while frozen
     ctypes.CDLL(None).prctl(1, int(signal.SIGKILL))
-from llama_c4.runtime.process_state import fast_torch_import, preload_dynamo
+from llama_c4.runtime.torch_import import fast_torch_import, preload_dynamo
 with fast_torch_import():
     preload_dynamo()
     from llama_c4.run.train import run_local_rank
