@@ -43,7 +43,7 @@ from llama_c4.dynamics.flat_params import dot, norm
 from llama_c4.dynamics.objective import Objective
 from llama_c4.dynamics.passes import LOCAL_PASSES, PassResult
 from llama_c4.dynamics.twice_differentiable import native_recurrent_layers, twice_differentiable
-from llama_c4.model.custom import CustomModel, unwrap_model
+from llama_c4.model.custom import extract_logits, unwrap_model
 from llama_c4.model.double_backward.linear import graph_only_gradients
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.runtime.torch_modes import full_precision
@@ -257,8 +257,7 @@ class GaussNewton:
         with dual_level():
             dual_weights = {name: make_dual(weights[name], tangent) for name, tangent in layout.named_views(vector)}
             logits = functional_call(unwrap_model(self._module), dual_weights, (tokens,))
-            if isinstance(self._module, CustomModel):
-                logits = self._module.extract_logits(tokens, logits)
+            logits = extract_logits(self._module, tokens, logits)
             tangent: Tensor = unpack_dual(logits).tangent
         return tangent
 

@@ -30,8 +30,9 @@ class CustomModel(LanguageModel):
 
     Attributes:
         module: The user's module.
-        seed: The run's seed, from which the training engines derive the random numbers of each micro-batch.
     """
+
+    is_black_box = True
 
     def __init__(self, module: nn.Module, config: CustomModelConfig, *, seed: int) -> None:
         super().__init__()
@@ -128,6 +129,11 @@ def _deserialize(value: Any, device: torch.device) -> Any:
 def unwrap_model(model: nn.Module) -> nn.Module:
     """Return the user's own module of a custom model, and any other model unchanged."""
     return model.module if isinstance(model, CustomModel) else model
+
+
+def extract_logits(model: nn.Module, tokens: Tensor, output: Any) -> Tensor:
+    """Return the logits in the output of `unwrap_model(model)` for these tokens."""
+    return model.extract_logits(tokens, output) if isinstance(model, CustomModel) else output
 
 
 def cast_module(module: nn.Module, dtype: torch.dtype) -> nn.Module:

@@ -15,7 +15,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, Protocol, Self, TypeVar
+from typing import Any, Protocol, Self, TypeGuard, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -51,12 +51,16 @@ class LanguageModel(nn.Module, ABC):
             backward.
         banks: Maps the name of each bank (a parameter that stacks matrices, [..., rows, columns]) to one learning-rate
             multiplier per matrix, in row-major order. Muon-style optimizers apply these multipliers.
+        is_black_box: True if the model may draw random numbers, change its buffers or leave parameters unused.
+        seed: The run's seed, from which the engines derive a black box's random numbers for each micro-batch.
     """
 
     num_workers: int | None = None
     is_in_arena: bool = False
     recompute: bool = False
     banks: Mapping[str, tuple[float, ...]] = {}
+    is_black_box: bool = False
+    seed: int
 
     @property
     @abstractmethod
@@ -250,6 +254,11 @@ class LinearHeadModel(LanguageModel):
             return super().token_losses(tokens, targets)
         hidden = self.hidden_by_subsequence(tokens, self.select_hidden(fast=self.can_use_fast_path()))
         return compute_token_losses(hidden, self.output_head, targets, cap=self.softcap)
+
+
+def is_black_box(model: nn.Module) -> TypeGuard[LanguageModel]:
+    """Read `LanguageModel.is_black_box`. It is False for a plain module with `loss_sum`, which engines accept too."""
+    return isinstance(model, LanguageModel) and model.is_black_box
 
 
 def compute_loss_sum(model: Any, tokens: Tensor, targets: Tensor) -> Tensor:

@@ -217,10 +217,10 @@ class _Trial:
         optimizer, parameters = self._build()
         for update in range(NUM_UPDATES):
             if update in RESUME_POINTS:
-                evaluation_weights = EvaluationWeights(optimizer)
-                evaluation_weights.has_stepped = update > 0
-                evaluation_weights.activate()
-                evaluation_weights.deactivate()
+                if update > 0:
+                    evaluation_weights = EvaluationWeights(optimizer)
+                    evaluation_weights.activate()
+                    evaluation_weights.deactivate()
                 file, weights = io.BytesIO(), parameters
                 torch.save(to_plain(build_custom_state(optimizer), key_path="optimizer"), file)
                 file.seek(0)

@@ -121,10 +121,7 @@ class Replica:
             self._share_position()
         if self.callbacks is not None:
             self.callbacks.start_training()
-        if isinstance(self.engine, FullBatchEngine):
-            self._verify_reproducibility(self.engine)
-            self.ranks.agree()
-            self.engine.broadcast_calibration()
+        self.engine.verify_and_calibrate(self._verify_reproducibility)
 
     def _share_position(self) -> None:
         """Copy the rest of rank 0's state. The other ranks' engines load what its engine loads while they wait here."""

@@ -21,7 +21,7 @@ from llama_c4.config.instantiate import bind_target, import_target, translate_us
 from llama_c4.config.schema import CustomClass
 from llama_c4.data.batch import IGNORE_INDEX
 from llama_c4.model.compiled import can_run_compiled
-from llama_c4.model.custom import CustomModel, unwrap_model
+from llama_c4.model.custom import extract_logits, unwrap_model
 from llama_c4.model.ops.cross_entropy import cross_entropy_from_logits
 from llama_c4.runtime.compilation import LossFunction, compile_for_shape
 from llama_c4.trainer.callback import Callback, TrainingContext
@@ -114,9 +114,8 @@ class AuxLosses(Callback):
         inputs = {"targets": targets, "tokens": tokens, "model": unwrap_model(self._model), "step": self._step}
         if self._needs_logits:
             forward = self._compiled_model if can_run_compiled(self._model) else unwrap_model(self._model)
-            logits = inputs["outputs"] = forward(tokens)
-            if isinstance(self._model, CustomModel):
-                logits = self._model.extract_logits(tokens, logits)
+            inputs["outputs"] = forward(tokens)
+            logits = extract_logits(self._model, tokens, inputs["outputs"])
             inputs["logits"] = logits = logits.to(torch.promote_types(logits.dtype, torch.float32))
             total = cross_entropy_from_logits(logits, targets).sum()
         else:

@@ -100,6 +100,9 @@ class Engine:
         """
         self._observer, self._hooks, self._log = observer, hooks, log
 
+    def verify_and_calibrate(self, verify: Callable[[Any], None]) -> None:
+        """Call `verify(self)` if this engine's gradients must be reproducible. All ranks call this before training."""
+
     # --- one update ---
 
     def accumulate(self, batch: Batch, update: Update) -> None:

@@ -15,7 +15,7 @@ losses of the completed micro-batches, and a digest of the weights at which they
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -106,8 +106,10 @@ class FullBatchEngine(SingleModelEngine):
         """Set the fixed-point accumulator's scale from the first micro-batch's gradients, before the first update."""
         self._accumulator.calibrate(gradients)
 
-    def broadcast_calibration(self) -> None:
-        """Give every rank the scale of rank 0's fixed-point accumulator. All ranks must call this."""
+    def verify_and_calibrate(self, verify: Callable[[FullBatchEngine], None]) -> None:
+        """Run `verify`, which calibrates rank 0's fixed-point accumulator, and give every rank that scale."""
+        verify(self)
+        self.runtime.ranks.agree()
         self._accumulator.calibration = self.runtime.ranks.broadcast(self._accumulator.calibration)
 
     def build_probes(self, plan: TrainingPlan, run_dir: Path) -> list[Probe]:

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from llama_c4.config.errors import RankError, TrainingError
 from llama_c4.data.batch import Batch
 from llama_c4.model.compiled import compile_loss
-from llama_c4.model.custom import CustomModel
+from llama_c4.model.language_model import is_black_box
 from llama_c4.optim.clipping import compute_clip_scale, gradient_norm, step_with_scaled_gradients, was_clipped
 from llama_c4.optim.custom.evaluation_weights import EvaluationWeights
 from llama_c4.optim.named_state import build_named_optimizer_state, load_optimizer_state
@@ -62,6 +62,7 @@ class SingleModelEngine(Engine):
         super().__init__(runtime)
         self._model, self._optimizer = model, optimizer
         self._evaluation_weights = EvaluationWeights(optimizer)
+        self._has_stepped = False
         self._max_norm = math.inf if grad_clip is None else grad_clip
         self.divergence_check = DivergenceCheck(runtime, optimizer, is_replicated=True)
         self._step_ranks = runtime.ranks  # the ranks that share the orthogonalization of Muon-style optimizers
@@ -119,7 +120,7 @@ class SingleModelEngine(Engine):
             step_with_scaled_gradients(
                 self._optimizer, gradients, scale, skip=self.divergence_check.skip, ranks=self._step_ranks
             )
-        self._evaluation_weights.has_stepped = True
+        self._has_stepped = True
         clipped = was_clipped(norm, self._max_norm)
         del gradients
         self.clear()
@@ -181,8 +182,9 @@ class SingleModelEngine(Engine):
         The model keeps those weights until `use_training_weights` is called, which every other use of the engine does.
         """
         self.divergence_check.raise_if_diverged()
-        with self._limit_compilation():
-            self._evaluation_weights.activate()
+        if self._has_stepped:
+            with self._limit_compilation():
+                self._evaluation_weights.activate()
         return self._model
 
     def get_model_and_optimizer(self) -> tuple[nn.Module, torch.optim.Optimizer]:
@@ -213,7 +215,7 @@ class SingleModelEngine(Engine):
 
     def _build_state_dict(self, accumulated: dict[str, Any] | None) -> dict[str, Any]:
         evaluation_state = {}
-        if self._evaluation_weights.are_separate:
+        if self._has_stepped and self._evaluation_weights.are_separate:
             evaluation_state["evaluation_model"] = self.evaluation_model().state_dict()
         return evaluation_state | {
             "model": self.model.state_dict(),
@@ -228,7 +230,7 @@ class SingleModelEngine(Engine):
             load_optimizer_state(self._optimizer, self._model, state["optimizer"])
         self._model.load_state_dict(state["model"], strict=True)
         # Older checkpoints have no evaluation weights, and key the state by parameter.
-        self._evaluation_weights.has_stepped = "evaluation_model" in state or bool(state["optimizer"].get("parameters"))
+        self._has_stepped = "evaluation_model" in state or bool(state["optimizer"].get("parameters"))
         self.divergence_check.reset()
         self.clear()
 
@@ -239,7 +241,7 @@ def seed_micro_batch(model: nn.Module, update: Update, index: int) -> AbstractCo
     Its random numbers, such as dropout masks, depend only on the run's seed, the update and the micro-batch's index
     within the update. They are therefore the same after resuming, and on whichever rank gets the micro-batch.
     """
-    if not isinstance(model, CustomModel):
+    if not is_black_box(model):
         return nullcontext()
     return fork_global_generators(model.seed, "micro-batch", update.index, index, device=model.device)
 
@@ -250,7 +252,7 @@ def broadcast_custom_model(model: nn.Module, ranks: Ranks) -> None:
 
     The seed does not control every initialization, such as one from `np.random.default_rng()`.
     """
-    if ranks.size == 1 or not isinstance(model, CustomModel):
+    if ranks.size == 1 or not is_black_box(model):
         return
     named_tensors = (*model.named_parameters(), *model.named_buffers())
     tensors = {name: tensor.detach() for name, tensor in named_tensors if tensor.layout == torch.strided}
@@ -270,7 +272,7 @@ class BufferBroadcast:
     def __init__(self, model: nn.Module, ranks: Ranks) -> None:
         self._model, self._ranks = model, ranks
         self._names: list[str] = []
-        if ranks.size > 1 and isinstance(model, CustomModel):
+        if ranks.size > 1 and is_black_box(model):
             parameters = dict(model.named_parameters(remove_duplicate=False))
             self._names = [name for name in model.state_dict() if name not in parameters]
         self._shared: dict[str, Tensor] = {}

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from llama_c4.data.batch import Batch
-from llama_c4.model.custom import CustomModel
+from llama_c4.model.language_model import is_black_box
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed.communication import count_all_reduce_bytes
 from llama_c4.storage.metrics.window import StepOutcome
@@ -130,7 +130,7 @@ class SyncEngine(SingleModelEngine):
         if self._num_targets:
             gradients = {name: p.grad for name, p in self._model.named_parameters() if p.grad is not None}
             accumulated = {"gradients": gradients, "loss_sum": self._loss_sum, "num_targets": self._num_targets}
-            if isinstance(self._model, CustomModel):
+            if is_black_box(self._model):
                 accumulated["num_micro_batches"] = self._num_dispatched
         return self._build_state_dict(accumulated)
 
@@ -140,7 +140,7 @@ class SyncEngine(SingleModelEngine):
         check_tensors("model", state["model"], self._model.state_dict())
         parameters = dict(self._model.named_parameters())
         if accumulated is not None:
-            if isinstance(self._model, CustomModel):  # frozen and unused parameters have no gradient
+            if is_black_box(self._model):  # frozen and unused parameters have no gradient
                 parameters = {name: p for name, p in parameters.items() if name in accumulated["gradients"]}
             check_tensors("accumulated gradient", accumulated["gradients"], parameters)
         self._load_model_and_optimizer(state)

@@ -27,24 +27,26 @@ class EvaluationWeights:
     switch keeps its values. A copy of the model would not do: closures in it would still refer to the original.
 
     Attributes:
-        has_stepped: Set it once the optimizer has taken a step. Before that, `eval()` fails for some classes.
         are_active: True while the parameters hold the evaluation weights.
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self._optimizers: list[Any] = [member for member in list_members(optimizer) if has_modes(member)]
         self._training_weights: dict[Tensor, Tensor] = {}
-        self.has_stepped = self.are_active = False
+        self.are_active = False
 
     @property
     def are_separate(self) -> bool:
-        """True if the evaluation weights differ from the training weights."""
-        return self.has_stepped and bool(self._optimizers)
+        """True if the evaluation weights differ from the training weights once the optimizer has stepped."""
+        return bool(self._optimizers)
 
     @torch.no_grad()
     def activate(self) -> None:
-        """Give the parameters their evaluation weights, until `deactivate` is called."""
-        if self.are_active or not self.are_separate:
+        """Give the parameters their evaluation weights, until `deactivate` is called.
+
+        The optimizer must have taken a step. Before that, `eval()` fails for some classes.
+        """
+        if self.are_active:
             return
         for optimizer in self._optimizers:
             parameters = [p for group in optimizer.param_groups for p in group["params"]]

@@ -151,10 +151,19 @@ class Ranks:
         is_leading: True while rank 0 works without the others; see `rank_zero_work`.
     """
 
-    def __init__(self) -> None:
-        """Describe a single process. Use `init_distributed` for several."""
-        self.rank, self.size, self.local_rank, self.local_size, self.num_core_sharers = 0, 1, 0, 1, 1
-        self.hosts: Sequence[str] = ()
+    def __init__(
+        self,
+        *,
+        rank: int = 0,
+        size: int = 1,
+        local_rank: int = 0,
+        local_size: int = 1,
+        num_core_sharers: int = 1,
+        hosts: Sequence[str] = (),
+    ) -> None:
+        """Describe a single process by default. Use `init_distributed` to connect several."""
+        self.rank, self.size, self.local_rank, self.local_size = rank, size, local_rank, local_size
+        self.num_core_sharers, self.hosts = num_core_sharers, hosts
         self.is_stopped = self.is_leading = self._is_finished = False
         self._functions: dict[str, Callable[..., Any]] = {}
         self._watchdog: Watchdog | None = None
@@ -456,13 +465,16 @@ def init_distributed(*, timeout_minutes: float = 10.0, is_stopped: Callable[[], 
     if dist.is_initialized() and dist.get_world_size() != info.size:
         raise ConfigError(f"the run has {info.size} ranks, but this process is in another process group. Destroy it.")
     meeting = meet(info, timeout_seconds=60 * timeout_minutes, is_stopped=is_stopped)
-    ranks = Ranks()
-    ranks.rank, ranks.size, ranks.hosts = info.rank, info.size, meeting.hosts
     neighbors = [rank for rank, host in enumerate(meeting.hosts) if host == meeting.hosts[info.rank]]
-    ranks.local_rank = neighbors.index(info.rank) if info.local_rank is None else info.local_rank
-    ranks.local_size = info.local_size or len(neighbors)
-    if not has_own_threads():
-        ranks.num_core_sharers = sum(meeting.cores[rank] == meeting.cores[info.rank] for rank in neighbors)
+    num_core_sharers = sum(meeting.cores[rank] == meeting.cores[info.rank] for rank in neighbors)
+    ranks = Ranks(
+        rank=info.rank,
+        size=info.size,
+        local_rank=neighbors.index(info.rank) if info.local_rank is None else info.local_rank,
+        local_size=info.local_size or len(neighbors),
+        num_core_sharers=1 if has_own_threads() else num_core_sharers,
+        hosts=meeting.hosts,
+    )
     with ExitStack() as stack:
         stack.enter_context(ranks)._connect(meeting, 60 * timeout_minutes)
         stack.pop_all()

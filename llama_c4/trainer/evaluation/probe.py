@@ -17,7 +17,7 @@ from llama_c4.data.batch import Batch
 from llama_c4.data.cache import TokenSplit
 from llama_c4.data.loading.indexed_sequences import read_sequences
 from llama_c4.model.compiled import compile_loss
-from llama_c4.model.custom import CustomModel
+from llama_c4.model.language_model import is_black_box
 from llama_c4.runtime.compilation import LossFunction
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.torch_modes import full_precision, preserve_state
@@ -262,7 +262,7 @@ class ForwardPasses:
         with preserve_state(model):
             with self._runtime.autocast():
                 evaluation_loss = self._mean_loss(model.loss_sum)  # type: ignore[arg-type]
-                model.train(not isinstance(model, CustomModel))  # dropout would dominate the difference
+                model.train(not is_black_box(model))  # dropout would dominate the difference
                 with torch.enable_grad():
                     training_loss = self._mean_loss(self._get_training_loss_fn(model))
                 model.eval()
