@@ -137,7 +137,8 @@ class Arena:
             arena_view = self.layout.view(self.parameters, name)
             with torch.no_grad():
                 arena_view.copy_(p)
-            _set_parameter(model, name, nn.Parameter(arena_view))
+            path, _, leaf = name.rpartition(".")
+            setattr(model.get_submodule(path), leaf, nn.Parameter(arena_view))
         self.clear_gradients()
         model.is_in_arena = True
 
@@ -176,11 +177,6 @@ class Arena:
         for name, p in self.model.named_parameters():
             if p.grad is None:
                 p.grad = self.layout.view(self.gradients, name)
-
-
-def _set_parameter(model: nn.Module, name: str, parameter: nn.Parameter) -> None:
-    path, _, leaf = name.rpartition(".")
-    setattr(model.get_submodule(path), leaf, parameter)
 
 
 def _is_same_view(a: Tensor, b: Tensor) -> bool:

@@ -102,11 +102,6 @@ class FusedLlama:
         return backend.normalize_final(x, model.norm.weight, model.norm.eps)
 
 
-def _get_class_name(cls: type) -> str | None:
-    """Return the name under which `SUBMODULES` lists a class, or None for a class that is defined elsewhere."""
-    return cls.__qualname__ if cls.__module__ == LLAMA_MODULE else _OTHER_CLASSES.get(cls)
-
-
 def _has_original_submodules(module: nn.Module, owner: str) -> bool:
     children: dict[str, Any] = module._modules
     classes = SUBMODULES.get(owner, {})
@@ -118,7 +113,8 @@ def _has_original_submodules(module: nn.Module, owner: str) -> bool:
 def _is_original(module: nn.Module, expected: str) -> bool:
     """Check a module and its submodules for their classes, their `forward` methods and their parameters."""
     cls = type(module)
-    if _get_class_name(cls) != expected:
+    class_name = cls.__qualname__ if cls.__module__ == LLAMA_MODULE else _OTHER_CLASSES.get(cls)
+    if class_name != expected:
         return False
     if cls is nn.ModuleList:
         return all(_is_original(block, "Block") for block in cast("nn.ModuleList", module))

@@ -207,7 +207,13 @@ class Llama(LinearHeadModel):
         initialize: bool = True,
     ) -> None:
         super().__init__()
-        _check_config(config, dtype)
+        if dtype not in (torch.float32, torch.float64):
+            raise ValueError(
+                f"dtype={str(dtype).removeprefix('torch.')}: parameters must be float32 or float64, because small "
+                "updates would be lost. For mixed precision, set runtime.precision=bfloat16."
+            )
+        if errors := list(check_attention_settings(config)):
+            raise ValueError("\n".join(errors))
         self._config, self.loss_impl, self.uses_flex_attention = config, loss, attention == "flex"
         self.recompute, self.fast_path = recompute, fast_path
         device, head_size = torch.device(device or torch.get_default_device()), get_head_size(config)
@@ -336,13 +342,3 @@ def build_model(
     if num_workers is not None:
         add_worker_axis(model, seeds, partial(init_weights, model))
     return model
-
-
-def _check_config(config: LlamaConfig, dtype: torch.dtype) -> None:
-    if dtype not in (torch.float32, torch.float64):
-        raise ValueError(
-            f"dtype={str(dtype).removeprefix('torch.')}: parameters must be float32 or float64, because small updates "
-            "would be lost. For mixed precision, set runtime.precision=bfloat16."
-        )
-    if errors := list(check_attention_settings(config)):
-        raise ValueError("\n".join(errors))

@@ -11,7 +11,7 @@ matrix
     S = sqrt(lr / (threshold · preconditioner)).
 
 This analysis does not apply to orthogonalized (Muon-style) updates or to sign descent.
-`dynamics.estimators.norm_sharpness` covers these optimizers.
+`dynamics.estimators.sharpness.norm_sharpness` covers these optimizers.
 """
 
 from __future__ import annotations

@@ -122,7 +122,7 @@ def build_rank_zero_probes(
             shared.cache.validation,
             choose_subset(
                 shared.cache.validation.num_sequences(context_length),
-                subset_blocks=evaluation.subset_blocks,
+                max_sequences=evaluation.subset_blocks,
                 seed=evaluation.subset_seed,
             ),
             micro_batch_shape=(resolve_micro_batch_size(config, shared.runtime.ranks), context_length),

@@ -178,7 +178,7 @@ def write_json(path: Path, value: Any, *, durable: bool = True) -> None:
     """Atomically write strict JSON (no NaN or Infinity).
 
     Raises:
-        ValueError: A number is not finite. Convert such values with `metrics.records.to_strict` first.
+        ValueError: A number is not finite. Convert such values with `storage.metrics.records.to_strict` first.
         TrainingError: The file cannot be written.
     """
     write_text(path, format_strict_json(value), durable=durable)

@@ -77,7 +77,7 @@ def describe_hardware(device: torch.device) -> dict[str, Any]:
         "cpu": _read_cpu_model(),
         "cores": os.cpu_count(),
         "usable_cores": count_usable_threads(),
-        "memory_bytes": _read_memory_bytes(),
+        "memory_bytes": os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
         "gpu": None,
     }
     if device.type == "cuda":
@@ -96,7 +96,3 @@ def _read_cpu_model() -> str:
     lines = cpuinfo.read_text(errors="replace").splitlines() if cpuinfo.exists() else []
     names = [line.partition(":")[2].strip() for line in lines if line.startswith("model name")]
     return names[0] if names else platform.processor() or platform.machine()
-
-
-def _read_memory_bytes() -> int:
-    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")

@@ -53,7 +53,10 @@ class FolderLock:
             CheckpointError: The file system does not support locks, or the folder is not writable.
         """
         self._descriptor = _acquire(folder / name, _TIMEOUT_SECONDS + wait_seconds)
-        _write_holder(self._descriptor)
+        holder = {"pid": os.getpid(), "host": socket.gethostname(), "time": current_timestamp()}
+        os.ftruncate(self._descriptor, 0)
+        with contextlib.suppress(OSError):  # only error messages need the record; the next write reports a full disk
+            os.pwrite(self._descriptor, json.dumps(holder).encode(), 0)
         reference = weakref.ref(self)
         os.register_at_fork(after_in_child=lambda: _release_in_child(reference))
 
@@ -96,17 +99,6 @@ def _acquire(path: Path, timeout_seconds: float) -> int:
             raise CheckpointError(_describe_lock_error(path, error)) from error
         os.close(descriptor)
         time.sleep(_POLL_SECONDS)
-
-
-def _write_holder(descriptor: int) -> None:
-    """Record this process in the lock file, for error messages.
-
-    Write errors are ignored: the lock works without the record, and a full disk is reported by the next write.
-    """
-    holder = {"pid": os.getpid(), "host": socket.gethostname(), "time": current_timestamp()}
-    os.ftruncate(descriptor, 0)
-    with contextlib.suppress(OSError):
-        os.pwrite(descriptor, json.dumps(holder).encode(), 0)
 
 
 def _describe_holder(holder: dict[str, Any]) -> str:

@@ -1,8 +1,7 @@
-"""Lanes: independent runs that are trained together in one process (a pack).
+"""Present one worker of a pack's engine as the engine of a run.
 
-A pack uses the engine of simulated decentralized training (`PackedEngine`) without gossip averaging, with one worker
-per run. A lane presents one of these workers as a run. Its state dict has the same format as that of the single-model
-engine, so a run can be resumed in a pack or standalone, regardless of how it started.
+A lane's state dict has the same format as that of the single-model engine, so a run can be resumed in a pack or
+standalone, regardless of how it started.
 """
 
 from __future__ import annotations

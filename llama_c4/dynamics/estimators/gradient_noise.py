@@ -17,7 +17,7 @@ computed per layer.
 Tokens within a sequence are correlated, so the trace depends on how micro-batches are composed. Measure it with the
 same micro-batches as the training run of interest.
 
-Notation: n = number of micro-batches, w = total number of tokens in the loss (`num_targets` in the code).
+Notation: n = number of micro-batches, w = total number of targets.
 """
 
 from __future__ import annotations

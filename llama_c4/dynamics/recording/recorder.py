@@ -231,7 +231,14 @@ class DynamicsRecorder:
             for name in filter(self._results.__contains__, STATISTICS):
                 scalars |= self._results[name].scalars
                 arrays |= self._results[name].arrays
-            self._write_files(snapshot, names, arrays)
+            if arrays:
+                tensor_names = np.array(list(self._layout.slices))
+                self._files.write_arrays(snapshot.number, {"tensors": tensor_names, **arrays})
+            if "gradients" in names:
+                self._write_vector(GRADIENTS_FOLDER, snapshot.number, snapshot.gradient)
+            if "updates" in names and snapshot.change is not None:
+                # Rebuilding a state dict from the updates needs every name of a tied tensor.
+                self._write_vector(UPDATES_FOLDER, snapshot.number, snapshot.change, self._aliases)
             row = self._build_row_header(snapshot, events) | scalars
             if failed:
                 row["failed"] = " ".join(failed)
@@ -286,16 +293,6 @@ class DynamicsRecorder:
             hessian=HVP_BACKENDS[self._config.hessian],
             partial_result=self._partial_result,
         )
-
-    def _write_files(self, snapshot: Snapshot, names: Collection[str], arrays: dict[str, np.ndarray]) -> None:
-        if arrays:
-            tensor_names = np.array(list(self._layout.slices))
-            self._files.write_arrays(snapshot.number, {"tensors": tensor_names, **arrays})
-        if "gradients" in names:
-            self._write_vector(GRADIENTS_FOLDER, snapshot.number, snapshot.gradient)
-        if "updates" in names and snapshot.change is not None:
-            # Rebuilding a state dict from the updates needs every name of a tied tensor.
-            self._write_vector(UPDATES_FOLDER, snapshot.number, snapshot.change, self._aliases)
 
     def _write_vector(self, folder: Path, number: int, vector: Tensor, aliases: Sequence[tuple[str, str]] = ()) -> None:
         views = self._layout.named_views(vector.to(getattr(torch, self._config.stored_dtype)))

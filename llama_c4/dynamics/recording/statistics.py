@@ -1,7 +1,7 @@
 """The statistics that training records: a function for each, and the table `STATISTICS` at the end.
 
-A block is a group of parameters: one layer, or the whole model. The sampling error of a curvature is the split-half
-error: half the difference between its values on the two halves of the probe set.
+The sampling error of a curvature is the split-half error: half the difference between its values on the two halves of
+the probe set.
 
 Notation: D = number of parameters.
 """

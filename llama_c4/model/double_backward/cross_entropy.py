@@ -1,7 +1,7 @@
 """Output head and cross-entropy with closed-form backward and double backward.
 
 Let h be a hidden state, y its label, E the output head, z = E h the logits, p = softmax(z), and a = p - onehot(y) the
-gradient with respect to the logits (named `residual` in the code). A perturbation dz of the logits changes a by
+residual, which is the gradient with respect to the logits. A perturbation dz of the logits changes a by
 
     Λ dz = p · dz - p (p'dz),   Λ = diag(p) - p p'.
 

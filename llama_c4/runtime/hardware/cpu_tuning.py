@@ -51,7 +51,9 @@ def configure_mkl(choice: Literal["auto", "avx512", "default"], *, on_cpu: bool)
         ConfigError: `avx512` is not available.
     """
     if choice != "avx512":
-        return "avx512" if on_cpu and _is_avx512_enabled() else "default"
+        # An earlier call, or MKL itself on an Intel CPU, may already have selected the AVX-512 kernels.
+        is_intel = _find_vendor_flag() if on_cpu and _has_avx512() else None
+        return "avx512" if is_intel is not None and is_intel.value == YES else "default"
     if error := _enable_avx512():
         raise ConfigError(f"runtime.mkl=avx512, but {error}; set runtime.mkl=auto")
     return "avx512"
@@ -65,12 +67,6 @@ def restore_kernels() -> str:
             "results may differ in the last digits"
         )
     return "runtime.mkl=auto: keeping the avx512 kernels that the run started with"
-
-
-def _is_avx512_enabled() -> bool:
-    """Check whether the AVX-512 kernels are already selected, by an earlier call or by MKL on an Intel CPU."""
-    is_intel = _find_vendor_flag() if _has_avx512() else None
-    return is_intel is not None and is_intel.value == YES
 
 
 def _has_avx512() -> bool:

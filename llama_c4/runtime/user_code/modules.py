@@ -11,7 +11,7 @@ import json
 import re
 import sys
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, lru_cache
@@ -124,7 +124,8 @@ def _find_library(root: Path, file: str) -> tuple[str, str] | None:
     local folder, because its version does not change with each edit.
     """
     top_level = file.partition("/")[0].partition(".")[0]
-    for folder in sorted(_list_metadata(root), key=lambda path: not path.name.lower().startswith(top_level.lower())):
+    folders = sorted((*root.glob("*.dist-info"), *root.glob("*.egg-info")))
+    for folder in sorted(folders, key=lambda path: not path.name.lower().startswith(top_level.lower())):
         distribution = metadata.PathDistribution(folder)
         files = distribution.read_text("RECORD")
         if files is None:  # installed by a system package manager
@@ -143,10 +144,6 @@ def _find_library(root: Path, file: str) -> tuple[str, str] | None:
         commit = origin.get("vcs_info", {}).get("commit_id")
         return distribution.name, distribution.version + (f" ({commit[:12]})" if commit else "")
     return None
-
-
-def _list_metadata(root: Path) -> Sequence[Path]:
-    return sorted((*root.glob("*.dist-info"), *root.glob("*.egg-info")))
 
 
 def list_computed_imports(source: bytes, package: str) -> tuple[list[str], bool]:

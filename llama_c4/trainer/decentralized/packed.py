@@ -208,7 +208,13 @@ class PackedEngine(Engine):
 
     def _compute_loss_and_norm(self, update: Update) -> tuple[Tensor, Tensor]:
         """Compute the mean loss and the norm of the mean gradient for each row of the arena, in float64."""
-        self._check_target_counts(update)
+        # This synchronizes with the host only if every micro-batch of the update contained an ignored label.
+        counts = [] if self._all_have_targets else self.target_counts.tolist()
+        if 0 in counts:
+            raise TrainingError(
+                f"update {update.number} has no targets to train on for worker {self.workers[counts.index(0)]}: "
+                "every label is ignored"
+            )
         norm_of_sum = compute_worker_gradient_norms(self.arena.gradients)
         return self.loss_sums / self.target_counts, norm_of_sum / self.target_counts
 
@@ -259,18 +265,6 @@ class PackedEngine(Engine):
             loss, norm = loss.index_fill(0, frozen, math.nan), norm.index_fill(0, frozen, math.nan)
             clipped = clipped.index_fill(0, frozen, False)
         return replace(self.build_outcome(update, loss, norm, clipped), diverged=newly_diverged)
-
-    def _check_target_counts(self, update: Update) -> None:
-        """Check that every worker has at least one label that is not ignored.
-
-        This synchronizes with the host only if every micro-batch of the update contained an ignored label.
-        """
-        counts = [] if self._all_have_targets else self.target_counts.tolist()
-        if 0 in counts:
-            raise TrainingError(
-                f"update {update.number} has no targets to train on for worker {self.workers[counts.index(0)]}: "
-                "every label is ignored"
-            )
 
     def _freeze_diverged(
         self, loss: Tensor, norm: Tensor, lrs: Sequence[float | Tensor], update: Update

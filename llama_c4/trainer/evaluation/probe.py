@@ -264,7 +264,9 @@ class ForwardPasses:
                 evaluation_loss = self._mean_loss(model.loss_sum)  # type: ignore[arg-type]
                 model.train(not is_black_box(model))  # dropout would dominate the difference
                 with torch.enable_grad():
-                    training_loss = self._mean_loss(self._get_training_loss_fn(model))
+                    if self._compiled is None or self._compiled[0] is not model:
+                        self._compiled = model, compile_loss(model, shape=self._shape, mode=self._runtime.compile_mode)
+                    training_loss = self._mean_loss(self._compiled[1])
                 model.eval()
             with full_precision(self._runtime.device):
                 full_precision_loss = self._mean_loss(model.loss_sum)  # type: ignore[arg-type]
@@ -274,9 +276,3 @@ class ForwardPasses:
         assert self._batch is not None
         total: Tensor = loss_fn(self._batch.tokens, self._batch.targets).detach()
         return float(total) / self._batch.num_targets
-
-    def _get_training_loss_fn(self, model: nn.Module) -> LossFunction:
-        """Return the loss function that training uses. It is compiled once per model instance."""
-        if self._compiled is None or self._compiled[0] is not model:
-            self._compiled = model, compile_loss(model, shape=self._shape, mode=self._runtime.compile_mode)
-        return self._compiled[1]

@@ -63,17 +63,17 @@ class ValidationResult:
     sums: np.ndarray = field(compare=False, repr=False)
 
 
-def choose_subset(num_full_sequences: int, *, subset_blocks: int, seed: int) -> np.ndarray:
-    """Sample min(subset_blocks, num_full_sequences) distinct sequence indices from the seed, as sorted int64."""
+def choose_subset(num_full_sequences: int, *, max_sequences: int, seed: int) -> np.ndarray:
+    """Sample min(max_sequences, num_full_sequences) distinct sequence indices from the seed, as sorted int64."""
     chosen = np.random.default_rng(seed).choice(
-        num_full_sequences, min(subset_blocks, num_full_sequences), replace=False
+        num_full_sequences, min(max_sequences, num_full_sequences), replace=False
     )
     return np.sort(chosen)
 
 
-def choose_midpoint_sequences(num_sequences: int, *, sample_blocks: int) -> np.ndarray:
-    """Divide range(num_sequences) into at most `sample_blocks` equal intervals and return their midpoints, as int64."""
-    count = min(sample_blocks, num_sequences)
+def choose_midpoint_sequences(num_sequences: int, *, max_sequences: int) -> np.ndarray:
+    """Divide range(num_sequences) into at most `max_sequences` equal intervals and return their midpoints, as int64."""
+    count = min(max_sequences, num_sequences)
     return (2 * np.arange(count) + 1) * num_sequences // (2 * count)
 
 
@@ -247,12 +247,18 @@ class Validator:
         check_evaluation_splits(cache, config, context_length=context_length)
         self._cache, self._config, self._train_context_length, self._runtime = cache, config, context_length, runtime
         self.subset_indices = choose_subset(
-            split.num_sequences(self.context_length), subset_blocks=config.subset_blocks, seed=config.subset_seed
+            split.num_sequences(self.context_length), max_sequences=config.subset_blocks, seed=config.subset_seed
         )
         self._stop_requested = stop_requested
         self._subset_sequences: InMemorySequences | None = None
-        sampled_tokens = config.sampled_train_tokens
-        self._sample_indices = None if sampled_tokens is None else self._choose_sample(sampled_tokens)
+        self._sample_indices: np.ndarray | None = None
+        if config.sampled_train_tokens is not None:
+            num_sequences = config.sampled_train_tokens // context_length
+            self._sample_indices = (
+                choose_midpoint_sequences(num_sequences, max_sequences=config.subset_blocks)
+                if config.sample_blocks is None
+                else select_evenly_spaced_sequences(num_sequences, max_sequences=config.sample_blocks)
+            )
         self._sample_sequences: InMemorySequences | None = None
         self._compiled: tuple[nn.Module, dict[int, LossFunction]] | None = None
 
@@ -285,12 +291,6 @@ class Validator:
         """Read this rank's share of the sequences into memory."""
         rank_indices = select_rank_sequences(indices, batch_size=self._config.batch_size, runtime=self._runtime)
         return InMemorySequences(split, rank_indices, context_length=context_length)
-
-    def _choose_sample(self, num_tokens: int) -> np.ndarray:
-        context_length, sample_blocks = self._train_context_length, self._config.sample_blocks
-        if sample_blocks is None:
-            return choose_midpoint_sequences(num_tokens // context_length, sample_blocks=self._config.subset_blocks)
-        return select_evenly_spaced_sequences(num_tokens // context_length, max_sequences=sample_blocks)
 
     def _evaluate(
         self,

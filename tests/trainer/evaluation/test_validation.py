@@ -92,17 +92,17 @@ def test_perplexity_beyond_float64_is_infinite(split: TokenSplit) -> None:
 
 
 def test_subset_is_a_sorted_choice_without_replacement() -> None:
-    chosen = choose_subset(10_000, subset_blocks=1024, seed=12345)
+    chosen = choose_subset(10_000, max_sequences=1024, seed=12345)
     again = np.random.default_rng(12345).choice(10_000, 1024, replace=False)
     assert chosen.tolist() == sorted(again.tolist())
     assert len(set(chosen.tolist())) == 1024
-    assert chosen.tolist() != choose_subset(10_000, subset_blocks=1024, seed=1).tolist()
-    assert choose_subset(7, subset_blocks=1024, seed=12345).tolist() == list(range(7))
+    assert chosen.tolist() != choose_subset(10_000, max_sequences=1024, seed=1).tolist()
+    assert choose_subset(7, max_sequences=1024, seed=12345).tolist() == list(range(7))
 
 
 def test_c4_validation_subset_never_changes() -> None:
     # 192,784 whole sequences of 1,024 targets; a change here would make old and new subset losses incomparable.
-    chosen = choose_subset(192_784, subset_blocks=1024, seed=12345)
+    chosen = choose_subset(192_784, max_sequences=1024, seed=12345)
     assert chosen[:4].tolist() == [84, 291, 592, 624]
     assert int(chosen.sum()) == 97_186_568
 
