@@ -65,7 +65,7 @@ def _format_setting(value: object) -> str:
 
 def _format_final_loss(run: RunSummary) -> str:
     """Format the final loss or, if there is none, the loss from `llama-c4 evaluate` marked with `*`."""
-    evaluation = run.posthoc_evaluation
+    evaluation = run.evaluated
     return format_loss(run.final_loss) if evaluation is None else f"{format_loss(evaluation['loss'])}*"
 
 
@@ -93,8 +93,8 @@ COLUMNS = (
         drop_priority=2,
     ),
     # The result of `llama-c4 evaluate`, for runs without a final loss.
-    Column("evaluated loss", None, lambda r: r.posthoc_evaluation and r.posthoc_evaluation["loss"]),
-    Column("evaluated update", None, lambda r: r.posthoc_evaluation and r.posthoc_evaluation.get("update")),
+    Column("evaluated loss", None, lambda r: r.evaluated and r.evaluated["loss"]),
+    Column("evaluated update", None, lambda r: r.evaluated and r.evaluated.get("update")),
 )
 
 
@@ -229,7 +229,7 @@ def list_footnotes(runs: Sequence[RunSummary], *, width: int) -> list[str]:
     footnotes = [f"columns hidden at this width: {', '.join(hidden)}"] if hidden else []
     if any(run.state.endswith("?") for run in runs):
         footnotes.append("?: started on another machine; cannot check whether it is still running")
-    if any(run.posthoc_evaluation for run in runs):
+    if any(run.evaluated for run in runs):
         footnotes.append("*: not a final loss; measured by `llama-c4 evaluate` on the latest checkpoint")
     if len(group_by_corpus(runs)) == 1 and (num_contenders := len(Study.from_runs(runs).contenders)):
         others = format_count(num_contenders, "other recipe")

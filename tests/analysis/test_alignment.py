@@ -112,9 +112,10 @@ def test_only_one_of_two_finishing_processes_writes_the_result(tmp_path: Path, m
     others: list[Path | None] = []
 
     def write_while_another_ends(path: Path, value: Any) -> None:
-        with monkeypatch.context() as patch:
-            patch.setattr(measurement, "write_json", write_json)
-            others.append(run_measurement(build_measurement(), tmp_path, METADATA))
+        if path.name != measurement.PROGRESS_FILE:
+            with monkeypatch.context() as patch:
+                patch.setattr(measurement, "write_json", write_json)
+                others.append(run_measurement(build_measurement(), tmp_path, METADATA))
         write_json(path, value)
 
     monkeypatch.setattr(measurement, "write_json", write_while_another_ends)

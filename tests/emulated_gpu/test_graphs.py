@@ -45,9 +45,8 @@ def measure_memory_after_an_invalidated_capture() -> int:
     stop_computing()
     tokens, messages = torch.zeros(4, device="cuda"), []
     recorder = GraphRunner(tokens.device, capture_cuda_graph)
-    recorder.log = messages.append
     for _ in range(WARMUP_RUNS + 2):
-        assert recorder.replay([Batch(tokens, tokens, 4)], work) is None
+        assert recorder.replay([Batch(tokens, tokens, 4)], work, log=messages.append) is None
         with recorder.use_side_stream():
             work([])
     assert len(messages) == 1 and torch.cuda.current_stream() == torch.cuda.default_stream()

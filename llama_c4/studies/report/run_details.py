@@ -49,10 +49,10 @@ def render_state_badge(run: RunSummary) -> Markup:
 
 def render_metric_cards(run: RunSummary) -> Markup:
     """Render a run's key metrics."""
-    evaluation = run.posthoc_evaluation or run.main_evaluation
+    evaluation = run.evaluated or run.main_evaluation
     scope = "full validation split" if run.final_loss is not None else "latest validation subset"
-    if run.posthoc_evaluation:
-        scope = f"full validation split, from `llama-c4 evaluate` after update {run.posthoc_evaluation.get('update')}"
+    if run.evaluated:
+        scope = f"full validation split, from `llama-c4 evaluate` after update {run.evaluated.get('update')}"
     non_embedding_parameters = run.environment.get("non_embedding_parameters")
     training_seconds, elapsed_seconds = run.seconds("training_seconds"), run.seconds("elapsed_seconds")
     items = [
@@ -105,7 +105,7 @@ def render_runs_table(runs: Sequence[RunSummary], style_indices: Mapping[Path, i
 
 def _format_row(run: RunSummary, style_index: int | None, keys: Sequence[str]) -> list[str]:
     legend_key, settings = "" if style_index is None else render_legend_key(style_index), _get_table_settings(run)
-    if (evaluation := run.posthoc_evaluation) is None:
+    if (evaluation := run.evaluated) is None:
         final_loss = format_loss(run.final_loss)
     else:
         final_loss = f"{format_loss(evaluation['loss'])} (evaluated after update {evaluation.get('update')})"

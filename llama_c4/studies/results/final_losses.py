@@ -68,7 +68,7 @@ def get_final_loss(run: RunSummary) -> float | None:
     """
     if run.is_diverged:
         return math.nan
-    evaluated = run.posthoc_evaluation or {}
+    evaluated = run.evaluated or {}
     is_final_checkpoint = evaluated.get("targets") == run.total_targets
     if run.result.get("status") == "finished" and "update" in evaluated:
         is_final_checkpoint = evaluated["update"] == run.result.get("update")

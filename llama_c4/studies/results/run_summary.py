@@ -230,7 +230,7 @@ class RunSummary:
         return loss if loss is not None else self._get_latest("final_validation", "loss")
 
     @property
-    def posthoc_evaluation(self) -> Record | None:
+    def evaluated(self) -> Record | None:
         """The result of `llama-c4 evaluate` on the full validation split, for a run that has no final loss.
 
         If there are several results, this is the newest result for the latest checkpoint. Results for individual

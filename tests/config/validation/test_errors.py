@@ -353,10 +353,7 @@ def test_yaml_files_are_found_in_a_checkout_and_an_installed_package(conf: str, 
 
 
 def copy_config_package(folder: Path, *, conf: Path) -> None:
-    package = ROOT / "llama_c4"
-    shutil.copytree(package / "config", folder / "llama_c4" / "config")
-    for name in ("__init__.py", "log.py"):
-        shutil.copy(package / name, folder / "llama_c4" / name)
+    shutil.copytree(ROOT / "llama_c4", folder / "llama_c4", ignore=shutil.ignore_patterns("conf.py", "sweeps.py"))
     shutil.copytree(ROOT / "conf", conf)
     shutil.copytree(ROOT / "sweeps", conf.parent / "sweeps")
 

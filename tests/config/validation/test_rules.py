@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import ast
+import sys
 from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from llama_c4.config import schema
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import parse_config, to_yaml
 from llama_c4.config.validation import rules, validate, worker_rules
-from llama_c4.config.validation.exclusive_keys import check_exactly_one, is_local_tokenizer
+from llama_c4.config.validation.exclusive_keys import is_local_tokenizer
 from llama_c4.config.validation.rules import check_rules
 from llama_c4.run.compose import compose_config
 
@@ -34,6 +36,8 @@ def workers(num_workers: int, name: str = "one_peer_exponential") -> list[str]:
 
 # Overrides that violate exactly one rule, and the key, value or fix that the message must contain.
 VIOLATIONS: list[tuple[list[str], str]] = [
+    ([*PACKED, "+callbacks.idle._target_=llama_c4.Callback"], "Select topology=sync"),
+    (["model._target_=tests.custom_models.Nano", "runtime.recompute=true"], "runtime.recompute=false"),
     (["model.head_init_std=0"], "model.tie_embeddings=false"),
     (["training.tokens_per_parameter=null"], "training.total_tokens=NUMBER"),
     (["training.tokens_per_parameter=2", "training.total_tokens=9"], "all but one"),
@@ -238,11 +242,16 @@ def test_a_saved_config_needs_the_commit_of_its_tokenizer() -> None:
 def test_every_rule_message_is_covered_by_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     reached = set()
 
+    def record_yield(frame, event, value):
+        if event == "return" and value is not None:
+            reached.add((frame.f_code.co_filename, frame.f_lineno))
+
     def record_lines(config: RunConfig, **_: object) -> list[str]:
-        for rule in (lambda config: check_exactly_one(config, ()), *rules.RULES):
-            messages = rule(config)
-            reached.update((messages.gi_code.co_filename, messages.gi_frame.f_lineno) for _ in messages)
-        return ["broken"]
+        sys.setprofile(record_yield)
+        try:
+            return check_rules(config)
+        finally:
+            sys.setprofile(None)
 
     monkeypatch.setattr(validate, "check_rules", record_lines)
     for overrides, _ in VIOLATIONS:
@@ -250,7 +259,7 @@ def test_every_rule_message_is_covered_by_a_violation(monkeypatch: pytest.Monkey
             compose_config(overrides)
     with pytest.raises(ConfigError):
         unpin_saved_tokenizer()
-    for file in (rules.__file__, worker_rules.__file__):
+    for file in (rules.__file__, worker_rules.__file__, schema.__file__):
         yields = [node.lineno for node in ast.walk(ast.parse(Path(file).read_text())) if isinstance(node, ast.Yield)]
         assert [line for line in yields if (file, line) not in reached] == []
 
