@@ -63,15 +63,17 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> object:
-    """Extend `--dist loadfile` to give all SLURM tests to one worker.
+    """Extend `--dist loadfile` to give related files to one worker.
 
-    They mostly wait, so the cores would idle if several workers ran them at once. They also share one cluster this way.
+    The SLURM tests mostly wait, so the cores would idle if several workers ran them at once, and they share a cluster.
+    The emulated GPU's tests share a fork server, reference runs and compiled kernels.
     """
     from xdist.scheduler import LoadFileScheduling
 
     class Scheduling(LoadFileScheduling):
         def _split_scope(self, nodeid: str) -> str:
-            return "slurm" if "slurm" in nodeid else super()._split_scope(nodeid)
+            shared_scopes = (scope for scope in ("slurm", "tests/emulated_gpu") if scope in nodeid)
+            return next(shared_scopes, super()._split_scope(nodeid))
 
     return Scheduling(config, log) if config.getvalue("dist") == "loadfile" else None
 

@@ -37,12 +37,14 @@ class EmulatedGpus(WarmStart):
         (folder / "nccl").mkdir()
         self._search_path = os.pathsep.join(map(str, (DEVICE, Path(__file__).with_name("startup"), ROOT)))
         self._defaults = {
+            "DISABLE_PTXAS_OPT": "1",  # the machine code never runs, and optimizing it takes long
             "EMULATED_NCCL_DIR": str(folder / "nccl"),
             "OMP_NUM_THREADS": "1",
             "PYTHONDONTWRITEBYTECODE": "",
             "TORCHINDUCTOR_CACHE_DIR": str(folder / "compiled"),
             "TORCHINDUCTOR_COMPILE_THREADS": "1",
             "TRITON_CACHE_DIR": str(folder / "triton"),
+            "TRITON_DISABLE_LINE_INFO": "1",
             "TRITON_LIBCUDA_PATH": str(LIBRARY.parent),
             **variables,
         }
