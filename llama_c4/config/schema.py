@@ -1332,7 +1332,7 @@ class DynamicsConfig:
     """How often to measure the directional curvature along the update and along the gradient."""
     blocks: Annotated[Cadence, Needs(model_copies=14, probe_set=True)] = observation()
     """How often to measure the loss after updating each layer separately, and the cross-layer curvature."""
-    sharpness: Annotated[Cadence, Needs(model_copies=56, probe_set=True)] = observation()
+    sharpness: Annotated[Cadence, Needs(model_copies=55, probe_set=True)] = observation()
     """How often to measure sharpness (the extreme Hessian eigenvalues) and the distance to the optimizer's edge of
     stability.
     """

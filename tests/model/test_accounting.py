@@ -194,11 +194,11 @@ def test_run_estimate_includes_accumulators_and_dynamics_vectors() -> None:
     plain, summed = vectors(*full_batch), vectors(*full_batch, "trainer.accumulator=float64")
     assert summed - plain == pytest.approx(1)
     assert vectors("dynamics.norms=1") - vectors() == pytest.approx(10)
-    assert vectors("dynamics.norms=1", "dynamics.sharpness=100") - vectors() == pytest.approx(56)
+    assert vectors("dynamics.norms=1", "dynamics.sharpness=100") - vectors() == pytest.approx(55)
     small = "training.micro_batch_size=4"  # below a rank's share of the batch
     assert vectors(small, "runtime.processes=2") - vectors(small) == pytest.approx(1)  # DDP's buckets
     assert vectors("dynamics.spectrum=log") - vectors() == pytest.approx(30)
-    assert vectors("dynamics.on_event=[sharpness]") - vectors() == pytest.approx(56)
+    assert vectors("dynamics.on_event=[sharpness]") - vectors() == pytest.approx(55)
 
 
 def test_run_estimate_caps_micro_batch_at_the_batch_size() -> None:
