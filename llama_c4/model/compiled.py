@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from functools import cache, partial
 from types import FunctionType
 from typing import Any
@@ -117,27 +118,30 @@ def compile_chunk_kernels(rows: int, vocab_size: int) -> ChunkKernels:
     )
 
 
-# Compilable equivalents of the kernels in `ops.cross_entropy`. They recompute every value from the logits instead of
-# reusing intermediate results, which the compiler would have to write to memory.
+# Compilable equivalents of the kernels in `ops.cross_entropy`. They change no intermediate result in place, so the
+# compiler can recompute each one from the logits instead of writing it to memory.
 
 
 def _row_losses(logits: Tensor, labels: Tensor) -> Tensor:
-    return _compute_losses_and_probabilities(logits, labels)[0]
+    return _compute_losses_and_gradient(logits, labels)[0]
 
 
 def _softmax_gradient_(logits: Tensor, labels: Tensor) -> Tensor:
-    losses, probabilities, is_label = _compute_losses_and_probabilities(logits, labels)
-    gradient = (probabilities - is_label.to(probabilities.dtype)).masked_fill((labels == IGNORE_INDEX).unsqueeze(1), 0)
+    losses, gradient = _compute_losses_and_gradient(logits, labels)
     logits.copy_(gradient)
     return losses
 
 
-def _compute_losses_and_probabilities(logits: Tensor, labels: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-    """Return the losses [rows], the probabilities [rows, V] and the one-hot label mask [rows, V]."""
+def _compute_losses_and_gradient(logits: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the losses [rows] and softmax(z) - onehot(y) [rows, V], both 0 for ignored labels."""
     upcast = logits.to(torch.promote_types(logits.dtype, torch.float32))
     is_label = torch.arange(logits.shape[1], device=logits.device) == labels.unsqueeze(1)
+    ignored = (labels == IGNORE_INDEX).unsqueeze(1)
     max_logit = upcast.amax(dim=1, keepdim=True)
-    sums = (upcast - max_logit).exp().sum(dim=1, keepdim=True)
+    # On a GPU, exp2 is one instruction. With exp, Inductor would generate an online softmax that is bound by its
+    # instructions instead of by memory. Subtracting before scaling keeps small losses precise for large logits.
+    exponentials = ((upcast - max_logit) * math.log2(math.e)).exp2()
+    sums = exponentials.sum(dim=1, keepdim=True)
     label_logit = upcast.masked_fill(~is_label, 0).sum(dim=1, keepdim=True)  # gather would be a separate kernel
-    losses = (sums.log() - (label_logit - max_logit)).squeeze(1).masked_fill(labels == IGNORE_INDEX, 0)
-    return losses, (upcast - max_logit).exp() / sums, is_label
+    losses = (sums.log() - (label_logit - max_logit)).masked_fill(ignored, 0).squeeze(1)
+    return losses, exponentials * sums.reciprocal().masked_fill(ignored, 0) - is_label.to(upcast.dtype)

@@ -1,8 +1,9 @@
-"""Memory traffic counts of the kernels that torch.compile generates."""
+"""Memory traffic and instruction counts of the kernels that torch.compile generates."""
 
 from __future__ import annotations
 
 import io
+import math
 from contextlib import redirect_stdout
 
 import pytest
@@ -10,6 +11,7 @@ import torch
 from torch._inductor import config
 
 from llama_c4.tools.benchmark.traffic import Speeds, Traffic, _record_generated_kernels, main
+from tests.emulated_gpu.instructions import count_instructions
 from tests.emulated_gpu.machine import EmulatedGpus
 from tests.emulated_gpu.operators import stop_computing
 
@@ -45,15 +47,31 @@ def test_generated_kernel_counts_only_the_bytes_that_it_accesses(emulated: Emula
     ]
 
 
-def measure_a_20m_update() -> tuple[str, int]:
+def measure_a_20m_update() -> tuple[str, int, list[float]]:
+    """Return the traffic table, the peak memory, and the softmax's instructions per logit in each configuration."""
+    from triton import knobs
+
+    vocab_size, instructions_per_logit = 32_000, []
+
+    def count_softmax(*, src, metadata, metadata_group, **_) -> None:
+        if "_log_" in src.name:  # Inductor names a kernel after its operators, and only the loss takes a logarithm
+            blocks = {src.fn.arg_names[index]: value for (index,), value in src.constants.items()}
+            (ptx,) = (path for name, path in metadata_group.items() if name.endswith(".ptx"))
+            per_thread = count_instructions(ptx, iterations=math.ceil(vocab_size / blocks["R0_BLOCK"]))
+            instructions_per_logit.append(per_thread * 32 * metadata["num_warps"] / (blocks["XBLOCK"] * vocab_size))
+
     stop_computing()
+    knobs.compilation.listener = count_softmax
     with redirect_stdout(io.StringIO()) as output:
         main(["model=20m", "data=markov", "runtime=gpu"])
-    return output.getvalue(), torch.cuda.max_memory_allocated()
+    return output.getvalue(), torch.cuda.max_memory_allocated(), instructions_per_logit
 
 
-def test_a_20m_update_stays_within_its_traffic_and_memory(emulated: EmulatedGpus) -> None:
-    output, peak_bytes = emulated.call(measure_a_20m_update)
+def test_a_20m_update_stays_within_its_traffic_memory_and_instructions(emulated: EmulatedGpus) -> None:
+    output, peak_bytes, instructions_per_logit = emulated.call(measure_a_20m_update)
     *_, totals, _ = output.splitlines()
     assert totals.endswith("all") and 100 < float(totals.split()[0]) <= 135  # GB
     assert 8 * 2**30 < peak_bytes <= 12 * 2**30
+    print("instructions per logit:", instructions_per_logit)
+    # An H200 can issue 32 instructions in the time that it reads and writes a bfloat16 logit.
+    assert 10 < min(instructions_per_logit) <= 32 and max(instructions_per_logit) <= 42

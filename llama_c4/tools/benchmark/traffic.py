@@ -5,7 +5,8 @@
 The command needs a CUDA device, but the result does not depend on the device's speed, because traffic is computed from
 operand sizes. Each operand counts once, with the number of elements that the kernel can access, and twice if the kernel
 mutates it. No cache reuse between kernels is assumed. A kernel's minimum time is the larger of its memory time and its
-compute time. Kernels inside a CUDA graph are not counted.
+matmul time. Other instructions are not counted, so the time is too low for kernels that are bound by them, such as the
+backward passes of RoPE and SwiGLU (see docs/performance.md). Kernels inside a CUDA graph are not counted.
 """
 
 from __future__ import annotations
@@ -230,6 +231,7 @@ def main(args: Sequence[str] | None = None) -> None:
         calls = count_update(config, speeds)
     except (UserError, TrainingError) as error:
         parser.exit(error.exit_code, f"{error}\n")
+    print("Times count only bytes and matmul FLOPs. Kernels that are bound by other instructions take longer.")
     print(format_traffic_table(calls, config.training.batch_tokens))
 
 
