@@ -19,6 +19,7 @@ from llama_c4.commands.comparison_options import (
     load_table,
 )
 from llama_c4.config.errors import CheckpointError, ConfigError, UserError
+from llama_c4.runtime.torch_import import fast_torch_import
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -34,6 +35,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     add_table_options(parser)
 
 
+@fast_torch_import()  # also saves the garbage collections while SciPy is imported, and at exit
 def run(args: Namespace) -> int:
     """Print the comparison.
 

@@ -38,18 +38,17 @@ def f_tail(f: float, numerator_df: float, denominator_df: float) -> float:
 @cache
 def minimum_detectable_effect(df: float, *, power: float = 0.8, level: float = 0.95) -> float:
     """Compute the smallest true effect, in standard errors, that a two-sided t-test detects with the given power."""
-    from scipy.stats import ncf, ncx2
+    from scipy.special import chndtr, ncfdtr
 
     critical = t_quantile((1 + level) / 2, df)
 
     def excess_power(effect: float) -> float:
         # T² is noncentral F, which covers both tails at once.
         if math.isinf(df):
-            return float(ncx2.sf(critical**2, 1, effect**2)) - power
-        return float(ncf.sf(critical**2, 1, df, effect**2)) - power
+            return 1 - float(chndtr(critical**2, 1, effect**2)) - power
+        return 1 - float(ncfdtr(1, df, effect**2, critical**2)) - power
 
-    with np.errstate(divide="ignore"):  # SciPy 1.13 warns at 1 degree of freedom, although its result is correct
-        return find_root(excess_power, 1e-3, 2 * critical + 4)
+    return find_root(excess_power, 1e-3, 2 * critical + 4)
 
 
 def tukey_tail(t: float, num_groups: int, df: float) -> float:

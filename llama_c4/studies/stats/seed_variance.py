@@ -179,12 +179,20 @@ def pool_reported_sds(
     return replace(estimate, num_recipes=len(reference))
 
 
+def compute_bartlett_p(estimates: Sequence[Variance]) -> float:
+    """Compute the p-value of Bartlett's test that two or more positive variances are equal."""
+    variances, dfs = np.array(estimates).T
+    test_df = len(dfs) - 1
+    correction = 1 + ((1 / dfs).sum() - 1 / dfs.sum()) / (3 * test_df)
+    chi_squared = dfs @ np.log(np.average(variances, weights=dfs) / variances) / correction
+    return f_tail(max(0.0, chi_squared) / test_df, test_df, math.inf)
+
+
 def _fit_anova(recipes: Sequence[Mapping[Any, float]]) -> SeedVariance:
     """Fit the additive two-way ANOVA of recipe and seed, in memory linear in the number of runs N."""
     from scipy.sparse import csr_matrix
     from scipy.sparse.csgraph import connected_components
     from scipy.sparse.linalg import LinearOperator, lsqr
-    from scipy.stats import bartlett
 
     index_by_seed: dict[Any, int] = {}
     counts = np.array([len(runs) for runs in recipes])
@@ -200,8 +208,8 @@ def _fit_anova(recipes: Sequence[Mapping[Any, float]]) -> SeedVariance:
     within_squares, within_df = float(y @ y), len(y) - len(recipes)
     estimate = SeedVariance.from_sd(math.sqrt(within_squares / within_df), within_df)
     # Unlike Levene's test, Bartlett's keeps its level with two or three seeds per recipe.
-    samples = [np.fromiter(runs.values(), float) for runs in recipes if len(set(runs.values())) > 1]
-    is_uneven = len(samples) > 1 and bool(bartlett(*samples).pvalue < PRETEST_LEVEL)
+    variances = [sample_variance(runs.values()) for runs in recipes if len(set(runs.values())) > 1]
+    is_uneven = len(variances) > 1 and compute_bartlett_p(variances) < PRETEST_LEVEL
     estimate = replace(estimate, num_recipes=len(recipes), is_uneven=is_uneven)
 
     # Each connected set of recipes and seeds has one seed effect that is not identifiable.

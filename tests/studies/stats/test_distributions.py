@@ -44,3 +44,17 @@ def test_scipy_is_imported_only_when_used():
     modules = "llama_c4.commands.main, llama_c4.launch.campaign.definition, llama_c4.studies.comparison"
     modules += ", llama_c4.studies.comparable_runs"
     subprocess.run([sys.executable, "-c", f"import sys, {modules}; assert 'scipy' not in sys.modules"], check=True)
+
+
+@pytest.mark.slow
+def test_comparing_two_recipes_does_not_import_scipy_stats(tmp_path):
+    """That import would add half to the command's time."""
+    table = tmp_path / "losses.csv"
+    table.write_text("recipe,seed,loss\na,1,3.50\na,2,3.52\na,3,3.51\nb,1,3.53\nb,2,3.54\nb,3,3.55\n")
+    program = (
+        "import sys; from llama_c4.commands.main import main\n"
+        "for options in ([], ['--unpaired'], ['--noise=0.01', '--json']):\n"
+        "    assert main(['compare', sys.argv[1], *options]) == 0\n"
+        "assert 'scipy.special' in sys.modules and 'scipy.stats' not in sys.modules"
+    )
+    subprocess.run([sys.executable, "-c", program, table], check=True)

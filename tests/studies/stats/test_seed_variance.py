@@ -5,8 +5,14 @@ import tracemalloc
 
 import numpy as np
 import pytest
+from scipy import stats
 
-from llama_c4.studies.stats.seed_variance import estimate_moderated_variance, estimate_pooled_variance
+from llama_c4.studies.stats.seed_variance import (
+    compute_bartlett_p,
+    estimate_moderated_variance,
+    estimate_pooled_variance,
+    sample_variance,
+)
 from tests.studies.stats.published import COSINE, WSD
 
 
@@ -103,3 +109,12 @@ def test_unstable_recipes_far_from_the_best_stay_out_of_a_small_prior():
         {str(mean): {1: mean - sd, 2: mean, 3: mean + sd} for mean, sd in recipes.items()}
     )
     assert (noise.sd, noise.df) == pytest.approx((0.003, 4))
+
+
+@pytest.mark.parametrize("sizes", [(2, 2), (3, 8), (2, 3, 5, 40)])
+def test_bartlett_test_matches_scipy(sizes):
+    rng = np.random.default_rng(0)
+    samples = [rng.normal(3, 0.002 * (1 + index), size) for index, size in enumerate(sizes)]
+    variances = list(map(sample_variance, samples))
+    assert compute_bartlett_p(variances) == pytest.approx(stats.bartlett(*samples).pvalue, rel=1e-9)
+    assert compute_bartlett_p(variances[:1] * 3) == pytest.approx(1)
