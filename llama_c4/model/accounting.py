@@ -11,7 +11,7 @@ from llama_c4.config.schema import (
     TrainerConfig,
 )
 from llama_c4.model.family import PARAMETER_BYTES, VALUE_BYTES, ExecutionMode, Precision, get_family
-from llama_c4.model.ops.loss_chunks import CHUNK_ROWS, SOFTMAX_ROWS
+from llama_c4.model.ops.tiling import CHUNK_ROWS, SOFTMAX_ROWS
 
 PLAIN_LOGIT_BYTES: dict[ExecutionMode, dict[str, int]] = {
     "cpu": {"float64": 24, "float32": 12, "bfloat16": 10},
@@ -57,14 +57,14 @@ def estimate_memory_bytes(
 
     * weights, accumulated gradients, two optimizer moments and this micro-batch's embedding gradient;
     * under bfloat16 autocast, a bfloat16 copy of the weights;
-    * the activations that are saved for backward;
+    * the activations that are saved for backward, on a CPU including the attention probabilities;
     * the materialized logits.
 
     The memory of the interpreter and libraries is not included.
 
     Args:
         device_type: "cpu" or "cuda". Determines the chunk size of the loss.
-        compiled: True under torch.compile. Affects only the GPU estimate.
+        compiled: True under torch.compile.
         num_workers: Number of workers, each with `micro_batch_size` sequences. With several workers, evaluating their
             averaged model needs one more copy of the weights.
         batch_workers: True if all workers share a forward pass, so that their activations and output head gradients
@@ -90,6 +90,11 @@ def estimate_memory_bytes(
     if loss == "chunked" and precision == "bfloat16" and mode != "compiled":
         logit_bytes += min(logit_rows, SOFTMAX_ROWS[device_type]) * config.vocab_size * 4
     activation_bytes = int(num_tokens * family.estimate_saved_bytes(precision, mode, recompute=recompute))
+    if mode == "cpu" and not compiled:
+        count = family.count_attention_probabilities(
+            concurrent_workers * micro_batch_size, precision, recompute=recompute
+        )
+        activation_bytes += count * element_bytes  # twice too many on a CPU with bfloat16 instructions
     return persistent_bytes + activation_bytes + logit_bytes + (0 if mode == "cpu" else CUBLAS_BYTES)
 
 

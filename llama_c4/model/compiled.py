@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from llama_c4.log import get_logger
 from llama_c4.model.language_model import LinearHeadModel, compute_loss_sum, has_hooks, is_original_method
 from llama_c4.model.ops.cross_entropy import EAGER_KERNELS, IGNORE_INDEX, ChunkKernels
-from llama_c4.model.ops.loss_chunks import SOFTMAX_ROWS
+from llama_c4.model.ops.tiling import SOFTMAX_ROWS
 from llama_c4.runtime.compilation import LossFunction, compile_for_shape
 
 logger = get_logger(__name__)

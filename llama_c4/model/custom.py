@@ -13,7 +13,9 @@ from llama_c4.config.custom_model import bind_model
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.instantiate import translate_user_errors
 from llama_c4.config.schema import CustomModelConfig
-from llama_c4.model.language_model import LanguageModel
+from llama_c4.model.language_model import LanguageModel, has_hooks
+from llama_c4.model.llama import Llama
+from llama_c4.model.ops.cross_entropy import LossImpl
 from llama_c4.runtime.seeding import fork_global_generators
 
 EXTRA_STATE = "_extra_state"
@@ -30,13 +32,14 @@ class CustomModel(LanguageModel):
 
     Attributes:
         module: The user's module.
+        loss_impl: With `chunked`, a subclass of Llama uses its own fused loss, unless it changes the logits.
     """
 
     is_black_box = True
 
-    def __init__(self, module: nn.Module, config: CustomModelConfig, *, seed: int) -> None:
+    def __init__(self, module: nn.Module, config: CustomModelConfig, *, seed: int, loss: LossImpl = "plain") -> None:
         super().__init__()
-        self.module, self._config, self.seed = module, config, seed
+        self.module, self._config, self.seed, self.loss_impl = module, config, seed, loss
 
     @property
     def config(self) -> CustomModelConfig:
@@ -46,6 +49,18 @@ class CustomModel(LanguageModel):
     def forward(self, tokens: Tensor) -> Tensor:
         """Compute logits: [B, T] → [B, T, V]."""
         return self.extract_logits(tokens, self.module(tokens))
+
+    def loss_sum(self, tokens: Tensor, targets: Tensor) -> Tensor:
+        module = self.module
+        if (
+            self.loss_impl == "chunked"
+            and isinstance(module, Llama)
+            and module.can_fuse_head()
+            and not has_hooks(self, recurse=False)
+            and len(module.output_head) >= self._config.vocab_size  # else `forward` reports the error
+        ):
+            return module.loss_from_hidden(module.hidden(tokens), targets)
+        return super().loss_sum(tokens, targets)
 
     def extract_logits(self, tokens: Tensor, output: Any) -> Tensor:
         """Return the logits in the module's output for these tokens.
@@ -142,7 +157,7 @@ def cast_module(module: nn.Module, dtype: torch.dtype) -> nn.Module:
 
 
 def build_custom_model(
-    config: CustomModelConfig, *, seed: int, device: torch.device, dtype: torch.dtype
+    config: CustomModelConfig, *, seed: int, device: torch.device, dtype: torch.dtype, loss: LossImpl = "plain"
 ) -> CustomModel:
     """Construct the user's module in training mode. The global random number generators are left unchanged.
 
@@ -158,4 +173,4 @@ def build_custom_model(
         cast_module(module.to(device), dtype)
         for parameter in module.parameters():  # gradients get their parameter's layout, and clipping flattens them
             parameter.data = parameter.data.contiguous()
-        return CustomModel(module, config, seed=seed).train()
+        return CustomModel(module, config, seed=seed, loss=loss).train()

@@ -19,6 +19,7 @@ from llama_c4.config.architecture import get_head_size, get_num_kv_heads
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import has_tag
 from llama_c4.config.schema import CustomModelConfig, LlamaConfig, ModelConfig, SpeedrunConfig
+from llama_c4.model.ops.tiling import BLOCK_SIZE, MAX_BLOCKED_SCORES, MIN_BLOCKED_LENGTH, MIN_BLOCKED_SCORES
 from llama_c4.model.speedrun import layout
 
 if TYPE_CHECKING:
@@ -47,7 +48,7 @@ class ModelFamily(ABC, Generic[Config]):
 
     Attributes:
         has_exact_costs: False if FLOPs follow a rule of thumb and memory estimates omit the activations.
-        can_fuse_head: The model exposes its hidden states and output head, as the chunked loss requires.
+        can_fuse_head: The model is known to expose its hidden states and output head, as the chunked loss needs.
         export_format: The default of `llama-c4 export --as`.
     """
 
@@ -132,6 +133,10 @@ class ModelFamily(ABC, Generic[Config]):
     @abstractmethod
     def estimate_saved_bytes(self, precision: Precision, mode: ExecutionMode, *, recompute: bool) -> float:
         """Estimate the activations that one token saves for backward."""
+
+    def count_attention_probabilities(self, batch_size: int, precision: Precision, *, recompute: bool) -> int:
+        """Count the probabilities that blocked attention on a CPU saves for backward, in all layers."""
+        return 0
 
     @abstractmethod
     def estimate_forward_bytes(self, batch_size: int, length: int, precision: Precision) -> tuple[float, float]:
@@ -308,6 +313,16 @@ class LlamaFamily(_TransformerFamily[LlamaConfig]):
         is_cpu_bfloat16 = mode == "cpu" and precision == "bfloat16"
         return num_values * (CPU_BFLOAT16_BYTES if is_cpu_bfloat16 else VALUE_BYTES[precision]) + mask_bytes
 
+    def count_attention_probabilities(self, batch_size: int, precision: Precision, *, recompute: bool) -> int:
+        """Count T (T + Q) / 2 per head and layer, for blocks of Q queries."""
+        config, length = self.config, self.config.context_length
+        num_queries = batch_size * config.num_heads * length
+        is_masked = config.document_end is not None or config.window_blocks is not None
+        is_short = length < MIN_BLOCKED_LENGTH[VALUE_BYTES[precision]]
+        if is_masked or is_short or not MIN_BLOCKED_SCORES <= num_queries * length <= MAX_BLOCKED_SCORES:
+            return 0
+        return num_queries * (length + min(BLOCK_SIZE, length // 2)) // 2 * (1 if recompute else config.num_layers)
+
     def estimate_forward_bytes(self, batch_size: int, length: int, precision: Precision) -> tuple[float, float]:
         (residual, intermediate), num_tokens = self._count_vector_bytes(precision), batch_size * length
         return num_tokens * residual, num_tokens * (2.5 * residual + 3 * intermediate)
@@ -372,7 +387,8 @@ class CustomFamily(ModelFamily[CustomModelConfig]):
     def build(self, *, seed: int, initialize: bool = True, **options: Any) -> LanguageModel:
         from llama_c4.model.custom import build_custom_model
 
-        return build_custom_model(self.config, seed=seed, device=options["device"], dtype=options["dtype"])
+        device, dtype, loss = options["device"], options["dtype"], options.get("loss", "plain")
+        return build_custom_model(self.config, seed=seed, device=device, dtype=dtype, loss=loss)
 
     def build_without_storage(self, dtype: torch.dtype) -> LanguageModel:
         from llama_c4.config.custom_model import bind_model, construct_without_storage

@@ -21,7 +21,7 @@ from llama_c4.model.accounting import (
     num_parameters,
 )
 from llama_c4.model.family import get_family
-from llama_c4.model.ops.loss_chunks import choose_loss
+from llama_c4.model.ops.tiling import choose_loss
 from llama_c4.optim.lr_schedule import check_scheduled_steps
 from llama_c4.training_plan import TrainingPlan, build_plan, select_checkpoint_epochs
 
@@ -95,8 +95,6 @@ def estimate_outer_state_bytes(config: RunConfig) -> int:
 
 def resolve_loss_backend(config: RunConfig, device_type: str) -> Literal["plain", "chunked"]:
     """Resolve `runtime.loss` to a cross-entropy implementation. `auto` chooses by device type and logits shape."""
-    if not get_family(config.model).can_fuse_head:
-        return "plain"
     if config.runtime.loss != "auto":
         return config.runtime.loss
     if config.aux_losses:  # they receive the full logits
@@ -124,7 +122,7 @@ def estimate_run_memory(config: RunConfig, device_type: str) -> int:
         config.model,
         micro_batch_size=min(batch_sequences, config.training.micro_batch_size),
         precision=precision,
-        loss=resolve_loss_backend(config, device_type),
+        loss=_assume_loss(config, device_type),
         device_type=device_type,
         compiled=should_compile(config.runtime, device_type),
         num_workers=_count_rank_workers(config),
@@ -149,7 +147,7 @@ def estimate_validation_memory(config: RunConfig, device_type: str, *, batch_siz
         batch_size=batch_size,
         context_length=config.evaluation.context_length or config.model.context_length,
         precision=precision,
-        loss=resolve_loss_backend(config, device_type),
+        loss=_assume_loss(config, device_type),
         device_type=device_type,
         num_workers=_count_rank_workers(config),
     )
@@ -179,7 +177,12 @@ def _count_exchange_rows(config: RunConfig) -> int:
     return min(total - rank_workers, rank_workers * peers)
 
 
+def _assume_loss(config: RunConfig, device_type: str) -> Literal["plain", "chunked"]:
+    return resolve_loss_backend(config, device_type) if get_family(config.model).can_fuse_head else "plain"
+
+
 def _assume_precision(config: RunConfig, device_type: str) -> Literal["float32", "bfloat16", "float64"]:
-    if config.runtime.precision != "auto":
-        return config.runtime.precision
-    return "bfloat16" if device_type == "cuda" else "float32"
+    precision = config.runtime.precision
+    if precision == "auto" or precision == "fastest":  # on a CPU, float32 is the upper bound
+        return "bfloat16" if device_type == "cuda" else "float32"
+    return precision

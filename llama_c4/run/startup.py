@@ -16,7 +16,6 @@ from llama_c4.data.cache import describe_cache
 from llama_c4.log import get_logger, log_once
 from llama_c4.model.accounting import num_parameters
 from llama_c4.model.family import get_family
-from llama_c4.model.ops.linear import cpu_supports_bfloat16
 from llama_c4.optim.lr_schedule import compute_warmup_tokens
 from llama_c4.run.build import build_engine, build_training_stream, check_tuning, resolve_micro_batch_size, set_up_run
 from llama_c4.run.checkpointing import check_latest_checkpoint
@@ -34,6 +33,7 @@ from llama_c4.run.state import RunState
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
 from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock, is_locked
+from llama_c4.runtime.hardware.matmul import has_fast_bfloat16, prefers_onednn
 from llama_c4.runtime.seeding import seed_global_generators
 from llama_c4.runtime.user_code.snapshot import list_targets
 from llama_c4.storage.checkpoint.json_records import get_source
@@ -226,14 +226,17 @@ def _describe_runtime(config: RunConfig, runtime: Runtime) -> str:
     """Format the resolved values of the performance settings."""
     compiled = "false" if runtime.compile_mode is None else f"true ({runtime.compile_mode})"
     micro_batch_size = resolve_micro_batch_size(config, runtime.ranks)
-    line = (
-        f"micro-batches of {micro_batch_size} x {config.model.context_length}, runtime.compile={compiled}, "
-        f"loss={resolve_loss_backend(config, runtime.device.type)}, allocator={runtime.allocator}, mkl={runtime.mkl}"
-    )
+    line = f"micro-batches of {micro_batch_size} x {config.model.context_length}, runtime.compile={compiled}"
+    if get_family(config.model).can_fuse_head:  # a custom model's class determines its loss
+        line += f", loss={resolve_loss_backend(config, runtime.device.type)}"
+    line += f", allocator={runtime.allocator}, mkl={runtime.mkl}"
     if runtime.device.type == "cuda":
         line += f", cuda_graph={str(runtime.cuda_graph).lower()}"
     if num_workers(config.topology) is not None:
         line += f", batch_workers={str(runtime.batch_workers).lower()}"
-    if runtime.device.type == "cpu" and runtime.precision == "float32" and cpu_supports_bfloat16():
-        line += "; this CPU supports bfloat16: runtime.precision=bfloat16 is faster, but changes the recipe"
+    if runtime.device.type == "cpu" and runtime.precision == "float32":
+        if prefers_onednn():
+            line += ", matmuls in oneDNN"
+        if has_fast_bfloat16(runtime.device):
+            line += "; this CPU supports bfloat16: runtime.precision=bfloat16 is faster, but changes the recipe"
     return line

@@ -82,9 +82,14 @@ def full_precision(device: torch.device) -> Iterator[None]:
         finally:
             torch.set_float32_matmul_precision(precision)
             for backend, backend_precision in zip(backends, backend_precisions, strict=True):
-                backend.fp32_precision = "none"  # inherit from `torch.backends.fp32_precision`, unless that differs
-                if backend.fp32_precision != backend_precision:
-                    backend.fp32_precision = backend_precision
+                restore_fp32_precision(backend, backend_precision)
+
+
+def restore_fp32_precision(backend: Any, precision: str) -> None:
+    """Restore a backend's flag. It inherits from `torch.backends.fp32_precision` again, unless that value differs."""
+    backend.fp32_precision = "none"
+    if backend.fp32_precision != precision:
+        backend.fp32_precision = precision
 
 
 @contextmanager

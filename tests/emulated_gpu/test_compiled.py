@@ -10,7 +10,7 @@ import pytest
 from torch._dynamo.utils import counters
 
 from llama_c4.config.schema import RunConfig
-from llama_c4.model.ops.loss_chunks import CHUNK_ROWS, SOFTMAX_ROWS
+from llama_c4.model.ops.tiling import CHUNK_ROWS, SOFTMAX_ROWS
 from tests.emulated_gpu.comparison import (
     LLAMA,
     TOLERANCES,

@@ -15,8 +15,8 @@ from torch.overrides import TorchFunctionMode
 from llama_c4.config.errors import ConfigError
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
 from llama_c4.model.llama import Llama, build_model
-from llama_c4.model.ops import linear
 from llama_c4.model.ops.attention import build_attention, reference_attention
+from llama_c4.runtime.hardware import matmul
 from tests.tiny_llama import llama_config, tiny_llama
 
 CPU = torch.device("cpu")
@@ -233,7 +233,7 @@ def test_forced_bfloat16_kernel_is_not_used_for_float32_measurements(
             raise RuntimeError("No available kernel. Aborting execution.")
         return plain(q, k, v, **options)
 
-    monkeypatch.setattr(linear, "_CPU_MULTIPLIES_BFLOAT16", True)
+    monkeypatch.setattr(matmul, "_CPU_MULTIPLIES_BFLOAT16", True)
     monkeypatch.setattr(torch.nn.functional, "scaled_dot_product_attention", sdpa_of_cuda)
     options: Any = {"seed": 0, "device": "cpu", "dtype": torch.float32, "loss": "plain"}
     with pytest.raises(ConfigError, match="No available kernel"):

@@ -77,6 +77,13 @@ def test_whole_models_agree_to_1e_12_in_float64() -> None:
     torch.testing.assert_close(results[1], results[0], rtol=1e-12, atol=1e-13)
 
 
+def test_loss_is_exact_around_the_underflow_of_float32_probabilities() -> None:
+    for gap in (79.0, 81.0, 95.0, 110.0):
+        hidden, weight = torch.ones(1, 1, requires_grad=True), torch.tensor([[gap], [0.0]])
+        total = chunked_cross_entropy_sum(hidden, weight, torch.tensor([1]), chunk_rows=1)
+        assert (total.item(), torch.autograd.grad(total, hidden)[0].item()) == pytest.approx((gap, gap), rel=1e-6)
+
+
 def test_loss_is_finite_when_probabilities_underflow() -> None:
     hidden, weight, labels = case(torch.float32, scale=100.0, ignored=0.0)  # probabilities underflow to 0
     plain, chunked = (cross_entropy_sum(hidden, weight, labels, impl=form) for form in ("plain", "chunked"))

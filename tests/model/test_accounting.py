@@ -16,10 +16,11 @@ from llama_c4.data.batch import Batch
 from llama_c4.model import accounting
 from llama_c4.model.family import get_family
 from llama_c4.model.llama import Llama, build_model
-from llama_c4.model.ops import linear, loss_chunks
+from llama_c4.model.ops import tiling
 from llama_c4.model.speedrun.model import build_speedrun
 from llama_c4.run.compose import compose_config
 from llama_c4.run.estimate import estimate_run_memory
+from llama_c4.runtime.hardware import matmul
 from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
 from tests.tiny_llama import llama_config
 from tests.tiny_packed import packed_config, packed_engine, update_at
@@ -59,7 +60,7 @@ def test_20m_preset_needs_154_mflops_per_target() -> None:
 
 def test_chunked_loss_is_chosen_for_large_logits() -> None:
     def chosen(device: str, batch: int, context: int, vocabulary: int) -> str:
-        return loss_chunks.choose_loss(
+        return tiling.choose_loss(
             device_type=device, micro_batch_size=batch, context_length=context, vocab_size=vocabulary
         )
 
@@ -109,7 +110,7 @@ def test_memory_estimate_is_within_a_sixth_of_the_allocation(
 ) -> None:
     if precision == "emulated bfloat16":
         precision = "bfloat16"
-        monkeypatch.setattr(linear, "_CPU_MULTIPLIES_BFLOAT16", False)
+        monkeypatch.setattr(matmul, "_CPU_MULTIPLIES_BFLOAT16", False)
     config = LlamaConfig(
         name="llama", vocab_size=vocabulary, context_length=128, num_layers=layers, hidden_size=64, num_heads=2,
         intermediate_size=192, rope_theta=1e4, norm_eps=1e-5, init_std=0.02,
@@ -130,11 +131,13 @@ def test_memory_estimate_accounts_for_activation_checkpointing(
     upper_bound = 7 / 6
     if precision == "emulated bfloat16":
         precision = "bfloat16"
-        monkeypatch.setattr(linear, "_CPU_MULTIPLIES_BFLOAT16", False)
-    elif precision == "bfloat16" and architecture == "speedrun" and linear.cpu_supports_bfloat16():
+        monkeypatch.setattr(matmul, "_CPU_MULTIPLIES_BFLOAT16", False)
+    elif precision == "bfloat16" and architecture == "speedrun" and matmul.cpu_supports_bfloat16():
         # The estimate does not know the CPU, and must cover emulated bfloat16, which runs attention in float32.
         # Native kernels allocate up to 14% less than that.
         upper_bound = 6 / 5
+    elif precision == "bfloat16" and matmul.cpu_supports_bfloat16():
+        upper_bound = 1.55  # the same holds for the attention probabilities, which are half of this model's memory
     config: ModelConfig = llama_config(
         vocab_size=64, context_length=1024, num_layers=8, hidden_size=64, intermediate_size=192
     )
@@ -178,7 +181,7 @@ def test_packed_memory_estimate_covers_batched_and_sequential_workers(
 @pytest.mark.slow
 @pytest.mark.parametrize("precision", ["float32", "bfloat16", "float64"])
 def test_memory_estimate_includes_document_masks(precision: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(linear, "_CPU_MULTIPLIES_BFLOAT16", True)
+    monkeypatch.setattr(matmul, "_CPU_MULTIPLIES_BFLOAT16", True)
     config = llama_config(vocab_size=64, context_length=256, num_layers=4, hidden_size=16, document_end=0)
     measured = measure_training_peak(config, micro_batch_size=8, precision=precision, loss="plain")
     estimate = accounting.estimate_memory_bytes(config, micro_batch_size=8, precision=precision, loss="plain")
@@ -225,5 +228,5 @@ def test_accounting_does_not_import_torch() -> None:
 def test_loss_chunk_size_matches_the_estimate() -> None:
     from llama_c4.model.ops import cross_entropy as loss
 
-    assert loss.CHUNK_ROWS is loss_chunks.CHUNK_ROWS
-    assert torch.device("cpu").type in loss_chunks.CHUNK_ROWS
+    assert loss.CHUNK_ROWS is tiling.CHUNK_ROWS
+    assert torch.device("cpu").type in tiling.CHUNK_ROWS

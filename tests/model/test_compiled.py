@@ -15,7 +15,7 @@ from llama_c4.model.compiled import compile_chunk_kernels, compile_loss
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.llama import RMSNorm, SwiGLU
 from llama_c4.model.ops.cross_entropy import chunked_cross_entropy_sum
-from llama_c4.model.ops.loss_chunks import CHUNK_ROWS
+from llama_c4.model.ops.tiling import CHUNK_ROWS
 from tests.compiler import needs_compiler
 from tests.tiny_llama import llama_config, tiny_llama
 

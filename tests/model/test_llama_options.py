@@ -23,12 +23,13 @@ from llama_c4.model.family import get_family
 from llama_c4.model.fused_llama import FusedLlama
 from llama_c4.model.generation import CachedDecoder
 from llama_c4.model.llama import Llama, build_llama_config, build_model
-from llama_c4.model.ops import attention, linear
+from llama_c4.model.ops import attention
 from llama_c4.model.ops.attention import build_layer_masks
 from llama_c4.model.ops.fused import CPU_BACKEND, GPU_BACKEND, REFERENCE_BACKEND
 from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.param_groups import describe_parameters
 from llama_c4.run.compose import compose_config
+from llama_c4.runtime.hardware import matmul
 from tests.model.test_accounting import measure_training_peak
 from tests.tiny_llama import llama_config
 
@@ -207,7 +208,7 @@ def test_cached_decoding_matches_the_reference_and_stores_only_kv_heads(name: st
 def test_bfloat16_autocast_stays_near_the_reference(
     fast: bool, is_native: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(linear, "_CPU_MULTIPLIES_BFLOAT16", is_native)
+    monkeypatch.setattr(matmul, "_CPU_MULTIPLIES_BFLOAT16", is_native)
     exact, model = build(ALL), build(ALL).float()
     model.fast_path = model.fast_path if fast else None
     with torch.autocast("cpu", dtype=torch.bfloat16):

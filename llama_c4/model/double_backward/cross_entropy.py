@@ -20,7 +20,7 @@ from torch import Tensor
 
 from llama_c4.model.double_backward.linear import nan_placeholder, skips_gradient
 from llama_c4.model.ops.higher_order import reject_double_backward
-from llama_c4.model.ops.loss_chunks import CHUNK_ROWS
+from llama_c4.model.ops.tiling import CHUNK_ROWS
 
 IGNORE_INDEX = -100
 """Label of positions that are excluded from the loss."""

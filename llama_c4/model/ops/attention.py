@@ -1,9 +1,10 @@
 """Causal self-attention: fused kernels, a reference implementation, and masks for documents and sliding windows.
 
 All implementations compute softmax(q kᵀ / sqrt(K) + mask) v per head. The fused implementation is torch's
-scaled_dot_product_attention (SDPA), with a kernel that torch chooses or that the user selects. The reference
-implementation uses basic tensor operations and can be differentiated any number of times. SDPA has neither second
-derivatives nor full support for `torch.func`, so the fused implementation switches to the reference for those.
+scaled_dot_product_attention (SDPA), with a kernel that torch chooses or that the user selects, or `BlockedAttention`
+for training on a CPU. The reference implementation uses basic tensor operations and can be differentiated any number of
+times. The fused kernels have neither second derivatives nor full support for `torch.func`, and switch to the reference
+for those.
 
 Document boundaries are derived from the end-of-document token, so callers of the model never pass masks. Position i
 attends to position j if
@@ -16,7 +17,7 @@ query and the 128 w positions before it, as in the kernels of the NanoGPT speedr
 not reset at document boundaries. Scores depend only on relative positions, so a document gives the same outputs as in
 isolation.
 
-Notation: T sequence length, H query heads, G key and value heads, K head size.
+Notation: B batch size, T sequence length, H query heads, G key and value heads, K head size.
 """
 
 from __future__ import annotations
@@ -34,8 +35,10 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import LlamaConfig
 from llama_c4.model.ops.flex_attention import build_block_mask, run_flex_attention
 from llama_c4.model.ops.higher_order import recompute_gradients
-from llama_c4.model.ops.linear import emulates_bfloat16, is_transformed
+from llama_c4.model.ops.linear import emulates_bfloat16, get_matmul_dtype, is_intercepted, is_transformed
+from llama_c4.model.ops.tiling import BLOCK_SIZE, MAX_BLOCKED_SCORES, MIN_BLOCKED_LENGTH, MIN_BLOCKED_SCORES
 from llama_c4.runtime.compilation import compile_static
+from llama_c4.runtime.hardware.matmul import select_matmul_library
 
 Mask = Tensor | BlockMask | None
 """An attention mask; None means plain causal attention."""
@@ -118,11 +121,34 @@ def is_builtin_attention(function: object) -> bool:
 
 
 def fused_attention(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None = None, /) -> Tensor:
-    """Run SDPA, causal or masked, with the kernel that torch chooses."""
-    if mask is None:
+    """Run blocked attention where it is faster, and otherwise SDPA with the kernel that torch chooses."""
+    if mask is not None:
+        with sdpa_kernel(BACKENDS_WITHOUT_CUDNN):
+            return _batched_sdpa(q, k, v, mask)
+    if not _prefers_blocks(q, k, v):
         return _batched_sdpa(q, k, v, None)
-    with sdpa_kernel(BACKENDS_WITHOUT_CUDNN):
-        return _batched_sdpa(q, k, v, mask)
+    dtype = _get_kernel_dtype(q)
+    # Copied here, so that backward saves only the copies, and not the fused projection that these are views of.
+    batched = (x.to(dtype).contiguous().view(-1, *x.shape[-3:]) for x in (q, k, v))
+    output: Tensor = BlockedAttention.apply(*batched, min(BLOCK_SIZE, q.shape[-2] // 2))
+    return output.view(*q.shape[:-1], -1)
+
+
+def _prefers_blocks(q: Tensor, k: Tensor, v: Tensor) -> bool:
+    """Check for an ordinary, eager training pass on a CPU, with a shape for which `BlockedAttention` is faster."""
+    if not q.is_cpu or torch.compiler.is_compiling() or not torch.is_grad_enabled() or is_intercepted(q, k, v):
+        return False
+    length, dtype = q.shape[-2], _get_kernel_dtype(q)
+    return (
+        (q.requires_grad or k.requires_grad or v.requires_grad)
+        and q.shape[:-3] == k.shape[:-3]
+        and length == k.shape[-2] >= MIN_BLOCKED_LENGTH[dtype.itemsize]
+        and MIN_BLOCKED_SCORES <= q.shape[:-1].numel() * length <= MAX_BLOCKED_SCORES
+    )
+
+
+def _get_kernel_dtype(q: Tensor) -> torch.dtype:
+    return torch.float32 if emulates_bfloat16(q.device) else get_matmul_dtype(q.device, q.dtype)
 
 
 def flex_or_fused_attention(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | BlockMask | None = None, /) -> Tensor:
@@ -182,6 +208,68 @@ class _DifferentiableBackward(torch.autograd.Function):
             return reference_attention(q, k, v, ctx.mask)
 
         return None, *recompute_gradients(reference, ctx.saved_tensors, grad), None
+
+
+class BlockedAttention(torch.autograd.Function):
+    """Causal attention for training on a CPU, computed for Q queries at a time with batched matmuls.
+
+    Maps q [B, H, T, K] and k, v [B, G, T, K] to [B, H, T, K], all in one dtype. torch's CPU kernel recomputes the
+    probabilities in backward and gains nothing from bfloat16. This one saves them, and skips the keys after each block.
+    For the queries q_b of a block that ends at position e, and the output gradient g_b:
+
+        P = softmax(q_b k[:e]ᵀ / sqrt(K) + causal mask),   o_b = P v[:e]
+        dS = P ⊙ (dP − rowsum(P ⊙ dP)), with dP = g_b v[:e]ᵀ
+        dq_b = dS k[:e] / sqrt(K),   dk[:e] += dSᵀ q_b / sqrt(K),   dv[:e] += Pᵀ g_b
+
+    With GQA, the R = H/G query heads that share a key head are stacked as rows of one matrix. In bfloat16, the scores
+    are rounded before the softmax, as in the eager attention of transformers.
+    """
+
+    @staticmethod
+    def forward(ctx: Any, q: Tensor, k: Tensor, v: Tensor, block_size: int) -> Tensor:
+        keys, values = k.flatten(0, 1), v.flatten(0, 1)  # [B·G, T, K]
+        (batch_size, num_heads, length, head_size), blocks = q.shape, []
+        output = q.new_empty(batch_size, length, num_heads, v.shape[-1]).transpose(1, 2)  # the next matmul's layout
+        future = q.new_full((block_size, block_size), -math.inf).triu_(1)
+        with torch.autocast("cpu", enabled=False), select_matmul_library(q):
+            for start in range(0, length, block_size):
+                end = min(start + block_size, length)
+                queries = _stack_heads(q[:, :, start:end], len(keys)) * head_size**-0.5
+                scores = torch.bmm(queries, keys[:, :end].mT)  # [B·G, R·Q, e]
+                scores.view(-1, end - start, end)[..., start:] += future[: end - start, : end - start]
+                blocks.append(torch.softmax(scores, -1, out=scores))
+                output_block = output[:, :, start:end]
+                output_block.copy_(torch.bmm(scores, values[:, :end]).view_as(output_block))
+        ctx.save_for_backward(q, k, v, *blocks)
+        ctx.block_size = block_size
+        return output.detach()  # autograd forbids in-place changes of a view that is returned here
+
+    @staticmethod
+    def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
+        q, k, v, *blocks = ctx.saved_tensors
+        if torch.is_grad_enabled() or is_intercepted(grad):
+            return *recompute_gradients(reference_attention, (q, k, v), grad), None
+        keys, values, scale = k.flatten(0, 1), v.flatten(0, 1), q.shape[-1] ** -0.5
+        grad_q, grad_k, grad_v = torch.empty_like(q), keys.new_zeros(keys.shape), values.new_zeros(values.shape)
+        with torch.autocast("cpu", enabled=False), select_matmul_library(q):
+            for index, probabilities in enumerate(blocks):
+                end = probabilities.shape[-1]
+                rows = slice(index * ctx.block_size, end)
+                queries, grad_block = (_stack_heads(x[:, :, rows], len(keys)) for x in (q, grad))
+                grad_scores = torch.bmm(grad_block, values[:, :end].mT)
+                torch.ops.aten._softmax_backward_data.out(
+                    grad_scores, probabilities, -1, q.dtype, grad_input=grad_scores
+                )
+                grad_queries = grad_q[:, :, rows]
+                torch.mul(torch.bmm(grad_scores, keys[:, :end]).view_as(grad_queries), scale, out=grad_queries)
+                grad_k[:, :end].add_(torch.bmm(grad_scores.mT, queries), alpha=scale)
+                grad_v[:, :end].add_(torch.bmm(probabilities.mT, grad_block))
+        return grad_q, grad_k.view_as(k), grad_v.view_as(v), None
+
+
+def _stack_heads(block: Tensor, num_groups: int) -> Tensor:
+    """Reshape [B, H, Q, K] → [B·G, R·Q, K]."""
+    return block.reshape(num_groups, -1, block.shape[-1])
 
 
 def repeat_kv_heads(q: Tensor, k: Tensor, v: Tensor) -> tuple[Tensor, Tensor]:

@@ -31,27 +31,40 @@ from torch import Tensor
 
 from llama_c4.model.double_backward.cross_entropy import IGNORE_INDEX, double_backward_cross_entropy_sum
 from llama_c4.model.ops.higher_order import recompute_gradients
-from llama_c4.model.ops.linear import cpu_supports_bfloat16, get_matmul_dtype, linear
-from llama_c4.model.ops.loss_chunks import CHUNK_ROWS, SOFTMAX_ROWS
+from llama_c4.model.ops.linear import get_matmul_dtype, linear
+from llama_c4.model.ops.tiling import CHUNK_ROWS, SOFTMAX_ROWS
+from llama_c4.runtime.hardware.matmul import cpu_supports_bfloat16, select_matmul_library
 
 LossImpl = Literal["plain", "chunked"]
 """The implementations available for training."""
 AnyLossImpl = LossImpl | Literal["double_backward"]
+MAX_LOSS_FROM_PROBABILITY = 80.0
+"""Largest loss that -log p gives accurately. Probabilities below exp(-87) underflow in float32."""
 
 
 def row_losses_(logits: Tensor, labels: Tensor) -> Tensor:
     """Compute the cross-entropy of each row of logits [rows, V], 0 for ignored labels. May overwrite the logits."""
-    return _exponentiate_(_upcast(logits), labels)[0]
+    upcast = _upcast(logits)
+    if not logits.is_cpu:
+        return _exponentiate_(upcast, labels)[0]
+    log_probabilities = torch.log_softmax(upcast, 1, out=upcast).gather(1, _label_index(labels))
+    return log_probabilities.neg_().squeeze(1).masked_fill_(labels == IGNORE_INDEX, 0)
 
 
 def softmax_gradient_(logits: Tensor, labels: Tensor) -> Tensor:
-    """Compute the row losses, and overwrite the logits with softmax(z) - onehot(y), or 0 for ignored labels."""
-    upcast = _upcast(logits)
-    losses, sums = _exponentiate_(upcast, labels)
-    ignored = (labels == IGNORE_INDEX).unsqueeze(1)
-    upcast.div_(sums.masked_fill_(ignored, math.inf)).scatter_add_(
-        1, _label_index(labels), ignored.to(upcast.dtype) - 1
-    )
+    """Compute the row losses, and overwrite the logits with softmax(z) - onehot(y), or 0 for ignored labels.
+
+    On a CPU, this is a single softmax kernel, and the caller must recompute losses above `MAX_LOSS_FROM_PROBABILITY`.
+    On a GPU, that check would need a host synchronization.
+    """
+    upcast, index, ignored = _upcast(logits), _label_index(labels), labels == IGNORE_INDEX
+    if _has_cpu_values(logits):
+        probabilities = torch.softmax(upcast, 1, out=upcast).gather(1, index)
+        upcast.scatter_(1, index, probabilities - 1).index_fill_(0, ignored.nonzero().squeeze(1), 0)
+        losses = probabilities.log_().neg_().squeeze(1).masked_fill_(ignored, 0)
+    else:
+        (losses, sums), ignored = _exponentiate_(upcast, labels), ignored.unsqueeze(1)
+        upcast.div_(sums.masked_fill_(ignored, math.inf)).scatter_add_(1, index, ignored.to(upcast.dtype) - 1)
     if upcast is not logits:
         logits.copy_(upcast)
     return losses
@@ -173,7 +186,7 @@ def chunked_cross_entropy_sum(
     """
     dtype = get_matmul_dtype(hidden.device, weight.dtype)
     kernels = kernels if cap is None else cap.wrap_kernels(kernels)
-    with torch.autocast(hidden.device.type, enabled=False):
+    with torch.autocast(hidden.device.type, enabled=False), select_matmul_library(hidden):
         if torch.is_grad_enabled() and (hidden.requires_grad or weight.requires_grad):
             return _ChunkedCrossEntropy.apply(hidden, weight, labels, chunk_rows, dtype, kernels, cap)
         return _sum_without_gradients(hidden, weight, labels, chunk_rows, dtype, kernels)
@@ -253,7 +266,7 @@ def compute_token_losses(hidden: Tensor, weight: Tensor, targets: Tensor, *, cap
         Losses [..., T] in float32 (float64 for float64 inputs), with NaN for ignored targets.
     """
     dtype = get_matmul_dtype(hidden.device, weight.dtype)
-    with torch.autocast(hidden.device.type, enabled=False):
+    with torch.autocast(hidden.device.type, enabled=False), select_matmul_library(hidden):
         rows, labels, chunk_rows = hidden.flatten(0, -2), targets.flatten(), CHUNK_ROWS[hidden.device.type]
         kernels = EAGER_KERNELS if cap is None else cap.wrap_kernels(EAGER_KERNELS)
         losses = torch.cat(list(_iter_row_losses(rows, weight, labels, chunk_rows, dtype, kernels)))
@@ -297,7 +310,10 @@ def _sum_and_gradients(
             _accumulate_matmul(grad_hidden[rows], dz, head, overwrite=True)
         if grad_weight is not None:
             _accumulate_matmul(grad_weight, dz.mT, chunk, overwrite=start == 0)
-    return torch.cat(losses).sum()
+    row_losses = torch.cat(losses)
+    if _has_cpu_values(row_losses) and (row_losses > MAX_LOSS_FROM_PROBABILITY).any():
+        return _sum_without_gradients(hidden, weight, labels, chunk_rows, dtype, kernels)
+    return row_losses.sum()
 
 
 def _cast_operands(hidden: Tensor, weight: Tensor, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
@@ -306,6 +322,11 @@ def _cast_operands(hidden: Tensor, weight: Tensor, dtype: torch.dtype) -> tuple[
     if dtype == torch.bfloat16 and hidden.device.type == "cpu" and not cpu_supports_bfloat16():
         return states.float(), head.float()
     return states, head
+
+
+def _has_cpu_values(x: Tensor) -> bool:
+    """Check that code may branch on a tensor's values: it is neither on a GPU nor a fake tensor."""
+    return x.is_cpu and type(x) is Tensor
 
 
 def _upcast(logits: Tensor) -> Tensor:

@@ -5,6 +5,8 @@ bfloat16. On CPUs without bfloat16 instructions, torch's fallback is 4 to 70 tim
 therefore emulates bfloat16 there: it rounds the inputs, multiplies them in float32 and rounds the result. The emulation
 does not round weight gradients, nor the logits and their gradient in the chunked loss.
 
+On CPUs where it is faster, float32 matmuls run in oneDNN; see `runtime.hardware.matmul`.
+
 If a weight has a worker axis, [N, m, n], a batched matmul applies worker i's matrix to x[i].
 
 Notation: N workers, n input features, m output features.
@@ -12,35 +14,23 @@ Notation: N workers, n input features, m output features.
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import torch
 import torch.nn.functional as F
-from torch import Tensor, nn
+from torch import Tensor, nn, overrides
 from torch.autograd import forward_ad
 
 from llama_c4.model.ops.higher_order import reject_double_backward
+from llama_c4.runtime.hardware.matmul import (
+    cpu_supports_bfloat16,
+    select_matmul_library,
+    uses_onednn,
+    uses_onednn_operator,
+)
 from llama_c4.runtime.torch_internals import SkipIfMissing
 
-CPUINFO = Path("/proc/cpuinfo")
 _FLOAT16_ERROR = "float16 is not supported, because it needs loss scaling. Use bfloat16 or float32."
-
-
-def _detect_native_bfloat16() -> bool:
-    if not torch.backends.mkldnn.is_available():  # some ARM builds, which also lack the query below
-        return False
-    try:
-        # oneDNN reports support on every AVX-512 CPU, but without the instructions it is 4x slower than float32.
-        is_emulated = torch.cpu._is_avx512_supported() and not torch.cpu._is_avx512_bf16_supported()
-        return torch.ops.mkldnn._is_mkldnn_bf16_supported() and not is_emulated
-    except (AttributeError, RuntimeError):  # these queries are private; fall back to /proc/cpuinfo
-        flags = CPUINFO.read_text(errors="replace").split() if CPUINFO.exists() else []
-        return not {"avx512_bf16", "amx_bf16", "bf16"}.isdisjoint(flags)
-
-
-# Evaluated once at import, so that torch.compile treats it as a constant.
-_CPU_MULTIPLIES_BFLOAT16 = _detect_native_bfloat16()
 
 
 def linear(x: Tensor, weight: Tensor) -> Tensor:
@@ -55,6 +45,8 @@ def linear(x: Tensor, weight: Tensor) -> Tensor:
     """
     if emulates_bfloat16(x.device) and not is_transformed():
         return _EmulatedBFloat16Linear.apply(x, weight)
+    if uses_onednn(x, weight) and not (torch.is_autocast_enabled("cpu") or is_intercepted(x, weight)):
+        return _OneDNNLinear.apply(x, weight)
     return _matmul(x, weight)
 
 
@@ -88,6 +80,25 @@ def is_transformed() -> bool:
     return True
 
 
+def is_intercepted(*tensors: Tensor) -> bool:
+    """Check whether operations on these tensors are transformed, traced or observed, or torch cannot tell.
+
+    Kernels that work in place or call oneDNN must then give way to standard operations. Examples are `vmap`, batched
+    gradients, tensor subclasses, FLOP counters and selective activation checkpointing.
+    """
+    with SkipIfMissing():
+        return (
+            is_transformed()
+            or torch.jit.is_tracing()
+            or torch._C._len_torch_dispatch_stack() > 0
+            or any(type(mode).__name__ != "DeviceContext" for mode in overrides._get_current_function_mode_stack())
+            or any(
+                type(x) not in (Tensor, nn.Parameter) or torch._C._functorch.is_legacy_batchedtensor(x) for x in tensors
+            )
+        )
+    return True
+
+
 def emulates_bfloat16(device: torch.device) -> bool:
     """Check whether bfloat16 autocast is active on a CPU without bfloat16 instructions."""
     return (
@@ -98,9 +109,33 @@ def emulates_bfloat16(device: torch.device) -> bool:
     )
 
 
-def cpu_supports_bfloat16() -> bool:
-    """Check whether this CPU has bfloat16 matmul instructions (AVX-512 BF16, AMX or an equivalent)."""
-    return _CPU_MULTIPLIES_BFLOAT16
+class _OneDNNLinear(torch.autograd.Function):
+    """A float32 matmul that also uses oneDNN in backward. Differentiable any number of times."""
+
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, weight: Tensor) -> Tensor:
+        ctx.save_for_backward(x, weight)
+        return _onednn_matmul(x, weight).detach()  # autograd forbids in-place changes of a view that is returned here
+
+    @staticmethod
+    def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, Tensor | None]:
+        x, weight = ctx.saved_tensors
+        with torch.autocast("cpu", enabled=False), select_matmul_library(x):
+            grad_x = _onednn_matmul(grad, weight.mT) if ctx.needs_input_grad[0] else None
+            return grad_x, _compute_weight_gradient(grad, x, weight) if ctx.needs_input_grad[1] else None
+
+
+def _onednn_matmul(x: Tensor, weight: Tensor) -> Tensor:
+    if uses_onednn_operator(x, weight) and not (torch.is_grad_enabled() or is_intercepted(x)):  # it has no derivative
+        product: Tensor = torch.ops.mkldnn._linear_pointwise(x, weight, None, "none", [], "")
+        return product
+    with select_matmul_library(x):
+        return _matmul(x, weight)
+
+
+def _compute_weight_gradient(grad: Tensor, x: Tensor, weight: Tensor) -> Tensor:
+    grad_rows, rows = (tensor.reshape(*weight.shape[:-2], -1, tensor.shape[-1]) for tensor in (grad, x))
+    return grad_rows.mT @ rows
 
 
 class _EmulatedBFloat16Linear(torch.autograd.Function):
@@ -122,6 +157,5 @@ class _EmulatedBFloat16Linear(torch.autograd.Function):
         if ctx.needs_input_grad[0]:
             grad_x = _matmul(grad_fp32, weight.bfloat16().float().mT).to(ctx.input_dtype)
         if ctx.needs_input_grad[1]:
-            row_dim = weight.dim() - 2  # flatten all batch dimensions after the worker axis, if any
-            grad_weight = grad_fp32.flatten(row_dim, -2).mT @ x_bf16.float().flatten(row_dim, -2)
+            grad_weight = _compute_weight_gradient(grad_fp32, x_bf16.float(), weight)
         return grad_x, grad_weight

@@ -51,12 +51,16 @@ def configure_mkl(choice: Literal["auto", "avx512", "default"], *, on_cpu: bool)
         ConfigError: `avx512` is not available.
     """
     if choice != "avx512":
-        # An earlier call, or MKL itself on an Intel CPU, may already have selected the AVX-512 kernels.
-        is_intel = _find_vendor_flag() if on_cpu and _has_avx512() else None
-        return "avx512" if is_intel is not None and is_intel.value == YES else "default"
+        return "avx512" if on_cpu and uses_avx512_kernels() else "default"
     if error := _enable_avx512():
         raise ConfigError(f"runtime.mkl=avx512, but {error}; set runtime.mkl=auto")
     return "avx512"
+
+
+def uses_avx512_kernels() -> bool:
+    """Check whether `configure_mkl`, or MKL itself on an Intel CPU, has selected the AVX-512 kernels."""
+    is_intel = _find_vendor_flag() if _has_avx512() else None
+    return is_intel is not None and is_intel.value == YES
 
 
 def restore_kernels() -> str:

@@ -22,7 +22,7 @@ from torch import Tensor
 
 from llama_c4.model.compiled import compile_chunk_kernels
 from llama_c4.model.ops.cross_entropy import ChunkKernels, LossImpl, cross_entropy_sum
-from llama_c4.model.ops.loss_chunks import CHUNK_ROWS, SOFTMAX_ROWS
+from llama_c4.model.ops.tiling import CHUNK_ROWS, SOFTMAX_ROWS
 from llama_c4.tools.profiling.cli import build_benchmark_parser, print_report
 from llama_c4.tools.profiling.interleave import Result, run_interleaved_in_process
 

@@ -2,29 +2,17 @@
 
 from __future__ import annotations
 
-import platform
-import re
-import sys
-from pathlib import Path
-
 import pytest
 import torch
 import torch.nn.functional as F
 from torch import Tensor
+from torch.utils.flop_counter import FlopCounterMode
 
 from llama_c4.model.ops import linear as products
 from llama_c4.model.ops.linear import linear
+from llama_c4.runtime.hardware import matmul
 
 EMULATED = pytest.mark.skipif(products.cpu_supports_bfloat16(), reason="this CPU has bfloat16 instructions")
-
-
-@pytest.mark.skipif(platform.machine() != "x86_64" or sys.platform != "linux", reason="needs Linux x86 CPU flags")
-def test_bfloat16_support_matches_the_cpu_flags() -> None:
-    """Plain AVX-512 has no bfloat16 instructions, although oneDNN reports support."""
-    flags = re.search(r"^flags\s*:(.*)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
-    assert flags is not None
-    has_instructions = not {"avx512_bf16", "amx_bf16", "avx_ne_convert"}.isdisjoint(flags[1].split())
-    assert products.cpu_supports_bfloat16() == has_instructions
 
 
 def operands() -> tuple[Tensor, Tensor, Tensor]:
@@ -100,18 +88,51 @@ def test_float16_autocast_is_rejected() -> None:
         products.get_matmul_dtype(torch.device("cpu"), torch.float32)
 
 
-def test_torch_without_onednn_reports_no_bfloat16_support(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(torch.backends.mkldnn, "is_available", lambda: False)
-    monkeypatch.setattr(torch.ops, "mkldnn", object())  # such builds have no mkldnn operators at all
-    assert not products._detect_native_bfloat16()
+@pytest.fixture(params=["flag", "operator"])
+def onednn(request, monkeypatch):
+    """Select one of the two ways into oneDNN, on any CPU and for small shapes."""
+    if request.param == "operator" and not hasattr(torch.ops.mkldnn, "_linear_pointwise"):
+        pytest.skip("needs oneDNN")
+    if request.param == "flag" and "amx_bf16" in matmul._read_cpuinfo():
+        pytest.skip("with AMX, the flag selects bfloat16 arithmetic")
+    monkeypatch.setattr(matmul, "prefers_onednn", lambda: request.param == "flag")
+    monkeypatch.setattr(matmul, "_has_generic_mkl", lambda: True)
+    for name, value in {"MIN_ONEDNN_ROWS": 1, "MIN_AVX2_ROWS": 1, "AVX2_FEATURES": range(100)}.items():
+        monkeypatch.setattr(matmul, name, value)
+    return request.param
 
 
-@pytest.mark.parametrize(("flags", "expected"), [("avx512f avx512_bf16", True), ("avx512f", False)])
-def test_cpu_flags_replace_a_removed_private_query(
-    flags: str, expected: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    (tmp_path / "cpuinfo").write_text(f"flags : {flags}\n")
-    monkeypatch.setattr(products, "CPUINFO", tmp_path / "cpuinfo")
-    monkeypatch.setattr(torch.backends.mkldnn, "is_available", lambda: True)
-    monkeypatch.delattr(torch.cpu, "_is_avx512_supported")
-    assert products._detect_native_bfloat16() == expected
+@pytest.mark.parametrize("num_workers", [None, 2])
+def test_onednn_matches_float64_up_to_second_derivatives(onednn, num_workers):
+    x, weight, upstream = operands()
+    weight = weight if num_workers is None else torch.stack((weight, -2 * weight))
+
+    def differentiate(function, x, weight):
+        output = function(x, weight)
+        first = torch.autograd.grad(output, (x, weight), upstream.to(x.dtype), retain_graph=True)
+        with_graph = torch.autograd.grad(output.square().sum(), (x, weight), create_graph=True)
+        return output, *first, *torch.autograd.grad(sum(g.square().sum() for g in with_graph), (x, weight))
+
+    flag = torch.backends.mkldnn.matmul.fp32_precision
+    actual = differentiate(linear, x, weight)
+    expected = differentiate(lambda x, weight: x @ weight.mT, x.double(), weight.double())
+    assert ("OneDNN" in actual[0].grad_fn.name()) == (onednn == "flag" or num_workers is None)
+    assert all(relative_error(a, b) < 1e-6 for a, b in zip(actual, expected, strict=True))
+    assert torch.backends.mkldnn.matmul.fp32_precision == flag
+
+
+def test_onednn_output_can_be_changed_in_place(onednn):
+    x, weight, _ = operands()
+    (gradient,) = torch.autograd.grad(linear(x, weight).mul_(2).sum(), weight)
+    assert relative_error(gradient, 2 * x.sum((0, 1)).expand_as(weight)) < 1e-6
+
+
+def test_autocast_transforms_and_flop_counters_bypass_onednn(onednn, monkeypatch):
+    x, weight, _ = operands()
+    with FlopCounterMode(display=False) as counter:
+        linear(x, weight)
+    assert counter.get_total_flops() == 2 * x.numel() * len(weight)
+    assert relative_error(torch.func.vmap(linear, (0, None))(x, weight), x @ weight.T) < 1e-6
+    monkeypatch.setattr(products, "cpu_supports_bfloat16", lambda: True)
+    with autocast():
+        assert linear(x, weight).dtype == torch.bfloat16

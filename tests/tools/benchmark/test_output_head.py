@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from llama_c4.model.ops.loss_chunks import CHUNK_ROWS
+from llama_c4.model.ops.tiling import CHUNK_ROWS
 from llama_c4.tools.benchmark import output_head
 from llama_c4.tools.benchmark.gpu_suite import TRIAL_ARGS
 from llama_c4.tools.benchmark.output_head import CANDIDATES, Head

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from llama_c4.commands.main import main
 from llama_c4.config.schema import RunConfig
-from llama_c4.model.ops.loss_chunks import CHUNK_ROWS
+from llama_c4.model.ops.tiling import CHUNK_ROWS
 from llama_c4.tools.parity import runner
 from llama_c4.tools.parity.cases import CASE_GROUPS, CASES, TOLERANCES
 from llama_c4.tools.parity.runner import Trace

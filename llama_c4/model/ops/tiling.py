@@ -1,4 +1,4 @@
-"""The chunk sizes of the cross-entropy, and the rule for when to use chunks. Does not import torch."""
+"""When and how the loss is split into chunks and attention into blocks. Does not import torch."""
 
 from __future__ import annotations
 
@@ -10,6 +10,12 @@ SOFTMAX_ROWS = {"cpu": 64, "cuda": 8192}
 """Rows per softmax call within a chunk. The CPU value is small, so that the rows stay in cache between operations."""
 MAX_PLAIN_LOGIT_BYTES = 2**30
 """On CUDA, `runtime.loss=auto` selects the plain (unchunked) loss if the full float32 logits fit in this many bytes."""
+BLOCK_SIZE = 128
+"""Queries per block of blocked attention, but at most half a sequence."""
+MIN_BLOCKED_LENGTH = {2: 128, 4: 256, 8: 256}
+"""Shortest sequence for blocked attention, by bytes per value. torch's kernel is especially slow in bfloat16."""
+MIN_BLOCKED_SCORES, MAX_BLOCKED_SCORES = 2**19, 2**26
+"""Range of sequences × heads × length² for blocked attention. torch's kernel is faster below, and leaner above."""
 
 
 def choose_loss(

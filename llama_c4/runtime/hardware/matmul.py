@@ -1,0 +1,139 @@
+"""Which matmul kernels are fast on this machine: native bfloat16, and oneDNN for float32.
+
+torch multiplies float32 matrices with Intel MKL, which uses generic kernels on AMD CPUs unless `runtime.mkl=avx512` is
+set. oneDNN, which torch also includes, is faster there: with AVX-512 in general, and with AVX2 for large projections.
+
+Every choice follows from the hardware and the shapes, never from a timing, so a resumed run uses the same kernels.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from functools import cache
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from llama_c4.runtime.hardware.cpu_tuning import uses_avx512_kernels
+from llama_c4.runtime.torch_modes import restore_fp32_precision
+
+CPUINFO = Path("/proc/cpuinfo")
+MIN_ONEDNN_ROWS = 256
+"""oneDNN generates code for each new shape, which does not pay for the few rows of text generation."""
+MIN_AVX2_ROWS, AVX2_FEATURES = 1024, range(256, 8193)
+"""Shapes for which oneDNN is faster with AVX2. MKL is as fast for narrow models and for an output head."""
+
+
+def _read_cpuinfo() -> set[str]:
+    return set(CPUINFO.read_text(errors="replace").split()) if CPUINFO.exists() else set()
+
+
+def _detect_native_bfloat16() -> bool:
+    if not torch.backends.mkldnn.is_available():  # some ARM builds, which also lack the query below
+        return False
+    try:
+        # oneDNN reports support on every AVX-512 CPU, but without the instructions it is 4x slower than float32.
+        is_emulated = torch.cpu._is_avx512_supported() and not torch.cpu._is_avx512_bf16_supported()
+        return torch.ops.mkldnn._is_mkldnn_bf16_supported() and not is_emulated
+    except (AttributeError, RuntimeError):  # these queries are private
+        return not {"avx512_bf16", "amx_bf16", "bf16"}.isdisjoint(_read_cpuinfo())
+
+
+# Evaluated once at import, so that torch.compile treats it as a constant.
+_CPU_MULTIPLIES_BFLOAT16 = _detect_native_bfloat16()
+
+
+def cpu_supports_bfloat16() -> bool:
+    """Check whether this CPU has bfloat16 matmul instructions (AVX-512 BF16, AMX or an equivalent)."""
+    return _CPU_MULTIPLIES_BFLOAT16
+
+
+def has_fast_bfloat16(device: torch.device) -> bool:
+    """Check whether the device has instructions that multiply bfloat16 matrices faster than float32 matrices."""
+    if device.type == "cuda":
+        return torch.cuda.is_bf16_supported(including_emulation=False)
+    # Some AVX2 CPUs only convert bfloat16 values (AVX-NE-CONVERT), and multiply them in float32.
+    return cpu_supports_bfloat16() and torch.backends.cpu.get_cpu_capability() != "AVX2"
+
+
+@cache
+def _has_generic_mkl() -> bool:
+    """Check for MKL's generic kernels on an AMD CPU. Call this only after `configure_mkl`."""
+    has_libraries = torch.backends.mkl.is_available() and torch.backends.mkldnn.is_available()
+    return has_libraries and "AuthenticAMD" in _read_cpuinfo() and not uses_avx512_kernels()
+
+
+def prefers_onednn() -> bool:
+    """Check whether all float32 matmuls of training should run in oneDNN."""
+    return cpu_supports_bfloat16() and _has_generic_mkl() and _flag_keeps_float32()
+
+
+@cache
+def _flag_keeps_float32() -> bool:
+    """Check that torch's flag for selecting oneDNN, which also permits bfloat16 arithmetic, loses no precision.
+
+    oneDNN makes use of the permission only with AMX.
+    """
+    if "amx_bf16" in _read_cpuinfo():
+        return False
+    # Both the product and its partial sums are exact in float32, whereas bfloat16 rounds each factor to 1.
+    size, factor = 64, 1 + 2**-10
+    with _permit_onednn(), torch.autocast("cpu", enabled=False):
+        ones = torch.ones(size, size, dtype=torch.float32, device="cpu")
+        return all(bool((a @ b == size * factor).all()) for a, b in ((factor * ones, ones), (ones, factor * ones)))
+
+
+def uses_onednn(x: Tensor, weight: Tensor) -> bool:
+    """Check whether x Wᵀ, for x [..., n] and a weight [m, n] or [N, m, n], is faster in oneDNN."""
+    return _is_large(x, MIN_ONEDNN_ROWS) and (prefers_onednn() or uses_onednn_operator(x, weight))
+
+
+def uses_onednn_operator(x: Tensor, weight: Tensor) -> bool:
+    """Check whether x Wᵀ should call oneDNN's linear operator, because torch's flag has no effect with AVX2."""
+    return (
+        _is_large(x, MIN_AVX2_ROWS)
+        and weight.dim() == 2
+        and all(size in AVX2_FEATURES for size in weight.shape)
+        and (weight.is_contiguous() or weight.mT.is_contiguous())  # other layouts are 100 times slower
+        and _has_generic_mkl()
+        and not prefers_onednn()
+        and bool(torch.backends.mkldnn.enabled)
+        and hasattr(torch.ops.mkldnn, "_linear_pointwise")
+    )
+
+
+def _is_large(x: Tensor, min_rows: int) -> bool:
+    """Check for at least `min_rows` rows of float32 activations in eager mode on a CPU."""
+    return (
+        not torch.compiler.is_compiling()
+        and type(x) is Tensor  # not a fake tensor
+        and x.is_cpu
+        and x.dtype == torch.float32
+        and x.shape[:-1].numel() >= min_rows
+    )
+
+
+@contextmanager
+def select_matmul_library(x: Tensor) -> Iterator[None]:
+    """Send the enclosed matmuls of the activations x [..., features] to oneDNN if `prefers_onednn`.
+
+    Enclose only matmuls: the flag makes torch's attention kernel up to 4.6 times slower.
+    """
+    with _permit_onednn() if _is_large(x, MIN_ONEDNN_ROWS) and prefers_onednn() else nullcontext():
+        yield
+
+
+@contextmanager
+def _permit_onednn() -> Iterator[None]:
+    flags = torch.backends.mkldnn.matmul  # type: ignore[attr-defined]
+    previous = flags.fp32_precision
+    if previous == "bf16":  # set by the user, an enclosing block or another thread
+        yield
+        return
+    flags.fp32_precision = "bf16"
+    try:
+        yield
+    finally:
+        restore_fp32_precision(flags, previous)
