@@ -26,6 +26,9 @@ defaults:
   - sweep: null
   - control: none
 
+preset:
+  orthogonalize_in: {fastest: fastest} # by runtime.precision; float32 for all other values
+
 run:
   output_dir: outputs
   name: null

@@ -1,5 +1,5 @@
 # Settings shared by all matrix optimizers, which use AdamW for the embedding and the norm scales.
-orthogonalize_in: float32
+orthogonalize_in: ${oc.select:preset.orthogonalize_in.${runtime.precision},float32}
 down_lr_ratio: 1.0
 embedding:
   lr_ratio: 1.0

@@ -16,7 +16,7 @@ fast_weight: 0.4385
 beta2: 0.9
 adjust_lr: original
 down_lr_ratio: 2.0 # for a Llama; the speedrun model has its own ratios
-orthogonalize_in: float32
+orthogonalize_in: ${oc.select:preset.orthogonalize_in.${runtime.precision},float32}
 grad_clip: null
 adam:
   lr_ratio: 0.34782608695652173 # 0.008 / 0.023

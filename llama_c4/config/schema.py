@@ -507,8 +507,11 @@ class _MatrixConfig(_OptimBase):
     """
     down_lr_ratio: PositiveFloat = recipe()
     """Additional learning-rate multiplier for the MLP down-projections."""
-    orthogonalize_in: Literal["float32", "bfloat16"] = recipe()
-    """Precision of the orthogonalization. With runtime.precision=float64, float32 here means float64."""
+    orthogonalize_in: Literal["float32", "bfloat16", "fastest"] = recipe()
+    """Precision of the orthogonalization. fastest is bfloat16 on devices with bfloat16 instructions, and float32
+    otherwise; it is the default with runtime.precision=fastest. With runtime.precision=float64, float32 and fastest
+    mean float64.
+    """
     grad_clip: PerWorkerClip = recipe()
     """Gradient clipping: maximum global gradient norm. null measures the norm without clipping."""
 
@@ -1385,9 +1388,9 @@ class RuntimeConfig:
     """
     data_seed: Seed | None = recipe(before=None, tags={"per_run"})
     """Separate seed for the data order. null uses runtime.seed."""
-    precision: Literal["auto", "float32", "bfloat16", "float64"] = recipe()
+    precision: Literal["auto", "fastest", "float32", "bfloat16", "float64"] = recipe()
     """Compute precision. bfloat16 is mixed precision: autocast with float32 parameters. auto selects bfloat16 on GPUs
-    that support it, and float32 otherwise.
+    that support it, and float32 otherwise. fastest also selects it on CPUs with bfloat16 instructions.
     """
     deterministic: bool = recipe()
     """Use only deterministic algorithms, with reference attention, the plain optimizer kernel and no compilation."""
@@ -1451,6 +1454,7 @@ class RuntimeConfig:
     mkl: Literal["auto", "avx512", "default"] = machine(before="default", tags={"not_inherited"})
     """MKL kernels for float32 matmuls on AVX-512 CPUs. By default, MKL uses its fast kernels only on Intel processors.
     avx512 patches MKL in memory to use them on any processor. auto patches MKL only to resume a run that used avx512.
+    Without the patch, built-in models use oneDNN on AMD processors where that is faster.
     """
     ignore_hf_fields: tuple[str, ...] = observation(before=[], default=(), tags={"not_inherited"})
     """Unknown fields to accept in the config.json of a Hugging Face model, because they do not affect the logits."""

@@ -59,6 +59,7 @@ from llama_c4.optim.orthogonalization import (
 )
 from llama_c4.optim.param_groups import Group, ParameterInfo, build_decay_groups
 from llama_c4.runtime.distributed.ranks import Ranks
+from llama_c4.runtime.hardware.matmul import has_fast_bfloat16
 
 MIN_SECOND_MOMENT = 1e-10
 ANVIL_MARGINS = {"float32": 1.05, "bfloat16": 1.06}
@@ -227,8 +228,13 @@ class MatrixRule(UpdateRule):
 
     def orthogonalize(self, x: Tensor) -> Tensor:
         """Orthogonalize each matrix of a stack independently: [k, s, l] → [k, s, l]."""
-        dtype = torch.bfloat16 if self.config.orthogonalize_in == "bfloat16" else x.dtype
-        return orthogonalize(x, self.coefficients, dtype=dtype)
+        return orthogonalize(x, self.coefficients, dtype=torch.bfloat16 if self._uses_bfloat16(x) else x.dtype)
+
+    def _uses_bfloat16(self, x: Tensor) -> bool:
+        """Resolve `optim.orthogonalize_in` for the device and dtype of x."""
+        if self.config.orthogonalize_in == "fastest":
+            return x.dtype != torch.float64 and has_fast_bfloat16(x.device)
+        return self.config.orthogonalize_in == "bfloat16"
 
     def finish_directions(self, u: Tensor, grads: Sequence[Tensor], states: Sequence[State]) -> list[Tensor]:
         """Turn the orthogonalized stack u, [k, s, l], into one direction per gradient. Updates `states` in place."""
@@ -343,7 +349,8 @@ class Anvil(MatrixRule):
         torch._foreach_lerp_(fast, list(grads), 1 - fast_beta)
         torch._foreach_lerp_(slow, list(grads), 1 - config.slow_beta)
         nesterov = torch._foreach_lerp(list(grads), torch._foreach_lerp(slow, fast, fast_weight), mu)
-        return normalize_frobenius(_stack(nesterov), margin=ANVIL_MARGINS[config.orthogonalize_in], eps=1e-6)
+        margin = ANVIL_MARGINS["bfloat16" if self._uses_bfloat16(grads[0]) else "float32"]
+        return normalize_frobenius(_stack(nesterov), margin=margin, eps=1e-6)
 
     def finish_directions(self, u: Tensor, grads: Sequence[Tensor], states: Sequence[State]) -> list[Tensor]:
         dim, beta = -2 if self._normalizes_longer_side else -1, require_scalar(self.config.beta2)

@@ -22,6 +22,7 @@ from llama_c4.runtime.compile_cache import use_private_cache
 from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
 from llama_c4.runtime.hardware.cgroup import count_usable_cores
 from llama_c4.runtime.hardware.cpu_tuning import Kernels, configure_allocator, configure_mkl
+from llama_c4.runtime.hardware.matmul import has_fast_bfloat16
 from llama_c4.runtime.hardware.memory import read_peak_memory, reset_peak_memory
 from llama_c4.runtime.hardware.nvidia_driver import (
     can_open_gpu,
@@ -142,10 +143,11 @@ def build_runtime(config: RuntimeConfig, *, ranks: Ranks = SINGLE_PROCESS) -> Ru
         use_private_cache()
         is_compiled = config.compile is True or can_compile(device)
     notes = []
-    if device.type == "cuda" and (config.precision, precision) == ("auto", "float32"):
-        notes.append(
-            f"runtime.precision=auto: using float32, because {torch.cuda.get_device_name(device)} has no bfloat16"
-        )
+    if precision == "float32" and (
+        config.precision == "fastest" or (config.precision, device.type) == ("auto", "cuda")
+    ):
+        name = torch.cuda.get_device_name(device) if device.type == "cuda" else "this CPU"
+        notes.append(f"runtime.precision={config.precision}: using float32, because {name} has no bfloat16")
     kernel = config.optimizer_kernel
     return Runtime(
         device=device,
@@ -248,8 +250,9 @@ def _check_architecture(choice: str, device: torch.device) -> None:
 
 
 def _resolve_precision(choice: str, device: torch.device, ranks: Ranks) -> Precision:
-    has_bfloat16 = device.type == "cuda" and torch.cuda.is_bf16_supported(including_emulation=False)
-    resolved = ("bfloat16" if has_bfloat16 else "float32") if choice == "auto" else choice
+    has_bfloat16 = has_fast_bfloat16(device)
+    fastest = "bfloat16" if has_bfloat16 else "float32"
+    resolved = {"fastest": fastest, "auto": fastest if device.type == "cuda" else "float32"}.get(choice, choice)
     if device.type == "cuda":
         resolved = ranks.broadcast(resolved)  # ranks may have different GPUs
     if resolved == "bfloat16" and device.type == "cuda" and not has_bfloat16:

@@ -11,11 +11,12 @@ from llama_c4.studies.results.run_summary import CODE_SUFFIX, LABEL_DIGITS, RunS
 def list_pooling_warnings(runs: Sequence[RunSummary]) -> list[str]:
     """Warn about runs that have different code or precisions, or that are not independent."""
     warnings = [*list_code_warnings(runs), *_list_branch_warnings(runs)]
-    automatic = (run for run in runs if run.settings.get("runtime.precision") == "auto")
-    precisions = {run.environment["precision"]: run.name for run in automatic if run.environment.get("precision")}
-    if len(precisions) > 1:
-        examples = escape_control_characters(" and ".join(f"{kind} ({name})" for kind, name in precisions.items()))
-        warnings.append(f"runtime.precision=auto resolved to {examples}; set it explicitly for comparable runs")
+    for choice in ("auto", "fastest"):
+        automatic = (run for run in runs if run.settings.get("runtime.precision") == choice)
+        precisions = {run.environment["precision"]: run.name for run in automatic if run.environment.get("precision")}
+        if len(precisions) > 1:
+            examples = escape_control_characters(" and ".join(f"{kind} ({name})" for kind, name in precisions.items()))
+            warnings.append(f"runtime.precision={choice} resolved to {examples}; set it explicitly for comparable runs")
     return warnings
 
 
