@@ -104,12 +104,13 @@ def _compare(case: ParityCase, tracer: _CaseTracer) -> tuple[str, Literal["passe
         reason = (str(error).strip() or type(error).__name__).splitlines()[0]
         return f"{case.label:26s} {case.reference_label:12s} NO: {reason}", "failed"
     differences = variant.compute_differences(reference)
-    cells = (case.label, case.reference_label, reference.precision, *(f"{d:.1e}" for d in differences))
+    precision = variant.precision if case.is_bounded else reference.precision
+    cells = (case.label, case.reference_label, precision, *(f"{d:.1e}" for d in differences))
     if not case.is_bounded:
         return ROW_FORMAT.format(*cells, "not checked", ""), "unbounded"
     # transformers computes norms and RoPE tables in float32, even in a float64 model.
-    is_hf_float64 = case.kind == "transformers" and reference.precision == "float64"
-    tolerances = TOLERANCES["float32" if is_hf_float64 else reference.precision]
+    is_hf_float64 = case.kind == "transformers" and precision == "float64"
+    tolerances = TOLERANCES["float32" if is_hf_float64 else precision]
     is_within = all(d <= tolerance for d, tolerance in zip(differences, tolerances, strict=True))
     line = ROW_FORMAT.format(
         *cells, " ".join(f"{tolerance:.0e}" for tolerance in tolerances), "yes" if is_within else "NO"
