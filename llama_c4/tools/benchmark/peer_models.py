@@ -34,10 +34,10 @@ def plain_torch(config: LlamaConfig, weights: Path) -> tuple[nn.Module, Loss]:
 
 
 def transformers(config: LlamaConfig, weights: Path) -> tuple[nn.Module, Loss]:
-    """Load the transformers model, with float32 weights like ours."""
+    """Load the transformers model, with float32 weights like ours and, as in its Trainer, without a KV cache."""
     from transformers import AutoModelForCausalLM
 
-    model: Any = AutoModelForCausalLM.from_pretrained(weights, dtype="float32").train()
+    model: Any = AutoModelForCausalLM.from_pretrained(weights, dtype="float32", use_cache=False).train()
     return model, lambda tokens, targets: model(input_ids=tokens, labels=tokens, shift_labels=targets).loss
 
 

@@ -1,15 +1,17 @@
-"""Benchmark a training update or an evaluation pass against other libraries, with the same weights and tokens.
+"""Benchmark training or evaluation against other libraries, with the same weights and tokens.
 
-The candidates run in separate processes and take turns, one pass each (see `tools.profiling.interleave`). The table
-shows the median seconds per pass, the median per-round speedup, the peak memory of the process, and the final loss,
-which confirms that all candidates did the same work.
+The candidates run in separate processes and take turns, one micro-batch each (see `tools.profiling.interleave`).
+Gradients accumulate as in the model's recipe, except that the first update has one micro-batch, so that the optimizer
+state exists from then on, and that the last update ends with the last round. The table shows the median seconds per
+micro-batch, the median per-round speedup, the peak memory of the process, and the last update's loss, which confirms
+that all candidates did the same work. The medians include the optimizer step only with --micro-steps 1.
 
     python -m llama_c4.tools.benchmark.peers --model 20m --precision float32
     python -m llama_c4.tools.benchmark.peers --evaluation --candidates llama_c4 "plain torch" transformers litgpt
     python -m llama_c4.tools.benchmark.peers --pretrained HuggingFaceTB/SmolLM2-135M
 
-Candidates marked "same levers" get the same performance settings as llama_c4: an allocator that keeps freed pages, the
-kernels selected by --mkl, and torch's fused AdamW. Libraries that are not installed are reported as missing. Install
+All candidates use torch's fused AdamW. Those marked "same levers" also get llama_c4's allocator, which keeps freed
+pages, and the kernels selected by --mkl. Libraries that are not installed are reported as missing. Install
 litgpt with --no-deps, because its dependencies would downgrade huggingface_hub below the version that transformers
 needs:
 
@@ -38,8 +40,9 @@ from llama_c4.config.pretrained.source import PretrainedModel, find_pretrained
 from llama_c4.config.schema import AdamWConfig, OptimConfig
 from llama_c4.config.workers import require_scalar
 from llama_c4.data.batch import Batch
+from llama_c4.runtime.device_and_precision import count_usable_threads
 from llama_c4.tools.benchmark import peer_models
-from llama_c4.tools.profiling.cli import build_benchmark_parser, build_overrides, format_ratio, print_report
+from llama_c4.tools.profiling.cli import build_benchmark_parser, build_overrides, format_ratio, parse_int, print_report
 from llama_c4.tools.profiling.interleave import (
     Result,
     Turns,
@@ -58,7 +61,7 @@ class Peer:
 
     Attributes:
         model: Name of a function in `peer_models`. None is our engine, built as `llama-c4 train` builds it.
-        has_our_settings: Use our allocator and fused AdamW.
+        has_our_settings: Use our allocator and MKL kernels.
         is_compiled: Compile the forward pass and the loss with torch.compile.
     """
 
@@ -77,15 +80,16 @@ PEERS = {
     "transformers, same levers": Peer("transformers", has_our_settings=True),
     "transformers, same levers, compiled": Peer("transformers", has_our_settings=True, is_compiled=True),
     "litgpt": Peer("litgpt"),
+    "litgpt, compiled": Peer("litgpt", is_compiled=True),  # as its pretraining script runs
     "litgpt, same levers": Peer("litgpt", has_our_settings=True),
     "litgpt, same levers, compiled": Peer("litgpt", has_our_settings=True, is_compiled=True),
 }
 HF_TRAINER_NAME = "transformers Trainer"
 CANDIDATES = (*PEERS, HF_TRAINER_NAME)
-DEFAULT_CANDIDATES = ("llama_c4", "plain torch", "transformers", HF_TRAINER_NAME, "transformers, same levers")
+DEFAULT_CANDIDATES = ("llama_c4", "plain torch", "transformers", "transformers, same levers", "litgpt, compiled")
 
-Step = Callable[[Batch], float]
-"""Function that processes one micro-batch and returns its mean loss."""
+Step = Callable[[Batch, int], float]
+"""Function that processes the micro-batch with this index, and returns the mean loss of the latest complete update."""
 
 
 def _sample_batches(options: argparse.Namespace) -> Iterator[Batch]:
@@ -94,6 +98,14 @@ def _sample_batches(options: argparse.Namespace) -> Iterator[Batch]:
     if options.pretrained:
         model = replace(model, vocab_size=_find_model(options).settings["vocab_size"])
     return (random_batch(model, options.micro_batch_size, rng) for _ in range(options.warmup + options.rounds))
+
+
+def _find_update(index: int, options: argparse.Namespace) -> range:
+    """Return the indices of the micro-batches that are in the same update as this one."""
+    if index == 0:
+        return range(1)
+    start = index - (index - 1) % options.micro_steps
+    return range(start, min(start + options.micro_steps, options.warmup + options.rounds))
 
 
 def _find_model(options: argparse.Namespace) -> PretrainedModel:
@@ -118,13 +130,15 @@ def _write_weights(options: argparse.Namespace, weights: Path, turns: Turns) -> 
 
 
 def _measure(name: str, options: argparse.Namespace, weights: Path, turns: Turns) -> Result:
+    torch.set_num_threads(options.threads)
     if name == HF_TRAINER_NAME:
         return _measure_trainer(options, weights, turns)
-    peer, batches = PEERS[name], _sample_batches(options)
+    peer, batches = PEERS[name], enumerate(_sample_batches(options))
     step = _build_our_step(options, peer) if peer.model is None else _build_peer_step(options, peer, weights)
 
     def update() -> tuple[float, float]:
-        return time_call(partial(step, next(batches)), clock=time.perf_counter)
+        index, batch = next(batches)
+        return time_call(partial(step, batch, index), clock=time.perf_counter)
 
     return time_updates(turns, update, rounds=options.rounds, warmup=options.warmup)
 
@@ -137,7 +151,7 @@ def _build_our_step(options: argparse.Namespace, peer: Peer) -> Step:
     from llama_c4.run.loading.inference import open_run
     from llama_c4.runtime.torch_modes import preserve_state
 
-    batch_tokens = options.micro_batch_size * compose_cpu_config(options).model.context_length  # no accumulation
+    batch_tokens = options.micro_steps * options.micro_batch_size * compose_cpu_config(options).model.context_length
     overrides = [f"training.batch_tokens={batch_tokens}", f"runtime.compile={str(peer.is_compiled).lower()}"]
     config, runtime = set_up_cpu_run(options, *overrides)
     if options.evaluation:
@@ -150,17 +164,21 @@ def _build_our_step(options: argparse.Namespace, peer: Peer) -> Step:
             model = build_run_model(config, runtime)
         loss_fn = compile_loss(model, shape=shape, mode=runtime.compile_mode)
 
-        def evaluate(batch: Batch) -> float:
+        def evaluate(batch: Batch, index: int) -> float:
             with preserve_state(model), runtime.autocast():
                 return float(loss_fn(batch.tokens, batch.targets)) / batch.num_targets
 
         return evaluate
     plan = build_run_plan(config)
-    engine, update, lr = build_engine(config, runtime, plan), plan.update(0), require_scalar(config.optim.lr)
+    engine, lr, losses = build_engine(config, runtime, plan), require_scalar(config.optim.lr), []
 
-    def train(batch: Batch) -> float:
+    def train(batch: Batch, index: int) -> float:
+        indices = _find_update(index, options)
+        update = replace(plan.update(0), num_sequences=len(indices) * options.micro_batch_size)
         engine.accumulate(batch, update)
-        return float(engine.apply(lr, update).loss)
+        if index == indices[-1]:
+            losses.append(float(engine.apply(lr, update).loss))
+        return losses[-1]
 
     return train
 
@@ -174,22 +192,27 @@ def _build_peer_step(options: argparse.Namespace, peer: Peer, weights: Path) -> 
     if options.evaluation:
         model.eval()
 
-        def evaluate(batch: Batch) -> float:
+        def evaluate(batch: Batch, index: int) -> float:
             with torch.no_grad(), autocast():
                 return float(loss_fn(batch.tokens, batch.targets))
 
         return evaluate
-    optimizer = _build_adamw(config.optim, model, fused=True if peer.has_our_settings else None)
-    max_grad_norm = _get_clip_norm(config.optim)
+    optimizer = _build_adamw(config.optim, model)
+    max_grad_norm, pending, losses = _get_clip_norm(config.optim), [], []
 
-    def train(batch: Batch) -> float:
+    def train(batch: Batch, index: int) -> float:
+        indices = _find_update(index, options)
         with autocast():
-            loss = loss_fn(batch.tokens, batch.targets)
+            loss = loss_fn(batch.tokens, batch.targets) / len(indices)
         loss.backward()
-        torch.nn.utils.clip_grad_norm_(model.parameters(), max_grad_norm)
-        optimizer.step()
-        optimizer.zero_grad()
-        return float(loss.detach())
+        pending.append(float(loss.detach()))
+        if index == indices[-1]:
+            torch.nn.utils.clip_grad_norm_(model.parameters(), max_grad_norm)
+            optimizer.step()
+            optimizer.zero_grad()
+            losses.append(sum(pending))
+            pending.clear()
+        return losses[-1]
 
     return train
 
@@ -200,7 +223,7 @@ def _get_clip_norm(optim: OptimConfig) -> float:
     return clip
 
 
-def _build_adamw(optim: OptimConfig, model: Any, *, fused: bool | None) -> Any:
+def _build_adamw(optim: OptimConfig, model: Any) -> Any:
     decayed = [p for p in model.parameters() if p.ndim >= 2]
     not_decayed = [p for p in model.parameters() if p.ndim < 2]
     assert isinstance(optim, AdamWConfig)  # this benchmark never changes the optimizer
@@ -210,7 +233,7 @@ def _build_adamw(optim: OptimConfig, model: Any, *, fused: bool | None) -> Any:
     ]
     betas = (require_scalar(optim.beta1), require_scalar(optim.beta2))
     return torch.optim.AdamW(
-        groups, lr=require_scalar(optim.lr), betas=betas, eps=require_scalar(optim.eps), fused=fused
+        groups, lr=require_scalar(optim.lr), betas=betas, eps=require_scalar(optim.eps), fused=True
     )
 
 
@@ -256,7 +279,7 @@ def _measure_trainer(options: argparse.Namespace, weights: Path, turns: Turns) -
             for batch in _sample_batches(options)
             for row, shifted in zip(batch.tokens, batch.targets, strict=True)
         ],
-        optimizers=(_build_adamw(config.optim, model, fused=None), None),
+        optimizers=(_build_adamw(config.optim, model), None),
         callbacks=[TurnCallback()],
     )
     trainer.train()
@@ -265,7 +288,11 @@ def _measure_trainer(options: argparse.Namespace, weights: Path, turns: Turns) -
 
 def main(args: Sequence[str] | None = None) -> None:
     """Run the benchmark, and print a table and one line of JSON."""
-    parser = build_benchmark_parser(__doc__, model="20m", micro_batch_size=4, rounds=7, warmup=2)
+    parser = build_benchmark_parser(
+        __doc__, model="20m", micro_batch_size=4, threads=count_usable_threads(), rounds=7, warmup=2
+    )
+    help_text = f"micro-batches per update; default: as in the model's recipe, or 1 with the {HF_TRAINER_NAME}"
+    parser.add_argument("--micro-steps", type=partial(parse_int, minimum=1), metavar="N", help=help_text)
     parser.add_argument("--precision", choices=("float32", "bfloat16"), default="float32")
     parser.add_argument("--mkl", choices=("default", "avx512"), default="default", help="set runtime.mkl")
     parser.add_argument("--context-length", type=int, metavar="N", help="default: the model preset's value")
@@ -276,6 +303,14 @@ def main(args: Sequence[str] | None = None) -> None:
     options = parser.parse_args(args)
     options.evaluation |= options.pretrained is not None
     names = [name for name in options.candidates if name != HF_TRAINER_NAME or not options.evaluation]
+    if HF_TRAINER_NAME in names:
+        if options.micro_steps not in (None, 1):
+            parser.error(f"--micro-steps {options.micro_steps}: the {HF_TRAINER_NAME} is timed by updates; use 1")
+        options.micro_steps = 1
+    elif options.micro_steps is None:
+        config = compose_cpu_config(options)
+        micro_batch_tokens = options.micro_batch_size * config.model.context_length
+        options.micro_steps = max(1, config.training.batch_tokens // micro_batch_tokens)
     if options.pretrained:
         names = [name for name in names if PEERS[name].model in (None, "transformers")]
         try:

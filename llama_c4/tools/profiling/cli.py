@@ -35,12 +35,13 @@ def build_benchmark_parser(description: str | None, **defaults: int | str) -> ar
     for name, value in defaults.items():
         argument_options: Mapping[str, Any] = {"choices": group_choices()["model"]} if name == "model" else {}
         if isinstance(value, int):
-            argument_options = {"type": partial(_parse_int, minimum=int(name != "warmup")), "metavar": "N"}
+            argument_options = {"type": partial(parse_int, minimum=int(name != "warmup")), "metavar": "N"}
         parser.add_argument(f"--{name.replace('_', '-')}", default=value, help=f"default: {value}", **argument_options)
     return parser
 
 
-def _parse_int(text: str, *, minimum: int) -> int:
+def parse_int(text: str, *, minimum: int) -> int:
+    """Parse the value of an integer option."""
     if not text.isdecimal() or int(text) < minimum:
         raise argparse.ArgumentTypeError(f"{text}: expected an integer >= {minimum}")
     return int(text)

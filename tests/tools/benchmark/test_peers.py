@@ -34,6 +34,14 @@ def test_every_peer_does_the_same_updates_and_is_recorded(compare: Compare) -> N
 
 
 @pytest.mark.slow
+def test_peers_accumulate_gradients_like_us(compare: Compare) -> None:
+    args = "--model tiny --context-length 16 --micro-steps 2 --warmup 0 --rounds 4 --candidates"
+    _, record = compare(peers, args, "plain torch")
+    ours, theirs = (row["values"] for row in record["results"].values())
+    assert ours == pytest.approx(theirs, rel=1e-5) and ours[0] == ours[1] != ours[2] != ours[3]
+
+
+@pytest.mark.slow
 def test_evaluation_matches_plain_torch(compare: Compare) -> None:
     args = f"{SMALLEST} --warmup 0 --evaluation --candidates"
     _, record = compare(peers, args, peers.HF_TRAINER_NAME, "plain torch")
