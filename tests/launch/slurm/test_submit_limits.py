@@ -67,8 +67,10 @@ def test_a_campaign_finishes(
     with five.drained():
         assert main([*command, "hydra.launcher.detach=true"]) == 0 and "defers 3 jobs" in capsys.readouterr().err
         assert main(["status", str(folder)]) == 0 and "5 pending, 1 deferred" in capsys.readouterr().out
-    assert main(command) == 0  # the promotion needs all six runs
-    assert "stage second" in capsys.readouterr().out and list(count_submissions(folder).values()) == [1] * 8
+    assert main(command) == 0 and list(count_submissions(folder).values()) == [1] * 8
+    # The command does not wait if enough jobs have already ended for the rest to fit in the queue.
+    wait_until(lambda: not five.run("squeue", "--noheader").stdout)
+    assert len(list(folder.glob("runs/second/*/result.json"))) == 1  # the promotion needs all six runs
 
 
 def test_a_command_waits_for_other_jobs_and_does_not_revive_a_cancelled_sweep(
