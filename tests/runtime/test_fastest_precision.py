@@ -1,5 +1,7 @@
 """`runtime=fast` selects bfloat16 exactly on machines that multiply it faster."""
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 
@@ -8,6 +10,7 @@ from llama_c4.run.compose import compose_config
 from llama_c4.runtime.device_and_precision import build_runtime
 from llama_c4.runtime.hardware import matmul
 from llama_c4.runtime.process_state import restore_process_state
+from llama_c4.studies.results import pooling
 
 
 @pytest.mark.parametrize(
@@ -33,3 +36,16 @@ def test_model_and_newton_schulz_get_the_same_precision(monkeypatch, overrides, 
     matrices = torch.randn(1, 8, 8, generator=torch.Generator().manual_seed(0)) / 16
     result = RULES[config.optim.name](config.optim).orthogonalize(matrices)
     assert torch.equal(result.float(), result.bfloat16().float()) == (expected == "bfloat16")
+
+
+@pytest.mark.parametrize("choice", ["auto", "fastest"])
+@pytest.mark.parametrize(("second", "num_warnings"), [("float32", 0), ("bfloat16", 1)])
+def test_runs_that_resolved_the_precision_differently_get_a_warning(monkeypatch, choice, second, num_warnings):
+    for other_check in ("list_code_warnings", "_list_branch_warnings"):
+        monkeypatch.setattr(pooling, other_check, lambda runs: [])
+    runs = [
+        SimpleNamespace(name=name, settings={"runtime.precision": choice}, environment={"precision": precision})
+        for name, precision in (("a", "float32"), ("b", second))
+    ]
+    expected = f"runtime.precision={choice} resolved to float32 (a) and bfloat16 (b)"
+    assert [warning.partition(";")[0] for warning in pooling.list_pooling_warnings(runs)] == [expected] * num_warnings
