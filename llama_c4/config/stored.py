@@ -7,9 +7,8 @@ import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
 
-from llama_c4.config.composition.hydra_compose import compose_defaults
 from llama_c4.config.composition.interpolation import expand_home
-from llama_c4.config.conf_files import split_config_dirs
+from llama_c4.config.conf_files import conf_dir, split_config_dirs
 from llama_c4.config.custom_model import with_parameter_counts
 from llama_c4.config.dotted_keys import get_dotted, set_dotted
 from llama_c4.config.fields import find_leaf, get_legacy_defaults
@@ -86,5 +85,5 @@ def _add_new_settings(saved: Tree) -> Tree:
         ):
             section.setdefault(name, copy.deepcopy(value))
     if "dynamics" not in tree:
-        tree["dynamics"] = compose_defaults(["dynamics=off"])["dynamics"]
+        tree["dynamics"] = read_tree(conf_dir() / "dynamics" / "off.yaml")
     return tree

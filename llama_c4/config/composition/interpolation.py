@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from omegaconf import MISSING, DictConfig, ListConfig, OmegaConf
@@ -110,6 +111,20 @@ def explain_unresolved(key: str, error: OmegaConfBaseException) -> str:
     if isinstance(error, MissingMandatoryValue):
         return f"the YAML file marks it as mandatory (???). Set {key}=VALUE."
     return f"{reason}. Set {key}=VALUE."
+
+
+def escape_interpolations(value: Any) -> Any:
+    """Escape `${` in all strings of a nested value, so that OmegaConf treats them as text."""
+    return map_text(value, partial(re.sub, r"(\\*)\$\{", r"\1\1\\${"))
+
+
+def map_text(value: Any, convert: Callable[[str], str]) -> Any:
+    """Convert all strings of a nested value. Mappings become dictionaries, and tuples become lists."""
+    if isinstance(value, Mapping):
+        return {key: map_text(item, convert) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [map_text(item, convert) for item in value]
+    return convert(value) if isinstance(value, str) else value
 
 
 def expand_home(tree: dict[str, Any]) -> None:

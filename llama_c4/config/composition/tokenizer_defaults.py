@@ -17,7 +17,7 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf
 
 from llama_c4.config.composition.cache_defaults import read_cache_settings
-from llama_c4.config.composition.interpolation import read_unresolved
+from llama_c4.config.composition.interpolation import escape_interpolations, read_unresolved
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.config.pretrained.hub import parse_hub_name
 from llama_c4.config.pretrained.tokenizer_files import (
@@ -63,9 +63,7 @@ def apply_tokenizer_defaults(config: DictConfig, explicit: Collection[str]) -> N
         raise ConfigError(str(error)) from error
     for key, value in settings.items():
         if key in (TOKENIZER_KEY, REVISION_KEY) or (key in DERIVED_KEYS and key not in explicit):
-            # Text from a tokenizer's files must never reach a resolver.
-            escaped = re.sub(r"(\\*)\$\{", r"\1\1\\${", value) if isinstance(value, str) else value
-            OmegaConf.update(config, key, escaped)
+            OmegaConf.update(config, key, escape_interpolations(value))  # a file's text must never reach a resolver
 
 
 def _derive_from_path(config: DictConfig, tokenizer: str, explicit: Collection[str]) -> dict[str, Any]:

@@ -6,7 +6,7 @@ import dataclasses
 import os
 import pickle
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, cast
@@ -18,7 +18,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from llama_c4.config.composition.hydra_compose import compose_hydra, use_as_hydra_config
 from llama_c4.config.composition.hydra_node import UNSET_DIR, format_override_dirname
-from llama_c4.config.composition.interpolation import read_unresolved
+from llama_c4.config.composition.interpolation import escape_interpolations, map_text, read_unresolved
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.overrides.from_config import to_overrides
@@ -107,7 +107,7 @@ def _extract_settings(full_config: DictConfig) -> tuple[str, dict[str, str]]:
         full_config._timestamp = match[0]  # this config's resolver cache holds the time of the command
         return str(full_config._timestamp)
 
-    settings = _map_text(settings, partial(re.sub, r"(?<!\\)\$\{now:[^${},]+\}", format_timestamp))
+    settings = map_text(settings, partial(re.sub, r"(?<!\\)\$\{now:[^${},]+\}", format_timestamp))
     return OmegaConf.to_yaml(settings), {name: os.environ[name] for name in names if name in os.environ}
 
 
@@ -122,13 +122,13 @@ def build_full_config(job: HydraJob) -> DictConfig:
     hydra.merge_with(settings.pop("hydra"))
     hydra.mode = RunMode.RUN if job.num is None else RunMode.MULTIRUN
     hydra.overrides.task = list(job.overrides)
-    hydra.run.dir = hydra.runtime.output_dir = _escape(str(job.folder))
+    hydra.run.dir = hydra.runtime.output_dir = escape_interpolations(str(job.folder))
     if job.num is not None:
         hydra.job.num, hydra.job.id = job.num, job.scheduler_id or str(job.num)
         if read_unresolved(hydra.sweep, "subdir") == UNSET_DIR:
-            hydra.sweep.subdir = _escape(job.folder.name)
+            hydra.sweep.subdir = escape_interpolations(job.folder.name)
         if read_unresolved(hydra.sweep, "dir") == UNSET_DIR:
-            hydra.sweep.dir = _escape(str(job.folder.parent))
+            hydra.sweep.dir = escape_interpolations(str(job.folder.parent))
     full_config = OmegaConf.create(build_run_nodes(job.config))
     full_config.merge_with(settings)
     full_config.hydra = hydra
@@ -145,16 +145,4 @@ def _pickle_hydra_schema() -> bytes:
 
 def build_run_nodes(config: RunConfig) -> dict[str, Any]:
     """Convert the run's settings to dicts and lists, escaping `${` so that OmegaConf does not interpolate it."""
-    return cast("dict[str, Any]", _escape(dataclasses.asdict(config)))
-
-
-def _escape(value: Any) -> Any:
-    return _map_text(value, partial(re.sub, r"(\\*)\$\{", r"\1\1\\${"))
-
-
-def _map_text(value: Any, convert: Callable[[str], str]) -> Any:
-    if isinstance(value, Mapping):
-        return {key: _map_text(item, convert) for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [_map_text(item, convert) for item in value]
-    return convert(value) if isinstance(value, str) else value
+    return cast("dict[str, Any]", escape_interpolations(dataclasses.asdict(config)))
