@@ -10,8 +10,9 @@ from pathlib import Path
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import format_memory
 from llama_c4.config.schema import DYNAMICS_NEEDS, CustomOptimConfig, RunConfig
+from llama_c4.config.validation.exclusive_keys import is_local_tokenizer
 from llama_c4.config.workers import num_workers
-from llama_c4.data.cache import get_token_dtype
+from llama_c4.data.cache import CACHE_TOKENIZER_FILE, get_token_dtype
 from llama_c4.dynamics.recording.cadence import is_due
 from llama_c4.model.accounting import num_parameters
 from llama_c4.model.family import get_family
@@ -80,8 +81,16 @@ def estimate_recovery_bytes(config: RunConfig) -> int:
     return NUM_RECOVERY_CHECKPOINTS * estimate_checkpoint_bytes(config, in_update=True)
 
 
+def keeps_tokenizer(config: RunConfig) -> bool:
+    """Check whether a run folder gets a copy of the tokenizer.
+
+    Without weights, the copy would be most of the folder. It is then needed only to repeat a run with a local file.
+    """
+    return config.training.checkpoint_policy != "none" or is_local_tokenizer(config.data.tokenizer_name or "")
+
+
 def estimate_disk_bytes(config: RunConfig) -> int:
-    """Estimate a finished run's size: final.pt, trunk.pt, epoch checkpoints and the recorded training dynamics."""
+    """Estimate a finished run's size: its checkpoints, its tokenizer and the recorded training dynamics."""
     training = config.training
     num_epoch_checkpoints = len(select_checkpoint_epochs(training, num_epochs=build_run_plan(config).num_epochs))
     workers = num_workers(config.topology) or 1
@@ -89,7 +98,9 @@ def estimate_disk_bytes(config: RunConfig) -> int:
     weight_bytes = bytes_per_value * num_parameters(config.model) * (1 if workers == 1 else workers + 1)
     num_checkpoints = (training.checkpoint_policy != "none") + keeps_trunk(config) + num_epoch_checkpoints
     checkpoint_bytes = num_checkpoints * estimate_checkpoint_bytes(config) + num_epoch_checkpoints * weight_bytes
-    return checkpoint_bytes + estimate_dynamics_bytes(config)
+    tokenizer = Path(config.data.cache_dir, CACHE_TOKENIZER_FILE)
+    tokenizer_bytes = tokenizer.stat().st_size if keeps_tokenizer(config) and os.path.isfile(tokenizer) else 0  # noqa: PTH113 - no errors
+    return checkpoint_bytes + tokenizer_bytes + estimate_dynamics_bytes(config)
 
 
 def estimate_dynamics_bytes(config: RunConfig) -> int:

@@ -25,10 +25,11 @@ from llama_c4.run.checkpointing import (
     hash_weights,
 )
 from llama_c4.run.data_checks import RunInputs
+from llama_c4.run.disk_space import keeps_tokenizer
 from llama_c4.run.extensions import CALLBACKS_COMPONENT
 from llama_c4.run.hydra.job import find_active_job
 from llama_c4.run.hydra.job_logging import ProgressStream
-from llama_c4.run.loading.model_tokenizer import describe_tokenizer
+from llama_c4.run.loading.model_tokenizer import copy_tokenizer, describe_tokenizer
 from llama_c4.run.loggers import open_sinks
 from llama_c4.run.optimizer_checks import describe_optimizer
 from llama_c4.run.probes import SharedContext, build_rank_zero_probes
@@ -263,6 +264,8 @@ class Run(Replica):
             is_extended=loaded_checkpoint is not None and loaded_checkpoint.is_extended,
             digests=digests,
         )
+        if keeps_tokenizer(self.config):
+            copy_tokenizer(self.cache, self.folder.path)
         self.folder.write_environment(
             self.environment
             | {

@@ -73,6 +73,12 @@ def text_overrides(corpus: Path, cache: Path, runs: Path) -> list[str]:
     return [*model, *files, *small, *BUDGET, *budget, *paths, "runtime=cpu", "training.micro_batch_size=3"]
 
 
+def remove_tokenizer(run_dir: Path | str) -> None:
+    """Make a run folder look like one from before version 0.9, which has no copy of its tokenizer."""
+    for name in ("tokenizer.json", "tokenizer_info.json"):
+        Path(run_dir, name).unlink()
+
+
 Command = Callable[..., "subprocess.CompletedProcess[str]"]
 Start = Callable[..., Started]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import filecmp
 import json
 import os
 from collections.abc import Callable
@@ -49,20 +50,29 @@ def _download(repository: str, filename: str, revision: str | None) -> Path | No
 
 
 def find_run_tokenizer(path: Path) -> Path | None:
-    """Find the tokenizer in the token cache of a run, given its folder or a checkpoint. Return None for other paths.
+    """Find the tokenizer of a run, given its folder or a checkpoint. Return None for other paths.
+
+    The file in the token cache is preferred to the run's copy, because the path is part of a new run's identity.
 
     Raises:
-        DataError: The run's cache has no tokenizer or is not on this machine.
+        DataError: The run has no copy, and its cache has no tokenizer or is not on this machine.
     """
     run_dir = path.parent.parent if path.parent.name == "checkpoints" else path
-    if os.path.isfile(path / TOKENIZER_JSON) or not os.path.isfile(run_dir / "config.yaml"):  # noqa: PTH113 - no errors
+    names = {
+        name for name in ("config.yaml", "status.json", "tokenizer_info.json") if os.access(run_dir / name, os.F_OK)
+    }
+    copy = run_dir / TOKENIZER_JSON if len(names) == 3 else None
+    if copy is None and (os.path.isfile(path / TOKENIZER_JSON) or "config.yaml" not in names):  # noqa: PTH113 - no errors
         return None
     with suppress(ConfigError, OSError):
         cache_dir = str(get_dotted(read_tree(run_dir / "config.yaml"), "data.cache_dir"))
         for launch_dir in (Path(), *run_dir.absolute().parents):
             file = launch_dir / cache_dir / TOKENIZER_JSON
-            if "${" not in str(file) and file.is_file():  # stored text must never reach a resolver
+            is_usable = "${" not in str(file) and file.is_file()  # stored text must never reach a resolver
+            if is_usable and (copy is None or filecmp.cmp(file, copy, shallow=False)):
                 return file
+    if copy is not None:
+        return copy
     raise DataError(
         f"data.tokenizer={path}: the token cache of this run is missing or has no {TOKENIZER_JSON}. Set data.tokenizer "
         "to the folder of that cache, or to the tokenizer's file."

@@ -115,7 +115,7 @@ class LoadedRun:
         """The tokenizer: `encode(text)` returns a list of token ids, and `decode(ids)` returns text.
 
         Raises:
-            DataError: The model was not trained on text, or the token cache that holds the tokenizer is missing.
+            DataError: The model was not trained on text, or neither its folder nor its cache has the tokenizer.
             CheckpointError: The token cache is not the one that the model was trained on.
         """
         return find_tokenizer(self.config, self.weights)

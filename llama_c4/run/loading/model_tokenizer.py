@@ -1,7 +1,8 @@
-"""Find the tokenizer of a trained model, and serialize it for a dataset export."""
+"""Find the tokenizer of a trained model, and store it in a run folder or an export."""
 
 from __future__ import annotations
 
+import hashlib
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -10,7 +11,7 @@ from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import RunConfig, TextConfig, TokenFilesConfig
 from llama_c4.config.validation.exclusive_keys import is_local_tokenizer
-from llama_c4.data.cache import TokenCache
+from llama_c4.data.cache import CACHE_TOKENIZER_FILE, TokenCache
 from llama_c4.data.sources.hub_streaming import download_tokenizer
 from llama_c4.data.tokenization.tokenizer import (
     UNUSED_PREFIX,
@@ -21,7 +22,7 @@ from llama_c4.data.tokenization.tokenizer import (
 )
 from llama_c4.data.tokenization.tokenizer_json import as_utf8, parse, read_vocabulary
 from llama_c4.run.build import open_trained_cache
-from llama_c4.runtime.atomic_io import format_strict_json
+from llama_c4.runtime.atomic_io import atomic_write_files, explain_write_errors, format_strict_json
 from llama_c4.storage.checkpoint.paths import TOKENIZER_FILE, TOKENIZER_INFO_FILE
 from llama_c4.storage.checkpoint.run_folder import ENVIRONMENT_FILE
 from llama_c4.storage.checkpoint.weights import Weights
@@ -33,7 +34,7 @@ EOS_TOKENS = ("<|endoftext|>", "</s>")
 
 
 def find_tokenizer(config: RunConfig, weights: Weights) -> Tokenizer:
-    """Load the tokenizer that was exported with the weights, or else the one in the token cache.
+    """Load the tokenizer that was stored with the weights, or else the one in the token cache.
 
     Pre-tokenized data (token files) comes without a tokenizer. In that case, use the tokenizer.json in the run folder.
     If there is none and documents begin with GPT-2's end-of-text token, download GPT-2's tokenizer.
@@ -101,8 +102,31 @@ def _find_identical_tokenizer(data: TextConfig, record: dict[str, Any]) -> Token
 def serialize_tokenizer(tokenizer: Tokenizer) -> dict[str, bytes]:
     """Serialize a tokenizer so that `find_tokenizer` restores exactly its encoding: file name → content."""
     whole = tokenizer.is_whole is not False  # how added tokens are matched; see `Tokenizer.is_whole`
-    info = {"fingerprint": tokenizer.fingerprint, "eos_token": tokenizer.eos_token, "whole": whole}
-    return {TOKENIZER_FILE: tokenizer.data, TOKENIZER_INFO_FILE: format_strict_json(info).encode()}
+    return _format_files(tokenizer.data, eos_token=tokenizer.eos_token, whole=whole)
+
+
+def _format_files(content: bytes, *, eos_token: str, whole: bool) -> dict[str, bytes]:
+    info = {"fingerprint": hashlib.sha256(content).hexdigest(), "eos_token": eos_token, "whole": whole}
+    return {TOKENIZER_FILE: content, TOKENIZER_INFO_FILE: format_strict_json(info).encode()}
+
+
+def copy_tokenizer(cache: TokenCache, run_dir: Path) -> None:
+    """Copy a cache's tokenizer, if any, to a run folder that does not have it yet.
+
+    The copy is not a hard link, because overwriting one file would then change the cache and all of its runs.
+
+    Raises:
+        TrainingError: The files cannot be written.
+    """
+    file, record = cache.path / CACHE_TOKENIZER_FILE, describe_tokenizer(cache)
+    # Training does not need the file. If it is missing or corrupt, `find_tokenizer` reports that.
+    if record is None or compute_file_fingerprint(file, expected=record["fingerprint"]) != record["fingerprint"]:
+        return
+    files = _format_files(as_utf8(file.read_bytes()), eos_token=record["eos_token"], whole=record["whole"])
+    contents = {run_dir / name: content for name, content in files.items()}
+    if not all(path.is_file() and path.read_bytes() == content for path, content in contents.items()):
+        with explain_write_errors(run_dir / TOKENIZER_FILE):
+            atomic_write_files(contents)
 
 
 def _read_exported(folder: Path) -> Tokenizer:

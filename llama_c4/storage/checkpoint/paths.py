@@ -40,6 +40,7 @@ RUN_NAMES = frozenset({
     *(CONFIG_FILE, STATUS_FILE, RESULT_FILE, BEST_FILE, ENVIRONMENT_FILE, LINEAGE_FILE, LOG_FILE, *RECORD_NAMES),
     *(FINAL_FILE, TRUNK_FILE, CHECKPOINTS_FOLDER, RECOVERY_FOLDER, "trunk.json", "origin.json", "conventions.json"),
     *(".lock", "code", "evaluations.jsonl", "other_caches", "samples.json", "tasks", "validation_sums", "wandb.json"),
+    *(TOKENIZER_FILE, TOKENIZER_INFO_FILE),
 })  # fmt: skip
 """Every file and folder that belongs to the run itself, so that no Hydra output may take its name."""
 PROBE_SET_PATTERN = "probe_set_*.safetensors"
@@ -49,6 +50,8 @@ STEP_NAME = re.compile(r"step_(\d+)(\.\w+)?")
 PUBLISHED_ANALYSES = "posthoc_curvature"  # folder of the curvature analyses in an exported run
 CHECKSUMS_FILE = "SHA256SUMS"
 """The checksum list at the root of a dataset export."""
+RUNS_TABLE_FILE = "runs.jsonl"
+"""The loss table of an exported study."""
 
 _FINAL_NAME = re.compile(r"final(-update-\d+)?\.pt")
 _EPOCH_NAME = re.compile(r"epoch-\d+")
@@ -95,6 +98,12 @@ def find_standalone_weights(path: Path) -> Path | None:
     file = path / WEIGHTS_FILE if path.is_dir() else path
     is_standalone = file.suffix == ".safetensors" and file.is_file() and not (file.parent / STATE_FILE).is_file()
     return file if is_standalone and not (file.parent / STATUS_FILE).is_file() else None
+
+
+def find_study_table(folder: Path) -> Path | None:
+    """Return the loss table of a folder that is an exported study, or None for any other path."""
+    is_study = all(os.access(folder / name, os.F_OK) for name in (RUNS_TABLE_FILE, CHECKSUMS_FILE))
+    return folder / RUNS_TABLE_FILE if is_study else None
 
 
 def is_hydra_output(folder: Path) -> bool:

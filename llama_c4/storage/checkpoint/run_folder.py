@@ -4,6 +4,7 @@
     config.yaml        the resolved, self-contained config
     origin.json        the source of a run that did not start from random weights (json_records.py)
     conventions.json   the tokenizer files and special ids of a Hugging Face source (json_records.py)
+    tokenizer.json, tokenizer_info.json    a copy of the token cache's tokenizer (run/loading/model_tokenizer.py)
     environment.json   software versions, hardware and code version of the latest attempt
     status.json        the run's current state and its run id
     lineage.jsonl      one line per attempt: host, process, loaded checkpoint and changed machine settings

@@ -18,7 +18,7 @@ from llama_c4.config.errors import CheckpointError, ConfigError, DataError
 from llama_c4.data.cache import TokenCache
 from llama_c4.run.loading.inference import LoadedRun, load
 from llama_c4.storage.checkpoint.weights import load_weights
-from tests.end_to_end.conftest import micro_overrides, text_overrides
+from tests.end_to_end.conftest import micro_overrides, remove_tokenizer, text_overrides
 
 EPOCHS = ["training.total_tokens=512", "training.epoch_tokens=512"]
 PACKED = [
@@ -132,6 +132,7 @@ def test_run_loads_from_another_directory_and_with_a_moved_cache(
     written = run.generate(tokens=5)
     assert load(home / "outputs" / "micro").generate(tokens=5) == written  # uses the run's original directory
     shutil.copytree(home / "outputs" / "micro", "copied")
+    remove_tokenizer("copied")
     assert load("copied").generate(tokens=5) == written  # uses the file in data.tokenizer
     Path("copied/environment.json").unlink()  # it holds the fingerprint that verifies that file
     with pytest.raises(DataError, match=r"data\.cache_dir=cache: no token cache"):

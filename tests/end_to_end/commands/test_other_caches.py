@@ -17,7 +17,7 @@ from llama_c4.run.compose import compose_config
 from llama_c4.studies.results.final_losses import get_final_loss
 from llama_c4.studies.results.run_summary import read_run
 from tests.data.small_corpus import text, write_rows
-from tests.end_to_end.conftest import BUDGET, SHAPE
+from tests.end_to_end.conftest import BUDGET, SHAPE, remove_tokenizer
 
 pytestmark = pytest.mark.slow
 
@@ -112,6 +112,7 @@ def test_a_moved_cache_is_still_the_own_validation(command: Any) -> None:
 def test_an_identical_tokenizer_replaces_the_training_cache(command: Any) -> None:
     loss = parse_loss(command("evaluate", "outputs/a", "data.cache_dir=test"))
     run = llama_c4.load("outputs/a", device="cpu")
+    remove_tokenizer("outputs/a")
     sample, eos_id = run.generate("a", tokens=4), run.tokenizer.eos_id
     shutil.rmtree("cache-a")
     assert parse_loss(command("evaluate", "outputs/a", "data.cache_dir=test")) == loss
@@ -132,6 +133,7 @@ def test_an_identical_tokenizer_replaces_the_training_cache(command: Any) -> Non
 
 def test_a_local_tokenizer_file_replaces_the_training_cache_until_it_changes(command: Any) -> None:
     expected = command("generate", "outputs/b", "a", "--tokens", "4")
+    remove_tokenizer("outputs/b")
     shutil.rmtree("cache-b")
     assert command("generate", "outputs/b", "a", "--tokens", "4") == expected
     with Path("cache-a/tokenizer.json").open("a") as file:

@@ -19,6 +19,7 @@ from llama_c4.commands.main import main
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError
 from llama_c4.run.loading.inference import open_run
 from tests.config.pretrained.test_config_json import LLAMA3_ROPE
+from tests.end_to_end.conftest import remove_tokenizer
 from tests.end_to_end.pretrained.conftest import edit_json
 from tests.end_to_end.pretrained.test_hub_names import QUICK
 
@@ -92,6 +93,7 @@ def test_an_export_loads_after_save_pretrained_and_follows_its_config_json(
     assert abs(expected - run.loss(text)) > 1e-3
     assert main(["evaluate", str(run_dir / "tuned")]) == 0
 
+    remove_tokenizer(run_dir)
     Path("cache").rename("moved")
     Path("corpus").rename("moved-corpus")  # it holds another copy of the tokenizer
     capsys.readouterr()

@@ -25,7 +25,7 @@ from llama_c4.run.published import export as export_run
 from llama_c4.run.published.export import choose_subfolder
 from llama_c4.runtime.atomic_io import atomic_write_files
 from llama_c4.studies.published.dataset_card import ANALYSIS_DESCRIPTIONS
-from tests.end_to_end.conftest import ROOT, micro_overrides
+from tests.end_to_end.conftest import ROOT, micro_overrides, remove_tokenizer
 from tests.end_to_end.runs import assert_same, final_parts, records
 
 FULL_BATCH = [
@@ -265,6 +265,7 @@ def test_published_run_generates_without_the_token_cache(
     shutil.rmtree("corpus")
     assert load("sent").generate("The", tokens=8) == expected
     assert main(["export", "sent", "--tokenizer", "--to", "weights"]) == 0
+    remove_tokenizer("runs/micro")
     assert main(["export", "runs/micro", "--as", "dataset", "--to", "late"]) == 0
     assert "without a tokenizer" in capsys.readouterr().err
     (tokenizer,) = Path("sent").rglob("tokenizer.json")

@@ -18,7 +18,7 @@ from llama_c4.run.compose import compose_config
 from llama_c4.storage.checkpoint.json_records import read_origin
 from tests import custom_models
 from tests.data.small_corpus import write_corpus
-from tests.end_to_end.conftest import BUDGET, Command, text_overrides
+from tests.end_to_end.conftest import BUDGET, Command, remove_tokenizer, text_overrides
 from tests.end_to_end.packed.runs import GOSSIP, SEPARATE, packed_overrides
 from tests.end_to_end.pretrained.conftest import COMMIT, Hub, edit_json, folder, hub  # noqa: F401 - fixtures
 from tests.end_to_end.runs import assert_same, final_parts, records
@@ -108,6 +108,9 @@ def test_run_with_a_trained_tokenizer_gives_it_to_another_corpus() -> None:
     shutil.rmtree("cache")
     next(Path("corpus").rglob("c4-train.00001*")).unlink()
     llama_c4.prepare(compose_config(overrides))
+    with pytest.raises(DataError, match="has another tokenizer than the source"):
+        fit(*overrides, INIT, "run.name=rejected")
+    remove_tokenizer(PARENT)
     with pytest.raises(DataError, match="has trained its own tokenizer"):
         fit(*overrides, INIT, "run.name=rejected")
 

@@ -15,6 +15,7 @@ from llama_c4.commands.train import train_main
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.tokenization.tokenizer import train_tokenizer
 from tests.data.small_corpus import EOS, text, write_corpus
+from tests.end_to_end.conftest import remove_tokenizer
 
 
 def assert_rejected(code: int, capsys: pytest.CaptureFixture[str], *fragments: str) -> str:
@@ -58,6 +59,7 @@ def test_replaced_cache_is_rejected_and_the_suggested_command_restores_it(
     assert ("source.chain_seed: 7" in stderr) == is_chain
     assert not (run / "evaluations.jsonl").exists()
     if not is_chain:
+        remove_tokenizer(run)
         assert main(["export", str(run), "--to", str(tmp_path / "same-tokenizer"), "--tokenizer"]) == 0
         (run / "environment.json").unlink()  # without its fingerprint, the tokenizer cannot be verified
         to = tmp_path / "hf"
