@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from llama_c4.config.conf_files import CONFIG_DIR
+from llama_c4.config.conf_files import CONFIG_DIR, CONFIG_PATH
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError, UserError
 from llama_c4.launch.job_arrays import CLUSTERS
 from llama_c4.runtime.atomic_io import UNWRITABLE_ERRNOS, describe_disk_error
@@ -72,17 +72,46 @@ def add_config_dir(parser: ArgumentParser) -> None:
     parser.add_argument("--config-dir", "-cd", action="append", default=[], metavar="DIR", help=help_text)
 
 
+def add_saved_config(parser: ArgumentParser) -> None:
+    """Add `--config-path` and `--config-name`. The file that they select is prepended to the overrides."""
+    help_text = "use a saved config instead of the config groups: a run folder, an exported study's configs/, or a file"
+    parser.add_argument(CONFIG_PATH, "-cp", metavar="PATH", help=help_text)
+    parser.add_argument("--config-name", "-cn", metavar="NAME", help="the file in --config-path; default: config")
+
+
 def format_config_dirs(args: Namespace) -> list[str]:
-    """Format each `--config-dir` as a single argument for the override list."""
-    return [f"{CONFIG_DIR}={folder}" for folder in getattr(args, "config_dir", ())]
+    """Format each `--config-dir`, and the selected saved config, as a single argument for the override list."""
+    arguments = [f"{CONFIG_DIR}={folder}" for folder in getattr(args, "config_dir", ())]
+    path, name = getattr(args, "config_path", None), getattr(args, "config_name", None)
+    return arguments if path is name is None else [*arguments, f"{CONFIG_PATH}={_find_saved_config(path, name)}"]
+
+
+def _find_saved_config(path: str | None, name: str | None) -> Path:
+    """Return the file that `--config-path` and `--config-name` select. Raise ConfigError unless a run saved it."""
+    from llama_c4.config.yaml_io import read_tree
+    from llama_c4.storage.checkpoint.paths import CONFIG_FILE, find_run_folder, is_hydra_output
+
+    file = Path(os.path.expanduser(path or "."))  # noqa: PTH111 - Path raises for an unknown user
+    if name is not None or not os.path.isfile(file):  # noqa: PTH113 - no errors
+        file /= f"{(name or CONFIG_FILE).removesuffix('.yaml')}.yaml"
+    if file.name == CONFIG_FILE and is_hydra_output(file.parent) and (run_dir := find_run_folder(file)):
+        file = run_dir / CONFIG_FILE  # the same settings, without the user's variables
+    hint = "Pass a run folder to --config-path, or select your own file with --config-dir DIR experiment=NAME."
+    if not os.path.isfile(file):  # noqa: PTH113 - no errors
+        raise ConfigError(f"{CONFIG_PATH}: {file} does not exist. {hint}")
+    if "defaults" in (tree := read_tree(file, hint=hint)) or not {"model", "optim", "run"} <= tree.keys():
+        raise ConfigError(f"{CONFIG_PATH}: {file} is not the saved config of a run. {hint}")
+    return file
 
 
 def _complete(prefix: str, parsed_args: Namespace | None = None, **_: object) -> list[str]:
     from llama_c4.config.overrides.hints import complete_override
 
-    return complete_override(
-        prefix, [] if parsed_args is None else [*format_config_dirs(parsed_args), *parsed_args.rest]
-    )
+    try:
+        previous_args = [] if parsed_args is None else [*format_config_dirs(parsed_args), *parsed_args.rest]
+    except ConfigError:
+        return []
+    return complete_override(prefix, previous_args)
 
 
 def add_checkpoint_argument(parser: ArgumentParser, *, or_weights: bool = False) -> None:

@@ -4,13 +4,22 @@ from __future__ import annotations
 
 from argparse import ArgumentParser, Namespace
 
-from llama_c4.commands.command import ON_HELP, OVERRIDES_HELP, RATE_HELP, Command, add_config_dir, add_overrides
+from llama_c4.commands.command import (
+    ON_HELP,
+    OVERRIDES_HELP,
+    RATE_HELP,
+    Command,
+    add_config_dir,
+    add_overrides,
+    add_saved_config,
+)
 from llama_c4.launch.job_arrays import CLUSTERS
 
 
 def add_arguments(parser: ArgumentParser) -> None:
     add_overrides(parser, f"{OVERRIDES_HELP}; or a campaign file, its overrides and its launcher (default: local)")
     add_config_dir(parser)
+    add_saved_config(parser)
     parser.add_argument("-m", "--multirun", action="store_true", help="check a sweep, as `train -m` would run it")
     parser.add_argument("--on", choices=CLUSTERS, help=f"{ON_HELP}; campaigns only")
     parser.add_argument("--rate", action="append", default=[], metavar="[STAGE=]NUMBER", help=RATE_HELP)

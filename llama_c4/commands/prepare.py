@@ -7,7 +7,7 @@ from argparse import ArgumentParser, Namespace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from llama_c4.commands.command import Command, add_config_dir, add_overrides
+from llama_c4.commands.command import Command, add_config_dir, add_overrides, add_saved_config
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.config.formatting import to_hydra_value
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
@@ -22,6 +22,7 @@ logger = get_logger(__name__)
 def add_arguments(parser: ArgumentParser) -> None:
     add_overrides(parser)
     add_config_dir(parser)
+    add_saved_config(parser)
     parser.add_argument("--verify", action="store_true", help="verify the checksum of every shard of the cache")
     parser.add_argument(
         "--fixed-set",

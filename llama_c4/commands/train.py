@@ -13,6 +13,7 @@ from llama_c4.commands.command import (
     Command,
     add_config_dir,
     add_overrides,
+    add_saved_config,
     format_config_dirs,
     resolve_run_path,
     run_with_error_handling,
@@ -27,11 +28,8 @@ from llama_c4.runtime.distributed.torchrun_env import report_errors_on_rank_zero
 
 logger = get_logger(__name__)
 
-_USE_EXPERIMENT = "Select your file with --config-dir DIR experiment=NAME, or a saved run with --resume RUN_FOLDER."
 UNSUPPORTED_FLAGS = {
-    ("--config-name", "-cn"): _USE_EXPERIMENT,
-    ("--config-path", "-cp"): _USE_EXPERIMENT,
-    ("--experimental-rerun",): "Use --resume RUN_FOLDER.",
+    ("--experimental-rerun",): "Use --config-path RUN_FOLDER to train the run again, or --resume RUN_FOLDER.",
     ("--dry-run",): "Use `llama-c4 preflight` with the same arguments.",
 }
 """Flags of Hydra and of other commands that are not supported, with the hint to show for each."""
@@ -45,6 +43,7 @@ class _RejectFlag(Action):
 def add_arguments(parser: ArgumentParser) -> None:
     add_overrides(parser)
     add_config_dir(parser)
+    add_saved_config(parser)
     parser.add_argument(
         "-m",
         "--multirun",
@@ -92,6 +91,8 @@ def run(args: Namespace) -> int:
     if args.resume is not None:
         if args.multirun:
             raise ConfigError("--resume resumes one run, but -m starts a sweep. Remove one of them.")
+        if args.config_path or args.config_name:
+            raise ConfigError("--resume continues a run, but --config-path starts a new one. Remove one of them.")
         return resume_run(args.resume, args.rest)
     with freeze_timestamps():
         is_sweep, warning = _read_mode(args)
@@ -131,6 +132,8 @@ def _print_config_or_info(args: Namespace) -> None:
         raise ConfigError(f"{flag}: applies only to --cfg. Use --cfg job {flag}")
     if args.cfg and args.info:
         raise ConfigError("--cfg and --info cannot be combined. Remove one of them.")
+    if args.info and (args.config_path or args.config_name):
+        raise ConfigError("--info: a saved config is not composed from files. Use --cfg job.")
     if args.resume:
         raise ConfigError(f"--resume uses the run's saved configuration. See {args.resume}/config.yaml")
     if launch_overrides := [override for override in args.rest if override.startswith("launch.")]:
@@ -202,6 +205,7 @@ COMMANDS = [
             "llama-c4 train model=50m optim=adamw_b2_099",
             "llama-c4 train -m experiment=demo run.name=null optim.lr=2e-3,4e-3",
             "llama-c4 train --resume outputs/demo runtime.threads=2",
+            "llama-c4 train --config-path outputs/demo --config-name config run.output_dir=again",
         ],
         add_arguments,
         run,

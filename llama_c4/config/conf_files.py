@@ -2,6 +2,7 @@
 
 The user's config directories are part of the override list, as `--config-dir=DIR` or `hydra.searchpath`. They are laid
 out like `conf/`: `experiment=mine` selects `DIR/experiment/mine.yaml`. Campaign files are in `DIR` itself.
+A saved config that is run again is part of the list too, as `--config-path=FILE`.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from llama_c4.config.dotted_keys import get_dotted
 from llama_c4.config.errors import ConfigError
 
 CONFIG_DIR = "--config-dir"
+CONFIG_PATH = "--config-path"
 SEARCH_PATH = "hydra.searchpath"
 SHAPE_FIELDS = ("num_layers", "hidden_size", "num_heads", "intermediate_size")
 LAUNCH_KEY = "launch"
@@ -134,8 +136,8 @@ def get_model_names() -> dict[tuple[int, ...], str]:
 
 
 def is_config_dir_arg(text: str) -> bool:
-    """Check whether an argument names config directories."""
-    return text.lstrip("+").startswith((f"{CONFIG_DIR}=", f"{SEARCH_PATH}="))
+    """Check whether an argument names config directories or a saved config."""
+    return text.lstrip("+").startswith((f"{CONFIG_DIR}=", f"{CONFIG_PATH}=", f"{SEARCH_PATH}="))
 
 
 def join_config_dir_args(args: Iterable[str]) -> list[str]:
@@ -150,7 +152,7 @@ def join_config_dir_args(args: Iterable[str]) -> list[str]:
 
 
 def split_config_dirs(args: Sequence[str]) -> tuple[list[str], list[str]]:
-    """Split arguments into the ones that name config directories and the rest."""
+    """Split arguments into the ones that name config directories or a saved config, and the rest."""
     return [arg for arg in args if is_config_dir_arg(arg)], [arg for arg in args if not is_config_dir_arg(arg)]
 
 
@@ -161,6 +163,8 @@ def parse_config_dirs(text: str) -> list[Path]:
         ConfigError: A directory does not exist.
     """
     key, _, value = text.partition("=")
+    if key == CONFIG_PATH:
+        return []
     if key == CONFIG_DIR:
         folders = [Path(value).expanduser()]
     else:

@@ -12,7 +12,7 @@ from llama_c4.config.conf_files import conf_dir, split_config_dirs
 from llama_c4.config.custom_model import with_parameter_counts
 from llama_c4.config.dotted_keys import get_dotted, set_dotted
 from llama_c4.config.fields import find_leaf, get_legacy_defaults
-from llama_c4.config.overrides.parser import read_overrides, read_values
+from llama_c4.config.overrides.parser import ONLY_VALUES, read_overrides, read_values
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.validate import Tree, TreeValidator
 from llama_c4.config.world import assume_world_size
@@ -57,7 +57,7 @@ def restore_config(saved: Tree, overrides: Sequence[str] = ()) -> RunConfig:
     request = read_overrides(overrides)
     errors = list(request.errors)
     for text in (*split_config_dirs(overrides)[0], *(o.text for o in (*request.choices.values(), *request.hydra))):
-        errors.append(f"{text}: a saved configuration accepts only KEY=VALUE overrides. Set each key separately.")
+        errors.append(f"{text}: {ONLY_VALUES}")
     values, value_errors = read_values(request.values.values())
     saved = _add_new_settings(saved)
     tree = copy.deepcopy(saved)

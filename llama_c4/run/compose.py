@@ -9,9 +9,10 @@ from typing import Literal
 
 from llama_c4.config.composition.command import CommandDraft
 from llama_c4.config.composition.draft import Draft, Inherited, finish
-from llama_c4.config.dotted_keys import flatten_keys, get_dotted
+from llama_c4.config.dotted_keys import apply_settings, flatten_keys, get_dotted
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import to_hydra_value
+from llama_c4.config.identity import recipe_identity
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
 
@@ -22,9 +23,10 @@ def compose_config(
     """Compose and validate the configuration of one run.
 
     Args:
-        overrides: Group choices (`model=50m`) and values (`optim.lr=1e-3`).
+        overrides: Group choices (`model=50m`) and values (`optim.lr=1e-3`). With `--config-path=FILE`, the values
+            apply to that saved config. Its run name is kept only if its identity is.
         follows_cache: If the user sets `data.cache_dir` or `data.tokenizer`, take the default settings from that
-            token cache or tokenizer.
+            token cache or tokenizer. A saved config is complete, and takes none.
         job_num: `hydra.job.num` for a job of a sweep; None for a single run.
         runs_user_code: Construct a custom model to count its parameters, and read the source of `training.init_from` or
             `training.branch_from`. Must be false for overrides that were read from a run folder, which may come from
@@ -34,7 +36,12 @@ def compose_config(
         ConfigError: An override, a config file or a resulting setting is invalid. The message lists every error.
     """
     draft = CommandDraft(overrides, job_num)
-    return finish(draft, inherit_from_source if runs_user_code else None, follows_cache=follows_cache)
+    inherit, saved = inherit_from_source if runs_user_code else None, draft.saved
+    config = finish(draft, inherit, follows_cache=follows_cache and saved is None)
+    is_unnamed = config.run.name is None and "run.name" not in draft.applied
+    if saved is not None and is_unnamed and recipe_identity(config) == recipe_identity(saved):
+        return apply_settings(config, {"run.name": saved.run.name})
+    return config
 
 
 def inherit_from_source(draft: Draft, kind: Literal["init", "branch"], name: str) -> Inherited:

@@ -197,11 +197,13 @@ def has_run(config: RunConfig, *, suffix: str = "") -> bool:
 
 def list_superseded_defaults(config: RunConfig, overrides: Sequence[str]) -> list[str]:
     """List the old defaults (keys of `CORRECTED_OVERRIDES`) that apply to a command, except for keys that it sets."""
+    if (request := read_overrides(overrides)).saved_config:  # it sets every key
+        return []
     applies = {
         _OLD_NORMUON_DECAY: config.optim.name == "normuon",  # also through a custom file that extends optim=normuon
         _OLD_PACKED_TOPOLOGY: get_selected_choices(overrides)["topology"] == "packed4_awc_reciprocal",
     }
-    overridden = {override.key for override in read_overrides(overrides).task}
+    overridden = {override.key for override in request.task}
     return [
         default for default in CORRECTED_OVERRIDES if applies[default] and default.partition("=")[0] not in overridden
     ]

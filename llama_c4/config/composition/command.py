@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 
-from llama_c4.config.composition.draft import Draft, finish
+from llama_c4.config.composition.draft import FIT_MICRO_BATCH, Draft, finish
 from llama_c4.config.composition.hydra_compose import Composition, compose_command, use_as_hydra_config
 from llama_c4.config.composition.hydra_node import apply_directories, check_mode
 from llama_c4.config.composition.interpolation import resolve_settings
@@ -50,6 +50,9 @@ class CommandDraft(Draft):
             ValueOrigin(SetBy.SKIPPED_OVERRIDE, skipped_keys),
             *list_file_origins(composition),
         ]
+        self.saved = composition.defaults.saved
+        if self.saved is not None and "training.micro_batch_size" not in applied:
+            origins.append(ValueOrigin(SetBy.OVERRIDE, {FIT_MICRO_BATCH}))  # or the saved size would disable it
         # Any key that the file of an invalid choice could have set may have the wrong value.
         skipped_groups = [*composition.missing_groups, *(group for group, o in request.choices.items() if o.is_sweep)]
         prefixes = tuple(prefix for group in skipped_groups for prefix in _GROUP_PREFIXES.get(group, (f"{group}.",)))

@@ -12,8 +12,8 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
-from functools import cached_property, partial
+from dataclasses import asdict, dataclass
+from functools import cached_property, lru_cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -26,14 +26,16 @@ from omegaconf.errors import OmegaConfBaseException
 from llama_c4.config.composition.custom_sections import complete_custom_sections, inherit_model_defaults
 from llama_c4.config.composition.hydra_files import GLOBAL_GROUPS, FileLog, LoadedFile, initialize_hydra
 from llama_c4.config.composition.hydra_node import apply_hydra_override, check_files, delete_key, fill_runtime
-from llama_c4.config.composition.interpolation import resolve_settings
+from llama_c4.config.composition.interpolation import escape_interpolations, resolve_settings
 from llama_c4.config.conf_files import WIDEN_KEY, conf_dir, group_choices
+from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import CUSTOM_GROUPS, ENTRY_SCHEMAS, get_fields
 from llama_c4.config.overrides.group_choices import PLUGIN_PACKAGES, explain_choice, explain_defaults
 from llama_c4.config.overrides.hints import explain_syntax
 from llama_c4.config.overrides.parser import Override, Request, read_overrides
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.stored import load_config
 
 _timestamps: ContextVar[dict[Any, str] | None] = ContextVar("timestamps", default=None)
 
@@ -44,9 +46,11 @@ class MergedDefaults:
     Attributes:
         choices: Config group → the selected file, as in `hydra.runtime.choices`.
         files: The files that were read.
+        saved: The saved config whose settings replace those of the files, if any.
     """
 
-    def __init__(self, config: DictConfig, file_log: FileLog) -> None:
+    def __init__(self, config: DictConfig, file_log: FileLog, saved: RunConfig | None = None) -> None:
+        self.saved = saved
         self.choices = {str(group): str(choice) for group, choice in config.hydra.runtime.choices.items()}
         self.files = file_log.loaded
         self._pickled = pickle.dumps(config)  # unpickling is several times as fast as deepcopy
@@ -157,15 +161,42 @@ def merge_defaults(request: Request) -> tuple[MergedDefaults, dict[str, str]]:
         _merge, request.folders, [group for group in CUSTOM_GROUPS if f"{group}._target_" in request.values]
     )
     try:
-        return merge(list(groups.values())), {}
+        defaults = merge(list(groups.values()))
     except ConfigError as error:
         missing = {key: hint for key, choice in groups.items() if (hint := explain_choice(choice, request.folders))}
         if not missing:
             raise ConfigError(*request.errors, *error.messages) from error
+    else:
+        return _apply_saved_config(defaults, request), {}
     try:
         return merge([choice for key, choice in groups.items() if key not in missing]), missing
     except ConfigError as error:
         raise ConfigError(*request.errors, *missing.values(), *error.messages) from error
+
+
+def _apply_saved_config(defaults: MergedDefaults, request: Request) -> MergedDefaults:
+    if (path := request.saved_config) is None:
+        return defaults
+    defaults = _replace_with_saved(defaults, path.absolute(), path.exists() and path.stat().st_ctime_ns)
+    for group in CUSTOM_GROUPS:
+        if (target := request.values.get(f"{group}._target_")) and (
+            name := defaults.settings[group]["name"]
+        ) != "custom":
+            raise ConfigError(f"{target.text}: cannot replace {group}={name} of a saved config. Remove --config-path.")
+    return defaults
+
+
+@lru_cache(maxsize=8)  # the jobs of a sweep share the result
+def _replace_with_saved(defaults: MergedDefaults, path: Path, _changed_ns: int) -> MergedDefaults:
+    """Replace the run's settings by a saved config's, except for those that described only the earlier attempt."""
+    config, saved = defaults.copy(), load_config(path)
+    tree = asdict(saved)
+    tree["run"] = defaults.settings["run"] | {"output_dir": saved.run.output_dir}
+    tree["training"] |= {"extend": False, "stop_after_minutes": None}
+    for name, section in tree.items():
+        config[name] = escape_interpolations(section)  # the file may come from someone else
+    file = LoadedFile(path, group="", package="", defaults=[], settings=flatten_keys(tree))
+    return MergedDefaults(config, FileLog((), loaded=[*defaults.files, file]), saved)
 
 
 def compose_defaults(choices: Sequence[str]) -> dict[str, Any]:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import re
+import shlex
 from collections.abc import Sequence
 from contextlib import suppress
 from difflib import get_close_matches
 
 from llama_c4.config.conf_files import (
+    CONFIG_PATH,
     CONTROL_GROUP,
     LAUNCH_KEY,
     WIDEN_KEY,
@@ -67,6 +70,11 @@ def explain_syntax(text: str, key: str, error: Exception) -> str:
         for group, names in group_choices().items():
             if text in (group, *names):
                 return f"{text}: expected KEY=VALUE. Use {group}={text if text in names else '|'.join(names)}."
+        if text.endswith(".yaml") or os.path.isfile(f"{text}/config.yaml"):  # noqa: PTH113 - no errors
+            return (
+                f"{text}: expected KEY=VALUE. To run a saved config, use {CONFIG_PATH} {shlex.quote(text)}. Select "
+                "your own file with --config-dir DIR experiment=NAME."
+            )
         suggestion = suggest_keys(text) or "GROUP=CHOICE or a dotted key such as optim.lr"
         return f"{text}: expected KEY=VALUE. Use {suggestion}=VALUE."
     if not re.fullmatch(r"[\w-]+([./@][\w-]+)*", key, re.ASCII):

@@ -20,7 +20,7 @@ from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from llama_c4.config.composition.interpolation import resolve_settings
-from llama_c4.config.conf_files import LAUNCH_KEY, group_choices, parse_config_dirs, split_config_dirs
+from llama_c4.config.conf_files import CONFIG_PATH, LAUNCH_KEY, group_choices, parse_config_dirs, split_config_dirs
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import coerce_value, get_nullable_sections, get_sections, is_text_key, is_text_list, leaves
 from llama_c4.config.formatting import to_hydra_value
@@ -30,6 +30,7 @@ from llama_c4.config.validation.exclusive_keys import list_keys_to_unset
 from llama_c4.config.yaml_io import keep_as_typed
 
 SWEEP_PARAMS = "hydra.sweeper.params"
+ONLY_VALUES = "a saved configuration accepts only KEY=VALUE overrides. Set each key separately."
 _HYDRA_GROUP = re.compile(r"hydra/(launcher|sweeper|output|callbacks|env|(hydra_)?help|(hydra|job)_logging)")
 _TEXT_FUNCTIONS = re.compile(r"(choice|shuffle|sort|tag|str)\((.*)\)", re.DOTALL)
 _NOT_TEXT = re.compile(r"(?<![^,(\s])([-+]?\.?\d[\d_.]*(e[-+]?\d+)?|true|false|inf|nan)(?![^,)\s])", re.IGNORECASE)
@@ -110,6 +111,7 @@ class Request:
 
     Attributes:
         folders: The user's config folders.
+        saved_config: The file of a saved config, which replaces the config groups.
         choices: Config group → override.
         values: Dotted key → override.
         hydra: Overrides of Hydra's own groups and settings.
@@ -117,6 +119,7 @@ class Request:
     """
 
     folders: list[Path] = field(default_factory=list)
+    saved_config: Path | None = None
     choices: dict[str, Override] = field(default_factory=dict)
     values: dict[str, Override] = field(default_factory=dict)
     hydra: list[Override] = field(default_factory=list)
@@ -139,6 +142,8 @@ def read_overrides(arguments: Iterable[str]) -> Request:
     request = Request()
     folder_arguments, override_texts = split_config_dirs(list(arguments))
     for text in folder_arguments:
+        if text.startswith(f"{CONFIG_PATH}="):
+            request.saved_config = Path(text.partition("=")[2]).expanduser()
         try:
             request.folders += parse_config_dirs(text)
         except ConfigError as error:
@@ -183,6 +188,8 @@ def _add_override(request: Request, text: str) -> None:
             _add_override(request, f"{key}.{name}={to_hydra_value(item)}")
     elif override.is_hydra:
         request.hydra.append(override)
+    elif override.is_group and request.saved_config:
+        raise ConfigError(f"{text}: {ONLY_VALUES}")
     elif override.is_group:
         request.choices[key] = override
     elif key not in leaves() and (reason := explain_unassignable(key)):

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from llama_c4.config.conf_files import CONFIG_PATH
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import leaves, to_schema_key
@@ -173,13 +174,18 @@ def _render_reproduction(run: RunSummary) -> Markup:
         overrides = to_overrides(load_config(run.path))
     except ConfigError as error:
         return element("p.muted", "This version cannot run these settings: ", str(error))
-    args = shlex.join(overrides)
+    args, saved = shlex.join(overrides), shlex.quote(f"{CONFIG_PATH}={run.display_path}")
     name = shlex.quote(format_override("run.name", f"{run.display_path.name}-again"))
     commands = f"llama-c4 prepare {args}\nllama-c4 train {args} {name}"
     if (git := run.environment.get("git") or {}).get("commit"):
         changed = ", with uncommitted changes" if git.get("dirty") else ""
         commands = f"# at commit {escape_control_characters(str(git['commit']))}{changed}\n{commands}"
-    return element("pre", escape_multiline(commands))
+    short = escape_multiline(f"llama-c4 prepare {saved}\nllama-c4 train {saved} {name}")
+    return element(
+        "div",
+        element("pre", short),
+        _render_collapsed("Without the run folder", element("pre", escape_multiline(commands))),
+    )
 
 
 def _render_lineage(run: RunSummary) -> Markup:
