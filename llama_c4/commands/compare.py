@@ -43,6 +43,7 @@ def run(args: Namespace) -> int:
         CheckpointError: A path does not exist or contains no comparable runs.
         DataError: The loss table is invalid, or the losses cannot be compared.
     """
+    from llama_c4.storage.checkpoint.paths import find_study_table
     from llama_c4.studies.comparable_runs import read_comparable_runs
     from llama_c4.studies.comparison import Comparison, build_table, comparison_to_json, format_text
     from llama_c4.studies.descriptions import drop_redundant_columns
@@ -62,7 +63,7 @@ def run(args: Namespace) -> int:
         raise CheckpointError(f"{missing[0]}: no such run, folder or table. List the runs with `llama-c4 runs`.")
     if args.tasks is not None or any(map(holds_task_results, paths)):
         return _compare_only_tasks(args, paths)
-    if args.cache is not None and not all(path.is_dir() for path in paths):
+    if args.cache is not None and not all(path.is_dir() and not find_study_table(path) for path in paths):
         raise ConfigError("--cache: applies only to run folders, not to a table. Remove the option.")
     study = load_table(args, paths) or read_comparable_runs(paths, pool_code=args.pool_code, cache_dir=args.cache)
     # `tie` is the equivalence margin, and `noise` a known standard deviation of the loss across seeds.

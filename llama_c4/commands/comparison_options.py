@@ -14,7 +14,9 @@ from llama_c4.studies.loss_table.options import MAX_RUNS, TableOptions
 if TYPE_CHECKING:
     from llama_c4.studies.study import Study
 
-RUNS_OR_TABLE_HELP = "run folders, folders that contain runs, or one loss table (CSV, TSV or JSON Lines)"
+RUNS_OR_TABLE_HELP = (
+    "run folders, folders that contain runs, an exported study, or one loss table (CSV, TSV or JSON Lines)"
+)
 
 
 def add_table_options(parser: ArgumentParser, *, has_sizes: bool = False) -> None:
@@ -54,15 +56,16 @@ def load_table(args: Namespace, paths: Sequence[Path], **options: Any) -> Study 
 
     Args:
         args: Parsed arguments, including those of `add_table_options`.
-        paths: Run folders, or one table.
+        paths: Run folders, or one table or exported study.
         options: Fields of `TableOptions` that the command sets itself.
 
     Raises:
         DataError: The table is invalid or not the only path, or a table option was given without a table.
     """
+    from llama_c4.storage.checkpoint.paths import find_study_table
     from llama_c4.studies.study import Study
 
-    given = get_table_options(args)
+    given, paths = get_table_options(args), [find_study_table(path) or path for path in paths]
     files = [path for path in paths if path.exists() and not path.is_dir()]  # includes pipes, such as /dev/stdin
     if files and len(paths) > 1:
         raise DataError(f"{files[0]}: a table cannot be combined with other paths. Pass one table, or only folders.")

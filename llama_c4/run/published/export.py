@@ -6,7 +6,7 @@ runs is exported as tables, without weights:
     runs.jsonl            one row per run: state, results and the settings that differ between runs
     recipes.jsonl         one row per recipe: mean loss, confidence interval and runs
     records.jsonl         the logged metrics of all runs, with `run` as in runs.jsonl
-    configs/RUN.yaml      each run's full config
+    configs/, code/, tokenizer/    what repeats the runs (repeat.py)
     README.md, SHA256SUMS
 """
 
@@ -34,6 +34,7 @@ from llama_c4.run.build import open_trained_cache
 from llama_c4.run.compose import compose_config
 from llama_c4.run.estimate import build_run_plan, is_batch_whole_set
 from llama_c4.run.loading.model_tokenizer import find_tokenizer, serialize_tokenizer
+from llama_c4.run.published.repeat import write_repeat_files
 from llama_c4.runtime.atomic_io import (
     atomic_folder,
     atomic_write_files,
@@ -42,7 +43,13 @@ from llama_c4.runtime.atomic_io import (
     sync_file,
 )
 from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock
-from llama_c4.storage.checkpoint.paths import CHECKSUMS_FILE, PUBLISHED_ANALYSES, TOKENIZER_FILE, list_checkpoints
+from llama_c4.storage.checkpoint.paths import (
+    CHECKSUMS_FILE,
+    PUBLISHED_ANALYSES,
+    RUNS_TABLE_FILE,
+    TOKENIZER_FILE,
+    list_checkpoints,
+)
 from llama_c4.storage.checkpoint.weights import load_weights
 from llama_c4.storage.metrics.records import to_line
 from llama_c4.studies.published.dataset_card import (
@@ -67,7 +74,7 @@ README_TEMPLATE = """{header}
 | `runs.jsonl` | one row per run: state, results (losses in nats per token) and the settings that differ |
 | `recipes.jsonl` | one row per config: mean `loss` over seeds, 95% CI half-width (`reach`) and `may_be_best` |
 | `records.jsonl` | the records of all runs; `run` refers to `runs.jsonl` |
-| `configs/RUN.yaml` | each run's full config, to reproduce it |
+| `configs/RUN.yaml` | each run's full config, without the author's paths |
 
 ```python
 import pandas as pd
@@ -79,7 +86,8 @@ records = pd.read_json("records.jsonl", lines=True).merge(runs, on="run", suffix
 The runs differ in: {keys}.
 
 `sha256sum -c SHA256SUMS` checks every file. No licence is stated here; add yours.
-"""
+
+{repeat}"""
 
 
 def export_run_dataset(run_dir: Path, to: Path) -> int:
@@ -251,25 +259,25 @@ def export_study_dataset(folder: Path, to: Path) -> int:
     if errors := [error for run in runs for error in run.errors]:
         raise CheckpointError("\n".join([*errors, "Corrupt runs cannot be exported. Repair them or move them away."]))
     differing_keys = find_differing_keys([run.settings for run in runs])
+    runs_by_name = {_get_run_name(run.display_path, folder): run for run in runs}
     with _create_dataset_export(to, source=folder) as temp_folder:
         recipes = (  # with the run names of the other tables
             row | {"runs": [_get_run_name(Path(run), folder) for run in row["runs"]]} for row in build_recipe_rows(runs)
         )
         (temp_folder / "recipes.jsonl").write_bytes(b"".join(map(to_line, recipes)))
         with (
-            (temp_folder / "runs.jsonl").open("wb") as runs_file,
+            (temp_folder / RUNS_TABLE_FILE).open("wb") as runs_file,
             (temp_folder / "records.jsonl").open("wb") as records_file,
         ):
-            for run in runs:
-                name = _get_run_name(run.display_path, folder)
+            for name, run in runs_by_name.items():
                 runs_file.write(to_line(_build_run_row(name, run, differing_keys)))
                 records_file.writelines(to_line({"run": name, **record}) for record in run.metrics.read())
-                config_path = temp_folder / "configs" / f"{name}.yaml"
-                config_path.parent.mkdir(parents=True, exist_ok=True)
-                shutil.copyfile(run.path / "config.yaml", config_path)
+        repeat = write_repeat_files(temp_folder, runs_by_name)
         title = folder.resolve().name
         listed_keys = ", ".join(map(escape_markdown, differing_keys)) or "only their seeds and names"
-        card = README_TEMPLATE.format(header=format_card_header(title), count=f"{len(runs):,}", keys=listed_keys)
+        card = README_TEMPLATE.format(
+            header=format_card_header(title), count=f"{len(runs):,}", keys=listed_keys, repeat=repeat
+        )
         (temp_folder / "README.md").write_text(card, encoding="utf-8")
     return 0
 

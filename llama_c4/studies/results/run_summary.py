@@ -30,7 +30,7 @@ from llama_c4.log import get_logger
 from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
 from llama_c4.runtime.user_code.record import Versions, read_versions
 from llama_c4.storage.checkpoint.json_records import Origin, read_origin
-from llama_c4.storage.checkpoint.paths import CHECKSUMS_FILE, is_hydra_output, list_checkpoints
+from llama_c4.storage.checkpoint.paths import CHECKSUMS_FILE, find_study_table, is_hydra_output, list_checkpoints
 from llama_c4.storage.metrics.records import Record, iter_lines, read_json, read_lines, read_settings
 from llama_c4.studies.published.linked_folder import as_run_folder, is_published
 
@@ -435,6 +435,11 @@ def scan(folder: Path, *, pool_code: bool = False) -> list[RunSummary]:
     plan = read_json(folder / "stages" / "sweep" / "plan.json", [])  # only a sweep's job folder has one
     planned = [path for entry in plan.get("runs", []) if ((path := Path(entry["run"])) / "config.yaml").is_file()]
     runs = [read_run(path) for path in planned or find_run_folders(folder)]
+    if not runs and find_study_table(folder):
+        raise CheckpointError(
+            f"{folder} is an exported study, which has tables but no run folders. Read it with compare, card, response "
+            "or scaling, or repeat its runs with the commands in its README.md."
+        )
     _warn_about_foreign_runs(runs)
     return merge_runs(runs, pool_code=pool_code)
 

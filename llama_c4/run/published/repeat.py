@@ -1,0 +1,141 @@
+"""Write the part of an exported study that repeats its runs: configs, code, tokenizers and commands.
+
+    configs/RUN.yaml          each run's full config, with paths below the export instead of the author's
+    code/HASH/                the user's modules that some of the runs import
+    tokenizer/HASH.json       a tokenizer that the runs read from a local file
+
+Other local inputs, such as the corpus, are not exported. The commands take their paths from shell variables.
+Nothing that a run folder contains or names is executed.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import shlex
+import shutil
+from collections.abc import Mapping
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from llama_c4.config.conf_files import CONFIG_PATH
+from llama_c4.config.dotted_keys import get_dotted, set_dotted
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.fields import list_tagged
+from llama_c4.config.formatting import escape_control_characters, escape_markdown
+from llama_c4.config.stored import load_config
+from llama_c4.config.validation.exclusive_keys import TOKENIZER_KEY, is_local_tokenizer
+from llama_c4.config.yaml_io import write_tree
+from llama_c4.runtime.user_code.main_module import MAIN
+from llama_c4.runtime.user_code.record import read_copy, read_versions
+from llama_c4.storage.checkpoint.paths import CONFIG_FILE, TOKENIZER_FILE
+from llama_c4.studies.published.linked_folder import is_foreign
+from llama_c4.studies.results.run_summary import RunSummary
+
+_SECTION = """## Repeating the runs
+
+Run these commands in this folder. They execute the Python files in `code/` and the classes that the configs name, so
+read those first. Losses repeat exactly with the same hardware and versions: {versions}.
+
+{inputs}{fence}bash
+{commands}
+{fence}
+"""
+
+
+def write_repeat_files(folder: Path, runs: Mapping[str, RunSummary]) -> str:
+    """Write the files that repeat the runs (name → run), and return the dataset card's section about them."""
+    inputs: dict[tuple[str, str], str] = {}
+    caches: dict[tuple[str, str], str] = {}
+    prepare, train, versions = dict[str, str](), list[str](), set[str]()
+    for name, run in runs.items():
+        file = Path("configs", f"{name}.yaml")
+        (folder / file).parent.mkdir(parents=True, exist_ok=True)
+        try:
+            if run.published is not None and is_foreign(run.published):
+                raise ConfigError("trained by another program")
+            tree = asdict(load_config(run.path))
+        except ConfigError:
+            shutil.copyfile(run.path / CONFIG_FILE, folder / file)
+            train.append(f"# {escape_control_characters(name)}: this version of llama_c4 cannot run these settings")
+            continue
+        cache = tree["data"]["cache_dir"], str(run.environment.get("cache_identity"))
+        tree["data"]["cache_dir"] = caches.setdefault(cache, f"outputs/caches/{len(caches) + 1}")
+        tree["run"] |= {"output_dir": Path("outputs", name).parent.as_posix(), "name": Path(name).name}
+        tree["logging"]["wandb"] |= {"mode": "auto", "entity": None, "project": None}  # not the author's account
+        arguments = " ".join([CONFIG_PATH, shlex.quote(file.as_posix()), *_replace_inputs(tree, run, folder, inputs)])
+        (folder / file).write_text(write_tree(tree), encoding="utf-8")
+
+        snapshots = [read_copy(run.path, history[-1]) for history in read_versions(run.path).values()]
+        sources = {path: source for snapshot in snapshots for path, source in snapshot.sources.items()}
+        code = f"code/{_hash(repr(sorted(sources.items())).encode())}"
+        for path, source in sources.items():
+            _write(folder / code / path, source)
+        prefix = f'PYTHONPATH="{code}:$PYTHONPATH" ' if sources else ""
+        libraries = {key: get_dotted(run.environment, f"versions.{key}") for key in ("torch", "tokenizers")}
+        libraries |= {library: version for snapshot in snapshots for library, version in snapshot.libraries.items()}
+        libraries["llama_c4"] = run.lineage[0].get("code_version") if run.lineage else None
+        versions |= {f"{library} {version}" for library, version in libraries.items() if version}
+        if f"{MAIN}.py" in sources:
+            train.append(
+                f"# {escape_control_characters(name)}: started from Python; its classes are in {code}/{MAIN}.py"
+            )
+            continue
+        needed_tokens = repr((tree["data"], tree["model"]["context_length"], run.total_targets))
+        prepare.setdefault(needed_tokens, f"{prefix}llama-c4 prepare {arguments}")
+        train.append(f"{prefix}llama-c4 train {arguments}")
+    commands = "\n".join([*prepare.values(), *train])
+    listed = "".join(
+        f"* `{variable}`: `{key}`, originally named {escape_markdown(Path(path).name)}\n"
+        for (key, path), variable in inputs.items()
+    )
+    return _SECTION.format(
+        versions=escape_markdown(", ".join(sorted(versions))) or "not recorded",
+        inputs=listed and f"First set these shell variables to the paths of your copies:\n\n{listed}\n",
+        fence="`" + max(["``", *re.findall("`+", commands)], key=len),  # longer than any in a run's name
+        commands=commands,
+    )
+
+
+def _replace_inputs(
+    tree: dict[str, Any], run: RunSummary, folder: Path, inputs: dict[tuple[str, str], str]
+) -> list[str]:
+    """Remove the paths of local inputs from a config, and return the shell words that override them.
+
+    Args:
+        folder: The export, to which a local tokenizer is copied.
+        inputs: (key, original path) → shell variable; extended in place.
+    """
+    overrides = []
+    for key in (*list_tagged("path"), "training.init_from", "training.branch_from"):
+        path = get_dotted(tree, key)
+        if path is None or key in ("data.cache_dir", "run.output_dir") or not _is_local(key, path):
+            continue
+        if key == TOKENIZER_KEY and (copy := run.path / TOKENIZER_FILE).is_file() and not copy.is_symlink():
+            content = copy.read_bytes()
+            set_dotted(tree, key, name := f"tokenizer/{_hash(content)}.json")
+            _write(folder / name, content)
+            continue
+        number = sum(other == key for other, _ in inputs)
+        variable = inputs.setdefault((key, path), key.replace(".", "_").upper() + (f"_{number + 1}" if number else ""))
+        set_dotted(tree, key, f"./{Path(path).name}")
+        overrides.append(f'{key}="${{{variable}:?}}"')
+    return overrides
+
+
+def _is_local(key: str, value: str) -> bool:
+    """Check whether a setting names a local file or folder instead of a Hub repository."""
+    if key in (TOKENIZER_KEY, "data.dataset", "training.init_from"):
+        return is_local_tokenizer(value) or (key != TOKENIZER_KEY and os.path.exists(value))  # noqa: PTH110 - no errors
+    return True
+
+
+def _hash(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()[:12]
+
+
+def _write(path: Path, content: bytes) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(content)
