@@ -16,6 +16,8 @@ from llama_c4.analysis.runner import Analysis, format_result, open_analysis, sel
 from llama_c4.analysis.settings import ANALYSIS_GROUP, AnalysisConfig, UpdateSelection
 from llama_c4.config.errors import TrainingError
 from llama_c4.dynamics.hvp import use_hvp_backend
+from llama_c4.run.loading.stored_model import collect_model_code
+from llama_c4.runtime.user_code.snapshot import Snapshot
 
 
 class CheckpointWork(NamedTuple):
@@ -24,12 +26,14 @@ class CheckpointWork(NamedTuple):
     Attributes:
         checkpoint: Path of the checkpoint.
         cache_identity: Identity of its token cache.
+        code: The user's code that builds its model.
         arguments: The arguments of `merge_results`.
         parts: Label → the arguments of `measure_part`, for each part.
     """
 
     checkpoint: Path
     cache_identity: str
+    code: list[Snapshot]
     arguments: dict[str, Any]
     parts: dict[str, dict[str, Any]]
 
@@ -65,7 +69,8 @@ def list_work(
             for measurement in analysis.measurements
             for part in measurement.parts
         }
-        yield CheckpointWork(analysis.checkpoint, analysis.metadata["cache_identity"], arguments, parts)
+        code = collect_model_code(analysis.model_config, trust_code=trust_code)
+        yield CheckpointWork(analysis.checkpoint, analysis.metadata["cache_identity"], code, arguments, parts)
 
 
 def measure_part(*, study: str, part: str, **arguments: Any) -> str:

@@ -107,7 +107,7 @@ def _run_as_jobs(
     measure_units: list[WorkUnit] = []
     merge_units: list[WorkUnit] = []
     for path in paths:
-        for checkpoint, cache_identity, arguments, parts in list_work(
+        for checkpoint, cache_identity, code, arguments, parts in list_work(
             path,
             settings,
             overrides,
@@ -118,7 +118,7 @@ def _run_as_jobs(
         ):
             if any(unit.reads == checkpoint for unit in merge_units):  # already listed through another path
                 continue
-            build_unit = partial(WorkUnit, reads=checkpoint, digest=cache_identity)
+            build_unit = partial(WorkUnit, reads=checkpoint, digest=cache_identity, code=code)
             merge_units.append(build_unit(label=str(checkpoint), call=MERGE_CALL, arguments=arguments))
             measure_units += [
                 build_unit(label=f"{checkpoint}, {label}", call=MEASURE_CALL, arguments=part_arguments)

@@ -55,13 +55,15 @@ def add_resume_arguments(parser: ArgumentParser) -> None:
     add_folder_argument(parser)
     help_text = "run.code_change=accept accepts an edit of your code that does not affect the results"
     parser.add_argument("rest", nargs="*", metavar="OVERRIDE", help=help_text)
+    help_text = "run your code as it was submitted, from the campaign folder's copy; only for campaigns that you trust"
+    parser.add_argument("--trust-code", action="store_true", help=help_text)
 
 
 def run_management_command(args: Namespace) -> int:
     from llama_c4.launch.campaign.commands import cancel, collect, resume, show_status
 
     if args.command == "resume":
-        return resume(args.path, args.rest)
+        return resume(args.path, args.rest, trust_code=args.trust_code)
     return {"status": show_status, "collect": collect, "cancel": cancel}[args.command](args.path)
 
 

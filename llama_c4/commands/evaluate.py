@@ -85,7 +85,7 @@ def _run_as_jobs(paths: Sequence[Path], overrides: list[str], args: Namespace, r
         from llama_c4.launch.work import WorkUnit, run_work
         from llama_c4.run.loading.evaluation_cache import open_evaluation_cache, split_cache_overrides
         from llama_c4.run.loading.inference import INSPECTION_OVERRIDES, open_run
-        from llama_c4.run.loading.stored_model import hash_model_code
+        from llama_c4.run.loading.stored_model import collect_model_code
 
     cache_overrides, run_overrides = split_cache_overrides(overrides)
     local_overrides = None if load_cluster(args.on).is_local else [*run_overrides, *INSPECTION_OVERRIDES]
@@ -96,11 +96,12 @@ def _run_as_jobs(paths: Sequence[Path], overrides: list[str], args: Namespace, r
         _build_validator(run, cache := open_evaluation_cache(run, cache_overrides)[0])
         arguments = {"path": str(run.path), "overrides": overrides, "is_subset": args.subset, "worker": args.worker}
         arguments |= {"trust_code": True} if args.trust_code else {}  # jobs are identified by their arguments
-        call, digest = (
-            f"{__name__}:evaluate",
-            cache.identity + hash_model_code(run.config.model, trust_code=args.trust_code),
+        call, code = f"{__name__}:evaluate", collect_model_code(run.config.model, trust_code=args.trust_code)
+        units.append(
+            WorkUnit(
+                label=str(run.path), call=call, arguments=arguments, reads=run.path, digest=cache.identity, code=code
+            )
         )
-        units.append(WorkUnit(label=str(run.path), call=call, arguments=arguments, reads=run.path, digest=digest))
     return run_work(
         {"evaluate": units},
         num_jobs=args.jobs or len(units),

@@ -145,7 +145,7 @@ def run_tasks(
         from llama_c4.launch.job_arrays import load_cluster
         from llama_c4.launch.work import WorkUnit, run_work
         from llama_c4.run.loading.inference import INSPECTION_OVERRIDES, open_run
-        from llama_c4.run.loading.stored_model import hash_model_code
+        from llama_c4.run.loading.stored_model import collect_model_code
 
     with _keep_stdout_clean(options):
         suite = _load_suite(options)  # also downloads the datasets for jobs, whose nodes may have no network
@@ -163,8 +163,10 @@ def run_tasks(
         arguments = {"path": str(run.path), "overrides": overrides, "options": asdict(options), "worker": args.worker}
         arguments |= {"trust_code": args.trust_code, "tasks_digest": suite.digest}
         call = f"{__name__}:evaluate_tasks"
-        digest = run.tokenizer.fingerprint + hash_model_code(run.config.model, trust_code=args.trust_code)
-        units.append(WorkUnit(label=str(run.path), call=call, arguments=arguments, reads=run.path, digest=digest))
+        digest, code = run.tokenizer.fingerprint, collect_model_code(run.config.model, trust_code=args.trust_code)
+        units.append(
+            WorkUnit(label=str(run.path), call=call, arguments=arguments, reads=run.path, digest=digest, code=code)
+        )
     if resources is None:
         return 0
     return run_work(

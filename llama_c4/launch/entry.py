@@ -27,6 +27,7 @@ from llama_c4.launch.job_arrays import SUCCESSFUL_STATES, TERMINAL_STATES
 from llama_c4.launch.manifest import Submission, find_latest_submission, read_manifest
 from llama_c4.launch.paths import JobPaths, read_record
 from llama_c4.launch.slurm.requeue import is_preempted, read_restart_count, record_timeout_and_check_limit, requeue
+from llama_c4.launch.submitted_code import check_job_code
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.distributed.torchrun_env import share_startup_errors
@@ -56,7 +57,8 @@ def train_slot(folder: Path, stage: str, slot: int) -> int:
         )
     overrides = [f"runtime.processes={num_tasks}"] if num_tasks > 1 and not is_srun_rank else []
     with share_startup_errors():
-        job = load_job(folder / read_json(paths.plan)["runs"][slot]["config"], overrides)
+        job = load_job(config_file := folder / read_json(paths.plan)["runs"][slot]["config"], overrides)
+        check_job_code(paths, config_file, job.config)
     if is_srun_rank:  # rank 0 may not have written the record yet
         job = dataclasses.replace(job, scheduler_id=_read_job_id())
     elif (record := read_record(paths)) is not None:

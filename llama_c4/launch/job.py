@@ -13,6 +13,7 @@ import signal
 import socket
 import threading
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from llama_c4.config.errors import CheckpointError, UserError
 from llama_c4.config.formatting import current_timestamp
 from llama_c4.launch.manifest import Submission, find_latest_submission, read_manifest
 from llama_c4.launch.paths import JobPaths, JobRecord, count_planned_jobs, read_record, write_record
+from llama_c4.launch.submitted_code import read_job_code
 from llama_c4.log import get_logger
 from llama_c4.runtime.code_version import compute_source_sha256
 from llama_c4.runtime.outcome import JobOutcome, run_job
@@ -112,7 +114,8 @@ def run_job_function(paths: JobPaths, submission: Submission) -> JobOutcome:
             timer = threading.Timer(60 * minutes, _stop_at_time_limit, [submission])
             timer.daemon = True
             timer.start()
-        return pkgutil.resolve_name(submission.array.call)(paths.folder, paths.array_name, paths.index)
+        with code.pin(paths.folder) if (code := read_job_code(paths)) else nullcontext():
+            return pkgutil.resolve_name(submission.array.call)(paths.folder, paths.array_name, paths.index)
 
     outcome = run_job(run)
     return outcome if is_needed else JobOutcome("skipped", "not needed: the stage's plan has fewer runs")

@@ -4,6 +4,7 @@ FOLDER/manifest.jsonl                the submission log: one line before and one
 FOLDER/stages/NAME/plan.json         the work of the jobs; may be written by an earlier array
 FOLDER/stages/NAME/slots/007.json    the status of job 7, written by the job
 FOLDER/stages/NAME/logs/007.log      its stdout and stderr, across all attempts
+FOLDER/submitted/                    the user's code that the jobs import (submitted_code.py)
 FOLDER/jobs/                         submitit's files, without subfolders
 """
 

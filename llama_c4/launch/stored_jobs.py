@@ -2,7 +2,6 @@
 
 stages/NAME/configs/NNN.yaml   the run settings of a job, written by the sweep or campaign
 stages/NAME/hydra.json         each distinct set of Hydra settings once, and the overrides of each job
-stages/NAME/code.json          import path → digest of the user code that the jobs were submitted with
 stages/NAME/.env_copy.json     values of `hydra.job.env_copy`, readable only by the owner
 """
 
@@ -13,14 +12,11 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import load_config
-from llama_c4.run.code_changes import check_same_code, list_training_digests
 from llama_c4.run.hydra.description import HydraJob, describe_config
 from llama_c4.runtime.atomic_io import atomic_write, explain_write_errors, read_json, write_json
 
 SETTINGS_FILE = "hydra.json"
-CODE_FILE = "code.json"
 ENV_FILE = ".env_copy.json"
 
 
@@ -30,7 +26,6 @@ def store_jobs(array_folder: Path, jobs: Sequence[HydraJob]) -> None:
         with explain_write_errors(array_folder / ENV_FILE), atomic_write(array_folder / ENV_FILE) as file:
             os.fchmod(file.fileno(), 0o600)
             file.write(json.dumps(copied_env).encode())
-    store_code_digests(array_folder, [job.config for job in jobs])
     indices = {settings: index for index, settings in enumerate(dict.fromkeys(job.settings for job in jobs))}
     entries = [{"settings": indices[job.settings], "overrides": job.overrides, "num": job.num} for job in jobs]
     write_json(array_folder / SETTINGS_FILE, {"settings": list(indices), "jobs": entries})
@@ -38,26 +33,15 @@ def store_jobs(array_folder: Path, jobs: Sequence[HydraJob]) -> None:
         (array_folder / ENV_FILE).unlink(missing_ok=True)
 
 
-def store_code_digests(array_folder: Path, configs: Sequence[RunConfig]) -> None:
-    """Store the digests of the jobs' user code, so that a job that starts after an edit does not train other code."""
-    if digests := list_training_digests(configs):
-        write_json(array_folder / CODE_FILE, digests)
-
-
 def load_job(config_file: Path, overrides: Sequence[str] = ()) -> HydraJob:
     """Load the job of an array's config file. An array without stored Hydra settings gets the defaults.
 
     Args:
         overrides: Run settings that the launcher determines.
-    Raises:
-        ConfigError: The user's code has changed since the job was submitted.
     """
     # The submitting command has applied run.code_change. It must not extend to later edits.
     config = load_config(config_file, ["run.on_finished=skip", "run.code_change=refuse", *overrides])
     array_folder, index = config_file.parent.parent, int(config_file.stem)
-    if (array_folder / CODE_FILE).exists():
-        reason = "this job was submitted. Restore the code, or run the same command to submit the new code."
-        check_same_code(config, read_json(array_folder / CODE_FILE), reason=reason)
     if not (array_folder / SETTINGS_FILE).exists():
         return describe_config(config, job_num=index)
     stored = read_json(array_folder / SETTINGS_FILE)

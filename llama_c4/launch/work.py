@@ -13,7 +13,7 @@ import hashlib
 import json
 import pkgutil
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -26,12 +26,14 @@ from llama_c4.launch.monitor import reopen_jobs, report_jobs, submit_and_wait
 from llama_c4.launch.paths import array_folder, make_folders, plan_file
 from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.settings.world_size import check_single_submitter, check_single_task
+from llama_c4.launch.submitted_code import store_code
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import make_folder, read_json, write_json, write_text
 from llama_c4.runtime.code_version import compute_source_sha256
 from llama_c4.runtime.outcome import JobState, run_job
 from llama_c4.runtime.stop_signals import exit_on_stop_signal
 from llama_c4.runtime.torch_import import fast_torch_import
+from llama_c4.runtime.user_code.snapshot import Snapshot
 
 logger = get_logger(__name__)
 
@@ -47,7 +49,8 @@ class WorkUnit:
         call: `module:function`. The function returns its output as text, and must be safe to call again at any time.
         arguments: Keyword arguments of the function, as plain JSON values.
         reads: The checkpoint or run folder that the unit reads. If it is modified, the next command reruns the units.
-        digest: Identifies its other input, such as the token cache and the model's code. A change has the same effect.
+        digest: Identifies its other input, such as the token cache. A change has the same effect.
+        code: The user's code that it imports. The job runs this version, and an edit also reruns the units.
     """
 
     label: str
@@ -55,12 +58,13 @@ class WorkUnit:
     arguments: Mapping[str, Any]
     reads: Path
     digest: str
+    code: Sequence[Snapshot] = ()
 
     @property
     def serialized(self) -> dict[str, Any]:
         """The unit as plain JSON values."""
         mtime_ns = self.reads.stat().st_mtime_ns if self.reads.exists() else None  # a Hub name is pinned to a commit
-        return asdict(self) | {"reads": [str(self.reads), mtime_ns]}
+        return vars(self) | {"reads": [str(self.reads), mtime_ns], "code": [snapshot.digest for snapshot in self.code]}
 
 
 def run_work(
@@ -110,6 +114,8 @@ def run_work(
 
     for array in arrays:
         reopen_jobs(folder, array, cluster, partial(has_output, array.name))
+    code = [snapshot for units in work.values() for unit in units for snapshot in unit.code]
+    store_code(folder, arrays, cluster, code)
     statuses = submit_and_wait(folder, arrays, launcher=launcher)
     if statuses:
         paths = [_locate_result(folder, array_names[-1], number) for number in range(len(work[array_names[-1]]))]

@@ -10,7 +10,6 @@ import socket
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
-from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import current_timestamp
 from llama_c4.config.schema import RunConfig
 from llama_c4.log import get_logger
@@ -100,19 +99,12 @@ def get_digests(snapshots: Mapping[str, Snapshot]) -> dict[str, str]:
     return {key: snapshot.digest for key, snapshot in snapshots.items() if snapshot.digest}
 
 
-def check_same_code(config: RunConfig, expected: Mapping[str, str], *, reason: str) -> None:
-    """Raise ConfigError if a run's code differs from the code that another process has seen.
-
-    Args:
-        expected: Import path → digest, from `list_training_digests`.
-        reason: The end of the message: since when the code has changed, and the fix.
-    """
-    current = list_training_digests([config])
-    if changed := [target for target, digest in current.items() if expected.get(target, digest) != digest]:
-        raise ConfigError(f"the code of {', '.join(changed)} has changed since {reason}")
-
-
-def list_training_digests(configs: Iterable[RunConfig]) -> dict[str, str]:
-    """Map the import path of each target that affects the training of these runs to the digest of its code."""
+def collect_code(configs: Iterable[RunConfig]) -> list[Snapshot]:
+    """Collect the code of the distinct targets of some runs."""
     snapshots = (snapshot for config in configs for snapshot in take_snapshots(config).values())
+    return list({(snapshot.target, snapshot.affects_training): snapshot for snapshot in snapshots}.values())
+
+
+def list_training_digests(snapshots: Iterable[Snapshot]) -> dict[str, str]:
+    """Map the import path of each target that affects training to the digest of its code."""
     return {snapshot.target: snapshot.digest for snapshot in snapshots if snapshot.affects_training}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -26,13 +27,13 @@ from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.campaign.tables import format_rankings, format_status_table
 from llama_c4.launch.job_arrays import JobArray, load_cluster
 from llama_c4.launch.monitor import reopen_jobs, report_jobs, submit_and_wait
-from llama_c4.launch.paths import array_folder
-from llama_c4.launch.stored_jobs import store_code_digests
+from llama_c4.launch.submitted_code import check_queued_code, pin_latest_code, store_code
 from llama_c4.launch.sweeps.cost_forecast import (
     format_forecast,
 )
 from llama_c4.launch.workload import Workload
 from llama_c4.log import get_logger
+from llama_c4.run.code_changes import collect_code
 from llama_c4.run.state import prepare_folder
 from llama_c4.run.sweep import Job
 from llama_c4.runtime.outcome import JobState
@@ -41,7 +42,10 @@ logger = get_logger(__name__)
 
 OUTPUTS_DIR = Path("outputs")
 ACCEPT_OVERRIDE = "run.code_change=accept"
-RESTART_HINT = "or start again in another --folder (promotions compare all runs)"
+RESTART_HINT = (
+    "continue with the submitted code (`llama-c4 resume FOLDER --trust-code`), or start again in another --folder "
+    "(promotions compare all runs)"
+)
 
 
 def run_campaign(
@@ -94,7 +98,7 @@ def run_campaign(
     workload.require_valid()
     if (folder / DEFINITION_FILE).is_file():
         _prepare_runs(open_campaign(folder), accept=accept)
-    return _submit_and_wait(set_up_campaign(definition, candidates, folder, launcher=launcher))
+    return _submit_and_wait(set_up_campaign(definition, candidates, folder, launcher=launcher), accept=accept)
 
 
 def describe_workload(
@@ -147,13 +151,20 @@ def cancel(folder: Path) -> int:
     return 0
 
 
-def resume(folder: Path, overrides: Sequence[str] = ()) -> int:
-    """Resubmit the jobs whose runs have not ended, and return an exit code as `run_campaign` does."""
+def resume(folder: Path, overrides: Sequence[str] = (), *, trust_code: bool = False) -> int:
+    """Resubmit the jobs whose runs have not ended, and return an exit code as `run_campaign` does.
+
+    Args:
+        trust_code: Run the folder's copy of the code that was last submitted, instead of the user's current code.
+    """
     if unknown := [text for text in overrides if text != ACCEPT_OVERRIDE]:
         raise ConfigError(f"{unknown[0]}: resume takes only {ACCEPT_OVERRIDE}. Remove it.")
+    if overrides and trust_code:
+        raise ConfigError(f"{ACCEPT_OVERRIDE}: has no effect, because --trust-code uses the submitted code. Remove it.")
     campaign = open_campaign(folder)
-    _prepare_runs(campaign, accept=bool(overrides))
-    return _submit_and_wait(campaign)
+    with pin_latest_code(folder) if trust_code else nullcontext():
+        _prepare_runs(campaign, accept=bool(overrides))
+        return _submit_and_wait(campaign, accept=bool(overrides))
 
 
 def _prepare_runs(campaign: Campaign, *, accept: bool) -> None:
@@ -183,16 +194,17 @@ def _prepare_runs(campaign: Campaign, *, accept: bool) -> None:
         for run_state in workload.states[array.name]:
             prepare_folder(run_state)
         reopen_jobs(folder, array, load_cluster(campaign.launcher), partial(is_current, array.name))
-    for name in campaign.definition.stages:  # let the jobs train with the current code
-        files = [folder / run.config for run in read_candidates(folder, name)]
-        # Searching the text is faster than validating every config.
-        custom = [load_config(file) for file in files if re.search("class_path|_target_", read_text(file))]
-        store_code_digests(array_folder(folder, name), custom)
 
 
-def _submit_and_wait(campaign: Campaign) -> int:
+def _submit_and_wait(campaign: Campaign, *, accept: bool) -> int:
     """Submit the missing jobs and return the exit code. Wait for local and deferred jobs, unless detaching."""
-    folder, arrays = campaign.folder, campaign.arrays
+    folder, arrays, cluster = campaign.folder, campaign.arrays, load_cluster(campaign.launcher)
+    files = [folder / run.config for stage in campaign.definition.stages for run in read_candidates(folder, stage)]
+    # Searching the text is faster than validating every config.
+    code = collect_code(load_config(file) for file in files if re.search("class_path|_target_", read_text(file)))
+    for array in arrays if code and not accept else ():
+        check_queued_code(folder, array.name, cluster.find_active(folder, array), code)
+    store_code(folder, arrays, cluster, code)
     statuses = submit_and_wait(folder, arrays, launcher=campaign.launcher, only_if_needed=True)
     if not statuses:
         logger.info(

@@ -26,6 +26,7 @@ from llama_c4.launch.monitor import read_outcome, reopen_jobs, submit_and_wait
 from llama_c4.launch.paths import make_folders, plan_file
 from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.stored_jobs import store_jobs
+from llama_c4.launch.submitted_code import check_queued_code, store_code
 from llama_c4.launch.sweeps.submitted_runs import (
     SWEEP_ARRAY,
     find_submitted,
@@ -35,6 +36,7 @@ from llama_c4.launch.sweeps.submitted_runs import (
 )
 from llama_c4.launch.sweeps.trunk_plan import TrunkSource, find_queued_trunks, plan_trunks
 from llama_c4.log import get_logger
+from llama_c4.run.code_changes import collect_code
 from llama_c4.run.hydra.description import describe_jobs
 from llama_c4.run.hydra.settings import check_jobs
 from llama_c4.run.state import inspect_run
@@ -80,6 +82,7 @@ def run_cluster_sweep(
             cluster,
             lambda index, state: inspect_run(remaining[index].config, in_sweep=True).ended_as(state),
         )
+        store_code(folder, [array], cluster, collect_code(job.config for job in remaining))
         statuses = submit_and_wait(folder, [array], launcher=launcher)
         ended = [(status, remaining[status.index], folder) for status in statuses]
     if resources.detach and ((remaining and not ended) or any(run.is_active for run in submitted)):
@@ -89,6 +92,15 @@ def run_cluster_sweep(
             (status, by_index[status.index], other_folder) for status in wait_for_jobs(other_folder, set(by_index))
         ]
     yield from ((job, read_outcome(sweep_folder, status)) for status, job, sweep_folder in ended)
+
+
+def check_queued_sweeps(jobs: Sequence[Job], *, launcher: str) -> None:
+    """Raise ConfigError if queued or running jobs train some of these runs with code that has been edited since."""
+    code = collect_code(job.config for job in jobs)
+    submitted = find_submitted(jobs, locate_sweep_folder(jobs, launcher=launcher), launcher=launcher) if code else []
+    queued = [run for run in submitted if run.is_active and run.job.config.run.code_change != "accept"]
+    for folder in dict.fromkeys(run.folder for run in queued):
+        check_queued_code(folder, SWEEP_ARRAY, [run.index for run in queued if run.folder == folder], code)
 
 
 def _restore_order(folder: Path, jobs: Sequence[Job]) -> list[Job]:

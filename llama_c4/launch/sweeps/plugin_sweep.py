@@ -36,6 +36,7 @@ from llama_c4.run.hydra.description import describe_jobs
 from llama_c4.run.sweep import Job
 from llama_c4.runtime.outcome import JobOutcome
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED, EXIT_STOPPED, STOP_SIGNALS, StopRequest
+from llama_c4.runtime.user_code.pinned import PinnedCode, get_pinned_modules
 
 logger = get_logger(__name__)
 
@@ -129,6 +130,7 @@ class _Task:
         hydra_jobs = describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs)
         self._jobs = list(zip(jobs, hydra_jobs, strict=True))
         self._train, self._driver_pid, self._stop_code = train, os.getpid(), 0
+        self._code = PinnedCode(get_pinned_modules())
 
     def __call__(self, placeholder: DictConfig) -> JobOutcome:
         if os.getppid() == self._driver_pid:
@@ -136,7 +138,8 @@ class _Task:
         if self._stop_code:
             return JobOutcome("stopped", "not started", self._stop_code)
         job, hydra_job = self._jobs[placeholder.job]
-        outcome = train_job(job, hydra_job, partial(self._train, job.config, None), num_jobs=len(self._jobs))
+        with self._code:
+            outcome = train_job(job, hydra_job, partial(self._train, job.config, None), num_jobs=len(self._jobs))
         sys.stdout.flush()
         if outcome.state == "stopped":
             self._stop_code = outcome.exit_code

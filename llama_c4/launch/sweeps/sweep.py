@@ -33,7 +33,7 @@ from llama_c4.launch.search.sweeper import BASIC_SWEEPER, check_same_sweeper, ch
 from llama_c4.launch.settings.launcher_config import select_launcher, split_launch
 from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.settings.world_size import assign_ranks, check_single_submitter
-from llama_c4.launch.sweeps.cluster_sweep import run_cluster_sweep
+from llama_c4.launch.sweeps.cluster_sweep import check_queued_sweeps, run_cluster_sweep
 from llama_c4.launch.sweeps.cost_forecast import format_forecast
 from llama_c4.launch.sweeps.in_process import Train, run_basic_sweep, run_sweep_in_packs
 from llama_c4.launch.sweeps.plugin_sweep import check_plugin_launcher, run_plugin_sweep
@@ -43,6 +43,7 @@ from llama_c4.launch.sweeps.widen_grid import Widening, extend_grid, read_wideni
 from llama_c4.launch.workload import Workload
 from llama_c4.log import get_logger
 from llama_c4.run.checks import check_config
+from llama_c4.run.code_changes import collect_code
 from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.hydra.description import describe_jobs
 from llama_c4.run.hydra.job import read_jobs
@@ -51,6 +52,8 @@ from llama_c4.run.hydra.settings import check_job_settings, load_callbacks, read
 from llama_c4.run.state import inspect_run, prepare_folder
 from llama_c4.run.sweep import Job, plan_jobs, plan_sweep
 from llama_c4.runtime.outcome import JobOutcome, report_outcomes
+from llama_c4.runtime.user_code.pinned import PinnedCode
+from llama_c4.runtime.user_code.snapshot import collect_modules
 
 logger = get_logger(__name__)
 
@@ -152,6 +155,12 @@ def run_sweep(overrides: list[str], *, train: Train) -> int:
         SystemExit: A signal stopped the launcher, or a search stopped or detached (see `Search.run`).
     """
     sweep = read_sweep(overrides)
+    # Later jobs, batches and trials must use the same code as the first, even if the user edits it meanwhile.
+    with PinnedCode(collect_modules(collect_code(job.config for job in sweep.jobs))):
+        return _run_with_callbacks(sweep, train)
+
+
+def _run_with_callbacks(sweep: Sweep, train: Train) -> int:
     config = sweep.config
     callback_args = {"config": config, "config_name": config.hydra.job.config_name}
     if Path(read_unresolved(config.hydra.sweep, "dir")) == Path(UNSET_DIR):  # callbacks write their files there
@@ -228,6 +237,8 @@ def _run_jobs(sweep: Sweep, train: Train, jobs: Sequence[Job]) -> list[tuple[Job
     for line in workload.trunks.describe() if sweep.launch is None else [format_forecast(workload.forecast())]:
         logger.info(line)
     inputs = dict(zip((job.hydra_job_num for job in jobs), workload.require_valid(), strict=True))
+    if workload.launcher is not None:
+        check_queued_sweeps(jobs, launcher=workload.launcher)
     for state in workload.states[SWEEP_ARRAY] if read_rank_info().rank == 0 else ():
         prepare_folder(state)
     waves = order_in_waves(jobs, workload.trunks)

@@ -15,7 +15,7 @@ from llama_c4.config.fields import has_tag
 from llama_c4.config.formatting import format_value
 from llama_c4.config.identity import select_settings
 from llama_c4.config.schema import RunConfig
-from llama_c4.run.code_changes import list_training_digests
+from llama_c4.run.code_changes import collect_code, list_training_digests
 from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.trunk_rules import hash_package
 from llama_c4.runtime.device_and_precision import Runtime
@@ -35,7 +35,7 @@ def compare_settings(config: RunConfig, ranks: Ranks) -> None:
     values["the list of callbacks"] = sorted(config.callbacks)  # even observers add agreement points
     values["the code of llama_c4"] = f"{__version__}-{hash_package()}"
     values["the version of torch"] = str(torch.__version__)
-    values |= {f"the code of {target}": digest[:12] for target, digest in list_training_digests([config]).items()}
+    values |= {f"the code of {path}": digest for path, digest in list_training_digests(collect_code([config])).items()}
     if config.topology.is_packed and config.topology.matrix_file is not None:
         path = Path(config.topology.matrix_file)
         values[f"the file {path}"] = hashlib.sha256(path.read_bytes()).hexdigest()[:12] if path.is_file() else None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import pickle
 import signal
 import subprocess
 import sys
@@ -22,6 +23,7 @@ from llama_c4.run.hydra.job import find_active_job
 from llama_c4.runtime.distributed.torchrun_env import build_rank_environments
 from llama_c4.runtime.distributed.watchdog import last_failure
 from llama_c4.runtime.process_state import override_environment
+from llama_c4.runtime.user_code.pinned import PinnedCode, get_pinned_modules
 
 CHILD_SCRIPT = """
 import ctypes, signal, sys
@@ -93,8 +95,12 @@ def _forward_suspension(processes: Sequence[subprocess.Popen[str]]) -> Iterator[
 
 
 def receive_run() -> tuple[RunConfig, Path, HydraJob | None]:
-    """Read the config, run folder and Hydra job that rank 0 sends to a spawned rank, and start watching rank 0."""
+    """Read the config, run folder and Hydra job that rank 0 sends to a spawned rank, and start watching rank 0.
+
+    For the rest of its life, this process imports the user's modules as rank 0 has pinned them.
+    """
     payload = json.loads(sys.stdin.readline())
+    PinnedCode(pickle.loads(bytes.fromhex(payload["code"]))).__enter__()
     threading.Thread(target=_exit_with_rank_zero, daemon=True).start()
     folder = Path(payload["folder"])
     config = parse_config(payload["config"], source=folder)
@@ -107,8 +113,10 @@ def _send_run(process: subprocess.Popen[str], config: RunConfig, folder: Path) -
     if active is not None:
         job = {name: getattr(active.job, name) for name in ("settings", "overrides", "num", "scheduler_id")}
         job["inherits_env"] = True
+    code = pickle.dumps(dict(get_pinned_modules())).hex()
+    payload = {"config": to_yaml(config), "folder": str(folder), "job": job, "code": code}
     with suppress(BrokenPipeError):  # the rank has already exited, which is detected later
-        process.stdin.write(json.dumps({"config": to_yaml(config), "folder": str(folder), "job": job}) + "\n")
+        process.stdin.write(json.dumps(payload) + "\n")
         process.stdin.flush()
 
 

@@ -25,7 +25,7 @@ from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.instantiate import TARGET_KEY, BoundTarget, _Partial, import_target
 from llama_c4.config.schema import CustomModelConfig, ModelConfig, RunConfig
 from llama_c4.log import get_logger
-from llama_c4.run.code_changes import ACCEPT_HINT, accept_changes, get_digests
+from llama_c4.run.code_changes import ACCEPT_HINT, accept_changes
 from llama_c4.runtime.process_state import remove_if_present, undo_after_call
 from llama_c4.runtime.user_code.main_module import MAIN
 from llama_c4.runtime.user_code.modules import Module, find_modules
@@ -40,7 +40,7 @@ from llama_c4.runtime.user_code.record import (
     register_recorded_package,
 )
 from llama_c4.runtime.user_code.running_source import read_module_file
-from llama_c4.runtime.user_code.snapshot import list_section_targets, take_section_snapshots
+from llama_c4.runtime.user_code.snapshot import Snapshot, list_section_targets, take_section_snapshots
 from llama_c4.runtime.user_code.syntax import hash_source, parse_source, resolve_import, walk_scope
 from llama_c4.storage.checkpoint.paths import (
     STATUS_FILE,
@@ -152,11 +152,9 @@ class _RunFolderGuard:
             raise ModuleNotFoundError(f"{name} is in the run folder {folder}, which needs {_TRUST}", name=name)
 
 
-def hash_model_code(model: ModelConfig, *, trust_code: bool) -> str:
-    """Return the digest of the user's code that builds a model; "" if the code is built in or the run's own copy."""
-    if trust_code or not isinstance(model, CustomModelConfig):
-        return ""
-    return "".join(get_digests(take_section_snapshots("model", model)).values())
+def collect_model_code(model: ModelConfig, *, trust_code: bool) -> list[Snapshot]:
+    """Collect the user's code that builds a model; empty if the code is built in or the run's own copy."""
+    return [] if trust_code else list(take_section_snapshots("model", model).values())
 
 
 def _check_untrusted(model: CustomModelConfig, path: Path) -> None:
@@ -207,7 +205,7 @@ def _may_define_class(module: Module, name: str, depth: int = 8) -> bool:
     """Check from its source that a module provides a class, so that a stored name cannot start one of your scripts."""
     if module.name in sys.modules or module.folders is not None:
         return not module.is_standard
-    tree = parse_source(read_module_file(module.file)) if module.file and depth else None
+    tree = parse_source(read_module_file(module.name, module.file)) if module.file and depth else None
     for node in walk_scope(() if tree is None else tree.body):
         if isinstance(node, ast.ClassDef) and node.name == name:
             return True

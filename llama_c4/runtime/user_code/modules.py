@@ -11,7 +11,7 @@ import json
 import re
 import sys
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, lru_cache
@@ -21,6 +21,7 @@ from importlib.util import resolve_name
 from pathlib import Path
 
 from llama_c4.runtime.code_version import PACKAGE_DIR
+from llama_c4.runtime.user_code.pinned import find_pinned_spec
 from llama_c4.runtime.user_code.syntax import is_main_guard, parse_source
 
 _STANDARD_DIR = Path(json.__file__).parents[1]
@@ -43,7 +44,7 @@ class Module:
 
     name: str
     file: Path | None
-    folders: tuple[str, ...] | None
+    folders: Sequence[str] | None
 
     @property
     def package(self) -> str:
@@ -99,6 +100,8 @@ def find_modules(path: str) -> Iterator[Module]:
 
 
 def _find_spec(name: str, parent: Module | None) -> ModuleSpec | None:
+    if spec := find_pinned_spec(name):
+        return spec
     if parent is not None:  # by its last name, because a namespace package's spec would look up the imported parent
         return PathFinder.find_spec(name.rpartition(".")[2], list(parent.folders or ()))
     for finder in sys.meta_path:

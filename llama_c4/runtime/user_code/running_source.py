@@ -18,6 +18,7 @@ from zipimport import zipimporter
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.log import get_logger
+from llama_c4.runtime.user_code.pinned import PinnedLoader, get_pinned_modules
 from llama_c4.runtime.user_code.syntax import hash_source
 
 logger = get_logger(__name__)
@@ -37,10 +38,12 @@ def read_running_source(name: str, file: Path) -> bytes:
     """
     module = sys.modules.get(name)
     spec = getattr(module, "__spec__", None)
+    if isinstance(loader := getattr(spec, "loader", None), PinnedLoader):
+        return loader.source
     known_spec, known_source, known_code = _imported.get(file, (None, b"", []))
     is_known = spec is not None and spec is known_spec
     try:
-        source = read_module_file(file)
+        source = read_module_file(name, file)
     except OSError as error:
         if is_known:
             return known_source
@@ -55,7 +58,7 @@ def read_running_source(name: str, file: Path) -> bytes:
     if is_known and code == known_code:
         _warn_about_edit(file, name, hash_source(source))
         return known_source
-    is_plain = type(getattr(spec, "loader", None)) is SourceFileLoader  # an import hook may rewrite the code
+    is_plain = type(loader) is SourceFileLoader  # an import hook may rewrite the code
     is_current = has_same_functions(definitions, file, source) if is_plain else True
     if not is_current or (is_plain and not is_known and _has_other_bytecode(module, file, source)):
         raise ConfigError(
@@ -70,8 +73,10 @@ def _is_defined_in(value: Any, module_name: str) -> bool:
     return issubclass(type(value), type | FunctionType) and value.__module__ == module_name
 
 
-def read_module_file(file: Path) -> bytes:
-    """Read a module's file, which may be inside a zip archive on `sys.path`."""
+def read_module_file(name: str, file: Path) -> bytes:
+    """Read a module's pinned source or else its file, which may be inside a zip archive on `sys.path`."""
+    if (pinned := get_pinned_modules().get(name)) and pinned.source is not None and pinned.file == str(file):
+        return pinned.source
     try:
         return file.read_bytes()
     except NotADirectoryError:

@@ -9,7 +9,7 @@ import hashlib
 import json
 import sys
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -19,6 +19,7 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.log import get_logger, log_once
 from llama_c4.runtime.user_code.main_module import MAIN, extract_definition
 from llama_c4.runtime.user_code.modules import find_modules, find_user_module, list_computed_imports
+from llama_c4.runtime.user_code.pinned import PinnedModule, get_pinned_modules
 from llama_c4.runtime.user_code.running_source import read_running_source
 from llama_c4.runtime.user_code.syntax import hash_source, list_imports
 
@@ -42,6 +43,7 @@ class Snapshot:
         affects_training: False for a callback that only observes.
         sources: The content of `files`. It is not written to JSON.
         unbounded_importers: The `files` that import by a computed name which could be any module. Not written to JSON.
+        modules: The modules of `files` and their namespace packages, by name. Not written to JSON.
     """
 
     target: str
@@ -51,6 +53,7 @@ class Snapshot:
     affects_training: bool = True
     sources: Mapping[str, bytes] = field(default_factory=dict, compare=False, repr=False)
     unbounded_importers: tuple[str, ...] = field(default=(), compare=False)
+    modules: Mapping[str, PinnedModule] = field(default_factory=dict, compare=False, repr=False)
 
     @property
     def digest(self) -> str:
@@ -130,13 +133,17 @@ def take_snapshot(target: str, *, affects_training: bool = True) -> Snapshot | N
     """
     sources, libraries, provider = dict[str, bytes](), dict[str, str](), None
     pending, seen, unbounded = deque([target]), set[str](), list[str]()
+    modules = dict[str, PinnedModule]()
 
-    def add_source(name: str, source: bytes, package: str) -> None:
+    def add_source(name: str, source: bytes, package: str, pinned: PinnedModule | None = None) -> list[str]:
         sources[name] = source
         computed, is_bounded = list_computed_imports(source, package)
+        if pinned is not None and pinned.source == source:
+            computed = pinned.computed_imports
         pending.extend((*list_imports(source, package), *computed))
         if not is_bounded:
             unbounded.append(name)
+        return computed
 
     if target.startswith(f"{MAIN}."):
         if (definition := extract_definition(target.split(".")[1])) is None:
@@ -147,7 +154,9 @@ def take_snapshot(target: str, *, affects_training: bool = True) -> Snapshot | N
     while pending and len(sources) < MAX_FILES:
         path = pending.popleft()
         for module in () if path in seen or path.partition(".")[0] == MAIN else find_modules(path):
+            folders = None if module.folders is None else list(module.folders)
             if module.file is None:
+                modules[module.name] = PinnedModule(file=None, folders=folders, computed_imports=[])
                 continue
             if not module.is_user_code:
                 if (library := module.library) and library[0].replace("_", "-") != "llama-c4":
@@ -156,7 +165,16 @@ def take_snapshot(target: str, *, affects_training: bool = True) -> Snapshot | N
                     provider = library[0] if path == target and module.name != "torch" else provider
                 break
             if module.relative_path not in sources:
-                add_source(module.relative_path, read_running_source(module.name, module.file), module.package)
+                source = read_running_source(module.name, module.file)
+                computed = add_source(
+                    module.relative_path, source, module.package, get_pinned_modules().get(module.name)
+                )
+                modules[module.name] = PinnedModule(
+                    file=str(module.file),
+                    folders=folders,
+                    computed_imports=computed,
+                    source=source if module.file.suffix == ".py" else None,
+                )
         seen.add(path)
     if pending:
         message = f"{target} imports more than {MAX_FILES} of your files. Edits to the others are not detected."
@@ -169,4 +187,20 @@ def take_snapshot(target: str, *, affects_training: bool = True) -> Snapshot | N
         affects_training=affects_training,
         sources=sources,
         unbounded_importers=tuple(unbounded),
+        modules={
+            name: m
+            for name, m in modules.items()
+            if m.file or any(f.startswith(f"{name.replace('.', '/')}/") for f in sources)
+        },
     )
+
+
+def collect_modules(snapshots: Collection[Snapshot]) -> dict[str, PinnedModule]:
+    """Collect the modules to pin for some targets.
+
+    Nothing is pinned if an import could load any module, or a file by its path. Such an import would mix edited files
+    with the pinned modules, and the digests would no longer reveal the edit.
+    """
+    if any(snapshot.unbounded_importers for snapshot in snapshots):
+        return {}
+    return {name: module for snapshot in snapshots for name, module in snapshot.modules.items()}

@@ -11,8 +11,6 @@ import pytest
 import yaml
 
 import llama_c4
-from llama_c4.config.errors import ConfigError
-from llama_c4.launch.stored_jobs import load_job
 from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from tests.end_to_end.extensions.lab import Lab, open_lab
@@ -172,20 +170,6 @@ def test_observers_and_library_upgrades_are_recorded_without_blocking(lab: Lab) 
     assert "torch 2.0.1" in lab.output and len(json.loads(path.read_text())["callbacks.w"]) == 2
     lab.train("run.name=b", "runtime.seed=1", overrides[1])
     assert count_seeds(lab) == [2] and "2.0.1" in lab.output
-
-
-def test_a_queued_job_rejects_code_that_was_edited_after_submission(lab: Lab) -> None:
-    sweep = ["-m", "hydra/launcher=debug", "runtime.seed=1"]
-    lab.train(*sweep)
-    (config_file,) = Path("outputs").glob("sweeps/*/stages/sweep/configs/000.yaml")
-    assert load_job(config_file).config.runtime.seed == 1
-    old_loss = read_loss(run := next(Path("outputs").glob("net-*")))
-    lab.edit("lab_scale.py", "1.0", "0.5")
-    with pytest.raises(ConfigError, match=r"lab_model\.Net"):
-        load_job(config_file)
-    lab.train(*sweep, code=2)
-    lab.train(*sweep, RESTART)
-    assert read_loss(run) != old_loss
 
 
 def test_a_search_uses_typed_keys_and_notices_an_edit(lab: Lab) -> None:

@@ -1,0 +1,156 @@
+"""Store the user's code when jobs are submitted, so that every attempt of a job imports that version.
+
+    FOLDER/submitted/code/       the copies, in the format of runtime/user_code/record.py
+    FOLDER/submitted/jobs.json   `versions`: the fields of each `SubmittedCode`; `jobs`: array → each job's version
+
+A job imports the original of any file that has no copy, and fails if that file was edited. Only jobs and
+`llama-c4 resume --trust-code` import a copy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+
+from pydantic import TypeAdapter
+
+from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.config.formatting import quote_path
+from llama_c4.config.schema import RunConfig
+from llama_c4.launch.job_arrays import Cluster, JobArray
+from llama_c4.launch.paths import JobPaths
+from llama_c4.log import get_logger
+from llama_c4.run.code_changes import ACCEPT_HINT, collect_code, list_training_digests
+from llama_c4.runtime.atomic_io import make_folder, read_json, write_json
+from llama_c4.runtime.user_code.modules import Module
+from llama_c4.runtime.user_code.pinned import PinnedCode, PinnedModule
+from llama_c4.runtime.user_code.record import add_versions, get_copy_folder
+from llama_c4.runtime.user_code.snapshot import Snapshot, collect_modules, take_snapshot
+from llama_c4.storage.checkpoint.paths import find_enclosing_run
+
+logger = get_logger(__name__)
+
+JOBS_FILE = Path("submitted", "jobs.json")
+LEGACY_DIGESTS_FILE = "code.json"
+"""The digests that versions up to 0.8 stored in an array's folder, without a copy."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class SubmittedCode:
+    """The user's code as one command submitted it.
+
+    Attributes:
+        digests: Import path → digest, for the targets that affect training.
+        modules: The modules to pin, without their sources.
+        copies: Module name → the path of its copy below the job folder.
+    """
+
+    digests: Mapping[str, str]
+    modules: Mapping[str, PinnedModule]
+    copies: Mapping[str, str]
+
+    def pin(self, folder: Path) -> PinnedCode:
+        """Return a context manager in which imports load the copies that the job folder has."""
+        sources = {
+            name: (folder / path).read_bytes() for name, path in self.copies.items() if (folder / path).is_file()
+        }
+        return PinnedCode({name: replace(module, source=sources.get(name)) for name, module in self.modules.items()})
+
+
+def store_code(folder: Path, arrays: Sequence[JobArray], cluster: Cluster, snapshots: Sequence[Snapshot]) -> None:
+    """Copy the code for the jobs that are about to be submitted. Queued and running jobs keep their version.
+
+    Raises:
+        TrainingError: The files cannot be written.
+    """
+    versions, jobs = _read_jobs(folder)
+    if not versions and not any(snapshot.digest for snapshot in snapshots):
+        return
+    if importers := sorted({name for snapshot in snapshots for name in snapshot.unbounded_importers}):
+        logger.warning(
+            f"{', '.join(importers)}: an import by a computed name could load any module, so the jobs cannot use a "
+            "copy of your code. They fail if you edit it before they start."
+        )
+    make_folder(folder / JOBS_FILE.parent)
+    add_versions(folder / JOBS_FILE.parent, {snapshot.target: snapshot for snapshot in snapshots})
+    modules = collect_modules(snapshots)
+    copies = {
+        name: str(get_copy_folder(JOBS_FILE.parent, snapshot) / Module(name, file, module.folders).relative_path)
+        for snapshot in snapshots
+        for name, module in snapshot.modules.items()
+        # A copy must not let a job import a file from someone else's run folder.
+        if name in modules and module.source is not None and not find_enclosing_run(file := Path(module.file or ""))
+    }
+    locations = {name: replace(module, source=None) for name, module in modules.items()}
+    code = SubmittedCode(digests=list_training_digests(snapshots), modules=locations, copies=copies)
+    versions += [] if versions[-1:] == [code] else [code]
+    for array in arrays:
+        earlier = jobs.get(array.name, [])
+        active = cluster.find_active(folder, array) if set(earlier) - {len(versions) - 1} else set()
+        jobs[array.name] = [earlier[i] if i in active else len(versions) - 1 for i in range(array.num_jobs)]
+    write_json(folder / JOBS_FILE, {"versions": list(map(asdict, versions)), "jobs": jobs})
+
+
+def _read_jobs(folder: Path) -> tuple[list[SubmittedCode], dict[str, list[int]]]:
+    """Read the versions, oldest first, and the index of each job's version. Raises CheckpointError if corrupt."""
+    if not (path := folder / JOBS_FILE).exists():
+        return [], {}
+    stored = read_json(path)
+    with suppress(KeyError, TypeError, ValueError):
+        versions, jobs = TypeAdapter(tuple[list[SubmittedCode], dict[str, list[int]]]).validate_python(
+            (stored["versions"], stored["jobs"])
+        )
+        if all(0 <= version < len(versions) for array in jobs.values() for version in array):
+            return versions, jobs
+    raise CheckpointError(f"{path} is not a valid code record. Restore it, or delete it once the jobs have ended.")
+
+
+def read_job_code(paths: JobPaths) -> SubmittedCode | None:
+    """Read the code that a job was submitted with; None if there is no copy."""
+    versions, jobs = _read_jobs(paths.folder)
+    return next((versions[version] for version in jobs.get(paths.array_name, [])[paths.index :]), None)
+
+
+def check_job_code(paths: JobPaths, config_file: Path, config: RunConfig) -> None:
+    """Raise ConfigError if a job would train with other code than was submitted, because an edited file has no copy."""
+    code, legacy_file = read_job_code(paths), config_file.parents[1] / LEGACY_DIGESTS_FILE
+    digests = code.digests if code else read_json(legacy_file) if legacy_file.exists() else {}
+    if changed := _list_changed_targets(digests, collect_code([config])):
+        raise ConfigError(
+            f"the code of {changed} has changed since this job was submitted, and the job has no usable copy. Restore "
+            "the code, or run the same command to submit the new code."
+        )
+
+
+def check_queued_code(folder: Path, array_name: str, indices: Collection[int], snapshots: Sequence[Snapshot]) -> None:
+    """Raise ConfigError if some queued or running jobs have other code than a command that would rely on them."""
+    versions, jobs = _read_jobs(folder)
+    for version in {version for index, version in enumerate(jobs.get(array_name, ())) if index in indices}:
+        if changed := _list_changed_targets(versions[version].digests, snapshots):
+            raise ConfigError(
+                f"the code of {changed} has changed, but queued or running jobs keep the code that they were submitted "
+                f"with. Let them finish, {ACCEPT_HINT}, or run `llama-c4 jobs {quote_path(folder)} --cancel` and then "
+                "this command to train the new code."
+            )
+
+
+@contextmanager
+def pin_latest_code(folder: Path) -> Iterator[None]:
+    """Import the code that was last submitted from a folder. Raises ConfigError if it has no usable copy."""
+    if not (versions := _read_jobs(folder)[0]):
+        raise ConfigError(f"--trust-code: {folder} has no copy of custom code. Remove it.")
+    with versions[-1].pin(folder):
+        if changed := _list_changed_targets(
+            versions[-1].digests, filter(None, map(take_snapshot, versions[-1].digests))
+        ):
+            raise ConfigError(
+                f"--trust-code: {folder} has no usable copy of {changed}. Restore the code, and remove it."
+            )
+        yield
+
+
+def _list_changed_targets(digests: Mapping[str, str], snapshots: Iterable[Snapshot]) -> str:
+    current = list_training_digests(snapshots)
+    return ", ".join(target for target, digest in current.items() if digests.get(target, digest) != digest)
