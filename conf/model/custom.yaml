@@ -5,3 +5,5 @@ class_path: ${._target_}
 init_args: {}
 vocab_size: 32000
 context_length: 1024
+param_roles: {}
+param_roles_version: 2

@@ -231,8 +231,8 @@ def get_nullable_sections() -> frozenset[str]:
 
 
 def to_schema_key(key: str) -> str:
-    """Map a key within an entry or within `init_args` to the setting that contains it; keep other keys unchanged."""
-    if container := next((name for name in ENTRY_SCHEMAS if key.startswith(f"{name}.")), None):
+    """Map a key within a mapping, such as `init_args`, to the setting that contains it; keep other keys unchanged."""
+    if container := next((name for name in (*ENTRY_SCHEMAS, "model.param_roles") if key.startswith(f"{name}.")), None):
         return container
     head, arguments, _ = key.partition(".init_args.")
     return f"{head}.init_args" if arguments else key

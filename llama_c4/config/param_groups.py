@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from llama_c4.config.schema import OptimConfig, ParamGroupConfig
+from llama_c4.config.schema import MatrixConfig, OptimConfig, ParamGroupConfig
 
 T = TypeVar("T")
+
+ROLES_VERSION_KEY = "model.param_roles_version"
+TRANSPOSED_MATRIX = "transposed_matrix"
+"""Assigns the role `matrix` to a weight that is stored as [..., inputs, outputs]."""
 
 
 def get_reference_lr(optim: OptimConfig) -> float:
@@ -24,15 +28,21 @@ def list_optimizer_classes(optim: OptimConfig) -> list[str]:
     return [path for path in paths if path is not None]
 
 
+def uses_roles(optim: OptimConfig) -> bool:
+    """Check whether the parameters' roles can affect the updates."""
+    return isinstance(optim, MatrixConfig) or bool(optim.groups or optim.custom_class)
+
+
 def list_roles(name: str, group: ParamGroupConfig) -> tuple[str, ...]:
     """List the roles that a group selects. A group with only a pattern has none."""
-    return (name,) if group.role is None and group.pattern is None else _to_tuple(group.role)
+    return (name,) if group.role is None and group.pattern is None else to_tuple(group.role)
 
 
 def list_patterns(group: ParamGroupConfig) -> tuple[str, ...]:
     """List the name patterns that a group selects."""
-    return _to_tuple(group.pattern)
+    return to_tuple(group.pattern)
 
 
-def _to_tuple(value: T | tuple[T, ...] | None) -> tuple[T, ...]:
+def to_tuple(value: T | tuple[T, ...] | None) -> tuple[T, ...]:
+    """Convert a setting that takes null, one value or a list."""
     return () if value is None else value if isinstance(value, tuple) else (value,)

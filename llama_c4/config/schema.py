@@ -277,6 +277,12 @@ class CustomModelConfig(CustomClass):
     """Number of unique parameters. It is counted when the config is composed, and cannot be set."""
     num_embedding_parameters: int | None = observation(ge=0, default=None, tags={"not_inherited"})
     """Number of parameters in nn.Embedding modules. It is counted when the config is composed, and cannot be set."""
+    param_roles: Annotated[dict[str, str | tuple[str, ...]], recipe(before={})] = _no_entries()
+    """Role → globs of the parameters that get it instead of their detected role, as in model.param_roles.embedding=W_E.
+    transposed_matrix assigns the role matrix to weights that are stored as [..., inputs, outputs]."""
+    param_roles_version: Literal[1, 2] = observation(before=1, default=2)
+    """Rules that detect the roles. 1, the rules before 0.9, treats stacked matrices as scalars and recognizes tables by
+    their size. A run and its branches keep the version that it started with. It is not part of the identity."""
 
     document_begin = document_end = document_token = segment_cap = max_sequence_length = None
 

@@ -17,7 +17,8 @@ from llama_c4.optim.elementwise import ELEMENTWISE_RULES
 from llama_c4.optim.lr_schedule import rescale_steps
 from llama_c4.optim.muon import MATRIX_RULES
 from llama_c4.optim.optimizer import LR_FACTOR, CombinedOptimizer, ParamGroup, UpdateRule, set_lr
-from llama_c4.optim.param_groups import Group, describe_parameters, split_groups
+from llama_c4.optim.param_groups import Group, split_groups
+from llama_c4.optim.roles import describe_parameters
 
 RULES: dict[str, type[UpdateRule]] = {rule.name: rule for rule in (*ELEMENTWISE_RULES, *MATRIX_RULES)}
 """The built-in optimizers, by `optim.name`."""

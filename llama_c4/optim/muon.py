@@ -9,7 +9,8 @@ with weight decay wd and the step size η = lr · m · r. m is the matrix's `lr_
 shape factor r is sqrt(max(1, rows/columns)) for `adjust_lr=original`, or 0.2 sqrt(max(rows, columns)) for
 `match_rms_adamw`.
 
-A bank is a parameter that stacks several matrices, [..., rows, columns]. Each of its matrices is updated separately.
+A bank is a parameter that stacks several matrices, [..., rows, columns], such as the experts of a layer. Each of its
+matrices is updated separately.
 
 Shapes: a stack has k matrices, each with a shorter side s and a longer side l.
 """
@@ -57,7 +58,8 @@ from llama_c4.optim.orthogonalization import (
     orthogonalize_sharded_,
     transpose_if_tall,
 )
-from llama_c4.optim.param_groups import Group, ParameterInfo, build_decay_groups
+from llama_c4.optim.param_groups import Group, build_decay_groups
+from llama_c4.optim.roles import ParameterInfo
 from llama_c4.runtime.distributed.ranks import Ranks
 from llama_c4.runtime.hardware.matmul import has_fast_bfloat16
 
@@ -392,9 +394,9 @@ def _find_down_projections(parameters: Sequence[ParameterInfo]) -> set[Parameter
     """Find the MLPs' output matrices: by name in a Llama, or else those that reduce to the embedding's width."""
     if named := {info for info in parameters if info.name.endswith(DOWN_PROJECTION_SUFFIX)}:
         return named
-    sizes = {i: i.shape[::-1] if i.is_transposed else i.shape for i in parameters if i.role == "matrix"}
+    sizes = {i: i.shape[-2:][:: -1 if i.is_transposed else 1] for i in parameters if i.role == "matrix"}
     widths = {info.shape[-1] for info in parameters if info.role in ("embedding", "head")}
-    return {info for info, (*_, outputs, inputs) in sizes.items() if outputs in widths and inputs > outputs}
+    return {info for info, (outputs, inputs) in sizes.items() if outputs in widths and inputs > outputs}
 
 
 def normalize_by_second_moment(

@@ -18,7 +18,8 @@ from torch.optim.adamw import adamw
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.workers import require_scalar
-from llama_c4.optim.param_groups import Group, ParameterInfo, build_decay_groups
+from llama_c4.optim.param_groups import Group, build_decay_groups
+from llama_c4.optim.roles import ParameterInfo
 from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
 
 ParamGroup = dict[str, Any]

@@ -48,6 +48,7 @@ def check_config(config: RunConfig, folder: Path | None = None) -> None:
         )
     has_extensions = config.aux_losses or config.callbacks or isinstance(config.lr_schedule, CustomScheduleConfig)
     has_optimizers = config.optim.groups or isinstance(config.optim, CustomOptimConfig)
+    has_optimizers = has_optimizers or getattr(config.model, "param_roles", None)
     if has_extensions or has_optimizers:
         from llama_c4.run.extensions import check_extensions
         from llama_c4.run.optimizer_checks import check_optimizer

@@ -9,8 +9,8 @@ import torch
 from torch import nn
 
 from llama_c4.config.instantiate import import_target, translate_user_errors
-from llama_c4.config.param_groups import get_reference_lr
-from llama_c4.config.schema import CustomOptimConfig, RunConfig
+from llama_c4.config.param_groups import get_reference_lr, uses_roles
+from llama_c4.config.schema import CustomModelConfig, CustomOptimConfig, RunConfig
 from llama_c4.config.workers import select_worker
 from llama_c4.model.family import get_family
 from llama_c4.optim.build import BuiltInPlan, plan_optimizers
@@ -18,7 +18,7 @@ from llama_c4.optim.custom.evaluation_weights import has_modes
 from llama_c4.optim.custom.plan import MUON_FLAG, CustomPlan
 from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.optim.optimizer import LR_FACTOR, CombinedOptimizer, RuleOptimizer, get_rule, has_single_lr, list_members
-from llama_c4.optim.param_groups import describe_parameters, summarize_names
+from llama_c4.optim.roles import describe_parameters, list_role_warnings, summarize_names
 from llama_c4.run.optimizer_trial import run_trial
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed.torchrun_env import warn_once
@@ -64,11 +64,13 @@ def build_checked_optimizer(
 
 
 def describe_optimizer(config: RunConfig, engine: Engine, plan: TrainingPlan) -> Iterator[str]:
-    """Yield the lines for the start of a run's log: its parameter groups, and warnings about its learning rate."""
+    """Yield the lines for the start of a run's log: its parameter groups, and warnings about roles and rates."""
     if (trained := engine.get_model_and_optimizer()) is None:
         return
     model, optimizer = trained
     yield from _describe_groups(config, model, optimizer)
+    if isinstance(config.model, CustomModelConfig) and uses_roles(config.optim):
+        yield from (f"warning: {warning}" for warning in list_role_warnings(model))
     if isinstance(config.optim, CustomOptimConfig) and 0 < config.optim.lr < MIN_RELATIVE_LR:
         lr_parameter = inspect.signature(import_target("optim", config.optim.class_path)).parameters.get("lr")
         if lr_parameter is not None and lr_parameter.default == 1:
@@ -97,6 +99,7 @@ def _describe_groups(config: RunConfig, model: nn.Module, optimizer: torch.optim
     if is_usual and not (selects_matrices and not get_family(config.model).parameter_shapes):
         return
     infos = {info.parameter: info for info in describe_parameters(model)}
+    total = sum(p.numel() for p in infos)
     for member in list_members(optimizer):
         for group in member.param_groups:
             name, is_adam = type(member).__name__, not group.get(MUON_FLAG, True)
@@ -104,8 +107,10 @@ def _describe_groups(config: RunConfig, model: nn.Module, optimizer: torch.optim
             if isinstance(member, RuleOptimizer):
                 name, is_adam = member.rule.name, member.rule.for_group(group) is not member.rule
                 lr *= ratio if isinstance(ratio := group.get("lr_ratio"), float) else 1.0  # a bank has several
-            names = summarize_names((infos[p] for p in group["params"] if p in infos), limit=4)
+            members = [infos[p] for p in group["params"] if p in infos]
+            share = sum(info.parameter.numel() for info in members) / total
             yield (
                 f"parameter group: {name}{' (Adam part)' * is_adam}, lr {lr:.3g}, "
-                f"weight decay {group.get('weight_decay', 0.0):g}: {names}"
+                f"weight decay {group.get('weight_decay', 0.0):g}: {summarize_names(members, limit=4)} "
+                f"({100 * share:.3g}% of the parameters; {', '.join(dict.fromkeys(info.role for info in members))})"
             )

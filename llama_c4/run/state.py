@@ -8,15 +8,17 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
+from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import CheckpointError, ConfigError, DivergedError, UserError
 from llama_c4.config.identity import diff_settings, recipe_identity, run_folder, select_settings
+from llama_c4.config.param_groups import ROLES_VERSION_KEY, uses_roles
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import load_config, to_yaml
-from llama_c4.log import get_logger
+from llama_c4.log import get_logger, log_once
 from llama_c4.optim.lr_schedule import max_tokens_for_extension
 from llama_c4.run.code_changes import (
     accept_changes,
@@ -53,6 +55,7 @@ class RunState:
         reason: The message of a divergence or a refusal.
         code_changes: The edits of the user's code that cause the refusal or restart. Any other action accepts them.
         result_name: The file with the result of a skipped run. An extension of the run has renamed it.
+        roles_version: The run's `model.param_roles_version`, if it differs from the requested version.
     """
 
     config: RunConfig
@@ -61,6 +64,13 @@ class RunState:
     reason: str = ""
     code_changes: Sequence[str] = ()
     result_name: str = RESULT_FILE
+    roles_version: int | None = None
+
+    def keep_roles(self, version: int | None) -> RunState:
+        """Adopt the role rules that the run started with, because its optimizer state depends on them."""
+        if version in (None, getattr(self.config.model, "param_roles_version", None)):
+            return self
+        return replace(self, config=apply_settings(self.config, {ROLES_VERSION_KEY: version}), roles_version=version)
 
     @property
     def has_ended(self) -> bool:
@@ -101,8 +111,9 @@ def _choose_action(config: RunConfig, folder: Path, *, in_sweep: bool) -> RunSta
     is_diverged, wants_restart = status["state"] == "diverged", config.run.on_finished == "restart"
     if wants_restart and (is_finished or is_diverged) and not config.training.extend:  # whatever its recipe
         return RunState(config, folder, "restart")
-    changes = diff_settings(select_settings(load_config(folder), "recipe"), select_settings(config, "recipe"))
-    result_name = RESULT_FILE
+    saved = load_config(folder)
+    changes = diff_settings(select_settings(saved, "recipe"), select_settings(config, "recipe"))
+    result_name, roles_version = RESULT_FILE, getattr(saved.model, "param_roles_version", None)
     if changes and in_sweep and (earlier := _find_earlier_result(config, folder)):
         changes, is_finished, result_name = {}, True, earlier.name
     if changes and not (config.training.extend and changes.keys() <= {*EXTENDABLE_KEYS}):
@@ -126,12 +137,12 @@ def _choose_action(config: RunConfig, folder: Path, *, in_sweep: bool) -> RunSta
                 f"{folder} holds the same run, already finished; set run.on_finished=skip to accept its result, "
                 "run.on_finished=restart to run it again (the old folder is kept), or choose another run.name"
             )
-        return RunState(config, folder, "skip", code_changes=edits, result_name=result_name)
+        return RunState(config, folder, "skip", code_changes=edits, result_name=result_name).keep_roles(roles_version)
     if is_diverged and in_sweep and not changes:
         reason = f"{status.get('message')} (in an earlier attempt; add run.on_finished=restart to train it again)"
         return RunState(config, folder, "diverged", reason, edits)
     action: Action = "start" if not has_checkpoint else "extend" if changes else "resume"
-    return RunState(config, folder, action, code_changes=edits)
+    return RunState(config, folder, action, code_changes=edits).keep_roles(roles_version if has_checkpoint else None)
 
 
 def _find_earlier_result(config: RunConfig, folder: Path) -> Path | None:
@@ -210,6 +221,13 @@ def prepare_folder(state: RunState) -> None:
         CheckpointError: The run is refused, or another process is using the folder to be renamed.
     """
     raise_if_refused(state)
+    if state.action == "skip" and state.roles_version == 1 and uses_roles(state.config.optim):
+        # The config was composed and not loaded, so the model's code has already run.
+        from llama_c4.optim.roles import describe_role_changes
+        from llama_c4.run.optimizer_checks import build_model_without_storage
+
+        for warning in describe_role_changes(build_model_without_storage(state.config)):
+            log_once(logger.warning, f"{state.folder}: {warning}")
     if state.action == "restart":
         with FolderLock(state.folder):
             # Another command may have been faster.

@@ -111,8 +111,8 @@ def _agree_on_inputs(state: RunState, inputs: RunInputs | None, ranks: Ranks) ->
 
 
 def _broadcast_state(state: RunState, ranks: Ranks) -> RunState:
-    action, reason = ranks.broadcast((state.action, state.reason))
-    return replace(state, action=action, reason=reason)
+    action, reason, roles_version = ranks.broadcast((state.action, state.reason, state.roles_version))
+    return replace(state, action=action, reason=reason).keep_roles(roles_version)
 
 
 def _skip(state: RunState, ranks: Ranks) -> int:

@@ -26,6 +26,7 @@ from pydantic import TypeAdapter, ValidationError
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.fields import has_tag
 from llama_c4.config.identity import diff_settings, select_settings
+from llama_c4.config.param_groups import ROLES_VERSION_KEY
 from llama_c4.config.schema import RunConfig, WsdConfig
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
 from llama_c4.config.validation.rules import list_budget_dependencies, list_measured_dynamics
@@ -118,7 +119,8 @@ def describe_trunk(config: RunConfig) -> Trunk | None:
         settings={
             key: value
             for key, value in select_settings(config, "observation").items()
-            if key.startswith(("evaluation.", "logging.log_every")) and not has_tag(key, "final_evaluation")
+            if key.startswith(("evaluation.", "logging.log_every", ROLES_VERSION_KEY))
+            and not has_tag(key, "final_evaluation")
         },
         code={"llama_c4": hash_package(), **get_digests(take_run_snapshots(config))},
     )

@@ -27,7 +27,7 @@ from llama_c4.model.ops import attention
 from llama_c4.model.ops.attention import build_layer_masks
 from llama_c4.model.ops.fused import CPU_BACKEND, GPU_BACKEND, REFERENCE_BACKEND
 from llama_c4.optim.build import build_optimizer
-from llama_c4.optim.param_groups import describe_parameters
+from llama_c4.optim.roles import describe_parameters
 from llama_c4.run.compose import compose_config
 from llama_c4.runtime.hardware import matmul
 from tests.model.test_accounting import measure_training_peak

@@ -9,8 +9,9 @@ from typing import Any, get_args
 from llama_c4.config.composition.custom_sections import list_built_in_values
 from llama_c4.config.formatting import format_value
 from llama_c4.config.instantiate import list_nested_targets
-from llama_c4.config.param_groups import list_roles
+from llama_c4.config.param_groups import TRANSPOSED_MATRIX, list_roles
 from llama_c4.config.schema import (
+    CustomModelConfig,
     CustomOptimConfig,
     LlamaConfig,
     OptimConfig,
@@ -65,6 +66,16 @@ def check_param_groups(config: RunConfig) -> Iterator[str]:
             yield (
                 f"{key}.lr={group.lr:g}: packed workers (topology.name={topology.name}) derive it from their own "
                 f"learning rate, but optim.lr={format_value(optim.lr)}. Set optim.lr above 0, or select topology=sync."
+            )
+
+
+def check_assigned_roles(config: RunConfig) -> Iterator[str]:
+    roles = (*get_args(Role), TRANSPOSED_MATRIX)
+    for role, patterns in config.model.param_roles.items() if isinstance(config.model, CustomModelConfig) else ():
+        if role not in roles:
+            yield (
+                f"model.param_roles.{role}={format_value(patterns)}: unknown role. Set model.param_roles.ROLE=GLOB "
+                f"with one of {', '.join(roles)}."
             )
 
 

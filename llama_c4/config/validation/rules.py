@@ -34,7 +34,7 @@ from llama_c4.config.schema import (
     WsdConfig,
 )
 from llama_c4.config.validation.exclusive_keys import check_exactly_one, is_on_hub
-from llama_c4.config.validation.group_rules import check_embedding_ratio, check_param_groups
+from llama_c4.config.validation.group_rules import check_assigned_roles, check_embedding_ratio, check_param_groups
 from llama_c4.config.validation.worker_rules import (
     check_batch_size,
     check_mixing,
@@ -535,6 +535,7 @@ RULES = (
     check_data_parallel,
     check_matrix_optimizer,
     check_param_groups,
+    check_assigned_roles,
     check_loader,
     check_data_source,
     check_padded_rows,

@@ -19,6 +19,8 @@ from llama_c4.config.workers import require_scalar
 from llama_c4.optim.custom.evaluation_weights import has_modes
 from llama_c4.optim.optimizer import LR_FACTOR
 from llama_c4.optim.param_groups import Group
+from llama_c4.optim.roles import summarize_names
+from llama_c4.runtime.distributed.torchrun_env import warn_once
 from llama_c4.runtime.seeding import preserve_rng_state
 
 MUON_FLAG = "use_muon"
@@ -187,11 +189,8 @@ def plan_main_optimizer(optim: CustomOptimConfig, groups: Sequence[Group]) -> li
         return [_add_muon_flags(plan)]
     ratio = 1.0 if optim.init_args.get("adjust_lr_fn") == "match_rms_adamw" else MUON_ADAMW_LR_RATIO
     adamw = replace(plan, config=MUON_ADAMW, target=bind_optimizer("optim", MUON_ADAMW), lr=ratio * optim.lr)
-    return [
-        replace(part, groups=selected)
-        for part, is_matrix in ((plan, True), (adamw, False))
-        if (selected := select_matrices(groups, is_matrix)) or is_matrix
-    ]
+    matrices, others = _split_for_muon(plan)
+    return [replace(plan, groups=matrices), *([replace(adamw, groups=others)] if others else [])]
 
 
 def plan_group_optimizer(optim: OptimConfig, groups: Sequence[Group]) -> CustomPlan:
@@ -210,12 +209,23 @@ def plan_group_optimizer(optim: OptimConfig, groups: Sequence[Group]) -> CustomP
 
 
 def select_matrices(groups: Sequence[Group], is_matrix: bool) -> tuple[Group, ...]:
-    """Restrict the groups to the parameters with the role `matrix`, or to all others."""
+    """Restrict the groups to the two-dimensional parameters with the role `matrix`, or to all others."""
     restricted = (
-        replace(group, members=tuple(info for info in group.members if (info.role == "matrix") is is_matrix))
-        for group in groups
+        replace(g, members=tuple(i for i in g.members if (i.role == "matrix" and len(i.shape) == 2) is is_matrix))
+        for g in groups
     )
     return tuple(group for group in restricted if group.members)
+
+
+def _split_for_muon(plan: CustomPlan) -> tuple[tuple[Group, ...], tuple[Group, ...]]:
+    """Split the groups into Muon's and Adam's. Muon classes reject or flatten stacked matrices, so Adam gets those."""
+    matrices, others = (select_matrices(plan.groups, is_matrix) for is_matrix in (True, False))
+    if stacks := [info for group in others for info in group.members if info.role == "matrix"]:
+        warn_once(
+            f"{plan.subject}: Adam updates the stacked matrices {summarize_names(stacks, limit=4)}. To orthogonalize "
+            "each of their matrices, select optim=muon"
+        )
+    return matrices, others
 
 
 def _add_muon_flags(plan: CustomPlan) -> CustomPlan:
@@ -231,7 +241,7 @@ def _add_muon_flags(plan: CustomPlan) -> CustomPlan:
         return plan
     groups = tuple(
         replace(group, options={**group.options, MUON_FLAG: is_matrix})
-        for is_matrix in (True, False)
-        for group in select_matrices(plan.groups, is_matrix)
+        for is_matrix, selected in zip((True, False), _split_for_muon(plan), strict=True)
+        for group in selected
     )
     return replace(plan, groups=groups)

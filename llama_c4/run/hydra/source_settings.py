@@ -23,6 +23,7 @@ from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.fields import has_tag
 from llama_c4.config.identity import run_folder, select_settings
+from llama_c4.config.param_groups import ROLES_VERSION_KEY
 from llama_c4.config.pretrained.config_json import IGNORE_KEY
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import restore_config
@@ -60,6 +61,8 @@ def inherit_settings(draft: Draft, kind: SourceKind, name: str) -> Inherited:
         raise ConfigError(f"training.{kind}_from={name}: its config contains ${{…}}, which cannot be inherited.")
     _require_own_code(parent, origin, chosen)
     skipped = {key for keys in EXCLUSIVE_KEYS.values() if not set(keys).isdisjoint(chosen) for key in keys}
+    if kind == "init":  # only optimizer state depends on the source's rules
+        skipped.add(ROLES_VERSION_KEY)
     if origin.recipe is None:  # a foreign model's context length is only its limit
         values["model.context_length"] = min(values["model.context_length"], config.model.get("context_length", 1024))
     if values["topology.name"] != "sync" and values["topology.streams"] == "split":

@@ -24,6 +24,7 @@ _FIXED_IN_BRANCH = {
     "model.name": "the weights would not fit",
     "model.class_path": "the weights would not fit",
     "model.context_length": _DATA_POSITION,
+    "model.param_roles.*": _OPTIMIZER_STATE,
     "optim.name": _OPTIMIZER_STATE,
     "optim.class_path": _OPTIMIZER_STATE,
     "optim.groups.*.class_path": _OPTIMIZER_STATE,

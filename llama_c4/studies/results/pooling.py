@@ -5,12 +5,25 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 
 from llama_c4.config.formatting import escape_control_characters
+from llama_c4.config.param_groups import ROLES_VERSION_KEY
 from llama_c4.studies.results.run_summary import CODE_SUFFIX, LABEL_DIGITS, RunSummary, distinguish_code, get_seeds
 
 
 def list_pooling_warnings(runs: Sequence[RunSummary]) -> list[str]:
     """Warn about runs that have different code or precisions, or that are not independent."""
     warnings = [*list_code_warnings(runs), *_list_branch_warnings(runs)]
+    # A run with plain AdamW does not depend on roles.
+    custom = [run for run in runs if run.settings.get("model.name") == "custom"]
+    by_version = {
+        run.settings.get(ROLES_VERSION_KEY, 1) == 1: escape_control_characters(run.name)
+        for run in custom
+        if run.settings.get("optim.name") != "adamw" or any(key.startswith("optim.groups.") for key in run.settings)
+    }
+    if len(by_version) > 1:
+        warnings.append(
+            f"{by_version[True]} has the parameter roles of versions before 0.9 ({ROLES_VERSION_KEY}=1), but "
+            f"{by_version[False]} does not. If the model has stacked or bare weights, they were optimized differently"
+        )
     for choice in ("auto", "fastest"):
         automatic = (run for run in runs if run.settings.get("runtime.precision") == choice)
         precisions = {run.environment["precision"]: run.name for run in automatic if run.environment.get("precision")}

@@ -367,7 +367,7 @@ def _is_other_setting(key: str, settings: Mapping[str, Any]) -> bool:
     is_new_section = key.startswith(("model.", "optim.groups.", "aux_losses.", "callbacks."))
     is_unset_option = key.startswith("optim.groups.") and ".init_args." not in key and settings[key] is None
     is_derived = key in (*COUNTED_KEYS, *_STORED_SOURCE_KEYS)
-    return is_derived or is_unset_option or (is_new_section and key.endswith(".init_args"))
+    return is_derived or is_unset_option or (is_new_section and key.endswith((".init_args", "model.param_roles")))
 
 
 # --- reading ----------------------------------------------------------------------------------------------------------

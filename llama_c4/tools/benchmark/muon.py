@@ -18,7 +18,7 @@ import torch
 
 from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.optimizer import set_lr
-from llama_c4.optim.param_groups import describe_parameters
+from llama_c4.optim.roles import describe_parameters
 from llama_c4.run.build import build_run_model
 from llama_c4.tools.profiling.cli import build_benchmark_parser, format_ratio, print_report
 from llama_c4.tools.profiling.interleave import Result, Turns, run_interleaved, time_call, time_updates
