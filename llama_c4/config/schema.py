@@ -620,9 +620,12 @@ class CustomOptimConfig(_OptimBase, CustomClass):
     lr: NonNegativeFloat = recipe()
     """Peak learning rate."""
     weight_decay: NonNegativeFloat = recipe()
-    """Weight decay of tensors with two or more dimensions, as the class implements it. Norm scales are not decayed."""
+    """Weight decay of tensors with two or more dimensions, as the class implements it. Norm scales are not decayed.
+    The default is 0, whatever the class's own default, and a run warns if you leave it unset."""
     grad_clip: PositiveFloat | None = recipe()
     """Gradient clipping: maximum global gradient norm. null measures the norm without clipping."""
+    is_decay_unset: bool = observation(before=False, default=False, tags={"not_inherited"})
+    """Whether weight_decay is 0 only by default. It is derived when the config is composed, and cannot be set."""
 
     @property
     def custom_class(self) -> str:

@@ -51,12 +51,13 @@ def check_config(config: RunConfig, folder: Path | None = None) -> None:
     has_optimizers = has_optimizers or getattr(config.model, "param_roles", None)
     if has_extensions or has_optimizers:
         from llama_c4.run.extensions import check_extensions
-        from llama_c4.run.optimizer_checks import check_optimizer
+        from llama_c4.run.optimizer_checks import check_optimizer, warn_of_unset_decay
 
         with scratch_job(find_active_job(folder or run_folder(config))):
             check_extensions(config)
             if has_optimizers:
                 check_optimizer(config)
+            warn_of_unset_decay(config)
     if config.dynamics.files_without and list_measured_dynamics(config.dynamics):
         _check_parameter_names(config)
 

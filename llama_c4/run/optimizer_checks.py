@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import torch
 from torch import nn
 
+from llama_c4.config.composition.hydra_compose import compose_defaults
 from llama_c4.config.instantiate import import_target, translate_user_errors
 from llama_c4.config.param_groups import get_reference_lr, uses_roles
 from llama_c4.config.schema import CustomModelConfig, CustomOptimConfig, RunConfig
@@ -15,7 +16,7 @@ from llama_c4.config.workers import select_worker
 from llama_c4.model.family import get_family
 from llama_c4.optim.build import BuiltInPlan, plan_optimizers
 from llama_c4.optim.custom.evaluation_weights import has_modes
-from llama_c4.optim.custom.plan import MUON_FLAG, CustomPlan
+from llama_c4.optim.custom.plan import MUON_FLAG, CustomPlan, bind_optimizer
 from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.optim.optimizer import LR_FACTOR, CombinedOptimizer, RuleOptimizer, get_rule, has_single_lr, list_members
 from llama_c4.optim.roles import describe_parameters, list_role_warnings, summarize_names
@@ -39,6 +40,23 @@ def check_optimizer(config: RunConfig) -> None:
     for plan in plan_optimizers(select_worker(config.optim, 0), build_model_without_storage(config)):
         if isinstance(plan, CustomPlan):
             run_trial(plan, config.runtime.optimizer_kernel)
+
+
+def warn_of_unset_decay(config: RunConfig) -> None:
+    """Warn if a custom optimizer has no weight decay only because the user has not chosen one."""
+    optim = config.optim
+    if not isinstance(optim, CustomOptimConfig) or not optim.is_decay_unset or optim.weight_decay:
+        return
+    if any(group.weight_decay is not None for group in optim.groups.values()):
+        return
+    baseline = compose_defaults(["optim=adamw"])["optim"]["weight_decay"]
+    default = getattr(bind_optimizer("optim", optim).parameters.get("weight_decay"), "default", None)
+    class_default = f" and the class's own default is {default:g}" if isinstance(default, int | float) else ""
+    warn_once(
+        f"optim.weight_decay is not set, so {optim.class_path} trains without weight decay, but the baseline "
+        f"optim=adamw has {baseline:g}{class_default}. Set optim.weight_decay={baseline:g} to match the baseline, or "
+        "optim.weight_decay=0 to silence this warning"
+    )
 
 
 def build_model_without_storage(config: RunConfig) -> nn.Module:

@@ -24,6 +24,7 @@ from llama_c4.config.composition.origins import (
     list_kept_from_cache,
     list_kept_from_presets,
     list_kept_from_tokenizer,
+    list_user_keys,
 )
 from llama_c4.config.composition.tokenizer_defaults import apply_tokenizer_defaults
 from llama_c4.config.conf_files import CONTROL_GROUP, group_choices
@@ -35,6 +36,9 @@ from llama_c4.config.validation.validate import Tree, TreeValidator
 from llama_c4.config.workers import derive_micro_batch_size
 
 FIT_MICRO_BATCH = "runtime.fit_micro_batch"
+DECAY_UNSET_KEY = "optim.is_decay_unset"
+DERIVED_KEYS = (*COUNTED_KEYS, DECAY_UNSET_KEY)
+"""Settings that composition fills in, and that an override cannot set."""
 
 
 @dataclass
@@ -131,7 +135,10 @@ def finish(draft: Draft, inherit: Inherit | None, *, follows_cache: bool = True)
         return finish(draft.with_corpus(corpus), inherit)
     errors = draft.errors + _apply_presets(config, tree, list_kept_from_presets(origins), draft.get_choices(tree))
 
-    errors += [f"{key}={applied[key]}: this is counted, not set. Remove it." for key in COUNTED_KEYS if key in applied]
+    if get_dotted(tree, "optim.name") == "custom":
+        is_chosen = "optim.weight_decay" in {*list_user_keys(origins), *inherited.keys}
+        set_dotted(tree, DECAY_UNSET_KEY, not is_chosen and tree["optim"].get("weight_decay") == 0)
+    errors += [f"{key}={applied[key]}: this is derived, not set. Remove it." for key in DERIVED_KEYS if key in applied]
     for key, reason in unresolved.items():
         if key.replace(".class_path", "._target_") not in unresolved.keys() - {key}:  # class_path interpolates _target_
             setting = f"{key}={applied[key]}" if key in applied else key

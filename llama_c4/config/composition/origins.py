@@ -77,6 +77,12 @@ def list_keys(origins: Sequence[ValueOrigin], *set_by: SetBy) -> set[str]:
     return {key for origin in origins if origin.set_by in set_by for key in origin.keys}
 
 
+def list_user_keys(origins: Sequence[ValueOrigin]) -> set[str]:
+    """List the keys and groups that the user has set, in an override or in a file, even to their default values."""
+    by_user = SetBy.OVERRIDE, SetBy.SKIPPED_OVERRIDE, SetBy.DIFFERENCE, SetBy.DEFAULTS_LIST, SetBy.USER_FILE
+    return list_keys(origins, *by_user)
+
+
 def list_kept_from_source(origins: Sequence[ValueOrigin]) -> set[str]:
     """List what a source must not replace: all that the user has set, and the reasons to select a built-in file."""
     selected_files = (file for set_by, _, file in origins if file and set_by is SetBy.SELECTED_FILE)
@@ -89,8 +95,7 @@ def list_kept_from_source(origins: Sequence[ValueOrigin]) -> set[str]:
         and not key.startswith(_GENERIC_KEYS)
         and (file.group != "model" or key in _MODEL_SIZE_KEYS)
     }
-    by_user = SetBy.OVERRIDE, SetBy.SKIPPED_OVERRIDE, SetBy.DIFFERENCE, SetBy.DEFAULTS_LIST, SetBy.USER_FILE
-    return list_keys(origins, *by_user) | reasons
+    return list_user_keys(origins) | reasons
 
 
 def list_kept_from_tokenizer(origins: Sequence[ValueOrigin], tokenizer: object) -> set[str]:
