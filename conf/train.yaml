@@ -34,3 +34,4 @@ run:
   name: null
   on_finished: refuse
   code_change: refuse
+  debug: false

@@ -137,8 +137,8 @@ def train_sweep(overrides: Sequence[str]) -> int:
 def resume_run(folder: Path, overrides: Sequence[str]) -> int:
     """Resume a run from its latest checkpoint, and return the exit code.
 
-    A finished run is left unchanged unless `overrides` sets `run.on_finished`. The saved values of that key and of
-    `run.code_change` are ignored.
+    A finished run is left unchanged unless `overrides` sets `run.on_finished`. The saved values of that key, of
+    `run.code_change` and of `run.debug` are ignored.
 
     Args:
         folder: A run folder, or a run that was exported as a dataset.
@@ -162,7 +162,8 @@ def resume_run(folder: Path, overrides: Sequence[str]) -> int:
         )
     with report_errors_on_rank_zero():
         launched = ["runtime.processes=1"] if read_rank_info().size > 1 else []
-        config = load_config(folder, ["run.on_finished=skip", "run.code_change=refuse", *launched, *overrides])
+        defaults = ["run.on_finished=skip", "run.code_change=refuse", "run.debug=false"]
+        config = load_config(folder, [*defaults, *launched, *overrides])
         if (inputs := check_run(state := inspect_run(config, folder), None)) is None:
             if read_rank_info().rank == 0:
                 prepare_folder(state)

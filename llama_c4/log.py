@@ -8,7 +8,9 @@ stdout, and warnings and errors to stderr. The results of a command, such as tab
 from __future__ import annotations
 
 import logging
+import os
 import sys
+import traceback
 from collections.abc import Callable
 from functools import cache
 
@@ -32,6 +34,17 @@ def get_logger(name: str) -> logging.Logger:
 def log_once(log: Callable[[str], None], message: str) -> None:
     """Log a message once per process, instead of once per job of a sweep or per checkpoint."""
     log(message)
+
+
+def log_full_error(error: BaseException) -> None:
+    """With HYDRA_FULL_ERROR=1, log the tracebacks of an error and of its causes, unless they have been logged."""
+    if os.environ.get("HYDRA_FULL_ERROR") != "1":
+        return
+    chain = [error]
+    while (cause := chain[-1].__cause__ or chain[-1].__context__) is not None and cause not in chain:
+        chain.append(cause)
+    for link in reversed(chain):
+        log_once(get_logger(__name__).error, "".join(traceback.format_exception(link, chain=False)))
 
 
 def is_console_handler(handler: logging.Handler) -> bool:

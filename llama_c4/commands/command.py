@@ -15,8 +15,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from llama_c4.config.conf_files import CONFIG_DIR, CONFIG_PATH
-from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError, UserError
+from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError, UserError, is_reraised
 from llama_c4.launch.job_arrays import CLUSTERS
+from llama_c4.log import log_full_error
 from llama_c4.runtime.atomic_io import UNWRITABLE_ERRNOS, describe_disk_error
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
 
@@ -286,6 +287,9 @@ def run_with_error_handling(command: Callable[..., int], *arguments: Any) -> int
         sys.stdout.flush()
         return exit_code
     except (UserError, TrainingError) as error:
+        if is_reraised(error):
+            raise
+        log_full_error(error)
         print(error, file=sys.stderr)
         return error.exit_code
     except KeyboardInterrupt:
@@ -295,8 +299,9 @@ def run_with_error_handling(command: Callable[..., int], *arguments: Any) -> int
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 1
     except OSError as error:
-        if error.errno not in UNWRITABLE_ERRNOS:
+        if error.errno not in UNWRITABLE_ERRNOS or is_reraised(error):
             raise
+        log_full_error(error)
         print(describe_disk_error(error), file=sys.stderr)
         return 1
     except SystemExit as exit_request:

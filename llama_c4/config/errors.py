@@ -1,7 +1,10 @@
 """Expected errors, which are shown without a traceback. A message gives the key or file, value, rule and fix."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from difflib import get_close_matches
+
+_DEBUG_NOTE = "This error is re-raised because of run.debug=true."
 
 
 def did_you_mean(
@@ -109,3 +112,29 @@ class StoppedError(TrainingError):
     """Training was stopped early and saved a checkpoint; repeating the call resumes it. Exit code 75."""
 
     exit_code = 75
+
+
+@contextmanager
+def reraise_errors(*, enabled: bool) -> Iterator[None]:
+    """Mark errors so that no command or sweep catches them, for `run.debug`.
+
+    An expected error is replaced by its cause, so that a post-mortem debugger starts in the code that failed.
+    """
+    try:
+        yield
+    except Exception as error:
+        if not enabled or is_reraised(error):
+            raise
+        original: BaseException = error
+        while isinstance(original, _ExpectedError) and isinstance(original.__cause__, Exception):
+            original.__cause__.add_note(str(original))
+            original = original.__cause__
+        original.add_note(_DEBUG_NOTE)
+        if original is error:
+            raise
+        raise original from original.__cause__
+
+
+def is_reraised(error: BaseException) -> bool:
+    """Check whether `reraise_errors` has marked an error."""
+    return _DEBUG_NOTE in getattr(error, "__notes__", ())

@@ -26,7 +26,7 @@ from llama_c4.config.errors import ConfigError, TrainingError, UserError, did_yo
 from llama_c4.config.fields import leaves
 from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import CustomClass
-from llama_c4.log import get_logger, log_once
+from llama_c4.log import get_logger, log_full_error, log_once
 
 logger = get_logger(__name__)
 
@@ -189,6 +189,7 @@ def translate_user_errors(subject: str, action: str, error_type: type[Exception]
 
 def describe_exception(error: BaseException) -> str:
     """Format an exception with its innermost location outside torch and this package."""
+    log_full_error(error)  # callers that merge the errors of several jobs keep only the messages
     frames = traceback.extract_tb(error.__traceback__)
     outside = [
         frame

@@ -26,9 +26,10 @@ def compute_pack_key(config: RunConfig) -> str | None:
     Such runs have the same model shape, batch size, data, token budget and hardware settings.
 
     Return None if the run cannot share a process, because it already simulates several workers or uses a custom model
-    or optimizer, callbacks, auxiliary losses, full-batch training, `dynamics.*` measurements or data parallelism.
+    or optimizer, callbacks, auxiliary losses, full-batch training, `dynamics.*` measurements, data parallelism or
+    `run.debug`.
     """
-    is_unpackable = config.trainer.is_full_batch
+    is_unpackable = config.trainer.is_full_batch or config.run.debug
     # A worker derives a group's learning rate from its own, which therefore must not be 0.
     is_unpackable |= bool(list_optimizer_classes(config.optim) or (config.optim.groups and not config.optim.lr))
     is_parallel = num_workers(config.topology) is not None or world_size(config.runtime) > 1

@@ -1514,6 +1514,10 @@ class RunFolderConfig:
     """Action if the code that a _target_ names has changed since this run started: refuse (exit with an error), accept
     (the edit does not affect the results), or restart (rename the old folder and train from scratch).
     """
+    debug: bool = observation(before=False, default=False)
+    """Prepare the run for a debugger: skip the checks that run code on synthetic inputs, the progress bar, compilation
+    and CUDA graphs, and re-raise errors. The results are those of runtime.compile=false.
+    """
 
 
 @frozen

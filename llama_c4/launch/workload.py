@@ -16,6 +16,7 @@ from llama_c4.config.errors import ConfigError, DataError, UserError
 from llama_c4.config.fields import has_tag
 from llama_c4.config.identity import diff_settings, select_settings
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.validation.rules import check_debug_launcher
 from llama_c4.config.world import read_rank_info
 from llama_c4.launch.job_arrays import JobArray, load_cluster
 from llama_c4.launch.settings.world_size import PlannedJob, set_world_size
@@ -135,6 +136,8 @@ class Workload:
         run_inputs, errors = check_runs([run for runs in self.runs.values() for run in runs], states)
         if self.launcher is not None:
             errors += load_cluster(self.launcher).check_arrays(self.arrays)
+        if self.launcher not in (None, "debug"):
+            errors += check_debug_launcher(state.config for state in states)
         if read_rank_info().rank > 0:  # it need not see the run folders
             return run_inputs, errors
         configs = [config for stage_configs in self.pending.values() for config in stage_configs]

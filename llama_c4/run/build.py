@@ -102,10 +102,14 @@ def set_up_run(
     Raises:
         ConfigError: The machine does not support a setting.
     """
-    notes = (
+    notes: tuple[str, ...] = (
         (restore_kernels(),) if resumed is not None and config.runtime.mkl == "auto" and _used_avx512(resumed) else ()
     )
-    config, runtime = fit_to_memory(config, build_runtime(config.runtime, ranks=ranks))
+    settings = config.runtime
+    if config.run.debug:  # the saved config keeps the user's values, for a later --resume
+        settings = replace(settings, compile=False, cuda_graph=False)
+        notes += ("run.debug=true: compilation and the checks on synthetic inputs, such as of causality, are off",)
+    config, runtime = fit_to_memory(config, build_runtime(settings, ranks=ranks))
     return config, _resolve_cuda_graph(config, replace(runtime, notes=(*notes, *runtime.notes)))
 
 

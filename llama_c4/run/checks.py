@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from llama_c4.config.errors import ConfigError, UserError
+from llama_c4.config.errors import ConfigError, UserError, reraise_errors
 from llama_c4.config.identity import run_folder
 from llama_c4.config.schema import CustomOptimConfig, CustomScheduleConfig, RunConfig
 from llama_c4.config.validation.rules import check_cuda_graph, check_data_parallel, list_measured_dynamics
@@ -53,8 +53,9 @@ def check_config(config: RunConfig, folder: Path | None = None) -> None:
         from llama_c4.run.extensions import check_extensions
         from llama_c4.run.optimizer_checks import check_optimizer, warn_of_unset_decay
 
-        with scratch_job(find_active_job(folder or run_folder(config))):
-            check_extensions(config)
+        with reraise_errors(enabled=config.run.debug), scratch_job(find_active_job(folder or run_folder(config))):
+            if not config.run.debug:
+                check_extensions(config)
             if has_optimizers:
                 check_optimizer(config)
             warn_of_unset_decay(config)

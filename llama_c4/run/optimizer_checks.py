@@ -38,7 +38,7 @@ def check_optimizer(config: RunConfig) -> None:
         ConfigError: A group or class is invalid, or a class would not resume exactly.
     """
     for plan in plan_optimizers(select_worker(config.optim, 0), build_model_without_storage(config)):
-        if isinstance(plan, CustomPlan):
+        if isinstance(plan, CustomPlan) and not config.run.debug:
             run_trial(plan, config.runtime.optimizer_kernel)
 
 
@@ -74,7 +74,7 @@ def build_checked_optimizer(
         if isinstance(plan, BuiltInPlan):
             members.append(plan.build(kernel))
             continue
-        for warning in run_trial(plan, kernel):
+        for warning in () if config.run.debug else run_trial(plan, kernel):
             warn_once(warning)  # a run builds its optimizer twice
         with translate_user_errors(plan.subject, "the constructor"):
             members.append(plan.build(kernel))

@@ -60,10 +60,10 @@ def set_up_device(
     if errors := collect_errors(
         lambda: check_tuning(state.config, runtime),
         lambda: check_memory(config, runtime),
-        get_family(config.model).check_code,
+        lambda: None if config.run.debug else get_family(config.model).check_code(),
     ):
         raise ConfigError(*errors)
-    if isinstance(config.model, CustomModelConfig):
+    if isinstance(config.model, CustomModelConfig) and not config.run.debug:
         with scratch_job(find_active_job(state.folder)):
             runtime = check_custom_model(config, runtime)
     return config, runtime

@@ -9,12 +9,12 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from llama_c4.config.errors import TrainingError, UserError
+from llama_c4.config.errors import TrainingError, UserError, reraise_errors
 from llama_c4.config.identity import run_folder
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.world import read_rank_info
 from llama_c4.data.cache import TokenCache
-from llama_c4.log import get_logger
+from llama_c4.log import get_logger, log_full_error
 from llama_c4.run.checks import check_config, check_run
 from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.data_parallel.consistency import compare_data, compare_settings
@@ -77,7 +77,7 @@ def run_training(
             _agree_on_inputs(state, inputs, ranks)
         if ranks.size > 1:
             stop = DistributedStop(stop, ranks)
-        with ranks.translate_errors():
+        with reraise_errors(enabled=config.run.debug), ranks.translate_errors():
             return _build_and_train(state, inputs, ranks, stop, standalone=standalone, in_sweep=in_sweep)
     return EXIT_STOPPED  # a stop signal arrived before training, while a rank did not respond
 
@@ -147,6 +147,7 @@ def _build_and_train(
             _, observer = share_dynamics(config, shared, stream, engine)
             replica = Replica(config, shared, stream, engine, run_dir, observer=observer)
         else:
+            progress = "plain" if config.run.debug and config.logging.progress != "off" else config.logging.progress
             replica = Run(
                 config,
                 shared,
@@ -155,7 +156,7 @@ def _build_and_train(
                 folder,
                 clock,
                 display=build_display(
-                    config.logging.progress, stream=sys.stdout, plan=inputs.plan, final_targets=shared.final_targets
+                    progress, stream=sys.stdout, plan=inputs.plan, final_targets=shared.final_targets
                 ),
                 recorder=build_dynamics_recorder(config, shared, stream, engine, run_dir, clock),
                 standalone=standalone,
@@ -177,5 +178,6 @@ def run_local_rank() -> int:
         with report_errors_on_rank_zero():
             return train() if job is None else run_hydra_job(job, train)
     except (UserError, TrainingError) as error:
+        log_full_error(error)
         logger.error(str(error))
         return error.exit_code

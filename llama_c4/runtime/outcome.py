@@ -6,9 +6,9 @@ import traceback
 from collections.abc import Callable, Sequence
 from typing import Literal, NamedTuple
 
-from llama_c4.config.errors import DivergedError, TrainingError, UserError
+from llama_c4.config.errors import DivergedError, TrainingError, UserError, is_reraised
 from llama_c4.config.formatting import format_count
-from llama_c4.log import get_logger
+from llama_c4.log import get_logger, log_full_error
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED, STOP_EXIT_CODES
 
 logger = get_logger(__name__)
@@ -65,10 +65,13 @@ def run_job(
     except propagate:
         raise
     except (Exception, KeyboardInterrupt, SystemExit) as error:
+        if is_reraised(error):
+            raise
         outcome = JobOutcome.from_error(error)
         if isinstance(error, Exception) and not isinstance(error, UserError | TrainingError):
             traceback.print_exc()
         elif outcome.state != "stopped":
+            log_full_error(error)
             logger.error(f"{log_prefix}{outcome.reason}")
         return outcome
 

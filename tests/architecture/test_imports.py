@@ -112,6 +112,7 @@ def test_only_the_runtime_reads_the_environment() -> None:
         "runtime/torch_import.py",
         "runtime/distributed/rendezvous.py",  # respects the user's GLOO_SOCKET_IFNAME
         "config/world.py",
+        "log.py",  # HYDRA_FULL_ERROR
         "data/tokenization/document_encoder.py",
         "commands/completion.py",
         "config/composition/sweep_axes.py",

@@ -30,7 +30,7 @@ from llama_c4.config.composition.tokenizer_defaults import apply_tokenizer_defau
 from llama_c4.config.conf_files import CONTROL_GROUP, group_choices
 from llama_c4.config.custom_model import COUNTED_KEYS, with_parameter_counts
 from llama_c4.config.dotted_keys import get_dotted, set_dotted
-from llama_c4.config.errors import ConfigError
+from llama_c4.config.errors import ConfigError, reraise_errors
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.validate import Tree, TreeValidator
 from llama_c4.config.workers import derive_micro_batch_size
@@ -146,7 +146,8 @@ def finish(draft: Draft, inherit: Inherit | None, *, follows_cache: bool = True)
     fallback, invalid_keys = {**draft.get_fallback(tree), **inherited.sections}, {*draft.invalid_keys, *unresolved}
     run = TreeValidator(tree, applied, fallback, is_saved=False, errors=errors, invalid_keys=invalid_keys).validate()
     if inherit is not None:
-        run = with_parameter_counts(run)
+        with reraise_errors(enabled=run.run.debug):
+            run = with_parameter_counts(run)
     inherited.check(run)
     draft.warn_of_replaced_values()
     return run

@@ -8,7 +8,7 @@ always accepted, because it resolves to a value that the other settings allow.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import is_dataclass
 from functools import partial
 from operator import attrgetter
@@ -334,6 +334,8 @@ def check_kernels(config: RunConfig) -> Iterator[str]:
             f"runtime.attention=flex needs torch.compile, but runtime.compile={format_value(runtime.compile)}. "
             "Set runtime.compile=true or runtime.attention=auto."
         )
+    if runtime.attention == "flex" and config.run.debug:
+        yield "runtime.attention=flex needs torch.compile, which run.debug=true turns off. Set runtime.attention=auto."
     if runtime.compile_mode != "default" and not is_compiled:
         yield (
             f"runtime.compile_mode={runtime.compile_mode} has no effect, because nothing is compiled with "
@@ -357,6 +359,7 @@ def list_cuda_graph_obstacles(config: RunConfig) -> Iterator[str]:
     }
     reasons |= {f"a replay would skip the Python code of {part}": True for part in list_single_model_parts(config)}
     if runtime.cuda_graph == "auto":  # a custom optimizer steps outside the graph, so most work if the user asks for it
+        reasons["a replay would skip breakpoints"] = config.run.debug
         others = (path for path in list_optimizer_classes(config.optim) if not path.startswith("torch.optim."))
         reasons |= {f"{path} may keep gradients, which the next replay would overwrite": True for path in others}
     return (reason for reason, applies in reasons.items() if applies)
@@ -371,11 +374,25 @@ def check_cuda_graph(config: RunConfig) -> Iterator[str]:
 def check_data_parallel(config: RunConfig) -> Iterator[str]:
     yield from check_processes(config.runtime)
     num_processes = world_size(config.runtime)
+    if num_processes > 1 and config.run.debug:
+        yield (
+            f"run.debug=true needs a single process, but the run has {describe_world(config.runtime)}. Start one "
+            "process with runtime.processes=1, or set HYDRA_FULL_ERROR=1 for tracebacks instead."
+        )
     if config.topology.is_packed and (workers := config.topology.num_workers) % num_processes:
         divisors = ", ".join(str(size) for size in range(1, workers + 1) if workers % size == 0)
         yield (
             f"{describe_world(config.runtime)}: every rank holds the same number of packed workers, so the number of "
             f"ranks must divide topology.num_workers={workers}. Use one of {divisors}."
+        )
+
+
+def check_debug_launcher(configs: Iterable[RunConfig]) -> Iterator[str]:
+    """Check runs that a launcher would start in other processes."""
+    if any(config.run.debug for config in configs):
+        yield (
+            "run.debug=true needs a terminal, but this launcher's jobs have none. Select hydra/launcher=basic "
+            "(hydra/launcher=debug for a campaign), or set HYDRA_FULL_ERROR=1 for tracebacks instead."
         )
 
 

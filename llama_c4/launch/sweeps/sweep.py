@@ -25,6 +25,7 @@ from llama_c4.config.composition.interpolation import read_unresolved
 from llama_c4.config.composition.sweep_axes import prepend_sweep_axes
 from llama_c4.config.errors import ConfigError, UserError
 from llama_c4.config.formatting import format_count
+from llama_c4.config.validation.rules import check_debug_launcher
 from llama_c4.config.world import read_rank_info
 from llama_c4.launch.job_arrays import TRAIN_CALL, JobArray
 from llama_c4.launch.search.search import Search
@@ -120,6 +121,8 @@ def read_sweep(overrides: list[str]) -> Sweep:
         check_same_sweeper(config, job_config, job.label)
         if launcher is None:
             check_plugin_launcher(job_config)
+    if launcher is None and (errors := list(check_debug_launcher(job.config for job in jobs))):
+        raise ConfigError(*errors)
     if launcher == "packed":
         read_jobs(describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs), in_pack=True)
     if launcher != "basic" or space is not None:
