@@ -111,7 +111,7 @@ def test_breakpoint_and_post_mortem_on_a_terminal(lab: Lab) -> None:
     (terminal, child), output, num_answered = pty.openpty(), "", 0
     with subprocess.Popen(command, stdin=child, stdout=child, stderr=child, env=os.environ | {"TERM": "xterm"}):
         os.close(child)
-        with open(terminal, "r+b", buffering=0) as file, suppress(OSError):  # raised when the child has exited
+        with os.fdopen(terminal, "r+b", buffering=0) as file, suppress(OSError):  # raised when the child has exited
             while chunk := file.read(4096):
                 output += chunk.decode(errors="replace")
                 if output.count("(Pdb) ") > num_answered:
