@@ -47,8 +47,8 @@ def check_config(config: RunConfig, folder: Path | None = None) -> None:
             "run's settings, or use runtime=auto."
         )
     has_extensions = config.aux_losses or config.callbacks or isinstance(config.lr_schedule, CustomScheduleConfig)
-    has_optimizers = config.optim.groups or isinstance(config.optim, CustomOptimConfig)
-    has_optimizers = has_optimizers or getattr(config.model, "param_roles", None)
+    has_roles = getattr(config.model, "param_roles", None)
+    has_optimizers = has_roles or config.optim.groups or isinstance(config.optim, CustomOptimConfig)
     if has_extensions or has_optimizers:
         from llama_c4.run.extensions import check_extensions
         from llama_c4.run.optimizer_checks import check_optimizer, warn_of_unset_decay
