@@ -116,7 +116,7 @@ def _classify(
         if may_be_table and shape[-2] in (vocab_size, context_length):
             return "embedding"
         return "matrix" if len(shape) == 2 and min(shape) > 1 else "scalar"
-    if isinstance(owner, nn.modules.conv._ConvNd) or (len(shape) > 2 and re.search("conv|filter", name.lower())):
+    if isinstance(owner, nn.modules.conv._ConvNd) or (len(shape) > 2 and re.search("conv|filter|kernel", name.lower())):
         return "scalar"
     if may_be_table and _TABLE_NAME.search(name.lower()):
         return "embedding"

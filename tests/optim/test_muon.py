@@ -203,7 +203,7 @@ def test_model_without_hidden_matrices_is_rejected() -> None:
 
 
 @rules_with_adamw
-def test_three_dimensional_parameter_goes_to_adamw(name: str) -> None:
+def test_bare_convolution_kernel_goes_to_adamw(name: str) -> None:
     model = tiny_llama()
     model.register_parameter("kernel", nn.Parameter(torch.zeros(2, 3, 5, dtype=torch.float64)))
     groups = build_optimizer(optim_config(name), model, kernel="auto").param_groups

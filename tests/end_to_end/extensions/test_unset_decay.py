@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 import llama_c4
+from llama_c4.config.stored import to_yaml
 from llama_c4.log import log_once
 from llama_c4.run.compose import compose_config
 from tests.end_to_end.extensions.lab import open_lab
@@ -41,3 +42,8 @@ def test_a_sweep_and_the_api_warn_once(
         assert WARNING not in lab.output and len(list(Path("outputs").glob("*/result.json"))) == 2  # the same runs
         llama_c4.train(llama_c4.compose(*lab.base, ADAM))
         assert "".join(capsys.readouterr()).count(WARNING) == 1
+
+
+def test_a_saved_config_chooses_the_decay(tmp_path: Path) -> None:
+    (tmp_path / "config.yaml").write_text(to_yaml(compose_config([ADAM, "optim.weight_decay=0"])))
+    assert not vars(compose_config([f"--config-path={tmp_path}/config.yaml"]).optim)["is_decay_unset"]
