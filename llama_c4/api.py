@@ -59,6 +59,8 @@ def prepare(config: RunConfig | DictConfig) -> Path:
 def train(config: RunConfig | DictConfig) -> Path:
     """Train a run until its token budget is used up, and return the run folder. A stopped run is resumed.
 
+    A run that a callback has ended also returns its folder; `status` in its result.json is then `stopped_early`.
+
     Ctrl-C or a notebook's stop button saves a checkpoint and stops training; repeat the call to resume. Only the main
     thread receives signals, so use `training.stop_after_minutes` in other threads.
 

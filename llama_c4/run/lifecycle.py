@@ -50,9 +50,10 @@ from llama_c4.storage.checkpoint.store import CheckpointStore
 from llama_c4.storage.checkpoint.validation_sums import write_validation_sums
 from llama_c4.storage.metrics.console import GuardedStream, PlainSink, open_log
 from llama_c4.storage.metrics.logger import RunLogger
-from llama_c4.storage.metrics.records import to_strict
+from llama_c4.storage.metrics.records import STOPPED_EARLY, to_strict
 from llama_c4.storage.metrics.sinks import Display, JsonlSink, StatusDisplay
 from llama_c4.storage.metrics.throughput import PeakMemory, TrainingClock
+from llama_c4.trainer.callback_runner import STOPPED_BY
 from llama_c4.trainer.engine import Engine
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.reproducibility import check_reproducibility
@@ -217,8 +218,8 @@ class Run(Replica):
         if (state := start.source.state) is not None:
             self.logger.continue_window(state["logger"])
             if self.callbacks is not None and name in state:
-                self.callbacks.load_state_dict(state[name])
-                observer_states[name] = state[name]
+                observer_states[name] = state[name] | {STOPPED_BY: None}  # a branch may continue a stopped run
+                self.callbacks.load_state_dict(observer_states[name])
         for message in start.describe():
             self.logger.message(message)
         return self.store.save_start(self.progress, observer_states)
@@ -287,7 +288,11 @@ class Run(Replica):
             write_validation_sums(self.folder.path, self.progress.update, batch_loss_sums)
         self._log_dynamics_time()
         self.folder.write_result(to_strict(self._build_result(record)))
-        self._write_status("finished")
+        message = ""
+        if self.stopped_by:
+            position = f"update {self.progress.update} of {self.plan.num_updates}"
+            self.logger.message(message := f"stopped early by callbacks.{self.stopped_by} after {position}")
+        self._write_status("finished", message)
         self._is_finished = True
         self.store.finish()
         with self.ranks.rank_zero_work():
@@ -315,7 +320,7 @@ class Run(Replica):
 
     def handle_stop(self) -> int:
         """Mark the run as interrupted after a stop request, and return the exit code."""
-        if self.progress.update == self.plan.num_updates:
+        if self.progress.update == self.plan.num_updates or (self.stopped_by and not self.progress.micro_step):
             with suppress(Stopped), self.ranks.rank_zero_work():
                 self.store.save_recovery(self.progress)
         message = f"stopped by {self.stop.reason}; run the same command to resume"
@@ -359,7 +364,7 @@ class Run(Replica):
     def _build_result(self, record: dict[str, Any]) -> dict[str, Any]:
         final_metrics = {name: record.get(name) for name in ("loss", "perplexity", "bits_per_byte", "num_targets")}
         return {
-            "status": "finished",
+            **({"status": STOPPED_EARLY, "stopped_by": self.stopped_by} if self.stopped_by else {"status": "finished"}),
             **final_metrics,
             **{name: value for name, value in record.items() if name.startswith("worker_")},
             **({"diverged_workers": diverged} if (diverged := self.engine.list_diverged_workers(record)) else {}),

@@ -28,7 +28,7 @@ from llama_c4.runtime.distributed.ranks import Ranks
 from llama_c4.runtime.seeding import get_rng_state, restore_rng_state
 from llama_c4.runtime.stop_signals import EXIT_STOPPED, Stopped
 from llama_c4.storage.metrics.logger import RunLogger
-from llama_c4.storage.metrics.records import Record
+from llama_c4.storage.metrics.records import STOPPED_EARLY, Record
 from llama_c4.storage.metrics.sinks import FINAL_EVALUATION_PHASE
 from llama_c4.storage.metrics.window import StepOutcome
 from llama_c4.trainer.decentralized.packed_ranks import gather_if_distributed
@@ -159,6 +159,12 @@ class Replica:
             agrees_after=agrees_after,
         )
 
+    @property
+    def stopped_by(self) -> str | None:
+        """The callback that ends the run before its budget is used, or None."""
+        is_early = self.progress.update < self.plan.num_updates
+        return self.callbacks.stopped_by if self.callbacks and is_early else None
+
     def finish(self) -> int:
         """Evaluate the whole validation split, end the run and return the exit code. Call this after training."""
         record: dict[str, Any] = {}
@@ -173,6 +179,10 @@ class Replica:
                     record, batch_loss_sums = run_final_validation(
                         self.shared.validator, self.engine, self.plan, self.progress, models=models
                     )
+            if self.stopped_by:  # with another kind, no dashboard or W&B sweep takes this loss for a final loss
+                targets = self.progress.sequences * self.plan.context_length
+                record |= {"kind": STOPPED_EARLY, "update": self.progress.update, "targets": targets}
+            if record:
                 self.logger.log_record(record)
             if self.callbacks is not None:
                 with self.ranks.extend_timeout():

@@ -34,7 +34,7 @@ from llama_c4.runtime.outcome import JobState
 from llama_c4.storage.checkpoint.header import EXTENDABLE_KEYS
 from llama_c4.storage.checkpoint.paths import CONFIG_FILE, RESULT_FILE, STATUS_FILE, TRUNK_FILE, list_checkpoints
 from llama_c4.storage.checkpoint.run_folder import OLD_LABEL, RunFolder, check_usable, read_status
-from llama_c4.storage.metrics.records import from_strict
+from llama_c4.storage.metrics.records import STOPPED_EARLY, from_strict
 
 logger = get_logger(__name__)
 
@@ -273,19 +273,21 @@ def skip_run(state: RunState) -> int:
     """
     if state.action == "diverged":
         raise DivergedError(state.reason)
-    loss = read_json(state.folder / state.result_name).get("loss")
+    stored = read_json(state.folder / state.result_name)
+    loss, outcome = stored.get("loss"), "stopped early" if stored.get("status") == STOPPED_EARLY else "finished"
     hint = "; run `llama-c4 evaluate` to get one" if list_checkpoints(state.folder) else ""
     result = f"without a final evaluation{hint}" if loss is None else f"loss {loss:.4f}"
     extended = "" if state.result_name == RESULT_FILE else " and then extended"
-    logger.info(f"{state.folder}: already finished ({result}){extended}; nothing to do")
+    logger.info(f"{state.folder}: already {outcome} ({result}){extended}; nothing to do")
     return 0
 
 
 def read_loss(folder: Path, result_name: str = RESULT_FILE) -> float | None:
-    """Read a run's final validation loss in nats: inf if it diverged, and None if it has no loss."""
+    """Read a run's final validation loss in nats: inf if it diverged or was stopped early, None if it has none."""
     if not (folder / result_name).is_file():
         return math.inf if (folder / STATUS_FILE).is_file() and read_status(folder)["state"] == "diverged" else None
-    loss = from_strict(read_json(folder / result_name)).get("loss")
+    result = from_strict(read_json(folder / result_name))
+    loss = math.inf if result.get("status") == STOPPED_EARLY else result.get("loss")
     if loss is None:
         return None
     return float(loss) if math.isfinite(loss) else math.inf

@@ -154,10 +154,11 @@ def _collect_recipes(paths: Sequence[Path], warnings: list[str], *, pool_code: b
     groups = [(recipe.label or recipe.runs[0].name, recipe.runs) for recipe in group_by_recipe(runs)]
     if len(groups) == 1 and not recipes:  # the user compares seeds, or repetitions, of one recipe
         groups = [(str(path), tuple(runs)) for path, runs in runs_by_path.items()]
-    for label, members in groups:
+    for label, group in groups:
+        members = [run for run in group if not run.is_stopped_early]
         results_by_path = {run.path: _read_checkpoint_results(run.path, None, warnings) for run in members}
         by_seed = group_by_seed([run for run in members if results_by_path[run.path]])
-        seeds = {run.path: seed for seed, group in by_seed.items() for run in group}
+        seeds = {run.path: seed for seed, same_seed in by_seed.items() for run in same_seed}
         for run in members:
             update = next((result.update for result in results_by_path[run.path].values()), None)
             if not results_by_path[run.path]:

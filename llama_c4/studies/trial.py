@@ -170,7 +170,8 @@ class _Arm:
         first_by_seed = {run.pairing_seed: run for run in reversed(runs) if get_final_loss(run) is not None}
         finished = [run for run in runs if first_by_seed.get(run.pairing_seed) is run]
         losses = {_get_run_id(run): None if run.is_diverged else get_final_loss(run) for run in finished}
-        return cls(folder, runs, losses, [run for run in runs if run.pairing_seed not in first_by_seed])
+        unfinished = [run for run in runs if run.pairing_seed not in first_by_seed and not run.is_stopped_early]
+        return cls(folder, runs, losses, unfinished)
 
 
 def _get_run_id(run: RunSummary) -> str:

@@ -32,6 +32,8 @@ class TrainingContext:
         targets: Its next-token labels, [B, T], with -100 for padding; None outside a micro-batch.
         metrics: In `on_update_end`, the update's `loss`, `grad_norm` and `lr`. In `on_validation_end` and
             `on_train_end`, the validation record. Otherwise empty.
+        should_stop: Set it to True, on any rank, to end the run after the current update. The run is then evaluated
+            and marked as stopped early. Only a callback with `affects_training` can stop a run.
     """
 
     config: RunConfig
@@ -45,6 +47,7 @@ class TrainingContext:
     tokens: Tensor | None = None
     targets: Tensor | None = None
     metrics: Mapping[str, Any] = field(default_factory=dict)
+    should_stop: bool = False
     logged: dict[str, tuple[float, float]] = field(default_factory=dict, repr=False)
     """Metric name → (weighted sum, total weight) of the values that have not been written yet."""
 

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from llama_c4.config.errors import CheckpointError, TrainingError
+from llama_c4.config.errors import CheckpointError, TrainingError, did_you_mean
 from llama_c4.data.batch import Batch
 from llama_c4.optim.custom.state import KIND, StateCodec, UnsupportedState
 from llama_c4.runtime.compilation import LossFunction
@@ -22,6 +22,9 @@ from llama_c4.trainer.callback import Callback, TrainingContext
 from llama_c4.trainer.single_model import SingleModelEngine
 from llama_c4.training_plan import Progress, Update
 
+STOPPED_BY = "stopped_by"
+"""The key of a stop request in the runner's state."""
+_CONTEXT_NAMES = tuple(field.name for field in dataclasses.fields(TrainingContext))
 _AFTER_VALIDATION = ("on_validation_end", "on_train_end")
 _INTEGER_TYPES = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 """Element size in bytes → the integer type of that size."""
@@ -81,6 +84,9 @@ class CallbackRunner:
 
     Each call has its own random stream, derived from the seed and the position. A callback's random numbers therefore
     neither change the run nor depend on interruptions.
+
+    Attributes:
+        stopped_by: The name of the callback that has set `should_stop`, or None. It is equal on all ranks.
     """
 
     def __init__(
@@ -109,6 +115,9 @@ class CallbackRunner:
             if type(value) is float
         ]
         self._started_update = 0
+        self.stopped_by: str | None = None
+        self._can_stop = any(named.affects_training and named.callback is not loss_function for named in callbacks)
+        self._checked_attributes: set[tuple[str, str]] = set()
         self.loss_function = loss_function
         hooked = [named for named in callbacks if named.find_method("on_before_optimizer_step")]
         self.before_optimizer_step: Callable[[Update], None] | None = (
@@ -145,6 +154,7 @@ class CallbackRunner:
                     "load_state_dict is called after on_train_start, and must restore everything."
                 )
         self._saved = {}
+        self._agree_on_stop()
         if self._started_update <= self._progress.update:  # otherwise, the pending values belong to the current update
             self._write_records()
 
@@ -154,12 +164,13 @@ class CallbackRunner:
         if self._started_update < update.number:
             self._started_update = update.number
             self._call("on_update_start", update.number)
-        if not len(batch.tokens):  # this rank has no share of the micro-step
+        if len(batch.tokens):
+            self._call("on_micro_batch_start", update.number, batch=batch)
             yield
-            return
-        self._call("on_micro_batch_start", update.number, batch=batch)
-        yield
-        self._call("on_micro_batch_end", update.number, batch=batch)
+            self._call("on_micro_batch_end", update.number, batch=batch)
+        else:  # this rank has no share of the micro-step
+            yield
+        self._agree_on_stop()
 
     def end_update(self, update: Update, outcome: StepOutcome, lr: float) -> None:
         """Notify the callbacks of a finished update, and write the metrics that they logged during it."""
@@ -168,6 +179,7 @@ class CallbackRunner:
             metrics = {"loss": float(outcome.loss), "grad_norm": float(outcome.grad_norm), "lr": lr}
             self._call("on_update_end", update.number, metrics=metrics)
             self._write_records()
+        self._agree_on_stop()
 
     def end_probes(self, update: Update, records: Sequence[Record]) -> None:
         """Notify the callbacks if the records of this update include a validation."""
@@ -175,6 +187,7 @@ class CallbackRunner:
             if record["kind"] == "validation":
                 self._call("on_validation_end", update.number, metrics=record)
                 self._write_records()
+                self._agree_on_stop()
 
     def end_training(self, final_validation: Record) -> None:
         """Notify the callbacks that the run has finished."""
@@ -198,6 +211,31 @@ class CallbackRunner:
                 else:
                     with self._require_unchanged(named, event, reads_values=batch is None):
                         method(context)
+            self._warn_about_ignored_attributes(named, context)
+
+    def _agree_on_stop(self) -> None:
+        """Share a stop request among the ranks, before any checkpoint can follow it. Does not wait for the device."""
+        if not self._can_stop or self.stopped_by is not None:
+            return
+        ranks = self._engine.runtime.ranks
+        names = [named.name for named, context in self._callbacks if named.affects_training and context.should_stop]
+        if ranks.any(bool(names)):
+            self.stopped_by = min(name for rank_names in ranks.gather(names) for name in rank_names)
+
+    def _warn_about_ignored_attributes(self, named: NamedCallback, context: TrainingContext) -> None:
+        """Warn once about an observer's stop request, and about each new attribute that looks like a misspelling."""
+        for key, value in vars(context).items():
+            is_ignored = key not in _CONTEXT_NAMES or (key == "should_stop" and not named.affects_training)
+            if not is_ignored or (key == "should_stop" and not value) or (named.name, key) in self._checked_attributes:
+                continue
+            self._checked_attributes.add((named.name, key))
+            if key == "should_stop":
+                hint = f"set callbacks.{named.name}.affects_training=true, which makes the callback part of the recipe."
+            else:  # other libraries call the flag stop_training or should_training_stop
+                is_stop_flag = isinstance(value, bool) and "stop" in key.lower()
+                hint = did_you_mean("should_stop" if is_stop_flag else key, _CONTEXT_NAMES, prefix="run.", cutoff=0.85)
+            if hint:
+                self._log(f"warning: callbacks.{named.name}: run.{key} has no effect on training; {hint}")
 
     @contextmanager
     def _require_unchanged(self, named: NamedCallback, event: str, *, reads_values: bool) -> Iterator[None]:
@@ -256,15 +294,16 @@ class CallbackRunner:
             }
             for named, context in self._callbacks
         }
-        return {"started_update": self._started_update, "callbacks": entries}
+        return {"started_update": self._started_update, "callbacks": entries, STOPPED_BY: self.stopped_by}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Keep a saved state for `start_training`. Callbacks may be added and removed when a run resumes."""
         self._started_update, self._saved = state["started_update"], state["callbacks"]
+        self.stopped_by = state.get(STOPPED_BY)
 
     def get_loaded_state(self) -> dict[str, Any]:
         """Return the state that `load_state_dict` has kept, to send it to other ranks before `start_training`."""
-        return {"started_update": self._started_update, "callbacks": self._saved}
+        return {"started_update": self._started_update, "callbacks": self._saved, STOPPED_BY: self.stopped_by}
 
 
 def _is_same_state(first: Any, second: Any) -> bool:

@@ -301,12 +301,14 @@ class Hooks(Protocol):
             leaves. If False, it sees copies, and results are bit-identical to those without it.
         needs_local_gradients: If True, gradients are summed across ranks only in the optimizer step or for a
             checkpoint, so that a callback may modify a rank's own gradients after every micro-batch.
+        stopped_by: Unless it is None, this callback has asked to end the run after the current update.
     """
 
     loss_function: LossFunction | None
     before_optimizer_step: Callable[[Update], None] | None
     modifies_gradients: bool
     needs_local_gradients: bool
+    stopped_by: str | None
 
     def micro_batch(self, batch: Batch, update: Update) -> AbstractContextManager[object]: ...
     def end_update(self, update: Update, outcome: StepOutcome, lr: float) -> None: ...

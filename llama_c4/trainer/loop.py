@@ -69,7 +69,7 @@ def train(
     ranks: Ranks = SINGLE_PROCESS,
     agrees_after: Callable[[Update], bool] | None = None,
 ) -> bool:
-    """Train from `progress` until the plan is complete or a stop is requested.
+    """Train from `progress` until the plan is complete, a callback ends the run, or a stop is requested.
 
     The data position is `progress.sequences`, even mid-update, so a run can resume with a different micro-batch size.
 
@@ -90,8 +90,8 @@ def train(
         agrees_after: Limits the ranks' agreement points to the ends of the updates that it selects.
 
     Returns:
-        True if training is complete. False if it was stopped, in which case a recovery checkpoint has been saved unless
-        the stop interrupted compilation on one of several ranks.
+        True if training is complete or a callback has ended it. False after a stop request, in which case a recovery
+        checkpoint has been saved unless the stop interrupted compilation on one of several ranks.
 
     Raises:
         TrainingError: Training cannot continue, e.g. because it diverged. Existing checkpoints are left intact.
@@ -129,6 +129,9 @@ def train(
                 run_probes_and_save(plan.update(progress.update - 1))
                 ranks.agree()
             for update in plan.remaining(progress):
+                if hooks and hooks.stopped_by and progress.update and not progress.micro_step:
+                    break
+
                 # Gradient accumulation.
                 while progress.sequences < update.end_sequence:
                     num_sequences = min(micro_batch_size, update.end_sequence - progress.sequences)

@@ -129,7 +129,8 @@ def build_outcome(run: PlannedRun, summary: RunSummary | None) -> Outcome:
         label=run.label,
         loss=loss,
         reason=reason,
-        is_final=not reason or (summary is not None and bool(_describe_divergence(summary))),
+        is_final=not reason
+        or (summary is not None and (summary.is_stopped_early or bool(_describe_divergence(summary)))),
         ties=run.ties,
     )
 
@@ -165,6 +166,8 @@ def _explain_missing_loss(run: PlannedRun, summary: RunSummary | None) -> str:
         return f"not finished: {summary.state}, {progress} done"
     if summary.result.get("recipe_identity") != run.recipe_identity:
         return f"{summary.path} holds a run of another recipe"
+    if summary.is_stopped_early:
+        return f"stopped early, {format_percent(summary.targets, summary.total_targets)} done"
     if summary.final_loss is None:
         return "finished without a final evaluation (evaluation.full_at_end=false)"
     return ""

@@ -27,7 +27,7 @@ class Outcome:
     Attributes:
         loss: Loss on the full validation split after the last update, in nats per token; None if there is none.
         reason: The reason why there is no loss.
-        is_final: True if a rerun would give the same outcome: the run has a loss, or it diverged.
+        is_final: True if a rerun would give the same outcome: the run has a loss, diverged or stopped early.
         ties: Tie-breaker key → its value in the run's config.
     """
 

@@ -46,8 +46,8 @@ def _format_run_columns(status: JobStatus, stages: Sequence[StageResult]) -> tup
     run, summary = runs[status.index]
     run_outcome = build_outcome(run, summary)
     progress = "" if summary is None else formatting.format_percent(summary.targets, summary.total_targets)
-    has_failed = status.state in ("failed", "diverged", "cancelled")
-    reason = (run_outcome.reason or first_line) if has_failed else first_line
+    is_left_out = status.state in ("failed", "diverged", "cancelled") or (summary and summary.is_stopped_early)
+    reason = (run_outcome.reason or first_line) if is_left_out else first_line
     return progress, formatting.format_loss(run_outcome.loss), run.label, formatting.escape_control_characters(reason)
 
 

@@ -47,6 +47,7 @@ from llama_c4.run.sweep import Job
 from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
 from llama_c4.runtime.outcome import JobOutcome, report_outcomes
 from llama_c4.runtime.stop_signals import exit_on_stop_signal
+from llama_c4.studies.results.run_summary import read_run
 
 logger = get_logger(__name__)
 
@@ -281,7 +282,9 @@ class Search:
                 f"{name} failed: {reason}\nRun the same command to resume. Raise hydra.sweeper.max_failure_rate "
                 "to tolerate failed trials."
             )
-        outcome = "failed" if trial.loss is None else "diverged" if trial.loss == math.inf else f"loss {trial.loss:.4f}"
+        outcome = "failed" if trial.loss is None else f"loss {trial.loss:.4f}"
+        if trial.loss == math.inf:
+            outcome = "stopped early, so it is left out" if read_run(state.folder).is_stopped_early else "diverged"
         repeated = "" if job.hydra_job_num == trial.number else f" (same run as trial {job.hydra_job_num})"
         logger.info(f"{name}: {outcome}{repeated}")
         return result
@@ -291,7 +294,7 @@ class Search:
         finite = [trial for trial in self._trials if trial.loss is not None and math.isfinite(trial.loss)]
         if not finite:
             raise TrainingError(
-                f"the search found no finite loss in {trial_count}: all diverged, failed or were invalid."
+                f"the search found no finite loss in {trial_count}: all diverged, failed, stopped or were invalid."
             )
         best = min(finite, key=lambda trial: cast("float", trial.loss))
         print(

@@ -5,6 +5,7 @@ The new values depend only on the losses, so running the same command again resu
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -97,7 +98,7 @@ def extend_grid(jobs: Sequence[Job], key: str, *, may_grow: bool) -> list[list[s
     """
     folders = (run_folder(job.config) for job in jobs)
     started = (read_run(folder) for folder in folders if (folder / "config.yaml").is_file())
-    runs = [run for run in started if get_final_loss(run) is not None]  # includes diverged runs
+    runs = [run for run in started if run.is_stopped_early or get_final_loss(run) is not None]  # or diverged
     if len(runs) < len(jobs):
         missing_runs = format_count(len(jobs) - len(runs), "run")
         logger.info(
@@ -105,15 +106,19 @@ def extend_grid(jobs: Sequence[Job], key: str, *, may_grow: bool) -> list[list[s
             "run the same command to resume"
         )
         return []
+    stopped = [
+        _replace_value(job, key, run.settings.get(key, math.nan))
+        for job, run in zip(jobs, runs, strict=True)
+        if run.is_stopped_early
+    ]
+    if stopped:
+        logger.info(f"{WIDEN_KEY}: left out {format_count(len(stopped), 'run')} that stopped early")
     analysis, new_overrides = estimate_optima(Study.from_runs(runs), key), list[list[str]]()
     for optimum in analysis.responses:  # one per combination of the other swept settings
         best_run_folders = {run.path for run in optimum.runs}
         best_jobs = [job for job, run in zip(jobs, runs, strict=True) if run.path in best_run_folders]
-        extension = (
-            [_replace_value(job, key, value) for value in optimum.values_outside for job in best_jobs]
-            if may_grow
-            else []
-        )
+        candidates = (_replace_value(job, key, value) for value in optimum.values_outside for job in best_jobs)
+        extension = [overrides for overrides in candidates if may_grow and overrides not in stopped]
         label = f"{key} ({formatting.escape_control_characters(optimum.label)})" if optimum.label else key
         extension_note = (
             f"; {format_count(len(extension), 'more job')} with {', '.join(map(str, optimum.values_outside))}"

@@ -18,7 +18,7 @@ from rich.text import Text
 from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_compact, format_duration
 from llama_c4.log import get_logger
 from llama_c4.runtime.progress_line import build_live_line, render_progress_line
-from llama_c4.storage.metrics.records import VALIDATION_KINDS, Record
+from llama_c4.storage.metrics.records import STOPPED_EARLY, VALIDATION_KINDS, Record
 from llama_c4.storage.metrics.sinks import FINAL_EVALUATION_PHASE, TRAINING_PHASE, Display
 from llama_c4.training_plan import TrainingPlan
 
@@ -342,7 +342,7 @@ def format_record(record: Record, *, plan: TrainingPlan, seconds_left: float | N
     """Format a record as one line."""
     if record["kind"] == "train":
         return _format_train(record, plan, seconds_left)
-    if record["kind"] in VALIDATION_KINDS:
+    if record["kind"] in VALIDATION_KINDS or (record["kind"] == STOPPED_EARLY and "loss" in record):
         return _format_validation(record)
     if record["kind"] == "consensus":
         return _format_consensus(record)

@@ -57,8 +57,11 @@ VALIDATION_KINDS = ("validation", "final_validation", "training_sample")
 """Record kinds that have the validation fields."""
 FIELDS_BY_KIND = {"train": TRAIN_FIELDS, **dict.fromkeys(VALIDATION_KINDS, VALIDATION_FIELDS)}
 """Kind → required fields. Additional fields and kinds are allowed."""
+STOPPED_EARLY = "stopped_early"
+"""For a run that a callback has ended: the status in result.json, and the kind that replaces `final_validation`."""
 BUILT_IN_KINDS = (
     *FIELDS_BY_KIND,
+    STOPPED_EARLY,
     *(
         "aux_losses",
         "consensus",

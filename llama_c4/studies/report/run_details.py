@@ -51,7 +51,8 @@ def render_state_badge(run: RunSummary) -> Markup:
 def render_metric_cards(run: RunSummary) -> Markup:
     """Render a run's key metrics."""
     evaluation = run.evaluated or run.main_evaluation
-    scope = "full validation split" if run.final_loss is not None else "latest validation subset"
+    is_full = run.final_loss is not None or run.result.get("loss") is not None
+    scope = "full validation split" if is_full else "latest validation subset"
     if run.evaluated:
         scope = f"full validation split, from `llama-c4 evaluate` after update {run.evaluated.get('update')}"
     non_embedding_parameters = run.environment.get("non_embedding_parameters")

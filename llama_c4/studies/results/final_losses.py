@@ -45,8 +45,9 @@ class Recipe:
     @classmethod
     def from_runs(cls, label: str, runs: Sequence[RunSummary], get_loss: GetLoss) -> Recipe:
         """Collect one loss per seed. The branches of one parent are not independent, so they give their mean."""
+        ranked = (run for run in runs if not run.is_stopped_early)
         losses = {
-            run.path: loss for run in runs if (loss := math.nan if run.is_diverged else get_loss(run)) is not None
+            run.path: loss for run in ranked if (loss := math.nan if run.is_diverged else get_loss(run)) is not None
         }
         groups = group_by_seed([run for run in runs if run.path in losses])
         means = {seed: fmean(losses[run.path] for run in group) for seed, group in groups.items()}

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 
-from llama_c4.config.formatting import escape_control_characters
+from llama_c4.config.formatting import escape_control_characters, format_count
 from llama_c4.config.param_groups import ROLES_VERSION_KEY
 from llama_c4.studies.results.run_summary import CODE_SUFFIX, LABEL_DIGITS, RunSummary, distinguish_code, get_seeds
 
 
 def list_pooling_warnings(runs: Sequence[RunSummary]) -> list[str]:
-    """Warn about runs that have different code or precisions, or that are not independent."""
+    """Warn about runs that have different code or precisions, are not independent, or were stopped early."""
     warnings = [*list_code_warnings(runs), *_list_branch_warnings(runs)]
     # A run with plain AdamW does not depend on roles.
     custom = [run for run in runs if run.settings.get("model.name") == "custom"]
@@ -24,6 +24,8 @@ def list_pooling_warnings(runs: Sequence[RunSummary]) -> list[str]:
             f"{by_version[True]} has the parameter roles of versions before 0.9 ({ROLES_VERSION_KEY}=1), but "
             f"{by_version[False]} does not. If the model has stacked or bare weights, they were optimized differently"
         )
+    if stopped := [escape_control_characters(run.name) for run in runs if run.is_stopped_early]:
+        warnings.append(f"left out {format_count(len(stopped), 'run')} that stopped early, such as {stopped[0]}")
     for choice in ("auto", "fastest"):
         automatic = (run for run in runs if run.settings.get("runtime.precision") == choice)
         precisions = {run.environment["precision"]: run.name for run in automatic if run.environment.get("precision")}

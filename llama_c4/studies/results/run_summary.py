@@ -31,7 +31,7 @@ from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
 from llama_c4.runtime.user_code.record import Versions, read_versions
 from llama_c4.storage.checkpoint.json_records import Origin, read_origin
 from llama_c4.storage.checkpoint.paths import CHECKSUMS_FILE, find_study_table, is_hydra_output, list_checkpoints
-from llama_c4.storage.metrics.records import Record, iter_lines, read_json, read_lines, read_settings
+from llama_c4.storage.metrics.records import STOPPED_EARLY, Record, iter_lines, read_json, read_lines, read_settings
 from llama_c4.studies.published.linked_folder import as_run_folder, is_published
 
 logger = get_logger(__name__)
@@ -187,6 +187,8 @@ class RunSummary:
         state = str(self.status.get("state", "no status"))
         if self.is_diverged:
             return "diverged"
+        if self.is_stopped_early:
+            return "stopped early"
         if num_diverged := len(self.diverged_workers):
             state = f"{state} ({num_diverged} of {self.settings.get('topology.num_workers', '?')} workers diverged)"
         if state.split()[0] not in LIVE_STATES or self.has_process:
@@ -211,6 +213,11 @@ class RunSummary:
         is_reported = "diverged" in (self.status.get("state"), self.result.get("status"))
         return is_reported or not (self.metrics.is_finite and _has_finite_loss(self.result))
 
+    @property
+    def is_stopped_early(self) -> bool:
+        """Whether a callback has ended the run before it used its budget."""
+        return self.result.get("status") == STOPPED_EARLY
+
     @cached_property
     def diverged_workers(self) -> list[int]:
         """Indices of the workers that diverged while the other, independent workers continued training."""
@@ -225,7 +232,9 @@ class RunSummary:
 
     @property
     def final_loss(self) -> float | None:
-        """Loss on the full validation split after the last update, in nats per token."""
+        """Loss on the full validation split at the end of the budget, in nats per token. Rankings use only this."""
+        if self.is_stopped_early:
+            return None
         loss = self.result.get("loss")
         return loss if loss is not None else self._get_latest("final_validation", "loss")
 
