@@ -10,6 +10,7 @@ micro_batch_size: ${preset.micro_batch_size}
 checkpoint_policy: final
 checkpoint_every_epochs: null
 checkpoint_epochs: null
+ema_half_life: null
 rescue:
   every_minutes: 10
 extend: false

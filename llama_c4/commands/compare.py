@@ -31,7 +31,9 @@ def add_arguments(parser: ArgumentParser) -> None:
     help_text = "compare only these comma-separated tasks of `evaluate --tasks`, item by item; default: all shared"
     parser.add_argument("--tasks", nargs="?", const="", action="append", metavar="TASKS", help=help_text)
     help_text = "compare the losses that `evaluate RUN data.cache_dir=FOLDER` has measured, such as on a test set"
-    parser.add_argument("--cache", type=Path, metavar="FOLDER", help=help_text)
+    losses = parser.add_mutually_exclusive_group()
+    losses.add_argument("--cache", type=Path, metavar="FOLDER", help=help_text)
+    losses.add_argument("--ema", action="store_true", help="compare the losses of the runs' weight EMA")
     add_table_options(parser)
 
 
@@ -63,9 +65,12 @@ def run(args: Namespace) -> int:
         raise CheckpointError(f"{missing[0]}: no such run, folder or table. List the runs with `llama-c4 runs`.")
     if args.tasks is not None or any(map(holds_task_results, paths)):
         return _compare_only_tasks(args, paths)
-    if args.cache is not None and not all(path.is_dir() and not find_study_table(path) for path in paths):
-        raise ConfigError("--cache: applies only to run folders, not to a table. Remove the option.")
-    study = load_table(args, paths) or read_comparable_runs(paths, pool_code=args.pool_code, cache_dir=args.cache)
+    if (args.cache or args.ema) and not all(path.is_dir() and not find_study_table(path) for path in paths):
+        flag = "--ema" if args.ema else "--cache"
+        raise ConfigError(f"{flag}: applies only to run folders, not to a table. Remove the option.")
+    study = load_table(args, paths) or read_comparable_runs(
+        paths, pool_code=args.pool_code, cache_dir=args.cache, ema=args.ema
+    )
     # `tie` is the equivalence margin, and `noise` a known standard deviation of the loss across seeds.
     comparison = Comparison(replace(study, sd=args.noise, paired=args.paired), args.tie)
     if args.format:
@@ -74,7 +79,9 @@ def run(args: Namespace) -> int:
         return 0
     has_tasks = any((run / TASKS_FOLDER).is_dir() for path in paths if path.is_dir() for run in find_run_folders(path))
     try:
-        tasks = compare_tasks(paths, paired=args.paired, pool_code=args.pool_code) if has_tasks else None
+        tasks = (
+            compare_tasks(paths, paired=args.paired, pool_code=args.pool_code) if has_tasks and not args.ema else None
+        )
     except UserError as error:  # the losses are still comparable
         tasks = TaskComparison([], [str(error)])
     if args.json:
@@ -92,7 +99,7 @@ def _compare_only_tasks(args: Namespace, paths: Sequence[Path]) -> int:
     from llama_c4.studies.table_formats import print_table
     from llama_c4.studies.task_comparison import build_comparison_table, compare_tasks
 
-    unused = [*(name for name in ("noise", "cache") if getattr(args, name)), *get_table_options(args)]
+    unused = [*(name for name in ("noise", "cache", "ema") if getattr(args, name)), *get_table_options(args)]
     if flags := [f"--{name.replace('_', '-')}" for name in (*unused, *["tie"] * (args.tie != DEFAULT_TIE_MARGIN))]:
         raise ConfigError(f"{', '.join(flags)}: applies only to losses, not to tasks. Remove the option.")
     names = [name for word in args.tasks or () for name in word.split(",") if name]

@@ -26,14 +26,14 @@ def compute_pack_key(config: RunConfig) -> str | None:
     Such runs have the same model shape, batch size, data, token budget and hardware settings.
 
     Return None if the run cannot share a process, because it already simulates several workers or uses a custom model
-    or optimizer, callbacks, auxiliary losses, full-batch training, `dynamics.*` measurements, data parallelism or
-    `run.debug`.
+    or optimizer, callbacks, auxiliary losses, full-batch training, a weight EMA, `dynamics.*` measurements, data
+    parallelism or `run.debug`.
     """
     is_unpackable = config.trainer.is_full_batch or config.run.debug
     # A worker derives a group's learning rate from its own, which therefore must not be 0.
     is_unpackable |= bool(list_optimizer_classes(config.optim) or (config.optim.groups and not config.optim.lr))
     is_parallel = num_workers(config.topology) is not None or world_size(config.runtime) > 1
-    is_unpackable |= config.data.is_padded
+    is_unpackable |= config.data.is_padded or config.training.ema_half_life is not None
     if is_parallel or is_unpackable or list_single_model_parts(config) or list_measured_dynamics(config.dynamics):
         return None
     settings = flatten_keys(dataclasses.asdict(config))

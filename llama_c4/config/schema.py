@@ -1241,6 +1241,9 @@ class TrainingConfig:
     """Epochs between epoch checkpoints, for checkpoint_policy=interval. null saves every epoch."""
     checkpoint_epochs: tuple[PositiveInt, ...] | None = observation(tags={"not_inherited"})
     """Epochs (counted from 1) after which to save an epoch checkpoint, for checkpoint_policy=explicit."""
+    ema_half_life: float | None = recipe(gt=0, le=0.5, before=None, default=None)
+    """Also keep and validate an exponential moving average (EMA) of the weights, with this half-life as a fraction of
+    the updates so far, such as 0.05. It is not a decay rate such as 0.999. Training is unchanged. null keeps no EMA."""
     rescue: RescueConfig = section(tags={"same_tokens"})
     extend: bool = observation(tags={"not_inherited"})
     """Continue an existing run to a larger token budget. Requires the constant schedule, or wsd before its decay."""

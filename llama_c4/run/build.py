@@ -36,6 +36,7 @@ from llama_c4.model.arena import Arena
 from llama_c4.model.family import get_family
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.llama import Llama, build_model
+from llama_c4.optim.custom.evaluation_weights import WeightEma
 from llama_c4.optim.lr_schedule import WorkerLrs, build_lr_function, build_worker_lrs
 from llama_c4.optim.packed_optimizer import LocalOptimizers
 from llama_c4.run.estimate import describe_workload, is_batch_whole_set, resolve_loss_backend
@@ -304,18 +305,22 @@ def build_engine(
     shape = (micro_batch_size, config.model.context_length)
     if not config.trainer.is_full_batch:
         engine_class = GraphedSyncEngine if runtime.cuda_graph else SyncEngine
-        return engine_class(model, optimizer, runtime, grad_clip=grad_clip, micro_batch_shape=shape)
-    trainable = [p for p in model.parameters() if p.requires_grad]
-    num_micro_batches = -(-plan.batch_sequences // micro_batch_size)
-    return (GraphedFullBatchEngine if runtime.cuda_graph else FullBatchEngine)(
-        model,
-        optimizer,
-        runtime,
-        accumulator=ACCUMULATORS[config.trainer.accumulator](trainable, num_micro_batches),
-        grad_clip=grad_clip,
-        micro_batch_shape=shape,
-        num_micro_batches=num_micro_batches,
-    )
+        engine: Engine = engine_class(model, optimizer, runtime, grad_clip=grad_clip, micro_batch_shape=shape)
+    else:
+        trainable = [p for p in model.parameters() if p.requires_grad]
+        num_micro_batches = -(-plan.batch_sequences // micro_batch_size)
+        engine = (GraphedFullBatchEngine if runtime.cuda_graph else FullBatchEngine)(
+            model,
+            optimizer,
+            runtime,
+            accumulator=ACCUMULATORS[config.trainer.accumulator](trainable, num_micro_batches),
+            grad_clip=grad_clip,
+            micro_batch_shape=shape,
+            num_micro_batches=num_micro_batches,
+        )
+    if config.training.ema_half_life is not None:
+        engine.ema = WeightEma(model, config.training.ema_half_life)
+    return engine
 
 
 def build_packed_engine(

@@ -16,7 +16,7 @@ from llama_c4.data.cache import CACHE_TOKENIZER_FILE, get_token_dtype
 from llama_c4.dynamics.recording.cadence import is_due
 from llama_c4.model.accounting import num_parameters
 from llama_c4.model.family import get_family
-from llama_c4.run.estimate import build_run_plan, estimate_outer_state_bytes
+from llama_c4.run.estimate import build_run_plan, estimate_ema_bytes, estimate_outer_state_bytes
 from llama_c4.run.state import RunState
 from llama_c4.run.trunk_rules import keeps_trunk
 from llama_c4.runtime.distributed.torchrun_env import warn_once
@@ -73,7 +73,8 @@ def estimate_checkpoint_bytes(config: RunConfig, *, in_update: bool = False, at_
     if (num_matrix_states := config.optim.num_matrix_states) is not None:
         num_matrix_values = get_family(config.model).num_non_embedding_parameters
         num_values += (num_matrix_states - config.optim.num_states) * num_matrix_values
-    return (bytes_per_value * num_values + estimate_outer_state_bytes(config)) * (num_workers(config.topology) or 1)
+    worker_bytes = bytes_per_value * num_values + estimate_outer_state_bytes(config) + estimate_ema_bytes(config)
+    return worker_bytes * (num_workers(config.topology) or 1)
 
 
 def estimate_recovery_bytes(config: RunConfig) -> int:
@@ -98,6 +99,7 @@ def estimate_disk_bytes(config: RunConfig) -> int:
     weight_bytes = bytes_per_value * num_parameters(config.model) * (1 if workers == 1 else workers + 1)
     num_checkpoints = (training.checkpoint_policy != "none") + keeps_trunk(config) + num_epoch_checkpoints
     checkpoint_bytes = num_checkpoints * estimate_checkpoint_bytes(config) + num_epoch_checkpoints * weight_bytes
+    checkpoint_bytes += (training.checkpoint_policy != "none") * estimate_ema_bytes(config)  # the folder ema
     tokenizer = Path(config.data.cache_dir, CACHE_TOKENIZER_FILE)
     tokenizer_bytes = tokenizer.stat().st_size if keeps_tokenizer(config) and os.path.isfile(tokenizer) else 0  # noqa: PTH113 - no errors
     return checkpoint_bytes + tokenizer_bytes + estimate_dynamics_bytes(config)

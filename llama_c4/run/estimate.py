@@ -93,6 +93,13 @@ def estimate_outer_state_bytes(config: RunConfig) -> int:
     return 2 * (8 if config.runtime.precision == "float64" else 4) * num_parameters(config.model)
 
 
+def estimate_ema_bytes(config: RunConfig) -> int:
+    """Estimate the size of the weight EMA: one copy of the parameters, if the run keeps it."""
+    if config.training.ema_half_life is None:
+        return 0
+    return (8 if config.runtime.precision == "float64" else 4) * num_parameters(config.model)
+
+
 def resolve_loss_backend(config: RunConfig, device_type: str) -> Literal["plain", "chunked"]:
     """Resolve `runtime.loss` to a cross-entropy implementation. `auto` chooses by device type and logits shape."""
     if config.runtime.loss != "auto":
@@ -132,7 +139,7 @@ def estimate_run_memory(config: RunConfig, device_type: str) -> int:
     training_bytes += estimate_additional_memory_bytes(config.model, config.trainer, measurements, precision=precision)
     training_bytes += _count_rank_workers(config) * estimate_outer_state_bytes(config)
     training_bytes += _count_exchange_rows(config) * (8 if precision == "float64" else 4) * num_parameters(config.model)
-    training_bytes += _estimate_bucket_bytes(config)
+    training_bytes += _estimate_bucket_bytes(config) + estimate_ema_bytes(config)
     return max(training_bytes, estimate_validation_memory(config, device_type, batch_size=1))
 
 
@@ -141,7 +148,7 @@ def estimate_validation_memory(config: RunConfig, device_type: str, *, batch_siz
     precision = _assume_precision(config, device_type)
     state_bytes = estimate_additional_memory_bytes(config.model, config.trainer, (), precision=precision)
     state_bytes += _count_rank_workers(config) * estimate_outer_state_bytes(config)
-    state_bytes += _estimate_bucket_bytes(config)
+    state_bytes += _estimate_bucket_bytes(config) + estimate_ema_bytes(config)
     return state_bytes + estimate_evaluation_bytes(
         config.model,
         batch_size=batch_size,

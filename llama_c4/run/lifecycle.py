@@ -50,7 +50,7 @@ from llama_c4.storage.checkpoint.store import CheckpointStore
 from llama_c4.storage.checkpoint.validation_sums import write_validation_sums
 from llama_c4.storage.metrics.console import GuardedStream, PlainSink, open_log
 from llama_c4.storage.metrics.logger import RunLogger
-from llama_c4.storage.metrics.records import STOPPED_EARLY, to_strict
+from llama_c4.storage.metrics.records import EMA_LOSS, STOPPED_EARLY, to_strict
 from llama_c4.storage.metrics.sinks import Display, JsonlSink, StatusDisplay
 from llama_c4.storage.metrics.throughput import PeakMemory, TrainingClock
 from llama_c4.trainer.callback_runner import STOPPED_BY
@@ -286,6 +286,9 @@ class Run(Replica):
         """Write result.json from the final validation's record, and mark the run as finished."""
         if batch_loss_sums is not None:
             write_validation_sums(self.folder.path, self.progress.update, batch_loss_sums)
+        with self.engine.use_ema_weights() as ema_model:
+            if ema_model is not None:
+                self.store.save_ema(ema_model.state_dict())
         self._log_dynamics_time()
         self.folder.write_result(to_strict(self._build_result(record)))
         message = ""
@@ -366,7 +369,7 @@ class Run(Replica):
         return {
             **({"status": STOPPED_EARLY, "stopped_by": self.stopped_by} if self.stopped_by else {"status": "finished"}),
             **final_metrics,
-            **{name: value for name, value in record.items() if name.startswith("worker_")},
+            **{name: value for name, value in record.items() if name.startswith("worker_") or name == EMA_LOSS},
             **({"diverged_workers": diverged} if (diverged := self.engine.list_diverged_workers(record)) else {}),
             "entropy_floor": self.cache.entropy_floor,
             "update": self.progress.update,

@@ -19,6 +19,7 @@ from llama_c4.studies.results.final_losses import (
     GetLoss,
     Recipe,
     find_recipes_near,
+    get_final_ema_loss,
     get_final_loss,
     get_final_subset_loss,
     group_by_corpus,
@@ -36,13 +37,15 @@ _SUBSET_KEYS = (
 )
 
 
-def read_comparable_runs(paths: Sequence[Path], *, pool_code: bool = False, cache_dir: Path | None = None) -> Study:
+def read_comparable_runs(
+    paths: Sequence[Path], *, pool_code: bool = False, cache_dir: Path | None = None, ema: bool = False
+) -> Study:
     """Read the final losses of the finished runs in the given folders.
 
     Runs that differ only in their seeds (and with `pool_code`, in their user code) form a recipe. If there is only one
     recipe and a seed occurs in several folders, the folders are compared with each other. If no recipe has two seeds,
     the variance is estimated from the other runs in the same parent folders. With `cache_dir`, the losses are those
-    that `llama-c4 evaluate` has measured on that token cache.
+    that `llama-c4 evaluate` has measured on that token cache. With `ema`, they are those of the weight EMA.
 
     Raises:
         CheckpointError: There is nothing to compare, or the losses are not comparable.
@@ -60,6 +63,13 @@ def read_comparable_runs(paths: Sequence[Path], *, pool_code: bool = False, cach
         runs = select_cache_losses(runs, cache)
     is_subset = _has_only_subset_losses(runs)
     get_loss = get_final_subset_loss if is_subset else get_final_loss
+    if ema:
+        if lacking := [r.name for r in runs if not r.is_diverged and get_loss(r) and get_final_ema_loss(r) is None]:
+            raise CheckpointError(
+                f"--ema: no final EMA loss for {format_list(lacking)}. Train with training.ema_half_life=0.05 and "
+                "evaluation.full_at_end=true, or remove --ema to compare the losses without averaging."
+            )
+        get_loss = get_final_ema_loss
     finished = {run.path: run for run in runs if run.is_diverged or get_loss(run) is not None}
     unfinished = [run for run in runs if run.path not in finished]
     examples = [f"{run.name} ({run.state}, {format_percent(run.targets, run.total_targets)})" for run in unfinished]
@@ -72,8 +82,8 @@ def read_comparable_runs(paths: Sequence[Path], *, pool_code: bool = False, cach
         single = replace(study.recipes[0], label=study.runs[0].name)
         study = replace(study, recipes=_split_by_folder(paths, groups, get_loss) or [single])
     study = replace(study, notes=[*skipped, *study.notes, *_describe_repeated_seeds(study.recipes, get_loss)])
-    if is_subset:
-        return replace(study, source="validation subset")
+    if is_subset or ema:
+        return replace(study, source=f"weight EMA, {study.source}" if ema else "validation subset")
     study = replace(study, sampling_error=_read_sampling_error(study.recipes, cache))
     if cache is not None:
         return replace(study, source=f"{study.source} of {cache.path}")

@@ -208,7 +208,7 @@ class GraphedEngine(Engine):
                 super().accumulate(*self._pending[0])
                 del self._pending[0]  # dequeue last, because a stop signal may interrupt the micro-step
 
-    def apply(self, lr: float, update: Update) -> StepOutcome:
+    def _apply(self, lr: float, update: Update) -> StepOutcome:
         """Apply the update, by graph replay if possible.
 
         Raises:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import wraps
 from pathlib import Path
 from typing import Any, Protocol, TypeVar, cast
@@ -24,6 +24,7 @@ from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError
 from llama_c4.data.batch import Batch
 from llama_c4.model.custom import EXTRA_STATE
 from llama_c4.optim.clipping import is_fused_adamw
+from llama_c4.optim.custom.evaluation_weights import WeightEma
 from llama_c4.runtime.compilation import LossFunction
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed.communication import CommunicationCounter
@@ -67,6 +68,7 @@ class Engine:
         is_lane: True if this is one run's part of the engine of a pack.
         divergence_check: Checks the loss and gradient norm of every update.
         communication: Counts bytes sent and waiting time; None if the engine does not communicate.
+        ema: The moving average of a single model's weights, if the run keeps one.
         sums: The accumulation state of the current update, such as gradients, the loss sum and counters. After a CUDA
             graph replay, the replay's result is assigned to it.
     """
@@ -75,6 +77,7 @@ class Engine:
     is_lane = False
     divergence_check: DivergenceCheck
     communication: CommunicationCounter | None = None
+    ema: WeightEma | None = None
     sums: Any
 
     def __init__(self, runtime: Runtime) -> None:
@@ -120,6 +123,12 @@ class Engine:
                 avoid a host synchronization, the error may be deferred to `StepOutcome.check` or to the next access
                 to the weights; all optimizer steps until then are skipped.
         """
+        outcome = self._apply(lr, update)
+        if self.ema is not None:
+            self.ema.update(update.number)
+        return outcome
+
+    def _apply(self, lr: float, update: Update) -> StepOutcome:
         return self.step(self.step_scalars(lr, update), update)
 
     def step_scalars(self, lr: float, update: Update) -> Sequence[float]:
@@ -179,6 +188,10 @@ class Engine:
 
     def use_training_weights(self) -> None:
         """Give the model its training weights, in case `evaluation_model` has replaced them."""
+
+    def use_ema_weights(self) -> AbstractContextManager[nn.Module | None]:
+        """Provide the model with the EMA of its weights inside the context, or None if there is no EMA."""
+        return nullcontext()
 
     def get_model_and_optimizer(self) -> tuple[nn.Module, torch.optim.Optimizer] | None:
         """Return the model and its optimizer, or None if the parameters are rows of an arena."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -187,6 +187,19 @@ class SingleModelEngine(Engine):
                 self._evaluation_weights.activate()
         return self._model
 
+    @contextmanager
+    def use_ema_weights(self) -> Iterator[nn.Module | None]:
+        """Provide the model with the EMA of its weights inside the context, or None if there is no EMA."""
+        if (ema := self.ema) is None or not ema.averages:
+            yield None
+            return
+        self.use_training_weights()
+        self._evaluation_weights.substitute({ema.parameters[name]: values for name, values in ema.averages.items()})
+        try:
+            yield self._model
+        finally:
+            self.use_training_weights()
+
     def get_model_and_optimizer(self) -> tuple[nn.Module, torch.optim.Optimizer]:
         """Return the model with its training weights, and the optimizer."""
         return self.model, self._optimizer
@@ -217,6 +230,8 @@ class SingleModelEngine(Engine):
         evaluation_state = {}
         if self._has_stepped and self._evaluation_weights.are_separate:
             evaluation_state["evaluation_model"] = self.evaluation_model().state_dict()
+        if self.ema is not None:
+            evaluation_state["ema"] = dict(self.ema.averages)
         return evaluation_state | {
             "model": self.model.state_dict(),
             "optimizer": build_named_optimizer_state(self._optimizer, self._model),
@@ -229,6 +244,8 @@ class SingleModelEngine(Engine):
         with self._limit_compilation():
             load_optimizer_state(self._optimizer, self._model, state["optimizer"])
         self._model.load_state_dict(state["model"], strict=True)
+        if self.ema is not None:
+            self.ema.load(state.get("ema", {}))  # a branch may add the EMA
         # Older checkpoints have no evaluation weights, and key the state by parameter.
         self._has_stepped = "evaluation_model" in state or bool(state["optimizer"].get("parameters"))
         self.divergence_check.reset()

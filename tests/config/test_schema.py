@@ -111,7 +111,7 @@ def test_schema_has_no_default_values() -> None:
     optional = {name for cls in classes for name, info in get_fields(cls).items() if not info.is_required()}
     # Users' files and programs may omit these.
     counted = {"num_parameters", "num_embedding_parameters"}
-    optional -= {"share_trunk", "init_from", "branch_from", "source_digest"}
+    optional -= {"ema_half_life", "share_trunk", "init_from", "branch_from", "source_digest"}
     optional -= {"num_kv_heads", "head_dim", "tie_embeddings", "qk_norm", "rope_scaling"}
     optional -= {"scale_residual_init", "embedding_init_std", "head_init_std", "zero_based", "padded_rows"}
     optional -= {"local_steps", "outer", "timeout_minutes", "sync_every", "ignore_hf_fields"}

@@ -214,6 +214,11 @@ def check_fixed_set(config: RunConfig) -> Iterator[str]:
 
 def check_measurements(config: RunConfig) -> Iterator[str]:
     """Reject measurements that need a single model or a fixed set, if the run has none."""
+    if config.topology.is_packed and (half_life := config.training.ema_half_life) is not None:
+        yield (
+            f"training.ema_half_life={half_life:g}: averages the weights of one model, but topology.name="
+            f"{config.topology.name} trains packed workers. Set training.ema_half_life=null, or select topology=sync."
+        )
     tolerance, topology = config.evaluation.forward_tolerance, config.topology
     enabled = [f"dynamics.{name}" for name in list_measured_dynamics(config.dynamics)]
     if tolerance is not None and topology.is_packed:

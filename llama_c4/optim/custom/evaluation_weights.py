@@ -1,15 +1,17 @@
-"""Evaluation weights of optimizers that have `train()` and `eval()`, such as schedule-free ones (arXiv 2405.15682).
+"""Evaluation weights: a moving average of the weights, or those of an optimizer that has `train()` and `eval()`.
 
-Such an optimizer takes gradients at the training weights y, but its result is an average x. `eval()` overwrites the
-parameters with x, and `train()` converts them back. That round trip rounds, so y is restored from a copy instead.
+Such an optimizer, like a schedule-free one (arXiv 2405.15682), takes gradients at the training weights y, but its
+result is an average x. `eval()` overwrites the parameters with x, and `train()` converts them back. That round trip
+rounds, so y is restored from a copy instead.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from llama_c4.optim.optimizer import list_members
 from llama_c4.runtime.seeding import preserve_rng_state
@@ -55,10 +57,15 @@ class EvaluationWeights:
                 optimizer.eval()
                 evaluation_weights = [p.detach().clone() for p in parameters]
                 optimizer.train()
-            for p, copy, weights in zip(parameters, copies, evaluation_weights, strict=True):
+            for p, copy in zip(parameters, copies, strict=True):
                 p.copy_(copy)
-                self._training_weights[p], p.data = p.data, weights
-            self.are_active = True
+            self.substitute(dict(zip(parameters, evaluation_weights, strict=True)))
+
+    def substitute(self, weights: Mapping[Tensor, Tensor]) -> None:
+        """Give parameters that hold their training weights these weights instead, until `deactivate` is called."""
+        for p, values in weights.items():
+            self._training_weights[p], p.data = p.data, values.to(p.dtype)
+        self.are_active = True
 
     def deactivate(self) -> None:
         """Give the parameters their training weights."""
@@ -66,3 +73,36 @@ class EvaluationWeights:
             p, weights = self._training_weights.popitem()
             p.data = weights
         self.are_active = False
+
+
+class WeightEma:
+    """An exponential moving average (EMA) e of a model's parameters θ, whose half-life grows with the run.
+
+    After update t, e ← β·e + (1 − β)·θ with β = 2^(−1 / (half_life · t)). The first call of `update` sets e = θ.
+
+    Attributes:
+        parameters: Name → θ, for the floating-point parameters. Buffers are not averaged.
+        averages: Name → e, in at least float32, because bfloat16 would round small steps away. Empty until `update`.
+    """
+
+    def __init__(self, model: nn.Module, half_life: float) -> None:
+        self.parameters = {name: p for name, p in model.named_parameters() if p.is_floating_point()}
+        self.averages: dict[str, Tensor] = {}
+        self._half_life = half_life
+
+    def load(self, weights: Mapping[str, Tensor]) -> None:
+        """Replace the averages with copies of these weights."""
+        self.averages = {}
+        for name, values in weights.items():
+            p = self.parameters[name]
+            average = torch.empty_like(p, dtype=torch.promote_types(p.dtype, torch.float32))
+            self.averages[name] = average.copy_(values.detach())
+
+    @torch.no_grad()
+    def update(self, number: int) -> None:
+        """Add the parameters after the update with this one-based number, without host synchronization."""
+        if not self.averages:
+            self.load(self.parameters)
+            return
+        weights = [self.parameters[name].to(average.dtype) for name, average in self.averages.items()]
+        torch._foreach_lerp_(list(self.averages.values()), weights, 1 - 2 ** (-1 / (self._half_life * number)))

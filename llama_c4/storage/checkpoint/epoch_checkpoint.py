@@ -58,9 +58,9 @@ def write_epoch_checkpoint(
         FileExistsError: The folder exists. Epoch checkpoints are immutable.
         TrainingError: A write failed. No partial folder remains.
     """
-    contents = {CONFIG_FILE: config.encode(), WEIGHTS_FILE: _to_safetensors(weights)}
+    contents = {CONFIG_FILE: config.encode(), WEIGHTS_FILE: to_safetensors(weights)}
     contents |= {
-        str(get_worker_weights_path(worker)): _to_safetensors(worker_weights)
+        str(get_worker_weights_path(worker)): to_safetensors(worker_weights)
         for worker, worker_weights in (workers or {}).items()
     }
     digests = {name: hashlib.sha256(content).hexdigest() for name, content in contents.items()}
@@ -81,7 +81,8 @@ def write_epoch_checkpoint(
         raise TrainingError(describe_write_error(folder, error, needed_bytes=total_bytes)) from error
 
 
-def _to_safetensors(weights: Mapping[str, Tensor]) -> bytes:
+def to_safetensors(weights: Mapping[str, Tensor]) -> bytes:
+    """Serialize a state dict, which may have tied weights."""
     tensors, addresses = to_plain(weights, key_path="weights"), set()
     for name, tensor in tensors.items():
         if tensor.data_ptr() in addresses:  # safetensors rejects tied weights

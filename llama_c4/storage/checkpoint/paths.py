@@ -24,6 +24,7 @@ METRICS_FILE = "metrics.jsonl"
 RESULT_FILE, BEST_FILE = "result.json", "best.json"
 ENVIRONMENT_FILE, LINEAGE_FILE, LOG_FILE = "environment.json", "lineage.jsonl", "run.log"
 STATE_FILE = "state.pt"
+EMA_FOLDER = "ema"
 TOKENIZER_FILE, TOKENIZER_INFO_FILE = "tokenizer.json", "tokenizer_info.json"
 
 SCALARS_FILE = Path("dynamics", "scalars.jsonl")
@@ -39,6 +40,7 @@ RECORD_NAMES = (*dict.fromkeys(folder.parts[0] for folder in STEP_FOLDERS), METR
 RUN_NAMES = frozenset({
     *(CONFIG_FILE, STATUS_FILE, RESULT_FILE, BEST_FILE, ENVIRONMENT_FILE, LINEAGE_FILE, LOG_FILE, *RECORD_NAMES),
     *(FINAL_FILE, TRUNK_FILE, CHECKPOINTS_FOLDER, RECOVERY_FOLDER, "trunk.json", "origin.json", "conventions.json"),
+    EMA_FOLDER,
     *(".lock", "code", "evaluations.jsonl", "other_caches", "samples.json", "tasks", "validation_sums", "wandb.json"),
     *(TOKENIZER_FILE, TOKENIZER_INFO_FILE),
 })  # fmt: skip

@@ -1,6 +1,7 @@
 """Decide when checkpoints are due, and write them to the run folder.
 
     final.pt                        the final checkpoint, unless `training.checkpoint_policy` is `none`
+    ema/model.safetensors           the final EMA of the weights, if the run has one and keeps final.pt
     checkpoints/epoch-0004/         an epoch checkpoint (epoch_checkpoint.py), if the policy is `interval` or `explicit`
     rescue/update-…-sequence-….pt   the two latest recovery checkpoints of an unfinished run, under every policy
 
@@ -26,10 +27,10 @@ from torch import Tensor
 
 from llama_c4.config.errors import CheckpointError, DivergedError, RankError, TrainingError
 from llama_c4.config.schema import TrainingConfig
-from llama_c4.runtime.atomic_io import describe_write_error, make_folder, move_aside
+from llama_c4.runtime.atomic_io import atomic_write_files, describe_write_error, make_folder, move_aside
 from llama_c4.runtime.hardware.memory import read_free_memory
 from llama_c4.storage.checkpoint.components import Components
-from llama_c4.storage.checkpoint.epoch_checkpoint import verify_epoch_checkpoint, write_epoch_checkpoint
+from llama_c4.storage.checkpoint.epoch_checkpoint import to_safetensors, verify_epoch_checkpoint, write_epoch_checkpoint
 from llama_c4.storage.checkpoint.format import (
     KIND_ORDINARY,
     count_tensor_bytes,
@@ -39,6 +40,7 @@ from llama_c4.storage.checkpoint.format import (
 )
 from llama_c4.storage.checkpoint.header import CheckpointHeader, Position
 from llama_c4.storage.checkpoint.paths import (
+    EMA_FOLDER,
     FINAL_FILE,
     RECOVERY_FOLDER,
     WEIGHTS_FILE,
@@ -182,6 +184,14 @@ class CheckpointStore:
         with self._blocking_save_logging_errors():
             if self._training.checkpoint_policy != "none" and self._clear_path(path, position):
                 self._write_file(path, position, self._components.collect())
+
+    def save_ema(self, weights: Mapping[str, Tensor]) -> None:
+        """Write the final EMA as a weights-only model, whose evaluations are never stored among the run's results."""
+        if self._training.checkpoint_policy != "none":
+            path = self._dir / EMA_FOLDER / WEIGHTS_FILE
+            with self._saving(), self._explain_save_errors(path):
+                make_folder(path.parent)
+                atomic_write_files({path: to_safetensors(weights)})
 
     def finish(self) -> None:
         """Remove the recovery checkpoints once the run has its result."""

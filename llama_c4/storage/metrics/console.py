@@ -18,7 +18,7 @@ from rich.text import Text
 from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_compact, format_duration
 from llama_c4.log import get_logger
 from llama_c4.runtime.progress_line import build_live_line, render_progress_line
-from llama_c4.storage.metrics.records import STOPPED_EARLY, VALIDATION_KINDS, Record
+from llama_c4.storage.metrics.records import EMA_LOSS, STOPPED_EARLY, VALIDATION_KINDS, Record
 from llama_c4.storage.metrics.sinks import FINAL_EVALUATION_PHASE, TRAINING_PHASE, Display
 from llama_c4.training_plan import TrainingPlan
 
@@ -378,6 +378,7 @@ def _format_validation(record: Mapping[str, Any]) -> str:
         f"perplexity {_format_number(record['perplexity'], '.4g')}",
     ]
     parts += [] if bits_per_byte is None else [f"{bits_per_byte:.4f} bits per byte"]
+    parts += [f"EMA loss {record[EMA_LOSS]:.4f}"] if EMA_LOSS in record else []
     parts += [f"{format_compact(record['num_targets'])} targets in {format_duration(record['seconds'])}"]
     return f"{label} after update {record['update']}, epoch {record['epoch']}: {', '.join(parts)}"
 

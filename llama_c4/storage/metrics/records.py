@@ -55,6 +55,8 @@ VALIDATION_FIELDS = (
 )
 VALIDATION_KINDS = ("validation", "final_validation", "training_sample")
 """Record kinds that have the validation fields."""
+EMA_LOSS = "ema_loss"
+"""The field of such records with the loss of the weight EMA. Their other fields never describe the EMA."""
 FIELDS_BY_KIND = {"train": TRAIN_FIELDS, **dict.fromkeys(VALIDATION_KINDS, VALIDATION_FIELDS)}
 """Kind → required fields. Additional fields and kinds are allowed."""
 STOPPED_EARLY = "stopped_early"
@@ -81,7 +83,7 @@ _SCALAR_TYPES = (bool, int, float, str, type(None))
 _NUMERIC_FIELDS = {
     *("update", "epoch", "targets", "total_targets", "num_targets", "loss", "perplexity", "bits_per_byte"),
     *("lr", "grad_norm", "targets_per_second", "training_seconds", "elapsed_seconds", "peak_memory_bytes"),
-    *("num_parameters", "parameters", "non_embedding_parameters", "bytes_sent", "wait_seconds"),
+    *("num_parameters", "parameters", "non_embedding_parameters", "bytes_sent", "wait_seconds", EMA_LOSS),
 }
 _MAX_ERRORS_PER_FILE = 5
 

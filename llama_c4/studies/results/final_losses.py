@@ -12,6 +12,7 @@ from typing import Any
 
 from llama_c4.config.fields import leaves
 from llama_c4.config.formatting import escape_control_characters, quote_path
+from llama_c4.storage.metrics.records import EMA_LOSS
 from llama_c4.studies.results.labels import build_run_labels, disambiguate, shorten_names
 from llama_c4.studies.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, get_seeds, merge_runs
 from llama_c4.studies.stats.seed_variance import NEAR_BEST_MARGIN
@@ -74,6 +75,11 @@ def get_final_loss(run: RunSummary) -> float | None:
     if run.result.get("status") == "finished" and "update" in evaluated:
         is_final_checkpoint = evaluated["update"] == run.result.get("update")
     return evaluated.get("loss") if run.final_loss is None and is_final_checkpoint else run.final_loss
+
+
+def get_final_ema_loss(run: RunSummary) -> float | None:
+    """Return the final loss of a run's weight EMA, or None if it has none."""
+    return None if run.final_loss is None else run.result.get(EMA_LOSS)
 
 
 def get_final_subset_loss(run: RunSummary) -> float | None:

@@ -21,7 +21,7 @@ from llama_c4.model.language_model import is_black_box
 from llama_c4.runtime.compilation import LossFunction
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.torch_modes import full_precision, preserve_state
-from llama_c4.storage.metrics.records import Record, build_worker_fields, perplexity
+from llama_c4.storage.metrics.records import EMA_LOSS, Record, build_worker_fields, perplexity
 from llama_c4.trainer.engine import Engine, Probe
 from llama_c4.trainer.evaluation.validation import ValidationResult, Validator
 from llama_c4.training_plan import Progress, TrainingPlan
@@ -176,7 +176,11 @@ def _validate(
             engine.worker_models(),
             are_independent=not models.mean_model,
         )
-    return summarize_validation(mean_result, workers) | {"seconds": time.perf_counter() - start}, mean_result
+    fields = summarize_validation(mean_result, workers)
+    with engine.use_ema_weights() as ema_model:
+        if ema_model is not None:
+            fields[EMA_LOSS] = evaluate(ema_model, update=progress.update).loss
+    return fields | {"seconds": time.perf_counter() - start}, mean_result
 
 
 def validate_workers(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -55,6 +56,8 @@ def validator(
 
 @dataclass
 class Engine:
+    use_ema_weights = staticmethod(nullcontext)
+
     """The part of an engine that probes use."""
 
     model: TinyModel

@@ -78,6 +78,15 @@ PLOTS = (
         lower_bound=_get_entropy_floor,
     ),
     Plot(
+        "ema_loss",
+        "Loss of the weight EMA",
+        "loss (nats per token)",
+        "Validation loss of the weights' moving average; markers as above. All other losses are without averaging.",
+        tuple(replace(layer, field="ema_loss") for layer in LOSSES[1:]),
+        log=True,
+        is_optional=True,
+    ),
+    Plot(
         "loss_communication",
         "Loss against communication",
         "loss (nats per token)",

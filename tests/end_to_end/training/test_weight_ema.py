@@ -1,0 +1,119 @@
+"""The weight EMA follows its recursion, leaves training unchanged, and stays apart from the other losses."""
+
+import json
+from pathlib import Path
+
+import pytest
+import torch
+from torch.optim.swa_utils import AveragedModel
+
+import llama_c4
+from llama_c4.commands.main import main
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.pack import compute_pack_key
+from llama_c4.optim.custom.evaluation_weights import WeightEma
+from llama_c4.run.compose import compose_config
+from llama_c4.run.disk_space import estimate_disk_bytes
+from llama_c4.run.train import run_training
+from llama_c4.studies.report.plotting.catalog import select_plots
+from llama_c4.studies.results.run_summary import read_run
+from tests.end_to_end.conftest import quiet_environment
+from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
+
+EMA = "training.ema_half_life=0.5"
+SHORT = ["training.total_tokens=512", "training.epoch_tokens=256", "logging.log_every=1", "logging.progress=off"]
+SHORT += ["evaluation.batch_size=128", "lr_schedule=constant", "lr_schedule.warmup_steps=1"]
+
+
+@pytest.fixture
+def run(micro):
+    def train(name, *overrides, stop_after=None):
+        config = compose_config([*micro, *SHORT, f"run.name={name}", *overrides])
+        assert any(run_training(config, stop=StopAt(stop_after)) == 0 for _ in range(30))
+        return Path(config.run.output_dir) / name
+
+    return train
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_average_matches_a_float64_recursion_and_torch(dtype):
+    torch.manual_seed(0)
+    model = torch.nn.Linear(5, 3, bias=False, dtype=dtype)
+    ema, expected = WeightEma(model, 0.05), None
+    reference = AveragedModel(model, avg_fn=lambda e, p, n: e.lerp(p.float(), 1 - 0.5 ** (20 / (int(n) + 1)))).float()
+    for t in range(1, 301):
+        model.weight.data.add_(0.1 * torch.randn_like(model.weight))
+        ema.update(t)
+        reference.update_parameters(model)
+        beta, weight = 0.5 ** (1 / (0.05 * t)), model.weight.detach().double()
+        expected = weight if t == 1 else beta * expected + (1 - beta) * weight
+    torch.testing.assert_close(ema.averages["weight"].double(), expected, rtol=0, atol=2e-6)
+    torch.testing.assert_close(ema.averages["weight"], reference.module.weight.detach(), rtol=0, atol=2e-6)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("variant", [[], ["optim=schedule_free"], ["trainer=full_batch", "data.fixed_tokens=128"]])
+def test_training_is_unchanged_and_the_average_resumes_exactly(run, variant):
+    plain, whole = run("plain", *variant), run("whole", EMA, *variant)
+    stopped = run("stopped", EMA, *variant, stop_after=5)
+    assert len((stopped / "lineage.jsonl").read_text().splitlines()) > 2
+    assert_same(final_parts(whole), final_parts(stopped))
+    assert records(whole) == records(stopped)
+    engine = final_parts(whole)["engine"]
+    assert engine.pop("ema").keys() == engine["model"].keys()
+    assert_same(engine, final_parts(plain)["engine"])
+    rows = records(whole)
+    assert all(row.pop("ema_loss") != row["loss"] for row in rows if "validation" in row["kind"])
+    assert rows == records(plain)
+
+
+@pytest.mark.slow
+def test_each_loss_belongs_to_its_weights_and_comparisons_use_one_kind(run, capsys, tmp_path):
+    def print_json(*arguments):
+        capsys.readouterr()
+        assert main([*map(str, arguments), "--json"]) == 0
+        return json.loads(capsys.readouterr().out)
+
+    plain, slow, fast = run("plain"), run("slow", EMA), run("fast", "training.ema_half_life=0.1")
+    result = read_run(slow).result
+    assert print_json("evaluate", slow / "ema")["loss"] == pytest.approx(result["ema_loss"], abs=1e-6)
+    assert not read_run(slow).evaluations
+    assert print_json("evaluate", slow)["loss"] == pytest.approx(result["loss"], abs=1e-6)
+    assert main(["export", str(slow / "ema"), "--to", str(tmp_path / "exported")]) == 0
+    assert_same(llama_c4.load(tmp_path / "exported").model.state_dict(), llama_c4.load(slow / "ema").model.state_dict())
+    assert run("tuned", f"training.init_from={slow / 'ema'}").is_dir()
+
+    assert [row["mean"] for row in print_json("compare", plain, slow)["recipes"]] == [result["loss"]] * 2
+    averaged = print_json("compare", slow, fast, "--ema")["recipes"]
+    assert [row["mean"] for row in averaged] == [result["ema_loss"], read_run(fast).result["ema_loss"]]
+    assert main(["compare", str(plain), str(slow), "--ema"]) == 2
+    has_plot = ["ema_loss" in [plot.name for plot in select_plots([read_run(folder)])] for folder in (plain, slow)]
+    assert has_plot == [False, True]
+
+
+@pytest.mark.slow
+def test_a_branch_continues_adds_or_drops_the_average(run):
+    whole, half = final_parts(run("whole", EMA))["engine"], "training.total_tokens=256"
+    with_ema, without = (f"training.branch_from={folder}" for folder in (run("a", EMA, half), run("b", half)))
+    assert_same(final_parts(run("continued", with_ema))["engine"], whole)
+    assert "ema" not in final_parts(run("dropped", with_ema, "training.ema_half_life=null"))["engine"]
+    assert "ema_loss" in read_run(run("added", without, EMA)).result
+
+
+@pytest.mark.slow
+def test_two_ranks_resume_the_average_of_one(run, micro, warm, tmp_path):
+    expected = read_run(run("one", EMA)).result["ema_loss"]
+    run("two", EMA, "training.total_tokens=256")
+    overrides = [*micro, *SHORT, EMA, "run.name=two", "training.extend=true"]
+    ranks = warm.start_ranks(["train.py", *overrides], 2, environment=quiet_environment())
+    assert [rank.wait() for rank in ranks] == [0, 0], [rank.output() for rank in ranks]
+    assert read_run(tmp_path / "runs" / "two").result["ema_loss"] == pytest.approx(expected, abs=1e-5)
+
+
+def test_the_average_is_counted_and_needs_a_single_model():
+    plain, averaged = compose_config([]), compose_config([EMA])
+    assert estimate_disk_bytes(averaged) == estimate_disk_bytes(plain) * 5 // 3  # weights and two moments, plus two
+    assert compute_pack_key(plain) is not None and compute_pack_key(averaged) is None
+    for overrides in ([EMA, "topology=packed4_awc"], ["training.ema_half_life=0.999"]):
+        with pytest.raises(ConfigError, match="training.ema_half_life"):
+            compose_config(overrides)
