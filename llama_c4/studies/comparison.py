@@ -26,9 +26,8 @@ from llama_c4.studies.descriptions import (
 )
 from llama_c4.studies.diagnostics import find_outliers, format_seed
 from llama_c4.studies.json_keys import to_json
-from llama_c4.studies.results.final_losses import (
-    Recipe,
-)
+from llama_c4.studies.results.differences import find_recipe_differences, format_differences
+from llama_c4.studies.results.final_losses import Recipe
 from llama_c4.studies.results.run_summary import RunSummary
 from llama_c4.studies.stats.multiple_comparisons import Contrast, Verdict, order_by_mean
 from llama_c4.studies.stats.sampling_error import add_sampling_error
@@ -80,6 +79,11 @@ class Comparison:
             if name != self.reference
         }
         return {name: test for name, test in tests.items() if test}
+
+    @cached_property
+    def differences(self) -> dict[str, list[Any]]:
+        """Setting → its value in each of `recipes`, for the settings in which they differ; empty for a table."""
+        return find_recipe_differences([recipe.runs[0] for recipe in self.recipes.values() if recipe.runs])
 
     @property
     def seed_variance(self) -> SeedVariance | None:
@@ -144,6 +148,7 @@ def format_text(comparison: Comparison) -> str:
             "",
         ]
         facts = list(_describe_many_recipes(comparison))
+    facts += [("" if i else "differs in", line) for i, line in enumerate(format_differences(comparison.differences))]
     if comparison.contrasts:
         methods = textwrap.wrap(describe_methods(comparison.contrasts.values()), 96, break_on_hyphens=False)
         facts += [("" if index else "methods", line) for index, line in enumerate(methods)]
@@ -304,6 +309,10 @@ def comparison_to_json(comparison: Comparison) -> dict[str, Any]:
         "noise": None if seed_variance is None else nonfinite_to_none(to_json(seed_variance)),
         "methods": describe_methods(comparison.contrasts.values()),
     }
+    if study.runs:
+        result["differs_in"] = {
+            key: dict(zip(comparison.recipes, values, strict=True)) for key, values in comparison.differences.items()
+        }
     for name in comparison.recipes:
         runs, entry = study.losses[name], study.entries.get(name)
         row: dict[str, Any] = {"recipe": name, "seeds": len(runs)}

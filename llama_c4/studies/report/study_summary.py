@@ -36,6 +36,7 @@ from llama_c4.studies.json_keys import to_json
 from llama_c4.studies.question import read_question
 from llama_c4.studies.report.markup import EMPTY_MARKUP, Markup, element, join_markup, render_table
 from llama_c4.studies.report.sections import format_predictions, score_records
+from llama_c4.studies.results.differences import find_recipe_differences, format_differences
 from llama_c4.studies.results.final_losses import format_evaluate_command, get_final_loss, group_by_corpus
 from llama_c4.studies.results.labels import spell_key
 from llama_c4.studies.results.run_summary import RunSummary, scan
@@ -120,6 +121,8 @@ def _describe_study(study: Study) -> Iterator[tuple[str, str]]:
         yield "methods", describe_methods(study.contrasts.values()).removesuffix(".")
     if not study.runs:
         return
+    if differences := format_differences(find_recipe_differences([recipe.runs[0] for recipe in study.best_first])):
+        yield "differences", "best recipe first, " + "; ".join(map(_format_code, differences))
     yield "held fixed, so not tested", _describe_fixed_settings(study)
     yield "missing", _describe_missing_runs(study)
     yield "cost", _describe_cost(study)

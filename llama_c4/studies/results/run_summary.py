@@ -179,7 +179,7 @@ class RunSummary:
         # In full-batch training, the micro-batch size affects rounding, so it is part of the key.
         is_full_batch = self.settings.get("trainer.name") == "full_batch"
         non_legacy = ((key, value) for key, value in self.settings.items() if legacy_defaults.get(key, ...) != value)
-        return repr(sorted(item for item in non_legacy if _defines_recipe(item[0], is_full_batch)))
+        return repr(sorted(item for item in non_legacy if defines_recipe(item[0], is_full_batch)))
 
     @property
     def state(self) -> str:
@@ -358,7 +358,7 @@ def get_seeds(settings: Mapping[str, Any]) -> Hashable:
 
 
 @cache
-def _defines_recipe(key: str, is_full_batch: bool) -> bool:
+def defines_recipe(key: str, is_full_batch: bool) -> bool:
     """Check whether a setting distinguishes recipes. Unknown settings are assumed to distinguish them."""
     if key in (SEED_KEY, DATA_SEED) or key.startswith(("run.", "logging.")):
         return False
