@@ -129,8 +129,7 @@ def build_outcome(run: PlannedRun, summary: RunSummary | None) -> Outcome:
         label=run.label,
         loss=loss,
         reason=reason,
-        is_final=not reason
-        or (summary is not None and (summary.is_stopped_early or bool(_describe_divergence(summary)))),
+        is_final=not reason or bool(summary and (summary.is_stopped_early or _describe_divergence(summary))),
         ties=run.ties,
     )
 

@@ -28,7 +28,7 @@ def find_recipe_differences(runs: Sequence[RunSummary]) -> dict[str, list[Any]]:
 
 
 def format_differences(differences: Mapping[str, Sequence[Any]]) -> list[str]:
-    """Format each difference as `optim.weight_decay: 0.1 → 0`, or with its distinct values for more than two runs."""
+    """Format each difference as `optim.weight_decay: 0.1 → 0.0`, or with the distinct values of more than two runs."""
     lines = []
     for key, values in differences.items():
         texts = dict.fromkeys(MISSING_VALUE_TEXT if value is None else format_setting(value) for value in values)

@@ -100,12 +100,12 @@ def test_no_ranking_includes_a_stopped_run(micro, tmp_path, capsys):
     (folder,) = root.glob("*lr0.008*")
     summary = read_run(folder)
     assert (summary.state, summary.final_loss, read_loss(folder)) == ("stopped early", None, math.inf)
-    assert [row["optim.lr"] for row in llama_c4.recipes(root) if row["loss"] is None] == [0.008]
+    assert all((row["loss"] is None) == (row["optim.lr"] > 0.005) for row in llama_c4.recipes(root))
     identity = summary.result["recipe_identity"]
     outcome = build_outcome(SimpleNamespace(recipe={}, seed=1, label="", ties={}, recipe_identity=identity), summary)
     assert outcome.loss is None and outcome.is_final and "stopped early" in outcome.reason
     assert main(command) == 0 and len(read_run(folder).lineage) == 1
-    for arguments in (["compare"], ["card"], ["runs"], ["response"]):
+    for arguments in (["compare"], ["card"], ["runs"], ["response", "--over", "optim.lr"]):
         capsys.readouterr()
         assert main([*arguments, str(root)]) == 0
         output = "".join(capsys.readouterr())

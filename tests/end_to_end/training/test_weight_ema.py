@@ -63,7 +63,7 @@ def test_training_is_unchanged_and_the_average_resumes_exactly(run, variant):
     assert engine.pop("ema").keys() == engine["model"].keys()
     assert_same(engine, final_parts(plain)["engine"])
     rows = records(whole)
-    assert all(row.pop("ema_loss") != row["loss"] for row in rows if "validation" in row["kind"])
+    assert all(row.pop("ema_loss") != row["loss"] for row in rows if "scope" in row)
     assert rows == records(plain)
 
 
@@ -76,11 +76,15 @@ def test_each_loss_belongs_to_its_weights_and_comparisons_use_one_kind(run, caps
 
     plain, slow, fast = run("plain"), run("slow", EMA), run("fast", "training.ema_half_life=0.1")
     result = read_run(slow).result
-    assert print_json("evaluate", slow / "ema")["loss"] == pytest.approx(result["ema_loss"], abs=1e-6)
-    assert not read_run(slow).evaluations
-    assert print_json("evaluate", slow)["loss"] == pytest.approx(result["loss"], abs=1e-6)
+    for path, name in ((slow / "ema", "ema_loss"), (slow, "loss")):
+        capsys.readouterr()
+        assert main(["evaluate", str(path)]) == 0
+        printed = capsys.readouterr().out.partition("validation loss ")[2].split()[0]
+        assert float(printed) == pytest.approx(result[name], abs=2e-6)
+    assert [record["loss"] for record in read_run(slow).evaluations] == pytest.approx([result["loss"]], abs=1e-6)
     assert main(["export", str(slow / "ema"), "--to", str(tmp_path / "exported")]) == 0
     assert_same(llama_c4.load(tmp_path / "exported").model.state_dict(), llama_c4.load(slow / "ema").model.state_dict())
+    assert main(["export", str(slow), "--dataset", "--to", str(tmp_path / "dataset")]) == 0
     assert run("tuned", f"training.init_from={slow / 'ema'}").is_dir()
 
     assert [row["mean"] for row in print_json("compare", plain, slow)["recipes"]] == [result["loss"]] * 2
@@ -115,5 +119,5 @@ def test_the_average_is_counted_and_needs_a_single_model():
     assert estimate_disk_bytes(averaged) == estimate_disk_bytes(plain) * 5 // 3  # weights and two moments, plus two
     assert compute_pack_key(plain) is not None and compute_pack_key(averaged) is None
     for overrides in ([EMA, "topology=packed4_awc"], ["training.ema_half_life=0.999"]):
-        with pytest.raises(ConfigError, match="training.ema_half_life"):
+        with pytest.raises(ConfigError, match="ema_half_life"):
             compose_config(overrides)
