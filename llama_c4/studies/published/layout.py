@@ -9,6 +9,7 @@
     updates/step_000122.safetensors          weights after the step minus weights before it
     token_losses/step_000122.npy             losses at the weights before the step
     checkpoints/step_000123/                 weights after 123 steps, and a resumable checkpoint
+    ema/model.safetensors                    the final weight EMA, if the run has one
     posthoc_curvature/step_000123/           analyses of that checkpoint
 
 The published layout counts steps from 0, whereas llama_c4 counts updates (optimizer steps) from 1, so update 123 is
@@ -31,6 +32,7 @@ from llama_c4.storage.checkpoint.json_records import CONVENTIONS_FILE, ORIGIN_FI
 from llama_c4.storage.checkpoint.paths import (
     ANALYSIS_FOLDER,
     CHECKSUMS_FILE,
+    EMA_FOLDER,
     PROBE_SET_PATTERN,
     PUBLISHED_ANALYSES,
     SCALARS_FILE,
@@ -65,7 +67,8 @@ def copy_run(run_dir: Path, folder: Path) -> None:
                 raise
             # The run is still training and has replaced this checkpoint with a newer one.
     probe_sets = (path.relative_to(run_dir) for path in sorted((run_dir / SCALARS_FILE.parent).glob(PROBE_SET_PATTERN)))
-    for file in filter(lambda name: (run_dir / name).is_file(), (*PLAIN_FILES, *probe_sets)):
+    ema_file = Path(EMA_FOLDER, WEIGHTS_FILE)
+    for file in filter(lambda name: (run_dir / name).is_file(), (*PLAIN_FILES, ema_file, *probe_sets)):
         (folder / file).parent.mkdir(exist_ok=True)
         shutil.copyfile(run_dir / file, folder / file)
     for file in filter(lambda name: (run_dir / name).is_file(), RECORD_FILES):

@@ -84,7 +84,9 @@ def test_each_loss_belongs_to_its_weights_and_comparisons_use_one_kind(run, caps
     assert [record["loss"] for record in read_run(slow).evaluations] == pytest.approx([result["loss"]], abs=1e-6)
     assert main(["export", str(slow / "ema"), "--to", str(tmp_path / "exported")]) == 0
     assert_same(llama_c4.load(tmp_path / "exported").model.state_dict(), llama_c4.load(slow / "ema").model.state_dict())
-    assert main(["export", str(slow), "--dataset", "--to", str(tmp_path / "dataset")]) == 0
+    assert main(["export", str(slow), "--as", "dataset", "--to", str(tmp_path / "dataset")]) == 0
+    (published,) = (tmp_path / "dataset").rglob("ema")
+    assert_same(llama_c4.load(published).model.state_dict(), llama_c4.load(slow / "ema").model.state_dict())
     assert run("tuned", f"training.init_from={slow / 'ema'}").is_dir()
 
     assert [row["mean"] for row in print_json("compare", plain, slow)["recipes"]] == [result["loss"]] * 2
