@@ -123,3 +123,28 @@ def test_the_average_is_counted_and_needs_a_single_model():
     for overrides in ([EMA, "topology=packed4_awc"], ["training.ema_half_life=0.999"]):
         with pytest.raises(ConfigError, match="ema_half_life"):
             compose_config(overrides)
+
+
+class Bigram(torch.nn.Module):
+    """Has tied weights, a frozen parameter and a buffer."""
+
+    def __init__(self, vocab_size):
+        super().__init__()
+        self.embedding, self.head = torch.nn.Embedding(vocab_size, 4), torch.nn.Linear(4, vocab_size)
+        self.head.weight = self.embedding.weight
+        self.head.bias.requires_grad_(False)
+        self.register_buffer("scale", torch.tensor(0.5))
+
+    def forward(self, tokens):
+        return self.head(self.embedding(tokens)) * self.scale
+
+
+@pytest.mark.slow
+def test_a_custom_model_and_optimizer_get_an_average(micro):
+    shared = [word for word in micro if not word.startswith("model") or "vocab_size" in word or "context" in word]
+    custom = [f"model._target_={__name__}.Bigram", "optim._target_=torch.optim.Adagrad", "optim.lr=0.1"]
+    folder = llama_c4.train(llama_c4.compose(*shared, *SHORT, *custom, EMA))
+    trained, averaged = llama_c4.load(folder).model, llama_c4.load(folder / "ema").model
+    assert torch.equal(averaged.head.weight, final_parts(folder)["engine"]["ema"]["embedding.weight"])
+    assert torch.equal(averaged.head.bias, trained.head.bias)
+    assert not torch.equal(averaged.head.weight, trained.head.weight)
