@@ -169,6 +169,8 @@ def check(command: str, run: Path) -> None:
         words.pop(0)
     if words[0] in ("torchrun", "srun"):  # check only the program that it starts
         words = ["python", *words[words.index("train.py") :]]
+    if words[:3] == ["python", "-m", "pdb"]:
+        words = ["llama-c4", *words[words.index("llama_c4") + 1 :]]
     programs = [program for program in CHECKS if words[: len(program.split())] == program.split()]
     assert programs, f"{command}: no check for this program; expected one of {', '.join(CHECKS)}"
     try:
