@@ -56,7 +56,7 @@ def _format_nearest_divisors(number: int, value: int) -> str:
 
 
 def require_llama(model: ModelConfig, purpose: str, *, hint: str = "Use a Llama, such as model=20m") -> LlamaConfig:
-    """Return the model config if it describes a Llama.
+    """Return the model config if it describes the built-in Llama, and not a subclass.
 
     Args:
         model: The model config.
@@ -66,6 +66,7 @@ def require_llama(model: ModelConfig, purpose: str, *, hint: str = "Use a Llama,
     Raises:
         ConfigError: The model has another architecture.
     """
-    if not isinstance(model, LlamaConfig):
-        raise ConfigError(f"model.name={model.name}: {purpose} supports only Llama models. {hint}.")
+    if model.name != "llama":
+        supported = "the built-in Llama" if isinstance(model, LlamaConfig) else "Llama models"
+        raise ConfigError(f"model.name={model.name}: {purpose} supports only {supported}. {hint}.")
     return model

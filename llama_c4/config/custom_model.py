@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import random
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING
 
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.instantiate import BoundTarget, bind_target, translate_user_errors
-from llama_c4.config.schema import CustomModelConfig, RunConfig
+from llama_c4.config.instantiate import BoundTarget, bind_target, import_target, translate_user_errors
+from llama_c4.config.schema import CustomModelConfig, LlamaSubclassConfig, RunConfig
 
 if TYPE_CHECKING:
     from torch import nn
@@ -17,15 +19,62 @@ if TYPE_CHECKING:
 COUNTED_KEYS = ("model.num_parameters", "model.num_embedding_parameters")
 """Settings that composition fills in. They are stored, so that reading a run never needs the model's code."""
 
+_LLAMA_ARGUMENTS = {
+    "config": "the settings model.*",
+    "seed": "runtime.seed",
+    **{name: f"runtime.{name}" for name in ("attention", "loss", "device", "recompute")},
+    **dict.fromkeys(("dtype", "products"), "runtime.precision"),
+    "fast_path": "runtime.attention",
+}
+"""The arguments that a subclass of Llama receives, each with what sets it."""
+FORWARD_HINT = "Write __init__(self, config, **kwargs), and call super().__init__(config, **kwargs)."
+
 _counts: dict[tuple[object, str], tuple[int, int]] = {}
 
 
 def bind_model(model: CustomModelConfig) -> BoundTarget:
-    """Import the model's target. It receives `vocab_size` and `context_length` if it has parameters of these names."""
+    """Import the model's target. It receives `vocab_size` and `context_length` if it has parameters of these names.
+
+    A subclass of Llama also receives its config and a seed. The caller may pass the other arguments of `Llama`.
+    """
     from torch import nn
 
     offered = {"vocab_size": model.vocab_size, "context_length": model.context_length}
-    return bind_target("model", model, base=nn.Module, offered=offered)
+    if not isinstance(model, LlamaSubclassConfig):
+        return bind_target("model", model, base=nn.Module, offered=offered)
+    target = bind_target("model", model, base=nn.Module, offered=offered, reserved=_LLAMA_ARGUMENTS)
+    if not _extends_llama(target.factory):
+        raise ConfigError(f"{target.subject}: model.name={model.name} needs a subclass of llama_c4.model.llama.Llama.")
+    try:
+        inspect.signature(target.factory).bind_partial(**_LLAMA_ARGUMENTS)
+    except TypeError:
+        raise ConfigError(f"{target.subject}: the constructor must take the run's options. {FORWARD_HINT}") from None
+    return replace(target, arguments={**target.arguments, "config": model, "seed": 0})
+
+
+def needs_llama_config(path: str) -> bool:
+    """Check whether an import path names a subclass of Llama that cannot be constructed without the argument `config`.
+
+    This runs the model's code. A subclass that builds its own config is an ordinary custom model.
+    """
+    import torch
+
+    try:
+        factory = import_target("model", path)
+        if not _extends_llama(factory):
+            return False
+        if (parameter := inspect.signature(factory).parameters.get("config")) is not None:
+            return parameter.default is parameter.empty
+        with torch.device("meta"):
+            factory()  # it may pass on *args or **kwargs
+    except Exception as error:  # counting the parameters reports all other errors
+        return isinstance(error, TypeError) and str(error).endswith("argument: 'config'")
+    return False
+
+
+def _extends_llama(factory: object) -> bool:
+    """Recognize Llama by its name, so that a copy of its file counts too."""
+    return {"Llama", "LinearHeadModel"} <= {base.__name__ for base in getattr(factory, "__mro__", ())}
 
 
 def with_parameter_counts(config: RunConfig) -> RunConfig:
@@ -38,7 +87,7 @@ def with_parameter_counts(config: RunConfig) -> RunConfig:
     if not isinstance(model, CustomModelConfig):
         return config
     target = bind_model(model)
-    key = target.factory, json.dumps([model.init_args, model.vocab_size, model.context_length], sort_keys=True)
+    key = target.factory, json.dumps(asdict(model), sort_keys=True)
     if key not in _counts:  # the jobs of a sweep often share their model
         _counts[key] = count_parameters(construct_without_storage(target), target.subject)
     total, embedding = _counts[key]

@@ -22,6 +22,9 @@ from llama_c4.config.schema import CallbackConfig, CustomClass, ParamGroupConfig
 
 CUSTOM_GROUPS = ("model", "optim", "lr_schedule", "data")
 """The config groups whose `custom` variant names a class or function with `_target_`."""
+LLAMA_SUBCLASS = "llama_subclass"
+"""The variant that a custom model becomes if its class takes the settings of a Llama."""
+CUSTOM_VARIANTS = ("custom", LLAMA_SUBCLASS)
 ENTRY_SCHEMAS: dict[str, type] = {
     "optim.groups": ParamGroupConfig,
     "aux_losses": CustomClass,
@@ -172,6 +175,11 @@ def get_variants(info: FieldInfo) -> dict[str | None, Any]:
     """
     classes = [t for t in get_union_members(info.annotation) if dataclasses.is_dataclass(t)]
     return {name: cls for cls in classes for name in _get_variant_names(cls) or (None,)}
+
+
+def list_selectable_variants(info: FieldInfo) -> list[str]:
+    """List the variant names that users select. A subclass of Llama is recognized by its class instead."""
+    return [name for name in get_variants(info) if name is not None and name != LLAMA_SUBCLASS]
 
 
 def _get_variant_names(cls: Any) -> tuple[str, ...]:

@@ -82,7 +82,7 @@ def build_run_label(config: RunConfig) -> str:
     repeating a command finds the same run. Decentralized runs also include their topology (`packed4` means
     four workers), and the first and last entry of per-worker lists:
     `20m-packed4-awc-one_peer_exponential-adamw-lr0.001..0.004-…`. A Llama's options follow its size:
-    `20m-kv1-untied-qknorm-adamw-…`. The name contains only letters, digits and `-._`.
+    `20m-kv1-untied-qknorm-adamw-…`, as does the name of a subclass. The name contains only letters, digits and `-._`.
     """
     optim = config.optim
     abbreviations = {"window": "w", "lr": "lr", "momentum": "m", "beta2": "b2_", "weight_decay": "wd"}
@@ -128,8 +128,9 @@ def run_folder(config: RunConfig) -> Path:
 
 
 def _format_model_size(model: ModelConfig) -> str:
-    if isinstance(model, CustomModelConfig):
-        return model.class_path.split(".")[-1].lower()
+    class_names = [model.class_path.split(".")[-1].lower()] if isinstance(model, CustomModelConfig) else []
+    if model.name == "custom":
+        return class_names[0]
     shape = tuple(getattr(model, field) for field in SHAPE_FIELDS)
-    size = get_model_names().get(shape, f"{model.name}-L{model.num_layers}-C{model.hidden_size}")
-    return "-".join([size, *model.option_tags])
+    size = get_model_names().get(shape, f"{model.name.removesuffix('_subclass')}-L{shape[0]}-C{shape[1]}")
+    return "-".join([size, *model.option_tags, *class_names])

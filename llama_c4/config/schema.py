@@ -287,7 +287,17 @@ class CustomModelConfig(CustomClass):
     document_begin = document_end = document_token = segment_cap = max_sequence_length = None
 
 
-ModelConfig = Annotated[LlamaConfig | SpeedrunConfig | CustomModelConfig, Field(discriminator="name")]
+@frozen
+class LlamaSubclassConfig(LlamaConfig, CustomModelConfig):  # type: ignore[misc]
+    """A user's subclass of `Llama`, which receives these settings as its argument `config`."""
+
+    name: Literal["llama_subclass"] = recipe()  # type: ignore[assignment]
+    """Model architecture. Select it with model=CHOICE."""
+
+
+ModelConfig = Annotated[
+    LlamaConfig | SpeedrunConfig | CustomModelConfig | LlamaSubclassConfig, Field(discriminator="name")
+]
 
 
 # --- optimizer and schedule -------------------------------------------------------------------------------------------

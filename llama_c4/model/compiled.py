@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from llama_c4.log import get_logger
-from llama_c4.model.language_model import LinearHeadModel, compute_loss_sum, has_hooks, is_original_method
+from llama_c4.model.language_model import LanguageModel, LinearHeadModel, compute_loss_sum, has_hooks
 from llama_c4.model.ops.cross_entropy import EAGER_KERNELS, IGNORE_INDEX, ChunkKernels
 from llama_c4.model.ops.tiling import SOFTMAX_ROWS
 from llama_c4.runtime.compilation import LossFunction, compile_for_shape
@@ -42,19 +42,15 @@ def compile_loss(model: nn.Module, *, shape: tuple[int, ...], mode: str | None) 
         return any_model.loss_sum(tokens, targets)
 
     whole_loss = cache(lambda: compile_for_shape(traced_loss, shape=shape, mode=mode, fullgraph=False))
-    fused_head_loss = cache(lambda fast: _compile_fused_head_loss(any_model, shape=shape, mode=mode, fast=fast))
+    fused_head_loss = cache(lambda fused, fast: _compile_fused_head_loss(fused, shape=shape, mode=mode, fast=fast))
     log_once = cache(logger.info)
 
     def loss_sum(tokens: Tensor, targets: Tensor) -> Tensor:
         if not can_run_compiled(model):
             log_once("runtime.compile: forward passes run in eager mode while the model has hooks")
             return eager_loss(tokens, targets)
-        if (
-            isinstance(model, LinearHeadModel)
-            and model.can_fuse_head()
-            and is_original_method(model, "loss_sum", LinearHeadModel)
-        ):
-            return fused_head_loss(model.can_use_fast_path())(tokens, targets)
+        if isinstance(model, LanguageModel) and (fused := model.find_fused_head_model()) is not None:
+            return fused_head_loss(fused, fused.can_use_fast_path())(tokens, targets)
         return whole_loss()(tokens, targets)
 
     return loss_sum

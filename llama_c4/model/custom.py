@@ -9,11 +9,12 @@ from typing import Any, final
 import torch
 from torch import Tensor, nn
 
-from llama_c4.config.custom_model import bind_model
+from llama_c4.config.custom_model import FORWARD_HINT, bind_model
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.instantiate import translate_user_errors
-from llama_c4.config.schema import CustomModelConfig
-from llama_c4.model.language_model import LanguageModel, has_hooks
+from llama_c4.config.schema import CustomModelConfig, LlamaSubclassConfig
+from llama_c4.model.fused_llama import FusedLlama
+from llama_c4.model.language_model import LanguageModel, LinearHeadModel, has_hooks, is_original_method
 from llama_c4.model.llama import Llama
 from llama_c4.model.ops.cross_entropy import LossImpl
 from llama_c4.runtime.seeding import fork_global_generators
@@ -50,7 +51,18 @@ class CustomModel(LanguageModel):
         """Compute logits: [B, T] → [B, T, V]."""
         return self.extract_logits(tokens, self.module(tokens))
 
+    def find_fused_head_model(self) -> LinearHeadModel | None:
+        module: Any = self.module
+        is_direct = isinstance(self._config, LlamaSubclassConfig) and not has_hooks(self, recurse=False)
+        return module.find_fused_head_model() if is_direct else None
+
+    def token_losses(self, tokens: Tensor, targets: Tensor) -> Tensor:
+        fused = self.find_fused_head_model()
+        return super().token_losses(tokens, targets) if fused is None else fused.token_losses(tokens, targets)
+
     def loss_sum(self, tokens: Tensor, targets: Tensor) -> Tensor:
+        if (fused := self.find_fused_head_model()) is not None:
+            return fused.loss_sum(tokens, targets)
         module = self.module
         if (
             self.loss_impl == "chunked"
@@ -157,11 +169,21 @@ def cast_module(module: nn.Module, dtype: torch.dtype) -> nn.Module:
 
 
 def build_custom_model(
-    config: CustomModelConfig, *, seed: int, device: torch.device, dtype: torch.dtype, loss: LossImpl = "plain"
+    config: CustomModelConfig,
+    *,
+    seed: int,
+    device: torch.device,
+    dtype: torch.dtype,
+    loss: LossImpl = "plain",
+    **options: Any,
 ) -> CustomModel:
     """Construct the user's module in training mode. The global random number generators are left unchanged.
 
-    The module is constructed on the CPU and then moved and cast, so its initial weights depend only on the seed.
+    The module is constructed on the CPU and then moved and cast, so its initial weights depend only on the seed. A
+    subclass of Llama is constructed like the built-in model, and only the modules that it adds start on the CPU.
+
+    Args:
+        options: The other arguments of `Llama`, which only a subclass receives.
 
     Raises:
         ConfigError: The target cannot be imported, or its constructor fails.
@@ -169,8 +191,24 @@ def build_custom_model(
     target = bind_model(config)
     with translate_user_errors(target.subject, "the constructor"):
         with fork_global_generators(seed, "custom model", device=device):
-            module: nn.Module = target()
+            if isinstance(config, LlamaSubclassConfig):
+                fast_path = FusedLlama.for_attention(options.get("attention", "auto"))
+                module = target(seed=seed, device=device, dtype=dtype, loss=loss, fast_path=fast_path, **options)
+                _check_llama_subclass(module, target.subject)
+            else:
+                module = target()
         cast_module(module.to(device), dtype)
         for parameter in module.parameters():  # gradients get their parameter's layout, and clipping flattens them
             parameter.data = parameter.data.contiguous()
         return CustomModel(module, config, seed=seed, loss=loss).train()
+
+
+def _check_llama_subclass(module: Llama, subject: str) -> None:
+    if module.init_seed is None:
+        raise ConfigError(f"{subject}: the constructor does not pass the run's options on to Llama. {FORWARD_HINT}")
+    for name in ("loss_sum", "loss_from_hidden"):  # they are bypassed whenever a hook or a measurement needs logits
+        if not is_original_method(module, name, LinearHeadModel):
+            raise ConfigError(
+                f"{subject}: the class overrides {name}, but the loss is always the cross-entropy of the logits. "
+                "Override hidden or logits instead, or add a term with +aux_losses.NAME._target_=FUNCTION."
+            )

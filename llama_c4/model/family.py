@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 from llama_c4.config.architecture import get_head_size, get_num_kv_heads
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import has_tag
-from llama_c4.config.schema import CustomModelConfig, LlamaConfig, ModelConfig, SpeedrunConfig
+from llama_c4.config.schema import CustomModelConfig, LlamaConfig, LlamaSubclassConfig, ModelConfig, SpeedrunConfig
 from llama_c4.model.ops.tiling import BLOCK_SIZE, MAX_BLOCKED_SCORES, MIN_BLOCKED_LENGTH, MIN_BLOCKED_SCORES
 from llama_c4.model.speedrun import layout
 
@@ -387,8 +387,7 @@ class CustomFamily(ModelFamily[CustomModelConfig]):
     def build(self, *, seed: int, initialize: bool = True, **options: Any) -> LanguageModel:
         from llama_c4.model.custom import build_custom_model
 
-        device, dtype, loss = options["device"], options["dtype"], options.get("loss", "plain")
-        return build_custom_model(self.config, seed=seed, device=device, dtype=dtype, loss=loss)
+        return build_custom_model(self.config, seed=seed, **options)
 
     def build_without_storage(self, dtype: torch.dtype) -> LanguageModel:
         from llama_c4.config.custom_model import bind_model, construct_without_storage
@@ -434,10 +433,25 @@ class CustomFamily(ModelFamily[CustomModelConfig]):
         return f"{self.config.class_path} of {self.num_parameters} parameters"
 
 
+class LlamaSubclassFamily(CustomFamily, LlamaFamily):
+    """A user's subclass of Llama, with the token budget and the activations of the built-in model of its size."""
+
+    config: LlamaSubclassConfig
+    has_exact_costs = can_fuse_head = True
+    export_format = "safetensors"
+    estimate_saved_bytes = LlamaFamily.estimate_saved_bytes
+    estimate_forward_bytes = LlamaFamily.estimate_forward_bytes
+    flops_per_token = LlamaFamily.flops_per_token
+
+    def describe_shape(self) -> str:
+        return f"{self.config.class_path}, {LlamaFamily.describe_shape(self)}"
+
+
 _FAMILIES: dict[str, type[ModelFamily[Any]]] = {
     "llama": LlamaFamily,
     "speedrun": SpeedrunFamily,
     "custom": CustomFamily,
+    "llama_subclass": LlamaSubclassFamily,
 }
 
 

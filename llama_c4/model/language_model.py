@@ -106,6 +106,10 @@ class LanguageModel(nn.Module, ABC):
         """
         return cross_entropy_from_logits(self(tokens), targets).masked_fill(targets == IGNORE_INDEX, torch.nan)
 
+    def find_fused_head_model(self) -> LinearHeadModel | None:
+        """Return the model whose hidden states and output head currently give `loss_sum`, if there is one."""
+        return None
+
     def can_use_fast_path(self) -> bool:
         """Check whether losses and generation currently use a fast path instead of the model's modules."""
         return False
@@ -180,6 +184,9 @@ class LinearHeadModel(LanguageModel):
             and self.dtype.itemsize >= 4
             and ((head := self.head_module) is None or (_is_plain_linear(head) and head.weight is self.output_head))
         )
+
+    def find_fused_head_model(self) -> LinearHeadModel | None:
+        return self if self.can_fuse_head() and is_original_method(self, "loss_sum", LinearHeadModel) else None
 
     def can_use_fast_path(self) -> bool:
         return self.fast_path is not None and self.can_fuse_head() and self.fast_path.supports(self)

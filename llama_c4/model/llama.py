@@ -7,7 +7,7 @@ any leading batch dimensions.
 
 `build_model` also attaches a fast path, `fused_llama`, which computes the same function for losses and generation as
 long as the model has no hooks and none of its modules was replaced or patched. To change the architecture, subclass
-these modules or copy this file. An edit made here must be repeated in `fused_llama`; every run compares the two.
+`Llama` or copy this file. An edit made here must be repeated in `fused_llama`; every run compares the two.
 
 Notation: T sequence length, C hidden size, F intermediate size, H query heads, G key and value heads, K head size,
 V vocabulary size.
@@ -215,7 +215,7 @@ class Llama(LinearHeadModel):
         if errors := list(check_attention_settings(config)):
             raise ValueError("\n".join(errors))
         self._config, self.loss_impl, self.uses_flex_attention = config, loss, attention == "flex"
-        self.recompute, self.fast_path = recompute, fast_path
+        self.recompute, self.fast_path, self.init_seed = recompute, fast_path, seed
         device, head_size = torch.device(device or torch.get_default_device()), get_head_size(config)
         attend = build_attention(
             attention, device=device, dtype=products or dtype, head_size=head_size, masked=not is_plain_causal(config)
@@ -265,6 +265,19 @@ class Llama(LinearHeadModel):
         use_block_mask = self.uses_flex_attention and torch.compiler.is_compiling()
         return build_layer_masks(tokens, self.config, use_block_mask=use_block_mask)
 
+    @torch.no_grad()
+    def init_matrices(self, module: nn.Module) -> None:
+        """Initialize the matrices of a submodule that a subclass has attached, by the rules of `init_weights`.
+
+        Each matrix is drawn from the seed and its name, so it does not depend on any other weight.
+        """
+        names = {parameter: name for name, parameter in self.named_parameters()}
+        for parameter in (p for p in module.parameters() if p.dim() > 1):
+            if (name := names.get(parameter)) is None:
+                raise ValueError("init_matrices needs a submodule of the model. Assign the module first")
+            rng = None if self.init_seed is None else make_generator(self.init_seed, f"initial weights of {name}")
+            parameter.copy_(_draw_matrix(self.config, name, parameter.shape, rng))
+
 
 @torch.no_grad()
 def init_weights(model: Llama, seed: int | None) -> None:
@@ -275,17 +288,20 @@ def init_weights(model: Llama, seed: int | None) -> None:
     for their matrices. Norm scales are 1. Weights are drawn in float32 on CPU, one parameter at a time, so they do not
     depend on device or dtype.
     """
-    config, rng = model.config, None if seed is None else make_generator(seed, "initial weights")
-    custom_stds = {"embedding.weight": config.embedding_init_std, "lm_head.weight": config.head_init_std}
+    rng = None if seed is None else make_generator(seed, "initial weights")
     for name, parameter in model.named_parameters():
         if parameter.dim() == 1:
             parameter.fill_(1.0)
-            continue
-        is_scaled = config.scale_residual_init and name.endswith(RESIDUAL_PROJECTIONS)
-        depth_scale = math.sqrt(2 * config.num_layers) if is_scaled else 1.0
-        std = custom_stds.get(name)
-        values = torch.empty(parameter.shape, dtype=torch.float32, device="cpu")
-        parameter.copy_(values.normal_(0.0, config.init_std / depth_scale if std is None else std, generator=rng))
+        else:
+            parameter.copy_(_draw_matrix(model.config, name, parameter.shape, rng))
+
+
+def _draw_matrix(config: LlamaConfig, name: str, shape: torch.Size, rng: torch.Generator | None) -> Tensor:
+    is_scaled = config.scale_residual_init and name.endswith(RESIDUAL_PROJECTIONS)
+    depth_scale = math.sqrt(2 * config.num_layers) if is_scaled else 1.0
+    std = {"embedding.weight": config.embedding_init_std, "lm_head.weight": config.head_init_std}.get(name)
+    values = torch.empty(shape, dtype=torch.float32, device="cpu")
+    return values.normal_(0.0, config.init_std / depth_scale if std is None else std, generator=rng)
 
 
 def build_llama_config(**settings: Any) -> LlamaConfig:

@@ -65,6 +65,7 @@ class _ModelCheck:
         if self._runtime.ranks.count_collectives() > num_collectives:
             yield self._check_collectives()
         yield from self._check_output()
+        yield from self._check_chunked_loss()
         yield from self._prepare_comparisons()
         yield from self._check_causality()
         yield from self._check_evaluation_mode()
@@ -154,6 +155,14 @@ class _ModelCheck:
             yield f"it has {width} logits for model.vocab_size={vocab_size}. Pass ${{model.vocab_size}} to the model."
         if bool((logits >= 0).all() and ((logits.sum(-1) - 1).abs() < 0.01).all()):
             yield "the output looks like probabilities, but is used as logits. Remove the final softmax."
+
+    def _check_chunked_loss(self) -> Iterator[str]:
+        model = self._model
+        if model.config.name != "custom" and model.loss_impl == "chunked" and model.find_fused_head_model() is None:
+            yield (
+                "it changes how the logits are computed, so the loss is not chunked and needs more memory than "
+                "estimated. Set runtime.loss=plain for a correct estimate."
+            )
 
     @torch.no_grad()
     def _prepare_comparisons(self) -> Iterator[str]:

@@ -4,10 +4,15 @@ from __future__ import annotations
 
 import dataclasses
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
-from llama_c4.config.composition.hydra_compose import freeze_timestamps, get_selected_choices
+from llama_c4.config.composition.hydra_compose import (
+    MergedDefaults,
+    freeze_timestamps,
+    get_selected_choices,
+    merge_defaults,
+)
 from llama_c4.config.composition.sweep_axes import expand_sweep, prepend_sweep_axes
 from llama_c4.config.conf_files import split_config_dirs
 from llama_c4.config.dotted_keys import apply_settings
@@ -17,6 +22,7 @@ from llama_c4.config.identity import build_run_label, recipe_identity, run_folde
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.rules import MAX_NAME_BYTES
+from llama_c4.log import get_logger
 from llama_c4.run.compose import compose_config
 from llama_c4.run.legacy_presets import (
     find_legacy_run,
@@ -26,6 +32,8 @@ from llama_c4.run.legacy_presets import (
     recompose_with_defaults,
     warn_uncorrected,
 )
+
+logger = get_logger(__name__)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -59,9 +67,38 @@ def plan_sweep(overrides: Sequence[str], *, check: Callable[[RunConfig], object]
         check: Additional validation of each configuration. Raises ConfigError.
 
     Raises:
-        ConfigError: The sweep cannot be parsed, some jobs are invalid (each is named), or two jobs are the same run.
+        ConfigError: The sweep cannot be parsed, some jobs are invalid (each is named), two jobs are the same run, or
+            different sizes of a new sweep build the same model.
     """
-    return plan_jobs(expand_sweep(prepend_sweep_axes(overrides)), check=check)
+    jobs = plan_jobs(expand_sweep(prepend_sweep_axes(overrides)), check=check)
+    check_sizes(((job.config, job.overrides) for job in jobs), lambda: any(has_run(job.config) for job in jobs))
+    return jobs
+
+
+def check_sizes(runs: Iterable[tuple[RunConfig, Sequence[str]]], has_started: Callable[[], bool]) -> None:
+    """Raise ConfigError if a custom model is the same at two of the selected sizes.
+
+    Args:
+        runs: The config and the overrides of each run of a sweep or campaign.
+        has_started: Checks whether the sweep or campaign has started. It must resume, so it only gets a warning.
+    """
+    first_by_model: dict[str, MergedDefaults] = {}
+    for config, overrides in runs:
+        if (model := config.model).name != "custom":
+            continue
+        defaults = merge_defaults(read_overrides(overrides))[0]
+        first = first_by_model.setdefault(format_value([model.class_path, model.init_args]), defaults)
+        if first.replaced_size != defaults.replaced_size:
+            message = (
+                f"model._target_={model.class_path}: model={first.choices['model']} and "
+                f"model={defaults.choices['model']} build the same model, because its arguments do not depend on the "
+                "size. Interpolate the size, as in 'model.width=${preset.model.hidden_size}', or subclass Llama with "
+                "its argument `config` (docs/extending.md)."
+            )
+            if not has_started():
+                raise ConfigError(message)
+            logger.warning(message)
+            return
 
 
 def check_first_job(overrides: Sequence[str]) -> None:

@@ -12,15 +12,14 @@ from llama_c4.config.fields import (
     get_nullable_sections,
     get_variants,
     leaves,
+    list_selectable_variants,
 )
 from llama_c4.config.identity import select_settings
 from llama_c4.config.overrides.group_choices import STARTING_CHOICES, format_variant_overrides
 from llama_c4.config.schema import RunConfig
 from llama_c4.run.compose import compose_config
 
-VARIANTS = [
-    (group, tag) for group, info in get_fields(RunConfig).items() for tag in get_variants(info) if tag is not None
-]
+VARIANTS = [(group, tag) for group, info in get_fields(RunConfig).items() for tag in list_selectable_variants(info)]
 # Additional overrides that a choice requires.
 COMPANIONS = {
     ("data", "c4_files"): ["data.files=corpus"],

@@ -1,10 +1,13 @@
 """Turn a section that has a `_target_` into the group's `custom` variant, before interpolations are resolved.
 
 A user's file may contain only `_target_` and arguments, and `optim._target_=X` may be given without `optim=custom`.
+The settings of the built-in model that a custom model replaces move to `preset.model`. A subclass of Llama takes them
+back, and other models may interpolate them.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection
 from functools import cache
 from typing import Any
@@ -12,15 +15,22 @@ from typing import Any
 from omegaconf import MISSING, DictConfig, OmegaConf
 
 from llama_c4.config.composition.hydra_files import read_package
-from llama_c4.config.conf_files import conf_dir, group_choices, sweeps_dir
+from llama_c4.config.conf_files import SHAPE_FIELDS, conf_dir, group_choices, sweeps_dir
+from llama_c4.config.custom_model import needs_llama_config
 from llama_c4.config.dotted_keys import flatten_keys
-from llama_c4.config.fields import CUSTOM_GROUPS, get_fields, get_variants
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.fields import CUSTOM_GROUPS, CUSTOM_VARIANTS, LLAMA_SUBCLASS, get_fields, get_variants
 from llama_c4.config.formatting import format_value
-from llama_c4.config.schema import RunConfig
+from llama_c4.config.schema import IMPORT_PATH, LlamaConfig, RunConfig, SpeedrunConfig
 from llama_c4.config.yaml_io import read_text
-from llama_c4.log import get_logger
+from llama_c4.log import get_logger, log_once
 
 logger = get_logger(__name__)
+
+SIZE_KEY = "preset.model"
+"""The settings of the selected size, except for the vocabulary size and context length, which stay in `model`."""
+_SIZE_PRESET_KEY = "preset.for_llama"
+"""The hyperparameters of the default size, if no size is selected. Only a subclass of Llama takes them."""
 
 
 def complete_custom_sections(config: DictConfig, *, explicit: Collection[str], requested: Collection[str] = ()) -> None:
@@ -45,17 +55,28 @@ def complete_custom_sections(config: DictConfig, *, explicit: Collection[str], r
             if group == "model":
                 preset = OmegaConf.load(conf_dir() / "model" / "_recipe" / "custom.yaml")
                 config["preset"] = OmegaConf.merge(preset, config.get("preset") or {})
+                _keep_size(config, section)
+
+
+def _keep_size(config: DictConfig, section: dict[str, Any]) -> None:
+    """Store the settings of the built-in model whose files are part of a `model` section, if there is one."""
+    for name, schema in {"llama": LlamaConfig, "speedrun": SpeedrunConfig}.items():
+        fields = get_fields(schema)
+        if all(key in section or key in SHAPE_FIELDS for key, info in fields.items() if info.is_required()):
+            size = {key: section[key] for key in fields if key in section.keys() - {"vocab_size", "context_length"}}
+            OmegaConf.update(config, SIZE_KEY, size | {"name": name}, merge=False, force_add=True)
 
 
 def _complete_section(group: str, section: dict[str, Any], user_names: set[str]) -> dict[str, Any]:
     variants = get_variants(get_fields(RunConfig)[group])
-    defaults, settings = _read_custom_defaults(group), get_fields(variants["custom"])
-    is_switched = section.get("name") != "custom"
+    is_switched = section.get("name") not in [name for name in CUSTOM_VARIANTS if name in variants]
+    variant = "custom" if is_switched else section["name"]
+    defaults, settings = _read_custom_defaults(group), get_fields(variants[variant])
     if not {"_target_", "class_path"} & section.keys() and section.get("name") in variants:
         # An override replaces the built-in variant for which the user's files were written.
         obsolete = user_names & get_fields(variants[section["name"]]).keys() - settings.keys()
-        if ignored := sorted(f"{group}.{name}" for name in obsolete if section[name] is not None):
-            logger.warning(f"{group}._target_ replaces {group}={section['name']}, so it ignores {', '.join(ignored)}")
+        if group != "model":  # see `follow_size`
+            _warn_of_ignored(group, section, obsolete)
         user_names = user_names - obsolete - {"name"}
     completed = dict(defaults)
     for name, value in section.items():
@@ -69,18 +90,66 @@ def _complete_section(group: str, section: dict[str, Any], user_names: set[str])
         completed["class_path"] = defaults["class_path"]
     if is_switched and "name" in user_names and section.get("name") is not None:
         completed["init_args"] = {"name": section["name"], **(completed["init_args"] or {})}
-    return completed | {"name": "custom"}
+    return completed | {"name": variant}
 
 
-def inherit_model_defaults(config: DictConfig, replaced: DictConfig, explicit: Collection[str]) -> None:
-    """Give a custom model the sizes and preset of the model that it replaces in an experiment, in place.
+def _warn_of_ignored(group: str, section: dict[str, Any], names: Collection[str]) -> None:
+    if ignored := ", ".join(sorted(f"{group}.{name}" for name in names if section[name] is not None)):
+        log_once(logger.warning, f"{group}._target_ replaces {group}={section['name']}, so it ignores {ignored}")
+
+
+def inherit_model_defaults(
+    config: DictConfig, replaced: DictConfig, explicit: Collection[str], *, is_selected: bool
+) -> None:
+    """Give a custom model's file the size and preset of the model that it replaces, in place.
 
     Otherwise `experiment=demo model=mine` would train on another tokenization than its baseline.
+
+    Args:
+        is_selected: Whether an experiment selects the replaced model, which is otherwise the default size.
     """
     container: Any = OmegaConf.to_container(replaced)
-    for key, value in flatten_keys({name: container.get(name, {}) for name in ("model", "preset")}).items():
+    preset = container.get("preset", {})
+    size, default_preset = preset.pop("model", None), preset.pop("for_llama", None)
+    if OmegaConf.select(config, SIZE_KEY) is None:
+        _keep_size(config, container["model"])
+        inherited = {SIZE_KEY: size, _SIZE_PRESET_KEY: default_preset or (None if is_selected else preset)}
+        for key in filter(inherited.get, inherited):
+            OmegaConf.update(config, key, inherited[key], merge=False, force_add=True)
+    for key, value in flatten_keys({"model": container["model"], "preset": preset}).items() if is_selected else ():
         if key not in explicit and key.startswith(("model.vocab_size", "model.context_length", "preset.")):
             OmegaConf.update(config, key, value, force_add=True)
+
+
+def follow_size(config: DictConfig, explicit: Collection[str], *, runs_user_code: bool) -> bool:
+    """Give a subclass of Llama the settings of the selected size, in place. Return whether it needed them.
+
+    Args:
+        explicit: Dotted keys that the user has set.
+        runs_user_code: Import the model's class. Otherwise only `model.name=llama_subclass` marks a subclass.
+
+    Raises:
+        ConfigError: The model is a subclass of Llama, but the selected size is not a Llama's.
+    """
+    model: Any = OmegaConf.to_container(config.model) if OmegaConf.is_dict(config.get("model")) else {}
+    has_size = model.get("name") == LLAMA_SUBCLASS and model.keys() >= {*SHAPE_FIELDS, "rope_theta"}  # a saved config
+    if has_size or model.get("name") not in CUSTOM_VARIANTS or "class_path" not in model:
+        return False
+    size: Any = OmegaConf.to_container(OmegaConf.select(config, SIZE_KEY, default=OmegaConf.create()))
+    path = str(OmegaConf.select(config, "model.class_path", throw_on_resolution_failure=False))
+    has_own_config = any(re.match(r"(init_args\.)?(config|_args_)\b", key) for key in flatten_keys(model))
+    may_follow = runs_user_code and not has_own_config and re.fullmatch(IMPORT_PATH, path)
+    if model["name"] != LLAMA_SUBCLASS and not (may_follow and needs_llama_config(path)):
+        unused = [name for name in size.keys() - model.keys() if f"{SIZE_KEY}.{name}" not in str(model)]
+        _warn_of_ignored("model", size, [name for name in unused if f"model.{name}" in explicit])
+        return False
+    if size.get("name") != "llama":
+        raise ConfigError(f"model._target_={path}: a subclass of Llama needs the size of a Llama. Select model=20m.")
+    config.model = OmegaConf.merge(size, model, {"name": LLAMA_SUBCLASS})
+    for name, value in OmegaConf.select(config, _SIZE_PRESET_KEY, default={}).items():
+        if f"preset.{name}" not in explicit:
+            config.preset[name] = value
+    return True
 
 
 @cache

@@ -26,7 +26,7 @@ from llama_c4.config.composition.hydra_compose import (
     get_selected_choices,
 )
 from llama_c4.config.composition.hydra_files import list_selected_groups, read_package
-from llama_c4.config.composition.interpolation import resolve_settings
+from llama_c4.config.composition.interpolation import register_resolver, resolve_settings
 from llama_c4.config.composition.origins import SetBy, ValueOrigin, list_file_origins, list_keys
 from llama_c4.config.composition.tokenizer_defaults import CACHE_KEY, EOS_KEY, VOCAB_KEY
 from llama_c4.config.composition.user_variables import list_extra_nodes, resembles_section
@@ -56,6 +56,7 @@ def convert_dict_config(config: DictConfig, inherit: Inherit) -> RunConfig:
     Raises:
         ConfigError: The config is invalid. The message lists every error.
     """
+    register_resolver()
     sections = [name for name in get_fields(RunConfig) if isinstance(OmegaConf.select(config, name), DictConfig)]
     if "preset" not in config and {"model", "optim", "run"} <= {*sections}:  # a run's resolved config.yaml
         tree, unresolved = resolve_settings(config, sections)

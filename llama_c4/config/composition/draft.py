@@ -16,6 +16,7 @@ from typing import Any, Literal
 from omegaconf import DictConfig, OmegaConf
 
 from llama_c4.config.composition.cache_defaults import SHARD_TOKENS, read_cache_defaults
+from llama_c4.config.composition.custom_sections import SIZE_KEY, follow_size
 from llama_c4.config.composition.full_batch_controls import apply_control, drop_archive
 from llama_c4.config.composition.interpolation import expand_home, read_unresolved, resolve_settings
 from llama_c4.config.composition.origins import (
@@ -25,12 +26,14 @@ from llama_c4.config.composition.origins import (
     list_kept_from_presets,
     list_kept_from_tokenizer,
     list_user_keys,
+    list_written_keys,
 )
 from llama_c4.config.composition.tokenizer_defaults import apply_tokenizer_defaults
 from llama_c4.config.conf_files import CONTROL_GROUP, group_choices
 from llama_c4.config.custom_model import COUNTED_KEYS, with_parameter_counts
 from llama_c4.config.dotted_keys import get_dotted, set_dotted
 from llama_c4.config.errors import ConfigError, reraise_errors
+from llama_c4.config.fields import LLAMA_SUBCLASS
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.validate import Tree, TreeValidator
 from llama_c4.config.workers import derive_micro_batch_size
@@ -121,6 +124,8 @@ def finish(draft: Draft, inherit: Inherit | None, *, follows_cache: bool = True)
     config, origins, applied, inherited = draft.config, draft.origins, draft.applied, Inherited()
     with draft.resolving():
         try:
+            took_size = follow_size(config, list_written_keys(origins), runs_user_code=inherit is not None)
+            size = resolve_settings(OmegaConf.select(config, SIZE_KEY), prefix="model.")[0] if took_size else {}
             if inherit is not None and (source := _find_unread_source(config)):
                 inherited = inherit(draft, *source)
                 origins.append(ValueOrigin(SetBy.SOURCE, inherited.keys))
@@ -144,6 +149,8 @@ def finish(draft: Draft, inherit: Inherit | None, *, follows_cache: bool = True)
             setting = f"{key}={applied[key]}" if key in applied else key
             errors.append(f"{setting} has no value: {reason}")
     fallback, invalid_keys = {**draft.get_fallback(tree), **inherited.sections}, {*draft.invalid_keys, *unresolved}
+    if took_size:
+        fallback["model"] = size | fallback["model"] | {"name": LLAMA_SUBCLASS}
     run = TreeValidator(tree, applied, fallback, is_saved=False, errors=errors, invalid_keys=invalid_keys).validate()
     if inherit is not None:
         with reraise_errors(enabled=run.run.debug):

@@ -23,20 +23,26 @@ from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from llama_c4.config.composition.custom_sections import complete_custom_sections, inherit_model_defaults
+from llama_c4.config.composition.custom_sections import SIZE_KEY, complete_custom_sections, inherit_model_defaults
 from llama_c4.config.composition.hydra_files import GLOBAL_GROUPS, FileLog, LoadedFile, initialize_hydra
 from llama_c4.config.composition.hydra_node import apply_hydra_override, check_files, delete_key, fill_runtime
-from llama_c4.config.composition.interpolation import escape_interpolations, resolve_settings
-from llama_c4.config.conf_files import WIDEN_KEY, conf_dir, group_choices
+from llama_c4.config.composition.interpolation import (
+    escape_interpolations,
+    read_unresolved,
+    register_resolver,
+    resolve_settings,
+)
+from llama_c4.config.conf_files import SHAPE_FIELDS, WIDEN_KEY, conf_dir, group_choices
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import CUSTOM_GROUPS, ENTRY_SCHEMAS, get_fields
+from llama_c4.config.fields import CUSTOM_GROUPS, CUSTOM_VARIANTS, ENTRY_SCHEMAS, get_fields
 from llama_c4.config.overrides.group_choices import PLUGIN_PACKAGES, explain_choice, explain_defaults
 from llama_c4.config.overrides.hints import explain_syntax
 from llama_c4.config.overrides.parser import Override, Request, read_overrides
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import load_config
 
+_DEFAULT_SIZE = Override("model=20m", "model", "20m", is_group=True)
 _timestamps: ContextVar[dict[Any, str] | None] = ContextVar("timestamps", default=None)
 
 
@@ -65,6 +71,12 @@ class MergedDefaults:
         """The run's resolved settings without value overrides. Do not modify them."""
         with use_as_hydra_config(config := self.copy()):
             return resolve_settings(config, get_fields(RunConfig))[0]
+
+    @cached_property
+    def replaced_size(self) -> str:
+        """The dimensions of the built-in model that a custom model replaces, for comparisons."""
+        size = OmegaConf.select(self.copy(), SIZE_KEY, default=OmegaConf.create())
+        return str([read_unresolved(size, name) for name in SHAPE_FIELDS])
 
     def is_stale(self) -> bool:
         return self._modified != self._read_modification_times()
@@ -181,7 +193,7 @@ def _apply_saved_config(defaults: MergedDefaults, request: Request) -> MergedDef
     for group in CUSTOM_GROUPS:
         if (target := request.values.get(f"{group}._target_")) and (
             name := defaults.settings[group]["name"]
-        ) != "custom":
+        ) not in CUSTOM_VARIANTS:
             raise ConfigError(f"{target.text}: cannot replace {group}={name} of a saved config. Remove --config-path.")
     return defaults
 
@@ -223,6 +235,7 @@ def _merge(folders: Sequence[Path], custom_groups: Sequence[str], choices: Seque
     cache_key, overrides_text = (*overrides, *folders, *custom_groups), " ".join(overrides)
     if cache_key in _merge_cache and not _merge_cache[cache_key].is_stale():
         return _merge_cache[cache_key]
+    register_resolver()
     with initialize_hydra(folders) as file_log:
         try:
             config = compose("train", overrides=overrides, return_hydra_config=True)
@@ -257,9 +270,12 @@ def _merge(folders: Sequence[Path], custom_groups: Sequence[str], choices: Seque
     selects_model = any(
         re.search(r"/model'", str(file.defaults)) for file in file_log.loaded if file.group in GLOBAL_GROUPS
     )
-    if selects_model and len(other_choices) < len(choices) and OmegaConf.select(config, "model.name") == "custom":
+    is_selected = selects_model and len(other_choices) < len(choices)
+    lacks_size = OmegaConf.select(config, SIZE_KEY) is None and _DEFAULT_SIZE not in choices
+    if OmegaConf.select(config, "model.name") == "custom" and (is_selected or lacks_size):
         user_keys = {key for file in user_files if not file.is_built_in for key in file.settings}
-        inherit_model_defaults(config, _merge(folders, (), other_choices).copy(), user_keys)
+        replaced = _merge(folders, (), other_choices if is_selected else [*other_choices, _DEFAULT_SIZE])
+        inherit_model_defaults(config, replaced.copy(), user_keys, is_selected=is_selected)
     _merge_cache[cache_key] = MergedDefaults(config, file_log)
     return _merge_cache[cache_key]
 

@@ -1,7 +1,10 @@
-"""Resolve a config's interpolations key by key, so that every failure can be reported."""
+"""Resolve a config's interpolations key by key, so that every failure can be reported; define `${calc:…}`."""
 
 from __future__ import annotations
 
+import ast
+import math
+import operator
 import os
 import re
 from collections.abc import Callable, Iterable, Mapping
@@ -14,6 +17,52 @@ from omegaconf.errors import InterpolationToMissingValueError, MissingMandatoryV
 
 from llama_c4.config.dotted_keys import get_dotted
 from llama_c4.config.fields import coerce_value, is_text_key, leaves, list_tagged
+
+_OPERATIONS: dict[object, Callable[..., Any]] = {
+    ast.Add: operator.add, ast.Sub: operator.sub, ast.Mult: operator.mul, ast.Div: operator.truediv,
+    ast.FloorDiv: operator.floordiv, ast.Mod: operator.mod, ast.Pow: operator.pow, ast.USub: operator.neg,
+    "min": min, "max": max, "int": int, "round": lambda x: round(x), "sqrt": math.sqrt,
+}  # fmt: skip
+_MAX_EXPRESSION_LENGTH, _MAX_MAGNITUDE, _MAX_EXPONENT = 400, 1e30, 100
+
+
+def register_resolver() -> None:
+    """Make `${calc:EXPRESSION}` available, unless the application has its own resolver of that name."""
+    if not OmegaConf.has_resolver("calc"):
+        OmegaConf.register_new_resolver("calc", lambda expression: calculate(str(expression)))
+
+
+def calculate(expression: str) -> float:
+    """Evaluate an arithmetic expression in Python's syntax, without running code and in bounded time.
+
+    Raises:
+        ValueError: The expression has anything but numbers and `_OPERATIONS`, is too large, or has no real value.
+    """
+
+    def evaluate(node: ast.expr) -> Any:
+        value: Any = None
+        match node:
+            case ast.Constant():
+                value = node.value
+            case ast.UnaryOp(op, operand) if type(op) in _OPERATIONS:
+                value = _OPERATIONS[type(op)](evaluate(operand))
+            case ast.BinOp(left, op, right) if type(op) in _OPERATIONS:
+                a, b = evaluate(left), evaluate(right)
+                value = None if isinstance(op, ast.Pow) and b > _MAX_EXPONENT else _OPERATIONS[type(op)](a, b)
+            case ast.Call(ast.Name(name), arguments, []) if name in _OPERATIONS:
+                value = _OPERATIONS[name](*map(evaluate, arguments))
+        if type(value) not in (int, float) or not abs(value) <= _MAX_MAGNITUDE:
+            raise ValueError(f"{ast.unparse(node)} is not a number of magnitude at most {_MAX_MAGNITUDE:g}")
+        return value
+
+    try:
+        if len(expression) > _MAX_EXPRESSION_LENGTH:
+            raise ValueError(f"longer than {_MAX_EXPRESSION_LENGTH} characters")
+        return evaluate(ast.parse(expression.strip(), mode="eval").body)
+    except (ValueError, SyntaxError, ArithmeticError, TypeError, RecursionError) as error:
+        raise ValueError(
+            f"cannot calculate {expression[:80]!r} ({error}). Use numbers, + - * / // % **, min, max, int, round, sqrt"
+        ) from None
 
 
 def resolve_settings(
@@ -103,6 +152,10 @@ def explain_unresolved(key: str, error: OmegaConfBaseException) -> str:
     reason = str(error).splitlines()[0]
     if reason.endswith("interpolation type env"):
         return f"{reason}. Write ${{oc.env:NAME}} instead of ${{env:NAME}}."
+    if reason.endswith("interpolation type eval"):
+        return f"{reason}. For arithmetic, write ${{calc:EXPRESSION}}."
+    if "preset.model." in reason:
+        return f"{reason}. A custom model can read the settings of the selected size, such as preset.model.hidden_size."
     if "preset." in reason:
         return f"the selected model has no default hyperparameters. Select model=SIZE, or set {key}=VALUE."
     if isinstance(error, InterpolationToMissingValueError):

@@ -83,6 +83,12 @@ def list_user_keys(origins: Sequence[ValueOrigin]) -> set[str]:
     return list_keys(origins, *by_user)
 
 
+def list_written_keys(origins: Sequence[ValueOrigin]) -> set[str]:
+    """List the keys that overrides and the user's own files set, without those of built-in experiments."""
+    files = (origin.file for origin in origins if origin.file and not origin.file.is_built_in)
+    return list_keys(origins, SetBy.OVERRIDE).union(*(file.settings for file in files))
+
+
 def list_kept_from_source(origins: Sequence[ValueOrigin]) -> set[str]:
     """List what a source must not replace: all that the user has set, and the reasons to select a built-in file."""
     selected_files = (file for set_by, _, file in origins if file and set_by is SetBy.SELECTED_FILE)

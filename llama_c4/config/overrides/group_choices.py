@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.config.conf_files import CONFIG_DIR, CONTROL_GROUP, group_choices, list_choices, sweeps_dir
-from llama_c4.config.fields import ENTRY_SCHEMAS, get_fields, get_sections, get_variants
+from llama_c4.config.fields import ENTRY_SCHEMAS, get_fields, get_sections, list_selectable_variants
 from llama_c4.config.formatting import format_value, quote_path
 from llama_c4.config.overrides.aliases import resolve_alias
 from llama_c4.config.overrides.parser import Override
@@ -120,7 +120,7 @@ def _suggest_choice(group: str, value: str, choices: Sequence[str]) -> str:
     if (group, value) == ("runtime", "tuned"):
         return "; to create it, run `llama-c4 benchmark` with this run's overrides"
     info = get_fields(RunConfig).get(group)
-    variant_names = [name for name in get_variants(info) if name is not None] if info is not None else []
+    variant_names = list_selectable_variants(info) if info is not None else []
     if value in variant_names:
         return f"; use {format_variant_overrides(group, value)}"
     if similar := _find_nearest_sizes(value, choices) or get_close_matches(value, [*choices, *variant_names], n=1):

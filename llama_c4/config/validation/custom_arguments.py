@@ -15,7 +15,7 @@ from typing import Any
 from pydantic import TypeAdapter, ValidationError
 
 from llama_c4.config.dotted_keys import get_dotted
-from llama_c4.config.fields import CUSTOM_GROUPS, ENTRY_SCHEMAS, get_fields, get_variants, leaves
+from llama_c4.config.fields import CUSTOM_GROUPS, CUSTOM_VARIANTS, ENTRY_SCHEMAS, get_fields, get_variants, leaves
 from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.messages import translate_validation_error
@@ -28,8 +28,9 @@ def fold_custom_arguments(tree: dict[str, Any], overridden: Collection[str]) -> 
         overridden: Keys given on the command line, which win if an argument is spelled in both ways.
     """
     for group in CUSTOM_GROUPS:
-        if get_dotted(tree, f"{group}.name") == "custom":
-            _fold(tree[group], group, get_variants(get_fields(RunConfig)[group])["custom"], overridden)
+        name, variants = get_dotted(tree, f"{group}.name"), get_variants(get_fields(RunConfig)[group])
+        if name in CUSTOM_VARIANTS and name in variants:
+            _fold(tree[group], group, variants[name], overridden)
     errors = []
     for key, schema in ENTRY_SCHEMAS.items():
         parent_key, _, field = key.rpartition(".")

@@ -110,7 +110,7 @@ def check_dependent_keys(config: RunConfig) -> Iterator[str]:
 
 def check_attention(config: RunConfig) -> Iterator[str]:
     model = config.model
-    if isinstance(model, CustomModelConfig):
+    if model.name == "custom":
         return
     if isinstance(model, SpeedrunConfig):
         if model.document_begin >= model.vocab_size:
@@ -527,7 +527,7 @@ def check_custom_parts(config: RunConfig) -> Iterator[str]:
             f"{part}: needs a single model, but packed workers (topology.name={topology.name}) run as one built-in "
             "Llama with a worker axis. Select topology=sync."
         )
-    if isinstance(config.model, CustomModelConfig):
+    if config.model.name == "custom":
         defaults = {"attention": ("auto",), "loss": ("auto", "plain"), "recompute": (False,)}
         for name, allowed in defaults.items():
             value = getattr(runtime, name)

@@ -17,7 +17,9 @@ from llama_c4.config.dotted_keys import get_dotted
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import (
     CUSTOM_GROUPS,
+    CUSTOM_VARIANTS,
     ENTRY_SCHEMAS,
+    LLAMA_SUBCLASS,
     Leaf,
     find_leaf,
     get_fields,
@@ -25,6 +27,7 @@ from llama_c4.config.fields import (
     get_sections,
     get_variants,
     leaves,
+    list_selectable_variants,
     to_schema_key,
 )
 from llama_c4.config.formatting import format_value, reveal_confusable_characters
@@ -127,7 +130,7 @@ class TreeValidator:
         """
         # Fallback trees are shared. Copying each would slow down sweeps, so copy only one that folding would change.
         has_entries = any(get_dotted(self.fallback, key) for key in ENTRY_SCHEMAS)
-        if has_entries or any(get_dotted(self.fallback, f"{group}.name") == "custom" for group in CUSTOM_GROUPS):
+        if has_entries or any(get_dotted(self.fallback, f"{group}.name") in CUSTOM_VARIANTS for group in CUSTOM_GROUPS):
             self.fallback = copy.deepcopy(self.fallback)
         fold_custom_arguments(self.fallback, ())
         self.errors += fold_custom_arguments(self.tree, self.overrides)
@@ -159,7 +162,7 @@ class TreeValidator:
             ]
             if not isinstance(name, str) or name not in compatible_names:
                 self.errors.append(
-                    _explain_variant(group, name, selected_name, list(map(str, variants)), compatible_names)
+                    _explain_variant(group, name, selected_name, list_selectable_variants(info), compatible_names)
                 )
                 reported |= {group, f"{group}.name"}
                 section["name"] = selected_name
@@ -203,7 +206,7 @@ class TreeValidator:
         text = f"{key}={self.overrides[key]}" if key in self.overrides else reveal_confusable_characters(key)
         schema_key, group = to_schema_key(key), key.split(".")[0]
         matches = [leaf for k, found in leaves().items() if f"{k}.".startswith(f"{schema_key}.") for leaf in found]
-        variants = list(dict.fromkeys(leaf.variants for leaf in matches if leaf.variants))
+        variants = list(dict.fromkeys(leaf.variants for leaf in matches if {*leaf.variants} - {LLAMA_SUBCLASS}))
         if key not in self.overrides and group in group_choices() and group not in get_fields(RunConfig):
             return (
                 f"{text}: {group} is not a config section. Start the file with the same `# @package` line as the "

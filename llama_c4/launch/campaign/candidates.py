@@ -20,14 +20,14 @@ from llama_c4.config.identity import build_run_label
 from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
-from llama_c4.launch.campaign.paths import runs_folder
+from llama_c4.launch.campaign.paths import DEFINITION_FILE, runs_folder
 from llama_c4.launch.campaign.promotion import Hyperparameters
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.run.checks import check_config
 from llama_c4.run.compose import compose_config
 from llama_c4.run.hydra.description import HydraJob, describe_jobs
 from llama_c4.run.hydra.settings import check_jobs
-from llama_c4.run.sweep import merge_job_errors
+from llama_c4.run.sweep import check_sizes, merge_job_errors
 from llama_c4.storage.metrics.wandb.run_identity import read_variable
 
 _NO_LOSS_ERROR = "evaluation.full_at_end=false leaves no loss to rank the runs by. Set evaluation.full_at_end=true."
@@ -80,6 +80,8 @@ def compose_candidates(
             errors += error.messages
     if errors:
         raise ConfigError(*errors)
+    runs = ((run.config, run.overrides) for stage_runs in candidates.values() for run in stage_runs)
+    check_sizes(runs, (folder / DEFINITION_FILE).is_file)
     return candidates
 
 

@@ -18,7 +18,12 @@ from omegaconf import DictConfig, OmegaConf
 
 from llama_c4.config.composition.hydra_compose import compose_hydra, use_as_hydra_config
 from llama_c4.config.composition.hydra_node import UNSET_DIR, format_override_dirname
-from llama_c4.config.composition.interpolation import escape_interpolations, map_text, read_unresolved
+from llama_c4.config.composition.interpolation import (
+    escape_interpolations,
+    map_text,
+    read_unresolved,
+    register_resolver,
+)
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.overrides.from_config import to_overrides
@@ -113,6 +118,7 @@ def _extract_settings(full_config: DictConfig) -> tuple[str, dict[str, str]]:
 
 def build_full_config(job: HydraJob) -> DictConfig:
     """Build the config that callbacks and `HydraConfig` expose: run settings, extra nodes and the `hydra` node."""
+    register_resolver()
     if not OmegaConf.has_resolver("hydra"):  # composing registers Hydra's resolvers; a submitted job skips that
         setup_globals()
     settings = cast("DictConfig", OmegaConf.create(job.settings))

@@ -21,7 +21,7 @@ from llama_c4.config.composition.interpolation import resolve_settings
 from llama_c4.config.composition.origins import list_kept_from_source
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import CheckpointError, ConfigError
-from llama_c4.config.fields import has_tag
+from llama_c4.config.fields import CUSTOM_VARIANTS, has_tag
 from llama_c4.config.identity import run_folder, select_settings
 from llama_c4.config.param_groups import ROLES_VERSION_KEY
 from llama_c4.config.pretrained.config_json import IGNORE_KEY
@@ -81,7 +81,7 @@ def inherit_settings(draft: Draft, kind: SourceKind, name: str) -> Inherited:
     keys, sections = set[str](), {}
     for group in groups:
         section = origin.config[group]
-        is_selected = group in chosen or config[group].get("name") == "custom"
+        is_selected = group in chosen or config[group].get("name") in CUSTOM_VARIANTS
         is_same_variant = not is_selected or section.get("name") == config[group].get("name")
         if "name" in section and not is_selected:  # the source's variant, which may have other keys
             sections[group] = _drop_code(section)

@@ -175,7 +175,7 @@ def read_weights_file(file: Path, config: ModelConfig) -> dict[str, Tensor]:
 
 def map_to_hf_names(config: ModelConfig) -> dict[str, str]:
     """Map each llama_c4 parameter name to its Hugging Face name. Only a Llama has such names."""
-    if not isinstance(config, LlamaConfig):
+    if config.name != "llama":
         return {}
     layers = {
         f"layers.{i}.{name}": f"model.layers.{i}.{hf_name}"

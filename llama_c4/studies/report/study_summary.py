@@ -13,6 +13,7 @@ from typing import Any
 
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import CheckpointError
+from llama_c4.config.fields import CUSTOM_VARIANTS
 from llama_c4.config.formatting import (
     escape_control_characters,
     escape_markdown,
@@ -198,7 +199,9 @@ def _describe_selection_bias(study: Study) -> str:
 def _describe_fixed_settings(study: Study) -> str:
     fixed_settings = find_fixed_settings(study)
     # The name `custom` is the same for all classes, so only a shared class is held fixed.
-    keys = (k.replace(".name", ".class_path") if fixed_settings.get(k) == "custom" else k for k in IMPORTANT_KEYS)
+    keys = (
+        k.replace(".name", ".class_path") if fixed_settings.get(k) in CUSTOM_VARIANTS else k for k in IMPORTANT_KEYS
+    )
     listed_keys = [key for key in keys if fixed_settings.get(key, "null") != "null"][:10]
     sizes = {run.num_parameters for run in study.runs if run.num_parameters is not None}
     parts = [f"{format_compact(size)} parameters" for size in sizes] if len(sizes) == 1 else []
@@ -292,7 +295,8 @@ def _format_override(key: str, value: str) -> str:
     """Format a setting as an override, using the short form `model=tiny` if the value selects a config group."""
     group = key.removesuffix(".name")
     if key == "model.name" and "." in value:  # see `collapse_model_shape`
-        return _format_code(f"model._target_={value}")
+        *size, target = value.split()
+        return _format_code(" ".join([*(f"model={name}" for name in size), f"model._target_={target}"]))
     return _format_code(f"{group if value in group_choices().get(group, ()) else spell_key(key)}={value}")
 
 

@@ -117,14 +117,16 @@ def _get_value(settings: Settings, key: str) -> Any:
 def collapse_model_shape(settings: Settings) -> Settings:
     """Replace the model's shape settings with its preset name, such as 20m, if they match a preset.
 
-    A custom model is named by its import path.
+    A custom model is named by its import path, which follows the preset name for a subclass of Llama.
     """
     if target := settings.get("model.class_path"):
-        return {key: value for key, value in settings.items() if key != "model.class_path"} | {"model.name": target}
+        settings = {key: value for key, value in settings.items() if key != "model.class_path"} | {"model.name": target}
     shape = tuple(size for field in SHAPE_FIELDS if isinstance(size := settings.get(f"model.{field}"), int))
     name = get_model_names().get(shape)
     if name is None:
         return settings
+    if re.search("[.=]", target := str(settings.get("model.name"))):  # an import path, which may have been shortened
+        name += f" {target}"
     rest = {key: value for key, value in settings.items() if key.removeprefix("model.") not in SHAPE_FIELDS}
     return {"model.name": name} | {key: value for key, value in rest.items() if key != "model.name"}
 

@@ -13,7 +13,7 @@ def list_pooling_warnings(runs: Sequence[RunSummary]) -> list[str]:
     """Warn about runs that have different code or precisions, are not independent, or were stopped early."""
     warnings = [*list_code_warnings(runs), *_list_branch_warnings(runs)]
     # A run with plain AdamW does not depend on roles.
-    custom = [run for run in runs if run.settings.get("model.name") == "custom"]
+    custom = [run for run in runs if "model.class_path" in run.settings]
     by_version = {
         run.settings.get(ROLES_VERSION_KEY, 1) == 1: escape_control_characters(run.name)
         for run in custom

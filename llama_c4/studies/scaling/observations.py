@@ -104,7 +104,7 @@ def count_parameters(total: int, settings: Settings) -> int:
 
     `training.tokens_per_parameter` does not count the head either. With it, D/N would differ between the sizes.
     """
-    if settings.get("model.name") != "llama" or settings.get("model.tie_embeddings", True):
+    if settings.get("model.tie_embeddings", True):
         return total
     return total - int(settings["model.vocab_size"] * settings["model.hidden_size"])
 

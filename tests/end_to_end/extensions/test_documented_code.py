@@ -30,6 +30,7 @@ def test_the_documented_model_source_and_schedule_train(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     overrides = [
         "--config-dir=conf", "model=mine", "model.hidden_size=8", "model.context_length=16",
+        "model.num_layers=1", "model.num_heads=2", "model.intermediate_size=8",
         "model.vocab_size=280", "data._target_=my_code.Table", "data.file=texts.csv", "data.prepare_processes=1",
         "lr_schedule._target_=my_code.inverse_sqrt", "lr_schedule.warmup_steps=2", "optim.lr=0.01", "runtime=cpu",
         "training.total_updates=4", "training.epoch_updates=4", "training.batch_tokens=64", "logging.log_every=1",
