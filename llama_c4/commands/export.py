@@ -16,15 +16,15 @@ from llama_c4.commands.command import (
     check_keys,
     resolve_checkpoint,
 )
-from llama_c4.config.architecture import require_llama
 from llama_c4.config.errors import ConfigError, DataError, UserError
+from llama_c4.config.pretrained.causal_lm import get_causal_lm_fields
 from llama_c4.config.pretrained.config_json import IGNORE_KEY
 from llama_c4.log import get_logger
 from llama_c4.runtime.torch_import import fast_torch_import
 
 if TYPE_CHECKING:
     from llama_c4.config.pretrained.source import PretrainedModel
-    from llama_c4.config.schema import LlamaConfig, RunConfig
+    from llama_c4.config.schema import ModelConfig, RunConfig
     from llama_c4.data.tokenization.tokenizer import Tokenizer
     from llama_c4.storage.checkpoint.weights import Weights
 
@@ -56,8 +56,9 @@ def add_arguments(parser: ArgumentParser) -> None:
         "--as",
         dest="form",
         choices=["transformers", "safetensors", "dataset"],
-        help="output format: Hugging Face transformers (default for a Llama), plain safetensors (default for other "
-        "models), or a dataset to publish (one run with its fixed training subset, or tables of all runs in a folder)",
+        help="output format: Hugging Face transformers (default for a Llama or a Hugging Face model), plain "
+        "safetensors (default for other models), or a dataset to publish (one run with its fixed training subset, or "
+        "tables of all runs in a folder)",
     )
     parser.add_argument("--worker", type=int, metavar="K", help=WORKER_HELP)
 
@@ -132,11 +133,11 @@ def _export_weights(args: Namespace) -> int:
     if tokenizer and config.data.is_synthetic:
         raise DataError(f"data={config.data.name}: this source has no tokenizer. Remove --tokenizer.")
     weights = checkpoint.select(worker)
-    file_format = args.form or get_family(config.model).export_format
+    model = config.model
+    file_format = args.form or ("transformers" if get_causal_lm_fields(model) else get_family(model).export_format)
     if isinstance(checkpoint, ForeignWeights):
         if file_format == "safetensors":
             raise ConfigError(f"--as safetensors: needs a run's config, which {path} does not have. Remove the option.")
-        model = require_llama(config.model, file_format)
         files = _read_foreign_files(checkpoint.pretrained, model, tokenizer=tokenizer)
         export_hugging_face(dict(weights), model, destination, files=files)
     elif file_format == "safetensors":
@@ -147,7 +148,6 @@ def _export_weights(args: Namespace) -> int:
             files[CONVENTIONS_FILE] = conventions.serialize().encode()
         export_safetensors(weights, destination, files=files)
     elif (conventions := checkpoint.find_conventions()) is not None:
-        model = require_llama(config.model, "the transformers format", hint="Use --as safetensors")
         if tokenizer and TOKENIZER_FILE not in conventions.files:
             raise DataError(f"--tokenizer: {path} was exported without its tokenizer. Export the run instead.")
         export_hugging_face(
@@ -159,7 +159,6 @@ def _export_weights(args: Namespace) -> int:
             config_fields=conventions.build_config_fields(model.context_length),
         )
     else:
-        model = require_llama(config.model, "the transformers format", hint="Use --as safetensors")
         saved_tokenizer = _find_exported_tokenizer(config, checkpoint, include=tokenizer)
         separator = config.data.document_token if model.document_end is None else model.document_end
         export_hugging_face(
@@ -212,7 +211,7 @@ def _find_exported_tokenizer(config: RunConfig, weights: Weights, *, include: bo
     return tokenizer
 
 
-def _read_foreign_files(pretrained: PretrainedModel, model: LlamaConfig, *, tokenizer: bool | None) -> dict[str, bytes]:
+def _read_foreign_files(pretrained: PretrainedModel, model: ModelConfig, *, tokenizer: bool | None) -> dict[str, bytes]:
     """Read the configuration and tokenizer files of a model that llama_c4 did not train, for an unchanged copy."""
     from llama_c4.storage.checkpoint.json_records import TOKENIZER_FILES
 
@@ -220,7 +219,9 @@ def _read_foreign_files(pretrained: PretrainedModel, model: LlamaConfig, *, toke
         pretrained.find_tokenizer_file()
     names = ("generation_config.json", *(() if tokenizer is False else TOKENIZER_FILES))
     files = {name: file.read_bytes() for name in names if (file := pretrained.find_file(name, optional=True))}
-    fields = pretrained.read_json("config.json") | {"tie_word_embeddings": model.tie_embeddings}
+    fields = pretrained.read_json("config.json")
+    if model.name == "llama":  # loading unties a head that differs from the embedding
+        fields["tie_word_embeddings"] = model.tie_embeddings
     fields |= {key: "float32" for key in ("dtype", "torch_dtype") if fields.get(key) in ("bfloat16", "float16")}
     generation = {"bos_token_id": pretrained.bos_id, "eos_token_id": pretrained.eos_ids or None}
     generated = {"config.json": fields, "generation_config.json": generation}

@@ -1,4 +1,4 @@
-"""Translate the config.json of a Hugging Face model to `model.*` settings.
+"""Translate the config.json of a Hugging Face model to the `model.*` settings of the built-in Llama.
 
 Every field is translated, known to have no effect on the logits, or rejected by name. An unknown field may belong to a
 variant of the architecture, so it is rejected too, unless the user lists it in `IGNORE_KEY`. Absent fields have the
@@ -81,21 +81,21 @@ class ModelDescription:
     Attributes:
         settings: The `model.*` settings without their prefix, except for `context_length`.
         max_context_length: The longest supported sequence: `max_position_embeddings`, or a shorter sliding window.
-        sliding_window: The attention window in tokens, or None.
+        sliding_window: An attention window in tokens that the settings do not reproduce, or None.
         bos_id: The token that starts a text, or None.
         eos_ids: The tokens that end a text.
-        attention_dropout: The dropout probability in training. It has no effect on evaluation.
+        attention_dropout: A dropout probability in training that the settings do not reproduce.
     """
 
     settings: Mapping[str, Any]
     max_context_length: int
-    sliding_window: int | None
+    sliding_window: int | None = None
     bos_id: int | None
     eos_ids: tuple[int, ...]
-    attention_dropout: float
+    attention_dropout: float = 0.0
 
 
-class _FieldReader:
+class FieldReader:
     """Reads typed values from a JSON object, and collects an error for each invalid value."""
 
     def __init__(self, values: Mapping[str, Any], errors: list[str], prefix: str = "") -> None:
@@ -127,6 +127,33 @@ class _FieldReader:
         self.reject(name, f"expected token ids from 0 to {vocab_size - 1}")
         return ()
 
+    def read_special_ids(self, generation: Mapping[str, Any], vocab_size: int) -> tuple[int | None, tuple[int, ...]]:
+        """Read the BOS id and the EOS ids, including those in the fields of generation_config.json."""
+        bos_ids = self.read_token_ids("bos_token_id", vocab_size)
+        if len(bos_ids) > 1:
+            self.reject("bos_token_id", "expected a single token id")
+        readers = self, FieldReader(generation, self._errors, "generation_config.json: ")
+        eos_ids = [index for reader in readers for index in reader.read_token_ids("eos_token_id", vocab_size)]
+        return bos_ids[0] if bos_ids else None, tuple(dict.fromkeys(eos_ids))
+
+    def raise_errors(self, source: str) -> None:
+        if self._errors:
+            heading = f"{source}: config.json describes a model that is not supported:"
+            raise CheckpointError("\n  ".join([heading, *self._errors]))
+
+
+def needs_transformers(fields: Mapping[str, Any]) -> bool:
+    """Check whether a config.json selects an architecture or a feature that only transformers implements."""
+    if not isinstance(model_type := fields.get("model_type"), str):
+        return False
+    ropes = [rope for name in ("rope_scaling", "rope_parameters") if isinstance(rope := fields.get(name), dict)]
+    features = fields.keys() & {"hidden_act", "attention_bias", "mlp_bias"}
+    return (
+        model_type not in DEFAULTS
+        or any(fields[name] not in _FIXED_VALUES[name] for name in features)
+        or any(str(rope.get("rope_type", rope.get("type", "default"))) not in _ROPE_FIELDS for rope in ropes)
+    )
+
 
 def translate_config(
     fields: Mapping[str, Any], generation: Mapping[str, Any], *, source: str, ignored: Collection[str] = ()
@@ -142,13 +169,10 @@ def translate_config(
     """
     model_type = fields.get("model_type")
     if not isinstance(model_type, str) or model_type not in DEFAULTS:
-        raise CheckpointError(
-            f"{source}: config.json has model_type={json.dumps(model_type)}; expected one of {', '.join(DEFAULTS)}. "
-            "Other architectures can be trained as a custom model (model=custom)."
-        )
+        raise CheckpointError(f"{source}: config.json has model_type={json.dumps(model_type)}. Name an architecture.")
     errors: list[str] = []
     values = DEFAULTS[model_type] | dict(fields)
-    reader = _FieldReader(values, errors)
+    reader = FieldReader(values, errors)
     unknown = [name for name in fields if name not in {*DEFAULTS[model_type], *_FIXED_VALUES, *_IGNORED_FIELDS}]
     for name, value in fields.items():
         if name in _FIXED_VALUES and value not in _FIXED_VALUES[name]:
@@ -185,26 +209,21 @@ def translate_config(
         "qk_norm": model_type == "qwen3",
         **_translate_rope(fields, reader, errors, max_positions),
     }
-    bos_ids = reader.read_token_ids("bos_token_id", vocab_size)
-    if len(bos_ids) > 1:
-        reader.reject("bos_token_id", "expected a single token id")
-    eos_ids = reader.read_token_ids("eos_token_id", vocab_size)
-    eos_ids += _FieldReader(generation, errors, "generation_config.json: ").read_token_ids("eos_token_id", vocab_size)
+    bos_id, eos_ids = reader.read_special_ids(generation, vocab_size)
     window = _read_window(reader)
     description = ModelDescription(
         settings=settings,
         max_context_length=min(max_positions, window or max_positions),
         sliding_window=window,
-        bos_id=bos_ids[0] if bos_ids else None,
-        eos_ids=tuple(dict.fromkeys(eos_ids)),
+        bos_id=bos_id,
+        eos_ids=eos_ids,
         attention_dropout=reader.read_number("attention_dropout") if values["attention_dropout"] else 0.0,
     )
-    if errors:
-        raise CheckpointError("\n  ".join([f"{source}: config.json describes a model that is not supported:", *errors]))
+    reader.raise_errors(source)
     return description
 
 
-def _read_window(reader: _FieldReader) -> int | None:
+def _read_window(reader: FieldReader) -> int | None:
     """Return the sliding window, or None if no layer has one. Up to this length, attention is fully causal."""
     values, layer_types = reader.values, reader.values["layer_types"]
     kinds = ("full_attention", "sliding_attention")
@@ -216,7 +235,7 @@ def _read_window(reader: _FieldReader) -> int | None:
 
 
 def _translate_rope(
-    fields: Mapping[str, Any], reader: _FieldReader, errors: list[str], max_positions: int
+    fields: Mapping[str, Any], reader: FieldReader, errors: list[str], max_positions: int
 ) -> dict[str, Any]:
     """Read `rope_theta` and `rope_scaling` (transformers 4) and `rope_parameters` (version 5), which must agree."""
     values = {"rope_theta": fields["rope_theta"]} if "rope_theta" in fields else {}
@@ -231,10 +250,10 @@ def _translate_rope(
             key = "rope_type" if spelling == "type" else spelling
             if values.setdefault(key, value) != value:
                 reason = f"contradicts {key}={json.dumps(values[key])} elsewhere in the file; make them equal"
-                _FieldReader(section, errors, prefix).reject(spelling, reason)
+                FieldReader(section, errors, prefix).reject(spelling, reason)
     values = {"rope_theta": reader.values["rope_theta"], "rope_type": "default", **values}
-    theta = _FieldReader(values, errors).read_number("rope_theta")
-    rope, rope_type = _FieldReader(values, errors, prefix), str(values["rope_type"])
+    theta = FieldReader(values, errors).read_number("rope_theta")
+    rope, rope_type = FieldReader(values, errors, prefix), str(values["rope_type"])
     if rope_type not in _ROPE_FIELDS:
         rope.reject("rope_type", f"expected one of {', '.join(_ROPE_FIELDS)}")
         return {}

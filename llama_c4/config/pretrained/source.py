@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.config.errors import CheckpointError, DataError
-from llama_c4.config.pretrained.config_json import ModelDescription, translate_config
+from llama_c4.config.pretrained.causal_lm import describe_causal_lm
+from llama_c4.config.pretrained.config_json import ModelDescription, needs_transformers, translate_config
 from llama_c4.config.pretrained.hub import HubError, download_file, parse_hub_name
 from llama_c4.config.pretrained.tokenizer_files import read_eos_token, read_tokens
 
@@ -136,7 +137,8 @@ def find_pretrained(path: str | Path, ignored_fields: Collection[str] = ()) -> P
     if (files := find_model_files(path)) is None:
         return None
     fields, generation = files.read_json(CONFIG_JSON), files.read_json(GENERATION_CONFIG)
-    description = translate_config(fields, generation, source=files.name, ignored=ignored_fields)
+    describe = describe_causal_lm if needs_transformers(fields) else translate_config
+    description = describe(fields, generation, source=files.name, ignored=ignored_fields)
     return PretrainedModel(**vars(files), **vars(description))
 
 

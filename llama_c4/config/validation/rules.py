@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, cast
 from llama_c4.config.architecture import check_attention_settings
 from llama_c4.config.formatting import format_value
 from llama_c4.config.param_groups import list_optimizer_classes
+from llama_c4.config.pretrained.causal_lm import get_causal_lm_fields, get_length_limit
 from llama_c4.config.schema import (
     DYNAMICS_NEEDS,
     ConstantConfig,
@@ -538,9 +539,25 @@ def check_custom_parts(config: RunConfig) -> Iterator[str]:
                 )
 
 
+def check_causal_lm(config: RunConfig) -> Iterator[str]:
+    model = config.model
+    if (fields := get_causal_lm_fields(model)) is None:
+        return
+    if model.vocab_size != (size := fields.get("vocab_size", model.vocab_size)):
+        yield f"model.vocab_size={model.vocab_size}: expected model.config.vocab_size={size}. Make them equal."
+    name, limit = get_length_limit(fields)
+    for key, length in ("model", model.context_length), ("evaluation", config.evaluation.context_length or 0):
+        if length > limit:
+            yield (
+                f"{key}.context_length={length}: the model supports at most {limit} tokens. Lower it or, if the model "
+                f"has no learned positions, raise model.config.{name}."
+            )
+
+
 RULES = (
     check_dependent_keys,
     check_attention,
+    check_causal_lm,
     check_batch_size,
     check_fixed_set,
     check_per_worker_lists,

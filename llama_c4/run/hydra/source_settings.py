@@ -1,7 +1,7 @@
 """Copy a source's settings into a config that is being composed.
 
 A run with `training.init_from` inherits the architecture and the tokenizer. A branch inherits almost everything. The
-source's config is untrusted, so nothing that names code or could reach a resolver is copied.
+source's config is untrusted, so nothing that names a user's code or could reach a resolver is copied.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.fields import CUSTOM_VARIANTS, has_tag
 from llama_c4.config.identity import run_folder, select_settings
 from llama_c4.config.param_groups import ROLES_VERSION_KEY
+from llama_c4.config.pretrained.causal_lm import get_causal_lm_fields
 from llama_c4.config.pretrained.config_json import IGNORE_KEY
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import restore_config
@@ -59,7 +60,9 @@ def inherit_settings(draft: Draft, kind: SourceKind, name: str) -> Inherited:
     values = flatten_keys(origin.config)
     if any("${" in str(value) for value in (*values.values(), *origin.tokenizer.values())):
         raise ConfigError(f"training.{kind}_from={name}: its config contains ${{…}}, which cannot be inherited.")
-    _require_own_code(parent, origin, chosen)
+    is_model_selected = "model" in chosen or config.model.get("name") == "custom"
+    takes_target = get_causal_lm_fields(parent.model) is not None and not is_model_selected
+    _require_own_code(parent, origin, {*chosen, "model"} if takes_target else chosen)
     skipped = {key for keys in EXCLUSIVE_KEYS.values() if not set(keys).isdisjoint(chosen) for key in keys}
     if kind == "init":  # only optimizer state depends on the source's rules
         skipped.add(ROLES_VERSION_KEY)
@@ -93,6 +96,9 @@ def inherit_settings(draft: Draft, kind: SourceKind, name: str) -> Inherited:
             if head == group and is_known and not (is_selected and rest == "name"):
                 OmegaConf.update(config, key, value, merge=False, force_add=True)
                 keys.add(key)
+    if takes_target:
+        target = {name: origin.config["model"][name] for name in ("class_path", "init_args")}
+        config.model = OmegaConf.merge(target, config.model)
     keys = {key for key in keys if not key.startswith("data.") and (kind == "branch" or key != "model.context_length")}
     if not is_same_data:
         keys |= _inherit_tokenizer(config, origin, chosen)

@@ -7,13 +7,15 @@ an overridden `data.cache_dir` are meaningful.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
 
-from llama_c4.config.architecture import require_llama
 from llama_c4.config.composition.command import compose_without_inputs
+from llama_c4.config.custom_model import with_parameter_counts
+from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError
 from llama_c4.config.overrides.parser import read_overrides, read_values
 from llama_c4.config.pretrained.config_json import IGNORE_KEY
@@ -23,7 +25,7 @@ from llama_c4.config.stored import load_config, restore_config
 from llama_c4.config.yaml_io import read_tree
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.tokenization.tokenizer import Tokenizer
-from llama_c4.storage.checkpoint.huggingface import LazyWeights
+from llama_c4.storage.checkpoint.huggingface import read_hugging_face
 from llama_c4.storage.checkpoint.json_records import (
     CONVENTIONS_FILE,
     Conventions,
@@ -42,7 +44,10 @@ DEFAULT_SEQUENCE_LENGTH = 1024
 """The sequence length at which a foreign model is evaluated and analyzed, unless its limit is lower."""
 EVALUATION_BATCH_TOKENS = 4096
 """Tokens per evaluation batch of a foreign model."""
-_SHAPE_KEYS = ("vocab_size", "hidden_size", "num_layers", "intermediate_size")
+_SHAPE_KEY = re.compile(
+    r"name|class_path|(init_args\.config\.)?(model_type|(vocab|hidden|intermediate)_size|num_(hidden_)?layers|n_embd"
+    r"|n_layer)"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -133,8 +138,9 @@ def read_pretrained(path: Path, overrides: Sequence[str]) -> tuple[PretrainedWei
         )
     run_config = _find_run_config(pretrained)
     tree = dataclasses.asdict(run_config or compose_without_inputs(["model=20m"]))
-    tree["model"] |= pretrained.settings
     trained_length = tree["model"]["context_length"]
+    defaults = {"context_length": trained_length} if "name" in pretrained.settings else tree["model"]
+    tree["model"] = {**defaults, **pretrained.settings}
     # The limit of a fine-tuned model is its source's, which can be far too long as a default for further work.
     keeps_length = run_config is not None and pretrained.find_file(CONVENTIONS_FILE) is not None
     keeps_length &= (length if isinstance(length, int) else 0) <= trained_length <= limit
@@ -146,17 +152,17 @@ def read_pretrained(path: Path, overrides: Sequence[str]) -> tuple[PretrainedWei
         length = (length or limit) if "evaluation.context_length" in requested else evaluation["context_length"]
         evaluation["batch_size"] = max(1, EVALUATION_BATCH_TOKENS // length) if isinstance(length, int) else 1
     try:
-        restore_config(tree)
+        with_parameter_counts(restore_config(tree))  # transformers may lack the architecture
     except ConfigError as error:
         raise CheckpointError(f"{pretrained.name}: config.json is not supported: {error}") from error
-    config = restore_config(tree, overrides)
+    config = with_parameter_counts(restore_config(tree, overrides))
     files = pretrained.find_weight_files()
-    tensors = LazyWeights(files, require_llama(config.model, "the transformers format"), source=pretrained.name)
+    tensors, model = read_hugging_face(files, config.model, source=pretrained.name)
     path = files[0] if pretrained.repository is None and len(files) == 1 else Path(pretrained.name)
     fields: dict[str, Any] = {"path": path, "weights": tensors, "workers": {}, "pretrained": pretrained}
     has_cache = "data.cache_dir" in requested
     weights = ForeignWeights(**fields, has_cache=has_cache) if run_config is None else PretrainedWeights(**fields)
-    return weights, dataclasses.replace(config, model=tensors.config)
+    return weights, dataclasses.replace(config, model=model)
 
 
 def _find_run_config(pretrained: PretrainedModel) -> RunConfig | None:
@@ -169,9 +175,14 @@ def _find_run_config(pretrained: PretrainedModel) -> RunConfig | None:
     except ConfigError:  # other programs also write a config.yaml
         return None
     model = tree.get("model")
-    if folder is None or "topology" not in tree or not isinstance(model, dict) or model.get("name") != "llama":
+    if folder is None or "topology" not in tree or not isinstance(model, dict):
         return None
-    return load_config(folder) if all(model.get(key) == pretrained.settings[key] for key in _SHAPE_KEYS) else None
+    return load_config(folder) if _select_shapes(model) == _select_shapes(pretrained.settings) else None
+
+
+def _select_shapes(model: Mapping[str, Any]) -> dict[str, Any]:
+    """Select the settings of a `model` section that give its architecture and its size."""
+    return {"name": "llama"} | {key: value for key, value in flatten_keys(model).items() if _SHAPE_KEY.fullmatch(key)}
 
 
 def _set_context_length(tree: dict[str, Any], limit: int) -> None:

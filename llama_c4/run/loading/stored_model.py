@@ -1,7 +1,8 @@
 """Decide which code builds the model of a stored run, whose folder may come from someone else.
 
 Without `trust_code`, a stored config can only instantiate `nn.Module` classes and plain config classes from the user's
-own environment, and no file in a run folder is imported. Only the model's targets are ever imported.
+own environment, and no file in a run folder is imported. Only the model's targets are ever imported. A model
+that transformers builds from plain config.json fields needs no trust.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from torch import nn
 from llama_c4.config.custom_model import bind_model
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.instantiate import TARGET_KEY, BoundTarget, _Partial, import_target
+from llama_c4.config.pretrained.causal_lm import get_causal_lm_fields
 from llama_c4.config.schema import CustomModelConfig, ModelConfig, RunConfig
 from llama_c4.log import get_logger
 from llama_c4.run.code_changes import ACCEPT_HINT, accept_changes
@@ -76,7 +78,7 @@ def resolve_stored_model(
         reason = "--trust-code uses the run's own code" if policy == "accept" else "it applies only to training"
         raise ConfigError(f"{CODE_CHANGE_KEY}={policy}: has no effect, because {reason}. Remove it.")
     model = config.model
-    if not isinstance(model, CustomModelConfig):
+    if not isinstance(model, CustomModelConfig) or get_causal_lm_fields(model) is not None:
         return config
     folder = find_config_folder(path)
     if folder is not None and not (folder / VERSIONS_FILE).exists():  # an epoch checkpoint has its own config.yaml

@@ -2,7 +2,7 @@
 
 llama_c4 and transformers both use the half-split RoPE layout, so no matrix needs permuting. A Hugging Face export
 contains config.json, model.safetensors, generation_config.json and, optionally, the tokenizer and the run's config.
-transformers is not imported.
+transformers is imported only for other architectures; see `model.transformers_lm`.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,14 +21,16 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from llama_c4.config.architecture import get_head_size, get_num_kv_heads
+from llama_c4.config.architecture import get_head_size, get_num_kv_heads, require_llama
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.config.fields import get_legacy_defaults, has_tag
 from llama_c4.config.formatting import format_value
+from llama_c4.config.pretrained.causal_lm import get_causal_lm_fields
 from llama_c4.config.schema import LlamaConfig, ModelConfig, RopeScalingConfig
 from llama_c4.data.tokenization.tokenizer_json import adapt_for_transformers, parse
 from llama_c4.log import get_logger
 from llama_c4.model.family import get_family
+from llama_c4.model.transformers_lm import convert_weights, save_weights
 from llama_c4.runtime.atomic_io import atomic_folder, format_strict_json, sync_file
 from llama_c4.storage.checkpoint.paths import CONFIG_FILE, WEIGHTS_FILE
 
@@ -60,7 +63,7 @@ _EXPORTED_OPTIONS = ("document_end", "num_kv_heads", "head_dim", "tie_embeddings
 
 def export_hugging_face(
     state_dict: Mapping[str, Tensor],
-    config: LlamaConfig,
+    config: ModelConfig,
     folder: Path,
     *,
     tokenizer_json: bytes | None = None,
@@ -86,20 +89,30 @@ def export_hugging_face(
     Raises:
         CheckpointError: The folder exists, the weights do not match the config, or transformers' Llama cannot represent
             the model.
+        ConfigError: The model is neither a Llama nor a model that transformers builds.
         TrainingError: The folder cannot be written.
     """
-    if unsupported := list_unsupported_settings(config):
-        raise CheckpointError(
-            f"{folder}: transformers' Llama does not support {' or '.join(unsupported)}, so the logits would differ; "
-            "use --as safetensors"
-        )
-    check_shapes(_list_shapes(state_dict), config, source="the weights to export")
-    names = map_to_hf_names(config)
-    tensors = {hf_name: state_dict[name].detach().cpu().contiguous() for name, hf_name in names.items()}
-    dtype = str(tensors[names["embedding.weight"]].dtype).removeprefix("torch.")
+    dtype = next((str(t.dtype).removeprefix("torch.") for t in state_dict.values() if t.is_floating_point()), "float32")
+    if (source_fields := get_causal_lm_fields(config)) is not None:
+        save = partial(save_weights, source_fields, state_dict)
+        # The length limit is already in the model's own fields, and the padding id may affect its gradients.
+        ids = {"bos_token_id": eos_id, "eos_token_id": eos_id} if eos_id is not None else dict(config_fields or {})
+        fields = source_fields | {key: ids[key] for key in ("bos_token_id", "eos_token_id") if key in ids}
+        fields |= {"dtype": dtype, "torch_dtype": dtype}
+    else:
+        llama = require_llama(config, "the transformers format", hint="Use --as safetensors")
+        if unsupported := list_unsupported_settings(llama):
+            raise CheckpointError(
+                f"{folder}: transformers' Llama does not support {' or '.join(unsupported)}, so the logits would "
+                "differ; use --as safetensors"
+            )
+        check_shapes(_list_shapes(state_dict), llama, source="the weights to export")
+        names = map_to_hf_names(llama)
+        tensors = {hf_name: state_dict[name].detach().cpu().contiguous() for name, hf_name in names.items()}
+        save = partial(_save_tensors, tensors)
+        fields = build_hf_config(llama, dtype=dtype, eos_id=eos_id) | dict(config_fields or {})
     with _create_export_folder(Path(folder)) as temp_folder:
-        _save_tensors(tensors, temp_folder / WEIGHTS_FILE)
-        fields = build_hf_config(config, dtype=dtype, eos_id=eos_id) | dict(config_fields or {})
+        save(temp_folder)
         _write_json(temp_folder / "config.json", fields)
         # The padding id is not in config.json, where it would stop the gradient of the EOS token's embedding.
         generation = {"bos_token_id": eos_id, "eos_token_id": eos_id, "pad_token_id": eos_id}
@@ -128,14 +141,15 @@ def export_safetensors(state_dict: Mapping[str, Tensor], folder: Path, *, files:
     """
     tensors = {name: tensor.contiguous().clone() for name, tensor in state_dict.items()}  # tied tensors share memory
     with _create_export_folder(folder) as temp_folder:
-        _save_tensors(tensors, temp_folder / WEIGHTS_FILE)
+        _save_tensors(tensors, temp_folder)
         for name, content in files.items():
             (temp_folder / name).parent.mkdir(parents=True, exist_ok=True)
             (temp_folder / name).write_bytes(content)
 
 
-def _save_tensors(tensors: dict[str, Tensor], file: Path) -> None:
-    """Write a safetensors file with the permissions of any new file. `save_file` alone lets only the owner read it."""
+def _save_tensors(tensors: dict[str, Tensor], folder: Path) -> None:
+    """Write model.safetensors with the permissions of any new file. `save_file` alone lets only the owner read it."""
+    file = folder / WEIGHTS_FILE
     file.touch()
     mode = file.stat().st_mode
     save_file(tensors, file, metadata={"format": "pt"})
@@ -154,6 +168,20 @@ def _create_export_folder(folder: Path) -> Iterator[Path]:
     except (OSError, SafetensorError) as error:
         reason = getattr(error, "strerror", None) or error
         raise TrainingError(f"{folder} cannot be written ({reason}); no files were left behind") from error
+
+
+def read_hugging_face(
+    files: Sequence[Path], config: ModelConfig, *, source: str
+) -> tuple[Mapping[str, Tensor], ModelConfig]:
+    """Verify the weights of a transformers folder, and return them with the model that they hold; see `LazyWeights`."""
+    if (fields := get_causal_lm_fields(config)) is None:
+        weights = LazyWeights(files, require_llama(config, "the transformers format"), source=source)
+        return weights, weights.config
+    tensors: dict[str, Tensor] = {}
+    for file in files:
+        with _open(file) as content:
+            tensors |= {name: content.get_tensor(name) for name in content.keys()}  # noqa: SIM118 - not a dict
+    return convert_weights(fields, tensors, source=source), config
 
 
 def read_weights_file(file: Path, config: ModelConfig) -> dict[str, Tensor]:
@@ -206,7 +234,7 @@ def check_shapes(shapes: Mapping[str, tuple[int, ...]], config: ModelConfig, *, 
             )
 
 
-def _build_tokenizer_config(config: LlamaConfig, eos_token: str | None) -> dict[str, Any]:
+def _build_tokenizer_config(config: ModelConfig, eos_token: str | None) -> dict[str, Any]:
     return {
         "tokenizer_class": "PreTrainedTokenizerFast",
         "eos_token": eos_token,

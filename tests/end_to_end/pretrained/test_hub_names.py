@@ -70,8 +70,8 @@ def test_a_typo_in_a_folder_of_runs_is_not_sent_to_the_hub(hub: Hub) -> None:
 
 
 def test_an_unsupported_model_is_rejected_before_its_weights_download(hub: Hub) -> None:
-    edit_json(hub.folder / "config.json", mlp_bias=True)
-    with pytest.raises(CheckpointError, match="mlp_bias=true"):
+    edit_json(hub.folder / "config.json", rope_interleaved=True)
+    with pytest.raises(CheckpointError, match="rope_interleaved=true"):
         load("org/tiny")
     assert set(hub.requested) == {"config.json", "generation_config.json"}
 

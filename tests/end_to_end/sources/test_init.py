@@ -164,8 +164,8 @@ def test_unusable_model_is_rejected(folder: Path) -> None:  # noqa: F811
     check(f"{source}: .*model.safetensors")
     edit_json(folder / "config.json", attention_dropout=0.1)
     check("attention_dropout=0.1")
-    edit_json(folder / "config.json", hidden_act="gelu")
-    check(f"(?s){source}: .*hidden_act")
+    edit_json(folder / "config.json", rope_interleaved=True)
+    check(f"(?s){source}: .*rope_interleaved")
     assert not Path("outputs").exists()
 
 

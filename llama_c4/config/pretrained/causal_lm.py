@@ -1,0 +1,87 @@
+"""Describe a causal language model that our Llama cannot represent, as a custom model that transformers builds.
+
+Its settings hold the fields of its config.json, so a run needs neither its source nor the network. The fields may come
+from a stranger. They are accepted only if they can select nothing but an architecture of the installed transformers.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any
+
+from llama_c4.config.pretrained.config_json import IGNORE_KEY, FieldReader, ModelDescription
+from llama_c4.config.schema import CustomModelConfig, ModelConfig
+
+CAUSAL_LM_TARGET = "llama_c4.model.transformers_lm.causal_lm"
+DEFAULT_MAX_LENGTH = 2048
+"""The longest sequence for a model whose config.json states no limit, such as BLOOM or Mamba."""
+_LENGTH_FIELDS = ("max_position_embeddings", "n_positions", "max_seq_len")
+_DROPPED = re.compile(
+    r"_.*|transformers.*|name_or_path|(torch_)?dtype|use_cache|\w+_implementation|gradient_checkpointing|return_dict"
+    r"|output_(attentions|hidden_states)|task_specific_params|id2label|label2id"
+)
+"""Provenance, and options of transformers that do not change the logits."""
+_UNSAFE_NAME = re.compile(
+    r"^_|\W|auto_map|attribute_map|sub_configs|custom_pipelines|remote_code|implementation|quantization|fusion_config"
+)
+_UNSAFE_TEXT = re.compile(r"[/\\]|\$\{")  # a repository, a path or an OmegaConf resolver
+
+
+def describe_causal_lm(
+    fields: Mapping[str, Any], generation: Mapping[str, Any], *, source: str, ignored: Collection[str] = ()
+) -> ModelDescription:
+    """Describe a model without importing transformers. The arguments and errors are those of `translate_config`."""
+    kept = {name: value for name, value in fields.items() if not _DROPPED.fullmatch(name) and name not in ignored}
+    # Settings must be finite. Mamba-2 has an infinite upper bound, which float32 cannot distinguish from this one.
+    kept = json.loads(re.sub(r'\{"__float__": "Infinity"\}|\bInfinity\b', "1e38", json.dumps(kept)))
+    errors: list[str] = []
+    reader = FieldReader(fields, errors)
+    if fields.get("quantization_config"):
+        reader.reject("quantization_config", "quantized weights are not supported; use the unquantized model")
+    for name in sorted(set(list_unsafe_fields(kept)) - {"quantization_config"}):
+        hint = f"if transformers' own {fields['model_type']} does not need it, add '{IGNORE_KEY}=[{name}]'"
+        reader.reject(name, f"it may name code or files, which are never loaded; {hint}")
+    if fields.get("is_encoder_decoder"):
+        reader.reject("is_encoder_decoder", "expected a decoder-only model")
+    elif not re.search("CausalLM|LMHead", str(kept.get("architectures") or "CausalLM")):
+        reader.reject("architectures", "expected a causal language model, such as …ForCausalLM")
+    vocab_size = reader.read_count("vocab_size")
+    bos_id, eos_ids = reader.read_special_ids(generation, vocab_size)
+    reader.raise_errors(source)
+    settings = {"name": "custom", "class_path": CAUSAL_LM_TARGET, "init_args": {"config": kept}}
+    return ModelDescription(
+        settings=settings | {"vocab_size": vocab_size},
+        max_context_length=get_length_limit(kept)[1],
+        bos_id=bos_id,
+        eos_ids=eos_ids,
+    )
+
+
+def list_unsafe_fields(fields: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the fields with which transformers or Hydra might load code, kernels or files. Null selects nothing."""
+
+    def is_unsafe(value: Any) -> bool:
+        if isinstance(value, Mapping):
+            return any(True for _ in list_unsafe_fields(value))
+        return any(map(is_unsafe, value)) if isinstance(value, list | tuple) else bool(_UNSAFE_TEXT.search(str(value)))
+
+    for name, value in fields.items():
+        if is_unsafe(value) or (_UNSAFE_NAME.search(str(name)) and (value is not None or str(name).startswith("_"))):
+            yield name
+
+
+def get_length_limit(fields: Mapping[str, Any]) -> tuple[str, int]:
+    """Return the field that limits the sequence length, and its value."""
+    limits = ((name, value) for name in _LENGTH_FIELDS if type(value := fields.get(name)) is int and value > 0)
+    return next(limits, (_LENGTH_FIELDS[0], DEFAULT_MAX_LENGTH))
+
+
+def get_causal_lm_fields(model: ModelConfig) -> dict[str, Any] | None:
+    """Return a model's config.json fields if building it runs only llama_c4 and the installed transformers."""
+    if not isinstance(model, CustomModelConfig) or model.class_path != CAUSAL_LM_TARGET:
+        return None
+    fields = model.init_args.get("config")
+    is_plain = len(model.init_args) == 1 and isinstance(fields, dict) and not list(list_unsafe_fields(fields))
+    return fields if is_plain else None

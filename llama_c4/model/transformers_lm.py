@@ -1,0 +1,122 @@
+"""Build a causal language model of the installed transformers, and convert its weights from and to the stored layout.
+
+transformers gets only the fields of a config.json and tensors, never a folder or a Hub name to load from. It therefore
+cannot download anything, unpickle a file or run a repository's code.
+"""
+
+from __future__ import annotations
+
+import copy
+import io
+import re
+from collections.abc import Mapping
+from contextlib import redirect_stderr
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.config.instantiate import translate_user_errors
+from llama_c4.config.pretrained.causal_lm import list_unsafe_fields
+
+_OLD_BUFFER = re.compile(r"\.((attn|attention)\.(masked_)?bias|rotary_emb\.inv_freq)$")  # constants in old checkpoints
+
+
+def causal_lm(config: dict[str, Any]) -> nn.Module:
+    """Build a model with random weights from the fields of its config.json. Runs store this function's import path.
+
+    Raises:
+        ConfigError: transformers is not installed, has no such text-only model, or a field may load code.
+    """
+    model_class, hf_config = _resolve(config)
+    return model_class(hf_config)
+
+
+def _resolve(fields: Mapping[str, Any]) -> tuple[Any, Any]:
+    """Return the model class and the config object of transformers. Raises the errors of `causal_lm`."""
+    if unsafe := ", ".join(f"model.config.{name}" for name in list_unsafe_fields(fields)):
+        raise ConfigError(f"{unsafe}: may name code or files, which are never loaded. Remove it.")
+    model_type = str(fields.get("model_type"))
+    subject = f"model_type={model_type}"
+    try:
+        import transformers
+    except ImportError as error:
+        raise ConfigError(
+            f"{subject}: the built-in Llama cannot represent this model, so it needs transformers 4.57 or later. Run: "
+            "pip install 'llama-c4[transformers]'"
+        ) from error
+    config_class: Any = transformers.CONFIG_MAPPING[model_type] if model_type in transformers.CONFIG_MAPPING else None  # noqa: SIM401 - `get` skips the lazy entries
+    if config_class is None or config_class not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
+        raise ConfigError(
+            f"{subject}: transformers {transformers.__version__} has no causal language model of this type, and a "
+            "repository's own code is never run. If the architecture is new, upgrade transformers."
+        )
+    if parts := sorted(config_class.sub_configs.keys() - {"attn_config", "ffn_config"}):  # may be any other model
+        raise ConfigError(f"{subject}: consists of several models ({', '.join(parts)}). Use a text-only model.")
+    arguments = {name: value for name, value in copy.deepcopy(dict(fields)).items() if name != "model_type"}
+    hf_config = config_class(**arguments | {"use_cache": False})
+    return transformers.MODEL_FOR_CAUSAL_LM_MAPPING[config_class], hf_config
+
+
+def _choose_dtype(tensors: Mapping[str, Tensor]) -> torch.dtype:
+    return torch.float64 if any(tensor.dtype == torch.float64 for tensor in tensors.values()) else torch.float32
+
+
+def convert_weights(fields: Mapping[str, Any], tensors: Mapping[str, Tensor], *, source: str) -> dict[str, Tensor]:
+    """Convert the tensors of a transformers folder to the state dict of `causal_lm(fields)`, in float32 or float64.
+
+    Raises:
+        CheckpointError: A tensor is missing, unexpected or of the wrong shape, or the model is not causal.
+    """
+    model_class, hf_config = _resolve(fields)
+    tensors = {name: tensor for name, tensor in tensors.items() if not _OLD_BUFFER.search(name)}
+    if quantized := [name for name, tensor in tensors.items() if tensor.dtype.itemsize == 1]:
+        raise CheckpointError(f"{source}: {quantized[0]} is quantized, which is not supported. Use the original model.")
+    with translate_user_errors(source, "loading with transformers", CheckpointError), torch.random.fork_rng(devices=[]):
+        with redirect_stderr(io.StringIO()):  # hides a progress bar
+            model, report = model_class.from_pretrained(
+                None,
+                config=hf_config,
+                state_dict=tensors,
+                dtype=_choose_dtype(tensors),
+                ignore_mismatched_sizes=True,  # reported below
+                output_loading_info=True,
+            )
+        for kind in ("missing", "unexpected", "mismatched"):
+            if names := sorted(key if isinstance(key, str) else key[0] for key in report[f"{kind}_keys"]):
+                raise CheckpointError(
+                    f"{source}: the weights do not fit config.json, with {len(names)} {kind} tensors, such as "
+                    f"{', '.join(names[:3])}. Copy or download the model again."
+                )
+        tokens = torch.tensor([[0, 1, 0, 0], [0, 1, 1, 1]])
+        with torch.no_grad():
+            first, second = model(tokens, attention_mask=torch.ones_like(tokens)).logits[:, :2]
+        if (first - second).norm() > 1e-4 * first.norm():
+            raise CheckpointError(f"{source}: its logits depend on later tokens. Use a causal language model.")
+    first_copies: dict[int, Tensor] = {}
+    with torch.device("meta"):
+        parameters = dict(causal_lm(dict(fields)).named_parameters(remove_duplicate=False))
+    for name, parameter in parameters.items():  # of tied tensors that differ, transformers 4 drops one and 5 keeps both
+        key = name if name in tensors else name.removeprefix(f"{model.base_model_prefix}.")
+        stored = tensors[key] if key in tensors else model.get_parameter(name)
+        other = first_copies.setdefault(id(parameter), stored)
+        if other is not stored and not torch.equal(other.float(), stored.float()):
+            raise CheckpointError(
+                f"{source}: config.json ties {name} to another tensor, but their stored values differ. Set "
+                "tie_word_embeddings to false in a local copy."
+            )
+    return dict(model.state_dict())
+
+
+def save_weights(fields: Mapping[str, Any], state_dict: Mapping[str, Tensor], folder: Path) -> None:
+    """Write a state dict of `causal_lm(fields)` with `save_pretrained`, which restores the stored layout."""
+    with torch.random.fork_rng(devices=[]):
+        model: Any = causal_lm(dict(fields))
+    with translate_user_errors("the weights to export", "loading with transformers", CheckpointError):
+        model.to(_choose_dtype(state_dict)).load_state_dict(state_dict)
+    with redirect_stderr(io.StringIO()):
+        model.save_pretrained(folder)
+    for file in folder.glob("*.safetensors"):  # safetensors lets only the owner read its files
+        file.chmod((folder / "config.json").stat().st_mode)
