@@ -309,7 +309,8 @@ def list_unsupported_settings(config: LlamaConfig) -> list[str]:
         for key, default in get_legacy_defaults().items()  # values from before each option existed, i.e. a plain Llama
         if key.startswith("model.") and not has_tag(key, "initial_weights")
     }
-    values = {name: getattr(config, name) for name in defaults if name.partition(".")[0] not in _EXPORTED_OPTIONS}
+    options = vars(config).keys() - set(_EXPORTED_OPTIONS)  # the defaults also cover other architectures
+    values = {name: getattr(config, name) for name in defaults if name in options}
     unsupported = [f"model.{name}={format_value(value)}" for name, value in values.items() if value != defaults[name]]
     if config.hidden_size % config.num_heads and not config.qk_norm:
         unsupported.append(f"model.num_heads={config.num_heads}, which does not divide model.hidden_size")
