@@ -12,6 +12,7 @@ import pytest
 
 from llama_c4.config import schema
 from llama_c4.config.errors import ConfigError
+from llama_c4.config.pretrained.causal_lm import CAUSAL_LM_TARGET
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import parse_config, to_yaml
 from llama_c4.config.validation import rules, validate, worker_rules
@@ -25,6 +26,7 @@ SAVED = to_yaml(compose_config([]))
 HUB = "TinyLlama/TinyLlama-1.1B-intermediate-step-1431k-3T"
 
 PACKED = ["topology=packed4_awc"]
+GPT2 = [f"model._target_={CAUSAL_LM_TARGET}", "+model.config.model_type=gpt2"]
 SEPARATE = ["topology=identity", "topology.streams=separate"]
 
 
@@ -38,6 +40,11 @@ def workers(num_workers: int, name: str = "one_peer_exponential") -> list[str]:
 VIOLATIONS: list[tuple[list[str], str]] = [
     ([*PACKED, "+callbacks.idle._target_=llama_c4.Callback"], "Select topology=sync"),
     (["model._target_=tests.custom_models.Nano", "runtime.recompute=true"], "runtime.recompute=false"),
+    ([*GPT2, "+model.config.vocab_size=50257"], "model.config.vocab_size=50257"),
+    ([*GPT2, "+model.config.n_positions=512"], "raise model.config.n_positions"),
+    ([*PACKED, "training.ema_half_life=0.05"], "training.ema_half_life=null"),
+    (["run.debug=true", "runtime.processes=2"], "runtime.processes=1"),
+    (["run.debug=true", "runtime.attention=flex", "runtime.compile=true"], "runtime.attention=auto"),
     (["model.head_init_std=0"], "model.tie_embeddings=false"),
     (["training.tokens_per_parameter=null"], "training.total_tokens=NUMBER"),
     (["training.tokens_per_parameter=2", "training.total_tokens=9"], "all but one"),
@@ -249,7 +256,7 @@ def test_every_rule_message_is_covered_by_a_violation(monkeypatch: pytest.Monkey
     def record_lines(config: RunConfig, **_: object) -> list[str]:
         sys.setprofile(record_yield)
         try:
-            return check_rules(config)
+            return [*check_rules(config), *rules.check_debug_launcher([config])]
         finally:
             sys.setprofile(None)
 
