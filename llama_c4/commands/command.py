@@ -133,6 +133,12 @@ def add_pool_code(parser: ArgumentParser) -> None:
     parser.add_argument("--pool-code", action="store_true", help=help_text)
 
 
+def add_labels(parser: ArgumentParser) -> None:
+    """Add `--label`. Pass `args.label` to `labels.rename_runs` or `study.rename_recipes`."""
+    help_text = "rename a recipe or a part of its label, as in cautious=C-AdamW; repeatable"
+    parser.add_argument("--label", action="append", default=[], metavar="OLD=NEW", help=help_text)
+
+
 def add_launcher_options(parser: ArgumentParser) -> None:
     """Add the options that distribute work on several checkpoints across jobs."""
     add_config_dir(parser)

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
 
-from llama_c4.commands.command import Command, add_pool_code, add_statistics_options, resolve_run_path
+from llama_c4.commands.command import Command, add_labels, add_pool_code, add_statistics_options, resolve_run_path
 from llama_c4.commands.comparison_options import (
     RUNS_OR_TABLE_HELP,
     add_format,
@@ -28,6 +28,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     add_format(parser)
     add_pairing(parser)
     add_pool_code(parser)
+    add_labels(parser)
     help_text = "compare only these comma-separated tasks of `evaluate --tasks`, item by item; default: all shared"
     parser.add_argument("--tasks", nargs="?", const="", action="append", metavar="TASKS", help=help_text)
     help_text = "compare the losses that `evaluate RUN data.cache_dir=FOLDER` has measured, such as on a test set"
@@ -51,6 +52,7 @@ def run(args: Namespace) -> int:
     from llama_c4.studies.descriptions import drop_redundant_columns
     from llama_c4.studies.results.evaluations import TASKS_FOLDER
     from llama_c4.studies.results.run_summary import find_run_folders
+    from llama_c4.studies.study import rename_recipes
     from llama_c4.studies.table_formats import print_table, render_table
     from llama_c4.studies.task_comparison import (
         TaskComparison,
@@ -71,6 +73,7 @@ def run(args: Namespace) -> int:
     study = load_table(args, paths) or read_comparable_runs(
         paths, pool_code=args.pool_code, cache_dir=args.cache, ema=args.ema
     )
+    (study,) = rename_recipes([study], args.label)
     # `tie` is the equivalence margin, and `noise` a known standard deviation of the loss across seeds.
     comparison = Comparison(replace(study, sd=args.noise, paired=args.paired), args.tie)
     if args.format:
@@ -80,7 +83,9 @@ def run(args: Namespace) -> int:
     has_tasks = any((run / TASKS_FOLDER).is_dir() for path in paths if path.is_dir() for run in find_run_folders(path))
     try:
         tasks = (
-            compare_tasks(paths, paired=args.paired, pool_code=args.pool_code) if has_tasks and not args.ema else None
+            compare_tasks(paths, paired=args.paired, pool_code=args.pool_code, labels=args.label)
+            if has_tasks and not args.ema
+            else None
         )
     except UserError as error:  # the losses are still comparable
         tasks = TaskComparison([], [str(error)])
@@ -103,7 +108,7 @@ def _compare_only_tasks(args: Namespace, paths: Sequence[Path]) -> int:
     if flags := [f"--{name.replace('_', '-')}" for name in (*unused, *["tie"] * (args.tie != DEFAULT_TIE_MARGIN))]:
         raise ConfigError(f"{', '.join(flags)}: applies only to losses, not to tasks. Remove the option.")
     names = [name for word in args.tasks or () for name in word.split(",") if name]
-    comparison = compare_tasks(paths, names, paired=args.paired, pool_code=args.pool_code)
+    comparison = compare_tasks(paths, names, paired=args.paired, pool_code=args.pool_code, labels=args.label)
     if comparison is None:
         raise CheckpointError(
             f"{', '.join(map(str, paths))}: expected task results of at least two runs or recipes. Run `llama-c4 "

@@ -246,6 +246,12 @@ def to_schema_key(key: str) -> str:
     return f"{head}.init_args" if arguments else key
 
 
+def select_recipe_keys(keys: Iterable[str]) -> list[str]:
+    """Sort the keys that may affect the results, which include config groups and the user's variables."""
+    known = ((key, leaves().get(to_schema_key(key))) for key in set(keys) if not key.startswith(("hydra.", "hydra/")))
+    return sorted(key for key, leaf in known if leaf is None or leaf[0].kind == "recipe" or key.startswith("callbacks"))
+
+
 def to_stored_key(key: str, stored_keys: Collection[str]) -> str:
     """Map a key as users write it, such as `optim.betas` or `model._target_`, to its key in a validated config."""
     parts = key.split(".")

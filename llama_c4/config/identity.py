@@ -21,6 +21,7 @@ from llama_c4.config.schema import CustomModelConfig, ModelConfig, RunConfig, To
 from llama_c4.config.validation.exclusive_keys import is_local_tokenizer
 
 Kind = Literal["recipe", "machine", "observation"]
+CHOICES_KEY, OVERRIDES_KEY = "run.choices", "run.overrides"
 
 
 def select_settings(config: RunConfig, kind: Kind) -> dict[str, Any]:
@@ -73,6 +74,13 @@ def diff_settings(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, s
             values = ["absent" if value is ... else format_value(value) for value in (old_value, new_value)]
             changes[key] = f"{key}: {values[0]} → {values[1]}"
     return changes
+
+
+def parse_choices(entries: object) -> dict[str, tuple[str, str]]:
+    """Parse a stored `run.choices` as config group → the selected name, and the hash of its files' recipe settings."""
+    texts = map(str, entries) if isinstance(entries, (list, tuple)) else ()
+    matches = (re.fullmatch(r"([^=]+)=(.+)#(\w*)", text) for text in texts)
+    return {match[1]: (match[2], match[3]) for match in matches if match}
 
 
 def build_run_label(config: RunConfig) -> str:

@@ -1531,6 +1531,10 @@ class RunFolderConfig:
     """Prepare the run for a debugger: skip the checks that run code on synthetic inputs, the progress bar, compilation
     and CUDA graphs, and re-raise errors. The results are those of runtime.compile=false.
     """
+    choices: Annotated[tuple[str, ...], observation(before=[])] = dataclasses.field(default=(), compare=False)
+    """The selected config files, as GROUP=NAME#HASH, for labels. It is derived, and cannot be set."""
+    overrides: Annotated[tuple[str, ...], observation(before=[])] = dataclasses.field(default=(), compare=False)
+    """The groups and recipe settings that the command has overridden, for labels. It is derived, and cannot be set."""
 
 
 @frozen

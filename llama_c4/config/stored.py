@@ -11,7 +11,8 @@ from llama_c4.config.composition.interpolation import expand_home
 from llama_c4.config.conf_files import conf_dir, split_config_dirs
 from llama_c4.config.custom_model import with_parameter_counts
 from llama_c4.config.dotted_keys import get_dotted, set_dotted
-from llama_c4.config.fields import find_leaf, get_legacy_defaults
+from llama_c4.config.fields import find_leaf, get_legacy_defaults, select_recipe_keys
+from llama_c4.config.identity import OVERRIDES_KEY
 from llama_c4.config.overrides.parser import ONLY_VALUES, read_overrides, read_values
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.validate import Tree, TreeValidator
@@ -66,6 +67,8 @@ def restore_config(saved: Tree, overrides: Sequence[str] = ()) -> RunConfig:
     ).items():
         set_dotted(tree, key, value)
     expand_home(tree)
+    if (keys := select_recipe_keys(values)) and isinstance(earlier := get_dotted(tree, OVERRIDES_KEY), list):
+        set_dotted(tree, OVERRIDES_KEY, [*earlier, *(key for key in keys if key not in earlier)])
     applied = {key: request.values[key].value.strip() for key in values}
     invalid_keys = request.values.keys() - applied.keys()
     errors += value_errors

@@ -13,6 +13,7 @@ from typing import Any
 
 from llama_c4.studies.json_keys import json_key
 from llama_c4.studies.results.labels import (
+    apply_choices,
     collapse_model_shape,
     find_differing_keys,
     format_setting_value,
@@ -131,7 +132,8 @@ def _collect_settings(study: Study) -> Mapping[str, Mapping[str, Any]]:
     the same keys, or if two have the same settings, each whole label is used as the setting `recipe`.
     """
     if study.runs:
-        return {recipe.label: collapse_model_shape(recipe.settings) for recipe in study.recipes}
+        named = apply_choices([collapse_model_shape(recipe.settings) for recipe in study.recipes])
+        return dict(zip(study.losses, named, strict=True))
     parsed: dict[str, dict[str, Any]] = {}
     for recipe in study.recipes:
         words = " ".join(key for key, text in recipe.settings.items() if text is ...)

@@ -19,8 +19,9 @@ from llama_c4.studies.json_keys import json_key
 from llama_c4.studies.loss_table.options import TableOptions
 from llama_c4.studies.loss_table.reader import read_table
 from llama_c4.studies.results.final_losses import GetLoss, Recipe, get_final_loss, group_by_recipe
+from llama_c4.studies.results.labels import parse_renames, rename_label
 from llama_c4.studies.results.pooling import list_pooling_warnings
-from llama_c4.studies.results.run_summary import RunSummary
+from llama_c4.studies.results.run_summary import RENAMES_KEY, RunSummary
 from llama_c4.studies.stats.distributions import t_quantile
 from llama_c4.studies.stats.multiple_comparisons import Contrast, Rule, Verdict, compute_selection_bias, order_by_mean
 from llama_c4.studies.stats.sampling_error import SamplingError
@@ -276,6 +277,20 @@ class Study:
     def warnings(self) -> list[str]:
         """`notes`, and warnings about losses that undermine the tests."""
         return [*self.notes, *check_losses(self.losses, self.finished_runs_variance, is_mean=self.is_mean)]
+
+
+def rename_recipes(studies: Sequence[Study], options: Sequence[str]) -> list[Study]:
+    """Apply the values of `--label` to studies of runs or tables. Raises the ConfigError of `parse_renames`."""
+    if not options:
+        return list(studies)
+    renames = parse_renames(options, [recipe.label for study in studies for recipe in study.recipes])
+
+    def rename(recipe: Recipe) -> Recipe:
+        runs = [replace(run, settings={**run.settings, RENAMES_KEY: renames}) for run in recipe.runs]
+        settings = runs[0].settings if runs else recipe.settings
+        return replace(recipe, label=rename_label(recipe.label, renames), runs=runs, settings=settings)
+
+    return [replace(study, recipes=list(map(rename, study.recipes))) for study in studies]
 
 
 def share_variance(studies: Sequence[Study]) -> list[Study]:

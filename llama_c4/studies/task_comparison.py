@@ -28,6 +28,7 @@ from llama_c4.studies.results.evaluations import (
     select_largest,
 )
 from llama_c4.studies.results.final_losses import group_by_recipe, group_by_seed
+from llama_c4.studies.results.labels import parse_renames, rename_label
 from llama_c4.studies.results.pooling import list_pooling_warnings
 from llama_c4.studies.results.run_summary import RunSummary, merge_runs, read_run, scan
 from llama_c4.studies.stats.sampling_error import Ratio, estimate_difference
@@ -82,7 +83,12 @@ def holds_task_results(path: Path) -> bool:
 
 
 def compare_tasks(
-    paths: Sequence[Path], names: Sequence[str] = (), *, paired: bool | None = None, pool_code: bool = False
+    paths: Sequence[Path],
+    names: Sequence[str] = (),
+    *,
+    paired: bool | None = None,
+    pool_code: bool = False,
+    labels: Sequence[str] = (),
 ) -> TaskComparison | None:
     """Compare each recipe with the first.
 
@@ -90,6 +96,7 @@ def compare_tasks(
         paths: Runs, folders of runs, checkpoints, result folders or result files.
         names: Tasks or groups, including the tasks inside a group. Empty selects all that every recipe has.
         paired: Whether the interval across seeds pairs runs by seed; None chooses as for losses.
+        labels: The values of `--label`.
     Returns:
         None if fewer than two recipes have task results.
     Raises:
@@ -100,7 +107,8 @@ def compare_tasks(
     recipes = _collect_recipes(paths, warnings, pool_code=pool_code)
     if len(recipes) < 2:
         return None
-    (label_a, recipe_a), *others = recipes.items()
+    renames = parse_renames(labels, recipes)
+    (label_a, recipe_a), *others = ((rename_label(label, renames), recipe) for label, recipe in recipes.items())
     differences = []
     for label_b, recipe_b in others:
         run_results = [run for _, run in (*recipe_a, *recipe_b)]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 
+from llama_c4.config.composition.choice_record import record_choices
 from llama_c4.config.composition.draft import FIT_MICRO_BATCH, Draft, finish
 from llama_c4.config.composition.hydra_compose import Composition, compose_command, use_as_hydra_config
 from llama_c4.config.composition.hydra_node import apply_directories, check_mode
@@ -79,6 +80,14 @@ class CommandDraft(Draft):
 
     def get_choices(self, tree: Tree) -> Mapping[str, str]:
         return self._composition.defaults.choices
+
+    def record_choices(self, tree: Tree) -> Mapping[str, list[str]]:
+        request, defaults = self._composition.request, self._composition.defaults
+        overridden = [*request.choices, *request.values]
+        if self.saved is None:
+            return record_choices(tree, defaults.choices, defaults.files, overridden)
+        saved = self.saved.run
+        return record_choices(tree, {}, (), [*saved.overrides, *overridden]) | {"choices": list(saved.choices)}
 
     def get_fallback(self, tree: Tree) -> Tree:
         control = {"trainer": tree["trainer"]} if self.config.get(CONTROL_GROUP) else {}

@@ -16,6 +16,7 @@ from typing import Any, cast
 from hydra.core.hydra_config import HydraConfig
 from omegaconf import DictConfig, OmegaConf
 
+from llama_c4.config.composition.choice_record import record_choices
 from llama_c4.config.composition.custom_sections import complete_custom_sections, list_built_in_values
 from llama_c4.config.composition.draft import Draft, Inherit, finish
 from llama_c4.config.composition.hydra_compose import (
@@ -92,6 +93,7 @@ class _ApplicationDraft(Draft):
         if values.get("data.name") != "c4":  # not the default corpus
             explicit.add("data")
         origins = [ValueOrigin(SetBy.OVERRIDE, explicit), ValueOrigin(SetBy.DIFFERENCE, differences)]
+        self._overridden, self._files = overridden, selected.defaults.files
         super().__init__(config, origins + list_file_origins(selected))
         self._given = self._derived = flatten_keys(resolve_settings(config, sections)[0])
 
@@ -121,6 +123,11 @@ class _ApplicationDraft(Draft):
             "dynamics": "archive" if is_archive else "",
             **(self._hydra.runtime.choices if self._hydra else {}),
         }
+
+    def record_choices(self, tree: Tree) -> Mapping[str, list[str]]:
+        choices = self._hydra.runtime.choices if self._hydra else {}
+        built_in = {group for group, choice in choices.items() if choice in group_choices().get(group, ())}
+        return record_choices(tree, choices, [f for f in self._files if f.group in built_in], self._overridden)
 
     def get_fallback(self, tree: Tree) -> Tree:
         return copy.deepcopy(tree)

@@ -34,13 +34,14 @@ from llama_c4.config.custom_model import COUNTED_KEYS, with_parameter_counts
 from llama_c4.config.dotted_keys import get_dotted, set_dotted
 from llama_c4.config.errors import ConfigError, reraise_errors
 from llama_c4.config.fields import LLAMA_SUBCLASS
+from llama_c4.config.identity import CHOICES_KEY, OVERRIDES_KEY
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.validate import Tree, TreeValidator
 from llama_c4.config.workers import derive_micro_batch_size
 
 FIT_MICRO_BATCH = "runtime.fit_micro_batch"
 DECAY_UNSET_KEY = "optim.is_decay_unset"
-DERIVED_KEYS = (*COUNTED_KEYS, DECAY_UNSET_KEY)
+DERIVED_KEYS = (*COUNTED_KEYS, DECAY_UNSET_KEY, CHOICES_KEY, OVERRIDES_KEY)
 """Settings that composition fills in, and that an override cannot set."""
 
 
@@ -81,6 +82,10 @@ class Draft(ABC):
     @abstractmethod
     def get_choices(self, tree: Tree) -> Mapping[str, str]:
         """Return config group → selected file, at least for `control` and `dynamics`."""
+
+    @abstractmethod
+    def record_choices(self, tree: Tree) -> Mapping[str, list[str]]:
+        """Return the `choices` and `overrides` of the `run` section."""
 
     @abstractmethod
     def get_fallback(self, tree: Tree) -> Tree:
@@ -143,6 +148,7 @@ def finish(draft: Draft, inherit: Inherit | None, *, follows_cache: bool = True)
     if get_dotted(tree, "optim.name") == "custom":
         is_chosen = "optim.weight_decay" in {*list_user_keys(origins), *inherited.keys}
         set_dotted(tree, DECAY_UNSET_KEY, not is_chosen and tree["optim"].get("weight_decay") == 0)
+    tree["run"] |= draft.record_choices(tree)
     errors += [f"{key}={applied[key]}: this is derived, not set. Remove it." for key in DERIVED_KEYS if key in applied]
     for key, reason in unresolved.items():
         if key.replace(".class_path", "._target_") not in unresolved.keys() - {key}:  # class_path interpolates _target_

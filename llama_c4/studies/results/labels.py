@@ -1,17 +1,35 @@
-"""Build short labels for runs from the settings in which they differ."""
+"""Build short labels for runs from the config files and the settings in which they differ, and rename them."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import cache
 from itertools import takewhile
 from typing import Any
 
 from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names
-from llama_c4.config.fields import CUSTOM_GROUPS, ENTRY_SCHEMAS, get_legacy_defaults, leaves, to_schema_key
-from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_setting
-from llama_c4.studies.results.run_summary import CODE_SUFFIX, DATA_SEED, SEED_KEY, SOURCE_KEY
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.fields import (
+    CUSTOM_GROUPS,
+    ENTRY_SCHEMAS,
+    get_legacy_defaults,
+    leaves,
+    to_schema_key,
+    to_stored_key,
+)
+from llama_c4.config.formatting import MISSING_VALUE_TEXT, escape_control_characters, format_setting
+from llama_c4.config.identity import CHOICES_KEY, parse_choices
+from llama_c4.studies.results.run_summary import (
+    CODE_SUFFIX,
+    DATA_SEED,
+    RENAMES_KEY,
+    SEED_KEY,
+    SOURCE_KEY,
+    RunSummary,
+    get_overrides,
+)
 
 Settings = Mapping[str, Any]
 
@@ -33,14 +51,80 @@ def build_run_labels(runs: Sequence[Settings]) -> list[str]:
 
     Runs with the same settings get the same label. Labels are empty if no setting differs.
     """
-    collapsed_runs = [collapse_model_shape(settings) for settings in _shorten_targets(runs)]
-    keys = _select_label_keys(collapsed_runs, sorted(find_differing_keys(collapsed_runs), key=label_sort_key))
+    collapsed_runs, keys = select_label_settings(runs)
     suffixes = [_shorten_key(key) for key in keys]
     display_keys = {
         key: spell_key(key) if suffixes.count(suffix) > 1 else suffix
         for key, suffix in zip(keys, suffixes, strict=True)
     }
     return [_format_label(settings, display_keys) for settings in collapsed_runs]
+
+
+def select_label_settings(runs: Sequence[Settings]) -> tuple[list[Settings], list[str]]:
+    """Return the runs' settings with the user's names (see `apply_choices`), and the keys that their labels show."""
+    named = apply_choices([collapse_model_shape(settings) for settings in _shorten_targets(runs)])
+    groups = _list_overridden_groups(runs)
+    keys = sorted(find_differing_keys(named), key=lambda key: (key not in groups, label_sort_key(key)))
+    overridden = _find_overridden(named, filter(is_recipe_key, keys))
+    return named, _select_label_keys(named, keys, overridden)
+
+
+def apply_choices(runs: Sequence[Settings]) -> list[Settings]:
+    """Replace the settings that differ only because the runs selected other config files with the files' names.
+
+    A name becomes the setting `GROUP.name`, or `GROUP` if the schema has no such key, as for `recipe` or a user's
+    group. A setting stays if a command has overridden it, if the names do not determine it, if a file was edited
+    between runs that differ in it, or if a run has no names.
+    """
+    choices = [parse_choices(settings.get(CHOICES_KEY)) for settings in runs]
+    named, groups, is_complete = [dict(settings) for settings in runs], [], all(choices)
+    for group in _list_overridden_groups(runs):
+        key = f"{group}.name" if f"{group}.name" in leaves() else group
+        names = [chosen[group][0] if group in chosen else None for chosen in choices]
+        pairs = {(name, str(settings.get(key))) for name, settings in zip(names, runs, strict=True)}
+        recorded = {name for name, chosen in zip(names, choices, strict=True) if chosen}
+        is_different = len(recorded) > 1 or (not all(choices) and len({old for _, old in pairs}) > 1)
+        if not is_different or not any(chosen[group][1] for chosen in choices if group in chosen):
+            continue
+        groups.append(names)
+        is_complete &= key == group or None not in names
+        for name, settings in zip(names, named, strict=True):
+            if name is not None:
+                is_replaced = {key, f"{group}._target_"} & {*get_overrides(settings)} - {group}
+                is_ambiguous = sum(name == other for other, _ in pairs) > 1
+                old = str(settings.get(key, "")).split() if is_replaced or is_ambiguous else []
+                settings[key] = " ".join(dict.fromkeys([name, *old]))
+    if not groups or not is_complete:
+        return [*named]
+    # Within each of these sets of runs, the names do not explain a difference.
+    alike: dict[object, list[Settings]] = {}
+    hashes: dict[object, set[str]] = {}
+    for index, (settings, chosen) in enumerate(zip(named, choices, strict=True)):
+        alike.setdefault(repr([names[index] for names in groups]), []).append(settings)
+        for group, (name, digest) in chosen.items():
+            alike.setdefault((group, name), []).append(settings)
+            hashes.setdefault((group, name), set()).add(digest)
+    kept = {key for name, same in alike.items() if len(hashes.get(name, ())) != 1 for key in find_differing_keys(same)}
+    keys = [
+        key for key in find_differing_keys(named) if is_recipe_key(key) and not key.endswith((CODE_SUFFIX, SOURCE_KEY))
+    ]
+    implied = {*keys} - kept - _find_overridden(named, keys)
+    return [{key: value for key, value in settings.items() if key not in implied} for settings in named]
+
+
+def _list_overridden_groups(runs: Sequence[Settings]) -> list[str]:
+    return sorted({key for settings in runs for key in get_overrides(settings) if "." not in key})
+
+
+def _find_overridden(runs: Sequence[Settings], keys: Iterable[str]) -> set[str]:
+    """Find the keys that any run's command has overridden. An overridden group or `_target_` counts as `GROUP.name`."""
+    keys, overrides = {*keys}, {key for settings in runs for key in get_overrides(settings)}
+    stored = {to_stored_key(key, keys) for key in overrides}
+    stored |= {f"{key.removesuffix('._target_')}.name" for key in overrides}
+    if any(f"model.{field}" in overrides for field in SHAPE_FIELDS):  # see `collapse_model_shape`
+        stored.add("model.name")
+    mappings = tuple(f"{key}." for key in stored if "." in key)
+    return {key for key in keys if key in stored or key.startswith(mappings)}
 
 
 def _shorten_targets(runs: Sequence[Settings]) -> list[Settings]:
@@ -131,15 +215,15 @@ def collapse_model_shape(settings: Settings) -> Settings:
     return {"model.name": name} | {key: value for key, value in rest.items() if key != "model.name"}
 
 
-def _select_label_keys(runs: Sequence[Settings], keys: Sequence[str]) -> list[str]:
-    """Select a minimal set of keys that distinguishes the runs, then add recipe keys up to `MAX_LABEL_KEYS`."""
-    selected: list[str] = []
+def _select_label_keys(runs: Sequence[Settings], keys: Sequence[str], required: Collection[str]) -> list[str]:
+    """Add the fewest keys to `required` that distinguish the runs, then recipe keys up to `MAX_LABEL_KEYS`."""
+    selected = list(required)
     for key in keys:
         if _count_distinct(runs, [*selected, key]) > _count_distinct(runs, selected):
             selected.append(key)
     for key in reversed(selected):
         others = [other for other in selected if other != key]
-        if _count_distinct(runs, others) == _count_distinct(runs, selected):
+        if key not in required and _count_distinct(runs, others) == _count_distinct(runs, selected):
             selected = others
     extra = [key for key in keys if key not in selected and is_recipe_key(key)][
         : max(0, MAX_LABEL_KEYS - len(selected))
@@ -178,12 +262,13 @@ def _format_label(settings: Settings, display_keys: Mapping[str, str]) -> str:
         (key, display_key, _shorten_value(key, format_setting_value(settings, key)))
         for key, display_key in present.items()
     ]
-    return " ".join(value if key.endswith(".name") else f"{display_key}={value}" for key, display_key, value in parts)
+    label = " ".join(value if key.endswith(".name") else f"{display_key}={value}" for key, display_key, value in parts)
+    return rename_label(label, settings.get(RENAMES_KEY, {}))
 
 
 def _shorten_value(key: str, value: str) -> str:
     """Shorten a list to its first and last entries, and a long value to its end, since that is where paths differ."""
-    if key in _GROUP_NAME_KEYS or key.endswith(_TARGET_SUFFIXES):
+    if key in _GROUP_NAME_KEYS or "." not in key or key.endswith(_TARGET_SUFFIXES):
         return value
     if value.startswith("[") and value.count(",") > 1:
         return f"[{value[1:].split(',')[0]},…,{value[:-1].rpartition(',')[2]}]"
@@ -217,6 +302,53 @@ def disambiguate(names: Sequence[str], get_suffixes: Callable[[list[int]], Seque
             for index, suffix in zip(indices, suffixes, strict=True):
                 result[index] = f"{label} {suffix}".strip()
     return result
+
+
+# --- renaming ---------------------------------------------------------------------------------------------------------
+
+
+def rename_runs(runs: Sequence[RunSummary], options: Sequence[str]) -> list[RunSummary]:
+    """Apply the values of `--label` to runs, so that every label that is built from their settings has the new names.
+
+    Raises:
+        ConfigError: See `parse_renames`.
+    """
+    if not options:
+        return list(runs)
+    recipes = {run.recipe: {k: v for k, v in run.settings.items() if k not in (SEED_KEY, DATA_SEED)} for run in runs}
+    renames = parse_renames(options, build_run_labels(list(recipes.values())))
+    return [replace(run, settings={**run.settings, RENAMES_KEY: renames}) for run in runs]
+
+
+def parse_renames(options: Sequence[str], labels: Collection[str]) -> dict[str, str]:
+    """Parse OLD=NEW options as old text → new text, for `rename_label`. Both sides may contain `=`.
+
+    OLD is a whole label, a part such as `cautious` or `lr=0.01`, or the name in a part, as `mup32` in `width=mup32`.
+
+    Raises:
+        ConfigError: An option matches none of `labels`, or two different labels would become the same.
+    """
+    parts = dict.fromkeys(part for label in labels for part in label.split())
+    renames: dict[str, str] = {}
+    for option in options:
+        candidates = [(text, text) for text in (*labels, *parts)] + [(part.partition("=")[2], part) for part in parts]
+        matches = [(old, text) for old, text in candidates if old and option.startswith(f"{old}=")]
+        longest = max((old for old, _ in matches), key=len, default="")
+        if not longest or not (new := option.removeprefix(f"{longest}=").strip()):
+            hint = f"OLD is one of: {', '.join(parts)}" if parts else "There is only one recipe, so remove the option"
+            raise ConfigError(escape_control_characters(f"--label {option}: expected OLD=NEW. {hint}."))
+        renames |= {text: new for old, text in matches if old == longest}
+    renamed: dict[str, str] = {}
+    for label in labels:
+        if (other := renamed.setdefault(new := rename_label(label, renames), label)) != label:
+            raise ConfigError(f"--label: {other!r} and {label!r} would both be named {new!r}. Use different names.")
+    return renames
+
+
+def rename_label(label: str, renames: Mapping[str, str]) -> str:
+    """Replace whole parts of a label, preferring the longest match."""
+    pattern = "|".join(map(re.escape, sorted(renames, key=len, reverse=True)))
+    return re.sub(rf"(?<!\S)(?:{pattern})(?!\S)", lambda match: renames[match[0]], label) if renames else label
 
 
 # --- names ------------------------------------------------------------------------------------------------------------

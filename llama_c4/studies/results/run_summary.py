@@ -26,6 +26,7 @@ from llama_c4.config.custom_model import COUNTED_KEYS
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.fields import get_legacy_defaults, has_tag, leaves, to_schema_key
 from llama_c4.config.formatting import escape_control_characters
+from llama_c4.config.identity import CHOICES_KEY, OVERRIDES_KEY, parse_choices
 from llama_c4.log import get_logger
 from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
 from llama_c4.runtime.user_code.record import Versions, read_versions
@@ -41,6 +42,8 @@ SOURCE_KEY = "training._source_"
 _BRANCH_KEY, _DIGEST_KEY = "training.branch_from", "training.source_digest"
 _STORED_SOURCE_KEYS = ("training.init_from", _BRANCH_KEY, _DIGEST_KEY)
 CODE_SUFFIX = "._code_"
+RENAMES_KEY = "run._renames_"
+"""The setting in which `labels.rename_runs` stores old name → new name."""
 _UNRECORDED = "unrecorded"
 """The code of a run from a release that did not record it."""
 LABEL_DIGITS = 8
@@ -156,6 +159,15 @@ class RunSummary:
     @property
     def name(self) -> str:
         return self.path.name if self.published is None else str(self.published)
+
+    @property
+    def choices(self) -> Mapping[str, str]:
+        """Config group → the selected name, such as optim → cautious, or its `--label`; empty for older runs.
+
+        A group is missing if no file describes it, as after `optim._target_=...`.
+        """
+        choices, renames = parse_choices(self.settings.get(CHOICES_KEY)), self.settings.get(RENAMES_KEY, {})
+        return {group: renames.get(f"{group}={name}", renames.get(name, name)) for group, (name, _) in choices.items()}
 
     @property
     def faults(self) -> tuple[str, ...]:
@@ -350,6 +362,12 @@ class RunSummary:
         return self.metrics.latest.get(kind, {}).get(field)
 
 
+def get_overrides(settings: Mapping[str, Any]) -> list[str]:
+    """Return the config groups and recipe settings that a run's command has overridden, as the user wrote them."""
+    keys = settings.get(OVERRIDES_KEY)
+    return list(map(str, keys)) if isinstance(keys, list) else []
+
+
 def get_seeds(settings: Mapping[str, Any]) -> Hashable:
     """Return the seed, or (seed, data seed) if the two differ."""
     seed, data_seed = settings.get(SEED_KEY), settings.get(DATA_SEED)
@@ -473,8 +491,16 @@ def merge_runs(runs: Iterable[RunSummary], *, pool_code: bool = False) -> list[R
     * If the same `_target_` has different code in the runs, a setting such as `optim._code_` has the code's digest.
     * `training._source_` replaces the path and digest of the checkpoint that a run started from. For a branch, it
       ignores the parent's seeds: the same branch of several parents is one recipe, and each parent is one of its seeds.
+
+    Seeds of one recipe that were started with different overrides all get the names of the shortest command.
     """
-    return _relate_runs(distinguish_code(list({run.path: run for run in runs}.values()), pool_code=pool_code))
+    runs = _relate_runs(distinguish_code(list({run.path: run for run in runs}.values()), pool_code=pool_code))
+    names: dict[str, dict[str, Any]] = {}
+    for run in sorted(runs, key=lambda run: (sum("." in key for key in get_overrides(run.settings)), run.path)):
+        if run.choices:
+            names.setdefault(run.recipe, {key: run.settings.get(key) for key in (CHOICES_KEY, OVERRIDES_KEY)})
+    renamed = ((run, {**run.settings, **names.get(run.recipe, {})}) for run in runs)
+    return [run if settings == run.settings else replace(run, settings=settings) for run, settings in renamed]
 
 
 def _warn_about_foreign_runs(runs: Sequence[RunSummary]) -> None:

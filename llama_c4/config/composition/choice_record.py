@@ -1,0 +1,57 @@
+"""Record the names that the user chose, as `run.choices` and `run.overrides`. Labels are built from them.
+
+They are settings so that every launcher, checkpoint and export carries them, but they are not part of the recipe.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Collection, Mapping, Sequence
+
+from llama_c4.config.composition.hydra_files import LoadedFile, list_selected_groups
+from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names
+from llama_c4.config.dotted_keys import get_dotted
+from llama_c4.config.fields import select_recipe_keys
+from llama_c4.config.validation.validate import Tree
+
+
+def record_choices(
+    tree: Tree, choices: Mapping[str, object], files: Sequence[LoadedFile], overridden: Collection[str]
+) -> dict[str, list[str]]:
+    """Build the two settings of the `run` section.
+
+    Args:
+        tree: The resolved settings.
+        choices: Config group → selected file, as in `hydra.runtime.choices`.
+        files: The files that were read, as far as they are known.
+        overridden: The keys and groups on the command line.
+    """
+    entries = []
+    for group, choice in choices.items():
+        if group.startswith(("hydra/", "_", "model/_")) or str(choice) == "None":
+            continue
+        group_files = [file for file in files if file.group == group.partition("@")[0].partition("/")[0]]
+        is_built_in = group_files and all(file.is_built_in for file in group_files)
+        if not is_built_in or _still_applies(tree, group, str(choice), group_files, is_overridden=group in overridden):
+            entries.append(f"{group}={choice}#{_hash_files(group_files)}")
+    return {"choices": entries, "overrides": select_recipe_keys(overridden)}
+
+
+def _still_applies(tree: Tree, group: str, choice: str, files: Sequence[LoadedFile], *, is_overridden: bool) -> bool:
+    """Check whether a built-in file describes the run. A `_target_`, another file or a source may have replaced it."""
+    if choice == "custom":
+        return False
+    if group == "model":
+        shape = tuple(get_dotted(tree, f"model.{field}") for field in SHAPE_FIELDS)
+        return is_overridden or any(name == choice and sizes == shape for sizes, name in get_model_names().items())
+    names = [file.settings[key] for file in files if (key := f"{group}.name") in file.settings]
+    return not names or get_dotted(tree, f"{group}.name") in names
+
+
+def _hash_files(files: Sequence[LoadedFile]) -> str:
+    """Hash the recipe settings and the choices of a group's files; empty if they have none."""
+    if not files:
+        return "unknown"
+    content = [(key, file.settings[key]) for file in files for key in select_recipe_keys(file.settings)]
+    content += [("defaults", file.defaults) for file in files if list_selected_groups(file.defaults)]
+    return hashlib.sha256(repr(content).encode()).hexdigest()[:8] if content else ""

@@ -1,0 +1,145 @@
+"""Labels keep the names of the selected config files. The configs are composed, and the results are made up."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+import yaml
+
+import llama_c4
+from llama_c4.commands.main import main
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.identity import recipe_identity, run_folder
+from llama_c4.config.stored import load_config, to_yaml
+from llama_c4.run.compose import compose_config
+from llama_c4.studies.results.final_losses import group_by_recipe
+from llama_c4.studies.results.labels import rename_runs
+from llama_c4.studies.results.run_summary import scan
+from llama_c4.studies.setting_effects import list_effects
+from llama_c4.studies.study import Study
+
+FILES = {
+    "optim/cautious": "_target_: torch.optim.Adagrad\nlr: 0.01\nweight_decay: 0.05\n",
+    "width/mup32": "# @package _global_\nmodel: {hidden_size: 32, num_heads: 2, init_std: 0.088}\n",
+    "width/sp64": "# @package _global_\nmodel: {hidden_size: 64, num_heads: 2}\n",
+    "experiment/wiki": "training: {batch_tokens: 65536}\n",
+}
+
+
+class Project:
+    """A config folder, and a folder of runs whose losses rise in the order of their creation."""
+
+    def __init__(self, root: Path) -> None:
+        self.conf, self.runs, self.count = root / "conf", root / "runs", 0
+        for name, text in FILES.items():
+            self.write(name, text)
+
+    def write(self, name: str, text: str) -> None:
+        (self.conf / name).parent.mkdir(parents=True, exist_ok=True)
+        (self.conf / f"{name}.yaml").write_text(text)
+
+    def add(self, *commands: str, is_old: bool = False) -> list[str]:
+        """Add a finished run per command, and return the labels of all recipes."""
+        for command in commands:
+            tree = yaml.safe_load(to_yaml(compose_config([f"--config-dir={self.conf}", *command.split()])))
+            if is_old:
+                del tree["run"]["choices"], tree["run"]["overrides"]
+            (folder := self.runs / f"run{self.count}").mkdir(parents=True)
+            (folder / "config.yaml").write_text(yaml.safe_dump(tree, sort_keys=False))
+            (folder / "status.json").write_text('{"state": "finished"}')
+            (folder / "result.json").write_text(json.dumps({"status": "finished", "loss": 3 + self.count**2 / 10}))
+            self.count += 1
+        return [recipe.label for recipe in group_by_recipe(scan(self.runs))]
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Project:
+    return Project(tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("commands", "labels"),
+    [
+        (["", "optim=cautious"], ["adamw", "cautious"]),
+        (["optim=adamw optim.lr=0.1", "optim=cautious optim.lr=0.2"], ["adamw lr=0.1", "cautious lr=0.2"]),
+        (["+width=mup32 optim.lr=0.1", "+width=sp64 optim.lr=0.2"], ["width=mup32 lr=0.1", "width=sp64 lr=0.2"]),
+        (["", "recipe=modern"], ["recipe=published", "recipe=modern"]),
+        (["model=20m", "model=50m"], ["20m", "50m"]),
+        (["optim=adamw", "optim=adamw_b2_095"], ["adamw", "adamw_b2_095"]),
+        (["optim.lr=0.1 logger=none", "optim.lr=0.2 logger=tensorboard dynamics=basic"], ["lr=0.1", "lr=0.2"]),
+        (["", "optim=cautious optim.weight_decay=0"], ["adamw weight_decay=0.1", "cautious weight_decay=0.0"]),
+    ],
+)
+def test_labels_are_the_choices_and_overrides_that_differ(project: Project, commands: list[str], labels: list[str]):
+    assert project.add(*commands) == labels
+
+
+def test_a_target_is_not_named_after_the_file_that_it_replaces(project: Project):
+    adamw, custom = project.add("optim=adamw", "optim._target_=torch.optim.Adagrad")
+    assert adamw.startswith("adamw ") and custom == "optim=Adagrad"
+
+
+def test_an_edited_file_keeps_its_name_and_shows_the_edit(project: Project):
+    project.add("optim=adamw", "optim=cautious")
+    project.write("optim/cautious", FILES["optim/cautious"].replace("0.05", "0.25"))
+    assert project.add("optim=cautious")[1:] == ["cautious weight_decay=0.05", "cautious weight_decay=0.25"]
+
+
+def test_an_edit_of_a_shared_file_is_not_attributed_to_another_choice(project: Project):
+    project.add("experiment=wiki optim=adamw")
+    project.write("experiment/wiki", "training: {batch_tokens: 131072}\n")
+    first, second = project.add("experiment=wiki optim=cautious")
+    assert first.startswith("adamw ") and second.startswith("cautious ") and first.split()[1:] != second.split()[1:]
+
+
+def test_seeds_with_different_spellings_share_a_name(project: Project):
+    commands = ("optim.beta2=0.95 runtime.seed=1", "optim=adamw_b2_095 runtime.seed=2", "optim=cautious")
+    assert project.add(*commands) == ["adamw_b2_095", "cautious"]
+    assert [run.choices["optim"] for run in scan(project.runs)] == ["adamw_b2_095", "adamw_b2_095", "cautious"]
+
+
+def test_older_runs_keep_their_labels(project: Project):
+    old = project.add("optim=adamw", "optim=cautious", is_old=True)
+    assert old[1].startswith("optim=Adagrad lr=0.01") and not any(run.choices for run in scan(project.runs))
+    assert project.add("optim=cautious optim.lr=0.5")[0].startswith("adamw lr=")
+
+
+def test_names_change_no_identity_and_survive_saving(project: Project):
+    named, spelled = llama_c4.compose("optim=adamw_b2_095"), llama_c4.compose("optim.beta2=0.95")
+    assert named == spelled and (recipe_identity(named), run_folder(named)) == (
+        recipe_identity(spelled),
+        run_folder(spelled),
+    )
+    project.add("optim=cautious")
+    saved = load_config(project.runs / "run0", ["optim.lr=0.5", "run.debug=true"])
+    rerun = compose_config([f"--config-path={project.runs}/run0/config.yaml", "optim.lr=0.5"])
+    assert rerun.run.choices == saved.run.choices and any(c.startswith("optim=cautious#") for c in saved.run.choices)
+    assert rerun.run.overrides == saved.run.overrides == ("optim", "optim.lr")
+    with pytest.raises(ConfigError, match=r"run\.choices.*derived"):
+        compose_config(["run.choices=[a]"])
+
+
+def test_effects_name_the_choice(project: Project):
+    project.add("optim=adamw", "optim=cautious")
+    (effect,) = list_effects(Study.from_runs(scan(project.runs)))
+    assert (effect.setting, effect.value, effect.best) == ("optim.name", "cautious", "adamw")
+
+
+def test_label_renames_choices_and_parts(project: Project):
+    project.add("+width=mup32 optim.lr=0.1", "+width=sp64 optim.lr=0.2")
+    runs = rename_runs(scan(project.runs), [r"mup32=$\mu$P", "lr=0.2=η=0.2"])
+    assert [recipe.label for recipe in group_by_recipe(runs)] == [r"$\mu$P lr=0.1", "width=sp64 η=0.2"]
+    assert runs[0].choices["width"] == r"$\mu$P"
+
+
+def test_compare_applies_label_and_rejects_bad_names(project: Project, capsys: pytest.CaptureFixture[str]):
+    project.add("optim=adamw", "optim=cautious")
+    command = ["compare", str(project.runs), "--format", "latex", "--label"]
+    assert main([*command, "cautious=C_AdamW"]) == 0
+    assert r"C\_AdamW" in capsys.readouterr().out
+    for option, message in [("careful=C", "adamw, cautious"), ("cautious=", "OLD=NEW"), ("cautious=adamw", "both")]:
+        assert main([*command, option]) == 2
+        assert message in capsys.readouterr().err
