@@ -1,67 +1,130 @@
-"""`llama-c4 report`: write an HTML report."""
+"""`llama-c4 report`: print a study's summary, or write its report with figures. `card` is the summary's older name."""
 
 from __future__ import annotations
 
 from argparse import ArgumentParser, Namespace
+from dataclasses import replace
 from pathlib import Path
 
-from llama_c4.commands.command import RUNS_HELP, Command, add_pool_code, resolve_run_path
+from llama_c4.commands.command import RUNS_HELP, Command, add_pool_code, parse_positive_nats, resolve_run_path
+from llama_c4.commands.comparison_options import add_pairing, add_table_options, get_table_options, load_table
 from llama_c4.config.errors import ConfigError
+from llama_c4.config.formatting import quote_path
 from llama_c4.log import get_logger
 
 logger = get_logger(__name__)
 
+FIGURE_FORMATS = ("png", "svg", "pdf")
+TABLE_FORMATS = ("markdown", "csv", "latex")
+
 
 def add_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument("rest", nargs="+", metavar="RUN", help=RUNS_HELP)
+    parser.add_argument("rest", nargs="+", metavar="RUN", help=f"{RUNS_HELP}; without --out, one folder or loss table")
     parser.add_argument(
         "--out",
-        type=_parse_output_path,
-        required=True,
-        metavar="FILE.html",
-        help="HTML file to write; the figures are saved next to it in FILE_figures",
+        type=lambda text: Path(text, "report.html") if text.endswith("/") else Path(text),
+        metavar="FILE",
+        help="write the report to FILE.html or FILE.md, and its figures to FILE_figures; default: print its summary",
     )
     parser.add_argument(
         "--format",
         action="append",
-        choices=["png", "svg", "pdf"],
+        choices=[*FIGURE_FORMATS, *TABLE_FORMATS],
         default=[],
-        help="also save the figures as SVG or PDF, sized for a paper column; repeatable (PNG is always saved)",
+        help="with --out, also save the figures as svg or pdf, sized for a paper column (repeatable); without --out, "
+        "print the results as a markdown, csv or latex table",
     )
+    parser.add_argument("--json", action="store_true", help="print the summary as JSON")
+    parser.add_argument(
+        "--ask", metavar="QUESTION", help="preregister a research question before the first run has finished"
+    )
+    help_text = "use this known standard deviation across seeds instead of estimating it"
+    parser.add_argument("--noise", type=parse_positive_nats, metavar="NATS", help=help_text)
+    add_pairing(parser)
     add_pool_code(parser)
-
-
-def _parse_output_path(text: str) -> Path:
-    """Parse `--out`. A trailing slash means `report.html` in that folder."""
-    return Path(text, "report.html") if text.endswith("/") else Path(text)
+    add_table_options(parser)
 
 
 def run(args: Namespace) -> int:
-    runs = [resolve_run_path(run) for run in args.rest]
-    if len(runs) == 1 and (runs[0] / "campaign.yaml").is_file():
+    paths = [resolve_run_path(path) if args.ask is None else Path(path) for path in args.rest]
+    is_campaign = len(paths) == 1 and (paths[0] / "campaign.yaml").is_file()
+    if args.out is not None:
+        _write_report(args, paths, is_campaign=is_campaign)
+    elif len(paths) > 1:
+        raise ConfigError(f"{paths[1]}: a summary covers one folder. Pass the runs' parent, or add --out report.html.")
+    else:
+        # `card` only reads.
+        _print_summary(args, paths[0], collect=is_campaign and args.command == "report")
+    return 0
+
+
+def _write_report(args: Namespace, paths: list[Path], *, is_campaign: bool) -> None:
+    options = {"json": args.json or None, "ask": args.ask, "noise": args.noise, **get_table_options(args)}
+    options |= {"paired" if args.paired else "unpaired": args.paired}
+    flags = [f"--{name.replace('_', '-')}" for name, value in options.items() if value is not None]
+    if flags := flags + [f"--format {name}" for name in args.format if name in TABLE_FORMATS]:
+        raise ConfigError(f"{', '.join(flags)}: applies only to the printed summary. Remove it, or remove --out.")
+    if is_campaign:
         if args.pool_code:
             raise ConfigError("--pool-code: all runs of a campaign have the same code. Remove the option.")
         from llama_c4.launch.campaign.html_report import write_campaign_report
 
-        write_campaign_report(runs[0], args.out, formats=args.format)
+        write_campaign_report(paths[0], args.out, formats=args.format)
     else:
         from llama_c4.studies.report.html import write_report
 
-        write_report(runs, args.out, formats=args.format, pool_code=args.pool_code)
+        write_report(paths, args.out, formats=args.format, pool_code=args.pool_code)
     logger.info(f"wrote {args.out}, and its figures in {args.out.with_suffix('')}_figures")
-    return 0
 
 
-COMMANDS = [
-    Command(
-        "report",
-        "write an HTML report with the curves and tables of runs",
-        [
-            "llama-c4 report outputs/demo --out outputs/demo/report.html",
-            "llama-c4 report outputs/a outputs/b --out paper.html --format pdf",
-            "llama-c4 report outputs/campaigns/demo --out campaign.html",
-        ],
-        add_arguments,
-        run,
-    )
-]
+def _print_summary(args: Namespace, folder: Path, *, collect: bool) -> None:
+    """Print a study's summary. With `collect`, add the campaign's stages, and write its comparison.json and presets."""
+    from llama_c4.runtime.atomic_io import format_strict_json
+    from llama_c4.studies.descriptions import drop_redundant_columns
+    from llama_c4.studies.question import write_question
+    from llama_c4.studies.report.study_summary import build_table, card_to_json, read_studies, render_markdown
+    from llama_c4.studies.table_formats import print_table
+
+    if unused := [name for name in args.format if name in FIGURE_FORMATS]:
+        raise ConfigError(f"--format {unused[0]}: applies only to figures. Add --out report.html.")
+    table_format = args.format[-1] if args.format else None
+    if table_format and args.json:
+        raise ConfigError(f"--format={table_format}: cannot be combined with --json. Remove one of them.")
+    table = load_table(args, [folder])  # None unless the path is a file of final losses
+    if args.ask is not None:
+        if table is not None:
+            raise ConfigError(f"--ask: {folder} is a table of finished runs. Pass the folder of a planned study.")
+        if table_format or args.noise or args.paired is not None:
+            raise ConfigError("--ask: only records the question. Remove --format, --noise, --paired and --unpaired.")
+        write_question(folder, args.ask)
+        logger.info(f"Question recorded. When the runs have finished: llama-c4 report {quote_path(folder)}")
+        return
+    studies = [table] if table else read_studies(folder, pool_code=args.pool_code)
+    studies = [replace(study, sd=args.noise, paired=args.paired) for study in studies]
+    if table_format:
+        results = build_table(studies)
+        print_table(results if table_format == "csv" else drop_redundant_columns(results), table_format)
+    elif args.json:
+        print(format_strict_json(card_to_json(folder, studies)))
+    elif collect:
+        from llama_c4.launch.campaign.html_report import collect_overview
+
+        print(render_markdown(folder, studies, *collect_overview(folder)), end="")
+    else:
+        print(render_markdown(folder, studies), end="")
+
+
+REPORT = Command(
+    "report",
+    "summarize a run, sweep or campaign, or write its report with figures",
+    [
+        "llama-c4 report outputs/short",
+        "llama-c4 report outputs/demo --out outputs/demo/report.html",
+        "llama-c4 report outputs/a outputs/b --out paper.md --format pdf",
+        "llama-c4 report outputs/next --ask 'Does beta2 0.999 beat 0.98?'",
+        "llama-c4 report losses.csv --format latex",
+    ],
+    add_arguments,
+    run,
+)
+COMMANDS = [REPORT, REPORT._replace(name="card", examples=["llama-c4 card outputs/short"])]

@@ -17,9 +17,6 @@ MISSING_VALUE_TEXT = "–"
 _MAGNITUDE_SUFFIXES = ((1e12, "T"), (1e9, "B"), (1e6, "M"), (1e3, "k"))
 _CONTROL_NAMES = {"\r": "CARRIAGE RETURN"}
 _UNQUOTED_PATTERN = re.compile(r"[A-Za-z_./][\w./:@<>|-]*")
-# An underscore between two letters or digits cannot start emphasis, so names such as weight_decay stay readable.
-_MARKDOWN_SPECIAL_CHARS = re.compile(r"[\\`*\[\]<>|~&$#]|(?<![^\W_])_|_(?![^\W_])|^[-+=](?![\w.])")
-_LIST_NUMBER = re.compile(r"^(\d+)([.)])(?= |$)")
 
 
 def format_count(number: int, noun: str) -> str:
@@ -73,12 +70,6 @@ def find_confusable_characters(text: str) -> dict[str, str]:
 def reveal_confusable_characters(text: str) -> str:
     """Replace invisible and look-alike characters by their names: `0.1<NO-BREAK SPACE>`."""
     return text.translate({ord(c): f"<{name}>" for c, name in find_confusable_characters(text).items()})
-
-
-def escape_markdown(text: str) -> str:
-    """Escape text so that GitHub-flavored Markdown renders it literally, on one line."""
-    escaped = _MARKDOWN_SPECIAL_CHARS.sub(r"\\\g<0>", " ".join(text.split()))
-    return _LIST_NUMBER.sub(r"\1\\\2", escaped)
 
 
 def to_hydra_value(value: Any) -> str:
@@ -165,6 +156,8 @@ def format_percent(part: float | None, total: float | None) -> str:
 
 def escape_control_characters(text: str) -> str:
     r"""Escape control characters such as \x1b, so that text cannot control the terminal or break a table row."""
+    if text.isprintable():
+        return text
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
 
 

@@ -233,7 +233,7 @@ def list_footnotes(runs: Sequence[RunSummary], *, width: int) -> list[str]:
         footnotes.append("*: not a final loss; measured by `llama-c4 evaluate` on the latest checkpoint")
     if len(group_by_corpus(runs)) == 1 and (num_contenders := len(Study.from_runs(runs).contenders)):
         others = format_count(num_contenders, "other recipe")
-        footnotes.append(f"ranking: {others} not significantly worse than the best; see `llama-c4 card`")
+        footnotes.append(f"ranking: {others} not significantly worse than the best; see `llama-c4 report`")
     footnotes += list_pooling_warnings(runs)
     return footnotes + [f"corrupt: {escape_control_characters(error)}" for run in runs for error in run.errors]
 

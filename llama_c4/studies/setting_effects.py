@@ -111,6 +111,23 @@ def find_boundary_optima(study: Study) -> dict[str, str]:
     return edges
 
 
+def locate_in_grid(study: Study, label: str) -> dict[str, str]:
+    """Map each numeric setting to the position of a recipe's value: `lowest`, `highest` or `inside`.
+
+    The value is compared with those of the recipes that differ only in this setting and have finished or diverged. A
+    setting without such a recipe is omitted, and so is the value 0, below which no grid can be extended.
+    """
+    settings, positions = _collect_settings(study), {}
+    own, tried = settings[label], [settings[other] for other, losses in study.losses.items() if losses]
+    keys = _find_varied_keys(tried)
+    for key in keys:
+        line = [other.get(key) for other in tried if all(other.get(k) == own.get(k) for k in keys if k != key)]
+        values = {value for value in line if isinstance(value, (int, float)) and not isinstance(value, bool)}
+        if len(values) > 1 and isinstance(own.get(key), (int, float)) and own[key]:
+            positions[key] = {min(values): "lowest", max(values): "highest"}.get(own[key], "inside")
+    return positions
+
+
 def list_diverging_values(study: Study) -> list[str]:
     """List the values that occur in diverged recipes but in no finished one, such as `optim.lr=0.016`."""
     settings = _collect_settings(study)

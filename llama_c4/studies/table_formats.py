@@ -4,12 +4,19 @@ from __future__ import annotations
 
 import csv
 import io
-import math
 import sys
-from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable
 
-from llama_c4.config.formatting import align_columns, escape_control_characters, escape_markdown
+from llama_c4.config.formatting import align_columns, escape_control_characters
+from llama_c4.studies.document import (
+    Cell,
+    Number,
+    Table,
+    Text,
+    to_markdown,
+)
+
+__all__ = ["Cell", "Number", "Table", "escape_for_spreadsheet", "format_p", "print_table", "render_table"]
 
 _LATEX_ESCAPES = str.maketrans(
     {character: f"\\{character}" for character in "&%$#_{}"}
@@ -24,51 +31,6 @@ _LATEX_ESCAPES = str.maketrans(
 )
 
 
-@dataclass(frozen=True)
-class Number:
-    """A numeric cell. CSV gets the full precision; the other formats apply `spec`.
-
-    Attributes:
-        value: None or NaN leaves the cell empty.
-        spec: A format specification such as `+.4f`, or `p` for a p-value.
-    """
-
-    value: float | None
-    spec: str = "g"
-
-    @property
-    def is_missing(self) -> bool:
-        return self.value is None or math.isnan(self.value)
-
-    def __str__(self) -> str:
-        if self.value is None or self.is_missing:
-            return ""
-        if self.spec == "p":
-            return "<0.0001" if self.value < 1e-4 else f"{self.value:#.2g}"
-        return format(self.value, self.spec)
-
-
-Cell = str | Number
-
-
-@dataclass(frozen=True)
-class Table:
-    """A table of unescaped cells, with notes such as warnings and a description of the statistical methods."""
-
-    header: Sequence[str]
-    rows: Sequence[Sequence[Cell]]
-    notes: Sequence[str] = ()
-
-    def drop_columns(self, names: Collection[str]) -> Table:
-        """Return the table without these columns."""
-        kept = [column for column, name in enumerate(self.header) if name not in names]
-        return Table([self.header[i] for i in kept], [[row[i] for i in kept] for row in self.rows], self.notes)
-
-    @property
-    def numeric_columns(self) -> list[bool]:
-        return [any(isinstance(row[column], Number) for row in self.rows) for column in range(len(self.header))]
-
-
 def format_p(p: float) -> str:
     """Format a p-value for a sentence: `p = 0.0036` or `p < 0.0001`."""
     return f"p = {Number(p, 'p')}".replace("= <", "< ")
@@ -78,7 +40,7 @@ def render_table(table: Table, table_format: str) -> str:
     """Render a table as `text`, `markdown`, `csv` (without the notes) or `latex` (booktabs), with no final newline."""
     renderers: dict[str, Callable[[Table], str]] = {
         "text": _render_text,
-        "markdown": _render_markdown,
+        "markdown": lambda table: to_markdown(table).removesuffix("\n"),
         "csv": _render_csv,
         "latex": _render_latex,
     }
@@ -98,30 +60,16 @@ def _render_text(table: Table) -> str:
     return "\n".join([align_columns(rows), *map(escape_control_characters, table.notes)])
 
 
-def _render_markdown(table: Table) -> str:
-    def escape(cell: Cell) -> str:
-        return str(cell) if isinstance(cell, Number) else escape_markdown(escape_control_characters(cell))
-
-    rows = [[escape(cell) for cell in row] for row in (table.header, *table.rows)]
-    return "\n\n".join([join_markdown_rows(rows, table.numeric_columns), *map(escape, table.notes)])
-
-
-def join_markdown_rows(rows: Sequence[Sequence[str]], numeric_columns: Sequence[bool]) -> str:
-    """Join a header and rows of escaped cells to a Markdown table."""
-    rule = ["---:" if is_numeric else "---" for is_numeric in numeric_columns]
-    return "\n".join(f"| {' | '.join(row)} |" for row in (rows[0], rule, *rows[1:]))
-
-
 def escape_for_spreadsheet(text: str) -> str:
     """Escape control characters, and prefix an apostrophe to text that a spreadsheet would evaluate as a formula."""
     return ("'" if text.startswith(("=", "+", "-", "@")) else "") + escape_control_characters(text)
 
 
 def _render_csv(table: Table) -> str:
-    def format_cell(cell: Cell) -> str:
+    def format_cell(cell: Text) -> str:
         if isinstance(cell, Number):
             return "" if cell.is_missing else str(cell.value)
-        return escape_for_spreadsheet(cell)
+        return escape_for_spreadsheet(str(cell))
 
     output = io.StringIO()
     csv.writer(output, lineterminator="\n").writerows(map(format_cell, row) for row in (table.header, *table.rows))
@@ -129,9 +77,9 @@ def _render_csv(table: Table) -> str:
 
 
 def _render_latex(table: Table) -> str:
-    def escape(cell: Cell) -> str:
+    def escape(cell: Text) -> str:
         if not isinstance(cell, Number):
-            return escape_control_characters(cell).translate(_LATEX_ESCAPES).replace("--", "-{}-")
+            return escape_control_characters(str(cell)).translate(_LATEX_ESCAPES).replace("--", "-{}-")
         text = str(cell).replace("inf", r"\infty").replace("%", r"\%").replace(",", "{,}")
         mantissa, _, exponent = text.partition("e")
         return rf"${mantissa} \times 10^{{{int(exponent)}}}$" if exponent else text and f"${text}$"

@@ -15,7 +15,10 @@ from llama_c4.studies.descriptions import (
     format_loss_with_ci,
     summarize_ranking,
 )
-from llama_c4.studies.report.sections import render_seed_table
+from llama_c4.studies.document import (
+    to_html,
+)
+from llama_c4.studies.report.sections import build_seed_table
 from llama_c4.studies.results.final_losses import group_by_recipe
 from llama_c4.studies.results.run_summary import scan
 from llama_c4.studies.stats.seed_variance import estimate_pooled_variance
@@ -104,7 +107,7 @@ def test_seed_table_counts_diverged_and_unfinished_runs(tmp_path: Path) -> None:
             write_run(tmp_path, f"{lr}-{seed}", lr=lr, seed=seed, loss=lambda u, s=seed, r=lr: healthy(u) + s / 100 + r)
     write_run(tmp_path, "bad", lr=0.001, seed=3, loss=lambda update: math.nan)
     write_run(tmp_path, "on", lr=0.002, seed=3, updates=60, state="interrupted")
-    page = render_seed_table(scan(tmp_path))
+    page = to_html(build_seed_table(scan(tmp_path)))
     assert "3, 1 diverged" in page and "3, 1 not finished" in page
     assert page.count("±") == 2  # the mean of the other recipe, and the caption
 
@@ -113,4 +116,4 @@ def test_same_settings_in_different_folders_are_one_recipe(tmp_path: Path) -> No
     for parent in ("a", "b"):
         write_run(tmp_path / parent, "run")
     (recipe,) = group_by_recipe(scan(tmp_path))
-    assert len(recipe.runs) == 2 and len(recipe.losses) == 1 and not render_seed_table(scan(tmp_path))
+    assert len(recipe.runs) == 2 and len(recipe.losses) == 1 and not build_seed_table(scan(tmp_path))

@@ -154,7 +154,7 @@ def test_footnote_counts_the_contenders(tmp_path: Path) -> None:
             tmp_path, f"{lr}-{seed}", lr=lr, seed=seed, loss=lambda update, offset=offset: healthy(update) + offset
         )
     footnotes = list_footnotes(sort_by_rank(scan(tmp_path)), width=140)
-    assert len(footnotes) == 1 and "1 other recipe" in footnotes[0] and "llama-c4 card" in footnotes[0]
+    assert len(footnotes) == 1 and "1 other recipe" in footnotes[0] and "llama-c4 report" in footnotes[0]
     assert list_footnotes([run for run in scan(tmp_path) if run.seed == 1], width=140) == []
 
 

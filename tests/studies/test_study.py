@@ -81,8 +81,8 @@ def test_every_command_gives_the_same_interval(num_recipes, tmp_path, monkeypatc
         half_width = stats.studentized_range.ppf(0.95, 3, 6) * math.sqrt((a + b) / 2)  # the prior has 6 df
         expected = tuple(stats.tmean(B) - stats.tmean(A) + sign * half_width for sign in (-1, 1))
     assert intervals == [pytest.approx(expected, rel=1e-4)] * 9
-    for name in ("campaign", "runs"):  # in the summary, and in the ranking
-        assert (tmp_path / f"{name}.html").read_text().count(format_interval(expected)) == 2
+    for name in ("campaign", "runs"):  # in the opening sentence, the summary and the ranking
+        assert (tmp_path / f"{name}.html").read_text().count(format_interval(expected)) == 3
 
 
 def test_a_single_run_far_from_the_only_other_recipe_has_an_interval_everywhere(tmp_path, run_json):

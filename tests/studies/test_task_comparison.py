@@ -11,7 +11,10 @@ import numpy as np
 import pytest
 
 from llama_c4.commands.main import main
-from llama_c4.studies.report.sections import render_task_table
+from llama_c4.studies.document import (
+    to_html,
+)
+from llama_c4.studies.report.sections import build_task_table
 from llama_c4.studies.results.evaluations import Score, TaskResult, compute_digest, compute_items_digest, write_result
 from llama_c4.studies.results.run_summary import read_run
 from tests.fake_runs import UPDATES, write_run
@@ -141,10 +144,10 @@ def test_report_shows_the_largest_result_and_escapes_names(runs, caplog):
     add_result(runs[0], [2.0] * 4, name=name)
     add_result(runs[0], [7.0] * 2, name=name)
     add_result(runs[0], DIFFICULTY).write_text("{")
-    section = render_task_table([read_run(run) for run in runs])
+    section = to_html(build_task_table([read_run(run) for run in runs]))
     assert "&lt;script&gt;" in section and "<script" not in section and "\x1b" not in section
     assert "2.0000" in section and "7.0000" not in section and "not a result" in caplog.text
-    assert render_task_table([read_run(runs[1])]) == ""
+    assert build_task_table([read_run(runs[1])]) is None
 
 
 @pytest.mark.slow

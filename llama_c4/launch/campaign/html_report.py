@@ -1,10 +1,11 @@
-"""A campaign's HTML report: cost, rankings, learning-rate plots, heat maps, presets, and loss over model size."""
+"""A campaign's report: its winner, cost, rankings, figures and presets."""
 
 from __future__ import annotations
 
 import math
 import os
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import format_compact, format_count, format_duration, quote_path
 from llama_c4.launch.campaign.candidates import format_recipe
 from llama_c4.launch.campaign.driver import Campaign, open_campaign
+from llama_c4.launch.campaign.plans import build_outcome
 from llama_c4.launch.campaign.promotion import RankedRecipe
 from llama_c4.launch.campaign.race import format_risk
 from llama_c4.launch.campaign.results import (
@@ -25,14 +27,25 @@ from llama_c4.launch.campaign.results import (
 )
 from llama_c4.launch.campaign.significance import StageSignificance
 from llama_c4.studies.descriptions import CAPTION
+from llama_c4.studies.document import (
+    Block,
+    Code,
+    Facts,
+    Paragraph,
+    Section,
+    Span,
+    Table,
+    mark_code,
+)
 from llama_c4.studies.question import read_question
-from llama_c4.studies.report.html import write_page
-from llama_c4.studies.report.markup import EMPTY_MARKUP, Markup, element, escape_multiline, join_markup, render_table
+from llama_c4.studies.report.answer import describe_result, describe_unranked_runs
+from llama_c4.studies.report.html import Opening, write_page
 from llama_c4.studies.report.plotting.palette import LIGHT_COLORS
-from llama_c4.studies.report.run_details import render_metric_card
-from llama_c4.studies.report.sections import RANKING_COLUMNS, format_ranking_cells, render_predictions, score_records
-from llama_c4.studies.report.study_summary import build_studies, render_study_section
+from llama_c4.studies.report.sections import RANKING_COLUMNS, build_predictions, format_ranking_cells, score_records
+from llama_c4.studies.report.study_summary import build_studies, build_summary
 from llama_c4.studies.report.sweep_response import SweepPoint, render_heat_map, render_response_chart
+from llama_c4.studies.results.final_losses import Recipe
+from llama_c4.studies.results.labels import parse_label
 from llama_c4.studies.run_table import sort_by_rank
 from llama_c4.studies.scaling.observations import observe
 from llama_c4.studies.scaling.prediction import Prediction
@@ -53,7 +66,7 @@ def write_campaign_report(folder: Path, out: Path, *, formats: Collection[str] =
     """Write a campaign's report with its figures and, if the folder is writable, comparison.json and the presets.
 
     Args:
-        out: The HTML file to write.
+        out: The HTML or Markdown file to write.
         formats: File formats, such as `pdf`, in which the figures are also saved separately.
     Raises:
         CheckpointError: The folder holds no campaign, or none of its runs has started.
@@ -68,64 +81,96 @@ def write_campaign_report(folder: Path, out: Path, *, formats: Collection[str] =
             f"{folder}: no run of the campaign has started. See `llama-c4 status {quote_path(folder)}`."
         )
     title = f"Campaign {campaign.definition.name}"
-    study_summary = render_study_section(build_studies(runs, is_campaign=True), read_question(folder))
+    studies = [study for study in build_studies(runs, is_campaign=True) if len(study.runs) > 1]
+    summary = Section("Summary", build_summary(studies, read_question(folder))) if studies else None
     records = score_records(folder, runs)
-    overview = join_markup(study_summary, render_predictions(records), render_overview(campaign, stages))
+    sections = [*build_overview(campaign, stages), build_predictions(records), summary]
+    opening = Opening(title=title, answer=[build_campaign_answer(stages)], sections=sections, is_ranked=True)
     figures = _render_summary_figure(title, stages, [score.prediction for record in records for score in record.scores])
-    write_page(sort_by_rank(runs), out, title=title, front=overview, is_ranked=True, formats=formats, figures=figures)
+    write_page(sort_by_rank(runs), out, opening, formats=formats, figures=figures)
     if os.access(folder, os.W_OK):  # read access is enough for a report
         write_results(campaign, stages)
 
 
-def render_overview(campaign: Campaign, stages: Sequence[StageResult]) -> Markup:
-    """Render the sections that precede the table of runs."""
+def collect_overview(folder: Path) -> list[Block]:
+    """Build a campaign's overview without figures and, if the folder is writable, write comparison.json and presets."""
+    campaign = open_campaign(folder)
+    stages = read_results(campaign)
+    if os.access(folder, os.W_OK):
+        write_results(campaign, stages)
+    return [Section("Campaign", [build_campaign_answer(stages), *build_overview(campaign, stages, with_figures=False)])]
+
+
+def build_campaign_answer(stages: Sequence[StageResult]) -> Paragraph:
+    """State the result of the latest stage that has ranked a recipe."""
+    unranked = describe_unranked_runs([summary for stage in stages for _, summary in stage.runs if summary])
+    stage = next((s for s in reversed(stages) if any(entry.rank is not None for entry in s.ranking)), None)
+    if stage is None:
+        return Paragraph(f"No recipe has finished yet.{unranked}", "answer")
+    recipes = []  # named by all their settings, since the winner may be its stage's only recipe
+    for entry in stage.ranking:
+        label = format_recipe(entry.recipe)
+        is_diverged = any(s and s.is_diverged for run, s in stage.runs if run.recipe == entry.recipe)
+        losses: dict[Any, float] = (
+            {**entry.losses} if entry.rank is not None else {None: math.nan} if is_diverged else {}
+        )
+        recipes.append(Recipe(label, losses, parse_label(label)))
+    result = describe_result(replace(assess_results(stages)[stage.name].study, recipes=recipes))
+    is_over = stage is stages[-1] and all(build_outcome(*pair).is_final for pair in stage.runs)
+    lead = f"Winner at the last stage, {stage.name}:" if is_over else f"Unfinished. So far, at stage {stage.name}:"
+    return Paragraph((Span(lead, "strong"), " ", mark_code(result + unranked)), "answer")
+
+
+def build_overview(campaign: Campaign, stages: Sequence[StageResult], *, with_figures: bool = True) -> list[Block]:
+    """Build the campaign's cost, a section for each stage, and the presets."""
     significance_by_stage = assess_results(stages)
     cost = compute_cost(stages)
     num_finished = sum(len(entry.losses) for stage in stages for entry in stage.ranking)
     cards = [
         ("runs", f"{num_finished} of {cost.runs}", "started runs with a final loss"),
-        ("targets", formatting.format_compact(cost.targets), "trained on, including failed runs"),
+        ("tokens", formatting.format_compact(cost.targets), "trained on, including failed runs"),
         ("training", format_duration(3600 * cost.training_hours), "summed over all runs"),
         ("time", format_duration(3600 * cost.elapsed_hours), "including startup, evaluation and checkpointing"),
     ]
-    return join_markup(
-        element("dl.cards", [render_metric_card(*fields) for fields in cards]),
-        element("p.muted", LOSS_EXPLANATION),
-        element("p.muted", CAPTION)
-        if any(significance.study.seed_variance for significance in significance_by_stage.values())
-        else EMPTY_MARKUP,
-        [_render_stage(campaign, stage, significance_by_stage[stage.name]) for stage in stages if stage.runs],
-        _render_presets(campaign, stages),
-    )
+    has_intervals = any(significance.study.seed_variance for significance in significance_by_stage.values())
+    return [
+        Facts(cards),
+        *(_build_stage(campaign, s, significance_by_stage[s.name], with_figures) for s in stages if s.runs),
+        Paragraph(LOSS_EXPLANATION, "muted"),
+        Paragraph(CAPTION, "muted") if has_intervals else None,
+        _build_presets(campaign, stages),
+    ]
 
 
-def _render_stage(campaign: Campaign, stage: StageResult, significance: StageSignificance) -> Markup:
+def _build_stage(
+    campaign: Campaign, stage: StageResult, significance: StageSignificance, with_figures: bool
+) -> Section:
     next_stage = campaign.definition.next_stage(stage.name)
     promotion_note = f"; {len(stage.promoted)} recipes promoted to {next_stage}" if stage.selection else ""
     pending_note = "; not decided yet" if next_stage and stage.selection is None else ""
     cost = compute_cost([stage])
     training_time = format_duration(3600 * cost.training_hours)
     cost_text = (
-        f"{format_count(cost.runs, 'run')}, {formatting.format_compact(cost.targets)} targets, "
+        f"{format_count(cost.runs, 'run')}, {formatting.format_compact(cost.targets)} tokens, "
         f"{training_time} of training"
     )
     points = [_build_sweep_point(entry, significance) for entry in stage.ranking]
-    figures = [
-        render_response_chart(points, LR, title=f"Response to the learning rate, stage {stage.name}"),
-        render_heat_map(points, title=f"Losses of stage {stage.name}"),
-    ]
-    return join_markup(
-        element("h2", f"Stage {stage.name}"),
-        element("p.muted", f"{cost_text}{promotion_note}{pending_note}."),
-        [element("p", sentence) for sentence in (*significance.remarks, *format_risk(stage.analyses))],
-        [element("p", f"Warning: {warning}.") for warning in stage.warnings],
-        _render_ranking(stage, significance),
-        [
-            element("p", f"Not considered, because it finished after the selection: {format_recipe(entry.recipe)}")
+    blocks: list[Block] = [
+        Paragraph(f"{cost_text}{promotion_note}{pending_note}.", "muted"),
+        *map(Paragraph, (*significance.remarks, *format_risk(stage.analyses))),
+        *(Paragraph(f"Warning: {warning}.") for warning in stage.warnings),
+        _build_ranking(stage, significance),
+        *(
+            Paragraph(f"Not considered, because it finished after the selection: {format_recipe(entry.recipe)}")
             for entry in stage.late_recipes
-        ],
-        element("div.plots", figures) if any(figures) else EMPTY_MARKUP,
-    )
+        ),
+    ]
+    if with_figures:
+        blocks += [
+            render_response_chart(points, LR, title=f"Response to the learning rate, stage {stage.name}"),
+            render_heat_map(points, title=f"Losses of stage {stage.name}"),
+        ]
+    return Section(f"Stage {stage.name}", blocks)
 
 
 def _build_sweep_point(entry: RankedRecipe, significance: StageSignificance) -> SweepPoint:
@@ -135,8 +180,8 @@ def _build_sweep_point(entry: RankedRecipe, significance: StageSignificance) -> 
     return SweepPoint(recipe=entry.recipe, loss=entry.loss, losses=entry.losses, half_width=half_width, reason=reason)
 
 
-def _render_ranking(stage: StageResult, significance: StageSignificance) -> Markup:
-    """Render the ranking table, with tie-breaks and the reasons why recipes are unranked."""
+def _build_ranking(stage: StageResult, significance: StageSignificance) -> Table:
+    """Build the ranking table, with tie-breaks and the reasons why recipes are unranked."""
     keys = list(stage.ranking[0].recipe)
     columns = [("rank", "number"), *((key, "setting") for key in keys), ("loss", "number"), *RANKING_COLUMNS]
     rows = []
@@ -154,23 +199,20 @@ def _render_ranking(stage: StageResult, significance: StageSignificance) -> Mark
                 "; ".join(filter(None, remarks)),
             ]
         )
-    return render_table([*columns, ("min subset loss", "number"), ("promoted", ""), ("remarks", "")], rows)
+    return Table.from_columns([*columns, ("min subset loss", "number"), ("promoted", ""), ("remarks", "")], rows)
 
 
-def _render_presets(campaign: Campaign, stages: Sequence[StageResult]) -> Markup:
+def _build_presets(campaign: Campaign, stages: Sequence[StageResult]) -> Block:
     presets = build_presets(campaign, stages)
     if not presets:
-        return EMPTY_MARKUP
+        return None
     presets_dir = str(campaign.folder / "presets")
     caption = (
-        f"The best recipes as presets, which llama-c4 collect writes to {presets_dir}. Copy one to conf/experiment "
+        f"The best recipes as presets, which llama-c4 report writes to {presets_dir}. Copy one to conf/experiment "
         "and select it with experiment=NAME."
     )
-    blocks = [
-        element("details", element("summary", name), element("pre", escape_multiline(text)))
-        for name, text in presets.items()
-    ]
-    return join_markup(element("h2", "Presets"), element("p.muted", caption), blocks)
+    files = [Section(name, [Code(text, "yaml")], is_open=False) for name, text in presets.items()]
+    return Section("Presets", [Paragraph(caption, "muted"), *files])
 
 
 def list_final_losses(stages: Sequence[StageResult]) -> list[tuple[int, float, bool]]:

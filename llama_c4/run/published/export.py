@@ -22,7 +22,6 @@ from typing import Any
 
 from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names
 from llama_c4.config.errors import CheckpointError, DataError, TrainingError
-from llama_c4.config.formatting import escape_markdown
 from llama_c4.config.schema import ModelConfig, RunConfig
 from llama_c4.config.stored import load_config
 from llama_c4.config.workers import check_model_selection
@@ -52,12 +51,15 @@ from llama_c4.storage.checkpoint.paths import (
 )
 from llama_c4.storage.checkpoint.weights import load_weights
 from llama_c4.storage.metrics.records import to_line
+from llama_c4.studies.document import (
+    to_markdown,
+)
 from llama_c4.studies.published.dataset_card import (
     DatasetCard,
-    format_card_header,
-    format_run_section,
+    build_run_section,
     write_analyses_card,
     write_card,
+    write_study_card,
 )
 from llama_c4.studies.published.layout import copy_run, format_checksum_line, write_checksums
 from llama_c4.studies.recipes import build_recipe_rows
@@ -65,29 +67,6 @@ from llama_c4.studies.results.labels import find_differing_keys
 from llama_c4.studies.results.run_summary import RunSummary, find_run_folders, scan
 
 logger = get_logger(__name__)
-
-README_TEMPLATE = """{header}
-{count} training runs of llama_c4.
-
-| file | content |
-| --- | --- |
-| `runs.jsonl` | one row per run: state, results (losses in nats per token) and the settings that differ |
-| `recipes.jsonl` | one row per config: mean `loss` over seeds, 95% CI half-width (`reach`) and `may_be_best` |
-| `records.jsonl` | the records of all runs; `run` refers to `runs.jsonl` |
-| `configs/RUN.yaml` | each run's full config, without the author's paths |
-
-```python
-import pandas as pd
-
-runs = pd.read_json("runs.jsonl", lines=True)
-records = pd.read_json("records.jsonl", lines=True).merge(runs, on="run", suffixes=("", "_of_run"))
-```
-
-The runs differ in: {keys}.
-
-`sha256sum -c SHA256SUMS` checks every file. No licence is stated here; add yours.
-
-{repeat}"""
 
 
 def export_run_dataset(run_dir: Path, to: Path) -> int:
@@ -159,7 +138,8 @@ def _add_run(run_dir: Path, config: RunConfig, card: DatasetCard, to: Path) -> N
     try:
         fixed_set_parent = to if (to / "dataset").exists() else staging
         _write_run(run_dir, config, staging / card.run, fixed_set=fixed_set_parent / "dataset")
-        text, section = readme.read_bytes() if readme.exists() else b"", format_run_section(staging, card).encode()
+        text = readme.read_bytes() if readme.exists() else b""
+        section = to_markdown(build_run_section(staging, card), level=2).encode()
         if section not in text:
             text += b"\n" + section
         (staging / readme.name).write_bytes(text)
@@ -273,12 +253,7 @@ def export_study_dataset(folder: Path, to: Path) -> int:
                 runs_file.write(to_line(_build_run_row(name, run, differing_keys)))
                 records_file.writelines(to_line({"run": name, **record}) for record in run.metrics.read())
         repeat = write_repeat_files(temp_folder, runs_by_name)
-        title = folder.resolve().name
-        listed_keys = ", ".join(map(escape_markdown, differing_keys)) or "only their seeds and names"
-        card = README_TEMPLATE.format(
-            header=format_card_header(title), count=f"{len(runs):,}", keys=listed_keys, repeat=repeat
-        )
-        (temp_folder / "README.md").write_text(card, encoding="utf-8")
+        write_study_card(temp_folder, folder.resolve().name, len(runs), differing_keys, repeat)
     return 0
 
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import hashlib
 import os
-import re
 import shlex
 import shutil
 from collections.abc import Mapping
@@ -24,28 +23,26 @@ from llama_c4.config.conf_files import CONFIG_PATH
 from llama_c4.config.dotted_keys import get_dotted, set_dotted
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import list_tagged
-from llama_c4.config.formatting import escape_control_characters, escape_markdown
+from llama_c4.config.formatting import escape_control_characters
 from llama_c4.config.stored import load_config
 from llama_c4.config.validation.exclusive_keys import TOKENIZER_KEY, is_local_tokenizer
 from llama_c4.config.yaml_io import write_tree
 from llama_c4.runtime.user_code.main_module import MAIN
 from llama_c4.runtime.user_code.record import read_copy, read_versions
 from llama_c4.storage.checkpoint.paths import CONFIG_FILE, TOKENIZER_FILE
+from llama_c4.studies.document import (
+    Bullets,
+    Code,
+    Paragraph,
+    Section,
+    Span,
+    mark_code,
+)
 from llama_c4.studies.published.linked_folder import is_foreign
 from llama_c4.studies.results.run_summary import RunSummary
 
-_SECTION = """## Repeating the runs
 
-Run these commands in this folder. They execute the Python files in `code/` and the classes that the configs name, so
-read those first. Losses repeat exactly with the same hardware and versions: {versions}.
-
-{inputs}{fence}bash
-{commands}
-{fence}
-"""
-
-
-def write_repeat_files(folder: Path, runs: Mapping[str, RunSummary]) -> str:
+def write_repeat_files(folder: Path, runs: Mapping[str, RunSummary]) -> Section:
     """Write the files that repeat the runs (name → run), and return the dataset card's section about them."""
     inputs: dict[tuple[str, str], str] = {}
     caches: dict[tuple[str, str], str] = {}
@@ -86,17 +83,20 @@ def write_repeat_files(folder: Path, runs: Mapping[str, RunSummary]) -> str:
         needed_tokens = repr((tree["data"], tree["model"]["context_length"], run.total_targets))
         prepare.setdefault(needed_tokens, f"{prefix}llama-c4 prepare {arguments}")
         train.append(f"{prefix}llama-c4 train {arguments}")
-    commands = "\n".join([*prepare.values(), *train])
-    listed = "".join(
-        f"* `{variable}`: `{key}`, originally named {escape_markdown(Path(path).name)}\n"
-        for (key, path), variable in inputs.items()
+    warning = mark_code(
+        "Run these commands in this folder. They execute the Python files in `code/` and the classes that the configs "
+        "name, so read those first. Losses repeat exactly with the same hardware and versions: "
     )
-    return _SECTION.format(
-        versions=escape_markdown(", ".join(sorted(versions))) or "not recorded",
-        inputs=listed and f"First set these shell variables to the paths of your copies:\n\n{listed}\n",
-        fence="`" + max(["``", *re.findall("`+", commands)], key=len),  # longer than any in a run's name
-        commands=commands,
-    )
+    variables = [
+        (Span(name), ": ", Span(key), f", originally named {Path(path).name}") for (key, path), name in inputs.items()
+    ]
+    blocks = [
+        Paragraph((warning, ", ".join(sorted(versions)) or "not recorded", ".")),
+        Paragraph("First set these shell variables to the paths of your copies:") if variables else None,
+        Bullets(variables),
+        Code("\n".join([*prepare.values(), *train]), "bash"),
+    ]
+    return Section("Repeating the runs", blocks)
 
 
 def _replace_inputs(

@@ -1,16 +1,24 @@
-"""Write the dataset card of an exported run: a README.md, with YAML front matter, that describes the exported files."""
+"""Write the dataset card of an export: a README.md, with YAML front matter, that describes the exported files."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 import yaml
 
-from llama_c4.config.formatting import escape_markdown
 from llama_c4.storage.metrics.records import read_lines
-from llama_c4.studies.table_formats import join_markdown_rows
+from llama_c4.studies.document import (
+    Block,
+    Code,
+    Paragraph,
+    Section,
+    Span,
+    Table,
+    mark_code,
+    to_markdown,
+)
 
 LOSS_DESCRIPTIONS = {
     "train": "training, mean over the last logging window",
@@ -44,6 +52,16 @@ ANALYSIS_DESCRIPTIONS = {
     "curv/probe_grad": "g'Hg / |g|² along the gradient g",
 }
 """Key in the results of a checkpoint analysis → description."""
+STUDY_FILE_DESCRIPTIONS = {
+    "runs.jsonl": "one row per run: state, results (losses in nats per token) and the settings that differ",
+    "recipes.jsonl": "one row per config: mean `loss` over seeds, 95% CI half-width (`reach`) and `may_be_best`",
+    "records.jsonl": "the records of all runs; `run` refers to `runs.jsonl`",
+    "configs/RUN.yaml": "each run's full config, without the author's paths",
+}
+STUDY_EXAMPLE = """import pandas as pd
+
+runs = pd.read_json("runs.jsonl", lines=True)
+records = pd.read_json("records.jsonl", lines=True).merge(runs, on="run", suffixes=("", "_of_run"))"""
 TAGS = ["language-modeling", "training-dynamics", "llama-c4"]
 ROUNDING_ERRORS = {"bfloat16": "2^-8", "float32": "2^-24"}
 """Storage dtype → largest relative rounding error of a stored value."""
@@ -66,65 +84,68 @@ class DatasetCard:
     stored_dtype: str
 
 
-def format_card_header(title: str) -> str:
-    """Format the YAML front matter and the heading of a dataset card."""
+def _write_readme(folder: Path, title: str, *blocks: Block) -> None:
+    """Write a dataset card: YAML front matter, the title and the blocks."""
     metadata = yaml.safe_dump({"pretty_name": title, "tags": TAGS, "viewer": False}, allow_unicode=True)
-    return f"---\n{metadata}---\n\n# {escape_markdown(title)}\n"
+    (folder / "README.md").write_text(f"---\n{metadata}---\n\n{to_markdown(Section(title, blocks))}", encoding="utf-8")
 
 
 def write_card(folder: Path, card: DatasetCard) -> None:
     """Write the README.md of a new dataset export, with a section for its first run."""
-    parts = [
-        format_card_header(card.title),
-        "Training runs of llama_c4 with all their records, one section per run.\n",
-        "Steps count from 0. Records have `update`, which counts from 1: update u is step u - 1.\n",
-        "`sha256sum -c SHA256SUMS` verifies all files. Add your licence and the training text's licence here.\n",
-        format_run_section(folder, card),
-    ]
-    (folder / "README.md").write_text("\n".join(parts), encoding="utf-8")
+    introduction = (
+        "Training runs of llama_c4 with all their records, one section per run.",
+        "Steps count from 0. Records have `update`, which counts from 1: update u is step u - 1.",
+        "`sha256sum -c SHA256SUMS` verifies all files. Add your licence and the training text's licence here.",
+    )
+    sections: list[Block] = [*(Paragraph(mark_code(text)) for text in introduction), build_run_section(folder, card)]
+    _write_readme(folder, card.title, *sections)
 
 
-def format_run_section(folder: Path, card: DatasetCard) -> str:
+def build_run_section(folder: Path, card: DatasetCard) -> Section:
     """Describe one run of the dataset export in `folder`."""
-    contents = [
-        (f"`{path}`", description)
-        for path, description in (
-            (path.replace("RUN", card.run), description) for path, description in FILE_DESCRIPTIONS.items()
-        )
-        if (folder / path).exists()
-    ]
+    paths = {path.replace("RUN", card.run): description for path, description in FILE_DESCRIPTIONS.items()}
+    contents = [(Span(path), mark_code(text)) for path, text in paths.items() if (folder / path).exists()]
     last = {record["kind"]: record for record in read_lines(folder / card.run / "metrics.jsonl", [])}
     losses = [
         (description, f"{last[kind]['loss']:.4f}", str(last[kind]["update"]))
         for kind, description in LOSS_DESCRIPTIONS.items()
         if kind in last
     ]
-    parts = [
-        f"## `{card.run}`\n\nRun: {escape_markdown(card.title)}\n",
-        _format_table(("setting", "value"), ((name, escape_markdown(value)) for name, value in card.settings.items())),
-        _format_table(("loss, nats per token", "value", "after update"), losses),
-        _format_table(("path", "contents"), contents),
+    note = (
+        "To get the weights between two checkpoints, add the intervening updates to the earlier checkpoint. "
+        f"Updates are stored in {card.stored_dtype}, with a relative error of at most "
+        f"{ROUNDING_ERRORS[card.stored_dtype]}."
+    )
+    blocks: list[Block] = [
+        Paragraph(f"Run: {card.title}"),
+        Table(("setting", "value"), list(card.settings.items())),
+        Table(("loss, nats per token", "value", "after update"), losses),
+        Table(("path", "contents"), contents, [note] if (folder / card.run / "updates").exists() else []),
     ]
-    if (folder / card.run / "updates").exists():
-        parts.append(
-            "To get the weights between two checkpoints, add the intervening updates to the earlier checkpoint. "
-            f"Updates are stored in {card.stored_dtype}, with a relative error of at most "
-            f"{ROUNDING_ERRORS[card.stored_dtype]}.\n"
-        )
-    return "\n".join(parts)
+    return Section(Span(card.run), blocks)
 
 
 def write_analyses_card(folder: Path) -> None:
     """Write README.md for the analyses of checkpoints."""
-    parts = [
-        "# Curvature at the checkpoints\n",
+    introduction = mark_code(
         "Each analysis of `../checkpoints/step_XXXXXX` has a JSON file with its results and settings, and an .npz file "
         "of the same name with its arrays. Losses are in nats per token. `…_error` is a sampling error, and "
-        "`…_residual` bounds the distance to a true eigenvalue.\n",
-        _format_table(("key", "meaning"), ((f"`{key}`", meaning) for key, meaning in ANALYSIS_DESCRIPTIONS.items())),
-    ]
-    (folder / "README.md").write_text("\n".join(parts), encoding="utf-8")
+        "`…_residual` bounds the distance to a true eigenvalue."
+    )
+    keys = Table(("key", "meaning"), [(Span(key), meaning) for key, meaning in ANALYSIS_DESCRIPTIONS.items()])
+    text = to_markdown(Section("Curvature at the checkpoints", [Paragraph(introduction), keys]))
+    (folder / "README.md").write_text(text, encoding="utf-8")
 
 
-def _format_table(header: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
-    return join_markdown_rows([header, *rows], [False] * len(header)) + "\n"
+def write_study_card(folder: Path, title: str, num_runs: int, differing_keys: Sequence[str], repeat: Section) -> None:
+    """Write the README.md of an exported study. `repeat` explains how to repeat its runs."""
+    _write_readme(
+        folder,
+        title,
+        Paragraph(f"{num_runs:,} training runs of llama_c4."),
+        Table(("file", "content"), [(Span(path), mark_code(text)) for path, text in STUDY_FILE_DESCRIPTIONS.items()]),
+        Code(STUDY_EXAMPLE, "python"),
+        Paragraph(f"The runs differ in: {', '.join(differing_keys) or 'only their seeds and names'}."),
+        Paragraph(mark_code("`sha256sum -c SHA256SUMS` checks every file. No licence is stated here; add yours.")),
+        repeat,
+    )

@@ -1,34 +1,49 @@
-"""Write a self-contained HTML report of one or more runs. It loads no external resources, so it works offline."""
+"""Write the report of one or more runs: a self-contained HTML page, which works offline, or Markdown."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from importlib import resources
 from pathlib import Path
 
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError
+from llama_c4.config.formatting import format_count
 from llama_c4.runtime.atomic_io import atomic_write_files, describe_write_error
+from llama_c4.studies.descriptions import format_list
+from llama_c4.studies.document import (
+    Block,
+    Bullets,
+    Figure,
+    Markup,
+    Paragraph,
+    Section,
+    element,
+    to_html,
+    to_markdown,
+)
 from llama_c4.studies.question import read_question
-from llama_c4.studies.report.markup import EMPTY_MARKUP, Markup, element, join_markup, render_figure
+from llama_c4.studies.report.answer import build_answer
+from llama_c4.studies.report.markup import build_figure, render_legend_key
 from llama_c4.studies.report.plotting.catalog import select_plots
 from llama_c4.studies.report.plotting.curves import Line, build_lines, select_plotted_runs
 from llama_c4.studies.report.plotting.palette import DARK_COLORS, LIGHT_COLORS
 from llama_c4.studies.report.plotting.spec import LAYOUTS, Layout, Plot
 from llama_c4.studies.report.run_details import (
-    render_metric_cards,
-    render_run_details,
-    render_runs_table,
-    render_state_badge,
+    build_key_metrics,
+    build_run_details,
+    build_runs_table,
+    build_state_badge,
 )
 from llama_c4.studies.report.sections import (
-    render_predictions,
-    render_samples,
-    render_seed_table,
-    render_task_table,
+    build_predictions,
+    build_samples,
+    build_seed_table,
+    build_task_table,
     score_records,
 )
-from llama_c4.studies.report.study_summary import build_studies, render_study_section
+from llama_c4.studies.report.study_summary import build_studies, build_summary
 from llama_c4.studies.results.dynamics_records import load_dynamics
 from llama_c4.studies.results.final_losses import group_by_corpus
 from llama_c4.studies.results.run_summary import RunSummary, read_folders
@@ -44,14 +59,30 @@ Drawings = Mapping[tuple[Plot, Layout], Markup]
 """(plot, layout) → inline SVG."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class Opening:
+    """The part of a report that depends on the kind of study. The sections about its runs follow it.
+
+    Attributes:
+        answer: The result in a sentence or two, directly below the title.
+        sections: What follows the first figure, such as rankings, methods and caveats.
+        is_ranked: Whether `sections` contain a ranking of the recipes.
+    """
+
+    title: str
+    answer: Sequence[Block] = ()
+    sections: Sequence[Block] = ()
+    is_ranked: bool = False
+
+
 def write_report(
     run_dirs: Sequence[Path], out: Path, *, formats: Collection[str] = (), pool_code: bool = False
 ) -> None:
-    """Write an HTML report and its figure files; see `write_page`.
+    """Write a report and its figure files; see `write_page`.
 
     Args:
         run_dirs: Run folders, or folders that contain run folders.
-        out: The HTML file. Its parent folder is created if needed.
+        out: The HTML file, or a Markdown file if it ends in `.md`. Its parent folder is created if needed.
         formats: Figure formats to write in addition to PNG: `svg` and `pdf`.
         pool_code: Treat runs that differ only in their user code as one recipe.
 
@@ -64,17 +95,20 @@ def write_report(
     runs = sort_by_rank(read_folders(run_dirs, pool_code=pool_code))
     question = read_question(run_dirs[0]) if len(run_dirs) == 1 else None
     records = score_records(run_dirs[0], runs) if len(run_dirs) == 1 else []
-    front = join_markup(render_study_section(build_studies(runs), question), render_predictions(records))
-    write_page(runs, out, front=front, formats=formats)
+    studies = build_studies(runs)
+    compared = [study for study in studies if len(study.runs) > 1]
+    summary = Section("Summary", build_summary(compared, question)) if compared else None
+    names = format_list(list(dict.fromkeys(folder.resolve().name for folder in run_dirs)))
+    title = f"{names}: {format_count(len(runs), 'run')}" if len(runs) > 1 else runs[0].name
+    opening = Opening(title=title, answer=build_answer(studies), sections=[summary, build_predictions(records)])
+    write_page(runs, out, opening, formats=formats)
 
 
 def write_page(
     runs: Sequence[RunSummary],
     out: Path,
+    opening: Opening,
     *,
-    title: str = "",
-    front: Markup = EMPTY_MARKUP,
-    is_ranked: bool = False,
     formats: Collection[str] = (),
     figures: Mapping[str, bytes] | None = None,
 ) -> None:
@@ -85,10 +119,7 @@ def write_page(
 
     Args:
         runs: One or more runs, best first.
-        out: The HTML file.
-        title: Page title; defaults to the run's name or the number of runs.
-        front: HTML to insert at the top of the page, below the title.
-        is_ranked: Whether `front` already contains a ranking of the recipes.
+        out: The HTML file, or a Markdown file if it ends in `.md`.
         formats: Figure formats to write in addition to PNG: `svg` and `pdf`.
         figures: File name → content of further figures to save.
 
@@ -111,7 +142,12 @@ def write_page(
     }
     contents |= {folder / name: content for name, content in (figures or {}).items()}
     drawings = {(plot, layout): render_svg(plot, plotted_runs, layout) for plot in plots for layout in LAYOUTS}
-    contents[out] = render_page(runs, drawings, title=title, front=front, is_ranked=is_ranked).encode()
+    if out.suffix.lower() == ".md":
+        contents[out] = to_markdown(
+            Section(opening.title, _build_blocks(runs, drawings, opening, folder.name))
+        ).encode()
+    else:
+        contents[out] = render_page(runs, drawings, opening).encode()
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
         atomic_write_files(contents)
@@ -132,52 +168,63 @@ def _check_out(out: Path) -> None:
         )
 
 
-def render_page(
-    runs: Sequence[RunSummary],
-    drawings: Drawings,
-    *,
-    title: str = "",
-    front: Markup = EMPTY_MARKUP,
-    is_ranked: bool = False,
-) -> Markup:
+def render_page(runs: Sequence[RunSummary], drawings: Drawings, opening: Opening) -> str:
     """Render the HTML document from the runs (best first) and the SVG of each plot and layout."""
-    title = title or (runs[0].name if len(runs) == 1 else f"{len(runs)} runs")
+    title = (opening.title, " ", build_state_badge(runs[0])) if len(runs) == 1 else opening.title
+    date = Paragraph(f"Generated {datetime.now(UTC):%Y-%m-%d %H:%M} UTC.", "muted")
+    body = to_html(Section(title, [*_build_blocks(runs, drawings, opening), build_run_details(runs), date]))
+    return (
+        '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
+        f'<meta http-equiv="Content-Security-Policy" content="{CONTENT_SECURITY_POLICY}">'
+        '<meta name="viewport" content="width=device-width, initial-scale=1"><link rel="icon" href="data:,">'
+        f"{element('title', opening.title)}<style>{_render_css()}</style></head>"
+        f"<body><main>{body}</main></body></html>"
+    )
+
+
+def _build_blocks(runs: Sequence[RunSummary], drawings: Drawings, opening: Opening, folder: str = "") -> list[Block]:
+    """Build the report up to the runs' details. `folder` is the name of the folder of figure files."""
     plotted_runs = select_plotted_runs(runs)
     lines = build_lines(plotted_runs)
-    figures = _render_figures(plotted_runs, lines, drawings, len(runs))
-    parts = (
-        _render_alerts(runs),
-        _render_overview(runs, lines, is_ranked=is_ranked),
-        render_task_table(runs),
-        figures,
-        render_samples(runs),
-        render_run_details(runs),
-    )
-    subtitle = f"Generated {datetime.now(UTC):%Y-%m-%d %H:%M} UTC. A target is a token that counts in the loss."
-    badge = [" ", render_state_badge(runs[0])] if len(runs) == 1 else []
-    body = element("main", element("header", element("h1", title, badge), element("p.muted", subtitle)), front, *parts)
-    head = element(
-        "head",
-        element("meta", attributes={"charset": "utf-8"}),
-        element("meta", attributes={"http-equiv": "Content-Security-Policy", "content": CONTENT_SECURITY_POLICY}),
-        element("meta", attributes={"name": "viewport", "content": "width=device-width, initial-scale=1"}),
-        element("link", attributes={"rel": "icon", "href": "data:,"}),
-        element("title", title),
-        element("style", _render_css()),
-    )
-    document = element("html", head, element("body", body), attributes={"lang": "en"})
-    return join_markup(Markup("<!doctype html>\n"), document)
+    plots = [plot for plot in select_plots(plotted_runs) if any(plot.extract_curves(run) for run in plotted_runs)]
+    figures = [replace(_build_figure(plot, lines, drawings), file=f"{folder}/{plot.name}.png") for plot in plots]
+    note = "" if figures else "No metrics have been logged yet."
+    if figures and len(plotted_runs) < len(runs):
+        note = (
+            f"Showing the {len(lines)} best recipes ({len(plotted_runs)} of {len(runs):,} runs). To plot others: "
+            "llama-c4 report RUN RUN --out FILE.html"
+        )
+    keys = {run.path: render_legend_key(index) for index, line in enumerate(lines) for run in line.runs}
+    best: list[Block] = [build_key_metrics(runs[0])] if len(runs) == 1 else []
+    tables: list[Block] = []
+    corpora = group_by_corpus(runs) if len(runs) > 1 else {}
+    for name, group in corpora.items():  # losses on different corpora or vocabularies are not comparable
+        suffix = f" on {name}" if len(corpora) > 1 else ""
+        if not group[0].is_diverged:
+            best.append(Section(f"Best of {len(group):,}{suffix}: {group[0].name}", [build_key_metrics(group[0])]))
+        best.append(None if opening.is_ranked else build_seed_table(group))
+        tables.append(Section(f"Runs{suffix}", [build_runs_table(group, keys)]))
+    return [
+        *opening.answer,
+        Bullets(_list_alerts(runs), "alert"),
+        *opening.sections,
+        *best,
+        Section("Figures", [Paragraph(note, "muted") if note else None, *figures]),
+        *tables,
+        build_task_table(runs),
+        build_samples(runs),
+    ]
 
 
-def _render_css() -> Markup:
+def _render_css() -> str:
     light, dark = (
         " ".join(f"--{name}: {value};" for name, value in colours.items()) for colours in (LIGHT_COLORS, DARK_COLORS)
     )
     sheet = (resources.files("llama_c4.studies.report") / "report.css").read_text(encoding="utf-8")
-    return Markup(f":root {{ {light} }}\n@media (prefers-color-scheme: dark) {{ :root {{ {dark} }} }}\n{sheet}")
+    return f":root {{ {light} }}\n@media (prefers-color-scheme: dark) {{ :root {{ {dark} }} }}\n{sheet}"
 
 
-def _render_alerts(runs: Sequence[RunSummary]) -> Markup:
+def _list_alerts(runs: Sequence[RunSummary]) -> list[str]:
     alerts = [_describe_failure(run) for run in runs if run.is_diverged or run.state == "failed"]
     alerts += [
         f"{run.name}: diverged workers: {', '.join(map(str, run.diverged_workers))}; "
@@ -188,7 +235,7 @@ def _render_alerts(runs: Sequence[RunSummary]) -> Markup:
     alerts += [f"Corrupt: {error}" for run in runs for error in run.errors]
     if len(alerts) > MAX_ALERTS:
         alerts[MAX_ALERTS - 1 :] = [f"{len(alerts) - MAX_ALERTS + 1:,} more; see the state column of the run table"]
-    return element("div.alert", element("ul", [element("li", text) for text in alerts])) if alerts else EMPTY_MARKUP
+    return alerts
 
 
 def _describe_failure(run: RunSummary) -> str:
@@ -197,41 +244,10 @@ def _describe_failure(run: RunSummary) -> str:
     return f"{run.name} {outcome}: {reason}"
 
 
-def _render_overview(runs: Sequence[RunSummary], lines: Sequence[Line], *, is_ranked: bool) -> Markup:
-    """Render, for each corpus, the key metrics of the best run and a table of all runs if there are several."""
-    if len(runs) == 1:
-        return render_metric_cards(runs[0])
-    style_indices = {run.path: style_index for style_index, line in enumerate(lines) for run in line.runs}
-    corpora = group_by_corpus(runs)
-    parts = []
-    for name, corpus_runs in corpora.items():  # losses on different corpora or vocabularies are not comparable
-        ranking = EMPTY_MARKUP if is_ranked else render_seed_table(corpus_runs)
-        best, suffix = corpus_runs[0], f" on {name}" if len(corpora) > 1 else ""
-        if not best.is_diverged:
-            parts += [element("h2", f"Best of {len(corpus_runs):,}{suffix}: ", best.name), render_metric_cards(best)]
-        parts += [ranking, element("h2", f"Runs{suffix}"), render_runs_table(corpus_runs, style_indices)]
-    return join_markup(parts)
-
-
-def _render_figures(runs: Sequence[RunSummary], lines: Sequence[Line], drawings: Drawings, num_runs: int) -> Markup:
-    figures = [
-        _render_figure(plot, lines, drawings)
-        for plot in select_plots(runs)
-        if any(plot.extract_curves(run) for run in runs)
-    ]
-    content = element("div.plots", figures) if figures else element("p.muted", "No metrics have been logged yet.")
-    selection_note = (
-        f"Showing the {len(lines)} best recipes ({len(runs)} of {num_runs:,} runs). To plot others: "
-        "llama-c4 report RUN RUN --out FILE.html"
-    )
-    note = element("p.muted", selection_note) if len(runs) < num_runs else EMPTY_MARKUP
-    return join_markup(element("h2", "Figures"), note, content)
-
-
-def _render_figure(plot: Plot, lines: Sequence[Line], drawings: Drawings) -> Markup:
+def _build_figure(plot: Plot, lines: Sequence[Line], drawings: Drawings) -> Figure:
     symbols = {"x": "× and shading", "v": "▼"}
     notes = "".join(f" {symbols[marker]}: {meaning}." for marker, meaning in plot.list_undrawable_marks(lines))
     if band_description := plot.describe_bands(lines):
         notes += f" Curves are means across seeds; bands and bars: {band_description}."
     legend, caption = plot.list_legend_entries(lines), plot.caption + notes
-    return render_figure(plot.title, lambda layout: drawings[plot, layout], legend, caption, anchor=plot.name)
+    return build_figure(plot.title, lambda layout: drawings[plot, layout], legend, caption, name=plot.name)

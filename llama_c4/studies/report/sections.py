@@ -1,4 +1,4 @@
-"""Render the report's optional sections: scaling predictions, results across seeds, tasks and generated text."""
+"""Build the report's optional sections: scaling predictions, results across seeds, tasks and generated text."""
 
 from __future__ import annotations
 
@@ -11,10 +11,21 @@ from typing import Any
 
 import numpy as np
 
-from llama_c4.config.formatting import escape_markdown, format_compact, format_integer
+from llama_c4.config.formatting import format_compact, format_integer
 from llama_c4.storage.metrics.records import read_json
 from llama_c4.studies.descriptions import CAPTION, format_gap_to_best, format_loss_with_ci
-from llama_c4.studies.report.markup import EMPTY_MARKUP, Markup, element, join_markup, render_figure, render_table
+from llama_c4.studies.document import (
+    Block,
+    Bullets,
+    Cell,
+    Markup,
+    Number,
+    Paragraph,
+    Section,
+    Span,
+    Table,
+)
+from llama_c4.studies.report.markup import build_figure
 from llama_c4.studies.report.plotting.palette import get_line_style
 from llama_c4.studies.report.plotting.spec import Layout
 from llama_c4.studies.results.final_losses import Recipe, get_final_loss, get_final_subset_loss
@@ -33,13 +44,12 @@ from llama_c4.studies.scaling.records import (
 )
 from llama_c4.studies.stats.scaling import Z_95, extrapolate_size
 from llama_c4.studies.study import RankingEntry, Study
-from llama_c4.studies.table_formats import Cell, Number, Table
 from llama_c4.studies.task_comparison import HEADER, build_score_rows, list_notes, read_run_results
 
+MAX_SETTING_COLUMNS = 3
 RANKING_COLUMNS = (("may be the best", ""), ("Δ loss", "number"))
 """The columns that follow the loss in every ranking table."""
 
-_PREDICTION_TITLE = "Predictions"
 _PREDICTION_CAPTION = (
     "Lines and bands: the predicted loss and its prediction interval. Open markers: the losses that the prediction "
     "was made from. Filled markers: observed losses. × at the top: diverged."
@@ -52,33 +62,18 @@ def score_records(folder: Path, runs: Sequence[RunSummary]) -> list[ScoredRecord
     return read_records(folder, observe(Study.from_runs(runs))) if has_records else []
 
 
-def format_predictions(records: Sequence[ScoredRecord]) -> list[str]:
-    """Format all predictions, including misses, as Markdown paragraphs; none if there is no record."""
-    parts = []
+def build_predictions(records: Sequence[ScoredRecord], *, with_figure: bool = True) -> Block:
+    """List all predictions, including misses, with their figure; None if there is no record."""
+    blocks: list[Block] = []
     for record in records:
-        items = [f"* {escape_markdown(_describe(score))}" for score in record.scores]
-        parts += [escape_markdown(describe_record(record)), "\n".join(items)]
-    return [f"## {_PREDICTION_TITLE}", *parts, CAVEAT] if records else []
-
-
-def render_predictions(records: Sequence[ScoredRecord]) -> Markup:
-    """Render all predictions, including misses, and their figure as a section of a report."""
-    if not records:
-        return EMPTY_MARKUP
-    lists = [
-        join_markup(
-            element("p", describe_record(record)),
-            element("ul", [element("li", _describe(score)) for score in record.scores]),
-        )
-        for record in records
-    ]
-    scores = [score for record in records for score in record.scores if score.prediction.interval]
-    figure = EMPTY_MARKUP
-    if scores:
+        blocks += [Paragraph(describe_record(record)), Bullets([_describe(score) for score in record.scores])]
+    blocks.append(Paragraph(CAVEAT, "muted"))
+    if with_figure and (
+        scores := [score for record in records for score in record.scores if score.prediction.interval]
+    ):
         legend = enumerate(describe_target(score.prediction) for score in scores)
-        chart = render_figure("Loss by model size", partial(_draw_chart, scores), legend, _PREDICTION_CAPTION)
-        figure = element("div.plots", chart)
-    return join_markup(element("h2", _PREDICTION_TITLE), lists, element("p.muted", CAVEAT), figure)
+        blocks.append(build_figure("Loss by model size", partial(_draw_chart, scores), legend, _PREDICTION_CAPTION))
+    return Section("Predictions", blocks) if records else None
 
 
 def _describe(score: Score) -> str:
@@ -119,30 +114,43 @@ def _draw_chart(scores: Sequence[Score], layout: Layout) -> Markup:
     return render_custom_svg("predictions", draw, layout, titles=tooltips)
 
 
-def render_seed_table(runs: Sequence[RunSummary]) -> Markup:
-    """Render one row per recipe, best first; empty if no recipe has several finished seeds."""
+def build_seed_table(runs: Sequence[RunSummary]) -> Block:
+    """Build one row per recipe, best first; None if no recipe has several finished seeds."""
     has_final_loss = any(get_final_loss(run) is not None for run in runs if not run.is_diverged)
     get_loss, heading = (get_final_loss, "final loss") if has_final_loss else (get_final_subset_loss, "subset loss")
     study = Study.from_runs(runs, get_loss)
     if all(entry.num_seeds == 1 for entry in study.ranking):
-        return EMPTY_MARKUP
+        return None
     others = {}
     if any(run.training_sample_loss is not None for run in runs):
         others["training sample"] = Study.from_runs(runs, lambda run: run.training_sample_loss)
         others["min subset loss"] = Study.from_runs(runs, lambda run: run.best_subset_loss)
-    keys = [key for key in find_differing_keys([r.settings for r in study.recipes]) if key not in (SEED_KEY, DATA_SEED)]
-    columns = [*((spell_key(key), "setting") for key in keys), (heading, "number"), *RANKING_COLUMNS]
+    recipes = [{k: x for k, x in r.settings.items() if k not in (SEED_KEY, DATA_SEED)} for r in study.best_first]
+    setting_columns, settings = build_setting_columns(recipes)
+    columns = [*setting_columns, (heading, "number"), *RANKING_COLUMNS]
     rows = [
         [
-            *(format_setting_value(recipe.settings, key) for key in keys),
+            *cells,
             *format_ranking_cells(study.entries.get(recipe.label)),
             *(format_loss_with_ci(other.entries.get(recipe.label)) for other in others.values()),
             _format_seed_counts(recipe),
         ]
-        for recipe in study.best_first
+        for recipe, cells in zip(study.best_first, settings, strict=True)
     ]
-    table = render_table([*columns, *((name, "number") for name in (*others, "seeds"))], rows, noun="recipes")
-    return join_markup(element("h2", "Results across seeds"), table, element("p.muted", CAPTION))
+    columns += [(name, "number") for name in (*others, "seeds")]
+    return Section("Results across seeds", [Table.from_columns(columns, rows, CAPTION, noun="recipes")])
+
+
+def build_setting_columns(rows: Sequence[Mapping[str, Any]]) -> tuple[list[tuple[str, str]], list[list[str]]]:
+    """Build the table columns, and each row's cells, for the settings that differ between the rows.
+
+    More than `MAX_SETTING_COLUMNS` settings share one column, which wraps, so that the table fits the page.
+    """
+    keys = sorted(find_differing_keys(rows), key=lambda key: not key.endswith(".name"))
+    if len(keys) <= MAX_SETTING_COLUMNS:
+        return [(spell_key(key), "setting") for key in keys], [[format_setting_value(r, k) for k in keys] for r in rows]
+    overrides = ((f"{spell_key(key)}={format_setting_value(row, key)}" for key in keys if key in row) for row in rows)
+    return [("settings", "setting")], [[" ".join(texts)] for texts in overrides]
 
 
 def format_ranking_cells(entry: RankingEntry | None, *, digits: int = 4) -> list[str]:
@@ -163,26 +171,24 @@ def _format_seed_counts(recipe: Recipe) -> str:
     return ", ".join(filter(None, [format_integer(count), *parts]))
 
 
-def render_task_table(runs: Sequence[RunSummary]) -> Markup:
-    """Render one row per metric and evaluated checkpoint, with the runs of each metric together; empty if none."""
+def build_task_table(runs: Sequence[RunSummary]) -> Block:
+    """Build one row per metric and evaluated checkpoint, with the runs of each metric together; None if none."""
     results = [(run, result) for run in runs for result in read_run_results(run.path)]
     if not results:
-        return EMPTY_MARKUP
+        return None
     rows: list[list[Cell]] = []
     for run, result in results:
         name = run.name if result.worker is None else f"{run.name}, worker {result.worker}"
         rows += [[*row[:2], name, Number(result.update, ","), *row[2:]] for row in build_score_rows(result)]
     rows.sort(key=lambda row: (row[0], row[1]))
-    table = Table((*HEADER[:2], "run", "update", *HEADER[2:]), rows, list_notes(result for _, result in results))
-    columns = [
-        (name, "number" * is_number) for name, is_number in zip(table.header, table.numeric_columns, strict=True)
-    ]
-    content = render_table(columns, ([*map(str, row)] for row in rows), noun="scores")
-    return join_markup(element("h2", "Downstream tasks"), content, element("p.muted", " ".join(table.notes)))
+    table = Table(
+        (*HEADER[:2], "run", "update", *HEADER[2:]), rows, list_notes(result for _, result in results), noun="scores"
+    )
+    return Section("Downstream tasks", [table])
 
 
-def render_samples(runs: Sequence[RunSummary]) -> Markup:
-    """Render the prompts and continuations of the best run that has any. `runs` must be sorted best first."""
+def build_samples(runs: Sequence[RunSummary]) -> Block:
+    """Show the prompts and continuations of the best run that has any. `runs` must be sorted best first."""
     for run in runs:
         record = read_json(run.path / "samples.json", [])
         if samples := record.get("samples"):
@@ -190,12 +196,9 @@ def render_samples(runs: Sequence[RunSummary]) -> Markup:
                 f"Generated by {run.name} after update {record['update']}. "
                 "The prompts, in bold, are the beginnings of validation documents."
             )
-            texts = [
-                element("p", element("strong", _to_one_line(sample["text"])), _to_one_line(sample["written"]))
-                for sample in samples
-            ]
-            return join_markup(element("h2", "Generated text"), texts, element("p.muted", caption))
-    return EMPTY_MARKUP
+            texts = [Paragraph((Span(_to_one_line(s["text"]), "strong"), _to_one_line(s["written"]))) for s in samples]
+            return Section("Generated text", [*texts, Paragraph(caption, "muted")])
+    return None
 
 
 def _to_one_line(text: str) -> str:

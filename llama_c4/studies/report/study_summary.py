@@ -1,6 +1,6 @@
-"""Build the study card: a one-page summary of results and limitations, as Markdown, JSON or a report's first section.
+"""Summarize a study's results and limitations on one page (its card), as a document, a table or JSON.
 
-Backticks in the generated text delimit code spans, so `_escape_backticks` replaces them in user-supplied text.
+Backticks in the descriptions delimit code, so users' text is inserted with `quote_code`.
 """
 
 from __future__ import annotations
@@ -15,8 +15,6 @@ from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.fields import CUSTOM_VARIANTS
 from llama_c4.config.formatting import (
-    escape_control_characters,
-    escape_markdown,
     format_compact,
     format_count,
     format_duration,
@@ -33,10 +31,24 @@ from llama_c4.studies.descriptions import (
     format_interval,
     format_list,
 )
+from llama_c4.studies.document import (
+    Block,
+    Bullets,
+    Cell,
+    Number,
+    Paragraph,
+    Section,
+    Span,
+    Table,
+    Text,
+    mark_code,
+    quote_code,
+    to_markdown,
+)
 from llama_c4.studies.json_keys import to_json
 from llama_c4.studies.question import read_question
-from llama_c4.studies.report.markup import EMPTY_MARKUP, Markup, element, join_markup, render_table
-from llama_c4.studies.report.sections import format_predictions, score_records
+from llama_c4.studies.report.answer import build_answer, format_recipe, format_seed_count
+from llama_c4.studies.report.sections import build_predictions, score_records
 from llama_c4.studies.results.differences import find_recipe_differences, format_differences
 from llama_c4.studies.results.final_losses import format_evaluate_command, get_final_loss, group_by_corpus
 from llama_c4.studies.results.labels import spell_key
@@ -52,7 +64,6 @@ from llama_c4.studies.setting_effects import (
 from llama_c4.studies.stats.multiple_comparisons import Verdict
 from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
 from llama_c4.studies.study import Study, share_variance
-from llama_c4.studies.table_formats import Cell, Number, Table, join_markdown_rows
 
 MAX_EFFECT_ROWS = 12
 """Maximum number of table rows. The JSON output has all rows."""
@@ -123,7 +134,7 @@ def _describe_study(study: Study) -> Iterator[tuple[str, str]]:
     if not study.runs:
         return
     if differences := format_differences(find_recipe_differences([recipe.runs[0] for recipe in study.best_first])):
-        yield "differences", "best recipe first, " + "; ".join(map(_format_code, differences))
+        yield "differences", "best recipe first, " + "; ".join(map(quote_code, differences))
     yield "held fixed, so not tested", _describe_fixed_settings(study)
     yield "missing", _describe_missing_runs(study)
     yield "cost", _describe_cost(study)
@@ -135,15 +146,15 @@ def _describe_best(study: Study) -> str:
     interval = ""
     if best.half_width is not None:
         interval = f", 95% CI {format_interval((best.loss - best.half_width, best.loss + best.half_width), '.4f')}"
-    seeds = _format_seed_count(best.num_seeds)
-    text = f"{_format_recipe(best.recipe)} with {best.loss:.4f} nats per token{interval}, {seeds}"
+    seeds = format_seed_count(best.num_seeds)
+    text = f"{format_recipe(best.recipe)} with {best.loss:.4f} nats per token{interval}, {seeds}"
     if not others:
         return f"{text}. No other recipe has finished, so nothing is compared"
     if study.seed_variance is None:
         return f"{text}. The differences are not tested"
     labels: dict[Verdict, list[str]] = {verdict: [] for verdict in Verdict}
     for entry in others:
-        labels[study.verdict(entry.recipe, "relevance") or Verdict.INCONCLUSIVE].append(_format_recipe(entry.recipe))
+        labels[study.verdict(entry.recipe, "relevance") or Verdict.INCONCLUSIVE].append(format_recipe(entry.recipe))
     groups = {"Equivalent: ": labels[Verdict.EQUIVALENT], "Inconclusive: ": labels[Verdict.INCONCLUSIVE]}
     parts = [text, *(f"{prefix}{format_list(names)}" for prefix, names in groups.items() if names)]
     return ". ".join(
@@ -155,24 +166,24 @@ def _suggest_next_steps(study: Study) -> Iterator[str]:
     """Yield suggestions for further runs."""
     for key, end in find_boundary_optima(study).items():
         direction = "higher" if end == "highest" else "lower"
-        yield f"the loss is still decreasing at the {end} {_format_code(spell_key(key))}: try {direction} values"
+        yield f"the loss is still decreasing at the {end} {quote_code(spell_key(key))}: try {direction} values"
     best, runner_up = study.ranking[0], study.runner_up_difference
     if len(study.ranking) < 2:
         yield "run a second recipe for comparison"
     elif runner_up is None:
         yield "run the best recipes again with other seeds, such as `runtime.seed=43,44`"
     elif not study.contenders:
-        yield f"rerun {_format_recipe(best.recipe)} on new seeds before reporting its loss"
+        yield f"rerun {format_recipe(best.recipe)} on new seeds before reporting its loss"
     else:
         yield (
-            f"for {_format_recipe(best.recipe)} and {_format_recipe(study.contenders[0])}, {advise_on_contender(study)}"
+            f"for {format_recipe(best.recipe)} and {format_recipe(study.contenders[0])}, {advise_on_contender(study)}"
         )
 
 
 def _describe_seed_variance(study: Study) -> str:
     if study.seed_variance is None:
         return "unknown, because no recipe has two seeds with different losses"
-    text = describe_variance(study.seed_variance, study.variance_source and _format_code(study.variance_source))
+    text = describe_variance(study.seed_variance, study.variance_source and quote_code(study.variance_source))
     return (
         f"{text}. Variances differ between recipes (Bartlett's test, p < 0.01)"
         if study.seed_variance.is_uneven
@@ -192,7 +203,7 @@ def _describe_selection_bias(study: Study) -> str:
         return text
     return (
         f"{text}. On seeds that no other recipe was run with, the best recipe's loss is {fmean(extra_seed_losses):.4f} "
-        f"({_format_seed_count(len(extra_seed_losses))}), which is unbiased if these seeds were run after the selection"
+        f"({format_seed_count(len(extra_seed_losses))}), which is unbiased if these seeds were run after the selection"
     )
 
 
@@ -216,12 +227,12 @@ def _list_missing_runs(study: Study) -> list[RunSummary]:
 
 
 def _describe_missing_runs(study: Study) -> str:
-    runs = [f"{_format_code(run.name)} {_escape_backticks(run.state)}" for run in _list_missing_runs(study)]
-    values = [_format_code(value) for value in list_diverging_values(study)]
+    runs = [f"{quote_code(run.name)} {run.state.replace('`', '')}" for run in _list_missing_runs(study)]
+    values = [quote_code(value) for value in list_diverging_values(study)]
     diverging = f". No recipe with {format_list(values)} has finished" if values else ""
     text = f"{len(runs)} of {format_count(len(study.runs), 'run')}: {format_list(runs)}{diverging}" if runs else "none"
     command = format_evaluate_command(study.runs)
-    return f"{text}. Finished runs get their final loss from {_format_code(command)}" if command else text
+    return f"{text}. Finished runs get their final loss from {quote_code(command)}" if command else text
 
 
 def _describe_cost(study: Study) -> str:
@@ -237,8 +248,8 @@ def _describe_cost(study: Study) -> str:
 
 
 def _describe_provenance(study: Study) -> str:
-    commits = sorted({_format_code(_format_commit(run.environment.get("git") or {})) for run in study.runs})
-    caches = sorted({_format_code(str(run.environment.get("cache_identity") or "unknown")[:12]) for run in study.runs})
+    commits = sorted({quote_code(_format_commit(run.environment.get("git") or {})) for run in study.runs})
+    caches = sorted({quote_code(str(run.environment.get("cache_identity") or "unknown")[:12]) for run in study.runs})
     times = sorted(str(line["time"]) for run in study.runs for line in run.lineage if "time" in line)
     text = f"code {format_list(commits)}; token cache {format_list(caches)}"
     return f"{text}; started {times[0][:10]}" if times else text
@@ -248,47 +259,17 @@ def _format_commit(git: Mapping[str, Any]) -> str:
     return str(git.get("commit") or "unknown")[:12] + ("+changes" if git.get("dirty") else "")
 
 
-def _format_row(study: Study, effect: SettingEffect) -> tuple[str, ...]:
+def _format_row(study: Study, effect: SettingEffect) -> tuple[Text, ...]:
     """Format an effect for `COLUMNS`."""
     contrast = study.contrasts.get(effect.recipe)
     interval = format_interval(contrast.interval) if contrast else "unknown"
     df, p = Number(contrast.difference.df if contrast else None, ".1f"), Number(effect.p, "p")
-    value, best = _format_override(effect.setting, effect.value), _format_code(effect.best)
-    return (
-        value,
-        best,
-        f"{effect.loss_increase:+.4f}",
-        interval,
-        str(df),
-        str(p),
-        str(effect.num_seeds),
-        _format_result(effect),
-    )
+    value, best = mark_code(_format_override(effect.setting, effect.value)), Span(effect.best)
+    return value, best, f"{effect.loss_increase:+.4f}", interval, df, p, str(effect.num_seeds), _format_result(effect)
 
 
 def _format_result(effect: SettingEffect) -> str:
     return "worse (one run, no CI)" if effect.is_far else VERDICT_LABELS[effect.verdict]
-
-
-def _build_introduction(all_studies: Sequence[Study], question: Mapping[str, str] | None) -> list[str]:
-    """Build the paragraphs before the first study, as unescaped plain text."""
-    if question is None:
-        text = (
-            "No question was preregistered, so these results are exploratory. Before you publish a difference, run it "
-            "again with new seeds."
-        )
-    else:
-        text = f"Preregistered on {question['time'][:10]}, before the first result: {question['question']}"
-        text = escape_control_characters(text)
-    return [text, *([TABLE_CAPTION] if any(map(list_effects, all_studies)) else [])]
-
-
-def _format_rows(study: Study) -> tuple[list[tuple[str, ...]], list[str]]:
-    """Format the effects that the table shows, and a note on the number that it omits, if any."""
-    effects = list_effects(study)
-    num_omitted = len(effects) - MAX_EFFECT_ROWS
-    notes = [f"{format_count(num_omitted, 'more row')} in the `--json` output."] if num_omitted > 0 else []
-    return [_format_row(study, effect) for effect in effects[:MAX_EFFECT_ROWS]], notes
 
 
 def _format_override(key: str, value: str) -> str:
@@ -296,24 +277,8 @@ def _format_override(key: str, value: str) -> str:
     group = key.removesuffix(".name")
     if key == "model.name" and "." in value:  # see `collapse_model_shape`
         *size, target = value.split()
-        return _format_code(" ".join([*(f"model={name}" for name in size), f"model._target_={target}"]))
-    return _format_code(f"{group if value in group_choices().get(group, ()) else spell_key(key)}={value}")
-
-
-def _format_recipe(label: str) -> str:
-    return _format_code(label) if label else "the recipe"
-
-
-def _format_seed_count(num_seeds: int) -> str:
-    return "one run" if num_seeds == 1 else f"mean of {num_seeds} seeds"
-
-
-def _escape_backticks(text: str) -> str:
-    return escape_control_characters(text).replace("`", "'")
-
-
-def _format_code(text: str) -> str:
-    return f"`{_escape_backticks(text)}`"
+        return quote_code(" ".join([*(f"model={name}" for name in size), f"model._target_={target}"]))
+    return quote_code(f"{group if value in group_choices().get(group, ()) else spell_key(key)}={value}")
 
 
 # --- output formats ---------------------------------------------------------------------------------------------------
@@ -339,27 +304,41 @@ def build_table(all_studies: Sequence[Study]) -> Table:
     return Table(header, rows, notes).drop_columns([] if any(study.name for study in all_studies) else ["study"])
 
 
-def render_markdown(folder: Path, all_studies: Sequence[Study] | None = None) -> str:
-    """Render the card of a folder, or of studies already read from it. The output is deterministic."""
-    all_studies = read_studies(folder) if all_studies is None else all_studies
-    parts = [
-        f"# Results of {_format_code(folder.resolve().name)}",
-        *map(escape_markdown, _build_introduction(all_studies, read_question(folder))),
-    ]
+def build_summary(all_studies: Sequence[Study], question: Mapping[str, str] | None = None) -> list[Block]:
+    """Build each study's table of effects and list of findings, followed by the preregistered question, if any."""
+    blocks: list[Block] = []
     for study in all_studies:
-        if study.name:
-            parts.append(f"## {escape_markdown(escape_control_characters(study.name))}")
-        rows, notes = _format_rows(study)
-        if rows:
-            cells = [[name for name, _ in COLUMNS], *([cell.replace("|", r"\|") for cell in row] for row in rows)]
-            parts += [join_markdown_rows(cells, [style == "number" for _, style in COLUMNS]), *notes]
-        items = [f"* **{LABELS.get(name, name)}**: {text}." for name, text in _describe_study(study)]
-        items += [f"* **warning**: {escape_markdown(escape_control_characters(warning))}" for warning in study.warnings]
-        parts.append("\n".join(items))
-    if not all_studies:
-        parts.append("No run has started yet.")
-    parts += format_predictions(score_records(folder, [run for study in all_studies for run in study.runs]))
-    return "\n\n".join([*parts, f"Generated by {_format_code(f'llama-c4 card {quote_path(folder)}')}."]) + "\n"
+        effects = list_effects(study)
+        rows = [_format_row(study, effect) for effect in effects[:MAX_EFFECT_ROWS]]
+        num_omitted = len(effects) - len(rows)
+        notes = [f"{format_count(num_omitted, 'more row')} in the --json output."] if num_omitted else []
+        items = [(LABELS.get(name, name), mark_code(f"{text}.")) for name, text in _describe_study(study)]
+        items += [("warning", warning) for warning in study.warnings]
+        findings = Bullets([(Span(label, "strong"), ": ", text) for label, text in items])
+        blocks.append(Section(study.name, [Table.from_columns(COLUMNS, rows, *notes) if rows else None, findings]))
+    if question is None:
+        text = (
+            "No question was preregistered, so these results are exploratory. Before you publish a difference, run it "
+            "again with new seeds."
+        )
+    else:
+        text = f"Preregistered on {question['time'][:10]}, before the first result: {question['question']}"
+    caption = Paragraph(TABLE_CAPTION, "muted") if any(map(list_effects, all_studies)) else None
+    return [*blocks, caption, Paragraph(text, "muted")]
+
+
+def render_markdown(folder: Path, all_studies: Sequence[Study] | None = None, *sections: Block) -> str:
+    """Render the card of a folder, or of studies already read from it, and further sections. It is deterministic."""
+    all_studies = read_studies(folder) if all_studies is None else all_studies
+    records = score_records(folder, [run for study in all_studies for run in study.runs])
+    blocks = [
+        *(build_answer(all_studies) or [Paragraph("No run has started yet.")]),
+        *build_summary(all_studies, read_question(folder)),
+        build_predictions(records, with_figure=False),
+        *sections,
+        Paragraph(("Generated by ", Span(f"llama-c4 report {quote_path(folder)}"), ".")),
+    ]
+    return to_markdown(Section(("Results of ", Span(folder.resolve().name)), blocks))
 
 
 def card_to_json(folder: Path, all_studies: Sequence[Study] | None = None) -> dict[str, Any]:
@@ -387,32 +366,3 @@ def _study_to_json(study: Study) -> dict[str, Any]:
         "facts": dict(_describe_study(study)),
         "warnings": study.warnings,
     }
-
-
-def render_study_section(all_studies: Sequence[Study], question: Mapping[str, str] | None = None) -> Markup:
-    """Render the card as the first section of a report, omitting studies with a single run."""
-    multi_run_studies = [study for study in all_studies if len(study.runs) > 1]
-    if not multi_run_studies:
-        return EMPTY_MARKUP
-    head = [element("p.muted", text) for text in _build_introduction(multi_run_studies, question)]
-    return join_markup(element("h2", "Summary"), head, [_render_study(study) for study in multi_run_studies])
-
-
-def _render_study(study: Study) -> Markup:
-    title = element("h3", _escape_backticks(study.name)) if study.name else EMPTY_MARKUP
-    items: list[tuple[str, str]] = [
-        (LABELS.get(name, name), _render_code_spans(f"{text}.")) for name, text in _describe_study(study)
-    ]
-    items += [("warning", warning) for warning in study.warnings]
-    fact_list = element("ul", [element("li", element("strong", label), ": ", text) for label, text in items])
-    rows, notes = _format_rows(study)
-    if not rows:
-        return join_markup(title, fact_list)
-    table = render_table(COLUMNS, ([*map(_render_code_spans, row)] for row in rows))
-    omitted_note = [element("p.muted", _render_code_spans(text)) for text in notes]
-    return join_markup(title, table, omitted_note, fact_list)
-
-
-def _render_code_spans(text: str) -> Markup:
-    """Convert backtick spans to `<code>` elements."""
-    return join_markup(element("code", part) if index % 2 else part for index, part in enumerate(text.split("`")))

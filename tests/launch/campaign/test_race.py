@@ -17,13 +17,16 @@ from llama_c4.launch.campaign import select
 from llama_c4.launch.campaign.commands import collect, show_status
 from llama_c4.launch.campaign.definition import parse_definition
 from llama_c4.launch.campaign.driver import Campaign
-from llama_c4.launch.campaign.html_report import render_overview
+from llama_c4.launch.campaign.html_report import build_overview
 from llama_c4.launch.campaign.plans import read_plan
 from llama_c4.launch.campaign.promotion import Outcome, rank_by_loss
 from llama_c4.launch.campaign.race import eliminate_recipes
 from llama_c4.launch.campaign.results import read_results
 from llama_c4.launch.campaign.schema import Promotion
 from llama_c4.launch.campaign.select import select_slot
+from llama_c4.studies.document import (
+    to_html,
+)
 from tests.launch.campaign.conftest import run_through, states
 from tests.launch.campaign.slots import pretend
 from tests.launch.slurm.test_fake_slurm import fake
@@ -200,7 +203,7 @@ def test_every_report_includes_the_interim_analyses(
     assert collect(campaign.folder) == 0 and line in capsys.readouterr().out
     first = json.loads((campaign.folder / "comparison.json").read_text())["stages"][0]
     assert line in first["looks"][0]["recipes"][-1]["said"]
-    assert line in render_overview(campaign, read_results(campaign))
+    assert line in to_html(*build_overview(campaign, read_results(campaign)))
 
 
 def test_the_decision_does_not_depend_on_the_order_of_runs() -> None:
@@ -286,7 +289,7 @@ def test_the_risk_including_carry_is_reported_with_its_fixes(
     assert risk["total"] == pytest.approx(0.12, abs=0.015) and risk["carry"] == 5
     summary = risk["summary"]
     assert "carry: 5" in summary and f"[3, 5, 8, {risk['seeds']}]" in summary and "assuming normal" in summary
-    assert summary in capsys.readouterr().out and summary in render_overview(campaign, read_results(campaign))
+    assert summary in capsys.readouterr().out and summary in to_html(*build_overview(campaign, read_results(campaign)))
     for command in (show_status, collect):
         assert command(campaign.folder) == 0 and summary in capsys.readouterr().out
     (tmp_path / "my.yaml").write_text(json.dumps(racing))

@@ -17,11 +17,14 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.launch.campaign.commands import cancel, collect, resume, show_status
 from llama_c4.launch.campaign.definition import parse_definition
 from llama_c4.launch.campaign.driver import Campaign, read_job_arrays
-from llama_c4.launch.campaign.html_report import render_overview, write_campaign_report
+from llama_c4.launch.campaign.html_report import build_overview, write_campaign_report
 from llama_c4.launch.campaign.plans import read_plan
 from llama_c4.launch.campaign.results import build_presets, compute_cost, read_results
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.debug import DebugCluster
+from llama_c4.studies.document import (
+    to_html,
+)
 from tests.config.validation.test_errors import copy_config_package
 from tests.launch.campaign.conftest import run_through, set_up, states
 from tests.launch.campaign.slots import pretend
@@ -118,14 +121,24 @@ def test_the_page_shows_rankings_responses_heat_maps_and_presets(campaign: Campa
 def test_the_page_escapes_run_messages(campaign: Campaign) -> None:
     status = next(campaign.folder.glob("runs/first/*lr0.004*wd0-*/status.json"))
     status.write_text(json.dumps(json.loads(status.read_text()) | {"message": "<img src=x> \x1b[2J"}))
-    text = render_overview(campaign, read_results(campaign))
+    text = to_html(*build_overview(campaign, read_results(campaign)))
     assert "<img" not in text and "\x1b" not in text and "&lt;img src=x&gt; \\x1b[2J" in text
 
 
 @pytest.mark.slow
 def test_the_report_command_recognizes_a_campaign(campaign: Campaign, tmp_path: Path) -> None:
     assert main(["report", str(campaign.folder), "--out", str(tmp_path / "r.html")]) == 0
-    assert "Campaign test" in (tmp_path / "r.html").read_text()
+    page = (tmp_path / "r.html").read_text()
+    assert "Campaign test" in page and "Winner at the last stage, third" in page
+
+
+@pytest.mark.slow
+def test_report_without_out_collects_and_card_only_reads(
+    campaign: Campaign, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["card", str(campaign.folder)]) == 0 and not (campaign.folder / "comparison.json").exists()
+    assert main(["report", str(campaign.folder)]) == 0 and (campaign.folder / "comparison.json").exists()
+    assert "### Stage third" in capsys.readouterr().out and len(list((campaign.folder / "presets").iterdir())) == 5
 
 
 @pytest.mark.slow

@@ -12,11 +12,14 @@ import pytest
 
 from llama_c4.config.schema import RunConfig
 from llama_c4.launch.campaign.commands import collect
-from llama_c4.launch.campaign.html_report import render_overview
+from llama_c4.launch.campaign.html_report import build_overview
 from llama_c4.launch.campaign.promotion import RankedRecipe
 from llama_c4.launch.campaign.results import read_results
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.campaign.significance import assess_significance
+from llama_c4.studies.document import (
+    to_html,
+)
 from tests.launch.campaign.conftest import run_through
 from tests.launch.campaign.published import LOSSES
 from tests.launch.campaign.slots import SIZES, pretend
@@ -43,7 +46,7 @@ def test_the_published_campaign_reports_that_significance_is_untested(
     assert "+0.0076" in findings[0][2] and "less than 0.0027" in findings[0][2]
     assert "+0.0019" in findings[1][2] and "less than 0.0007" in findings[1][2]
     assert "0.0736 lower" in findings[2][1] and "less than 0.0265" in findings[2][1]
-    page = render_overview(campaign, read_results(campaign))
+    page = to_html(*build_overview(campaign, read_results(campaign)))
     assert page.count("would be significant if") == 2 and "±" not in page
 
 

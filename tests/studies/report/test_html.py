@@ -14,12 +14,14 @@ import pytest
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError
 from llama_c4.config.fields import leaves
 from llama_c4.run.compose import compose_config
-from llama_c4.studies.report.html import render_page, write_report
-from llama_c4.studies.report.markup import EMPTY_MARKUP, Markup, element
+from llama_c4.studies.document import (
+    Markup,
+)
+from llama_c4.studies.report.html import Opening, render_page, write_report
 from llama_c4.studies.report.plotting import render
 from llama_c4.studies.report.plotting.catalog import PLOTS
 from llama_c4.studies.report.plotting.spec import LAYOUTS, Plot
-from llama_c4.studies.report.run_details import find_table_keys
+from llama_c4.studies.report.run_details import build_runs_table
 from llama_c4.studies.results.run_summary import RunSummary, read_run, scan
 from tests.fake_runs import healthy, write_run
 
@@ -54,7 +56,9 @@ class Reader(HTMLParser):
 def render_without_figures(*folders: Path) -> str:
     """Render the page without its figures, which are slow to draw."""
     return render_page(
-        [read_run(folder) for folder in folders], {(p, layout): EMPTY_MARKUP for p in PLOTS for layout in LAYOUTS}
+        [read_run(folder) for folder in folders],
+        {(p, layout): Markup() for p in PLOTS for layout in LAYOUTS},
+        Opening(title="runs"),
     )
 
 
@@ -93,7 +97,7 @@ def test_summary_has_the_key_metrics(page_of_all: str) -> None:
     labels = (
         "perplexity",
         "bits per byte",
-        "targets",
+        "tokens",
         "parameters",
         "throughput",
         "peak memory",
@@ -117,7 +121,7 @@ def test_failure_message_is_shown(tmp_path: Path) -> None:
 
 
 def test_only_settings_that_differ_are_columns_of_the_table(page_of_all: str) -> None:
-    table = page_of_all[page_of_all.index("<h2>Runs</h2>") : page_of_all.index("</table>")]
+    table = page_of_all.split("<h2>Runs</h2>")[1].split("</table>")[0]
     headings = re.findall(r"<th[^>]*>([^<]*)</th>", table)
     assert [heading for heading in headings if "." in heading] == ["optim.lr"]
 
@@ -126,14 +130,14 @@ def test_a_setting_that_one_run_lacks_is_a_difference(tmp_path: Path) -> None:
     write_run(tmp_path, "a")
     other = write_run(tmp_path, "b")
     (other / "config.yaml").write_text((other / "config.yaml").read_text() + "packed: {num_workers: 4}\n")
-    assert find_table_keys(scan(tmp_path)) == ["packed.num_workers"]
+    assert [key for key in build_runs_table(scan(tmp_path), {}).header if "." in key] == ["packed.num_workers"]
 
 
 def test_settings_environment_and_attempts_are_shown(page_of_all: str) -> None:
     text = Reader(page_of_all).text
     assert "Attempts: 4" in text
     assert all(phrase in text for phrase in ("runtime.threads: 2 → 8", "git.commit", "12e4567", "optim.weight_decay"))
-    assert leaves()["optim.weight_decay"][0].doc in text
+    assert leaves()["optim.weight_decay"][0].doc.replace("\n", " ") in text
 
 
 def test_all_run_text_is_escaped(tmp_path: Path) -> None:
@@ -150,14 +154,6 @@ def test_all_run_text_is_escaped(tmp_path: Path) -> None:
     reader = Reader(render_without_figures(hostile_name, tmp_path / "runs" / "other"))
     assert "script" not in {tag for tag, _ in reader.tags}
     assert reader.text.count("<script>alert(1)") >= 8
-
-
-@pytest.mark.parametrize(
-    ("child", "shown"), [("<b>", "&lt;b&gt;"), (Markup("<b>"), "<b>"), (["<", Markup("<hr>")], "&lt;<hr>")]
-)
-def test_element_escapes_text_and_attributes(child: str, shown: str) -> None:
-    assert element("p", child) == f"<p>{shown}</p>"
-    assert element("p", attributes={"title": '"<'}) == '<p title="&quot;&lt;"></p>'
 
 
 def test_run_without_metrics_gets_a_page(tmp_path: Path) -> None:
@@ -295,7 +291,9 @@ def test_large_study_states_what_is_omitted(tmp_path: Path) -> None:
         return replace(template, path=template.path / f"r{rate}", settings=settings, status={"state": "failed"})
 
     text = render_page(
-        [run(rate) for rate in range(1000)], {(p, layout): EMPTY_MARKUP for p in PLOTS for layout in LAYOUTS}
+        [run(rate) for rate in range(1000)],
+        {(p, layout): Markup() for p in PLOTS for layout in LAYOUTS},
+        Opening(title="runs"),
     )
     assert len(text) < 1_500_000
     page_text = Reader(text).text

@@ -8,7 +8,10 @@ import pytest
 from markdown_it import MarkdownIt
 
 from llama_c4.commands.main import main
-from llama_c4.studies.report.study_summary import card_to_json, read_studies, render_markdown, render_study_section
+from llama_c4.studies.document import (
+    to_html,
+)
+from llama_c4.studies.report.study_summary import build_summary, card_to_json, read_studies, render_markdown
 from llama_c4.studies.setting_effects import find_boundary_optima, list_diverging_values, list_effects
 from tests.studies.fake_studies import write_study
 from tests.studies.stats.published import COSINE
@@ -131,7 +134,7 @@ def test_question_must_be_registered_before_the_first_result(tmp_path, capsys):
     assert "already registered" in capsys.readouterr().err
     write_study(folder, CELLS)
     assert "Does `&lt;b&gt;0.004&lt;/b&gt;` win | or not?" in MarkdownIt().render(render_markdown(folder))
-    assert "<b>" not in render_study_section(read_studies(folder), {"time": "2026-01-01T00:00:00", "question": "<b>?"})
+    assert "<b>" not in to_html(*build_summary(read_studies(folder), {"time": "2026-01-01", "question": "<b>?"}))
     write_study(tmp_path / "done", CELLS)
     assert main(["card", str(tmp_path / "done"), "--ask", "Too late?"]) == 2
     assert "final loss" in capsys.readouterr().err
@@ -139,5 +142,57 @@ def test_question_must_be_registered_before_the_first_result(tmp_path, capsys):
 
 def test_user_text_is_escaped(tmp_path):
     write_study(tmp_path, {(("optim.name", "a|b`<i>"),): runs(1, 2), (("optim.name", "c"),): runs(3, 4)})
-    assert r"a\|b'<i>" in render_markdown(tmp_path)
-    assert "<i>" not in render_study_section(read_studies(tmp_path))
+    assert r"| `` a\|b`<i> `` |" in render_markdown(tmp_path)
+    assert "<i>" not in to_html(*build_summary(read_studies(tmp_path)))
+
+
+@pytest.mark.parametrize("options", [[], ["--json"], ["--format", "latex", "--noise", "0.01"]])
+def test_report_without_out_prints_the_card(study, options, capsys):
+    assert main(["card", str(study), *options]) == 0
+    card = capsys.readouterr().out
+    assert main(["report", str(study), *options]) == 0
+    assert capsys.readouterr().out == card and "0.008" in card
+
+
+@pytest.mark.parametrize(
+    "options",
+    ["--json --out r.html", "--unpaired --out r.md", "--format csv --out r.html", "--format pdf", "other-folder"],
+)
+def test_options_of_the_other_output_are_rejected(study, options, capsys, monkeypatch):
+    monkeypatch.chdir(study)
+    assert main(["report", ".", *options.split()]) == 2
+    assert options.split()[0] in capsys.readouterr().err and not list(study.glob("r.*"))
+
+
+def grid(**losses_by_optimizer):
+    return {
+        (("optim.name", name), ("optim.lr", rate)): runs(loss, loss + 0.001 * rate, loss - 0.001)
+        for name, losses in losses_by_optimizer.items()
+        for rate, loss in zip((1, 2, 4), losses, strict=True)
+    }
+
+
+@pytest.mark.parametrize(
+    ("cells", "expected"),
+    [
+        (
+            grid(adamw=(4.7, 4.6, 4.65), muon=(4.51, 4.5, math.nan)),
+            r"`muon lr=2` has the lowest.*4\.5003.*`adamw lr=2`, is significantly worse: \+0\.1000, 95% CI \[\+0\.09"
+            r".*`optim.lr` is bracketed for both.*3 diverged, of 18",
+        ),
+        (grid(adamw=(4.7, 4.65, 4.6), muon=(4.6, 4.5, 4.6)), r"not bracketed: `adamw lr=4` has the highest `optim.lr`"),
+        (CELLS, r"second best, `beta2=0.98 lr=0.005`, is not significantly worse"),
+        (
+            {lr(1): runs(4.6), lr(2): runs(4.7), lr(0.5): runs(None)},
+            r"0\.1000 higher.*too few seeds.*lowest `optim.lr`",
+        ),
+        ({lr(1): runs(4.6, 4.62, 4.61)}, r"is 4\.6100 .*3 seeds, 95% CI \[4\.5852, 4\.6348\]"),
+        ({lr(1): runs(4.6)}, r"final validation loss is 4\.6000"),
+        ({lr(1): runs(None)}, "no final loss.*interrupted"),
+        ({lr(1): runs(math.nan)}, "diverged and has no final loss"),
+        ({lr(1): runs(math.nan, None)}, "No recipe.*1 diverged, 1 interrupted"),
+    ],
+)
+def test_summary_opens_with_the_result(cells, expected, tmp_path):
+    write_study(tmp_path, cells)
+    assert re.search(expected, render_markdown(tmp_path).split("\n\n")[1])

@@ -12,9 +12,12 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.storage.checkpoint.json_records import ORIGIN_FILE, Origin, read_origin, write_origin
 from llama_c4.storage.checkpoint.paths import check_path_exists
 from llama_c4.studies.comparable_runs import read_comparable_runs
+from llama_c4.studies.document import (
+    to_html,
+)
 from llama_c4.studies.report.plotting.curves import build_lines, extract_curve
 from llama_c4.studies.report.plotting.spec import Layer, Plot
-from llama_c4.studies.report.run_details import render_run_details, render_runs_table
+from llama_c4.studies.report.run_details import build_run_details, build_runs_table
 from llama_c4.studies.results.final_losses import group_by_recipe
 from llama_c4.studies.results.run_summary import read_run, scan
 from llama_c4.studies.study import Study
@@ -133,7 +136,7 @@ def test_the_line_of_a_branch_starts_on_its_parent(tmp_path):
     assert curve.y[1] == healthy(BRANCH_UPDATE + 1) + 0.5
     alone = extract_curve(replace(branch, parent=None), "train", "loss", from_parent=True)
     assert list(alone.x) == list(curve.x[1:])
-    assert f"after update {BRANCH_UPDATE}" in render_run_details([branch])
+    assert f"after update {BRANCH_UPDATE}" in to_html(build_run_details([branch]))
 
 
 @pytest.mark.slow
@@ -152,7 +155,7 @@ def test_the_table_of_runs_names_each_trunk(tmp_path):
     trunks = [write_trunk(tmp_path, seed) for seed in (1, 2)]
     for trunk in trunks:
         write_child(tmp_path / "branches", trunk)
-    table = render_runs_table(scan(tmp_path / "branches"), {})
+    table = to_html(build_runs_table(scan(tmp_path / "branches"), {}))
     assert all(f">{trunk}<" in table for trunk in trunks)
 
 

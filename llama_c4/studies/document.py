@@ -1,0 +1,323 @@
+"""The document model of reports and dataset cards, with its two renderers, `to_html` and `to_markdown`.
+
+Blocks hold unescaped text, and only this module escapes it, so a run's name cannot become markup in either format.
+"""
+
+from __future__ import annotations
+
+import html
+import json
+import math
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import groupby
+from typing import Any
+from urllib.parse import quote
+
+from llama_c4.config.formatting import escape_control_characters
+
+MAX_ROWS = 50
+
+
+class Markup(str):
+    """Safe HTML, such as a drawing. It is inserted without escaping, and Markdown omits it."""
+
+    __slots__ = ()
+
+
+@dataclass(frozen=True)
+class Number:
+    """A numeric cell. CSV gets the full precision; the other formats apply `spec`.
+
+    Attributes:
+        value: None or NaN leaves the cell empty.
+        spec: A format specification such as `+.4f`, or `p` for a p-value.
+    """
+
+    value: float | None
+    spec: str = "g"
+
+    @property
+    def is_missing(self) -> bool:
+        return self.value is None or math.isnan(self.value)
+
+    def __str__(self) -> str:
+        if self.value is None or self.is_missing:
+            return ""
+        if self.spec == "p":
+            return "<0.0001" if self.value < 1e-4 else f"{self.value:#.2g}"
+        return format(self.value, self.spec)
+
+
+@dataclass(frozen=True)
+class Span:
+    """Text within a line. `tag` is `code`, `strong`, or `span.CLASS`, which is plain text in Markdown."""
+
+    text: str
+    tag: str = "code"
+
+
+Cell = str | Number
+Text = Cell | Span | tuple["Text", ...]
+
+
+def mark_code(text: str) -> Text:
+    """Turn the parts between backticks into code. Users' text must be inserted with `quote_code`."""
+    return tuple(Span(part) if index % 2 else part for index, part in enumerate(text.split("`")))
+
+
+def quote_code(text: str) -> str:
+    """Put text between backticks, for `mark_code`."""
+    return "`" + escape_control_characters(text).replace("`", "'") + "`"
+
+
+@dataclass(frozen=True)
+class Paragraph:
+    """A paragraph. `style` is a CSS class, such as `muted`."""
+
+    text: Text
+    style: str = ""
+
+
+@dataclass(frozen=True)
+class Bullets:
+    """A bulleted list. `style` is a CSS class, such as `alert`."""
+
+    items: Sequence[Text]
+    style: str = ""
+
+
+@dataclass(frozen=True)
+class Facts:
+    """Key figures as (name, value, remark): tiles in HTML, and a list in Markdown."""
+
+    items: Sequence[tuple[str, str, str]]
+
+
+@dataclass(frozen=True)
+class Code:
+    """Lines to copy, such as commands."""
+
+    text: str
+    language: str = ""
+
+
+@dataclass(frozen=True)
+class Table:
+    """A table, with notes such as warnings and a description of the statistical methods.
+
+    Attributes:
+        styles: Heading → CSS class of the column's cells. `number` aligns formatted numbers to the right.
+        noun: What the rows are, in the plural. If given, HTML collapses a table with more than `MAX_ROWS` rows.
+    """
+
+    header: Sequence[str]
+    rows: Sequence[Sequence[Text]]
+    notes: Sequence[str] = ()
+    styles: Mapping[str, str] = field(default_factory=dict)
+    noun: str = ""
+
+    @classmethod
+    def from_columns(
+        cls, columns: Sequence[tuple[str, str]], rows: Iterable[Sequence[Text]], *notes: str, noun: str = ""
+    ) -> Table:
+        """Build a table from each column's (heading, style)."""
+        return cls([heading for heading, _ in columns], list(rows), notes, dict(columns), noun)
+
+    def drop_columns(self, names: Collection[str]) -> Table:
+        """Return the table without these columns."""
+        kept = [column for column, name in enumerate(self.header) if name not in names]
+        return replace(self, header=[self.header[i] for i in kept], rows=[[row[i] for i in kept] for row in self.rows])
+
+    @property
+    def numeric_columns(self) -> list[bool]:
+        return [
+            self.styles.get(name) == "number" or any(isinstance(row[column], Number) for row in self.rows)
+            for column, name in enumerate(self.header)
+        ]
+
+
+@dataclass(frozen=True)
+class Figure:
+    """A figure.
+
+    Attributes:
+        drawings: CSS class (`wide` or `narrow`, the screen that shows it) → inline SVG.
+        legend: Each entry's key, an inline SVG, and its label.
+        name: The figure's HTML id.
+        file: Relative URL of an image file, which Markdown shows. Without it, Markdown omits the figure.
+        chart: JSON data from which report.js draws an interactive chart in place of the drawings.
+    """
+
+    title: str
+    drawings: Mapping[str, Markup]
+    caption: str = ""
+    legend: Sequence[tuple[Markup, str]] = ()
+    name: str = ""
+    file: str = ""
+    chart: Mapping[str, Any] | None = None
+
+
+@dataclass(frozen=True)
+class Section:
+    """Blocks under a heading, whose level follows from the nesting. Without a title, it only groups its blocks.
+
+    Attributes:
+        is_open: Whether a section that readers can collapse starts expanded; None for an ordinary section.
+    """
+
+    title: Text
+    blocks: Sequence[Block]
+    is_open: bool | None = None
+
+
+Block = Paragraph | Bullets | Facts | Code | Table | Figure | Section | Markup | None
+"""None is skipped, so that an optional block needs no branch."""
+
+
+# --- HTML -------------------------------------------------------------------------------------------------------------
+
+
+def element(tag: str, *children: Text | list[Any], attributes: Mapping[str, str] | None = None) -> Markup:
+    """Build an HTML element, escaping attribute values and all children that are not `Markup`.
+
+    Args:
+        tag: Name of the element, optionally with a class: `td.number`.
+    """
+    name, _, css_class = tag.partition(".")
+    all_attributes = {"class": css_class, **(attributes or {})}.items()
+    attribute_text = "".join(f' {key}="{html.escape(escape_control_characters(x))}"' for key, x in all_attributes if x)
+    return Markup(f"<{name}{attribute_text}>{_escape_html(children)}</{name}>")
+
+
+def _escape_html(text: Text | Sequence[Any]) -> str:
+    if isinstance(text, Markup):
+        return text
+    if isinstance(text, Span):
+        return element(text.tag, text.text)
+    if isinstance(text, (str, Number)):
+        return html.escape(escape_control_characters(str(text)), quote=False)
+    return "".join(map(_escape_html, text))
+
+
+def to_html(*blocks: Block, level: int = 1) -> Markup:
+    """Render blocks as an HTML fragment for report.css. The outermost sections get headings of this level."""
+    parts: list[str] = []
+    for is_figure, group in groupby([block for block in blocks if block], lambda block: isinstance(block, Figure)):
+        rendered = [_render_html(block, level) for block in group]
+        parts += [element("div.plots", rendered)] if is_figure else rendered  # adjacent figures share rows
+    return Markup("".join(parts))
+
+
+def _render_html(block: Block, level: int) -> Markup:
+    match block:
+        case Markup():
+            return block
+        case Paragraph(text, style):
+            return element(f"p.{style}", text)
+        case Bullets(items, style) if items:
+            return element(f"ul.{style}", [element("li", item) for item in items])
+        case Facts(facts):
+            tiles = [list(map(element, ("dt", "dd", "dd.muted"), fact)) for fact in facts]
+            return element("dl.cards", [element("div", tile) for tile in tiles])
+        case Code(code):
+            return element("pre", Markup(html.escape(code, quote=False)))  # keeps line breaks and tabs
+        case Table():
+            return Markup(_render_html_table(block) + to_html(*(Paragraph(note, "muted") for note in block.notes)))
+        case Figure(title, drawings, caption, legend, name, _, chart):
+            entries = [element("li", key, element("span", label)) for key, label in legend]
+            return element(
+                "figure",
+                element("h3", title) if title else "",
+                [element(f"div.{screen}", svg) for screen, svg in drawings.items()],
+                element("ul.legend", entries) if entries else "",
+                element("figcaption", caption),
+                attributes={"id": name, "data-chart": json.dumps(chart, separators=(",", ":")) if chart else ""},
+            )
+        case Section(title, blocks, None):
+            heading = element(f"h{level}", title) if title else ""
+            return Markup(heading + to_html(*blocks, level=level + bool(title)))
+        case Section(title, blocks, is_open):
+            content = element("summary", title), to_html(*blocks, level=level)
+            return element("details", content, attributes={"open": "open" if is_open else ""})
+    return Markup()
+
+
+def _render_html_table(table: Table) -> Markup:
+    columns = zip(table.header, table.numeric_columns, strict=True)
+    styles = ["number" if is_numeric else table.styles.get(name, "") for name, is_numeric in columns]
+    head = [element("th.number" if s == "number" else "th", x) for s, x in zip(styles, table.header, strict=True)]
+    body = [element("tr", [element(f"td.{s}", x) for s, x in zip(styles, row, strict=True)]) for row in table.rows]
+    content = element("table", element("thead", element("tr", head)), element("tbody", body))
+    content = element("div.scroll", content, attributes={"tabindex": "0"})  # scrolls sideways on a narrow screen
+    is_long = table.noun and len(body) > MAX_ROWS
+    return element("details", element("summary", f"All {len(body):,} {table.noun}"), content) if is_long else content
+
+
+# --- Markdown ---------------------------------------------------------------------------------------------------------
+
+# Markdown is also read in a terminal, so what cannot be syntax stays unescaped: an interval such as [-0.1, +0.2], the
+# < in `p < 0.01`, and an underscore between two letters or digits.
+_MARKDOWN_SYNTAX = re.compile(
+    r"(?P<plain>\[[-+.\d]+, [-+.\d]+](?![(:])|< )|[\\`*\[\]<>|~&$#]|(?<![^\W_])_|_(?![^\W_])|^[-+=](?![\w.])"
+)
+_LIST_NUMBER = re.compile(r"^(\d+)([.)])(?= |$)")
+
+
+def to_markdown(*blocks: Block, level: int = 1) -> str:
+    """Render blocks as GitHub-flavored Markdown. The outermost sections get headings of this level."""
+    return "\n".join(f"{part}\n" for block in blocks for part in _render_markdown(block, level) if part)
+
+
+def _render_markdown(block: Block, level: int) -> Iterator[str]:
+    match block:
+        case Paragraph(text):
+            yield _format_line(text)
+        case Bullets(items):
+            yield "\n".join(f"* {_format_line(item)}" for item in items)
+        case Facts(facts):
+            items = [(Span(name, "strong"), f": {value} ({remark})") for name, value, remark in facts]
+            yield from _render_markdown(Bullets(items), level)
+        case Code(code, language):
+            fence = _choose_fence(code, "```")
+            yield f"{fence}{language}\n{code.rstrip()}\n{fence}"
+        case Table(header, rows, notes):
+            rule = ["---:" if is_numeric else "---" for is_numeric in block.numeric_columns]
+            head, *body = ([_format_line(cell, is_cell=True) for cell in row] for row in (header, *rows))
+            yield "\n".join(f"| {' | '.join(row)} |" for row in (head, rule, *body))
+            yield from map(_format_line, notes)
+        case Figure() if block.file:
+            yield from (f"![{_format_line(block.title)}]({quote(block.file)})", _format_line(block.caption))
+        case Section(title, blocks):
+            yield f"{'#' * level} {_format_line(title)}" if title else ""
+            for child in blocks:
+                yield from _render_markdown(child, level + bool(title))
+
+
+def _format_line(text: Text, *, is_cell: bool = False) -> str:
+    """Format text as one line of Markdown that renders literally."""
+
+    def escape(part: Text) -> str:
+        if isinstance(part, tuple):
+            return "".join(map(escape, part))
+        if isinstance(part, (Number, Markup)):
+            return str(part) if isinstance(part, Number) else ""
+        if isinstance(part, str):
+            return _MARKDOWN_SYNTAX.sub(lambda match: match["plain"] or f"\\{match[0]}", _to_one_line(part))
+        if part.tag != "code":
+            return f"**{escape(part.text)}**" if part.tag == "strong" else escape(part.text)
+        code = _to_one_line(part.text.replace("|", r"\|") if is_cell else part.text)
+        fence, padding = _choose_fence(code, "`"), " " * ("`" in code)
+        return code and f"{fence}{padding}{code}{padding}{fence}"
+
+    return _LIST_NUMBER.sub(r"\1\\\2", escape(text).strip())
+
+
+def _to_one_line(text: str) -> str:
+    return re.sub(" +", " ", escape_control_characters(text))
+
+
+def _choose_fence(code: str, shortest: str) -> str:
+    """Choose a run of backticks that is longer than any in the code."""
+    return max([shortest, *(f"{run}`" for run in re.findall("`+", code))], key=len)

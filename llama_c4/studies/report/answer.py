@@ -1,0 +1,118 @@
+"""State the result of a run or a study in a sentence, with which its report opens.
+
+Backticks in the sentences delimit code, so users' text is inserted with `quote_code`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+from llama_c4.config.formatting import format_compact, format_count, format_integer, format_percent
+from llama_c4.studies.descriptions import format_interval
+from llama_c4.studies.document import Block, Paragraph, Span, mark_code, quote_code
+from llama_c4.studies.results.final_losses import get_final_ema_loss, get_final_loss
+from llama_c4.studies.results.labels import spell_key
+from llama_c4.studies.results.run_summary import RunSummary
+from llama_c4.studies.setting_effects import list_effects, locate_in_grid
+from llama_c4.studies.stats.multiple_comparisons import Verdict
+from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
+from llama_c4.studies.study import Study
+
+_VERDICTS = {
+    Verdict.SIGNIFICANT: "is significantly worse",
+    Verdict.EQUIVALENT: f"is equivalent within {DEFAULT_TIE_MARGIN:g}",
+    Verdict.INCONCLUSIVE: "is not significantly worse",
+}
+
+
+def build_answer(studies: Sequence[Study]) -> list[Block]:
+    """Build a paragraph for each study, with its result and the runs that the result leaves out."""
+    paragraphs: list[Block] = []
+    for study in studies:
+        runs = study.runs
+        text = describe_run(runs[0]) if len(runs) == 1 else describe_result(study) + describe_unranked_runs(runs)
+        name = Span(f"{study.name}:", "strong") if study.name else ""
+        paragraphs.append(Paragraph((name, " " if name else "", mark_code(text)), "answer"))
+    return paragraphs
+
+
+def describe_run(run: RunSummary) -> str:
+    """State a run's final loss, or why it has none."""
+    if run.is_diverged:
+        return f"The run diverged and has no final loss. Its last update was {format_integer(run.update)}."
+    if (loss := get_final_loss(run)) is not None:
+        ema = "" if (ema_loss := get_final_ema_loss(run)) is None else f" ({ema_loss:.4f} with the weight EMA)"
+        return (
+            f"The final validation loss is {loss:.4f} nats per token{ema}, after {format_compact(run.targets)} tokens."
+        )
+    progress = f" at {format_percent(run.targets, run.total_targets)} of its tokens" if run.total_targets else ""
+    latest = "" if run.subset_loss is None else f" Its latest loss on the validation subset is {run.subset_loss:.4f}."
+    return f"The run has no final loss: its state is {quote_code(run.state)}{progress}.{latest}"
+
+
+def describe_result(study: Study) -> str:
+    """State the best recipe, its difference from the main alternative, and whether their optima are bracketed.
+
+    The main alternative is the best recipe with another method, such as another optimizer, or else the second best.
+    """
+    if not study.ranking:
+        return "No recipe has a final loss for all its seeds."
+    best, *others = study.ranking
+    interval = ""
+    if best.half_width is not None and not others:
+        interval = f", 95% CI {format_interval((best.loss - best.half_width, best.loss + best.half_width), '.4f')}"
+    loss = f"{best.loss:.4f} nats per token ({format_seed_count(best.num_seeds)}{interval})"
+    if not others:
+        subject = f" of {quote_code(best.recipe)}" if best.recipe else ""
+        return f"The final validation loss{subject} is {loss}.{_describe_bracketing(study, [best.recipe])}"
+    method = next((effect.recipe for effect in list_effects(study) if not _is_number(effect.value)), None)
+    rival = study.entries[method] if method else others[0]
+    if contrast := study.contrasts.get(rival.recipe):
+        verdict = _VERDICTS[study.verdict(rival.recipe, "relevance") or Verdict.INCONCLUSIVE]
+        difference = f"{verdict}: {rival.gap:+.4f}, 95% CI {format_interval(contrast.interval)}"
+    else:
+        difference = f"is {rival.gap:.4f} higher, with too few seeds for a confidence interval"
+    role = "" if len(others) == 1 else "the best alternative, " if method else "the second best, "
+    return (
+        f"{format_recipe(best.recipe)} has the lowest final validation loss, {loss}; "
+        f"{role}{format_recipe(rival.recipe)}{role and ','} {difference}."
+        + _describe_bracketing(study, [best.recipe, *([method] if method else [])])
+    )
+
+
+def _describe_bracketing(study: Study, labels: Sequence[str]) -> str:
+    positions = [(label, *item) for label in labels for item in locate_in_grid(study, label).items()]
+    edges = [
+        f"{format_recipe(label)} has the {position} {quote_code(spell_key(key))} tried"
+        for label, key, position in positions
+        if position != "inside"
+    ]
+    if edges:
+        return f" The optimum is not bracketed: {', and '.join(edges)}."
+    keys = " and ".join(dict.fromkeys(quote_code(spell_key(key)) for _, key, _ in positions))
+    both = " for both" if len({label for label, _, _ in positions}) > 1 else ""
+    return keys and f" The optimum of {keys} is bracketed{both}."
+
+
+def describe_unranked_runs(runs: Sequence[RunSummary]) -> str:
+    """Count the runs without a final loss by state, in a sentence with a leading space; empty if there are none."""
+    states = Counter(run.state for run in runs if run.is_diverged or get_final_loss(run) is None)
+    counts = ", ".join(f"{count:,} {state.replace('`', '')}" for state, count in states.items())
+    return counts and f" Without a final loss: {counts}, of {format_count(len(runs), 'run')}."
+
+
+def _is_number(text: str) -> bool:
+    try:
+        float(text)
+    except ValueError:
+        return False
+    return True
+
+
+def format_recipe(label: str) -> str:
+    return quote_code(label) if label else "the recipe"
+
+
+def format_seed_count(num_seeds: int) -> str:
+    return "one run" if num_seeds == 1 else f"mean of {num_seeds} seeds"
