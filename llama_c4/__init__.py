@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from llama_c4.api import compose, prepare, train
     from llama_c4.config.errors import TrainingError, UserError
     from llama_c4.run.loading.inference import load
+    from llama_c4.studies.curve_frame import curves
     from llama_c4.studies.recipes import recipes
     from llama_c4.studies.trial import trial
     from llama_c4.trainer.callback import Callback, TrainingContext
@@ -27,6 +28,7 @@ __all__ = [
     "TrainingError",
     "UserError",
     "compose",
+    "curves",
     "load",
     "load_harness_model",
     "prepare",
@@ -41,6 +43,7 @@ _MODULE_BY_EXPORT = {
     "TrainingError": "llama_c4.config.errors",
     "UserError": "llama_c4.config.errors",
     "compose": "llama_c4.api",
+    "curves": "llama_c4.studies.curve_frame",
     "load": "llama_c4.run.loading.inference",
     "load_harness_model": "llama_c4.analysis.tasks.entry",
     "prepare": "llama_c4.api",

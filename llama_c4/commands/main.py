@@ -20,6 +20,7 @@ from llama_c4.commands import (
     generate,
     jobs,
     parity,
+    plot,
     preflight,
     prepare,
     report,
@@ -39,6 +40,7 @@ COMMAND_GROUPS: dict[str, list[Command]] = {
     "Using a trained model": [*evaluate.COMMANDS, *generate.COMMANDS, *analyse.COMMANDS, *export.COMMANDS],
     "Sweeps and campaigns": [*jobs.COMMANDS, *campaign.COMMANDS],
     "Comparing results": [
+        *plot.COMMANDS,
         *report.COMMANDS,
         *compare.COMMANDS,
         *response.COMMANDS,

@@ -230,7 +230,7 @@ def _explain_no_sweep(study: Study) -> str:
     return f"no two finished recipes differ only in this numeric setting. {hint}"
 
 
-def _choose_scale(key: str, values: Iterable[float]) -> Scale:
+def choose_scale(key: str, values: Iterable[float]) -> Scale:
     """Choose the axis for the fit.
 
     Decay rates use their time constant. The axis is linear if any value is negative, if the setting is already a
@@ -244,7 +244,7 @@ def _choose_scale(key: str, values: Iterable[float]) -> Scale:
 
 
 def _estimate(key: str, label: str, series: Mapping[float, Recipe], study: Study, equivalence_margin: float) -> Optimum:
-    losses, scale = {value: series[value].losses for value in sorted(series)}, _choose_scale(key, series)
+    losses, scale = {value: series[value].losses for value in sorted(series)}, choose_scale(key, series)
     seed_variance = study.stated_variance if study.is_mean else study.seed_variance
     fit = fit_optimum(
         {value: runs for value, runs in losses.items() if value in scale},

@@ -214,6 +214,18 @@ class Study:
         return {label: test for label, test in self._tests.items() if applies_to_all or not is_far(label, test)}
 
     @cached_property
+    def half_widths(self) -> dict[str, float]:
+        """Label → half-width of the 95% CI of a ranked recipe's mean; empty if the seed variance is unknown."""
+        if self.seed_variance is None:
+            return {}
+        half_widths = {}
+        for label, runs in self._ranked.items():
+            distinct = drop_identical_runs(runs, self.seed_variance)
+            variance, df = self.seed_variance.variance(distinct.values())
+            half_widths[label] = t_quantile(0.975, df) * math.sqrt(variance / len(distinct))
+        return half_widths
+
+    @cached_property
     def ranking(self) -> list[RankingEntry]:
         """The recipes that have only finite losses, lowest mean first."""
         entries: list[RankingEntry] = []
@@ -223,9 +235,7 @@ class Study:
             if label in self._tests and label not in self.contrasts:
                 entry = replace(entry, may_be_best=False)
             elif self.seed_variance is not None:
-                distinct = drop_identical_runs(runs, self.seed_variance)
-                variance, df = self.seed_variance.variance(distinct.values())
-                half_width, gap = t_quantile(0.975, df) * math.sqrt(variance / len(distinct)), None if entries else 0.0
+                half_width, gap = self.half_widths[label], None if entries else 0.0
                 entry = replace(entry, half_width=half_width, may_be_best=True, gap_low=gap, gap_high=gap)
             if test := self.contrasts.get(label):
                 diff, (low, high) = test.difference, test.interval

@@ -6,16 +6,16 @@ import math
 import os
 from collections.abc import Collection, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from llama_c4.config import formatting
 from llama_c4.config.errors import CheckpointError
-from llama_c4.config.formatting import format_compact, format_count, format_duration, quote_path
+from llama_c4.config.formatting import format_count, format_duration, quote_path
 from llama_c4.launch.campaign.candidates import format_recipe
 from llama_c4.launch.campaign.driver import Campaign, open_campaign
 from llama_c4.launch.campaign.plans import build_outcome
-from llama_c4.launch.campaign.promotion import RankedRecipe
 from llama_c4.launch.campaign.race import format_risk
 from llama_c4.launch.campaign.results import (
     StageResult,
@@ -40,26 +40,23 @@ from llama_c4.studies.document import (
 from llama_c4.studies.question import read_question
 from llama_c4.studies.report.answer import describe_result, describe_unranked_runs
 from llama_c4.studies.report.html import Opening, write_page
-from llama_c4.studies.report.plotting.palette import LIGHT_COLORS
+from llama_c4.studies.report.markup import build_figure
+from llama_c4.studies.report.plotting.chart import add_predictions, build_chart
+from llama_c4.studies.report.plotting.selection import build_response_plot, choose_plot
 from llama_c4.studies.report.sections import RANKING_COLUMNS, build_predictions, format_ranking_cells, score_records
 from llama_c4.studies.report.study_summary import build_studies, build_summary
-from llama_c4.studies.report.sweep_response import SweepPoint, render_heat_map, render_response_chart
 from llama_c4.studies.results.final_losses import Recipe
 from llama_c4.studies.results.labels import parse_label
+from llama_c4.studies.results.run_summary import RunSummary
 from llama_c4.studies.run_table import sort_by_rank
-from llama_c4.studies.scaling.observations import observe
 from llama_c4.studies.scaling.prediction import Prediction
-from llama_c4.studies.study import Study
 
-LR = "optim.lr"
 LOSS_EXPLANATION = (
     "Recipes are ranked by the loss on the full validation split after the last update. The min subset loss is the "
     "lowest end-of-epoch loss on a subset of that split. It does not affect any decision, and the two losses are never "
     "compared with each other."
 )
 _FIGURE_FILE = "campaign.png"
-_PREDICTION_OFFSET = 1.05
-"""Predictions are drawn this factor to the right of their size, so that they do not hide the observed losses."""
 
 
 def write_campaign_report(folder: Path, out: Path, *, formats: Collection[str] = ()) -> None:
@@ -86,7 +83,7 @@ def write_campaign_report(folder: Path, out: Path, *, formats: Collection[str] =
     records = score_records(folder, runs)
     sections = [*build_overview(campaign, stages), build_predictions(records), summary]
     opening = Opening(title=title, answer=[build_campaign_answer(stages)], sections=sections, is_ranked=True)
-    figures = _render_summary_figure(title, stages, [score.prediction for record in records for score in record.scores])
+    figures = _render_summary_figure(runs, [score.prediction for record in records for score in record.scores])
     write_page(sort_by_rank(runs), out, opening, formats=formats, figures=figures)
     if os.access(folder, os.W_OK):  # read access is enough for a report
         write_results(campaign, stages)
@@ -154,7 +151,6 @@ def _build_stage(
         f"{format_count(cost.runs, 'run')}, {formatting.format_compact(cost.targets)} tokens, "
         f"{training_time} of training"
     )
-    points = [_build_sweep_point(entry, significance) for entry in stage.ranking]
     blocks: list[Block] = [
         Paragraph(f"{cost_text}{promotion_note}{pending_note}.", "muted"),
         *map(Paragraph, (*significance.remarks, *format_risk(stage.analyses))),
@@ -166,18 +162,19 @@ def _build_stage(
         ),
     ]
     if with_figures:
-        blocks += [
-            render_response_chart(points, LR, title=f"Response to the learning rate, stage {stage.name}"),
-            render_heat_map(points, title=f"Losses of stage {stage.name}"),
-        ]
+        blocks.append(_build_stage_figure(stage))
     return Section(f"Stage {stage.name}", blocks)
 
 
-def _build_sweep_point(entry: RankedRecipe, significance: StageSignificance) -> SweepPoint:
-    reason = "; ".join(f"{label}: {failure}" for label, failure in entry.reasons.items())
-    estimate = significance.find_estimate(entry.recipe)
-    half_width = estimate.half_width if estimate else None
-    return SweepPoint(recipe=entry.recipe, loss=entry.loss, losses=entry.losses, half_width=half_width, reason=reason)
+def _build_stage_figure(stage: StageResult) -> Block:
+    """Draw the final loss against the stage's swept settings; None if it sweeps no numeric setting."""
+    from llama_c4.studies.report.plotting.render import render_svg  # imports matplotlib, which takes a second
+
+    runs = [summary for _, summary in stage.runs if summary is not None]
+    if not runs or not (plot := choose_plot(runs)).is_response:
+        return None
+    chart = build_chart(replace(plot, name=f"stage-{stage.name.encode().hex()}"), runs)
+    return build_figure(f"{plot.title}, stage {stage.name}", partial(render_svg, chart), chart.legend, chart.caption)
 
 
 def _build_ranking(stage: StageResult, significance: StageSignificance) -> Table:
@@ -215,45 +212,9 @@ def _build_presets(campaign: Campaign, stages: Sequence[StageResult]) -> Block:
     return Section("Presets", [Paragraph(caption, "muted"), *files])
 
 
-def list_final_losses(stages: Sequence[StageResult]) -> list[tuple[int, float, bool]]:
-    """List (parameters, mean final loss, is promoted) for each ranked recipe of each stage."""
-    points = []
-    for stage in stages:
-        for ranked in stage.ranking:
-            runs = [summary for run, summary in stage.runs if summary is not None and run.recipe == ranked.recipe]
-            if ranked.rank is not None:
-                points += [
-                    (observed.parameters, observed.loss, stage.is_promoted(ranked.recipe))
-                    for observed in observe(Study.from_runs(runs))
-                    if math.isfinite(observed.loss)
-                ]
-    return points
-
-
-def _render_summary_figure(
-    title: str, stages: Sequence[StageResult], predictions: Sequence[Prediction]
-) -> dict[str, bytes]:
+def _render_summary_figure(runs: Sequence[RunSummary], predictions: Sequence[Prediction]) -> dict[str, bytes]:
     """Render the figure as file name → PNG. The result is empty until a recipe has finished."""
-    from llama_c4.studies.report.plotting.render import render_custom_png  # imports matplotlib, which takes a second
+    from llama_c4.studies.report.plotting.render import render_figure_file  # imports matplotlib, which takes a second
 
-    if not (points := list_final_losses(stages)):
-        return {}
-    predicted = [(p.parameters, p.loss, p.interval) for p in predictions if p.loss is not None and p.interval]
-
-    def draw(axes: Any) -> None:
-        axes.set_xscale("log")
-        for promoted, label, colour in ((False, "recipe", "muted"), (True, "promoted recipe", "s0")):
-            if selected := [(size, loss) for size, loss, is_kept in points if is_kept == promoted]:
-                style = {"color": LIGHT_COLORS[colour], "fillstyle": "full" if promoted else "none"}
-                axes.plot(*zip(*selected, strict=True), "o", label=label, **style)
-        for index, (size, loss, (low, high)) in enumerate(predicted):
-            x = size * _PREDICTION_OFFSET ** (1 + index / len(predicted))
-            label = "" if index else "recorded prediction and its interval"
-            axes.errorbar(x, loss, [[loss - low], [high - loss]], fmt="_", color=LIGHT_COLORS["s1"], label=label)
-        sizes = sorted({size for size, *_ in (*points, *predicted)})
-        axes.set_xticks(sizes, [format_compact(size) for size in sizes])
-        axes.set_xticks([], minor=True)
-        axes.set(xlabel="parameters", ylabel="final validation loss (nats per token)")
-        axes.legend(framealpha=1)  # without a frame, its markers look like data
-
-    return {_FIGURE_FILE: render_custom_png(title, draw)}
+    chart = add_predictions(build_chart(build_response_plot("parameters"), runs), predictions)
+    return {_FIGURE_FILE: render_figure_file(chart, "png")} if chart.series else {}

@@ -27,9 +27,10 @@ from llama_c4.studies.question import read_question
 from llama_c4.studies.report.answer import build_answer
 from llama_c4.studies.report.markup import build_figure, render_legend_key
 from llama_c4.studies.report.plotting.catalog import select_plots
-from llama_c4.studies.report.plotting.curves import Line, build_lines, select_plotted_runs
+from llama_c4.studies.report.plotting.chart import Chart, build_chart
+from llama_c4.studies.report.plotting.curves import select_plotted_runs
 from llama_c4.studies.report.plotting.palette import DARK_COLORS, LIGHT_COLORS
-from llama_c4.studies.report.plotting.spec import LAYOUTS, Layout, Plot
+from llama_c4.studies.report.plotting.spec import LAYOUTS, Layout
 from llama_c4.studies.report.run_details import (
     build_key_metrics,
     build_run_details,
@@ -55,8 +56,8 @@ CONTENT_SECURITY_POLICY = "default-src 'none'; style-src 'unsafe-inline'; img-sr
 IMAGE_SUFFIXES = {".pdf", ".svg", ".png", ".eps", ".jpg", ".jpeg"}
 MAX_ALERTS = 10
 
-Drawings = Mapping[tuple[Plot, Layout], Markup]
-"""(plot, layout) → inline SVG."""
+Drawings = Mapping[tuple[Chart, Layout], Markup]
+"""(chart, layout) → inline SVG."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -133,15 +134,15 @@ def write_page(
     runs_with_dynamics = {run.path: load_dynamics(run) for run in select_plotted_runs(runs)}
     runs = [runs_with_dynamics.get(run.path, run) for run in runs]
     plotted_runs = list(runs_with_dynamics.values())
-    plots = select_plots(plotted_runs)
+    charts = [build_chart(plot, plotted_runs) for plot in select_plots(plotted_runs)]
     folder = out.with_name(f"{out.stem}_figures")
     contents = {
-        folder / f"{plot.name}.{file_format}": render_figure_file(plot, plotted_runs, file_format)
-        for plot in plots
+        folder / f"{chart.plot.name}.{file_format}": render_figure_file(chart, file_format)
+        for chart in charts
         for file_format in dict.fromkeys(("png", *formats))
     }
     contents |= {folder / name: content for name, content in (figures or {}).items()}
-    drawings = {(plot, layout): render_svg(plot, plotted_runs, layout) for plot in plots for layout in LAYOUTS}
+    drawings = {(chart, layout): render_svg(chart, layout) for chart in charts for layout in LAYOUTS}
     if out.suffix.lower() == ".md":
         contents[out] = to_markdown(
             Section(opening.title, _build_blocks(runs, drawings, opening, folder.name))
@@ -185,16 +186,15 @@ def render_page(runs: Sequence[RunSummary], drawings: Drawings, opening: Opening
 def _build_blocks(runs: Sequence[RunSummary], drawings: Drawings, opening: Opening, folder: str = "") -> list[Block]:
     """Build the report up to the runs' details. `folder` is the name of the folder of figure files."""
     plotted_runs = select_plotted_runs(runs)
-    lines = build_lines(plotted_runs)
-    plots = [plot for plot in select_plots(plotted_runs) if any(plot.extract_curves(run) for run in plotted_runs)]
-    figures = [replace(_build_figure(plot, lines, drawings), file=f"{folder}/{plot.name}.png") for plot in plots]
+    charts = [chart for chart in dict.fromkeys(chart for chart, _ in drawings) if chart.series]
+    figures = [replace(_build_figure(chart, drawings), file=f"{folder}/{chart.plot.name}.png") for chart in charts]
     note = "" if figures else "No metrics have been logged yet."
     if figures and len(plotted_runs) < len(runs):
         note = (
-            f"Showing the {len(lines)} best recipes ({len(plotted_runs)} of {len(runs):,} runs). To plot others: "
+            f"Showing the best recipes ({len(plotted_runs)} of {len(runs):,} runs). To plot others: "
             "llama-c4 report RUN RUN --out FILE.html"
         )
-    keys = {run.path: render_legend_key(index) for index, line in enumerate(lines) for run in line.runs}
+    keys = {run.path: render_legend_key(s.style) for chart in charts for s in chart.series for run in s.runs}
     best: list[Block] = [build_key_metrics(runs[0])] if len(runs) == 1 else []
     tables: list[Block] = []
     corpora = group_by_corpus(runs) if len(runs) > 1 else {}
@@ -244,10 +244,6 @@ def _describe_failure(run: RunSummary) -> str:
     return f"{run.name} {outcome}: {reason}"
 
 
-def _build_figure(plot: Plot, lines: Sequence[Line], drawings: Drawings) -> Figure:
-    symbols = {"x": "× and shading", "v": "▼"}
-    notes = "".join(f" {symbols[marker]}: {meaning}." for marker, meaning in plot.list_undrawable_marks(lines))
-    if band_description := plot.describe_bands(lines):
-        notes += f" Curves are means across seeds; bands and bars: {band_description}."
-    legend, caption = plot.list_legend_entries(lines), plot.caption + notes
-    return build_figure(plot.title, lambda layout: drawings[plot, layout], legend, caption, name=plot.name)
+def _build_figure(chart: Chart, drawings: Drawings) -> Figure:
+    title, name = chart.plot.title, chart.plot.name
+    return build_figure(title, lambda layout: drawings[chart, layout], chart.legend, chart.caption, name=name)

@@ -71,7 +71,7 @@ def build_predictions(records: Sequence[ScoredRecord], *, with_figure: bool = Tr
     if with_figure and (
         scores := [score for record in records for score in record.scores if score.prediction.interval]
     ):
-        legend = enumerate(describe_target(score.prediction) for score in scores)
+        legend = [(get_line_style(index), describe_target(score.prediction)) for index, score in enumerate(scores)]
         blocks.append(build_figure("Loss by model size", partial(_draw_chart, scores), legend, _PREDICTION_CAPTION))
     return Section("Predictions", blocks) if records else None
 

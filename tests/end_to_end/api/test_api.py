@@ -26,6 +26,7 @@ NAMES = [
     "TrainingError",
     "UserError",
     "compose",
+    "curves",
     "load",
     "load_harness_model",
     "prepare",

@@ -41,6 +41,7 @@ CASES = {
     "collect": ("study", "comparison.json"),
     "cancel": ("study", "llama-c4 resume"),
     "resume": ("study", "lr=0.01"),
+    "plot": ("study --out lr.pdf", "lr.pdf"),
     "report": ("{run} --out report.html", "report.html"),
     "compare": ("study", "95% CI"),
     "response": ("study --over optim.lr", "optimum"),

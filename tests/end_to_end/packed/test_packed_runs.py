@@ -325,7 +325,7 @@ def test_nonexistent_worker_is_rejected(
 
 # --- report and runs --------------------------------------------------------------------------------------------------
 
-COMMON_FIGURES = ["grad_norm", "loss", "loss_last_half", "lr", "rate"]
+COMMON_FIGURES = ["train_loss", "grad_norm", "loss", "loss_last_half", "lr", "rate"]
 EXTRA_FIGURES = {
     "awc": ["consensus_distance", "loss_communication", "mixing_gamma", "worker_loss"],
     "atc": ["consensus_distance", "loss_communication", "worker_loss"],  # it always mixes fully

@@ -303,10 +303,10 @@ def memoize(renderer: Callable[..., object]) -> Callable[..., object]:
     """Wrap a figure renderer so that it draws each figure only once. All calls must plot the same runs."""
     figures: dict[object, object] = {}
 
-    def render_once(plot: Any, runs: object, variant: object) -> object:
-        if (plot.name, variant) not in figures:
-            figures[plot.name, variant] = renderer(plot, runs, variant)
-        return figures[plot.name, variant]
+    def render_once(chart: Any, variant: object) -> object:
+        if (chart.plot.name, variant) not in figures:
+            figures[chart.plot.name, variant] = renderer(chart, variant)
+        return figures[chart.plot.name, variant]
 
     return render_once
 

@@ -9,12 +9,12 @@ from llama_c4.commands.main import main
 from llama_c4.config.identity import run_folder
 from llama_c4.launch.campaign import forecast
 from llama_c4.launch.campaign.definition import find_definition, load_definition, parse_definition
-from llama_c4.launch.campaign.driver import open_campaign
 from llama_c4.launch.campaign.forecast import build_target
-from llama_c4.launch.campaign.html_report import list_final_losses
-from llama_c4.launch.campaign.results import read_results
 from llama_c4.launch.campaign.select import select_slot
 from llama_c4.model.accounting import num_parameters
+from llama_c4.studies.report.plotting.chart import build_chart
+from llama_c4.studies.report.plotting.selection import choose_plot
+from llama_c4.studies.results.run_summary import scan
 from tests.launch.campaign import slots
 from tests.launch.campaign.conftest import run_through
 from tests.launch.campaign.published import LOSSES
@@ -146,6 +146,6 @@ def test_toy_sizes_are_recorded_as_uncalibrated_and_a_diverged_run_is_a_miss(tmp
     assert "Loss by model size" in page
     assert "observed-0" in page
     assert (tmp_path / "report_figures" / "campaign.png").read_bytes().startswith(b"\x89PNG")
-    points = list_final_losses(read_results(open_campaign(folder)))
-    assert {loss for _, loss, promoted in points if promoted} == {5.0, 4.6}
-    assert max(points)[1:] == (4.3, False)  # the diverged recipe has no point
+    chart = build_chart(choose_plot(runs := scan(folder)), runs)
+    assert {5.0, 4.6, 4.3} <= {loss for series in chart.series for loss in series.curve.y}
+    assert chart.symbols == {"×": "diverged"}

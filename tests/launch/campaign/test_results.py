@@ -111,8 +111,8 @@ def test_the_page_shows_rankings_responses_heat_maps_and_presets(campaign: Campa
     out = tmp_path / "page.html"
     write_campaign_report(campaign.folder, out)
     text = out.read_text()
-    assert "<title>Campaign test</title>" in text and re.search(r"learning rate.{,10}stage first", text)
-    assert re.search(r"Losses .{,10}stage first", text) and "min subset loss" in text and "equal losses" in text
+    assert "<title>Campaign test</title>" in text and re.search(r"learning rate and .{,30}stage first", text)
+    assert "Darker cells" in text and "min subset loss" in text and "equal losses" in text
     assert "diverged" in text and "experiment=NAME" in text and "test-third-1" in text
     assert (campaign.folder / "comparison.json").exists() and (tmp_path / "page_figures" / "loss.png").exists()
     assert "<script" not in text and "http://" not in text.replace("http://www.w3.org", "")

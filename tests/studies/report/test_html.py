@@ -20,7 +20,8 @@ from llama_c4.studies.document import (
 from llama_c4.studies.report.html import Opening, render_page, write_report
 from llama_c4.studies.report.plotting import render
 from llama_c4.studies.report.plotting.catalog import PLOTS
-from llama_c4.studies.report.plotting.spec import LAYOUTS, Plot
+from llama_c4.studies.report.plotting.chart import Chart, build_chart
+from llama_c4.studies.report.plotting.spec import LAYOUTS
 from llama_c4.studies.report.run_details import build_runs_table
 from llama_c4.studies.results.run_summary import RunSummary, read_run, scan
 from tests.fake_runs import healthy, write_run
@@ -55,10 +56,10 @@ class Reader(HTMLParser):
 
 def render_without_figures(*folders: Path) -> str:
     """Render the page without its figures, which are slow to draw."""
+    runs = [read_run(folder) for folder in folders]
+    charts = [build_chart(plot, runs) for plot in PLOTS]
     return render_page(
-        [read_run(folder) for folder in folders],
-        {(p, layout): Markup() for p in PLOTS for layout in LAYOUTS},
-        Opening(title="runs"),
+        runs, {(chart, layout): Markup() for chart in charts for layout in LAYOUTS}, Opening(title="runs")
     )
 
 
@@ -170,7 +171,7 @@ def test_report_writes_figures_and_replaces_an_older_report(tmp_path: Path) -> N
     write_report([folder, folder / "..", folder], tmp_path / "out" / "r.html")
     text = (tmp_path / "out" / "r.html").read_text()
     assert "<title>alone</title>" in text
-    assert len(re.findall("<figure", text)) == 5
+    assert len(re.findall("<figure", text)) == 6
     files = [str(f.relative_to(tmp_path / "out")) for f in sorted((tmp_path / "out").rglob("*"))]
     names = sorted(p.name for p in PLOTS if not p.is_optional)  # no packed-worker figures
     assert files == ["r.html", "r_figures", *(f"r_figures/{name}.png" for name in names)]
@@ -189,10 +190,10 @@ def test_figure_error_leaves_the_earlier_report_intact(
     write_report([write_run(tmp_path, "early")], out)
     earlier = read_files(out.parent)
 
-    def fail_at_the_last(plot: Plot, *args: object) -> object:
-        if plot.name == "rate":
+    def fail_at_the_last(chart: Chart, *args: object) -> object:
+        if chart.plot.name == "rate":
             raise ZeroDivisionError
-        return renderer(plot, *args)
+        return renderer(chart, *args)
 
     monkeypatch.setattr(render, renderer.__name__, fail_at_the_last)
     for folder in (out, tmp_path / "fresh.html"):
@@ -292,7 +293,7 @@ def test_large_study_states_what_is_omitted(tmp_path: Path) -> None:
 
     text = render_page(
         [run(rate) for rate in range(1000)],
-        {(p, layout): Markup() for p in PLOTS for layout in LAYOUTS},
+        {},
         Opening(title="runs"),
     )
     assert len(text) < 1_500_000

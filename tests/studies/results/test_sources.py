@@ -15,7 +15,8 @@ from llama_c4.studies.comparable_runs import read_comparable_runs
 from llama_c4.studies.document import (
     to_html,
 )
-from llama_c4.studies.report.plotting.curves import build_lines, extract_curve
+from llama_c4.studies.report.plotting.chart import build_chart
+from llama_c4.studies.report.plotting.curves import extract_curve
 from llama_c4.studies.report.plotting.spec import Layer, Plot
 from llama_c4.studies.report.run_details import build_run_details, build_runs_table
 from llama_c4.studies.results.final_losses import group_by_recipe
@@ -181,9 +182,11 @@ def test_a_figure_has_one_line_per_recipe_and_one_curve_per_trunk(tmp_path):
         for seed in (1, 2, 3):
             write_child(tmp_path / "branches", trunk, seed=seed, offset=index + seed / 10)
     plot = Plot("loss", "", "", "", (Layer("train", "loss"),))
-    (series,) = plot.build_series(build_lines(scan(tmp_path / "branches")))
+    (series,) = build_chart(plot, scan(tmp_path / "branches")).series
     base = healthy(BRANCH_UPDATE + 1)
-    assert (series.band.low[0], series.band.high[0]) == pytest.approx((base + 1.2, base + 2.2))
+    assert (series.band.low[0], series.band.high[0]) == pytest.approx(
+        (base + 1.7 - 6.3531, base + 1.7 + 6.3531), abs=1e-3
+    )
 
 
 def test_comparing_a_trunk_with_its_branch_warns(tmp_path):

@@ -1,183 +1,202 @@
-"""Draw curves, markers and reference lines on matplotlib axes, and the legend of a standalone figure."""
+"""Draw a chart's series and reference lines on matplotlib axes, and the legend of a standalone figure."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+import textwrap
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
-from matplotlib.patches import Patch
+from matplotlib.patches import Patch, Rectangle
 
-from llama_c4.studies.report.plotting.curves import MAX_POINTS, Band, Curve, Line
-from llama_c4.studies.report.plotting.palette import LIGHT_COLORS, NUM_HUES, LineStyle, get_line_style
-from llama_c4.studies.report.plotting.spec import POINTS_PER_INCH, Layer, Layout, Plot, Series
+from llama_c4.config.formatting import MISSING_VALUE_TEXT
+from llama_c4.studies.report.plotting.chart import Chart, Series
+from llama_c4.studies.report.plotting.palette import LIGHT_COLORS, NUM_HUES
+from llama_c4.studies.report.plotting.spec import POINTS_PER_INCH, Layout
 from llama_c4.studies.results.labels import elide_middle
 
 BAND_ALPHA = 0.2
-_NONFINITE_HEIGHT, _ZERO_HEIGHT, _MARK_STEP = 0.96, 0.03, 0.05  # fractions of the axes' height
+_TOP, _BOTTOM, _MARK_STEP = 0.97, 0.03, 0.05  # fractions of the axes' height
+_SYMBOLS: dict[str, dict[str, Any]] = {
+    "×": {"marker": "x", "markersize": 8, "markeredgewidth": 2},
+    "▼": {"marker": "v", "markersize": 8, "markeredgewidth": 2},
+    "○": {"marker": "o", "markersize": 15, "markeredgewidth": 1.2, "fillstyle": "none"},
+    "◆": {"marker": "D", "markersize": 6, "markeredgewidth": 1},
+}
 
 
-class CurvePainter:
-    """Draws on the axes of one figure in the current line style.
+def _style_symbol(symbol: str, scale: float) -> dict[str, Any]:
+    sizes = {key: _SYMBOLS[symbol][key] * scale for key in ("markersize", "markeredgewidth")}
+    return _SYMBOLS[symbol] | sizes | {"linestyle": "none", "zorder": 5}
+
+
+@dataclass
+class Painter:
+    """Draws one panel of a chart.
 
     Attributes:
-        style_index: Index of the current colour, marker and dashes.
+        colours: Colour name → value.
+        scale: Scale factor of line widths and marker sizes.
+        max_points: Approximate maximum number of points per curve.
     """
 
-    def __init__(
-        self, axes: Axes, colours: Mapping[str, str], *, log: bool, scale: float = 1.0, max_points: int = MAX_POINTS
-    ) -> None:
-        """Wrap the axes of a figure.
+    axes: Axes
+    chart: Chart
+    colours: Mapping[str, str]
+    scale: float
+    max_points: int
 
-        Args:
-            axes: The axes to draw on.
-            colours: Colour name → value.
-            log: Whether the y axis is logarithmic.
-            scale: Scale factor of line widths and marker sizes.
-            max_points: Approximate maximum number of points per curve.
-        """
-        self.axes = axes
-        self.colours = colours
-        self.log = log
-        self.scale = scale
-        self.max_points = max_points
-        self.style_index = 0
-        self.reference_heights: set[float] = set()
+    def draw_lines(self, panel: Sequence[Series]) -> None:
+        """Draw the curves and their bands, and mark optima and the values that the axis cannot show."""
+        log, rows = self.chart.plot.log, {_TOP: 0, _BOTTOM: 0}
 
-    @property
-    def style(self) -> LineStyle:
-        return get_line_style(self.style_index)
+        def mark(x: Sequence[float], edge: float, symbol: str, colour: str, interval: Sequence[float] = ()) -> None:
+            """Draw at an edge of the axes, in a new row so that no mark hides another."""
+            height = edge + _MARK_STEP * (rows[edge] % NUM_HUES) * (1 if edge == _BOTTOM else -1)
+            rows[edge] += 1
+            style: dict[str, Any] = {"color": colour, "transform": self.axes.get_xaxis_transform()}
+            self.axes.plot(x, [height] * len(x), **style, **_style_symbol(symbol, self.scale))
+            if interval:
+                self.axes.plot(interval, [height, height], linewidth=2 * self.scale, **style)
 
-    @property
-    def colour(self) -> str:
-        return self.colours[self.style.colour]
+        for series in panel:
+            colour, curve = self.colours[series.style.colour], series.curve
+            self._draw_series(series, colour)
+            if gaps := curve.find_nonfinite_ranges():
+                is_response = self.chart.plot.is_response
+                mark(
+                    curve.x[~np.isfinite(curve.y)].tolist() if is_response else np.unique(gaps).tolist(),
+                    _TOP,
+                    "×",
+                    colour,
+                )
+                for first, last in () if is_response or series.layer.marker_size else gaps:
+                    self.axes.axvspan(first, last, color=colour, alpha=0.15, linewidth=0)
+            if log and (ranges := curve.find_nonpositive_ranges()):
+                mark(np.unique(ranges).tolist(), _BOTTOM, "▼", colour)
+            if series.best:
+                self.axes.plot(*series.best, color=colour, **_style_symbol("○", self.scale))
+            if series.optimum:
+                mark(series.optimum[:1], _BOTTOM, "◆", colour, series.optimum[1:])
+        if self.chart.plot.is_response:  # leave room for the rows of marks
+            self.axes.set_ymargin(0.08 + 1.4 * _MARK_STEP * min(max(rows.values()), NUM_HUES))
+        runs = [run for series in panel for run in series.runs]
+        for height, label in dict(filter(None, map(self.chart.plot.reference_line, runs))).items():
+            self._draw_reference_line(height, label)
+        if len(bounds := set(map(self.chart.plot.lower_bound, runs))) == 1 and (bound := bounds.pop()):
+            low, high = self.axes.get_ylim()
+            if low**2 <= high * bound[0] if log else low - bound[0] <= high - low:  # the curves keep half of the axis
+                self._draw_reference_line(*bound)
 
-    def draw(self, series: Series) -> None:
-        """Draw a curve, and mark the values that the axis cannot show."""
-        layer, curve = series.layer, series.curve
-        visible = curve.mask_undrawable(log=self.log).downsample(self.max_points)
-        if series.band is not None:
-            self._draw_band(series.band, layer)
-        if layer.marker_size:
-            self._draw_markers(visible, layer)
-        else:
-            self._draw_line(visible, layer)
-        self._mark_undrawable(curve, shaded=not layer.marker_size)
-
-    def draw_lower_bound(self, height: float, label: str) -> None:
-        """Draw a lower bound of the curves, unless that would squeeze them into less than half of the y axis."""
-        low, high = self.axes.get_ylim()
-        is_near = low**2 <= high * height if self.log else low - height <= high - low
-        if is_near:
-            self.draw_reference_line(height, label)
-
-    def draw_reference_line(self, height: float, label: str) -> None:
-        """Draw a horizontal line labelled at its right end, once per height."""
-        if height in self.reference_heights:
+    def _draw_series(self, series: Series, colour: str) -> None:
+        layer, style, is_response = series.layer, series.style, self.chart.plot.is_response
+        visible = series.curve.mask_undrawable(log=self.chart.plot.log).downsample(self.max_points)
+        if series.band and (layer.marker_size or is_response):
+            self.axes.vlines(series.band.x, series.band.low, series.band.high, color=colour, linewidth=1.5 * self.scale)
+        elif series.band:
+            band = series.band.downsample(self.max_points)
+            self.axes.fill_between(band.x, band.low, band.high, color=colour, alpha=BAND_ALPHA, linewidth=0)
+        (line,) = self.axes.plot(visible.x, visible.y, color=colour, alpha=layer.alpha)
+        line.set(linestyle="none" if layer.marker_size else style.linestyle, linewidth=layer.width * self.scale)
+        if layer.marker_size or is_response:
+            line.set(marker=style.marker, markersize=(layer.marker_size or 8) * self.scale, zorder=4)
+            line.set(markeredgecolor=self.colours["page"], markeredgewidth=0.6 * self.scale)
             return
-        self.reference_heights.add(height)
-        self.axes.axhline(height, color=self.colours["muted"], linewidth=1, linestyle=(0, (4, 3)))
+        # A point between two NaNs has no line segment, so it needs a marker.
+        is_break = np.concatenate(([True], np.isnan(visible.y), [True]))
+        if (is_isolated := ~is_break[1:-1] & is_break[:-2] & is_break[2:]).any():
+            line.set(marker=".", markersize=6 * self.scale, markevery=is_isolated.tolist())
+
+    def _draw_reference_line(self, height: float, label: str) -> None:
+        self.axes.axhline(height, color=self.colours["muted"], linewidth=self.scale, linestyle=(0, (4, 3)))
         self.axes.annotate(
             label,
             xy=(0.99, height),
             xycoords=("axes fraction", "data"),
-            xytext=(0, 5),
+            xytext=(0, 5 * self.scale),
             textcoords="offset points",
             horizontalalignment="right",
             color=self.colours["muted"],
             fontsize="small",
         )
 
-    def _draw_band(self, full_band: Band, layer: Layer) -> None:
-        """Draw the variation across seeds: a band around a line, or error bars on markers."""
+    def draw_heat_map(self, panel: Sequence[Series], font_size: float) -> None:
+        """Draw each series as a row of cells with their values. The shade fades with the gap to the best cell."""
+        ticks, rows = self.chart.x_ticks or {}, [label for _, label in self.chart.legend]
+        values = np.concatenate([series.curve.y for series in self.chart.series])
+        gaps = values[np.isfinite(values)] - (best := min(values[np.isfinite(values)], default=0.0))
+        typical_gap = (np.median(gaps) if len(gaps) else 0.0) or 1.0
+        for series in panel:
+            cells, row = dict(zip(series.curve.x, series.curve.y, strict=True)), rows.index(series.label)
+            for column, value in enumerate(map(cells.get, ticks)):
+                text = MISSING_VALUE_TEXT if value is None else f"{value:.3f}" if np.isfinite(value) else "×"
+                self.axes.text(column, row, text, ha="center", va="center", fontsize=font_size)
+                if value is not None and np.isfinite(value):
+                    corner, alpha = (column - 0.5, row - 0.5), 0.6 * 0.4 ** ((value - best) / typical_gap)
+                    self.axes.add_patch(Rectangle(corner, 1, 1, color=self.colours["s0"], alpha=alpha, linewidth=0))
+                    if value == best:
+                        frame = {"color": self.colours["ink"], "linewidth": 2 * self.scale, "clip_on": False}
+                        self.axes.add_patch(Rectangle(corner, 1, 1, fill=False, zorder=3, **frame))  # type: ignore[arg-type]
+        self.axes.set_xticks(range(len(ticks)), list(ticks.values()), fontsize=font_size)
+        self.axes.set_yticks(range(len(rows)), [label.partition("=")[2] for label in rows])
+        self.axes.set(xlim=(-0.5, len(ticks) - 0.5), ylim=(-0.5, len(rows) - 0.5))
+        self.axes.grid(False)
+
+
+def add_legend(figure: Figure, chart: Chart, layout: Layout, escape: Callable[[str], str]) -> float:
+    """Add the legend and the notes at the bottom, enlarge the figure to fit them, and return the added points."""
+    scale, muted = layout.scale, LIGHT_COLORS["muted"]
+    has_markers = chart.plot.is_response or any(series.layer.marker_size for series in chart.series)
+    sizes = {series.label: series.layer.marker_size for series in chart.series if series.layer.label == series.label}
+    entries: list[tuple[Any, str]] = []
+    for style, label in () if chart.plot.is_heat_map else chart.legend:
+        handle = Line2D([], [], color=LIGHT_COLORS[style.colour], linewidth=1.8 * scale, markersize=6 * scale)
+        handle.set(marker=style.marker if sizes.get(label, has_markers) else "")
+        handle.set(linestyle="none" if sizes.get(label) else style.linestyle)
+        entries.append((handle, label))
+    for layer in chart.marked_layers:
+        handle = Line2D([], [], color=muted, alpha=layer.alpha, linewidth=layer.width * scale)
         if layer.marker_size:
-            self.axes.vlines(full_band.x, full_band.low, full_band.high, color=self.colour, linewidth=self.scale)
-            return
-        band = full_band.downsample(self.max_points)
-        self.axes.fill_between(band.x, band.low, band.high, color=self.colour, alpha=BAND_ALPHA, linewidth=0)
+            handle.set(marker="o", markersize=layer.marker_size * scale, markeredgewidth=0, linestyle="none")
+        entries.append((handle, layer.marker_label))
+    for symbol, meaning in chart.symbols.items():
+        if symbol != "▒":
+            entries.append((Line2D([], [], color=muted, **_style_symbol(symbol, scale)), meaning))
+        elif chart.plot.is_response:
+            entries.append((Line2D([], [], color=muted, marker="|", markersize=12 * scale, linestyle="none"), meaning))
+        else:
+            entries.append((Patch(color=muted, alpha=BAND_ALPHA, linewidth=0), meaning))
+    width = figure.get_figwidth() * POINTS_PER_INCH
+    max_chars = int(2 * width / layout.font)
+    notes = textwrap.wrap(escape(" ".join(chart.notes)), max_chars)
+    labels = [elide_middle(escape(label), max_chars - 8) for _, label in entries]
 
-    def _draw_line(self, visible: Curve, layer: Layer) -> None:
-        (line,) = self.axes.plot(visible.x, visible.y, color=self.colour, linestyle=self.style.linestyle)
-        line.set(linewidth=layer.width * self.scale, alpha=layer.alpha)
-        # A point between two NaNs has no line segment, so it needs a marker.
-        is_break = np.concatenate(([True], np.isnan(visible.y), [True]))
-        is_isolated = ~is_break[1:-1] & is_break[:-2] & is_break[2:]
-        (points,) = self.axes.plot(
-            visible.x[is_isolated], visible.y[is_isolated], color=self.colour, linestyle="none", marker="."
-        )
-        points.set_markersize(4 * self.scale)
+    def count_chars(num_rows: int) -> int:
+        return sum(7 + max(map(len, labels[start : start + num_rows])) for start in range(0, len(labels), num_rows))
 
-    def _draw_markers(self, visible: Curve, layer: Layer) -> None:
-        (points,) = self.axes.plot(visible.x, visible.y, color=self.colour, linestyle="none", marker=self.style.marker)
-        points.set(
-            markersize=layer.marker_size * self.scale,
-            markeredgecolor=self.colours["page"],
-            markeredgewidth=0.6 * self.scale,
-            zorder=4,
-        )
-        points.set(alpha=layer.alpha)
-
-    def _mark_undrawable(self, curve: Curve, *, shaded: bool) -> None:
-        offset = _MARK_STEP * (self.style_index % NUM_HUES)
-        for first, last in curve.find_nonfinite_ranges():
-            if shaded:
-                self.axes.axvspan(first, last, color=self.colour, alpha=0.15, linewidth=0)
-            self._draw_marks([first, last], _NONFINITE_HEIGHT - offset, "x")
-        for first, last in curve.find_nonpositive_ranges() if self.log else ():
-            self._draw_marks([first, last], _ZERO_HEIGHT + offset, "v")
-
-    def _draw_marks(self, x: list[float], height: float, marker: str) -> None:
-        transform = self.axes.get_xaxis_transform()
-        (mark,) = self.axes.plot(x, [height] * len(x), color=self.colour, linestyle="none", transform=transform)
-        mark.set(marker=marker, markersize=8 * self.scale, markeredgewidth=2 * self.scale, clip_on=False, zorder=5)
-
-
-def list_legend_labels(plot: Plot, lines: Sequence[Line]) -> list[str]:
-    """List the labels of the runs or quantities, in the order of `Plot.list_legend_entries`."""
-    if labels := [name for _, name in plot.list_legend_entries(lines)]:
-        return labels
-    runs = lines[0].runs  # the figure's only line
-    return [runs[0].name if len(runs) == 1 else f"mean of {len(runs)} {'branches' if runs[0].is_branch else 'seeds'}"]
-
-
-def add_legend(figure: Figure, plot: Plot, lines: Sequence[Line], layout: Layout, texts: Sequence[str]) -> float:
-    """Add the legend at the bottom, enlarge the figure to fit it, and return the added height in points.
-
-    Args:
-        figure: The figure to modify.
-        plot: The figure's specification.
-        lines: The plotted groups of runs.
-        layout: Figure and font size.
-        texts: The labels from `list_legend_labels`, escaped for the figure's fonts.
-    """
-    max_chars = int(1.65 * layout.width / layout.font)  # per label in a one-column legend
-    scale = layout.scale
-    styles = [get_line_style(index) for index, _ in plot.list_legend_entries(lines) or [(0, "")]]
-    handles: list[Any] = [
-        Line2D([], [], color=LIGHT_COLORS[style.colour], marker=style.marker, linestyle=style.linestyle)
-        for style in styles
-    ]
-    for handle in handles:
-        handle.set(markersize=6 * scale, linewidth=1.5 * scale)
-    labels = [elide_middle(text, max_chars) for text in texts]
-    for layer in plot.list_marker_layers(lines):
-        handles.append(Line2D([], [], color=LIGHT_COLORS["muted"], marker=styles[0].marker, linestyle="none"))
-        handles[-1].set(markersize=layer.marker_size * scale, alpha=layer.alpha)
-        labels.append(layer.marker_label)
-    for marker, meaning in plot.list_undrawable_marks(lines):
-        handles.append(Line2D([], [], color=LIGHT_COLORS["ink"], marker=marker, markersize=8 * scale, linestyle="none"))
-        labels.append(meaning)
-    if band_description := plot.describe_bands(lines):
-        handles.append(Patch(color=LIGHT_COLORS["muted"], alpha=BAND_ALPHA, linewidth=0))
-        labels.append(band_description)
-    num_columns = 2 if max(map(len, labels)) <= max_chars // 2 else 1
-    legend = figure.legend(handles, labels, loc="lower center", ncols=num_columns, fontsize="small", frameon=False)
-    for text in legend.get_texts():
-        text.set_parse_math(False)  # a name may contain dollar signs
-    height = 1.28 * layout.font * math.ceil(len(labels) / num_columns) + layout.font
-    figure.set_figheight(figure.get_figheight() + height / POINTS_PER_INCH)
-    return height
+    num_rows = next((rows for rows in range(1, len(labels)) if count_chars(rows) <= max_chars + 4), len(labels))
+    notes_height = 1.1 * layout.font * len(notes)
+    added = 1.28 * layout.font * num_rows + notes_height + 0.5 * layout.font
+    height = figure.get_figheight() * POINTS_PER_INCH + added
+    figure.set_figheight(height / POINTS_PER_INCH)
+    figure.text(0.5, 2 / height, "\n".join(notes), ha="center", va="bottom", fontsize="small", color=muted)
+    if entries:
+        # Blank entries fill the last column; matplotlib would otherwise rebalance the columns.
+        blanks = -len(labels) % num_rows
+        handles = [handle for handle, _ in entries] + [Line2D([], [], linestyle="none")] * blanks
+        place = {"loc": "lower center", "bbox_to_anchor": (0.5, notes_height / height), "borderaxespad": 0}
+        options: dict[str, Any] = {
+            "ncols": math.ceil(len(labels) / num_rows),
+            "columnspacing": 1.2,
+            "handletextpad": 0.5,
+            **place,
+        }
+        legend = figure.legend(handles, [""] * len(handles), fontsize="small", frameon=False, **options)
+        for text, label in zip(legend.get_texts(), labels, strict=False):
+            text.set_text(label)  # passed to `legend`, a label with a leading underscore would be hidden
+    return added

@@ -7,18 +7,18 @@ from dataclasses import replace
 
 from llama_c4.config.formatting import format_loss, format_setting
 from llama_c4.studies.report.plotting.dynamics_catalog import DYNAMICS_PLOTS
-from llama_c4.studies.report.plotting.spec import BYTES_AXIS_LABEL, Layer, Plot
+from llama_c4.studies.report.plotting.spec import Layer, Plot
 from llama_c4.studies.results.run_summary import WORKER_LOSS, RunSummary
 
 MAX_WORKERS = 16
 """Maximum number of workers to plot; more curves would be unreadable."""
 MARKER_LABELS = {
-    "train": "",
+    "train": "training",
     "validation": "validation subset",
     "training_sample": "training sample",
     "final_validation": "full validation split",
 }
-"""`kind` of a metrics record → legend label of its markers."""
+"""`kind` of a metrics record → its legend label."""
 _WORKER_MARKER_SIZES = {"train": 0.0, "validation": 4.0, "final_validation": 7.0}
 
 
@@ -38,11 +38,13 @@ def _build_gamma_layers(run: RunSummary) -> tuple[Layer, ...]:
     return (Layer("train", "mixing_gamma", width=1.8, alpha=1.0),) if is_adaptive else ()
 
 
-LOSSES = (
-    Layer("train", "loss", width=1.1, alpha=0.7),
-    Layer("validation", "loss", marker_size=6, alpha=1.0, marker_label=MARKER_LABELS["validation"]),
-    Layer("training_sample", "loss", marker_size=4, alpha=0.5, marker_label=MARKER_LABELS["training_sample"]),
-    Layer("final_validation", "loss", marker_size=10, alpha=1.0, marker_label=MARKER_LABELS["final_validation"]),
+_TRAIN_LOSS = Layer("train", "loss", width=1.1, alpha=0.8, marker_label=MARKER_LABELS["train"])
+_VALIDATION_LOSSES = (
+    Layer("validation", "loss", width=1.8, alpha=1.0, marker_label=MARKER_LABELS["validation"]),
+    Layer("final_validation", "loss", marker_size=8, alpha=1.0, marker_label=MARKER_LABELS["final_validation"]),
+)
+_VALIDATION_CAPTION = (
+    "Lines: validation subset, at the end of each epoch. Markers: full validation split, after the last update."
 )
 
 
@@ -57,46 +59,46 @@ def _get_entropy_floor(run: RunSummary) -> tuple[float, str] | None:
     return (floor, f"entropy floor {format_loss(floor)}") if isinstance(floor, (int, float)) else None
 
 
+LOSS_PLOT = Plot(
+    "loss",
+    "Validation loss",
+    "validation loss",
+    _VALIDATION_CAPTION,
+    _VALIDATION_LOSSES,
+    lower_bound=_get_entropy_floor,
+)
+TRAIN_LOSS_PLOT = Plot(
+    "train_loss",
+    "Training loss",
+    "training loss",
+    "Lines: mean per logging window, in nats per token. Markers, if any: a fixed sample of the training set.",
+    (_TRAIN_LOSS, Layer("training_sample", "loss", marker_size=5, marker_label=MARKER_LABELS["training_sample"])),
+    log=True,
+    lower_bound=_get_entropy_floor,
+)
 PLOTS = (
-    Plot(
-        "loss",
-        "Loss",
-        "loss (nats per token)",
-        "Lines: mean training loss per logging window. Small markers: validation subset, at the end of each epoch. "
-        "Small pale markers: training sample. Large markers: full validation split, after the last update. Log axis.",
-        LOSSES,
-        log=True,
-        lower_bound=_get_entropy_floor,
-    ),
-    Plot(
-        "loss_last_half",
-        "Loss, second half of the budget",
-        "loss (nats per token)",
-        "The losses in the second half of training, on a linear axis.",
-        LOSSES,
-        start_fraction=0.5,
-        lower_bound=_get_entropy_floor,
-    ),
+    LOSS_PLOT,
+    replace(LOSS_PLOT, name="loss_last_half", title="Validation loss, second half of the budget", start_fraction=0.5),
+    TRAIN_LOSS_PLOT,
     Plot(
         "ema_loss",
         "Loss of the weight EMA",
-        "loss (nats per token)",
-        "Validation loss of the weights' moving average; markers as above. All other losses are without averaging.",
-        tuple(replace(layer, field="ema_loss") for layer in LOSSES[1:]),
-        log=True,
+        "validation loss of the EMA",
+        f"The weights' moving average; all other losses are without averaging. {_VALIDATION_CAPTION}",
+        tuple(replace(layer, field="ema_loss") for layer in _VALIDATION_LOSSES),
         is_optional=True,
     ),
     Plot(
         "loss_communication",
         "Loss against communication",
         "loss (nats per token)",
-        "The losses against the cumulative bytes that a worker or data-parallel rank has sent. Runs without "
-        "communication are omitted. Log axis.",
-        LOSSES,
+        "Training loss (lines) and validation loss (markers) against the cumulative bytes that a worker or "
+        "data-parallel rank has sent. Runs without communication are omitted.",
+        (_TRAIN_LOSS, replace(_VALIDATION_LOSSES[0], marker_size=5), _VALIDATION_LOSSES[1]),
+        x="bytes",
         log=True,
         lower_bound=_get_entropy_floor,
         is_optional=True,
-        x_label=BYTES_AXIS_LABEL,
     ),
     Plot(
         "lr",
@@ -104,13 +106,13 @@ PLOTS = (
         "learning rate",
         "Learning rate at the last update of each logging window.",
         (Layer("train", "lr", width=1.8, alpha=1.0),),
-        from_zero=True,
+        y_limits=(0, None),
     ),
     Plot(
         "grad_norm",
         "Gradient norm",
         "gradient norm",
-        "Global norm over all parameters at the last update of each logging window, before clipping. Log axis.",
+        "Global norm over all parameters at the last update of each logging window, before clipping.",
         (Layer("train", "grad_norm"),),
         log=True,
         reference_line=_get_clip_threshold,
@@ -118,16 +120,16 @@ PLOTS = (
     Plot(
         "rate",
         "Training throughput",
-        "targets per second",
+        "tokens per second",
         "Excludes start-up, evaluation and checkpointing.",
         (Layer("train", "targets_per_second"),),
-        from_zero=True,
+        y_limits=(0, None),
     ),
     Plot(
         "worker_loss",
         "Losses of the packed workers",
         "loss (nats per token)",
-        f"Per-worker loss of the first {MAX_WORKERS} packed workers; lines and markers as above. Log axis.",
+        f"Per-worker loss of the first {MAX_WORKERS} packed workers in training (lines) and validation (markers).",
         (),
         log=True,
         build_layers=_build_worker_layers,
@@ -138,7 +140,7 @@ PLOTS = (
         "Consensus distance",
         "distance from the mean",
         "Root mean square distance of the packed workers' parameters from their mean, after the last update of each "
-        "logging window (line) and of each epoch (markers). Log axis.",
+        "logging window (line) and of each epoch (markers).",
         (Layer("train", "consensus_distance"), Layer("consensus", "consensus_distance", marker_size=4, alpha=1.0)),
         log=True,
         is_optional=True,
@@ -149,7 +151,7 @@ PLOTS = (
         "γ",
         "Adaptive consensus: packed workers mix with γW + (1 − γ)I. γ at the last update of each logging window.",
         (),
-        from_zero=True,
+        y_limits=(0, None),
         build_layers=_build_gamma_layers,
         is_optional=True,
     ),

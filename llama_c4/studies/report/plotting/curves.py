@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 from functools import reduce
 from statistics import fmean
@@ -18,24 +18,23 @@ from llama_c4.studies.report.plotting.palette import NUM_STYLES
 from llama_c4.studies.results.final_losses import group_by_corpus
 from llama_c4.studies.results.labels import build_run_labels, disambiguate, shorten_names
 from llama_c4.studies.results.run_summary import SEED_KEY, RunSummary, get_seeds
-from llama_c4.studies.stats.distributions import t_quantile
-from llama_c4.studies.stats.seed_variance import NEAR_BEST_MARGIN, PRIOR_DF
+from llama_c4.studies.study import Study
 
 Points = NDArray[np.float64]
 
 MAX_POINTS = 1000
 MAX_LINES = 12
 """Number of lines to plot if there are more recipes than line styles."""
-MIN_CI_DF = 4
-"""With fewer degrees of freedom, figures show the range across seeds, since a confidence interval is far wider."""
+MAX_INTERVALS = 64
+"""A band is computed at no more than this many points, and interpolated between them."""
 
 
 @dataclass(frozen=True)
 class Curve:
-    """A metric as a function of the number of tokens consumed.
+    """A metric as a function of progress or of a setting.
 
     Attributes:
-        x: Tokens consumed, ascending, [n].
+        x: Positions, ascending, [n].
         y: Values, [n]; may contain NaN and infinity.
     """
 
@@ -76,19 +75,15 @@ class Curve:
 
 @dataclass(frozen=True)
 class Band:
-    """A pointwise band around the mean of several curves.
-
-    Attributes:
-        x: Tokens consumed, ascending, [n].
-        low: Lower edge, [n].
-        high: Upper edge, [n].
-        is_interval: Whether the band is a 95% confidence interval (CI) of the mean rather than the range of the curves.
-    """
+    """A pointwise 95% confidence interval (CI) of a mean curve: its lower and upper edge at each x, all [n]."""
 
     x: Points
     low: Points
     high: Points
-    is_interval: bool = False
+
+    @classmethod
+    def around(cls, curve: Curve, half_width: Points) -> Band:
+        return cls(curve.x, curve.y - half_width, curve.y + half_width)
 
     def downsample(self, max_points: int = MAX_POINTS) -> Band:
         """Reduce to at most `max_points`, keeping the minimum of `low` and the maximum of `high` in each bucket."""
@@ -96,67 +91,37 @@ class Band:
             return self
         starts = np.linspace(0, len(self.x), max_points, endpoint=False).astype(np.intp)
         low, high = np.minimum.reduceat(self.low, starts), np.maximum.reduceat(self.high, starts)
-        return Band(self.x[starts], low, high, self.is_interval)
+        return Band(self.x[starts], low, high)
 
 
-def compute_ci_bands(groups: Sequence[Sequence[Curve]]) -> list[Band | None]:
-    """Compute pointwise 95% CIs of the mean loss of each group of curves (runs that differ only in their seeds).
+def compute_half_widths(recipes: Sequence[Points]) -> list[Points]:
+    """Compute the half-widths of the recipes' pointwise 95% CIs, [n] each, from their values, [seeds, n] each.
 
-    At each x, the variance is pooled over the groups within `NEAR_BEST_MARGIN` of the lowest mean. Each of these groups
-    uses the larger of the pooled variance and its sample variance, and gets no band where the pooled variance has fewer
-    than `MIN_CI_DF` degrees of freedom. All other groups use their sample variance.
+    The values at the same fraction of each curve form a `Study`. The last intervals are therefore those of `compare`,
+    even if the recipes have different budgets.
     """
-    replicated = [_align_curves(group) for group in groups if len(group) > 1]
-    x = np.unique(np.concatenate([x for x, _ in replicated])) if replicated else np.empty(0)
-    lowest_mean, pooled_squares, pooled_df = np.full(len(x), np.inf), np.zeros(len(x)), np.zeros(len(x))
-    for group_x, y in replicated:
-        indices = np.searchsorted(x, group_x)
-        lowest_mean[indices] = np.minimum(lowest_mean[indices], y.mean(axis=0))
-    for group_x, y in replicated:
-        indices = np.searchsorted(x, group_x)
-        is_near = y.mean(axis=0) <= lowest_mean[indices] + NEAR_BEST_MARGIN
-        pooled_squares[indices] += is_near * y.var(axis=0) * len(y)
-        pooled_df[indices] += is_near * (len(y) - 1)
-    if not (pooled_df >= MIN_CI_DF).any():
-        return [None] * len(groups)
-    return [
-        _compute_ci_band(*_align_curves(group), x, lowest_mean, pooled_squares, pooled_df) if len(group) > 1 else None
-        for group in groups
+    fractions = np.linspace(0, 1, min(MAX_INTERVALS, max(y.shape[1] for y in recipes)))
+    indices = [np.round(fractions * (y.shape[1] - 1)).astype(int) for y in recipes]
+    studies = [
+        Study.from_losses({str(r): dict(enumerate(y[:, at[r]].tolist())) for r, y in enumerate(recipes)})
+        for at in zip(*indices, strict=True)
+    ]
+    return [  # without any variance, all seeds have the same value
+        np.interp(np.arange(y.shape[1]), indices[r], [study.half_widths.get(str(r), 0.0) for study in studies])
+        for r, y in enumerate(recipes)
     ]
 
 
-def _compute_ci_band(
-    group_x: Points, y: Points, x: Points, lowest_mean: Points, pooled_squares: Points, pooled_df: Points
-) -> Band:
-    indices, mean = np.searchsorted(x, group_x), y.mean(axis=0)
-    is_near = mean <= lowest_mean[indices] + NEAR_BEST_MARGIN
-    df = np.where(is_near, pooled_df[indices], len(y) - 1)
-    variance = np.where(is_near, pooled_squares[indices], y.var(axis=0) * len(y)) / df
-    # As in `seed_variance.moderate`: pooling must not hide an unstable recipe.
-    variance, df = np.maximum(variance, y.var(axis=0, ddof=1)), np.minimum(df, PRIOR_DF + len(y) - 1)
-    half_width = np.sqrt(variance / len(y))
-    for value in np.unique(df):
-        half_width[df == value] *= t_quantile(0.975, float(value))
-    half_width[is_near & (df < MIN_CI_DF)] = np.nan
-    return Band(group_x, mean - half_width, mean + half_width, is_interval=True)
-
-
-def _align_curves(curves: Sequence[Curve]) -> tuple[Points, Points]:
+def align_curves(curves: Sequence[Curve]) -> tuple[Points, Points]:
     """Return the x values that all curves share, [n], and the curves' values there, [curves, n]."""
+    if len(curves) == 1:
+        return curves[0].x, curves[0].y[None]
     x = reduce(np.intersect1d, (curve.x for curve in curves))
     return x, np.stack([curve.y[np.searchsorted(curve.x, x)] for curve in curves])
 
 
-def average_curves(curves: Sequence[Curve]) -> tuple[Curve, Band | None]:
-    """Compute the mean and range of curves at their shared x values. A single curve has no range."""
-    if len(curves) == 1:
-        return curves[0], None
-    x, y = _align_curves(curves)
-    return Curve(x, y.mean(axis=0)), Band(x, y.min(axis=0), y.max(axis=0))
-
-
-def extract_curve(run: RunSummary, kind: str, field: str, *, from_parent: bool = False) -> Curve:
-    """Extract one field against the token count from the metrics records of one kind, such as `train`.
+def extract_curve(run: RunSummary, kind: str, field: str, *, x: str = "targets", from_parent: bool = False) -> Curve:
+    """Extract one field against the field `x` from the metrics records of one kind, such as `train`.
 
     Args:
         from_parent: Start the curve of a branch at its parent's last point up to the branch point.
@@ -168,8 +133,7 @@ def extract_curve(run: RunSummary, kind: str, field: str, *, from_parent: bool =
     records = select(run)
     if from_parent and records and run.parent and run.origin and records[0]["targets"] > run.origin.targets:
         records = [r for r in select(run.parent) if r["targets"] <= run.origin.targets][-1:] + records
-    x = np.array([record["targets"] for record in records], dtype=np.float64)
-    return Curve(x, np.array([record[field] for record in records], dtype=np.float64))
+    return Curve(*(np.array([record.get(name) for record in records], dtype=np.float64) for name in (x, field)))
 
 
 def extract_communication_curve(run: RunSummary, kind: str, field: str) -> Curve:
@@ -204,23 +168,25 @@ class Line:
     label: str = ""
 
 
-def build_lines(runs: Sequence[RunSummary]) -> list[Line]:
-    """Group runs into labelled lines, in order of first appearance."""
-    groups = _group_by_line(runs)
+def build_lines(runs: Sequence[RunSummary], split: Callable[[RunSummary], Hashable] = lambda run: None) -> list[Line]:
+    """Group runs into labelled lines, in order of first appearance. Runs that differ in `split` never share a line."""
+    groups = _group_by_line(runs, split)
     return [Line(group, name) for group, name in zip(groups, _label_lines(groups), strict=True)]
 
 
-def _combine_sort_keys(group: Sequence[RunSummary]) -> tuple[bool, int, float]:
+def combine_sort_keys(group: Sequence[RunSummary]) -> tuple[bool, int, float]:
     """Combine the runs' sort keys, so that groups sort by mean loss."""
     is_diverged, tiers, losses = zip(*(run.sort_key for run in group), strict=True)
     return any(is_diverged), max(tiers), fmean(losses)
 
 
-def _group_by_line(runs: Sequence[RunSummary]) -> list[tuple[RunSummary, ...]]:
+def _group_by_line(
+    runs: Sequence[RunSummary], split: Callable[[RunSummary], Hashable] = lambda run: None
+) -> list[tuple[RunSummary, ...]]:
     """Group the runs that share a line. Each diverged run gets a separate line."""
     groups: dict[tuple[object, ...], list[RunSummary]] = {}
     for run in runs:
-        key: tuple[object, ...] = (run.recipe, run.path if run.is_diverged else run.targets)
+        key: tuple[object, ...] = (run.recipe, split(run), run.path if run.is_diverged else run.targets)
         while any(_get_all_seeds(other) == _get_all_seeds(run) for other in groups.get(key, ())):
             key = (*key, "again")  # runs with the same seed are not independent replicates
         groups.setdefault(key, []).append(run)
@@ -256,7 +222,7 @@ def select_plotted_runs(runs: Sequence[RunSummary]) -> list[RunSummary]:
     best = [
         group
         for corpus_runs in corpora
-        for group in sorted(_group_by_line(corpus_runs), key=_combine_sort_keys)[:lines_per_corpus]
+        for group in sorted(_group_by_line(corpus_runs), key=combine_sort_keys)[:lines_per_corpus]
     ]
     selected = {run.path for group in best[:NUM_STYLES] for run in group}
     return [run for run in runs if run.path in selected]

@@ -65,7 +65,7 @@ DYNAMICS_PLOTS = (
         "Edge of stability",
         "ratio to the threshold",
         "At 1, an update leaves the loss unchanged and the sharpness is at the optimizer's stability threshold. A "
-        "negative ratio means negative curvature. Log axis.",
+        "negative ratio means negative curvature.",
         (
             Layer(DYNAMICS, "secant/stability_ratio", label="along each update, u'Hu / (-2 g'u)"),
             Layer(DYNAMICS, "line/stability_ratio", marker_size=6, label="at the start of an update (line probe)"),
@@ -81,10 +81,10 @@ DYNAMICS_PLOTS = (
     Plot(
         "noise_scale",
         "Gradient noise scale",
-        "targets",
+        "tokens",
         "B_simple: the batch size at which the noise and the gradient have equal norms; missing where noise hides the "
         "gradient. The fixed-set value applies to training on a fixed subset of the data; the other curves apply to "
-        "training on fresh data. Log axis.",
+        "training on fresh data.",
         (
             Layer(DYNAMICS, "gns/b_simple", width=0.9, alpha=0.5, label="per update"),
             Layer(DYNAMICS, "gns/b_simple_average", width=1.8, label="moving average"),
@@ -111,7 +111,7 @@ DYNAMICS_PLOTS = (
         "loss change (nats per token)",
         "Measured on a fixed data sample (probe set). 0 is the weights before an update, and 1 the weights after it.",
         (),
-        x_label="fraction of the update",
+        x="fraction of the update",
         build_curves=_build_line_probe_curves,
         is_optional=True,
     ),
@@ -130,7 +130,7 @@ DYNAMICS_PLOTS = (
         "published_sharpness",
         "Sharpness by parameter group",
         "eigenvalue",
-        "Largest Hessian eigenvalue within each parameter group, as published by nanogpt-fullbatch. Log axis.",
+        "Largest Hessian eigenvalue within each parameter group, as published by nanogpt-fullbatch.",
         (
             Layer(DYNAMICS, "sharp/anvil_lambda_max", marker_size=7, label="ANVIL matrices"),
             Layer(DYNAMICS, "sharp/embed_lambda_max", marker_size=7, label="embeddings"),
@@ -143,10 +143,10 @@ DYNAMICS_PLOTS = (
         "density",
         "Spectral density of the Hessian",
         "density",
-        "Smoothed stochastic Lanczos estimate, limited by the number of random start vectors. Log axis.",
+        "Smoothed stochastic Lanczos estimate, limited by the number of random start vectors.",
         (),
         log=True,
-        x_label="eigenvalue",
+        x="eigenvalue",
         build_curves=_build_density_curves,
         is_optional=True,
     ),
@@ -154,7 +154,7 @@ DYNAMICS_PLOTS = (
         "singular_values",
         "Largest singular value of the weights",
         "largest singular value",
-        "Per matrix type, averaged over layers. Log axis.",
+        "Per matrix type, averaged over layers.",
         (),
         log=True,
         build_layers=_make_matrix_layers("spec/sv/weight/largest/"),
@@ -166,7 +166,7 @@ DYNAMICS_PLOTS = (
         "effective rank",
         "exp of the entropy of the singular values, per matrix type, averaged over layers.",
         (),
-        from_zero=True,
+        y_limits=(0, None),
         build_layers=_make_matrix_layers("spec/sv/update/effective_rank/"),
         is_optional=True,
     ),
@@ -177,7 +177,7 @@ DYNAMICS_PLOTS = (
         "exp of the entropy of the squared singular values, averaged over each stack of matrices. Not comparable with "
         "the effective rank of the singular values themselves, which is larger.",
         (),
-        from_zero=True,
+        y_limits=(0, None),
         build_layers=_make_matrix_layers("spec/sv/update/energy_rank/"),
         is_optional=True,
     ),

@@ -38,6 +38,14 @@ DARK_COLORS = {
     "s4": "#fee30c",
     "s5": "#beedd8",
 }
+# The ordered colours o0 to o11, for the values of a numeric setting, are steps of viridis that are visible on the page.
+_ORDERED = {
+    "light": "440154 481a6c 472f7d 414487 39568c 31688e 2a788e 23888e 1f988b 22a884 42be71 86d549",
+    "dark": "414487 39568c 31688e 2a788e 23888e 1f988b 22a884 35b779 54c568 7ad151 b5de2b fde725",
+}
+NUM_ORDERED = len(_ORDERED["light"].split())
+LIGHT_COLORS |= {f"o{index}": f"#{value}" for index, value in enumerate(_ORDERED["light"].split())}
+DARK_COLORS |= {f"o{index}": f"#{value}" for index, value in enumerate(_ORDERED["dark"].split())}
 MARKERS = ("o", "s", "^", "D", "v", "P")
 DASHES: tuple[tuple[float, ...], ...] = ((), (5, 2), (1.5, 1.5), (7, 2, 1.5, 2))
 NUM_HUES = len(MARKERS)
@@ -62,3 +70,8 @@ def get_line_style(index: int) -> LineStyle:
     """Return the style of the line at an index. Styles repeat after `NUM_STYLES` lines."""
     hue, cycle = index % NUM_HUES, index // NUM_HUES
     return LineStyle(f"s{hue}", MARKERS[hue], DASHES[cycle % len(DASHES)])
+
+
+def get_ordered_style(index: int, count: int) -> LineStyle:
+    """Return the style of one of `count` ascending values, from dark to light."""
+    return LineStyle(f"o{round(index * (NUM_ORDERED - 1) / (count - 1))}", MARKERS[index % NUM_HUES], ())

@@ -7,9 +7,11 @@ and the dark theme. matplotlib's global state is left unchanged.
 from __future__ import annotations
 
 import io
+import math
 import re
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import cache
 
 from matplotlib import style
@@ -17,29 +19,23 @@ from matplotlib.axes import Axes
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 from matplotlib.font_manager import FontEntry, FontProperties, findfont, fontManager, get_font
-from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter, NullLocator
+from matplotlib.text import Text
+from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter, NullLocator, ScalarFormatter
 
 from llama_c4.config.formatting import escape_control_characters, format_tick
 from llama_c4.studies.report.markup import Markup, element
-from llama_c4.studies.report.plotting.axes import CurvePainter, add_legend, list_legend_labels
-from llama_c4.studies.report.plotting.curves import MAX_POINTS, Line, build_lines
+from llama_c4.studies.report.plotting.axes import Painter, add_legend
+from llama_c4.studies.report.plotting.chart import Chart, name_setting
+from llama_c4.studies.report.plotting.curves import MAX_POINTS
 from llama_c4.studies.report.plotting.palette import LIGHT_COLORS
-from llama_c4.studies.report.plotting.spec import (
-    BYTES_AXIS_LABEL,
-    PAPER_LAYOUT,
-    POINTS_PER_INCH,
-    TARGETS_AXIS_LABEL,
-    WIDE_LAYOUT,
-    Layout,
-    Plot,
-)
-from llama_c4.studies.results.run_summary import RunSummary
+from llama_c4.studies.report.plotting.spec import PAPER_LAYOUT, POINTS_PER_INCH, WIDE_LAYOUT, Layout
+from llama_c4.studies.results.labels import elide_middle
 
 MIN_POINTS, POINTS_PER_FIGURE = 150, 6000
 """Curves share about `POINTS_PER_FIGURE` points, but each may keep at least `MIN_POINTS`."""
-MAX_LINEAR_BUDGET_RATIO = 30
-"""Above this ratio of the runs' token budgets, a linear x axis would squeeze the short runs into its left edge."""
-PNG_DPI = 2 * POINTS_PER_INCH
+PNG_DPI = {"wide": 2 * POINTS_PER_INCH, "paper": 400}
+MIN_PANEL_WIDTH = 15
+"""In multiples of the font size."""
 FORMATS = ("png", "svg", "pdf")
 DEFAULT_FONT = "DejaVu Sans"
 """Bundled with matplotlib, so figures look the same on every machine."""
@@ -50,34 +46,45 @@ _NO_METADATA = {
 }
 
 
-def render_figure_file(plot: Plot, runs: Sequence[RunSummary], file_format: str) -> bytes:
-    """Render a standalone figure of one or more runs, with a legend. The output is deterministic.
+def render_figure_file(chart: Chart, file_format: str, layout: Layout | None = None) -> bytes:
+    """Render a standalone figure with a legend. The output is deterministic.
 
     Args:
-        plot: The figure's specification.
-        runs: The runs to plot. Their order determines the colours.
-        file_format: `png` is 1200 pixels wide with a title, for slides. `svg` and `pdf` are one paper column wide, with
-            selectable text and embedded fonts.
+        file_format: `png`, or `svg` or `pdf`, which have selectable text.
+        layout: By default, a PNG is 1200 pixels wide with a title, for slides. The other formats are one paper column
+            wide, or two if they have several panels.
     """
-    lines, layout = build_lines(runs), WIDE_LAYOUT if file_format == "png" else PAPER_LAYOUT
-    texts = [escape_control_characters(text) for text in list_legend_labels(plot, lines)]
-    families, missing_glyphs = select_font_families(texts)
-    if file_format != "svg":  # the viewer renders an SVG's text with its own fonts
-        texts = [
-            "".join(char.encode("unicode_escape").decode() if char in missing_glyphs else char for char in text)
-            for text in texts
-        ]
-    rc_params = {"font.family": families, "pdf.fonttype": 42, "svg.fonttype": "none", "svg.hashsalt": "fixed"}
+    layout = layout or (WIDE_LAYOUT if file_format == "png" else PAPER_LAYOUT)
+    texts = [*(label for _, label in chart.legend), *chart.panels, *(chart.x_ticks or {}).values(), *chart.notes]
+    families, missing_glyphs = select_font_families([*texts, chart.x_label, chart.y_label, chart.plot.title])
+
+    def escape(text: str) -> str:
+        """Spell out what no font can show. The viewer renders an SVG's text with its own fonts."""
+        missing = () if file_format == "svg" else missing_glyphs
+        return "".join(
+            c.encode("unicode_escape").decode() if c in missing else c for c in escape_control_characters(text)
+        )
+
+    rc_params = {"font.family": families, "pdf.fonttype": 42}
     image = io.BytesIO()
-    with style.context(["default", _build_rc_params(layout, LIGHT_COLORS) | rc_params]), warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "Glyph .* missing")  # for SVG, matplotlib only measures the text
-        figure = _draw(plot, lines, layout, LIGHT_COLORS)
-        if file_format == "png":
-            figure.suptitle(plot.title, fontsize=layout.font + 1)
-        above = (2.4 if file_format == "png" else 0.5) * layout.font
-        _set_margins(figure, layout, above=above, below=add_legend(figure, plot, lines, layout, texts))
-        figure.savefig(image, format=file_format, dpi=PNG_DPI, metadata=_NO_METADATA[file_format])
+    with _use_style(_build_rc_params(layout, LIGHT_COLORS) | rc_params):
+        figure = _draw(chart, layout, LIGHT_COLORS)
+        if has_title := layout is WIDE_LAYOUT:
+            figure.suptitle(chart.plot.title, fontsize=layout.font + 1)
+        for text in figure.findobj(Text) if missing_glyphs else ():
+            text.set_text(escape(text.get_text()))
+        _set_margins(figure, layout, above=2 * has_title * layout.font, below=add_legend(figure, chart, layout, escape))
+        figure.savefig(image, format=file_format, dpi=PNG_DPI[layout.name], metadata=_NO_METADATA[file_format])
     return image.getvalue()
+
+
+@contextmanager
+def _use_style(rc_params: Mapping[str, object]) -> Iterator[None]:
+    """Apply rcParams under which text stays text: `$` does not start a formula, and SVG has no outlines of glyphs."""
+    plain_text = {"text.parse_math": False, "svg.fonttype": "none", "svg.hashsalt": "fixed"}
+    with style.context(["default", {**rc_params, **plain_text}]), warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Glyph .* missing")  # for SVG, matplotlib only measures the text
+        yield
 
 
 def render_custom_png(title: str, draw: Callable[[Axes], None]) -> bytes:
@@ -91,17 +98,16 @@ def render_custom_png(title: str, draw: Callable[[Axes], None]) -> bytes:
         if axes.get_legend() is None:
             axes.legend(frameon=False)
         figure.suptitle(title, fontsize=WIDE_LAYOUT.font + 1)
-        figure.savefig(image, format="png", dpi=PNG_DPI, metadata=_NO_METADATA["png"])
+        figure.savefig(image, format="png", dpi=PNG_DPI["wide"], metadata=_NO_METADATA["png"])
     return image.getvalue()
 
 
-def render_svg(plot: Plot, runs: Sequence[RunSummary], layout: Layout) -> Markup:
+def render_svg(chart: Chart, layout: Layout) -> Markup:
     """Render a figure as an inline SVG element without a legend. The output is deterministic.
 
-    Its colours are CSS variables: --ink, --muted, --grid, --page, and --s0 to --s5 for the runs.
+    Its colours are CSS variables: --ink, --muted, --grid, --page, and those of the series, such as --s0.
     """
-    lines = build_lines(runs)
-    return _render_inline_svg(lambda colours: _draw(plot, lines, layout, colours), layout, name=plot.name)
+    return _render_inline_svg(lambda colours: _draw(chart, layout, colours), layout, name=chart.plot.name)
 
 
 def render_custom_svg(
@@ -131,11 +137,10 @@ def _render_inline_svg(
     draw: Callable[[Mapping[str, str]], Figure], layout: Layout, *, name: str, titles: Mapping[str, str] | None = None
 ) -> Markup:
     placeholders = {name: f"#fe{index:04x}" for index, name in enumerate(LIGHT_COLORS)}
-    rc_params = _build_rc_params(layout, placeholders) | {"svg.fonttype": "none", "svg.hashsalt": "fixed"}
     text = io.StringIO()
-    with style.context(["default", rc_params]):
+    with _use_style(_build_rc_params(layout, placeholders)):
         figure = draw(placeholders)
-        _set_margins(figure, layout, above=0.5 * layout.font, below=0)
+        _set_margins(figure, layout, above=0, below=0)
         figure.savefig(text, format="svg", transparent=True, metadata=_NO_METADATA["svg"])
     return _to_inline_svg(text.getvalue(), colours=placeholders, prefix=f"{name}-{layout.name}-", titles=titles or {})
 
@@ -144,17 +149,21 @@ def _to_inline_svg(svg_text: str, *, colours: Mapping[str, str], prefix: str, ti
     """Convert a matplotlib SVG file to an element without a prologue, style sheet, font or fixed size.
 
     Args:
-        svg_text: Contents of the file. They are not escaped, so they must not contain untrusted text.
+        svg_text: Contents of the file. matplotlib has escaped its text, and only the tags are changed here.
         colours: CSS variable name → its placeholder colour in the file.
         prefix: Prepended to every id, since ids must be unique within the page.
         titles: Group id → tooltip text, which is escaped.
     """
     drawing = svg_text[svg_text.index("<svg") :]
     drawing = re.sub(r"<defs>\s*<style.*?</style>\s*</defs>", "", drawing, flags=re.DOTALL)
-    drawing = re.sub(r"font-family: [^;\"]*;?\s*", "", drawing)
-    drawing = re.sub(r'(\bid="|xlink:href="#|url\(#)', rf"\g<1>{prefix}", drawing)
-    for name, colour in colours.items():
-        drawing = drawing.replace(colour, f"var(--{name})")
+
+    def convert(match: re.Match[str]) -> str:
+        tag = re.sub(r"font-family: [^;\"]*;?\s*", "", match[0])
+        tag = re.sub(r'(\bid="|xlink:href="#|url\(#)', rf"\g<1>{prefix}", tag)
+        return re.sub("#fe[0-9a-f]{4}", lambda colour: f"var(--{names[colour[0]]})", tag)
+
+    names = {colour: name for name, colour in colours.items()}
+    drawing = re.sub("<[^>]*>", convert, drawing)
     for group, title in titles.items():
         start = f'<g id="{prefix}{group}">'
         drawing = drawing.replace(start, start + element("title", title))
@@ -187,49 +196,74 @@ def _build_rc_params(layout: Layout, colours: Mapping[str, str]) -> dict[str, ob
         "axes.grid": True,
         "axes.axisbelow": True,
         "grid.color": colours["grid"],
-        "grid.linewidth": 0.8,
+        "axes.titlesize": layout.font,
+        "axes.titlepad": 0.5 * layout.font,
+        **dict.fromkeys(
+            ("grid.linewidth", "axes.linewidth", "xtick.major.width", "ytick.major.width"), 0.8 * layout.scale
+        ),
     }
 
 
-def _draw(plot: Plot, lines: Sequence[Line], layout: Layout, colours: Mapping[str, str]) -> Figure:
-    figure = Figure()
+def _draw(chart: Chart, layout: Layout, colours: Mapping[str, str]) -> Figure:
+    plot, panels = chart.plot, chart.panels
+    width = layout.width * (2 if layout is PAPER_LAYOUT and len(panels) > 1 else 1)
+    num_rows = (
+        math.ceil(len(panels) / int(width / (MIN_PANEL_WIDTH * layout.font) / (1 + plot.is_heat_map) or 1))
+        if len(panels) > 1
+        else 1
+    )
+    num_columns = math.ceil(len(panels) / num_rows)
+    figure = Figure(figsize=(width / POINTS_PER_INCH, layout.height * (0.2 + 0.8 * num_rows) / POINTS_PER_INCH))
     FigureCanvasAgg(figure)
-    axes = figure.add_subplot()
-    if plot.log:
-        axes.set_yscale("log")
-    all_series = plot.build_series(lines)
-    max_points = min(MAX_POINTS, max(MIN_POINTS, POINTS_PER_FIGURE // max(1, len(all_series))))
-    painter = CurvePainter(axes, colours, log=plot.log, scale=layout.scale, max_points=max_points)
-    for series in all_series:
-        painter.style_index = series.style_index
-        painter.draw(series)
-    for reference_line in filter(None, (plot.reference_line(run) for line in lines for run in line.runs)):
-        painter.draw_reference_line(*reference_line)
-    for lower_bound in plot.find_lower_bounds(lines):
-        painter.draw_lower_bound(*lower_bound)
-    axes.set(xlabel=plot.x_label, ylabel=plot.y_label)
-    is_bytes = plot.x_label == BYTES_AXIS_LABEL
-    x_ends = [value for series in all_series for value in (*series.curve.x[:1], *series.curve.x[-1:])]
-    token_budgets = [run.total_targets for line in lines for run in line.runs if run.total_targets]
-    has_wide_range = bool(token_budgets) and max(token_budgets) > MAX_LINEAR_BUDGET_RATIO * min(token_budgets)
-    if (
-        plot.x_label == TARGETS_AXIS_LABEL
-        and has_wide_range
-        and len({series.style_index for series in all_series if series.curve.x.any()}) > 1
-    ):
-        axes.set_xscale("log", nonpositive="mask")
-        axes.set_xlabel(f"{TARGETS_AXIS_LABEL} (log scale)")
-    elif is_bytes and x_ends and max(x_ends) > MAX_LINEAR_BUDGET_RATIO * min(x_ends):
-        axes.set_xscale("log")
-        axes.set_xlabel(f"{BYTES_AXIS_LABEL} (log scale)")
-    else:
-        axes.xaxis.set_major_locator(MaxNLocator(7 if layout is WIDE_LAYOUT else 5))
-    format_x = _format_bytes_tick if is_bytes else format_tick
-    axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: format_x(value)))
-    if plot.from_zero:
-        axes.set_ylim(bottom=0)
-    _format_y_ticks(axes, log=plot.log)
+    max_points = min(MAX_POINTS, max(MIN_POINTS, POINTS_PER_FIGURE // max(1, len(chart.series))))
+    panel_width = (width - 6 * layout.font) / num_columns
+    for index, title in enumerate(panels):
+        first = figure.axes[0] if index else None
+        axes = figure.add_subplot(num_rows, num_columns, index + 1, sharex=first, sharey=first)
+        axes.set(
+            xscale="log" if chart.is_x_log and not plot.is_heat_map else "linear",
+            yscale="log" if plot.log else "linear",
+        )
+        painter = Painter(axes, chart, colours, layout.scale, max_points)
+        series = [item for item in chart.series if item.panel == title]
+        if plot.is_heat_map:
+            painter.draw_heat_map(series, min(layout.font - 1, panel_width / len(chart.x_ticks or "x") / 3.8))
+            title = ": ".join(filter(None, (title, plot.y_label)))
+        else:
+            painter.draw_lines(series)
+        axes.set_title(elide_middle(title, int(1.8 * panel_width / layout.font)))
+        axes.set_xlabel(chart.x_label if index + num_columns >= len(panels) else "")
+        axes.set_ylabel("" if index % num_columns else name_setting(plot.hue) if plot.is_heat_map else chart.y_label)
+        axes.tick_params(labelleft=index % num_columns == 0)
+    for axes in () if plot.is_heat_map else figure.axes:
+        axes.set_ylim(*plot.y_limits)
+        _format_x_ticks(axes, chart, panel_width / layout.font)
+        _format_y_ticks(axes, log=plot.log)
     return figure
+
+
+def _format_x_ticks(axes: Axes, chart: Chart, width: float) -> None:
+    """Label the x axis, which is `width` font sizes wide. A setting gets those of its tested values that fit."""
+    axes.xaxis.set_minor_locator(NullLocator())
+    if not chart.x_ticks:
+        format_x = _format_bytes_tick if chart.plot.x == "bytes" else format_tick
+        axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: format_x(value)))
+        if not chart.is_x_log:
+            axes.xaxis.set_major_locator(MaxNLocator(min(7, int(width / 3.5)), steps=[1, 2, 2.5, 5, 10]))
+        return
+    values = sorted(chart.x_ticks)
+    scaled = [math.log(value) if chart.is_x_log else value for value in values]
+    ticks, free = [], -math.inf
+    for value, place in zip(values, scaled, strict=True):
+        position = 0.85 * width * (place - scaled[0]) / (scaled[-1] - scaled[0] or 1)
+        if position - (half_width := 0.29 * len(chart.x_ticks[value])) > free:
+            ticks.append(value)
+            free = position + half_width + 0.3
+    axes.set_xticks(ticks, [chart.x_ticks[value] for value in ticks])
+    if len(values) > 1:  # a value at which all runs diverged has no point that would extend the axis
+        pad = (0.07 if len(values) > 2 else 0.25) * (scaled[-1] - scaled[0])
+        ends = scaled[0] - pad, scaled[-1] + pad
+        axes.set_xlim(*(map(math.exp, ends) if chart.is_x_log else ends))
 
 
 def _format_bytes_tick(value: float) -> str:
@@ -241,11 +275,13 @@ def _format_y_ticks(axes: Axes, *, log: bool) -> None:
     """Label y ticks with plain numbers. A log axis that spans less than a decade gets evenly spaced ticks."""
     low, high = axes.get_ylim()
     if not log or high < 8 * low:
-        axes.yaxis.set_major_locator(MaxNLocator(6))
+        axes.yaxis.set_major_locator(MaxNLocator(6, steps=[1, 2, 2.5, 5, 10]))
         axes.yaxis.set_minor_locator(NullLocator())
     elif high < 1000 * low:
         axes.yaxis.set_major_locator(LogLocator(subs=(1.0, 2.0, 5.0)))
-    axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: format_tick(value)))
+    plain = ScalarFormatter(useOffset=False)  # gives all ticks the same number of decimals
+    is_plain = high < 8 * low and 0.01 < high < 1000
+    axes.yaxis.set_major_formatter(plain if is_plain else FuncFormatter(lambda value, _: format_tick(value)))
     axes.yaxis.set_minor_formatter(NullFormatter())
 
 
@@ -255,16 +291,17 @@ def _set_margins(figure: Figure, layout: Layout, *, above: float, below: float) 
     matplotlib's layout engine would draw every figure twice and give each figure's axes a different width.
     """
     axes = figure.axes[0]
-    tick_chars = max(5, *(len(format_tick(value)) for value in axes.get_yticks()))
+    tick_chars = max(4, *map(len, axes.yaxis.get_major_formatter().format_ticks(axes.get_yticks().tolist())))
     width, height = (size * POINTS_PER_INCH for size in figure.get_size_inches())
-    left = (0.64 * tick_chars + 2.4) * layout.font  # a digit is 0.64 em wide
+    left = (0.58 * tick_chars + 2.4) * layout.font  # a digit is 0.58 em of the labels' font wide
     figure.subplots_adjust(
         left=left / width,
         right=1 - 1.2 * layout.font / width,
-        top=1 - above / height,
-        bottom=(3.3 * layout.font + below) / height,
+        top=1 - (above + (1.8 if axes.get_title() else 0.5) * layout.font) / height,
+        bottom=(3.5 * layout.font + below) / height,
+        wspace=0.1,
+        hspace=0.4,
     )
-    axes.yaxis.set_label_coords(-(left - 1.5 * layout.font) / (width - left - 1.2 * layout.font), 0.5)
 
 
 # --- fallback fonts ---------------------------------------------------------------------------------------------------

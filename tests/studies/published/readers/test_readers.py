@@ -18,7 +18,8 @@ from llama_c4.config.stored import load_config
 from llama_c4.launch.sweeps.cost_forecast import read_throughputs
 from llama_c4.studies.published.readers.nanogpt_fullbatch import METRIC_NAMES, translate_statistics
 from llama_c4.studies.recipes import recipes
-from llama_c4.studies.report.plotting.catalog import PLOTS, select_plots
+from llama_c4.studies.report.plotting.catalog import TRAIN_LOSS_PLOT, select_plots
+from llama_c4.studies.report.plotting.chart import build_chart
 from llama_c4.studies.report.plotting.render import render_svg
 from llama_c4.studies.report.plotting.spec import WIDE_LAYOUT
 from llama_c4.studies.results.dynamics_records import load_dynamics
@@ -240,7 +241,7 @@ def test_published_throughput_does_not_enter_forecasts() -> None:
 def test_very_different_budgets_share_a_logarithmic_x_axis(batch_tokens: int, is_log: bool) -> None:
     for size in (1, batch_tokens):
         write_folder(f"runs/{size}", GENERIC_ROWS, config={"batch_tokens": size, "max_steps": 10})
-    assert ("log scale" in render_svg(PLOTS[0], scan(Path("runs")), WIDE_LAYOUT)) == is_log
+    assert ("tokens (log scale)" in render_svg(build_chart(TRAIN_LOSS_PLOT, scan(Path("runs"))), WIDE_LAYOUT)) == is_log
 
 
 def test_spellings_of_a_number_are_one_setting() -> None:

@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from llama_c4.studies.report.plotting.curves import Curve, compute_ci_bands, extract_curve, trim_start
+from llama_c4.studies.report.plotting.curves import Curve, extract_curve, trim_start
 from llama_c4.studies.results.run_summary import read_run
 from tests.fake_runs import BATCH_TOKENS, inf_at_60, nan_at_5_to_9, write_run
 
@@ -58,10 +58,3 @@ def test_short_curve_is_not_downsampled() -> None:
 
 def test_trimming_keeps_the_start_point() -> None:
     assert trim_start(make_curve(9, 8, 7, 6), 3).y.tolist() == [7, 6]
-
-
-def test_the_band_of_a_noisier_recipe_has_the_documented_coverage():
-    rng, x = np.random.default_rng(0), np.arange(4000.0)
-    groups = [[Curve(x, rng.normal(3, sd, len(x))) for _ in range(3)] for sd in [0.0035] * 5 + [0.007]]
-    *others, noisier = [np.mean((band.low <= 3) & (band.high >= 3)) for band in compute_ci_bands(groups)]
-    assert min(others) > 0.95 and noisier == pytest.approx(0.91, abs=0.015)

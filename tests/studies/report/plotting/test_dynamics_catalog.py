@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -10,7 +11,7 @@ import pytest
 
 from llama_c4.studies.report.html import write_report
 from llama_c4.studies.report.plotting.catalog import select_plots
-from llama_c4.studies.report.plotting.curves import build_lines
+from llama_c4.studies.report.plotting.chart import build_chart
 from llama_c4.studies.report.plotting.dynamics_catalog import DYNAMICS_PLOTS
 from llama_c4.studies.report.plotting.render import render_figure_file, render_svg
 from llama_c4.studies.report.plotting.spec import NARROW_LAYOUT, WIDE_LAYOUT, Plot
@@ -37,30 +38,27 @@ def test_run_without_measurements_has_no_dynamics_figures(tmp_path: Path, run: R
 @pytest.mark.slow
 @pytest.mark.parametrize("plot", DYNAMICS_PLOTS, ids=lambda plot: plot.name)
 def test_styles_distinguish_quantities_of_one_run_or_several_runs(tmp_path: Path, run: RunSummary, plot: Plot) -> None:
-    styles = [series.style_index for series in plot.build_series(build_lines([run]))]
-    assert (
-        styles == sorted(set(styles)) and [style for style, _ in plot.list_legend_entries(build_lines([run]))] == styles
-    )
+    alone = build_chart(plot, [run])
+    styles = [series.style for series in alone.series]
+    assert len(set(styles)) == len(styles) and [style for style, _ in alone.legend] == styles
     other = load_dynamics(read_run(write_run(tmp_path, "plain")))
-    assert plot.list_legend_entries(build_lines([other, run])) == [(1, "full-batch")]
-    assert {series.style_index for series in plot.build_series(build_lines([other, run]))} == {1}
-    assert render_figure_file(plot, [run], "png").startswith(b"\x89PNG") and f">{plot.x_label}</text>" in render_svg(
-        plot, [run, other], NARROW_LAYOUT
-    )
+    together = build_chart(plot, [other, run])
+    assert together.legend == [(style, "full-batch") for style in {series.style for series in together.series}]
+    assert render_figure_file(build_chart(plot, [run]), "png").startswith(
+        b"\x89PNG"
+    ) and f">{alone.x_label}</text>" in render_svg(build_chart(plot, [run, other]), NARROW_LAYOUT)
 
 
 def test_line_probes_are_subsampled_for_one_run_and_latest_only_for_several(run: RunSummary) -> None:
     plot = BY_NAME["line_probe"]
-    assert [name for _, name in plot.list_legend_entries(build_lines([run]))] == [
-        f"update {k}" for k in (1, 31, 61, 81, 111)
-    ]
-    latest = plot.build_series(build_lines([run, run]))
+    assert [name for _, name in build_chart(plot, [run]).legend] == [f"update {k}" for k in (1, 31, 61, 81, 111)]
+    latest = build_chart(plot, [run, replace(run, path=run.path / "copy")]).series
     assert [series.layer.label for series in latest] == ["update 111"] * 2
     assert latest[0].curve.y == pytest.approx([0, -0.5 + 1.11 / 4, -1 + 1.11, -2 + 4 * 1.11])
 
 
 def test_a_secant_is_drawn_at_the_update_that_it_belongs_to(run: RunSummary) -> None:
-    secants, probes = (series.curve for series in BY_NAME["stability"].build_series(build_lines([run]))[:2])
+    secants, probes = (series.curve for series in build_chart(BY_NAME["stability"], [run]).series[:2])
     # Rows 11, 21, … hold the secants of updates 10, 20, …; x is the targets consumed before an update.
     assert secants.x.tolist() == [(update - 2) * BATCH_TOKENS for update in range(11, UPDATES + 1, 10)]
     assert probes.x.tolist() == [(update - 1) * BATCH_TOKENS for update in range(1, UPDATES + 1, 10)]
@@ -70,7 +68,7 @@ def test_newest_analysis_of_a_checkpoint_is_drawn(run: RunSummary) -> None:
     path = run.path / "dynamics" / "analysis" / "update_00000060" / "alignment_seen_ffff0000.json"
     record = {"kind": "alignment_seen", "update": 60, "targets": 60 * 8192, "noise/curvature": 0.7}
     path.write_text(json.dumps(record))
-    (noise,) = BY_NAME["alignment"].build_series(build_lines([load_dynamics(read_run(run.path))]))[:1]
+    (noise,) = build_chart(BY_NAME["alignment"], [load_dynamics(read_run(run.path))]).series[:1]
     assert noise.curve.y.tolist() == [0.7, 0.5]
 
 
@@ -80,7 +78,7 @@ def test_online_and_posthoc_densities_share_a_figure(run: RunSummary) -> None:
     grid = np.linspace(-1, 1, 5)
     arrays = {"spectrum/grid": grid, "spectrum/density": np.exp(-(grid**2))}
     np.savez(run.path / "dynamics" / "arrays" / "update_00000115.npz", **arrays)
-    keys = BY_NAME["density"].list_legend_entries(build_lines([load_dynamics(read_run(run.path))]))
+    keys = build_chart(BY_NAME["density"], [load_dynamics(read_run(run.path))]).legend
     assert [name for _, name in keys] == ["update 115", "update 60", "update 120"]
 
 
@@ -90,11 +88,11 @@ def test_corrupt_arrays_are_reported_and_the_rest_is_drawn(run: RunSummary, tmp_
     np.savez(run.path / "dynamics" / "arrays" / "update_00000061.npz", other=np.zeros(1))
     reloaded = load_dynamics(read_run(run.path))
     assert [Path(error.split(":")[0]).name for error in reloaded.errors] == [f"update_{k:08d}.npz" for k in (31, 61)]
-    assert len(BY_NAME["line_probe"].build_series(build_lines([reloaded]))) == 3
+    assert len(build_chart(BY_NAME["line_probe"], [reloaded]).series) == 3
     write_report([run.path], tmp_path / "page.html")
     page = (tmp_path / "page.html").read_text()
     assert "update_00000031.npz" in page and "moving average" in page and 'id="stability"' in page
 
 
 def test_the_threshold_is_drawn_and_named(run: RunSummary) -> None:
-    assert ">edge of stability</text>" in render_svg(BY_NAME["stability"], [run], WIDE_LAYOUT)
+    assert ">edge of stability</text>" in render_svg(build_chart(BY_NAME["stability"], [run]), WIDE_LAYOUT)

@@ -6,55 +6,14 @@ import math
 from dataclasses import replace
 from pathlib import Path
 
-import numpy as np
 import pytest
 
-from llama_c4.studies.report.plotting.catalog import PLOTS
 from llama_c4.studies.report.plotting.curves import MAX_LINES, build_lines, select_plotted_runs
 from llama_c4.studies.results.final_losses import group_by_corpus
 from llama_c4.studies.results.labels import build_run_labels
 from llama_c4.studies.results.run_summary import RunSummary, read_run, scan
 from llama_c4.studies.run_table import sort_by_rank
-from tests.fake_runs import BATCH_TOKENS, healthy, write_run
-
-
-def test_seeds_form_one_line_with_mean_and_range(tmp_path: Path) -> None:
-    for seed in (0, 1, 5):
-        write_run(tmp_path, f"seed-{seed}", seed=seed, loss=lambda update, s=seed: healthy(update) + s)
-    (line,) = build_lines(scan(tmp_path))
-    train = PLOTS[0].build_series([line])[0]
-    assert train.band is not None
-    x = np.arange(1, 121)
-    expected = np.array([healthy(int(update)) for update in x])
-    np.testing.assert_array_equal(train.curve.x, x * BATCH_TOKENS)
-    np.testing.assert_allclose(train.curve.y, expected + 2)
-    np.testing.assert_allclose(train.band.low, expected)
-    np.testing.assert_allclose(train.band.high, expected + 5)
-
-
-def test_band_is_a_ci_given_enough_seeds(tmp_path: Path) -> None:
-    gaps = {0.001: 0.0, 0.002: 0.01, 0.5: 1.0}
-    for lr, gap in gaps.items():
-        for seed in (0, 1, 5):
-            width = 0.1 if lr == 0.5 else 0.001
-            write_run(
-                tmp_path,
-                f"{lr}-{seed}",
-                lr=lr,
-                seed=seed,
-                loss=lambda u, m=gap, w=width, s=seed: healthy(u) + m + w * s,
-            )
-    lines = build_lines(scan(tmp_path))
-    assert PLOTS[0].describe_bands(lines) == "95% CI, assuming similar sds"
-    near, _, far = [series for series in PLOTS[0].build_series(lines) if series.layer.kind == "final_validation"]
-    assert near.band is not None and far.band is not None
-    deviation = np.std([0, 1, 5], ddof=1) / 3**0.5
-    assert (near.band.high - near.curve.y)[0] == pytest.approx(
-        2.77645 * 0.001 * deviation, rel=1e-4
-    )  # 4 degrees of freedom
-    assert (far.band.high - far.curve.y)[0] == pytest.approx(4.30265 * 0.1 * deviation, rel=1e-4)  # its own 2
-    (rate,) = [plot for plot in PLOTS if plot.name == "rate"]
-    assert rate.describe_bands(lines) == "range across seeds"
+from tests.fake_runs import write_run
 
 
 def test_diverged_unfinished_and_repeated_runs_get_separate_lines(tmp_path: Path) -> None:
@@ -66,11 +25,6 @@ def test_diverged_unfinished_and_repeated_runs_get_separate_lines(tmp_path: Path
     lines = {tuple(run.name for run in line.runs): line.label for line in build_lines(scan(tmp_path))}
     assert list(lines) == [("a", "b"), ("b-again",), ("diverged",), ("unfinished",)]
     assert len(set(lines.values())) == 4
-
-
-def test_a_single_seed_stays_a_line(tmp_path: Path) -> None:
-    (line,) = build_lines([read_run(write_run(tmp_path, "run"))])
-    assert all(series.band is None for series in PLOTS[0].build_series([line]))
 
 
 @pytest.mark.parametrize(

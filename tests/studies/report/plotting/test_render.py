@@ -11,7 +11,7 @@ import matplotlib
 import pytest
 
 from llama_c4.studies.report.plotting.catalog import PLOTS, select_plots
-from llama_c4.studies.report.plotting.curves import build_lines
+from llama_c4.studies.report.plotting.chart import build_chart
 from llama_c4.studies.report.plotting.render import render_figure_file, render_svg, select_font_families
 from llama_c4.studies.report.plotting.spec import LAYOUTS, NARROW_LAYOUT, WIDE_LAYOUT, Plot
 from llama_c4.studies.results.labels import shorten_names
@@ -38,9 +38,16 @@ def read(folder: Path, loss: Callable[[int], float], **changes: object) -> RunSu
 @pytest.mark.slow
 def test_runs_in_every_state_give_valid_pngs_1200_pixels_wide(outputs: Path) -> None:
     runs = scan(outputs)
-    assert [plot.name for plot in select_plots(runs)] == ["loss", "loss_last_half", "lr", "grad_norm", "rate"]
+    assert [plot.name for plot in select_plots(runs)] == [
+        "loss",
+        "loss_last_half",
+        "train_loss",
+        "lr",
+        "grad_norm",
+        "rate",
+    ]
     for plot in select_plots(runs):
-        data = render_figure_file(plot, runs, "png")
+        data = render_figure_file(build_chart(plot, runs), "png")
         assert data[:8] == b"\x89PNG\r\n\x1a\n"
         assert data[-8:-4] == b"IEND"
         assert struct.unpack(">I", data[16:20]) == (1200,)
@@ -52,23 +59,23 @@ def test_values_that_are_not_finite_are_marked_on_log_axes(
     tmp_path: Path, plot: Plot, loss: Callable[[int], float]
 ) -> None:
     run = read(tmp_path, loss)
-    assert CROSS in render_svg(plot, [run], WIDE_LAYOUT)
-    assert ("x", "NaN or infinite") in plot.list_undrawable_marks(build_lines([run]))
+    assert CROSS in render_svg(build_chart(plot, [run]), WIDE_LAYOUT)
+    assert ("×", "diverged") in build_chart(plot, [run]).symbols.items()
 
 
 @pytest.mark.parametrize("plot", PLOTS, ids=lambda plot: plot.name)
 def test_healthy_run_has_no_nonfinite_marker(tmp_path: Path, plot: Plot) -> None:
     run = read(tmp_path, healthy)
-    assert CROSS not in render_svg(plot, [run], WIDE_LAYOUT)
-    assert plot.list_undrawable_marks(build_lines([run])) == []
+    assert CROSS not in render_svg(build_chart(plot, [run]), WIDE_LAYOUT)
+    assert build_chart(plot, [run]).symbols == {}
 
 
 def test_a_gradient_norm_of_zero_is_marked_below_the_log_axis(tmp_path: Path) -> None:
     folder = write_run(tmp_path, "run", updates=2, state="interrupted")
     record = json.loads((folder / "metrics.jsonl").read_text().splitlines()[0]) | {"grad_norm": 0.0}
     (folder / "metrics.jsonl").write_text(json.dumps(record) + "\n")
-    assert BY_NAME["grad_norm"].list_undrawable_marks(build_lines([read_run(folder)])) == [("v", "zero or negative")]
-    assert render_svg(BY_NAME["grad_norm"], [read_run(folder)], WIDE_LAYOUT)
+    assert build_chart(BY_NAME["grad_norm"], [read_run(folder)]).symbols == {"▼": "zero or negative"}
+    assert render_svg(build_chart(BY_NAME["grad_norm"], [read_run(folder)]), WIDE_LAYOUT)
 
 
 @pytest.mark.slow
@@ -76,17 +83,19 @@ def test_a_gradient_norm_of_zero_is_marked_below_the_log_axis(tmp_path: Path) ->
 @pytest.mark.parametrize("updates", [0, 1, 2])
 def test_run_with_few_or_no_updates_can_be_drawn(tmp_path: Path, plot: Plot, updates: int) -> None:
     run = read(tmp_path, healthy, updates=updates, state="training")
-    assert plot.x_label in render_svg(plot, [run], NARROW_LAYOUT)
+    assert build_chart(plot, [run]).x_label in render_svg(build_chart(plot, [run]), NARROW_LAYOUT)
 
 
 @pytest.mark.parametrize("plot", PLOTS, ids=lambda plot: plot.name)
 def test_y_label_is_svg_text(tmp_path: Path, plot: Plot) -> None:
-    drawing = render_svg(plot, [read(tmp_path, healthy)], WIDE_LAYOUT)
-    assert f">{plot.y_label}</text>" in drawing
+    drawing = render_svg(build_chart(plot, [read(tmp_path, healthy)]), WIDE_LAYOUT)
+    assert f">{plot.y_label.removesuffix(')')}" in drawing and ("log scale)</text>" in drawing) == plot.log
 
 
 def test_the_clip_of_the_gradient_norm_is_drawn_and_named(tmp_path: Path) -> None:
-    assert ">optim.grad_clip 1.0</text>" in render_svg(BY_NAME["grad_norm"], [read(tmp_path, healthy)], WIDE_LAYOUT)
+    assert ">optim.grad_clip 1.0</text>" in render_svg(
+        build_chart(BY_NAME["grad_norm"], [read(tmp_path, healthy)]), WIDE_LAYOUT
+    )
 
 
 def write_floor(folder: Path, floor: float) -> Path:
@@ -98,53 +107,57 @@ def write_floor(folder: Path, floor: float) -> Path:
 @pytest.mark.parametrize(("floor", "is_drawn"), [(3.0, True), (1.2, False)])
 def test_the_entropy_floor_is_drawn_where_it_is_near_the_curve(tmp_path: Path, floor: float, is_drawn: bool) -> None:
     run = read_run(write_floor(write_run(tmp_path, "run"), floor))
-    assert (f">entropy floor {floor:.4f}</text>" in render_svg(BY_NAME["loss"], [run], WIDE_LAYOUT)) == is_drawn
+    assert (
+        f">entropy floor {floor:.4f}</text>" in render_svg(build_chart(BY_NAME["train_loss"], [run]), WIDE_LAYOUT)
+    ) == is_drawn
 
 
 def test_the_entropy_floor_is_not_drawn_below_runs_on_other_data(tmp_path: Path) -> None:
     folders = [write_run(tmp_path, "chain", overrides=("data=markov",)), write_run(tmp_path, "text")]
     runs = [read_run(write_floor(folders[0], 3.0)), read_run(folders[1])]
-    assert "entropy floor" in render_svg(BY_NAME["loss"], runs[:1], WIDE_LAYOUT)
-    assert "entropy floor" not in render_svg(BY_NAME["loss"], runs, WIDE_LAYOUT)
+    assert "entropy floor" in render_svg(build_chart(BY_NAME["loss"], runs[:1]), WIDE_LAYOUT)
+    assert "entropy floor" not in render_svg(build_chart(BY_NAME["loss"], runs), WIDE_LAYOUT)
 
 
 @pytest.mark.parametrize("layout", LAYOUTS, ids=lambda layout: layout.name)
 def test_inline_svg_uses_css_colour_variables(outputs: Path, layout) -> None:  # type: ignore[no-untyped-def]
-    drawing = render_svg(BY_NAME["loss"], scan(outputs), layout)
-    assert all(f"var(--{name})" in drawing for name in ("ink", "muted", "grid", "s0", "s5"))
+    drawing = render_svg(build_chart(BY_NAME["loss"], scan(outputs)), layout)
+    assert all(f"var(--{name})" in drawing for name in ("ink", "muted", "grid", "o0"))
     assert not any(f"{kind}: #" in drawing for kind in ("fill", "stroke"))
 
 
 def test_the_same_runs_give_the_same_drawing(tmp_path: Path) -> None:
     run = read(tmp_path, nan_at_5_to_9)
-    assert render_svg(BY_NAME["loss"], [run], WIDE_LAYOUT) == render_svg(BY_NAME["loss"], [run], WIDE_LAYOUT)
+    assert render_svg(build_chart(BY_NAME["loss"], [run]), WIDE_LAYOUT) == render_svg(
+        build_chart(BY_NAME["loss"], [run]), WIDE_LAYOUT
+    )
 
 
 @pytest.mark.slow
 def test_svg_ids_are_unique_across_figures(tmp_path: Path) -> None:
     run = read(tmp_path, healthy)
-    pieces = [render_svg(plot, [run], layout).split('id="')[1:] for plot in PLOTS for layout in LAYOUTS]
+    pieces = [render_svg(build_chart(plot, [run]), layout).split('id="')[1:] for plot in PLOTS for layout in LAYOUTS]
     identifiers = [{piece.split('"')[0] for piece in drawing} for drawing in pieces]
     assert len(set.union(*identifiers)) == sum(map(len, identifiers))
 
 
 def test_drawing_preserves_rc_params(tmp_path: Path) -> None:
     before = dict(matplotlib.rcParams)
-    render_figure_file(BY_NAME["loss"], [read(tmp_path, healthy)], "png")
+    render_figure_file(build_chart(BY_NAME["loss"], [read(tmp_path, healthy)]), "png")
     assert dict(matplotlib.rcParams) == before
 
 
 def test_user_rc_params_do_not_affect_figures(tmp_path: Path) -> None:
     run = read(tmp_path, healthy)
     with matplotlib.rc_context({"axes.facecolor": "red", "font.size": 40, "text.usetex": True}):
-        drawing = render_svg(BY_NAME["loss"], [run], WIDE_LAYOUT)
-    assert drawing == render_svg(BY_NAME["loss"], [run], WIDE_LAYOUT)
+        drawing = render_svg(build_chart(BY_NAME["loss"], [run]), WIDE_LAYOUT)
+    assert drawing == render_svg(build_chart(BY_NAME["loss"], [run]), WIDE_LAYOUT)
 
 
 @pytest.mark.slow
 def test_a_name_with_dollars_or_an_underscore_is_a_plain_label(tmp_path: Path) -> None:
     runs = [read_run(write_run(tmp_path, name)) for name in (r"$\frac$ cheap", "_hidden")]
-    assert all(len(render_figure_file(plot, runs, "png")) > 10_000 for plot in select_plots(runs))
+    assert all(len(render_figure_file(build_chart(plot, runs), "png")) > 10_000 for plot in select_plots(runs))
 
 
 @pytest.mark.slow
@@ -153,7 +166,7 @@ def test_a_long_run_makes_a_small_drawing(tmp_path: Path) -> None:
     line = json.loads((folder / "metrics.jsonl").read_text())
     records = (line | {"targets": i * 1000, "loss": healthy(i % 100)} for i in range(1, 20_001))
     (folder / "metrics.jsonl").write_text("".join(json.dumps(record) + "\n" for record in records))
-    assert len(render_svg(BY_NAME["loss"], [read_run(folder)], WIDE_LAYOUT)) < 100_000
+    assert len(render_svg(build_chart(BY_NAME["train_loss"], [read_run(folder)]), WIDE_LAYOUT)) < 100_000
 
 
 @pytest.mark.parametrize(
@@ -172,10 +185,10 @@ def test_shortened_names_stay_distinct_and_fit(names: list[str], shown: list[str
 
 def test_legend_explains_the_loss_markers(tmp_path: Path) -> None:
     marker_labels = [
-        layer.marker_label for layer in BY_NAME["loss"].list_marker_layers(build_lines([read(tmp_path, healthy)]))
+        layer.marker_label for layer in build_chart(BY_NAME["loss"], [read(tmp_path, healthy)]).marked_layers
     ]
     assert marker_labels == ["validation subset", "full validation split"]
-    assert BY_NAME["lr"].list_marker_layers(build_lines([read_run(tmp_path / "run")])) == []
+    assert build_chart(BY_NAME["lr"], [read_run(tmp_path / "run")]).marked_layers == []
 
 
 # --- files for papers -------------------------------------------------------------------------------------------------
@@ -192,18 +205,18 @@ def sweep(tmp_path: Path) -> list[RunSummary]:
 
 
 def test_svg_file_is_one_column_wide_with_legend_text(sweep: list[RunSummary]) -> None:
-    text = render_figure_file(BY_NAME["loss"], sweep, "svg").decode()
+    text = render_figure_file(build_chart(BY_NAME["loss"], sweep), "svg").decode()
     assert 'width="252pt"' in text
     assert re.findall(r">(lr=[^<]*)</text>", text) == ["lr=0.001", "lr=0.004"]
-    assert ">range across seeds</text>" in text
+    assert ">mean of 2 seeds, 95% CI</text>" in text
 
 
 @pytest.mark.slow
 def test_a_pdf_file_embeds_its_fonts_as_truetype(sweep: list[RunSummary]) -> None:
-    data = render_figure_file(BY_NAME["loss"], sweep, "pdf")
+    data = render_figure_file(build_chart(BY_NAME["loss"], sweep), "pdf")
     assert data.startswith(b"%PDF") and b"/FontFile2" in data and b"/Type3" not in data
     assert float(re.search(rb"/MediaBox \[ 0 0 ([\d.]+)", data)[1]) == 252  # type: ignore[index]
-    assert data == render_figure_file(BY_NAME["loss"], sweep, "pdf")
+    assert data == render_figure_file(build_chart(BY_NAME["loss"], sweep), "pdf")
 
 
 @pytest.mark.slow
@@ -213,4 +226,4 @@ def test_missing_glyphs_use_a_fallback_font_or_an_escape(tmp_path: Path) -> None
     assert select_font_families(["𝓐𝓑"])[1] == set() and len(select_font_families(["𝓐𝓑"])[0]) > 1
     assert select_font_families(["a\U000f0000"]) == (["DejaVu Sans"], {"\U000f0000"})
     for file_format in ("png", "svg", "pdf"):
-        assert render_figure_file(BY_NAME["lr"], runs, file_format)
+        assert render_figure_file(build_chart(BY_NAME["lr"], runs), file_format)

@@ -1,0 +1,357 @@
+"""Turn a figure's specification and runs into the data to draw: styled series, intervals, axes and legend."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import numpy as np
+
+from llama_c4.config.formatting import format_count
+from llama_c4.studies.curve_frame import convert_to_seconds, describe_run
+from llama_c4.studies.optima import choose_scale
+from llama_c4.studies.report.plotting.curves import (
+    Band,
+    Curve,
+    Line,
+    align_curves,
+    build_lines,
+    combine_sort_keys,
+    compute_half_widths,
+    select_plotted_runs,
+)
+from llama_c4.studies.report.plotting.encoding import (
+    Row,
+    assign_styles,
+    find_swept_keys,
+    format_column_value,
+    format_level,
+    get_level,
+    is_number,
+    list_levels,
+)
+from llama_c4.studies.report.plotting.palette import DASHES, NUM_HUES, LineStyle, get_line_style
+from llama_c4.studies.report.plotting.spec import PROGRESS_LABELS, Layer, Plot
+from llama_c4.studies.results.final_losses import Recipe, get_final_loss, group_by_corpus, group_by_seed
+from llama_c4.studies.results.run_summary import RunSummary
+from llama_c4.studies.scaling.prediction import Prediction
+from llama_c4.studies.stats.optimum_fit import fit_optimum
+from llama_c4.studies.study import Study
+
+MAX_LINEAR_RATIO = 30
+"""Above this ratio of the runs' lengths, a linear x axis would squeeze the short runs into its left edge."""
+OTHER_STYLE = LineStyle("muted", ".", ())
+SETTING_LABELS = {"optim.lr": "learning rate", "optim.weight_decay": "weight decay"}
+
+
+@dataclass(frozen=True, eq=False)
+class Series:
+    """A curve and its style.
+
+    Attributes:
+        curve: The values of one run, or the mean across seeds. A value that is not finite marks a divergence.
+        band: The mean's 95% confidence interval; None for a single seed.
+        panel: The title of the series' panel.
+        best: The point with the lowest final loss.
+        optimum: The fitted optimum of the setting on the x axis, and the ends of its 95% confidence interval.
+    """
+
+    label: str
+    style: LineStyle
+    layer: Layer
+    curve: Curve
+    band: Band | None = None
+    runs: Sequence[RunSummary] = ()
+    panel: str = ""
+    best: tuple[float, float] | None = None
+    optimum: tuple[float, float, float] | None = None
+
+
+@dataclass(frozen=True, eq=False)
+class Chart:
+    """Everything that a figure shows. Its texts are plain text, and may come from users.
+
+    Attributes:
+        legend: The colours and dashes, with their labels.
+        x_ticks: Position → label of the tested values, if x is a setting.
+        notes: Statements about runs that are not shown.
+    """
+
+    plot: Plot
+    series: Sequence[Series]
+    legend: Sequence[tuple[LineStyle, str]]
+    x_name: str
+    is_x_log: bool = False
+    x_ticks: dict[float, str] | None = None
+    notes: Sequence[str] = ()
+
+    @property
+    def x_label(self) -> str:
+        return self.x_name + " (log scale)" * (self.is_x_log and not self.plot.is_heat_map)
+
+    @property
+    def y_label(self) -> str:
+        label = self.plot.y_label
+        return f"{label} (log scale)".replace(") (log", ", log") if self.plot.log else label
+
+    @property
+    def panels(self) -> list[str]:
+        return list(dict.fromkeys(series.panel for series in self.series)) or [""]
+
+    @property
+    def marked_layers(self) -> list[Layer]:
+        """The layers that the legend distinguishes by their line or marker size, if there are several."""
+        layers = {series.layer.marker_label: series.layer for series in self.series if series.layer.marker_label}
+        return list(layers.values()) if len({series.layer for series in self.series}) > 1 else []
+
+    @property
+    def symbols(self) -> dict[str, str]:
+        """Symbol → meaning, for the symbols that the figure uses."""
+        series, has_cells = self.series, self.plot.is_heat_map
+        nonfinite = "diverged" if any(run.is_diverged for item in series for run in item.runs) else "NaN or infinite"
+        seeds = sorted({len(group_by_seed(item.runs)) for item in series if item.band and item.runs})
+        count = f"{seeds[0]} " if len(seeds) == 1 and not self.plot.is_response else ""
+        candidates = (
+            ("▒", f"mean of {count}seeds, 95% CI", seeds and not has_cells),
+            ("○", "best tested", any(item.best for item in series) and not has_cells),
+            ("◆", "fitted optimum, 95% CI", any(item.optimum for item in series) and not has_cells),
+            ("×", nonfinite, any(s.curve.find_nonfinite_ranges() for s in series)),
+            ("▼", "zero or negative", self.plot.log and any(s.curve.find_nonpositive_ranges() for s in series)),
+        )
+        return {symbol: meaning for symbol, meaning, is_used in candidates if is_used}
+
+    @property
+    def caption(self) -> str:
+        """The explanation of a figure whose legend has only the colours and dashes."""
+        symbols = [f"{'Bands and bars' if key == '▒' else key}: {text}." for key, text in self.symbols.items()]
+        return " ".join(filter(None, (self.plot.caption, *symbols, *self.notes)))
+
+
+def build_chart(plot: Plot, runs: Sequence[RunSummary]) -> Chart:
+    """Compute a figure's data. Only runs that differ in nothing but their seeds are averaged."""
+    rows = {run.path: describe_run(run) for run in runs}
+    for corpus, corpus_runs in group_by_corpus(runs).items():
+        for run in corpus_runs:
+            rows[run.path]["corpus"] = corpus
+    mapped = [key for key in (plot.x * plot.is_response, plot.hue, plot.style, plot.column) if key]
+    selects_best = plot.is_response or bool(plot.hue or plot.style)
+    # Losses on different corpora cannot compete, so each corpus gets a panel.
+    has_corpora = selects_best and len(list_levels(rows.values(), ["corpus"])) > 1
+    panel_keys = [key for key in (plot.column, "corpus" * has_corpora) if key]
+    shown, notes = list(runs), []
+    if plot.is_response:
+        layer = plot.layers[0]
+        shown = [run for run in runs if get_final_value(run, layer) is not None]
+        shown = [run for run in shown if rows[run.path].get(plot.x) is not None]
+        reason = f"without a final value or {plot.x}" if any(row.get(plot.x) is None for row in rows.values()) else ""
+        if len(shown) < len(runs):
+            notes.append(
+                f"Not shown: {format_count(len(runs) - len(shown), 'run')} {reason or 'without a final value'}."
+            )
+    elif not selects_best and len(shown := select_plotted_runs(runs)) < len(runs):
+        notes.append(f"Only the best recipes are shown ({len(shown)} of {len(runs):,} runs).")
+    recipes = list({run.recipe: rows[run.path] for run in shown}.values())
+    swept = find_swept_keys(recipes, [*mapped, *panel_keys])
+    hue, style = _choose_hue_and_style(plot, recipes, swept)
+    if selects_best:
+        cells: dict[Hashable, dict[str, list[RunSummary]]] = {}
+        for run in shown:
+            cell = get_level(rows[run.path], [*mapped, *panel_keys, *hue, *style])
+            cells.setdefault(cell, {}).setdefault(run.recipe, []).append(run)
+        best = {run.path for cell in cells.values() for run in min(cell.values(), key=combine_sort_keys)}
+        if others := [run for run in shown if run.path not in best]:
+            keys = ", ".join(key for key in swept if key not in (*hue, *style)) or "the other settings"
+            diverged = f"; {count} diverged" if (count := sum(run.is_diverged for run in others)) else ""
+            notes.append(f"Best final loss over {keys} ({format_count(len(others), 'other run')}{diverged}).")
+        shown = [run for run in shown if run.path in best]
+    # Sorting makes the figure independent of the order and ranking of the runs.
+    order = {level: index for index, level in enumerate(list_levels(rows.values(), [*panel_keys, *hue, *style]))}
+    shown.sort(key=lambda run: (order[get_level(rows[run.path], [*panel_keys, *hue, *style])], run.path))
+    groups: dict[Hashable, list[RunSummary]] = {}
+    for run in shown:
+        groups.setdefault(get_level(rows[run.path], [*panel_keys, *hue, *style]), []).append(run)
+    if plot.is_response:
+        lines = [Line(tuple(group)) for group in groups.values()]
+    else:
+        lines = build_lines(shown, split=lambda run: get_level(rows[run.path], mapped))
+    line_rows = [{**rows[line.runs[0].path], "line": line.label} for line in lines]
+    if not (hue or style or plot.is_response) and len(lines) > len(groups):
+        hue = ["line"]  # runs of one recipe that cannot be averaged
+    styles, legend = assign_styles(line_rows, hue, style)
+    templates = [
+        Series(
+            (len(lines) > len(groups) and line.label) or format_level([*hue, *style], get_level(row, [*hue, *style])),
+            line_style,
+            Layer("", ""),
+            Curve(np.empty(0), np.empty(0)),
+            runs=line.runs,
+            panel=format_level(panel_keys, get_level(row, panel_keys)),
+        )
+        for line, row, line_style in zip(lines, line_rows, styles, strict=True)
+    ]
+    chart = Chart(plot, templates, legend, PROGRESS_LABELS.get(plot.x) or name_setting(plot.x), notes=notes)
+    return _add_responses(chart, runs, rows) if plot.is_response else _add_curves(chart)
+
+
+def name_setting(key: str) -> str:
+    return SETTING_LABELS.get(key, key)
+
+
+def _choose_hue_and_style(plot: Plot, recipes: Sequence[Row], swept: list[str]) -> tuple[list[str], list[str]]:
+    """Choose the columns that colours and dashes follow. Of two swept settings, that with more values gets colours."""
+    if plot.hue or plot.style:
+        return [plot.hue] if plot.hue else [], [plot.style] if plot.style else []
+    if len(swept) == 2 and plot.x != "parameters":
+        style, hue = sorted(swept, key=lambda key: len(list_levels(recipes, [key])))
+        if len(list_levels(recipes, [style])) <= len(DASHES):
+            return [hue], [style]
+    is_crowded = plot.is_response and plot.x != "parameters" and len(list_levels(recipes, swept)) > NUM_HUES
+    return swept[:1] if is_crowded else swept, []
+
+
+# --- curves -----------------------------------------------------------------------------------------------------------
+
+
+def _add_curves(chart: Chart) -> Chart:
+    """Replace each of the chart's empty series with one series per layer."""
+    plot, series = chart.plot, []
+    seeds: dict[Hashable, dict[int, np.ndarray]] = {}  # study → index of a series → its values, [seeds, n]
+    corpora = group_by_corpus(run for line in chart.series for run in line.runs)
+    corpus_by_path = {run.path: corpus for corpus, runs in corpora.items() for run in runs}
+    is_single_run = len(corpus_by_path) == 1
+    for line in chart.series:
+        first = line.runs[0]
+        if plot.build_curves is not None:
+            curves = [item for run in line.runs for item in plot.extract_curves(run)[0 if is_single_run else -1 :]]
+            series += [replace(line, layer=layer, curve=curve) for layer, curve in curves]
+            continue
+        by_layer: dict[Layer, dict[Hashable, list[Curve]]] = {}
+        for run in line.runs:
+            for layer, curve in plot.extract_curves(run):
+                by_layer.setdefault(layer, {}).setdefault(run.pairing_seed, []).append(curve)
+        for layer, by_seed in by_layer.items():
+            # The branches of one parent are not independent, so they count as one seed.
+            x, y = align_curves([Curve(x, y.mean(axis=0)) for x, y in map(align_curves, by_seed.values())])
+            if len(y) > 1 and len(x):
+                # `Study` pools the variance of similar final losses. Other metrics have no such rule.
+                is_pooled = layer.field.endswith("loss") and first.result.get("status") == "finished"
+                study = (layer, corpus_by_path[first.path]) if is_pooled else len(series)
+                seeds.setdefault(study, {})[len(series)] = y
+            series.append(replace(line, layer=layer, curve=Curve(x, y.mean(axis=0))))
+        # A run that diverges stops at once, so most of its metrics do not show it.
+        end = {"step": first.update, "bytes": None}.get(plot.x, first.targets)
+        is_marked = any(not np.isfinite(item.curve.y).all() for item in series if item.runs is line.runs)
+        if first.is_diverged and end is not None and plot.layers and not is_marked:
+            series.append(replace(line, layer=plot.layers[0], curve=Curve(np.array([end]), np.array([np.nan]))))
+    if plot.x == "time":
+        times = [np.mean([convert_to_seconds(run, item.curve.x) for run in item.runs], axis=0) for item in series]
+        series = [replace(item, curve=Curve(x, item.curve.y)) for item, x in zip(series, times, strict=True)]
+    half_widths: dict[int, np.ndarray] = {}
+    for members in seeds.values():
+        half_widths |= dict(zip(members, compute_half_widths(list(members.values())), strict=True))
+    if any(np.nan_to_num(half_width).any() for half_width in half_widths.values()):
+        for index, half_width in half_widths.items():
+            series[index] = replace(series[index], band=Band.around(series[index].curve, half_width))
+    drawn = {(item.style.colour, item.style.dashes) for item in series}
+    legend = [
+        (s, label) for s, label in chart.legend if (s.colour, s.dashes) in drawn or not s.marker or s.colour == "ink"
+    ]
+    if is_single_run and any(item.layer.label for item in series):
+        labels = list(dict.fromkeys(item.layer.label for item in series))
+        series = [replace(s, label=s.layer.label, style=get_line_style(labels.index(s.layer.label))) for s in series]
+        legend = list({item.label: (item.style, item.label) for item in series}.values())
+    lengths = [run.total_targets for item in series for run in item.runs if run.total_targets and plot.x == "tokens"]
+    if plot.x == "bytes":
+        lengths = [end for item in series for end in (*item.curve.x[:1], *item.curve.x[-1:])]
+    is_x_log = max(lengths, default=0) > MAX_LINEAR_RATIO * min(lengths, default=0)
+    return replace(chart, series=series, legend=legend, is_x_log=is_x_log)
+
+
+# --- final values against a setting -----------------------------------------------------------------------------------
+
+
+def get_final_value(run: RunSummary, layer: Layer) -> float | None:
+    """Return a metric at the end of a run's budget: NaN if it diverged, and None if it has not got there."""
+    if run.is_diverged or (layer.kind, layer.field) == ("final_validation", "loss"):
+        return get_final_loss(run)
+    values = [record[layer.field] for record in run.get_records(layer.kind) if record.get(layer.field) is not None]
+    return values[-1] if values and run.result.get("status") == "finished" else None
+
+
+def _add_responses(chart: Chart, runs: Sequence[RunSummary], rows: Mapping[Path, Row]) -> Chart:
+    """Fill each of the chart's empty series with one point per value of x. `runs` includes those that are not shown."""
+    plot, layer = chart.plot, replace(chart.plot.layers[0], marker_size=0, marker_label="")
+    is_loss = layer.field.endswith("loss")
+    values = [value for (value,) in list_levels((rows[r.path] for s in chart.series for r in s.runs), [plot.x])]
+    is_numeric = all(map(is_number, values))
+    layer = layer if is_numeric or plot.x == "model" else replace(layer, marker_size=8)  # names have no order to join
+    positions = {value: float(value if is_numeric else index) for index, value in enumerate(values)}
+
+    def build_study(members: Sequence[RunSummary]) -> Study:
+        recipes: dict[str, list[RunSummary]] = {}
+        for run in members:
+            recipes.setdefault(run.recipe, []).append(run)
+        return Study([Recipe.from_runs(*item, lambda run: get_final_value(run, layer)) for item in recipes.items()])
+
+    # As in `compare`, a corpus is one study. Fits and size ladders estimate the seed variance per model size.
+    def select(line: Sequence[RunSummary], *keys: str) -> list[RunSummary]:
+        levels = {get_level(rows[run.path], keys) for run in line}
+        return [run for run in runs if get_level(rows[run.path], keys) in levels]
+
+    series = []
+    for line in chart.series:
+        points: dict[float, list[RunSummary]] = {}
+        for run in sorted(line.runs, key=lambda run: positions[rows[run.path][plot.x]]):
+            points.setdefault(positions[rows[run.path][plot.x]], []).append(run)
+        losses = {x: next(iter(build_study(point).losses.values())) for x, point in points.items()}
+        curve = Curve(np.array(list(losses)), np.array([np.mean(list(seeds.values())) for seeds in losses.values()]))
+        half_width = np.full(len(points), np.nan)
+        study = build_study(select(line.runs, "corpus")) if any(len(seeds) > 1 for seeds in losses.values()) else None
+        for index, (x, point) in enumerate(points.items()):
+            if study and len(losses[x]) > 1:
+                own = build_study(select(point, "corpus", "parameters")) if plot.x == "parameters" else study
+                half_width[index] = (own if is_loss else build_study(point)).half_widths.get(point[0].recipe, np.nan)
+        band = Band.around(curve, half_width) if np.isfinite(half_width).any() else None
+        line = replace(line, layer=layer, curve=curve, band=band)
+        if is_loss and is_numeric and plot.x != "parameters" and np.isfinite(curve.y).sum() > 1:
+            best, scale = int(np.nanargmin(curve.y)), choose_scale(plot.x, losses)
+            variance = build_study(select(line.runs, "corpus", "parameters")).seed_variance
+            fit = fit_optimum({x: seeds for x, seeds in losses.items() if x in scale}, variance, scale=scale)
+            line = replace(line, best=(curve.x[best], curve.y[best]))
+            if fit and fit.minimum:
+                low, high = fit.minimum.interval
+                bounds = curve.x[0] if low is None else low, curve.x[-1] if high is None else high
+                line = replace(line, optimum=(fit.minimum.optimum, *bounds))
+        series.append(line)
+    legend = chart.legend
+    if plot.x == "parameters" and not (plot.hue or plot.style) and len(series) > 1:
+        series, legend = _highlight_promoted(series)
+    is_x_log = is_numeric and len(values) > 1 and values[0] > 0 and values[-1] >= 3 * values[0]
+    ticks = {position: format_column_value(plot.x, value) for value, position in positions.items()}
+    return replace(chart, series=series, legend=legend, is_x_log=is_x_log, x_ticks=ticks)
+
+
+def _highlight_promoted(series: Sequence[Series]) -> tuple[list[Series], list[tuple[LineStyle, str]]]:
+    """Colour the recipes that reached the largest sizes, and draw the many others of a campaign in grey."""
+    by_reach = sorted(series, key=lambda item: (-item.curve.x[-1], np.nan_to_num(item.curve.y[-1], nan=math.inf)))
+    smallest = min(item.curve.x[0] for item in series)
+    promoted = [item for item in by_reach if item.curve.x[-1] > smallest][:NUM_HUES] or by_reach[:NUM_HUES]
+    coloured = [replace(s, style=get_line_style(i)) for i, s in enumerate(s for s in series if s in promoted)]
+    others = [replace(item, style=OTHER_STYLE) for item in series if item not in promoted]
+    legend = [(item.style, item.label) for item in coloured] + [(OTHER_STYLE, "other recipes")] * bool(others)
+    return [*others, *coloured], legend
+
+
+def add_predictions(chart: Chart, predictions: Sequence[Prediction]) -> Chart:
+    """Add recorded predictions to a figure of loss against model size, slightly to the right of the observed losses."""
+    points = [(p.parameters, p.loss, *p.interval) for p in predictions if p.loss is not None and p.interval]
+    if not points:
+        return chart
+    sizes, losses, low, high = np.array(sorted(points)).T
+    x, label = sizes * np.geomspace(1.04, 1.08, len(sizes)), "recorded prediction and its interval"
+    layer, style = Layer("", "", marker_size=6, label=label), LineStyle("ink", "X", ())
+    series = Series(label, style, layer, Curve(x, losses), Band(x, low, high), panel=chart.panels[0])
+    ticks = {size: format_column_value("parameters", size) for size in sizes} | (chart.x_ticks or {})
+    return replace(chart, series=[*chart.series, series], legend=[*chart.legend, (style, label)], x_ticks=ticks)
