@@ -41,7 +41,12 @@ def bind_model(model: CustomModelConfig) -> BoundTarget:
 
     offered = {"vocab_size": model.vocab_size, "context_length": model.context_length}
     if not isinstance(model, LlamaSubclassConfig):
-        return bind_target("model", model, base=nn.Module, offered=offered)
+        try:
+            return bind_target("model", model, base=nn.Module, offered=offered)
+        except ConfigError as error:
+            if not _extends_llama(import_target("model", model.class_path)):
+                raise
+            raise ConfigError(f"{error}\nA subclass of Llama gets its size as `config`. {FORWARD_HINT}") from None
     target = bind_target("model", model, base=nn.Module, offered=offered, reserved=_LLAMA_ARGUMENTS)
     if not _extends_llama(target.factory):
         raise ConfigError(f"{target.subject}: model.name={model.name} needs a subclass of llama_c4.model.llama.Llama.")

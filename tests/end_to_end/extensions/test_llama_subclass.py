@@ -41,6 +41,11 @@ class Unchanged(Llama):
     pass
 
 
+class RenamesConfig(Llama):
+    def __init__(self, cfg, **kwargs):
+        super().__init__(cfg, **kwargs)
+
+
 class Forwards(Llama):
     def __init__(self, *args, **kwargs):
         super().__init__(*args, **kwargs)
@@ -178,6 +183,7 @@ def test_new_weights_follow_the_seed_and_the_initial_std():
     [
         ([target("TakesNoOptions")], r"\*\*kwargs"),
         ([target("DropsOptions")], r"\*\*kwargs"),
+        ([target("RenamesConfig")], r"__init__\(self, config, "),
         ([target("OwnLoss")], "loss_sum"),
         ([target("Unchanged"), "model.seed=1"], "runtime.seed"),
         ([target("Unchanged"), "model.num_heads=3"], "model.num_heads=3"),
