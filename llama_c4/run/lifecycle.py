@@ -273,6 +273,11 @@ class Run(Replica):
                 "run_id": self.folder.run_id,
                 "recipe_identity": self._header.recipe_identity,
                 "cache_identity": self.cache.identity,
+                "partial_splits": {
+                    name: split["tokens"]
+                    for name, split in self.cache.manifest["splits"].items()
+                    if not split["complete"]
+                },
                 "tokenizer": describe_tokenizer(self.cache),
                 "parameters": num_parameters(self.config.model),
                 "non_embedding_parameters": get_family(self.config.model).num_non_embedding_parameters,

@@ -16,7 +16,10 @@ from llama_c4.runtime.code_version import PACKAGE_DIR, compute_source_sha256, re
 from llama_c4.runtime.device_and_precision import Runtime, count_usable_threads, read_slurm_ids
 from llama_c4.runtime.hardware.nvidia_driver import read_driver_version
 
-LIBRARIES = ("llama-c4", "torch", "numpy", "hydra-core", "pydantic", "datasets", "tokenizers", "safetensors", "wandb")
+LIBRARIES = (
+    "llama-c4", "torch", "numpy", "hydra-core", "pydantic", "datasets", "tokenizers", "safetensors", "wandb",
+    "transformers",
+)  # fmt: skip
 
 
 def describe_environment(runtime: Runtime) -> dict[str, Any]:

@@ -22,8 +22,9 @@ from typing import Any
 from llama_c4.config.conf_files import CONFIG_PATH
 from llama_c4.config.dotted_keys import get_dotted, set_dotted
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import list_tagged
+from llama_c4.config.fields import find_leaf, list_tagged
 from llama_c4.config.formatting import escape_control_characters
+from llama_c4.config.pretrained.causal_lm import CAUSAL_LM_TARGET
 from llama_c4.config.stored import load_config
 from llama_c4.config.validation.exclusive_keys import TOKENIZER_KEY, is_local_tokenizer
 from llama_c4.config.yaml_io import write_tree
@@ -60,6 +61,7 @@ def write_repeat_files(folder: Path, runs: Mapping[str, RunSummary]) -> Section:
             continue
         cache = tree["data"]["cache_dir"], str(run.environment.get("cache_identity"))
         tree["data"]["cache_dir"] = caches.setdefault(cache, f"outputs/caches/{len(caches) + 1}")
+        _set_split_sizes(tree["data"], run)
         tree["run"] |= {"output_dir": Path("outputs", name).parent.as_posix(), "name": Path(name).name}
         tree["logging"]["wandb"] |= {"mode": "auto", "entity": None, "project": None}  # not the author's account
         arguments = " ".join([CONFIG_PATH, shlex.quote(file.as_posix()), *_replace_inputs(tree, run, folder, inputs)])
@@ -71,7 +73,8 @@ def write_repeat_files(folder: Path, runs: Mapping[str, RunSummary]) -> Section:
         for path, source in sources.items():
             _write(folder / code / path, source)
         prefix = f'PYTHONPATH="{code}:$PYTHONPATH" ' if sources else ""
-        libraries = {key: get_dotted(run.environment, f"versions.{key}") for key in ("torch", "tokenizers")}
+        used = ["torch", "tokenizers"] + ["transformers"] * (tree["model"].get("class_path") == CAUSAL_LM_TARGET)
+        libraries = {key: get_dotted(run.environment, f"versions.{key}") for key in used}
         libraries |= {library: version for snapshot in snapshots for library, version in snapshot.libraries.items()}
         libraries["llama_c4"] = run.lineage[0].get("code_version") if run.lineage else None
         versions |= {f"{library} {version}" for library, version in libraries.items() if version}
@@ -97,6 +100,20 @@ def write_repeat_files(folder: Path, runs: Mapping[str, RunSummary]) -> Section:
         Code("\n".join([*prepare.values(), *train]), "bash"),
     ]
     return Section("Repeating the runs", blocks)
+
+
+def _set_split_sizes(data: dict[str, Any], run: RunSummary) -> None:
+    """Make `prepare` end the splits where the run's cache ended. Only `prepare` may have been given these sizes.
+
+    A single pass reads the same training tokens from a cache of any sufficient size.
+    """
+    leaf = find_leaf("data.validation_tokens", data["name"])
+    if leaf is None or leaf.kind == "recipe" or "partial_splits" not in run.environment:  # recorded since 0.9
+        return
+    data["validation_tokens"] = None
+    for split in ("validation", "train") if data["passes"] > 1 else ("validation",):
+        if type(tokens := get_dotted(run.environment, f"partial_splits.{split}")) is int:
+            data[f"{split}_tokens"] = tokens - 1  # token files add one, and a text split ends with a whole document
 
 
 def _replace_inputs(

@@ -92,6 +92,30 @@ def test_run_folder_is_enough_to_repeat_generate_and_export(texts: list[str]) ->
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("prepared", "trained"),
+    [
+        (["data.validation_tokens=40", "data.train_tokens=400"], ["data.passes=3"]),
+        ([], ["data.validation_tokens=40"]),
+    ],
+)
+def test_study_repeats_the_sizes_of_the_cache(prepared: list[str], trained: list[str]) -> None:
+    Path("corpus").mkdir()
+    for number in range(100):
+        Path(f"corpus/{number}.txt").write_text(text(number))
+    model = ["model=tiny", "model.num_layers=1", "model.vocab_size=300", "model.context_length=16", "runtime=cpu"]
+    common = [*model, *BUDGET, "training.total_tokens=560", "data.cache_dir=cache", "data.prepare_processes=1"]
+    assert main(["prepare", *common, "data=files", "data.files=corpus", "data.shard_tokens=64", *prepared]) == 0
+    assert main(["train", *common, *trained, "run.name=a"]) == 0
+    expected = read_outcome("outputs/a")
+    assert main(["export", "outputs", "--as", "dataset", "--to", "study"]) == 0
+    os.chdir("study")
+    arguments = ["-cp", "configs/a.yaml", "data.files=../corpus"]
+    assert main(["prepare", *arguments]) == main(["train", *arguments]) == 0
+    assert read_outcome("outputs/a") == expected
+
+
+@pytest.mark.slow
 def test_exported_study_is_read_as_its_table(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for seed, name in enumerate(["```", "-x", "$(touch x)", "b"]):
         write_run(tmp_path / "runs", name, lr=0.001 * (1 + seed // 2), seed=seed)
