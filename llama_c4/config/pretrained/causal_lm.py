@@ -52,7 +52,8 @@ def describe_causal_lm(
     reader.raise_errors(source)
     settings = {"name": "custom", "class_path": CAUSAL_LM_TARGET, "init_args": {"config": kept}}
     return ModelDescription(
-        settings=settings | {"vocab_size": vocab_size},
+        # Without a version, these settings would be read as those of a run before 0.9.
+        settings=settings | {"vocab_size": vocab_size, "param_roles_version": 2},
         max_context_length=get_length_limit(kept)[1],
         bos_id=bos_id,
         eos_ids=eos_ids,

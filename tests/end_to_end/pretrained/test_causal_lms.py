@@ -7,6 +7,7 @@ import os
 import shutil
 import sys
 from collections.abc import Callable
+from importlib import metadata
 from pathlib import Path
 from typing import Any
 
@@ -137,6 +138,17 @@ def test_distilgpt2_has_the_loss_of_transformers_and_is_fine_tuned_and_resumed(
         assert_resumes_bitwise(prepare(name, *budget, *small, "optim.lr=1e-3", "data.validation_tokens=16"), 1)
     finally:
         shutil.rmtree("outputs", ignore_errors=True)  # over a gigabyte
+
+
+def test_muon_updates_the_experts_of_a_pretrained_model(save: Callable[..., Path]) -> None:
+    source = save("mixtral", **GATED, num_local_experts=3)
+    assert main(["train", *prepare(source, "optim=muon", "logging.progress=plain", "run.name=tuned")]) == 0
+    log = Path("outputs/tuned/run.log").read_text()
+    groups = [line for line in log.splitlines() if "parameter group" in line and ".experts." in line]
+    assert groups and all(line.endswith("; matrix)") for line in groups)
+    assert "before 0.9" not in log
+    assert main(["export", "outputs", "--as", "dataset", "--to", "study"]) == 0
+    assert f"transformers {metadata.version('transformers')}" in Path("study/README.md").read_text()
 
 
 def test_commands_accept_a_hub_name(save: Callable[..., Path], hub: Hub, capsys: pytest.CaptureFixture[str]) -> None:
