@@ -12,7 +12,7 @@ from pathlib import Path
 
 from llama_c4.config.formatting import current_timestamp
 from llama_c4.config.schema import RunConfig
-from llama_c4.log import get_logger
+from llama_c4.log import get_logger, log_once
 from llama_c4.runtime.atomic_io import append_json_line
 from llama_c4.runtime.user_code.record import (
     CODE_FOLDER,
@@ -52,6 +52,16 @@ def find_code_changes(config: RunConfig, folder: Path) -> list[str]:
         unrecorded = {key: s for key, s in snapshots.items() if key not in versions and s.affects_training and s.digest}
         changes += [f"{key}._target_={snapshot.target}: not recorded" for key, snapshot in unrecorded.items()]
     return changes
+
+
+def warn_about_edits(config: RunConfig, folder: Path) -> None:
+    """Warn if a run would train other code than the run in `folder`, whose saved config it repeats."""
+    if changes := find_changes(read_versions(folder), take_snapshots(config)):
+        log_once(
+            logger.warning,
+            f"the code has changed since {folder} was trained ({'; '.join(changes)}). This run trains your current "
+            f"code. To repeat that run, restore the code from {folder / CODE_FOLDER}.",
+        )
 
 
 def describe_code_changes(changes: Mapping[Path, Sequence[str]], restart_hint: str | None = None) -> str:

@@ -38,6 +38,10 @@ def compose_config(
     draft = CommandDraft(overrides, job_num)
     inherit, saved = inherit_from_source if runs_user_code else None, draft.saved
     config = finish(draft, inherit, follows_cache=follows_cache and saved is None)
+    if saved is not None and runs_user_code and (file := read_overrides(overrides).saved_config):
+        from llama_c4.run.code_changes import warn_about_edits
+
+        warn_about_edits(config, file.parent)
     is_unnamed = config.run.name is None and "run.name" not in draft.applied
     if saved is not None and is_unnamed and recipe_identity(config) == recipe_identity(saved):
         return apply_settings(config, {"run.name": saved.run.name})

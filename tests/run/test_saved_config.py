@@ -13,6 +13,7 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import recipe_identity, run_folder
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import to_yaml
+from llama_c4.run.code_changes import record_run_code
 from llama_c4.run.compose import compose_config
 from llama_c4.run.sweep import plan_sweep
 
@@ -64,6 +65,17 @@ def test_overrides_give_new_runs_their_own_folders() -> None:
     same, other = (job.config for job in plan_sweep([SAVED, "runtime.seed=42,1"]))
     assert (recipe_identity(same), run_folder(same)) == (recipe_identity(saved), run_folder(saved))
     assert run_folder(other) == run_folder(compose_config(["model=50m", "runtime.seed=1"]))
+
+
+def test_edited_code_gets_a_warning(tmp_path, monkeypatch, caplog) -> None:
+    monkeypatch.syspath_prepend(tmp_path)
+    Path("edited_schedule.py").write_text("def constant(step):\n    return 1.0\n")
+    record_run_code(save("lr_schedule._target_=edited_schedule.constant"), Path("run"), is_resumed=False)
+    compose_config([SAVED])
+    assert "has changed" not in caplog.text
+    Path("edited_schedule.py").write_text("def constant(step):\n    return 0.25\n")
+    compose_config([SAVED])
+    assert "since run was trained (lr_schedule._target_=edited_schedule.constant: edited_schedule.py)" in caplog.text
 
 
 def test_saved_text_is_not_interpolated() -> None:
