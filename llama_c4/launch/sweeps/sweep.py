@@ -25,6 +25,7 @@ from llama_c4.config.composition.interpolation import read_unresolved
 from llama_c4.config.composition.sweep_axes import prepend_sweep_axes
 from llama_c4.config.errors import ConfigError, UserError
 from llama_c4.config.formatting import format_count
+from llama_c4.config.identity import run_folder
 from llama_c4.config.validation.rules import check_debug_launcher
 from llama_c4.config.world import read_rank_info
 from llama_c4.launch.job_arrays import TRAIN_CALL, JobArray
@@ -222,7 +223,22 @@ def _run_grid(sweep: Sweep, train: Train) -> int:
             break
         outcomes += _run_jobs(sweep, train, new_jobs)
         jobs, rounds_left = jobs + new_jobs, rounds_left - 1
-    return report_outcomes([(f"job {job.hydra_job_num} ({job.label})", outcome) for job, outcome in outcomes])
+    exit_code = report_outcomes([(f"job {job.hydra_job_num} ({job.label})", outcome) for job, outcome in outcomes])
+    if len(outcomes) > 1 and not _is_stopped(outcomes) and read_rank_info().rank == 0:
+        _log_ranking([run_folder(job.config) for job in jobs])
+    return exit_code
+
+
+def _log_ranking(folders: Sequence[Path]) -> None:
+    try:
+        from llama_c4.launch.sweeps.ranking import format_sweep_ranking  # imports SciPy
+
+        text = format_sweep_ranking(folders)
+    except Exception as error:  # the runs have ended, and a summary must not change the exit code
+        logger.warning(f"cannot rank the runs: {type(error).__name__}: {error}")
+        return
+    if text:
+        logger.info(text)
 
 
 def _is_stopped(outcomes: Sequence[tuple[Job, JobOutcome]]) -> bool:

@@ -69,6 +69,13 @@ def select_label_settings(runs: Sequence[Settings]) -> tuple[list[Settings], lis
     return named, _select_label_keys(named, keys, overridden)
 
 
+def find_swept_values(runs: Sequence[Settings]) -> dict[str, list[float]]:
+    """Map each recipe setting that the runs' labels show, and that is a number in all runs, to its sorted values."""
+    named, keys = select_label_settings(runs)
+    values = {key: [_get_value(settings, key) for settings in named] for key in filter(is_recipe_key, keys)}
+    return {key: sorted({*row}) for key, row in values.items() if all(type(value) in (int, float) for value in row)}
+
+
 def apply_choices(runs: Sequence[Settings]) -> list[Settings]:
     """Replace the settings that differ only because the runs selected other config files with the files' names.
 

@@ -67,7 +67,7 @@ def test_the_number_of_extensions_is_limited(capsys: pytest.CaptureFixture[str])
     train = Valley(1e-6)
     assert run_sweep(["optim.lr=2e-3,4e-3", "widen=1"], train=train) == 0
     assert train.lrs == [0.002, 0.004, 0.0005, 0.001]
-    last = capsys.readouterr().out.splitlines()[-1]
+    last = [line for line in capsys.readouterr().out.splitlines() if line.startswith("optim.lr: ")][-1]
     assert last.startswith("optim.lr: optimum below 0.001") and "0.0005" in last and "more job" not in last
 
 

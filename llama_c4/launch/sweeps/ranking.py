@@ -1,0 +1,46 @@
+"""End a sweep with its best recipes and the next command."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from llama_c4.config.formatting import align_columns, escape_control_characters, format_count, quote_path
+from llama_c4.studies.descriptions import format_gap_to_best, format_loss_with_ci
+from llama_c4.studies.results.final_losses import group_by_corpus
+from llama_c4.studies.results.labels import find_swept_values
+from llama_c4.studies.results.run_summary import find_run_folders, merge_runs, read_run
+from llama_c4.studies.study import Study
+
+MAX_ROWS = 5
+
+
+def format_sweep_ranking(folders: Sequence[Path]) -> str:
+    """Rank the runs in the given folders. Return "" if fewer than two recipes have comparable final losses."""
+    runs = merge_runs(read_run(folder) for folder in folders if (folder / "config.yaml").is_file())
+    study = Study.from_runs(runs)
+    if len(group_by_corpus(runs)) > 1 or len(study.ranking) < 2:
+        return ""
+    rows = [
+        (f"  {rank}", escape_control_characters(entry.recipe), format_loss_with_ci(entry), format_gap_to_best(entry))
+        for rank, entry in enumerate(study.ranking[:MAX_ROWS], start=1)
+    ]
+    title = f"best {len(rows)} of {len(study.recipes)} recipes, by final validation loss"
+    title += " (one seed each, so no significance test)" if all(e.num_seeds == 1 for e in study.ranking) else ""
+    title += " (mean, 95% CI and difference from the best)" if study.seed_variance else ""
+    if num_unranked := len(study.recipes) - len(study.ranking):
+        title += f"; {num_unranked} diverged or without a final loss"
+
+    swept = find_swept_values([recipe.settings for recipe in study.recipes])
+    folder = Path(os.path.commonpath([run.path.parent for run in runs]))
+    path = quote_path(folder.relative_to(Path.cwd()) if folder.is_relative_to(Path.cwd()) else folder)
+    command = f"compare {path}"
+    if len(swept) > 2:
+        command = f"report {path} --out report.html"
+    elif any(len(values) > 2 for values in swept.values()):
+        command = f"plot {path}"
+    # Runs in several output directories may have a common parent that is too large to search.
+    num_others = sum(1 for _ in find_run_folders(folder)) - len(runs) if folder == runs[0].path.parent else 0
+    note = f"  # also reads {format_count(num_others, 'other run')} in that folder" if num_others > 0 else ""
+    return f"{title}:\n{align_columns(rows)}\nnext: llama-c4 {escape_control_characters(command)}{note}"
