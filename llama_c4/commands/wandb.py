@@ -77,7 +77,7 @@ def run_workspace(args: Namespace) -> int:
             f"{project_path}: expected ENTITY/PROJECT. Give both, as in the project's URL, or set WANDB_ENTITY."
         )
     from llama_c4.storage.metrics.wandb.workspace import WORKSPACE_NAME, save_workspace
-    from llama_c4.studies.results.labels import find_differing_keys
+    from llama_c4.studies.recipes import select_workspace_settings
 
     runs = _find_runs(args.rest) if args.rest else []
     url = save_workspace(
@@ -85,7 +85,7 @@ def run_workspace(args: Namespace) -> int:
         project,
         name=" ".join([WORKSPACE_NAME, *(resolve_run_path(arg).resolve().name for arg in args.rest)]),
         runs=[wandb_run.name if (wandb_run := read_run(run.path)) and wandb_run.name else run.name for run in runs],
-        settings=find_differing_keys([run.settings for run in runs]),
+        **select_workspace_settings(runs),
     )
     print(f"saved {url}")
     return 0

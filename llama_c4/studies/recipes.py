@@ -7,11 +7,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from llama_c4.config.identity import CHOICES_KEY, parse_choices
 from llama_c4.log import get_logger
-from llama_c4.storage.metrics.records import Record
+from llama_c4.storage.metrics.records import Record, read_settings
 from llama_c4.studies.json_keys import to_json
 from llama_c4.studies.results.final_losses import group_by_corpus
-from llama_c4.studies.results.labels import find_differing_keys, spell_key
+from llama_c4.studies.results.labels import find_differing_keys, find_swept_values, select_label_settings, spell_key
 from llama_c4.studies.results.pooling import list_pooling_warnings
 from llama_c4.studies.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, scan
 from llama_c4.studies.study import RankingEntry, Study
@@ -55,6 +56,37 @@ def build_study_records(runs: Sequence[RunSummary]) -> dict[Path, Record]:
     fields = ("loss", "reach", "behind", "may_be_best", "seeds")
     return {
         Path(run): {"kind": "study"} | {field: row[field] for field in fields} for row in rows for run in row["runs"]
+    }
+
+
+def select_workspace_settings(runs: Sequence[RunSummary]) -> dict[str, Any]:
+    """Choose the `settings`, `swept` and `group_by` of a W&B workspace, among the keys that the runs have logged.
+
+    The runs are grouped by the keys of their labels, as far as the groups are exactly the recipes.
+    """
+    logged = []
+    for run in runs:  # W&B has each run's own spelling, which `merge_runs` may have replaced
+        settings = read_settings(run.path / "config.yaml", [])
+        choices = parse_choices(settings.get(CHOICES_KEY))
+        logged.append(settings | {f"choices.{group}": name for group, (name, _) in choices.items()})
+
+    def count(keys: Sequence[str], *, by_recipe: bool = False) -> int:
+        rows = zip(runs, logged, strict=True)
+        return len({repr([by_recipe and run.recipe, *map(settings.get, keys)]) for run, settings in rows})
+
+    label_keys = select_label_settings([run.settings for run in runs])[1]
+    names = [f"choices.{key.removesuffix('.name')}" for key in label_keys]
+    num_recipes, group_by = count([], by_recipe=True), list[str]()
+    for key in (*names, *label_keys, *find_differing_keys(logged)):
+        if count(group_by) < count([*group_by, key]) and count([key], by_recipe=True) == num_recipes:
+            group_by.append(key)
+    swept = find_swept_values([run.settings for run in runs])
+    return {
+        "settings": list(
+            dict.fromkeys([*group_by, *swept, *(key for key in (SEED_KEY, DATA_SEED) if count([key]) > 1)])
+        ),
+        "swept": swept,
+        "group_by": group_by if count(group_by) == num_recipes else [],
     }
 
 

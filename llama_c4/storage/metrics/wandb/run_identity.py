@@ -22,8 +22,9 @@ from typing import Any
 import yaml
 from pydantic import TypeAdapter, ValidationError
 
-from llama_c4.config.dotted_keys import flatten_keys, set_dotted
+from llama_c4.config.dotted_keys import flatten_keys, get_dotted, set_dotted
 from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.config.identity import CHOICES_KEY, parse_choices
 from llama_c4.config.schema import WandbConfig
 from llama_c4.config.stored import load_config
 from llama_c4.runtime.atomic_io import read_json, write_json
@@ -195,9 +196,11 @@ def build_init_arguments(run_dir: Path, run: WandbRun, config: Mapping[str, Any]
 
     Sweep parameters are logged under their own names, because the W&B sweep controller reads them from the logged
     config. A Hydra group choice such as model=20m would overwrite the `model` section, so that section is logged as
-    `model_config`.
+    `model_config`. The names of the selected config files are logged as `choices.GROUP`, for grouping runs.
     """
     arguments, logged_config = asdict(run), copy.deepcopy(dict(config))
+    if choices := parse_choices(get_dotted(logged_config, CHOICES_KEY)):
+        logged_config["choices"] = {group: name for group, (name, _) in choices.items()}
     for key, value in arguments.pop("parameters").items():
         if key in config and isinstance(value, dict):
             for nested_key, nested_value in flatten_keys(value).items():

@@ -5,8 +5,9 @@ Charts use the names that the W&B sink logs: KIND/FIELD for a record's field, an
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Any
 
 from llama_c4.config.errors import ConfigError, TrainingError
@@ -17,7 +18,7 @@ LEARNING_RATE_KEY = "optim.lr"
 DEFAULT_SETTING_KEYS = (LEARNING_RATE_KEY, "optim.weight_decay", "optim.beta1", "optim.beta2", "runtime.seed")
 """The settings shown next to the final loss if the caller specifies none."""
 LOSS_UNIT = "nats per token"
-X_TITLES = {"targets": "targets consumed", "bytes_sent": "bytes sent per worker"}
+X_TITLES = {"targets": "tokens", "bytes_sent": "bytes sent per worker"}
 
 
 @dataclass(frozen=True)
@@ -41,8 +42,8 @@ class Chart:
 
 CURVES = {
     "Losses": (
-        Chart("Training loss", LOSS_UNIT, ("train/loss",)),
         Chart("Validation loss (subset)", LOSS_UNIT, ("validation/loss",)),
+        Chart("Training loss", LOSS_UNIT, ("train/loss",)),
         Chart("Loss on a fixed training sample", LOSS_UNIT, ("training_sample/loss",)),
     ),
     "Optimization": (
@@ -58,7 +59,7 @@ CURVES = {
             "cosine similarity",
             ("dynamics/cos/grad_prevgrad", "dynamics/cos/update_prevupdate"),
         ),
-        Chart("Gradient noise scale, moving average", "targets", ("dynamics/gns/b_simple_average",), log=True),
+        Chart("Gradient noise scale, moving average", "tokens", ("dynamics/gns/b_simple_average",), log=True),
         Chart(
             "Stability ratio of the update (1 = edge of stability)",
             "ratio",
@@ -76,7 +77,7 @@ CURVES = {
         Chart("Time spent waiting for other ranks", "seconds", ("train/wait_seconds",)),
     ),
     "Machine": (
-        Chart("Throughput", "targets per second", ("train/targets_per_second", "train/elapsed_targets_per_second")),
+        Chart("Throughput", "tokens per second", ("train/targets_per_second", "train/elapsed_targets_per_second")),
         Chart("Peak training memory", "bytes", ("train/peak_memory_bytes",)),
     ),
 }
@@ -84,7 +85,14 @@ CURVES = {
 
 
 def save_workspace(
-    entity: str, project: str, *, name: str = WORKSPACE_NAME, runs: Sequence[str] = (), settings: Sequence[str] = ()
+    entity: str,
+    project: str,
+    *,
+    name: str = WORKSPACE_NAME,
+    runs: Sequence[str] = (),
+    settings: Sequence[str] = (),
+    swept: Mapping[str, Sequence[float]] | None = None,
+    group_by: Sequence[str] = (),
 ) -> str:
     """Save the workspace as a new view of a project.
 
@@ -94,6 +102,8 @@ def save_workspace(
         name: Name of the view.
         runs: Names of the runs to show; empty shows all runs in the project.
         settings: Dotted keys to compare the runs by; empty uses commonly swept hyperparameters.
+        swept: Numeric setting → its values, for plots of the final loss. Without `settings`, the learning rate is used.
+        group_by: The settings that distinguish recipes. Curves then show the mean and the range of each recipe's seeds.
     Returns:
         The URL of the view.
     Raises:
@@ -104,10 +114,10 @@ def save_workspace(
         from wandb_workspaces import expr
     except ImportError as error:
         raise ConfigError(f"wandb-workspaces cannot be used ({error}). Run: pip install 'llama-c4[wandb]'") from error
-    settings = settings or DEFAULT_SETTING_KEYS
+    settings, swept = (settings, swept or {}) if settings else (DEFAULT_SETTING_KEYS, {LEARNING_RATE_KEY: ()})
     # W&B column names have ".value" after the first component of a config key.
     columns = [f"summary:{FINAL_LOSS}", *(f"config:{key.replace('.', '.value.', 1)}" for key in settings)]
-    sections = [_build_sweep_section(settings)]
+    sections = [_build_sweep_section(settings, swept)]
     for title, charts in CURVES.items():
         sections.append(library.Section(title, panels=list(map(_build_plot, charts)), is_open=title == "Losses"))
     workspace = library.Workspace(
@@ -117,7 +127,9 @@ def save_workspace(
         sections=sections,
         settings=library.WorkspaceSettings(x_axis="global_step", max_runs=50),
         runset_settings=library.RunsetSettings(
-            filters=expr.And(expr.Metric("Name").isin(list(runs))) if runs else "", pinned_columns=columns
+            filters=expr.And(expr.Metric("Name").isin(list(runs))) if runs else "",
+            pinned_columns=columns,
+            groupby=[expr.Config(key) for key in group_by],
         ),
     )
     try:
@@ -141,24 +153,31 @@ def _build_plot(chart: Chart) -> Any:
         title_x=X_TITLES[chart.x_field],
         title_y=chart.unit,
         log_y=chart.log,
+        groupby_aggfunc="mean",
+        groupby_rangefunc="minmax",
         **lines,
     )
 
 
-def _build_sweep_section(settings: Sequence[str]) -> Any:
-    """Build the section that plots the final loss against the swept settings."""
+def _build_sweep_section(settings: Sequence[str], swept: Mapping[str, Sequence[float]]) -> Any:
+    """Build the section that plots the final loss against the swept settings, and against the first two together."""
     import wandb_workspaces.reports.v2 as panels
     import wandb_workspaces.workspaces as library
 
-    loss, key = panels.SummaryMetric(FINAL_LOSS), LEARNING_RATE_KEY if LEARNING_RATE_KEY in settings else settings[0]
-    columns = [panels.ParallelCoordinatesPlotColumn(metric=panels.Config(key)) for key in settings]
+    loss = panels.SummaryMetric(FINAL_LOSS)
+    keys = sorted(swept, key=lambda key: (key != LEARNING_RATE_KEY, -len(swept[key])))
+    is_log = {key: 0 < 4 * min(swept[key], default=0) <= max(swept[key], default=0) for key in keys}
+    is_log |= {LEARNING_RATE_KEY: 0 not in swept.get(LEARNING_RATE_KEY, ())}
     plots: list[Any] = [
-        panels.ScatterPlot(
-            title=f"Final loss over {key}", x=panels.Config(key), y=loss, log_x=key == LEARNING_RATE_KEY
-        ),
-        panels.ParallelCoordinatesPlot(
-            title="Settings and final loss", columns=[*columns, panels.ParallelCoordinatesPlotColumn(metric=loss)]
-        ),
-        panels.ParameterImportancePlot(with_respect_to=FINAL_LOSS),
+        panels.ScatterPlot(title=f"Final loss against {key}", x=panels.Config(key), y=loss, log_x=is_log[key])
+        for key in keys
     ]
-    return library.Section("Sweep", panels=plots, is_open=True)
+    for x, y in pairwise(keys[:2]):  # W&B has no heat map, but colours a scatter plot by `z`
+        axes: dict[str, Any] = {"x": panels.Config(x), "y": panels.Config(y), "log_x": is_log[x], "log_y": is_log[y]}
+        plots.append(panels.ScatterPlot(title=f"Final loss (colour) against {x} and {y}", z=loss, **axes))
+    metrics: list[Any] = [*map(panels.Config, settings), loss]
+    columns = [panels.ParallelCoordinatesPlotColumn(metric=metric) for metric in metrics]
+    plots.append(panels.ParallelCoordinatesPlot(title="Settings and final loss", columns=columns))
+    return library.Section(
+        "Sweep", panels=[*plots, panels.ParameterImportancePlot(with_respect_to=FINAL_LOSS)], is_open=True
+    )

@@ -399,6 +399,37 @@ def test_sweep_workspace_compares_runs_by_the_swept_settings(tmp_path: Path, wan
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:Pydantic V1 style")
+def test_workspace_groups_seeds_by_the_logged_names(tmp_path: Path, wandb_server: WandbServer) -> None:
+    pytest.importorskip("wandb_workspaces")
+    axes = {
+        "optim": ("adamw", "adamw_b2_095"),
+        "optim.lr": (0.1, 0.2),
+        "optim.weight_decay": (0, 1),
+        "runtime.seed": (1, 2),
+    }
+    for number, values in enumerate(itertools.product(*axes.values())):
+        config = compose_config([f"{key}={value}" for key, value in zip(axes, values, strict=True)])
+        (folder := tmp_path / "sweep" / str(number)).mkdir(parents=True)
+        (folder / "config.yaml").write_text(to_yaml(config))
+    assert (
+        build_init_arguments(folder, OFFLINE, dataclasses.asdict(config))["config"]["choices"]["optim"]
+        == "adamw_b2_095"
+    )
+    assert main(["wandb-workspace", "lab/mine", str(tmp_path / "sweep")]) == 0
+    section = json.loads(wandb_server.views[0]["spec"])["section"]
+    groups = [(key["section"], key["name"]) for key in section["runSets"][0]["grouping"]]
+    assert groups == [
+        ("config", name) for name in ("choices.value.optim", "optim.value.lr", "optim.value.weight_decay")
+    ]
+    sweep, losses = ([panel["config"] for panel in s["panels"]] for s in section["panelBankConfig"]["sections"][:2])
+    lr, decay, loss = "config:optim.value.lr", "config:optim.value.weight_decay", "summary:final_validation/loss"
+    views = [(chart["xAxis"], chart["yAxis"], chart.get("zAxis"), chart["xAxisLogScale"]) for chart in sweep[:3]]
+    assert views == [(lr, loss, None, True), (decay, loss, None, False), (lr, decay, loss, True)]
+    assert (losses[0]["metrics"], losses[0]["xAxisTitle"]) == (["validation/loss"], "tokens")
+
+
+@pytest.mark.slow
 @pytest.mark.usefixtures("wandb_server")
 def test_a_workspace_needs_a_project_and_an_api_key(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
