@@ -15,6 +15,7 @@ from llama_c4.commands import (
     campaign,
     compare,
     completion,
+    diff,
     evaluate,
     export,
     generate,
@@ -42,6 +43,7 @@ COMMAND_GROUPS: dict[str, list[Command]] = {
     "Comparing results": [
         *plot.COMMANDS,
         *report.COMMANDS,
+        *diff.COMMANDS,
         *compare.COMMANDS,
         *response.COMMANDS,
         *scaling.COMMANDS,

@@ -56,6 +56,8 @@ TORCH_FREE = [
     "llama_c4.studies.results.run_summary",
     "llama_c4.studies.report.html",
     "llama_c4.studies.comparison",
+    "llama_c4.studies.results.differences",
+    "llama_c4.launch.sweeps.ranking",
     "llama_c4.studies.comparable_runs",
     "llama_c4.studies.loss_table.reader",
     "llama_c4.launch.sweeps.cluster_sweep",

@@ -1,15 +1,27 @@
-"""List the settings in which the recipes of runs differ, whether users chose them or they are defaults."""
+"""List the differences between runs: in their recipes, including defaults, and in their code, data and versions."""
 
 from __future__ import annotations
 
+import difflib
 import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.fields import get_legacy_defaults
-from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_setting
+from llama_c4.config.formatting import MISSING_VALUE_TEXT, escape_control_characters, format_setting
+from llama_c4.runtime.user_code.record import read_copy
 from llama_c4.studies.results.labels import find_differing_keys, spell_key
-from llama_c4.studies.results.run_summary import RunSummary, defines_recipe
+from llama_c4.studies.results.run_summary import RunSummary, defines_recipe, list_user_targets, merge_runs
+
+_SECTIONS = {
+    "recipe": "recipe settings",
+    "settings": "other settings",
+    "data": "data",
+    "versions": "versions and hardware",
+}
+_DATA_FIELDS = ("cache_identity", "tokenizer")
+_VERSION_FIELDS = ("git", "source_sha256", "versions", "hardware", "device", "precision", "threads", "processes")
 
 
 def find_recipe_differences(runs: Sequence[RunSummary]) -> dict[str, list[Any]]:
@@ -23,6 +35,10 @@ def find_recipe_differences(runs: Sequence[RunSummary]) -> dict[str, list[Any]]:
     values = {spell_key(key): [run_settings.get(key) for run_settings in settings] for key in keys}
     sizes = {"parameters": [run.num_parameters for run in runs], "token budget": [run.total_targets for run in runs]}
     values |= {name: counts for name, counts in sizes.items() if len(set(counts) - {None}) > 1}
+    return _to_json(values)
+
+
+def _to_json(values: Mapping[str, Sequence[Any]]) -> dict[str, list[Any]]:
     differences = {key: row for key, row in values.items() if any(value not in (None, {}) for value in row)}
     return dict(json.loads(json.dumps(differences, default=str), parse_constant=str))  # strict JSON has no infinity
 
@@ -34,3 +50,76 @@ def format_differences(differences: Mapping[str, Sequence[Any]]) -> list[str]:
         texts = dict.fromkeys(MISSING_VALUE_TEXT if value is None else format_setting(value) for value in values)
         lines.append(f"{key}: {(' → ' if len(values) == 2 else ', ').join(texts)}")
     return lines
+
+
+def diff_runs(a: RunSummary, b: RunSummary) -> dict[str, Any]:
+    """Compare two run folders without executing anything in them.
+
+    Returns:
+        JSON values. `recipe`, `settings` (seeds, machine and observation), `data` and `versions` map keys to their two
+        values. `code` maps each of the user's files to a unified diff. `notes` lists what could not be compared.
+    """
+    runs = merge_runs([a, b], pool_code=True)  # only one, if both are the same folder
+    recipe = find_recipe_differences(runs)
+    settings = [{**get_legacy_defaults(), **run.settings, **run.other_settings} for run in runs]
+    notes = [error for run in runs for error in run.errors]
+    notes += [f"{run.name} has no record of its data and versions" for run in runs if not run.environment]
+    return {
+        "runs": [str(a.display_path), str(b.display_path)],
+        "recipe": recipe,
+        "settings": {key: values for key, values in _diff_values(settings).items() if key not in recipe},
+        "code": _diff_code(_read_sources(a, notes), _read_sources(b, notes)),
+        "data": _diff_values([_select_fields(run, _DATA_FIELDS) for run in runs]),
+        "versions": _diff_values([_list_versions(run) for run in runs]),
+        "notes": list(dict.fromkeys(notes)),
+    }
+
+
+def _diff_values(runs: Sequence[Mapping[str, Any]]) -> dict[str, list[Any]]:
+    return _to_json({spell_key(key): [values.get(key) for values in runs] for key in find_differing_keys(runs)})
+
+
+def _select_fields(run: RunSummary, names: Sequence[str]) -> dict[str, Any]:
+    fields = flatten_keys({name: run.environment[name] for name in names if name in run.environment})
+    return {key.removeprefix("versions."): value for key, value in fields.items()}
+
+
+def _list_versions(run: RunSummary) -> dict[str, Any]:
+    """List the versions of the last attempt, and those of llama_c4 in all attempts."""
+    releases = dict.fromkeys(str(line["code_version"]) for line in run.lineage if line.get("code_version"))
+    libraries = {name: number for history in run.code.values() for name, number in history[-1].libraries.items()}
+    return libraries | _select_fields(run, _VERSION_FIELDS) | ({"llama-c4": ", ".join(releases)} if releases else {})
+
+
+def _read_sources(run: RunSummary, notes: list[str]) -> dict[str, bytes | None]:
+    """Read the latest copy of each of the user's files. A copy that is missing gives None, and is added to `notes`."""
+    sources: dict[str, bytes | None] = {}
+    for history in run.code.values():
+        copy = read_copy(run.path, history[-1])
+        sources |= {name: copy.sources.get(name) for name in copy.files}
+    missing = [name for name, source in sources.items() if source is None]
+    missing += [] if run.code else list_user_targets(run).values()
+    notes += [f"{run.name} has no copy of {name}" for name in missing]
+    return sources
+
+
+def _diff_code(a: Mapping[str, bytes | None], b: Mapping[str, bytes | None]) -> dict[str, str]:
+    diffs = {}
+    for name in sorted({*a, *b}):
+        old, new = a.get(name, b""), b.get(name, b"")
+        if old is not None and new is not None:
+            before, after = (source.decode(errors="backslashreplace").splitlines() for source in (old, new))
+            diffs[name] = "\n".join(difflib.unified_diff(before, after, f"a/{name}", f"b/{name}", lineterm=""))
+    return {name: text for name, text in diffs.items() if text}
+
+
+def format_run_diff(diff: Mapping[str, Any]) -> str:
+    """Format the result of `diff_runs` for a terminal. The code comes last, because it can be long."""
+    lines = [f"a: {diff['runs'][0]}", f"b: {diff['runs'][1]}"]
+    for key, title in _SECTIONS.items():
+        lines += ["", f"{title} (a → b)", *(f"  {line}" for line in format_differences(diff[key]))] if diff[key] else []
+    for text in diff["code"].values():
+        lines += ["", *text.expandtabs(4).split("\n")]
+    if same := [title for key, title in (_SECTIONS | {"code": "code"}).items() if not diff[key]]:
+        lines += ["", "no differences" if len(same) > len(_SECTIONS) else f"no differences in: {', '.join(same)}"]
+    return "\n".join(map(escape_control_characters, [*lines, *(f"not compared: {note}" for note in diff["notes"])]))

@@ -630,14 +630,18 @@ def distinguish_code(runs: Sequence[RunSummary], *, pool_code: bool = False) -> 
     return result
 
 
-def _list_histories(run: RunSummary) -> Iterator[tuple[str, list[_Version]]]:
-    """Yield the key of each target that affects training, with the versions that the run treats as the same code."""
-    unrecorded = {
+def list_user_targets(run: RunSummary) -> dict[str, str]:
+    """Map the key of each target that is not part of torch or llama_c4 to its import path."""
+    return {
         key.removesuffix(".class_path"): value
         for key, value in run.settings.items()
         if key.endswith(".class_path") and isinstance(value, str) and not value.startswith(("torch.", "llama_c4."))
     }
-    histories = {key: [(target, _UNRECORDED)] for key, target in unrecorded.items()} | {
+
+
+def _list_histories(run: RunSummary) -> Iterator[tuple[str, list[_Version]]]:
+    """Yield the key of each target that affects training, with the versions that the run treats as the same code."""
+    histories = {key: [(target, _UNRECORDED)] for key, target in list_user_targets(run).items()} | {
         key: [(version.target, version.digest) for version in history if version.target == history[-1].target]
         for key, history in run.code.items()
         if history[-1].affects_training and history[-1].digest

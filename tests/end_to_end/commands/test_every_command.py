@@ -45,6 +45,7 @@ CASES = {
     "report": ("{run} --out report.html", "report.html"),
     "compare": ("study", "95% CI"),
     "response": ("study --over optim.lr", "optimum"),
+    "diff": ("{run} {run}", "no differences"),
     "scaling": ("sizes.csv --predict parameters=90M", "95% prediction interval"),
     "trial": ("trials/baseline trials/change --noise 0.01", "drop"),
     "card": ("study", "optim.lr"),
