@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
-from llama_c4.commands.command import DEFAULT_OUTPUT_DIR, Command, add_pool_code
+from llama_c4.commands.command import DEFAULT_OUTPUT_DIR, Command, add_labels, add_pool_code
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -18,12 +18,13 @@ def add_arguments(parser: ArgumentParser) -> None:
         help=f"folder to search for runs; default: {DEFAULT_OUTPUT_DIR}",
     )
     add_pool_code(parser)
+    add_labels(parser)
 
 
 def run(args: Namespace) -> int:
     from llama_c4.studies.run_table import print_runs
 
-    print_runs(args.folder, pool_code=args.pool_code)
+    print_runs(args.folder, pool_code=args.pool_code, labels=args.label)
     return 0
 
 

@@ -28,9 +28,16 @@ from llama_c4.config.formatting import (
     format_setting,
 )
 from llama_c4.studies.results.final_losses import group_by_corpus, group_by_recipe
-from llama_c4.studies.results.labels import GENERATED_SUFFIX, build_run_labels, strip_recipe_hash
+from llama_c4.studies.results.labels import (
+    GENERATED_SUFFIX,
+    apply_choices,
+    build_run_labels,
+    rename_label,
+    rename_runs,
+    strip_recipe_hash,
+)
 from llama_c4.studies.results.pooling import list_pooling_warnings
-from llama_c4.studies.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, scan
+from llama_c4.studies.results.run_summary import DATA_SEED, RENAMES_KEY, SEED_KEY, RunSummary, scan
 from llama_c4.studies.study import Study
 from llama_c4.studies.table_formats import escape_for_spreadsheet
 
@@ -99,7 +106,7 @@ COLUMNS = (
 
 
 def build_columns(runs: Sequence[RunSummary]) -> list[Column]:
-    """Build the columns, ending with `differs in`: the settings that distinguish runs whose names look alike."""
+    """Build the columns, ending with `differs in`: the config files and settings that run names do not show."""
     groups: dict[str, list[RunSummary]] = {}
     for run in runs:
         groups.setdefault(strip_recipe_hash(GENERATED_SUFFIX.sub("", run.name)), []).append(run)
@@ -110,8 +117,20 @@ def build_columns(runs: Sequence[RunSummary]) -> list[Column]:
             [{key: value for key, value in run.settings.items() if key not in keys_in_name} for run in group]
         )
         differences |= {run.path: label for run, label in zip(group, run_labels, strict=True)}
+    for run, named in zip(runs, apply_choices([run.settings for run in runs]), strict=True):
+        chosen = {
+            key: str(value).split()[0]
+            for key, value in named.items()
+            if value != run.settings.get(key, ...) and isinstance(value, str)
+        }
+        parts = (name if key.endswith(".name") else f"{key}={name}" for key, name in chosen.items())
+        renamed = (rename_label(part, run.settings.get(RENAMES_KEY, {})) for part in parts)
+        shown = f" {differences[run.path]} {run.name.replace('-', ' ')} "
+        differences[run.path] = " ".join(
+            [*(p for p in renamed if f" {p} " not in shown), differences[run.path]]
+        ).strip()
     has_differences = any(differences.values())
-    display = (lambda run: differences[run.path]) if has_differences else None
+    display = (lambda run: escape_control_characters(differences[run.path])) if has_differences else None
     # Runs with the same name are shown by their path below the runs' common parent.
     counts = Counter(run.name for run in runs)
     root = os.path.commonpath([run.display_path.absolute().parent for run in runs]) if runs else ""
@@ -128,10 +147,10 @@ def build_columns(runs: Sequence[RunSummary]) -> list[Column]:
     ]
 
 
-def print_runs(folder: Path, *, pool_code: bool = False) -> None:
+def print_runs(folder: Path, *, pool_code: bool = False, labels: Sequence[str] = ()) -> None:
     """Print the runs at or below a folder, best first: a table on a terminal, tab-separated values elsewhere."""
     is_first_use = folder == Path("outputs") and not folder.exists()
-    runs = [] if is_first_use else sort_by_rank(scan(folder, pool_code=pool_code))
+    runs = [] if is_first_use else sort_by_rank(rename_runs(scan(folder, pool_code=pool_code), labels))
     if not sys.stdout.isatty():
         sys.stdout.write(format_tsv(runs))
         return

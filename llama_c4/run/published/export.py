@@ -63,7 +63,8 @@ from llama_c4.studies.published.dataset_card import (
 )
 from llama_c4.studies.published.layout import copy_run, format_checksum_line, write_checksums
 from llama_c4.studies.recipes import build_recipe_rows
-from llama_c4.studies.results.labels import find_differing_keys
+from llama_c4.studies.results.final_losses import group_by_recipe
+from llama_c4.studies.results.labels import apply_choices, find_differing_keys
 from llama_c4.studies.results.run_summary import RunSummary, find_run_folders, scan
 
 logger = get_logger(__name__)
@@ -240,6 +241,10 @@ def export_study_dataset(folder: Path, to: Path) -> int:
         raise CheckpointError("\n".join([*errors, "Corrupt runs cannot be exported. Repair them or move them away."]))
     differing_keys = find_differing_keys([run.settings for run in runs])
     runs_by_name = {_get_run_name(run.display_path, folder): run for run in runs}
+    # Only the config files' names cannot be derived from the settings' columns.
+    settings = [run.settings for run in runs]
+    has_names = apply_choices(settings) != settings
+    labels = {run.path: {"recipe": r.label} if has_names else {} for r in group_by_recipe(runs) for run in r.runs}
     with _create_dataset_export(to, source=folder) as temp_folder:
         recipes = (  # with the run names of the other tables
             row | {"runs": [_get_run_name(Path(run), folder) for run in row["runs"]]} for row in build_recipe_rows(runs)
@@ -250,7 +255,7 @@ def export_study_dataset(folder: Path, to: Path) -> int:
             (temp_folder / "records.jsonl").open("wb") as records_file,
         ):
             for name, run in runs_by_name.items():
-                runs_file.write(to_line(_build_run_row(name, run, differing_keys)))
+                runs_file.write(to_line(_build_run_row(name, run, differing_keys) | labels[run.path]))
                 records_file.writelines(to_line({"run": name, **record}) for record in run.metrics.read())
         repeat = write_repeat_files(temp_folder, runs_by_name)
         write_study_card(temp_folder, folder.resolve().name, len(runs), differing_keys, repeat)

@@ -13,7 +13,7 @@ from typing import Any
 
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import CheckpointError
-from llama_c4.config.fields import CUSTOM_VARIANTS
+from llama_c4.config.fields import CUSTOM_VARIANTS, leaves
 from llama_c4.config.formatting import (
     format_compact,
     format_count,
@@ -275,10 +275,13 @@ def _format_result(effect: SettingEffect) -> str:
 def _format_override(key: str, value: str) -> str:
     """Format a setting as an override, using the short form `model=tiny` if the value selects a config group."""
     group = key.removesuffix(".name")
-    if key == "model.name" and "." in value:  # see `collapse_model_shape`
+    if key == "model.name" and "." in value and value.rpartition(".")[2].isidentifier():  # see `collapse_model_shape`
         *size, target = value.split()
         return quote_code(" ".join([*(f"model={name}" for name in size), f"model._target_={target}"]))
-    return quote_code(f"{group if value in group_choices().get(group, ()) else spell_key(key)}={value}")
+    is_users_file = group in group_choices() and all(value not in leaf.choices for leaf in leaves().get(key, ()))
+    return quote_code(
+        f"{group if is_users_file or value in group_choices().get(group, ()) else spell_key(key)}={value}"
+    )
 
 
 # --- output formats ---------------------------------------------------------------------------------------------------

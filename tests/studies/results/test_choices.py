@@ -13,10 +13,13 @@ from llama_c4.commands.main import main
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import recipe_identity, run_folder
 from llama_c4.config.stored import load_config, to_yaml
+from llama_c4.launch.sweeps.ranking import format_sweep_ranking
 from llama_c4.run.compose import compose_config
+from llama_c4.studies.recipes import select_workspace_settings
 from llama_c4.studies.results.final_losses import group_by_recipe
 from llama_c4.studies.results.labels import rename_runs
 from llama_c4.studies.results.run_summary import scan
+from llama_c4.studies.run_table import build_columns
 from llama_c4.studies.setting_effects import list_effects
 from llama_c4.studies.study import Study
 
@@ -99,6 +102,7 @@ def test_seeds_with_different_spellings_share_a_name(project: Project):
     commands = ("optim.beta2=0.95 runtime.seed=1", "optim=adamw_b2_095 runtime.seed=2", "optim=cautious")
     assert project.add(*commands) == ["adamw_b2_095", "cautious"]
     assert [run.choices["optim"] for run in scan(project.runs)] == ["adamw_b2_095", "adamw_b2_095", "cautious"]
+    assert select_workspace_settings(scan(project.runs))["group_by"] == ["optim.name"]  # W&B has both spellings
 
 
 def test_older_runs_keep_their_labels(project: Project):
@@ -143,3 +147,28 @@ def test_compare_applies_label_and_rejects_bad_names(project: Project, capsys: p
     for option, message in [("careful=C", "adamw, cautious"), ("cautious=", "OLD=NEW"), ("cautious=adamw", "both")]:
         assert main([*command, option]) == 2
         assert message in capsys.readouterr().err
+
+
+def test_the_run_table_shows_the_names(project: Project):
+    project.add("+width=mup32", "+width=sp64")
+    runs = rename_runs(scan(project.runs), ["mup32=muP"])
+    assert [build_columns(runs)[-1].value(run) for run in runs] == ["muP", "width=sp64"]
+
+
+@pytest.mark.parametrize(
+    ("commands", "next_command"),
+    [
+        (["optim=adamw", "optim=cautious"], "compare runs"),
+        ([f"optim.lr=0.{digit}" for digit in range(1, 8)], "plot runs"),
+        (["runtime.seed=1", "runtime.seed=2"], None),
+        (["", "model.vocab_size=32064"], None),  # their losses are not comparable
+    ],
+)
+def test_a_ranking_is_short_and_names_the_next_command(
+    project: Project, monkeypatch: pytest.MonkeyPatch, commands: list[str], next_command: str | None
+):
+    labels = project.add(*commands)
+    monkeypatch.chdir(project.runs.parent)
+    lines = format_sweep_ranking([*sorted(project.runs.iterdir()), Path("never-started")]).splitlines()
+    assert [line.split()[1] for line in lines[1:-1]] == (labels[:5] if next_command else [])
+    assert lines[-1:] == ([f"next: llama-c4 {next_command}"] if next_command else [])
