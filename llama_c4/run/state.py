@@ -116,7 +116,13 @@ def _choose_action(config: RunConfig, folder: Path, *, in_sweep: bool) -> RunSta
     result_name, roles_version = RESULT_FILE, getattr(saved.model, "param_roles_version", None)
     if changes and in_sweep and (earlier := _find_earlier_result(config, folder)):
         changes, is_finished, result_name = {}, True, earlier.name
-    if changes and not (config.training.extend and changes.keys() <= {*EXTENDABLE_KEYS}):
+    is_extension = bool(changes) and changes.keys() <= {*EXTENDABLE_KEYS}
+    if is_extension and is_finished and read_json(folder / RESULT_FILE).get("status") == STOPPED_EARLY:
+        raise CheckpointError(
+            f"{folder} was stopped early by a callback, so a larger budget would not continue it. Choose another "
+            f"run.name, and add training.branch_from={folder} to train further from its final.pt."
+        )
+    if changes and not (config.training.extend and is_extension):
         raise CheckpointError(_describe_other_recipe(config, folder, changes))
     if wants_restart and (is_finished or is_diverged) and not changes:
         return RunState(config, folder, "restart")

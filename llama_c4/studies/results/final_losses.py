@@ -46,7 +46,7 @@ class Recipe:
     @classmethod
     def from_runs(cls, label: str, runs: Sequence[RunSummary], get_loss: GetLoss) -> Recipe:
         """Collect one loss per seed. The branches of one parent are not independent, so they give their mean."""
-        ranked = (run for run in runs if not run.is_stopped_early)
+        ranked = (run for run in runs if run.is_diverged or not run.is_stopped_early)
         losses = {
             run.path: loss for run in ranked if (loss := math.nan if run.is_diverged else get_loss(run)) is not None
         }

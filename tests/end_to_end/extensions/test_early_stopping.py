@@ -2,6 +2,7 @@
 
 import json
 import math
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -13,6 +14,7 @@ from llama_c4.launch.campaign.plans import build_outcome
 from llama_c4.run.compose import compose_config
 from llama_c4.run.state import inspect_run, read_loss
 from llama_c4.run.train import run_training
+from llama_c4.studies.results.final_losses import group_by_recipe
 from llama_c4.studies.results.run_summary import read_run
 from tests.end_to_end.conftest import quiet_environment
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
@@ -71,6 +73,21 @@ def test_a_run_that_dies_before_its_result_does_not_train_further(run, monkeypat
         patch.setattr("llama_c4.run.replica.run_final_validation", lambda *args, **kwargs: 1 / 0)
         run("run", stopper(step=1))
     assert read_result(run("run", stopper(step=1)))["update"] == 1
+
+
+@pytest.mark.parametrize("extend", ["true", "false"])
+def test_a_stopped_run_cannot_be_extended(run, micro, extend):
+    run("run", stopper())
+    longer = [*micro, *SHORT, "run.name=run", stopper(), "training.total_tokens=1024", f"training.extend={extend}"]
+    state = inspect_run(compose_config(longer))
+    assert state.action == "refuse" and "training.branch_from" in state.reason
+
+
+def test_a_run_that_stopped_with_a_nan_loss_counts_as_diverged(run):
+    summary = read_run(run("run", stopper()))
+    (stopped,) = group_by_recipe([summary])
+    (diverged,) = group_by_recipe([replace(summary, result={**summary.result, "loss": math.nan})])
+    assert not stopped.losses and [math.isnan(loss) for loss in diverged.losses.values()] == [True]
 
 
 def test_a_branch_continues_a_stopped_run_and_a_stop_at_the_end_is_not_early(run):
