@@ -27,7 +27,14 @@ from llama_c4.storage.checkpoint.format import (
 )
 from llama_c4.storage.checkpoint.header import CheckpointHeader, Position
 from llama_c4.storage.checkpoint.json_records import Conventions, read_conventions
-from llama_c4.storage.checkpoint.paths import STATE_FILE, check_path_exists, find_run_folder, list_checkpoints
+from llama_c4.storage.checkpoint.paths import (
+    EMA_FOLDER,
+    STATE_FILE,
+    check_path_exists,
+    find_config_folder,
+    find_run_folder,
+    list_checkpoints,
+)
 from llama_c4.storage.checkpoint.resume import CheckpointSearch
 from llama_c4.storage.checkpoint.run_folder import RESULT_FILE
 
@@ -62,8 +69,8 @@ class Weights:
 
     @property
     def tokenizer_folder(self) -> Path:
-        """The folder in which a tokenizer may accompany the weights."""
-        return self.folder
+        """The folder in which a tokenizer may accompany the weights. A run's EMA shares the run's tokenizer."""
+        return (find_config_folder(self.path) if self.folder.name == EMA_FOLDER else None) or self.folder
 
     @property
     def checkpoint(self) -> StoredWeights | None:

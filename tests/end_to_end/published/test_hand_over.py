@@ -64,7 +64,7 @@ def test_card_repeats_a_run_with_custom_code_in_another_folder(tmp_path: Path) -
 
 @pytest.mark.slow
 def test_run_folder_is_enough_to_repeat_generate_and_export(texts: list[str]) -> None:
-    assert main(["prepare", *texts]) == main(["train", *texts, "+vars.note=first"]) == 0
+    assert main(["prepare", *texts]) == main(["train", *texts, "+vars.note=first", "training.ema_half_life=0.1"]) == 0
     expected, sample = read_outcome("runs/micro"), load("runs/micro").generate("The", tokens=8)
     assert main(["train", "-cp", "runs/micro"]) == 2  # already finished
     assert main(["train", "-cp", "runs/micro/.hydra", "-m", "runtime.seed=42,1", "run.output_dir=again"]) == 0
@@ -80,6 +80,7 @@ def test_run_folder_is_enough_to_repeat_generate_and_export(texts: list[str]) ->
     for folder in ("cache", "corpus"):
         shutil.rmtree(folder)
     assert load("runs/micro").generate("The", tokens=8) == sample
+    assert load("runs/micro/ema").tokenizer.fingerprint == load("runs/micro").tokenizer.fingerprint
     assert main(["export", "runs/micro", "--tokenizer", "--to", "weights"]) == 0
     assert compose("data.tokenizer=runs/micro").data.tokenizer_name == "runs/micro/tokenizer.json"
 
