@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
 from llama_c4.config.architecture import get_head_size, get_num_kv_heads
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import has_tag
+from llama_c4.config.fields import get_fields, has_tag
 from llama_c4.config.schema import CustomModelConfig, LlamaConfig, LlamaSubclassConfig, ModelConfig, SpeedrunConfig
 from llama_c4.model.ops.tiling import BLOCK_SIZE, MAX_BLOCKED_SCORES, MIN_BLOCKED_LENGTH, MIN_BLOCKED_SCORES
 from llama_c4.model.speedrun import layout
@@ -442,6 +442,12 @@ class LlamaSubclassFamily(CustomFamily, LlamaFamily):
     estimate_saved_bytes = LlamaFamily.estimate_saved_bytes
     estimate_forward_bytes = LlamaFamily.estimate_forward_bytes
     flops_per_token = LlamaFamily.flops_per_token
+
+    @property
+    def shape_settings(self) -> dict[str, Any]:
+        """Those of the built-in model. Loading cannot check all of them: the head count changes no tensor's shape."""
+        settings = {name: getattr(self.config, name) for name in get_fields(LlamaConfig)} | {"name": "llama"}
+        return LlamaFamily(LlamaConfig(**settings)).shape_settings
 
     def describe_shape(self) -> str:
         return f"{self.config.class_path}, {LlamaFamily.describe_shape(self)}"

@@ -60,7 +60,7 @@ def inherit_settings(draft: Draft, kind: SourceKind, name: str) -> Inherited:
     values = flatten_keys(origin.config)
     if any("${" in str(value) for value in (*values.values(), *origin.tokenizer.values())):
         raise ConfigError(f"training.{kind}_from={name}: its config contains ${{…}}, which cannot be inherited.")
-    is_model_selected = "model" in chosen or config.model.get("name") == "custom"
+    is_model_selected = "model" in chosen or config.model.get("name") in CUSTOM_VARIANTS
     takes_target = get_causal_lm_fields(parent.model) is not None and not is_model_selected
     _require_own_code(parent, origin, {*chosen, "model"} if takes_target else chosen)
     skipped = {key for keys in EXCLUSIVE_KEYS.values() if not set(keys).isdisjoint(chosen) for key in keys}

@@ -84,7 +84,7 @@ def _compare_architectures(model: ModelConfig, source: ModelConfig) -> dict[str,
     old, new = get_family(source).shape_settings, get_family(model).shape_settings
     if not old or not new:
         return {}
-    if model.name != source.name:
+    if old["model.name"] != new["model.name"]:  # equal for Llama and its subclasses
         return diff_settings({"model.name": source.name}, {"model.name": model.name})
     return diff_settings(old, new)
 

@@ -223,6 +223,8 @@ def test_subclass_resumes_opens_and_is_compared_with_its_baseline(micro_cache, t
     assert type(llama_c4.load(tmp_path / "resumed").model).__name__ == "SquaredReLU"
     sourced = compose_config([*TOY, SQUARED_RELU, f"training.init_from={tmp_path / 'baseline'}", *common[-3:]])
     assert sourced.model == config.model
+    with pytest.raises(ConfigError, match=r"model\.num_heads: 2 → 1"):  # the tensors would fit
+        compose_config([*common, target("Unchanged"), f"training.init_from={tmp_path}/baseline", "model.num_heads=1"])
     capsys.readouterr()
     assert main(["train", "--config-path", str(tmp_path / "resumed"), "--config-name", "config", "--cfg", "job"]) == 0
     assert yaml.safe_load(capsys.readouterr().out)["model"] == dataclasses.asdict(config.model)
