@@ -16,9 +16,6 @@ from llama_c4.config.schema import CustomModelConfig, LlamaSubclassConfig, RunCo
 if TYPE_CHECKING:
     from torch import nn
 
-COUNTED_KEYS = ("model.num_parameters", "model.num_embedding_parameters")
-"""Settings that composition fills in. They are stored, so that reading a run never needs the model's code."""
-
 _LLAMA_ARGUMENTS = {
     "config": "the settings model.*",
     "seed": "runtime.seed",
@@ -84,6 +81,8 @@ def _extends_llama(factory: object) -> bool:
 
 def with_parameter_counts(config: RunConfig) -> RunConfig:
     """Return the config with the parameter counts of its model, if that is a custom model. This runs the model's code.
+
+    The counts are stored, so that reading a run never needs that code.
 
     Raises:
         ConfigError: The model cannot be constructed, or has no parameters.

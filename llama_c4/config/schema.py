@@ -35,6 +35,7 @@ Tag = Literal[
     "per_run",  # may differ between the runs of a pack, like every optim setting that takes one value per worker
     "evaluation_data",  # selects the evaluation data: runs that differ in it have incomparable losses
     "final_evaluation",  # affects only the evaluation after the last update
+    "derived",  # composition fills it in and stores it, and an override cannot set it
 ]
 """A property of a setting, or of all settings of a section. `fields.has_tag` queries it."""
 T = TypeVar("T")
@@ -273,9 +274,9 @@ class CustomModelConfig(CustomClass):
     """Vocabulary size (V): the number of logits. It may exceed the size of the tokenizer."""
     context_length: int = recipe(gt=0, tags={"same_tensors"})
     """Sequence length (T): the number of prediction targets per sequence."""
-    num_parameters: int | None = observation(gt=0, default=None, tags={"not_inherited"})
+    num_parameters: int | None = observation(gt=0, default=None, tags={"not_inherited", "derived"})
     """Number of unique parameters. It is counted when the config is composed, and cannot be set."""
-    num_embedding_parameters: int | None = observation(ge=0, default=None, tags={"not_inherited"})
+    num_embedding_parameters: int | None = observation(ge=0, default=None, tags={"not_inherited", "derived"})
     """Number of parameters in nn.Embedding modules. It is counted when the config is composed, and cannot be set."""
     param_roles: Annotated[dict[str, str | tuple[str, ...]], recipe(before={})] = _no_entries()
     """Role → globs of the parameters that get it instead of their detected role, as in model.param_roles.embedding=W_E.
@@ -634,7 +635,7 @@ class CustomOptimConfig(_OptimBase, CustomClass):
     The default is 0, whatever the class's own default, and a run warns if you leave it unset."""
     grad_clip: PositiveFloat | None = recipe()
     """Gradient clipping: maximum global gradient norm. null measures the norm without clipping."""
-    is_decay_unset: bool = observation(before=False, default=False, tags={"not_inherited"})
+    is_decay_unset: bool = observation(before=False, default=False, tags={"not_inherited", "derived"})
     """Whether weight_decay is 0 only by default. It is derived when the config is composed, and cannot be set."""
 
     @property
@@ -1531,9 +1532,13 @@ class RunFolderConfig:
     """Prepare the run for a debugger: skip the checks that run code on synthetic inputs, the progress bar, compilation
     and CUDA graphs, and re-raise errors. The results are those of runtime.compile=false.
     """
-    choices: Annotated[tuple[str, ...], observation(before=[])] = dataclasses.field(default=(), compare=False)
+    choices: Annotated[tuple[str, ...], observation(before=[], tags={"derived"})] = dataclasses.field(
+        default=(), compare=False
+    )
     """The selected config files, as GROUP=NAME#HASH, for labels. It is derived, and cannot be set."""
-    overrides: Annotated[tuple[str, ...], observation(before=[])] = dataclasses.field(default=(), compare=False)
+    overrides: Annotated[tuple[str, ...], observation(before=[], tags={"derived"})] = dataclasses.field(
+        default=(), compare=False
+    )
     """The groups and recipe settings that the command has overridden, for labels. It is derived, and cannot be set."""
 
 

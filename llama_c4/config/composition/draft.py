@@ -30,19 +30,15 @@ from llama_c4.config.composition.origins import (
 )
 from llama_c4.config.composition.tokenizer_defaults import apply_tokenizer_defaults
 from llama_c4.config.conf_files import CONTROL_GROUP, group_choices
-from llama_c4.config.custom_model import COUNTED_KEYS, with_parameter_counts
+from llama_c4.config.custom_model import with_parameter_counts
 from llama_c4.config.dotted_keys import get_dotted, set_dotted
 from llama_c4.config.errors import ConfigError, reraise_errors
-from llama_c4.config.fields import LLAMA_SUBCLASS
-from llama_c4.config.identity import CHOICES_KEY, OVERRIDES_KEY
+from llama_c4.config.fields import LLAMA_SUBCLASS, has_tag
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.validate import Tree, TreeValidator
 from llama_c4.config.workers import derive_micro_batch_size
 
 FIT_MICRO_BATCH = "runtime.fit_micro_batch"
-DECAY_UNSET_KEY = "optim.is_decay_unset"
-DERIVED_KEYS = (*COUNTED_KEYS, DECAY_UNSET_KEY, CHOICES_KEY, OVERRIDES_KEY)
-"""Settings that composition fills in, and that an override cannot set."""
 
 
 @dataclass
@@ -147,9 +143,9 @@ def finish(draft: Draft, inherit: Inherit | None, *, follows_cache: bool = True)
 
     if get_dotted(tree, "optim.name") == "custom":
         is_chosen = "optim.weight_decay" in {*list_user_keys(origins), *inherited.keys}
-        set_dotted(tree, DECAY_UNSET_KEY, not is_chosen and tree["optim"].get("weight_decay") == 0)
+        set_dotted(tree, "optim.is_decay_unset", not is_chosen and tree["optim"].get("weight_decay") == 0)
     tree["run"] |= draft.record_choices(tree)
-    errors += [f"{key}={applied[key]}: this is derived, not set. Remove it." for key in DERIVED_KEYS if key in applied]
+    errors += [f"{key}={applied[key]}: this is derived. Remove it." for key in applied if has_tag(key, "derived")]
     for key, reason in unresolved.items():
         if key.replace(".class_path", "._target_") not in unresolved.keys() - {key}:  # class_path interpolates _target_
             setting = f"{key}={applied[key]}" if key in applied else key

@@ -7,13 +7,13 @@ import re
 from typing import Any
 
 from llama_c4.config.composition.command import compose_without_inputs
-from llama_c4.config.composition.draft import DERIVED_KEYS, FIT_MICRO_BATCH
+from llama_c4.config.composition.draft import FIT_MICRO_BATCH
 from llama_c4.config.composition.hydra_compose import compose_defaults
 from llama_c4.config.composition.tokenizer_defaults import CACHE_KEY, EOS_KEY, VOCAB_KEY
 from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names, group_choices
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import ENTRY_SCHEMAS, to_schema_key
+from llama_c4.config.fields import ENTRY_SCHEMAS, has_tag, to_schema_key
 from llama_c4.config.formatting import to_hydra_value
 from llama_c4.config.overrides.group_choices import find_variant_choice
 from llama_c4.config.schema import RunConfig, TopologyConfig
@@ -38,7 +38,7 @@ def to_overrides(config: RunConfig) -> list[str]:
         defaults[FIT_MICRO_BATCH] = False  # overriding micro_batch_size disables its automatic reduction
     if _LEGACY_WANDB_DEFAULTS.items() <= settings.items():  # stored by an earlier release, not chosen by the user
         settings |= {key: defaults[key] for key in _LEGACY_WANDB_DEFAULTS}
-    settings = {key: value for key, value in settings.items() if key not in DERIVED_KEYS}
+    settings = {key: value for key, value in settings.items() if not has_tag(key, "derived")}
     changed = [
         key
         for key, value in settings.items()

@@ -15,7 +15,7 @@ def list_pooling_warnings(runs: Sequence[RunSummary]) -> list[str]:
     # A run with plain AdamW does not depend on roles.
     custom = [run for run in runs if "model.class_path" in run.settings]
     by_version = {
-        run.settings.get(ROLES_VERSION_KEY, 1) == 1: escape_control_characters(run.name)
+        run.other_settings.get(ROLES_VERSION_KEY, 1) == 1: escape_control_characters(run.name)
         for run in custom
         if run.settings.get("optim.name") != "adamw" or any(key.startswith("optim.groups.") for key in run.settings)
     }

@@ -22,11 +22,11 @@ from pathlib import Path, PurePath
 from statistics import median
 from typing import Any
 
-from llama_c4.config.custom_model import COUNTED_KEYS
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.fields import get_legacy_defaults, has_tag, leaves, to_schema_key
 from llama_c4.config.formatting import escape_control_characters
 from llama_c4.config.identity import CHOICES_KEY, OVERRIDES_KEY, parse_choices
+from llama_c4.config.param_groups import ROLES_VERSION_KEY
 from llama_c4.log import get_logger
 from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
 from llama_c4.runtime.user_code.record import Versions, read_versions
@@ -131,8 +131,8 @@ class RunSummary:
         has_checkpoint: Whether there is a checkpoint to evaluate or resume from.
         published: The original folder of a published run; otherwise None. Such a run is read through `path`, a folder
             of links to its files.
-        other_settings: The entries of config.yaml that never distinguish runs: callbacks that only observe, a custom
-            model's parameter counts, unset options of parameter groups, and the path and digest of a source.
+        other_settings: The entries of config.yaml that never distinguish runs: callbacks that only observe, derived
+            settings, the version of the roles, unset options of parameter groups, and the path and digest of a source.
         code: The recorded versions of the user's code.
         origin: Contents of origin.json; None if the run started from random weights.
         parent: The run that this run was branched from, if both were read together.
@@ -393,7 +393,8 @@ def _is_other_setting(key: str, settings: Mapping[str, Any]) -> bool:
         return True
     is_new_section = key.startswith(("model.", "optim.groups.", "aux_losses.", "callbacks."))
     is_unset_option = key.startswith("optim.groups.") and ".init_args." not in key and settings[key] is None
-    is_derived = key in (*COUNTED_KEYS, *_STORED_SOURCE_KEYS)
+    is_derived = has_tag(key, "derived") and not key.startswith("run.")  # labels need the run's choices
+    is_derived |= key in (ROLES_VERSION_KEY, *_STORED_SOURCE_KEYS)
     return is_derived or is_unset_option or (is_new_section and key.endswith((".init_args", "model.param_roles")))
 
 

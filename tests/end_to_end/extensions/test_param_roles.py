@@ -62,6 +62,7 @@ def test_a_run_of_an_earlier_version_and_its_branch_keep_their_roles(lab: Lab) -
     lab.train("run.name=old", "run.on_finished=skip")
     assert OLD_ROLES in lab.output
     assert read_run(Path("outputs/old")).recipe == read_run(Path("outputs/new")).recipe
+    assert "model.param_roles_version" not in read_run(Path("outputs/new")).settings  # or tables would list it
     lab.run("compare", "outputs/old", "outputs/assigned")
     assert "model.param_roles_version=1" in lab.output
 
