@@ -69,7 +69,7 @@ def list_work(
             for measurement in analysis.measurements
             for part in measurement.parts
         }
-        code = collect_model_code(analysis.model_config, trust_code=trust_code)
+        code = collect_model_code(analysis.model.config, trust_code=trust_code)
         yield CheckpointWork(analysis.checkpoint, analysis.metadata["cache_identity"], code, arguments, parts)
 
 

@@ -19,7 +19,7 @@ from llama_c4.analysis.measurement import Measurement, run_measurement
 from llama_c4.analysis.recorded_loss import check_recorded_loss
 from llama_c4.analysis.settings import AnalysisConfig, UpdateSelection
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError
-from llama_c4.config.schema import HessianForm, ModelConfig, RunConfig
+from llama_c4.config.schema import HessianForm, RunConfig
 from llama_c4.config.stored import parse_config, to_yaml
 from llama_c4.data.cache import TokenCache
 from llama_c4.dynamics.flat_params import FlatLayout
@@ -109,7 +109,6 @@ class Analysis:
     Attributes:
         checkpoint: Path of the checkpoint that was loaded.
         model: Holds the checkpoint's weights.
-        model_config: The stored settings of that model.
         hessian: Method for Hessian-vector products: exact or finite differences.
         measurements: The measurements to run.
         metadata: Leading fields of every result record.
@@ -121,7 +120,6 @@ class Analysis:
 
     checkpoint: Path
     model: LanguageModel
-    model_config: ModelConfig
     hessian: HessianForm
     measurements: Sequence[Measurement]
     metadata: Mapping[str, Any]
@@ -182,7 +180,6 @@ def open_analysis(
     return Analysis(
         checkpoint=stored.path,
         model=model,
-        model_config=config.model,
         hessian=config.dynamics.hessian,
         measurements=[measurement for measure in settings.measures for measurement in _BUILDERS[measure](inputs)],
         metadata={
