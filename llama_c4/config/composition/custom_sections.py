@@ -14,7 +14,7 @@ from typing import Any
 
 from omegaconf import MISSING, DictConfig, OmegaConf
 
-from llama_c4.config.composition.hydra_files import read_package
+from llama_c4.config.composition.hydra_files import LoadedFile, read_package
 from llama_c4.config.conf_files import SHAPE_FIELDS, conf_dir, group_choices, sweeps_dir
 from llama_c4.config.custom_model import needs_llama_config
 from llama_c4.config.dotted_keys import flatten_keys
@@ -65,6 +65,23 @@ def _keep_size(config: DictConfig, section: dict[str, Any]) -> None:
         if all(key in section or key in SHAPE_FIELDS for key, info in fields.items() if info.is_required()):
             size = {key: section[key] for key in fields if key in section.keys() - {"vocab_size", "context_length"}}
             OmegaConf.update(config, SIZE_KEY, size | {"name": name}, merge=False, force_add=True)
+
+
+def restore_size(config: DictConfig, files: Collection[LoadedFile]) -> None:
+    """Restore the settings of the size that a file has overwritten, as with `num_layers: ${preset.model.num_layers}`.
+
+    If the other files disagree on a value, the interpolation stays recursive and is reported.
+    """
+    size: Any = OmegaConf.to_container(OmegaConf.select(config, SIZE_KEY, default=OmegaConf.create()))
+    for name in (name for name, value in size.items() if reads_size(value)):
+        values = [file.settings[key] for file in files if (key := f"model.{name}") in file.settings]
+        if (plain := [value for value in values if not reads_size(value)]) and plain.count(plain[0]) == len(plain):
+            OmegaConf.update(config, f"{SIZE_KEY}.{name}", plain[0])
+
+
+def reads_size(value: object) -> bool:
+    """Check whether an unresolved value interpolates a setting of the selected size."""
+    return f"${{{SIZE_KEY}." in str(value)
 
 
 def _complete_section(group: str, section: dict[str, Any], user_names: set[str]) -> dict[str, Any]:

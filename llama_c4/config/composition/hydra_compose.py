@@ -23,7 +23,12 @@ from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from llama_c4.config.composition.custom_sections import SIZE_KEY, complete_custom_sections, inherit_model_defaults
+from llama_c4.config.composition.custom_sections import (
+    SIZE_KEY,
+    complete_custom_sections,
+    inherit_model_defaults,
+    restore_size,
+)
 from llama_c4.config.composition.hydra_files import GLOBAL_GROUPS, FileLog, LoadedFile, initialize_hydra
 from llama_c4.config.composition.hydra_node import apply_hydra_override, check_files, delete_key, fill_runtime
 from llama_c4.config.composition.interpolation import (
@@ -266,6 +271,7 @@ def _merge(folders: Sequence[Path], custom_groups: Sequence[str], choices: Seque
     user_files = [file for file in file_log.loaded if not file.is_built_in or _names_target(file)]
     explicit = {key for file in user_files for key in file.settings}
     complete_custom_sections(config, explicit=explicit, requested=custom_groups)
+    restore_size(config, file_log.loaded)
     other_choices = [choice for choice in choices if choice.key != "model"]
     selects_model = any(
         re.search(r"/model'", str(file.defaults)) for file in file_log.loaded if file.group in GLOBAL_GROUPS

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from llama_c4.config.composition.custom_sections import reads_size
 from llama_c4.config.dotted_keys import flatten_keys, get_dotted, set_dotted
 from llama_c4.config.fields import to_stored_key
 from llama_c4.config.formatting import current_timestamp
@@ -247,7 +248,9 @@ def format_preset(config_file: Path, overrides: Sequence[str], *, comment: str) 
     tree: dict[str, Any] = {"defaults": [*defaults, "_self_"]} if experiments else {"defaults": defaults}
     # Sections count as keys too, because the argument of a custom class can be a mapping.
     stored_keys = {key.rsplit(".", depth)[0] for key in flatten_keys(settings) for depth in range(key.count(".") + 1)}
-    for key in parsed.values:
-        if key != "runtime.seed":
+    for key, override in parsed.values.items():
+        if reads_size(override.text):  # so that the preset follows another size too
+            set_dotted(tree, key, override.parse_value())
+        elif key != "runtime.seed":
             set_dotted(tree, key, get_dotted(settings, to_stored_key(key, stored_keys)))
     return f"# @package _global_\n# {comment}\n{write_tree({k: v for k, v in tree.items() if v})}"
