@@ -105,7 +105,7 @@ def _examples(monkeypatch):
 def assert_same_settings(config, baseline):
     settings, expected = dataclasses.asdict(config), dataclasses.asdict(baseline)
     settings["model"] = {key: settings["model"][key] for key in expected["model"]} | {"name": "llama"}
-    assert settings == expected
+    assert settings | {"run": config.run} == expected | {"run": baseline.run}  # except for the recorded choices
     assert build_run_plan(config) == build_run_plan(baseline)
 
 
