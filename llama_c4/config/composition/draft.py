@@ -142,7 +142,10 @@ def finish(draft: Draft, inherit: Inherit | None, *, follows_cache: bool = True)
     errors = draft.errors + _apply_presets(config, tree, list_kept_from_presets(origins), draft.get_choices(tree))
 
     if get_dotted(tree, "optim.name") == "custom":
-        is_chosen = "optim.weight_decay" in {*list_user_keys(origins), *inherited.keys}
+        is_saved_default = tree["optim"].get("is_decay_unset")  # a saved config lists every key, chosen or not
+        is_chosen = "optim.weight_decay" in (
+            applied if is_saved_default else list_user_keys(origins) | {*inherited.keys}
+        )
         set_dotted(tree, "optim.is_decay_unset", not is_chosen and tree["optim"].get("weight_decay") == 0)
     tree["run"] |= draft.record_choices(tree)
     errors += [f"{key}={applied[key]}: this is derived. Remove it." for key in applied if has_tag(key, "derived")]
