@@ -129,11 +129,9 @@ def train_single_run(overrides: Sequence[str]) -> int:
 def train_sweep(overrides: Sequence[str]) -> int:
     """Train every run of a sweep, and return the exit code."""
     check_first_job(overrides)
-    from llama_c4.launch.sweeps.sweep import run_sweep
+    from llama_c4.launch.sweeps.sweep import run_sweep, train_in_sweep
 
-    return run_sweep(
-        list(overrides), train=lambda config, inputs: import_run_training()(config, inputs=inputs, in_sweep=True)
-    )
+    return run_sweep(list(overrides), train=train_in_sweep)
 
 
 def resume_run(folder: Path, overrides: Sequence[str]) -> int:

@@ -14,7 +14,7 @@ import yaml
 from omegaconf import OmegaConf
 
 from llama_c4.analysis.settings import AnalysisConfig
-from llama_c4.commands.main import COMMAND_GROUPS, build_parser
+from llama_c4.commands.main import COMMAND_GROUPS, COMMANDS, build_parser
 from llama_c4.config.composition.hydra_compose import compose_hydra
 from llama_c4.config.conf_files import conf_dir, group_choices
 from llama_c4.config.fields import ENTRY_SCHEMAS, Leaf, get_fields, list_leaves
@@ -172,7 +172,7 @@ def generate_cli() -> str:
     parts = [f"{HEADER}\n# Command-line reference\n", CLI_INTRODUCTION]
     for title, commands in COMMAND_GROUPS.items():
         parts.append(f"## {title[0].upper()}{title[1:]}\n")
-        for command in commands:
+        for command in (command for command in commands if not command.replaced_by):
             subparser = subparsers.choices[command.name]
             summary = escape(subparser.description or "").rstrip(".")
             rows = [
@@ -183,7 +183,11 @@ def generate_cli() -> str:
             examples = "".join(f"{example}\n" for example in command.examples)
             parts += [f"### {command.name}\n\n{summary[0].upper()}{summary[1:]}.\n", f"```text\n{examples}```\n"]
             parts += [format_table(("Argument", "Description"), rows)] if rows else []
-    return "\n".join(parts)
+    spellings = [(alias, command.name) for command in COMMANDS.values() for alias in command.aliases]
+    spellings += [(name, command.replaced_by) for name, command in COMMANDS.items() if command.replaced_by]
+    rows = [(format_code([name]), format_code([spelling])) for name, spelling in spellings]
+    parts += ["## Other spellings\n", "These names work too, and keep their options.\n"]
+    return "\n".join([*parts, format_table(("Name", "Same as"), rows)])
 
 
 PAGES = {"settings.md": generate_settings, "cli.md": generate_cli}

@@ -146,5 +146,6 @@ COMMANDS = [
         ],
         add_arguments,
         run,
+        aliases=["analyze"],
     )
 ]

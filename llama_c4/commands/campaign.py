@@ -1,4 +1,4 @@
-"""`llama-c4 campaign`, and the commands that manage a campaign: `status`, `collect`, `cancel` and `resume`."""
+"""`llama-c4 campaign`, and `collect`, which ranks a campaign's results."""
 
 from __future__ import annotations
 
@@ -51,20 +51,10 @@ def add_folder_argument(parser: ArgumentParser) -> None:
     parser.add_argument("path", type=Path, metavar="CAMPAIGN_FOLDER", help="output folder of the campaign")
 
 
-def add_resume_arguments(parser: ArgumentParser) -> None:
-    add_folder_argument(parser)
-    help_text = "run.code_change=accept accepts an edit of your code that does not affect the results"
-    parser.add_argument("rest", nargs="*", metavar="OVERRIDE", help=help_text)
-    help_text = "run your code as it was submitted, from the campaign folder's copy; only for campaigns that you trust"
-    parser.add_argument("--trust-code", action="store_true", help=help_text)
+def run_collect(args: Namespace) -> int:
+    from llama_c4.launch.campaign.commands import collect
 
-
-def run_management_command(args: Namespace) -> int:
-    from llama_c4.launch.campaign.commands import cancel, collect, resume, show_status
-
-    if args.command == "resume":
-        return resume(args.path, args.rest, trust_code=args.trust_code)
-    return {"status": show_status, "collect": collect, "cancel": cancel}[args.command](args.path)
+    return collect(args.path)
 
 
 COMMANDS = [
@@ -78,19 +68,12 @@ COMMANDS = [
         add_arguments,
         run,
     ),
-    *(
-        Command(name, summary, [f"llama-c4 {name} outputs/campaigns/demo"], add_folder_argument, run_management_command)
-        for name, summary in {
-            "status": "show the status of a campaign's jobs and runs",
-            "collect": "rank a campaign's results, and write comparison.json and presets",
-            "cancel": "cancel a campaign's jobs",
-        }.items()
-    ),
     Command(
-        "resume",
-        "resubmit a campaign's failed or cancelled jobs (for one run: train --resume)",
-        ["llama-c4 resume outputs/campaigns/demo"],
-        add_resume_arguments,
-        run_management_command,
+        "collect",
+        "rank a campaign's results, and write comparison.json and presets",
+        ["llama-c4 collect outputs/campaigns/demo"],
+        add_folder_argument,
+        run_collect,
+        replaced_by="report",
     ),
 ]

@@ -50,6 +50,8 @@ class Command(NamedTuple):
         add_arguments: Adds the command's arguments to a parser. If it adds a positional named `rest`, positional
             arguments that follow an option are appended to that list.
         run: Runs the command and returns the exit code. Raises `UserError` for invalid input.
+        aliases: Other spellings of the name.
+        replaced_by: The current spelling of an older command, such as `compare --over KEY`. `--help` omits the command.
     """
 
     name: str
@@ -57,6 +59,21 @@ class Command(NamedTuple):
     examples: Sequence[str]
     add_arguments: Callable[[ArgumentParser], None]
     run: Callable[[Namespace], int]
+    aliases: Sequence[str] = ()
+    replaced_by: str = ""
+
+    def keep_older_name(
+        self, name: str, spelling: str, add_arguments: Callable[[ArgumentParser], None], example: str
+    ) -> Command:
+        """Return a command that runs this command's code under an older name, with the arguments of that name.
+
+        Args:
+            spelling: The arguments that follow this command's name to the same effect.
+            example: The arguments of an example.
+        """
+        current = f"{self.name} {spelling}".strip()
+        summary = f"run `llama-c4 {current}` under its older name"
+        return Command(name, summary, [f"llama-c4 {name} {example}"], add_arguments, self.run, replaced_by=current)
 
 
 def add_overrides(

@@ -1,4 +1,4 @@
-"""`llama-c4 compare`: test loss differences between configurations, each run with one or more seeds."""
+"""`llama-c4 compare`: test loss differences between recipes, or estimate a hyperparameter's optimum (`--over`)."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import json
 from argparse import ArgumentParser, Namespace
 from collections.abc import Sequence
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 
 from llama_c4.commands.command import Command, add_labels, add_pool_code, add_statistics_options, resolve_run_path
@@ -16,14 +17,23 @@ from llama_c4.commands.comparison_options import (
     add_table_options,
     check_format,
     get_table_options,
+    load_study,
     load_table,
 )
 from llama_c4.config.errors import CheckpointError, ConfigError, UserError
+from llama_c4.log import get_logger
 from llama_c4.runtime.torch_import import fast_torch_import
 
+logger = get_logger(__name__)
 
-def add_arguments(parser: ArgumentParser) -> None:
+
+def add_arguments(parser: ArgumentParser, *, requires_over: bool = False) -> None:
     parser.add_argument("rest", nargs="+", metavar="RUNS", help=RUNS_OR_TABLE_HELP)
+    help_text = (
+        "estimate the optimum of this numeric setting, such as optim.lr, with a 95%% CI; for a table, a column or a "
+        "key in the recipe names"
+    )
+    parser.add_argument("--over", required=requires_over, metavar="KEY", help=help_text)
     add_statistics_options(parser)
     add_format(parser)
     add_pairing(parser)
@@ -63,6 +73,8 @@ def run(args: Namespace) -> int:
 
     check_format(args)
     paths = [resolve_run_path(arg) for arg in args.rest]
+    if args.over is not None:
+        return _estimate_optima(args, paths)
     if missing := [path for path in paths if not path.exists()]:
         raise CheckpointError(f"{missing[0]}: no such run, folder or table. List the runs with `llama-c4 runs`.")
     if args.tasks is not None or any(map(holds_task_results, paths)):
@@ -99,6 +111,26 @@ def run(args: Namespace) -> int:
     return 0
 
 
+def _estimate_optima(args: Namespace, paths: Sequence[Path]) -> int:
+    from llama_c4.studies.optima import estimate_optima, format_optima, optima_to_json, tabulate_optima
+    from llama_c4.studies.study import rename_recipes
+    from llama_c4.studies.table_formats import print_table
+
+    given = {"--tasks": args.tasks, "--cache": args.cache, "--ema": args.ema}
+    given |= {"--paired": args.paired, "--unpaired": args.paired is False}
+    if flags := [flag for flag, value in given.items() if value]:
+        raise ConfigError(f"{', '.join(flags)}: cannot be combined with --over. Remove one of them.")
+    (study,) = rename_recipes([load_study(args, paths, over=args.over)], args.label)
+    result = estimate_optima(study, args.over, equivalence_margin=args.tie)
+    for warning in result.warnings:
+        logger.warning(warning)
+    if args.format:
+        print_table(tabulate_optima(result), args.format)
+    else:
+        print(json.dumps(optima_to_json(result), indent=2, allow_nan=False) if args.json else format_optima(result))
+    return 0
+
+
 def _compare_only_tasks(args: Namespace, paths: Sequence[Path]) -> int:
     from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
     from llama_c4.studies.table_formats import print_table
@@ -122,17 +154,21 @@ def _compare_only_tasks(args: Namespace, paths: Sequence[Path]) -> int:
 
 
 COMMANDS = [
-    Command(
+    _compare := Command(
         "compare",
-        "test loss differences between recipes, with confidence intervals",
+        "test loss differences between recipes, or estimate a setting's optimum",
         [
             "llama-c4 compare outputs/a outputs/b",
             "llama-c4 compare outputs/sweep --tie 0.01",
+            "llama-c4 compare outputs/sweep --over optim.lr",
             "llama-c4 compare outputs/a outputs/b --tasks arc_easy",
             "llama-c4 compare losses.csv --json",
             "llama-c4 compare losses.csv --unpaired --format latex",
         ],
         add_arguments,
         run,
-    )
+    ),
+    _compare.keep_older_name(
+        "response", "--over KEY", partial(add_arguments, requires_over=True), "outputs --over optim.lr"
+    ),
 ]

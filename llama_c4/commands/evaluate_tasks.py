@@ -273,4 +273,4 @@ def _update_wandb(run_dir: Path) -> None:
     try:
         update_summary(run_dir, build_wandb_summary(run_dir))
     except (UserError, TrainingError) as error:
-        logger.warning(f"{str(error).rstrip('.')}. `llama-c4 wandb-sync` uploads the stored task results.")
+        logger.warning(f"{str(error).rstrip('.')}. `llama-c4 wandb sync` uploads the stored task results.")

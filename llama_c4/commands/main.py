@@ -19,15 +19,14 @@ from llama_c4.commands import (
     evaluate,
     export,
     generate,
-    jobs,
     parity,
     plot,
     preflight,
     prepare,
     report,
-    response,
     runs,
     scaling,
+    status,
     train,
     trial,
     wandb,
@@ -36,24 +35,31 @@ from llama_c4.commands.command import Command, format_config_dirs, run_with_erro
 from llama_c4.config.errors import did_you_mean
 from llama_c4.config.overrides.aliases import translate_flags
 
+OTHER_GROUP = "Other commands"
+"""The group whose commands `llama-c4 --help` only names."""
 COMMAND_GROUPS: dict[str, list[Command]] = {
-    "Training": [*prepare.COMMANDS, *train.COMMANDS, *preflight.COMMANDS, *runs.COMMANDS],
+    "Training": [*prepare.COMMANDS, *train.COMMANDS, *campaign.COMMANDS],
+    "Managing runs": [*status.COMMANDS, *runs.COMMANDS],
     "Using a trained model": [*evaluate.COMMANDS, *generate.COMMANDS, *analyse.COMMANDS, *export.COMMANDS],
-    "Sweeps and campaigns": [*jobs.COMMANDS, *campaign.COMMANDS],
     "Comparing results": [
+        *compare.COMMANDS,
         *plot.COMMANDS,
         *report.COMMANDS,
         *diff.COMMANDS,
-        *compare.COMMANDS,
-        *response.COMMANDS,
+    ],
+    OTHER_GROUP: [
+        *preflight.COMMANDS,
         *scaling.COMMANDS,
         *trial.COMMANDS,
+        *benchmark.COMMANDS,
+        *parity.COMMANDS,
+        *wandb.COMMANDS,
+        *completion.COMMANDS,
     ],
-    "Performance and numerics": [*benchmark.COMMANDS, *parity.COMMANDS],
-    "Integrations": [*wandb.COMMANDS, *completion.COMMANDS],
 }
 """The commands under their section titles, in the order of `llama-c4 --help`."""
 COMMANDS: dict[str, Command] = {command.name: command for group in COMMAND_GROUPS.values() for command in group}
+_NAMES = {name: command.name for command in COMMANDS.values() for name in (command.name, *command.aliases)}
 COMPOSING_COMMANDS = ("train", "prepare", "preflight")
 """Commands that compose a whole run config, and therefore accept a setting written as `--key=value`."""
 
@@ -72,16 +78,18 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def build_parser() -> ArgumentParser:
     """Build the parser of all commands. It stores the command's name in `command` and its overrides in `rest`."""
-    width = max(map(len, COMMANDS))
+    listed = {title: [c for c in commands if not c.replaced_by] for title, commands in COMMAND_GROUPS.items()}
+    others = ", ".join(command.name for command in listed.pop(OTHER_GROUP))
+    width = max(len(command.name) for commands in listed.values() for command in commands)
     groups = "\n\n".join(
         "\n".join([f"{title}:", *(f"  {command.name:{width}}  {command.summary}" for command in commands)])
-        for title, commands in COMMAND_GROUPS.items()
+        for title, commands in listed.items()
     )
     parser = ArgumentParser(
         prog="llama-c4",
         usage="%(prog)s [-h] [--version] COMMAND ...",
         description=f"Pre-train and study small Llama-style language models.\n\n{groups}",
-        epilog="Run `llama-c4 COMMAND --help` for a command's options and examples.",
+        epilog=f"Run `llama-c4 COMMAND --help` for a command's options and examples.\n{OTHER_GROUP}: {others}",
         formatter_class=RawDescriptionHelpFormatter,
     )
     parser.add_argument("--version", action="version", version=f"llama-c4 {__version__}")
@@ -90,6 +98,7 @@ def build_parser() -> ArgumentParser:
     for name, command in COMMANDS.items():
         subparser = subparsers.add_parser(
             name,
+            aliases=command.aliases,
             help=command.summary.replace("%", "%%"),
             description=command.summary,
             epilog="\n  ".join(["examples:", *command.examples]),
@@ -102,7 +111,7 @@ def build_parser() -> ArgumentParser:
 def _run(parser: ArgumentParser, argv: Sequence[str] | None) -> int:
     # argparse ends a list of positionals at the first option. The later positionals are appended to `rest` below.
     arguments = sys.argv[1:] if argv is None else argv
-    if arguments and arguments[0] not in COMMANDS and (hint := did_you_mean(arguments[0], COMMANDS, limit=2)):
+    if arguments and arguments[0] not in _NAMES and (hint := did_you_mean(arguments[0], COMMANDS, limit=2)):
         parser.error(f"unknown command {arguments[0]}; {hint}")
     if arguments and arguments[0] in COMPOSING_COMMANDS:
         arguments = translate_flags(arguments)
@@ -110,6 +119,7 @@ def _run(parser: ArgumentParser, argv: Sequence[str] | None) -> int:
     if args.command is None:
         parser.print_help(sys.stderr)
         return 2
+    args.command = _NAMES[args.command]
     unknown = [arg for arg in extra if arg.startswith("-") or not hasattr(args, "rest")]
     if unknown:
         suggestions = [_suggest_fix(args, arg, arguments) for arg in unknown if arg.startswith("--")]

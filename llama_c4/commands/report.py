@@ -127,4 +127,4 @@ REPORT = Command(
     add_arguments,
     run,
 )
-COMMANDS = [REPORT, REPORT._replace(name="card", examples=["llama-c4 card outputs/short"])]
+COMMANDS = [REPORT, REPORT.keep_older_name("card", "", add_arguments, "outputs/short")]

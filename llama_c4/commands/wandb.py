@@ -1,9 +1,10 @@
-"""`llama-c4 wandb-sync` uploads runs to Weights & Biases (W&B), and `wandb-workspace` creates charts for them."""
+"""`llama-c4 wandb sync` uploads runs to Weights & Biases (W&B), and `wandb workspace` creates charts for them."""
 
 from __future__ import annotations
 
 from argparse import ArgumentParser, Namespace
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Literal
 
 from llama_c4.commands.command import RUNS_HELP, Command, resolve_run_path
@@ -16,19 +17,33 @@ if TYPE_CHECKING:
 logger = get_logger(__name__)
 
 
-def add_sync_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument("rest", nargs="+", metavar="RUN", help=RUNS_HELP)
+def add_arguments(parser: ArgumentParser, *, action: str | None = None) -> None:
+    if action is None:
+        help_text = "sync uploads runs' complete records, including any that were missed; workspace saves charts"
+        parser.add_argument("action", choices=("sync", "workspace"), help=help_text)
+    parser.set_defaults(action=action)
+    help_text = (
+        f"{RUNS_HELP}. For a workspace, give ENTITY/PROJECT first (default: WANDB_ENTITY and WANDB_PROJECT); with "
+        "runs, it shows only these, and the settings that differ between them"
+    )
+    parser.add_argument("rest", nargs="*", metavar="RUN", help=help_text, default=[])
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--online", action="store_true", help="upload even if WANDB_MODE is offline or disabled")
-    mode.add_argument("--offline", action="store_true", help="only write files, for `wandb sync` to upload elsewhere")
+    mode.add_argument("--offline", action="store_true", help="only write files, for W&B's own `wandb sync`")
 
 
-def run_sync(args: Namespace) -> int:
+def run(args: Namespace) -> int:
+    return _sync(args) if args.action == "sync" else _save_workspace(args)
+
+
+def _sync(args: Namespace) -> int:
     from llama_c4.storage.metrics.wandb.run_identity import read_mode
     from llama_c4.storage.metrics.wandb.sink import rebuild_wandb
     from llama_c4.studies.recipes import build_study_records
     from llama_c4.studies.task_comparison import build_wandb_summary
 
+    if not args.rest:
+        raise ConfigError("wandb sync: expected run folders, or a folder that contains runs.")
     errors: list[str] = []
     runs = _find_runs(args.rest)
     inherited_mode = None if args.online or args.offline else read_mode()
@@ -58,19 +73,13 @@ def _find_runs(paths: Sequence[str]) -> list[RunSummary]:
     return runs
 
 
-def add_workspace_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument(
-        "project", nargs="?", metavar="ENTITY/PROJECT", help="the W&B project; default: WANDB_ENTITY and WANDB_PROJECT"
-    )
-    parser.add_argument(
-        "rest", nargs="*", metavar="RUN", help="show only these runs, with the settings that differ between them"
-    )
-
-
-def run_workspace(args: Namespace) -> int:
+def _save_workspace(args: Namespace) -> int:
     from llama_c4.storage.metrics.wandb.run_identity import DEFAULT_PROJECT, read_run, read_variable
 
-    project_path = args.project or read_variable("project") or DEFAULT_PROJECT
+    if args.online or args.offline:
+        raise ConfigError(f"--{'online' if args.online else 'offline'}: applies only to sync. Remove it.")
+    project_path, *paths = args.rest or [""]
+    project_path = project_path or read_variable("project") or DEFAULT_PROJECT
     entity, project = project_path.split("/", 1) if "/" in project_path else (read_variable("entity"), project_path)
     if not entity or not project or "/" in project:
         raise ConfigError(
@@ -79,11 +88,11 @@ def run_workspace(args: Namespace) -> int:
     from llama_c4.storage.metrics.wandb.workspace import WORKSPACE_NAME, save_workspace
     from llama_c4.studies.recipes import select_workspace_settings
 
-    runs = _find_runs(args.rest) if args.rest else []
+    runs = _find_runs(paths) if paths else []
     url = save_workspace(
         entity,
         project,
-        name=" ".join([WORKSPACE_NAME, *(resolve_run_path(arg).resolve().name for arg in args.rest)]),
+        name=" ".join([WORKSPACE_NAME, *(resolve_run_path(arg).resolve().name for arg in paths)]),
         runs=[wandb_run.name if (wandb_run := read_run(run.path)) and wandb_run.name else run.name for run in runs],
         **select_workspace_settings(runs),
     )
@@ -92,18 +101,20 @@ def run_workspace(args: Namespace) -> int:
 
 
 COMMANDS = [
-    Command(
-        "wandb-sync",
-        "upload a run's complete records to W&B, including any that were missed",
-        ["llama-c4 wandb-sync outputs/demo", "llama-c4 wandb-sync outputs/campaigns/demo --offline"],
-        add_sync_arguments,
-        run_sync,
+    _wandb := Command(
+        "wandb",
+        "upload runs to W&B, or create a workspace with their charts",
+        [
+            "llama-c4 wandb sync outputs/demo",
+            "llama-c4 wandb sync outputs/campaigns/demo --offline",
+            "llama-c4 wandb workspace my-lab/llama-c4",
+            "llama-c4 wandb workspace my-lab/llama-c4 outputs/campaigns/demo",
+        ],
+        add_arguments,
+        run,
     ),
-    Command(
-        "wandb-workspace",
-        "create a W&B workspace with charts of the logged metrics",
-        ["llama-c4 wandb-workspace my-lab/llama-c4", "llama-c4 wandb-workspace my-lab/llama-c4 outputs/campaigns/demo"],
-        add_workspace_arguments,
-        run_workspace,
+    *(
+        _wandb.keep_older_name(f"wandb-{action}", action, partial(add_arguments, action=action), example)
+        for action, example in {"sync": "outputs/demo", "workspace": "my-lab/llama-c4"}.items()
     ),
 ]

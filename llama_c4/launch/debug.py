@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from pathlib import Path
 
 from llama_c4.launch.allocation import check_gpu_requests, list_visible_gpus
 from llama_c4.launch.file_queue import end_pending_job, enqueue, read_statuses
 from llama_c4.launch.job import begin, run_job_function
 from llama_c4.launch.job_arrays import JobArray, JobStatus, find_blocker, is_ready
-from llama_c4.launch.paths import JobPaths
+from llama_c4.launch.paths import JobPaths, jobs_folder
 from llama_c4.log import get_logger
+from llama_c4.runtime.folder_lock import try_lock
 
 logger = get_logger(__name__)
 
@@ -35,7 +37,7 @@ class DebugCluster:
         return set()
 
     def cancel(self, folder: Path, arrays: Sequence[JobArray]) -> None:
-        """Cancel the pending jobs. A running job must be stopped with Ctrl-C in the process that runs it."""
+        """Cancel the pending jobs. A running job stops when the process that runs it gets a signal."""
         for status in self.read_statuses(folder, arrays):
             if status.state == "pending":
                 end_pending_job(folder, status, "cancelled", "cancelled")
@@ -49,17 +51,17 @@ class DebugCluster:
         Raises:
             SystemExit: A signal stopped a run. The same command resumes it.
         """
-        for array in arrays:
-            for status in self.read_statuses(folder, [array]):
-                if status.state != "pending":
-                    continue
-                all_statuses = self.read_statuses(folder, arrays)
-                blocker = find_blocker(array, all_statuses)
-                if blocker:
-                    end_pending_job(folder, status, "cancelled", blocker)
-                elif is_ready(array, all_statuses):
-                    logger.info(f"{log_prefix}starting {status.label}")
-                    self._run(folder, status)
+        with try_lock(jobs_folder(folder)) or nullcontext():  # shows `status` that the pending jobs will start
+            for array in arrays:
+                for status in self.read_statuses(folder, [array]):
+                    if status.state != "pending":
+                        continue
+                    all_statuses = self.read_statuses(folder, arrays)
+                    if blocker := find_blocker(array, all_statuses):
+                        end_pending_job(folder, status, "cancelled", blocker)
+                    elif is_ready(array, all_statuses):
+                        logger.info(f"{log_prefix}starting {status.label}")
+                        self._run(folder, status)
 
     def _run(self, folder: Path, status: JobStatus) -> None:
         attempt = begin(folder, status.array_name, status.index, job=None)

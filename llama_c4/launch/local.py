@@ -33,12 +33,10 @@ from llama_c4.launch.job_order import JobRef, find_last_array, read_predecessors
 from llama_c4.launch.manifest import find_latest_submission, list_submitted_arrays, read_manifest
 from llama_c4.launch.monitor import StatusLogger
 from llama_c4.launch.paths import JobPaths, jobs_folder, locate_submitit_folder, make_submitit_folder, read_record
-from llama_c4.runtime.folder_lock import LOCK_FILE, FolderBusyError, FolderLock, is_locked
+from llama_c4.runtime.folder_lock import LOCK_FILE, STOP_SECONDS, FolderLock, is_held_by, is_locked, try_lock
 from llama_c4.runtime.hardware.cgroup import count_usable_cores
 
 POLL_SECONDS = 0.2
-CANCEL_SECONDS = 60.0
-"""Time that a cancelled job gets to save a checkpoint before it is killed."""
 
 
 class LocalCluster:
@@ -75,7 +73,7 @@ class LocalCluster:
                 end_pending_job(folder, status, "cancelled", "cancelled")
         for pid in pids:
             _send_signal(pid, signal.SIGTERM)
-        deadline = time.monotonic() + CANCEL_SECONDS
+        deadline = time.monotonic() + STOP_SECONDS
         for status in running:
             paths = JobPaths(folder, status.array_name, status.index)
             while _is_alive(paths) and time.monotonic() < deadline:
@@ -89,7 +87,7 @@ class LocalCluster:
 
     def detach(self, folder: Path) -> None:
         """Start a background driver for the jobs. Raises CheckpointError if the folder cannot be locked."""
-        if (lock := _try_driver_lock(folder)) is not None:
+        if (lock := try_lock(jobs_folder(folder))) is not None:
             lock.release()
         with (jobs_folder(folder) / "driver.log").open("ab") as log_file:
             driver = subprocess.Popen(
@@ -114,7 +112,7 @@ class LocalCluster:
         lock: FolderLock | None = None
         try:
             while True:
-                lock = lock or _try_driver_lock(folder)
+                lock = lock or try_lock(jobs_folder(folder))
                 if lock is not None:
                     queue.start_ready_jobs()
                 job_statuses = self.read_statuses(folder, arrays)
@@ -249,24 +247,17 @@ def _can_progress(arrays: Sequence[JobArray], job_statuses: Sequence[JobStatus])
     )
 
 
-def _try_driver_lock(folder: Path) -> FolderLock | None:
-    try:
-        return FolderLock(jobs_folder(folder))
-    except FolderBusyError:
-        return None
-
-
 def _is_alive(paths: JobPaths) -> bool:
     return bool(is_locked(paths.lock))
 
 
 def _read_local_pid(folder: Path, status: JobStatus) -> int | None:
-    """Return the pid of a running job, or None if the job has not recorded it yet.
+    """Return the pid of a running job, or None if the job has not recorded it yet or it is not the job's.
 
     Raises:
         ConfigError: The job runs on another host, so its pid may belong to an unrelated process here.
     """
-    record = read_record(JobPaths(folder, status.array_name, status.index))
+    record = read_record(paths := JobPaths(folder, status.array_name, status.index))
     if record is None or record.state != "running":  # the pid of an earlier attempt may have been reused
         return None
     if record.host != socket.gethostname():
@@ -274,7 +265,7 @@ def _read_local_pid(folder: Path, status: JobStatus) -> int | None:
             f"{folder}: job {status.label} is running on host {record.host} "
             f"(pid {record.pid}), but this is {socket.gethostname()}. Run the same command on {record.host}."
         )
-    return record.pid
+    return record.pid if is_held_by(paths.lock, record.pid) else None
 
 
 def _send_signal(pid: int | None, signal_number: signal.Signals) -> None:

@@ -1,4 +1,4 @@
-"""Submit job arrays, wait for them, and list or cancel their jobs (`llama-c4 jobs`), with any launcher."""
+"""Submit job arrays, wait for them and report their outcomes, with any launcher."""
 
 from __future__ import annotations
 
@@ -6,17 +6,15 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import format_count, quote_path
 from llama_c4.launch.job_arrays import TERMINAL_STATES, Cluster, JobArray, JobStatus, load_cluster
 from llama_c4.launch.manifest import (
     count_submitted,
     find_latest_submission,
-    list_submitted_arrays,
     read_manifest,
     record_event,
 )
-from llama_c4.launch.paths import JOB_MANIFEST_FILE, JobPaths
+from llama_c4.launch.paths import JobPaths
 from llama_c4.launch.settings.schema import LAUNCH_FIELDS
 from llama_c4.log import get_logger
 from llama_c4.runtime.outcome import JobOutcome, JobState, report_outcomes
@@ -41,14 +39,14 @@ def submit_and_wait(
     cluster, num_before = load_cluster(launcher), count_submitted(folder)
     cluster.submit(folder, arrays)
     num_new, num_jobs = count_submitted(folder) - num_before, sum(array.num_jobs for array in arrays)
-    command = f"llama-c4 jobs {quote_path(folder)}"
+    cancel = f"llama-c4 cancel {quote_path(folder)}"
     statuses = cluster.read_statuses(folder, arrays)
     num_deferred = sum(status.state == "deferred" for status in statuses)
     remark = "" if num_new + num_deferred == num_jobs else " (the others are pending, running or finished)"
-    hint = f"list them with `{command}`, and add --cancel to cancel them"
+    hint = f"follow them with `llama-c4 status {quote_path(folder)} --watch`"
     logger.info(f"{num_new} of {format_count(num_jobs, 'job')} submitted to {launcher}{remark}; {hint}")
     if not cluster.is_local and (outdated := _list_outdated_settings(folder, arrays, statuses)):
-        hint = f"to apply the new settings, run `{command} --cancel` and then this command again"
+        hint = f"to apply the new settings, run `{cancel}` and then this command again"
         logger.info(f"pending and running jobs keep {', '.join(outdated)}; {hint}")
     all_ended = all(status.state in TERMINAL_STATES for status in statuses)
     is_detached = not all_ended and any(array.resources.detach for array in arrays)
@@ -63,7 +61,7 @@ def submit_and_wait(
     try:
         cluster.wait(folder, arrays, log_prefix=f"{launcher}: ")
     except KeyboardInterrupt:
-        logger.error(f"running jobs continue; run the same command to resume waiting, or `{command} --cancel`")
+        logger.error(f"running jobs continue; run the same command to resume waiting, or `{cancel}`")
         raise
     return cluster.read_statuses(folder, arrays)
 
@@ -110,7 +108,7 @@ def report_jobs(folder: Path, statuses: Sequence[JobStatus]) -> int:
     return report_outcomes([(status.label, read_outcome(folder, status)) for status in statuses])
 
 
-def _summarize_states(statuses: Sequence[JobStatus]) -> str:
+def summarize_states(statuses: Sequence[JobStatus]) -> str:
     """Format the number of jobs in each state, such as `1 failed, 4 running, 1 succeeded`."""
     counts = Counter(status.state for status in statuses)
     return ", ".join(f"{count} {state}" for state, count in sorted(counts.items()))
@@ -124,65 +122,7 @@ class StatusLogger:
         self._last = ""
 
     def update(self, statuses: Sequence[JobStatus]) -> None:
-        current = _summarize_states(statuses)
+        current = summarize_states(statuses)
         if current != self._last:
             self._last = current
             logger.info(f"{self._prefix}{current}")
-
-
-def show_all(outputs: Path) -> int:
-    """Print one summary line per job folder below `outputs`, with the most recently submitted last."""
-    manifests = _find_manifests(outputs)
-    if not manifests:
-        print(f"no job folders in {outputs}")
-    for manifest in manifests:
-        cluster, arrays = _load_job_folder(manifest.parent)
-        print(f"{manifest.parent}\t{_summarize_states(cluster.read_statuses(manifest.parent, arrays))}", flush=True)
-    return 0
-
-
-def show_jobs(folder: Path) -> int:
-    """Print one line per job and a summary. If `folder` only contains job folders, summarize each of them instead."""
-    if not (folder / JOB_MANIFEST_FILE).exists() and _find_manifests(folder):
-        return show_all(folder)
-    cluster, arrays = _load_job_folder(folder)
-    statuses = cluster.read_statuses(folder, arrays)
-    for status in statuses:
-        log_path = JobPaths(folder, status.array_name, status.index).log
-        columns = [status.label, status.job or "-", status.state, format_count(status.attempts, "attempt")]
-        print("\t".join([*columns, str(log_path), status.reason.partition("\n")[0]]))
-    print(_summarize_states(statuses))
-    return 0
-
-
-def cancel_jobs(folder: Path) -> int:
-    """Cancel all pending and running jobs."""
-    cluster, arrays = _load_job_folder(folder)
-    cluster.cancel(folder, arrays)
-    statuses = cluster.read_statuses(folder, arrays)
-    is_busy = any(status.state == "running" for status in statuses)
-    print(
-        f"{_summarize_states(statuses)}{'; running jobs were asked to save a checkpoint and exit' if is_busy else ''}"
-    )
-    return 0
-
-
-def _find_manifests(directory: Path) -> list[Path]:
-    """List the submission log of each job folder below a directory once, oldest first."""
-    manifests: dict[Path, Path] = {}
-    # `**` does not follow links, such as an outputs/sweeps that points to another disk.
-    for pattern in ("**", "*/*"):
-        for path in directory.glob(f"{pattern}/{JOB_MANIFEST_FILE}"):
-            if path.parent != directory and (path.parent / "stages").is_dir():
-                manifests.setdefault(path.resolve(), path)
-    return sorted(manifests.values(), key=lambda path: path.stat().st_mtime)
-
-
-def _load_job_folder(folder: Path) -> tuple[Cluster, list[JobArray]]:
-    submissions = read_manifest(folder)
-    if not submissions:
-        raise CheckpointError(
-            f"{folder} has no jobs ({JOB_MANIFEST_FILE} is missing or empty). "
-            f"List job folders with `llama-c4 jobs [DIR]`."
-        )
-    return load_cluster(submissions[-1].launcher), list_submitted_arrays(submissions)

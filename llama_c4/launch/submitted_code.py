@@ -131,7 +131,7 @@ def check_queued_code(folder: Path, array_name: str, indices: Collection[int], s
         if changed := _list_changed_targets(versions[version].digests, snapshots):
             raise ConfigError(
                 f"the code of {changed} has changed, but queued or running jobs keep the code that they were submitted "
-                f"with. Let them finish, {ACCEPT_HINT}, or run `llama-c4 jobs {quote_path(folder)} --cancel` and then "
+                f"with. Let them finish, {ACCEPT_HINT}, or run `llama-c4 cancel {quote_path(folder)}` and then "
                 "this command to train the new code."
             )
 

@@ -7,6 +7,7 @@ import errno
 import fcntl
 import json
 import os
+import signal
 import socket
 import time
 import weakref
@@ -35,6 +36,8 @@ class FolderBusyError(CheckpointError):
 # acquiring is retried beyond this timeout instead of raising FolderBusyError.
 _TIMEOUT_SECONDS = 0.5
 _POLL_SECONDS = 0.02
+STOP_SECONDS = 60.0
+"""Time that a cancelled process gets to save a checkpoint."""
 
 
 class FolderLock:
@@ -71,6 +74,14 @@ class FolderLock:
         if self._descriptor >= 0:
             descriptor, self._descriptor = self._descriptor, -1
             os.close(descriptor)
+
+
+def try_lock(folder: Path, name: str = LOCK_FILE) -> FolderLock | None:
+    """Acquire a folder's lock, or return None if another process holds it."""
+    try:
+        return FolderLock(folder, name)
+    except FolderBusyError:
+        return None
 
 
 def _acquire(path: Path, timeout_seconds: float) -> int:
@@ -143,6 +154,45 @@ def is_locked(lock: Path) -> bool | None:
         except OSError:
             return None
     return False  # closing the file released the shared lock
+
+
+def is_held_by(lock: Path, pid: object) -> bool:
+    """Check that a lock is held, and that the local process with its recorded pid has the lock file open.
+
+    The pid may have been reused, or come from another container. Without /proc, as on macOS, only the lock is checked.
+    """
+    if type(pid) is not int or pid < 1 or not is_locked(lock):
+        return False
+    with contextlib.suppress(OSError):
+        for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+            with contextlib.suppress(OSError):
+                if descriptor.samefile(lock):
+                    return True
+    return not Path("/proc/self/fd").is_dir()
+
+
+def stop_holder(lock: Path, *, may_be_remote: bool = False) -> None:
+    """Ask a lock's holder to save a checkpoint and exit, and wait up to `STOP_SECONDS` for it. Never kill it.
+
+    Args:
+        may_be_remote: The lock may be held on another host even if this host does not see it.
+    Raises:
+        CheckpointError: The holder cannot be identified as a process on this host. No signal was sent.
+    """
+    holder = read_holder(lock)
+    pid, is_local = holder.get("pid", 0), holder.get("host") == socket.gethostname()
+    if not (is_local and is_held_by(lock, pid)) and (is_locked(lock) or (may_be_remote and not is_local)):
+        raise CheckpointError(
+            f"{lock.parent} is in use by {_describe_holder(holder)}, which this command cannot identify as one of your "
+            "processes on this machine. Repeat the command where it was started, or press Ctrl-C there."
+        )
+    deadline, next_signal = time.monotonic() + STOP_SECONDS, 0.0
+    while is_local and is_held_by(lock, pid) and (now := time.monotonic()) < deadline:
+        if now >= next_signal:  # repeated, because a run that is just finishing absorbs the signal for its sweep
+            next_signal = now + 1.0
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGTERM)
+        time.sleep(5 * _POLL_SECONDS)
 
 
 def _release_in_child(reference: weakref.ref[FolderLock]) -> None:

@@ -1,6 +1,6 @@
 """Estimate the optimum of a hyperparameter for each combination of the other settings, and plan the next sweep.
 
-The results are the text, table and JSON of `llama-c4 response`. A response is the loss as a function of that
+The results are the text, table and JSON of `llama-c4 compare --over`. A response is the loss as a function of that
 hyperparameter.
 """
 
@@ -18,8 +18,14 @@ from typing import Any
 
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.config.fields import to_stored_key
-from llama_c4.config.formatting import align_columns, escape_control_characters, format_compact, format_count
-from llama_c4.config.overrides.from_config import format_override, to_overrides
+from llama_c4.config.formatting import (
+    align_columns,
+    escape_control_characters,
+    format_compact,
+    format_count,
+    quote_path,
+)
+from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.stored import load_config
 from llama_c4.storage.metrics.records import nonfinite_to_none
 from llama_c4.studies.descriptions import format_interval, format_list, format_test
@@ -266,7 +272,7 @@ def _estimate(key: str, label: str, series: Mapping[float, Recipe], study: Study
 
 
 def suggest_next_sweep(optimum: Optimum) -> str:
-    """Build the command of a sweep that refines an optimum.
+    """Build the command of a sweep that refines an optimum, from the saved config of its best run.
 
     Returns:
         An empty string if no further sweep would help, if the runs are branches, or if this llama_c4 release cannot
@@ -284,18 +290,13 @@ def suggest_next_sweep(optimum: Optimum) -> str:
     run = optimum.runs[0]
     try:
         config = load_config(run.path)
-        overrides = to_overrides(config)
     except ConfigError:
         return ""
-    swept_keys = (to_stored_key(optimum.key, run.settings), SEED_KEY)
-    fixed = [item for item in overrides if to_stored_key(item.partition("=")[0], run.settings) not in swept_keys]
-    swept = [f"{key}={','.join(map(str, choices))}" for key, choices in ((optimum.key, values), (SEED_KEY, seeds))]
-    is_in_output_dir = Path(config.run.output_dir).resolve() == run.path.parent
-    output_override = format_override(
-        "run.output_dir", config.run.output_dir if is_in_output_dir else str(run.path.parent)
-    )
-    folder = [] if output_override == "run.output_dir=outputs" else [output_override]
-    return shlex.join(["llama-c4", "train", "-m", *fixed, *swept, *folder])
+    folder = run.path.relative_to(Path.cwd()) if run.path.is_relative_to(Path.cwd()) else run.path
+    overrides = [f"{key}={','.join(map(str, choices))}" for key, choices in ((optimum.key, values), (SEED_KEY, seeds))]
+    if Path(config.run.output_dir).resolve() != run.path.parent:
+        overrides.append(format_override("run.output_dir", str(folder.parent)))
+    return f"llama-c4 train -m --config-path {quote_path(folder)} {shlex.join(overrides)}"
 
 
 def format_optima(optima: Optima) -> str:

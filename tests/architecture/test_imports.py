@@ -63,6 +63,7 @@ TORCH_FREE = [
     "llama_c4.launch.sweeps.cluster_sweep",
     "llama_c4.launch.entry",
     "llama_c4.launch.monitor",
+    "llama_c4.launch.progress",
     "llama_c4.launch.local",
     "llama_c4.launch.slurm.cluster",
     "llama_c4.launch.sweeps.sweep",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -13,7 +14,7 @@ import pytest
 from llama_c4 import __version__
 from llama_c4.commands.command import run_with_error_handling
 from llama_c4.commands.evaluate import EVALUATION_KEYS
-from llama_c4.commands.main import COMMAND_GROUPS, COMMANDS, build_parser, main
+from llama_c4.commands.main import COMMANDS, build_parser, main
 from llama_c4.commands.train import train_main
 from llama_c4.config.errors import ConfigError, TrainingError
 
@@ -257,19 +258,38 @@ def test_the_completion_script_is_valid_bash() -> None:
     assert "llama-c4" in script and subprocess.run(["bash", "-n"], input=script, text=True).returncode == 0
 
 
-def test_main_help_lists_every_command_once_under_its_group(capsys):
+def test_main_help_describes_the_main_commands_and_names_the_others(capsys):
     assert main(["--help"]) == 0
-    sections = [section.splitlines() for section in capsys.readouterr().out.split("\n\n")]
-    listed = {title.removesuffix(":"): [line.split()[0] for line in lines] for title, *lines in sections}
-    for title, commands in COMMAND_GROUPS.items():
-        assert listed[title] == [command.name for command in commands]
-    assert sorted(name for names in listed.values() for name in names if name in COMMANDS) == sorted(COMMANDS)
+    *lines, closing_line = capsys.readouterr().out.splitlines()
+    described = [line.split()[0] for line in lines if re.match(r"  \w", line)]
+    others = closing_line.partition(": ")[2].split(", ")
+    assert others == ["preflight", "scaling", "trial", "benchmark", "parity", "wandb", "completion"]
+    assert sorted([*described, *others]) == sorted(name for name, c in COMMANDS.items() if not c.replaced_by)
 
 
-def test_resume_help_points_to_train_resume(capsys):
-    assert main(["resume", "--help"]) == 0
-    text = capsys.readouterr().out
-    assert "campaign's" in text and "train --resume" in text
+def test_analyze_is_analyse(capsys):
+    assert main(["analyse", "no-such-run"]) == 2
+    expected = capsys.readouterr()
+    assert main(["analyze", "no-such-run"]) == 2 and capsys.readouterr() == expected
+
+
+@pytest.mark.parametrize(
+    ("command", "flag"),
+    [
+        ("benchmark --num-workers 2", "--num-workers"),
+        ("benchmark --packed --tune", "--tune"),
+        ("benchmark-packed --budget-minutes 20", "--budget-minutes"),
+        ("benchmark --throughput --profile trace", "--profile"),
+        ("compare runs --over optim.lr --unpaired", "--unpaired"),
+        ("compare runs --over optim.lr --tasks", "--tasks"),
+        ("response runs", "--over"),
+        ("wandb workspace lab/project --offline", "--offline"),
+        ("wandb sync --offline", "run folders"),
+    ],
+)
+def test_merged_commands_reject_the_options_of_their_other_modes(command, flag, capsys):
+    assert main(command.split()) == 2
+    assert flag in capsys.readouterr().err.splitlines()[-1]
 
 
 def test_every_argument_has_help():

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from llama_c4.launch.monitor import cancel_jobs, show_all, show_jobs
+from llama_c4.commands.main import main
 from llama_c4.launch.settings.launcher_config import select_launcher
 from llama_c4.launch.work import WorkUnit, run_work
 from llama_c4.runtime.stop_signals import EXIT_STOPPED
@@ -89,10 +88,11 @@ def test_detached_jobs_run_to_the_last_stage_and_are_listed(
     assert run("works", "works", launcher="local", overrides=("launch.detach=true",)) == 0
     wait_until(lambda: calls(tmp_path, "last"))
     (folder,) = (tmp_path / "jobs").iterdir()
-    wait_until(lambda: show_jobs(folder) == 0 and "3 succeeded" in capsys.readouterr().out)
-    assert cancel_jobs(folder) == 0 and "3 succeeded" in capsys.readouterr().out
-    assert show_all(tmp_path) == 0 and capsys.readouterr().out == f"{folder}\t3 succeeded\n"
-    assert show_all(folder) == 0 and re.fullmatch(f"no job .*{re.escape(str(folder))}\n", capsys.readouterr().out)
+    assert main(["status", str(folder), "--watch"]) == 0 and "3 succeeded" in capsys.readouterr().out
+    assert main(["jobs", str(folder), "--cancel"]) == 0 and "3 succeeded" in capsys.readouterr().out
+    assert main(["jobs", str(tmp_path)]) == 0 and capsys.readouterr().out == f"{folder}\t3 succeeded\n"
+    assert main(["resume", str(folder)]) == 2 and "--trust-code" in capsys.readouterr().err
+    assert main(["resume", str(folder), "--trust-code"]) == 0 and "0 of" in str(capsys.readouterr())
 
 
 def test_a_modified_checkpoint_is_processed_again(run: Run, tmp_path: Path) -> None:

@@ -55,7 +55,7 @@ def test_each_job_equals_the_single_run() -> None:
 
 def test_sweep_writes_no_files_and_keeps_the_working_directory(tmp_path: Path) -> None:
     run_sweep(["optim.lr=1,2"], train=Recorder())
-    assert list(tmp_path.iterdir()) == [] and Path.cwd() == tmp_path
+    assert list(tmp_path.rglob("*")) == [tmp_path / "outputs"] and Path.cwd() == tmp_path
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""`llama-c4 response` on run folders and loss tables."""
+"""`llama-c4 compare --over` on run folders and loss tables."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ import pytest
 
 from llama_c4.commands.main import main
 from llama_c4.config.errors import DataError
+from llama_c4.config.identity import run_folder
+from llama_c4.run.sweep import plan_sweep
 from llama_c4.studies.optima import estimate_optima
 from llama_c4.studies.results.run_summary import read_run, scan
 from llama_c4.studies.study import Study
@@ -54,7 +56,7 @@ def parse_rows(text: str) -> dict[str, str]:
 def test_an_optimum_for_each_combination_of_the_other_settings(tmp_path, capsys):
     write_grid(tmp_path, parabola(0.004), overrides=("optim.beta2=0.95",))
     write_grid(tmp_path, parabola(0.02), overrides=("optim.beta2=0.999",))
-    assert main(["response", str(tmp_path), "--over", "optim.lr"]) == 0
+    assert main(["compare", str(tmp_path), "--over", "optim.lr"]) == 0
     head, inside, outside, methods = capsys.readouterr().out.split("\n\n")
     assert head == "optim.lr: 30 runs" and "assuming" in methods
     assert inside.startswith("beta2=0.95\n") and outside.startswith("beta2=0.999\n")
@@ -62,8 +64,11 @@ def test_an_optimum_for_each_combination_of_the_other_settings(tmp_path, capsys)
     assert parse_rows(outside)["optimum"].startswith("above 0.0056:")
     args = shlex.split(parse_rows(outside)["next"])
     assert args[:3] == ["llama-c4", "train", "-m"]
-    assert {"optim.lr=0.0114,0.0163", "runtime.seed=42,43,44", "optim.beta2=0.999"} <= {*args}
-    assert f"run.output_dir={tmp_path}" in args
+    assert args[3] == "--config-path" and len(args) <= 8
+    configs = [job.config for job in plan_sweep([f"--config-path={args[4]}/config.yaml", *args[5:]])]
+    expected = [(lr, seed, 0.999, str(tmp_path)) for lr in (0.0114, 0.0163) for seed in (42, 43, 44)]
+    assert [(c.optim.lr, c.runtime.seed, c.optim.beta2, c.run.output_dir) for c in configs] == expected
+    assert not any(run_folder(config).exists() for config in configs)
 
 
 @pytest.mark.slow
@@ -85,6 +90,8 @@ def test_json_output(tmp_path, capsys):
     write_grid(tmp_path, parabola(0.004))
     assert main(["response", str(tmp_path), "--over", "optim.lr", "--json"]) == 0
     result = json.loads(capsys.readouterr().out)
+    assert main(["compare", str(tmp_path), "--over", "optim.lr", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out) == result
     (response,) = result["responses"]
     assert response["interval"][0] < 0.004 < response["interval"][1]
     assert response["plateau"][0] < response["optimum"] < response["plateau"][1]

@@ -1,23 +1,20 @@
-"""The commands for campaigns: `campaign`, `status`, `collect`, `cancel` and `resume`."""
+"""Submit a campaign, manage its folder, and collect its results."""
 
 from __future__ import annotations
 
-import re
 import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 from llama_c4.config.dotted_keys import apply_settings
-from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import format_count, quote_path
 from llama_c4.config.identity import run_folder
 from llama_c4.config.stored import load_config
-from llama_c4.config.yaml_io import read_text
 from llama_c4.launch.campaign.candidates import CandidateRun
-from llama_c4.launch.campaign.driver import Campaign, open_campaign, set_up_campaign
+from llama_c4.launch.campaign.driver import open_campaign, set_up_campaign
 from llama_c4.launch.campaign.paths import DEFINITION_FILE
 from llama_c4.launch.campaign.plans import read_candidates, read_plan
 from llama_c4.launch.campaign.race import format_race_forecast
@@ -25,23 +22,22 @@ from llama_c4.launch.campaign.resources import configure_campaign
 from llama_c4.launch.campaign.results import read_results, write_results
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.campaign.tables import format_rankings, format_status_table
-from llama_c4.launch.job_arrays import JobArray, load_cluster
-from llama_c4.launch.monitor import reopen_jobs, report_jobs, submit_and_wait
-from llama_c4.launch.submitted_code import check_queued_code, pin_latest_code, store_code
+from llama_c4.launch.job_arrays import JobArray
+from llama_c4.launch.job_folder import JobFolder, RunFiles
+from llama_c4.launch.monitor import report_jobs, submit_and_wait
+from llama_c4.launch.paths import array_folder
+from llama_c4.launch.submitted_code import pin_latest_code
 from llama_c4.launch.sweeps.cost_forecast import (
     format_forecast,
 )
+from llama_c4.launch.tasks import ACCEPT_OVERRIDE
 from llama_c4.launch.workload import Workload
 from llama_c4.log import get_logger
-from llama_c4.run.code_changes import collect_code
-from llama_c4.run.state import prepare_folder
 from llama_c4.run.sweep import Job
-from llama_c4.runtime.outcome import JobState
 
 logger = get_logger(__name__)
 
 OUTPUTS_DIR = Path("outputs")
-ACCEPT_OVERRIDE = "run.code_change=accept"
 RESTART_HINT = (
     "continue with the submitted code (`llama-c4 resume FOLDER --trust-code`), or start again in another --folder "
     "(promotions compare all runs)"
@@ -97,8 +93,9 @@ def run_campaign(
         return 0
     workload.require_valid()
     if (folder / DEFINITION_FILE).is_file():
-        _prepare_runs(open_campaign(folder), accept=accept)
-    return _submit_and_wait(set_up_campaign(definition, candidates, folder, launcher=launcher), accept=accept)
+        CampaignFolder(folder).prepare_runs(accept=accept)
+    set_up_campaign(definition, candidates, folder, launcher=launcher)
+    return CampaignFolder(folder).submit(accept=accept)
 
 
 def describe_workload(
@@ -125,14 +122,6 @@ def describe_workload(
     )
 
 
-def show_status(folder: Path) -> int:
-    """Print the status of every job and run."""
-    campaign = open_campaign(folder)
-    statuses = load_cluster(campaign.launcher).read_statuses(folder, campaign.arrays)
-    print(format_status_table(statuses, read_results(campaign)))
-    return 0
-
-
 def collect(folder: Path) -> int:
     """Print the rankings, and write comparison.json and an experiment file for each of the best recipes."""
     campaign = open_campaign(folder)
@@ -143,77 +132,63 @@ def collect(folder: Path) -> int:
     return 0
 
 
-def cancel(folder: Path) -> int:
-    """Cancel all pending and running jobs. The runs keep their checkpoints."""
-    campaign = open_campaign(folder)
-    load_cluster(campaign.launcher).cancel(folder, campaign.arrays)
-    logger.info(f"cancelled; resume with `llama-c4 resume {quote_path(folder)}`")
-    return 0
+class CampaignFolder(JobFolder):
+    """The `Schedule` of a campaign. Its definition gives the job graph, including jobs that were never submitted."""
 
+    def __init__(self, folder: Path) -> None:
+        self._campaign = open_campaign(folder)
+        self.folder, self.launcher, self.arrays = folder, self._campaign.launcher, self._campaign.arrays
 
-def resume(folder: Path, overrides: Sequence[str] = (), *, trust_code: bool = False) -> int:
-    """Resubmit the jobs whose runs have not ended, and return an exit code as `run_campaign` does.
+    def list_runs(self, array: JobArray) -> Sequence[RunFiles]:
+        """List an array's runs. Until a promotion chooses them, the stage's first candidate stands in for each."""
+        if (plan := read_plan(self.folder, array.name)) is not None:
+            return [(self.folder / run.run, self.folder / run.config) for run in plan]
+        stage = array.name.partition("@")[0]  # a race's rounds share the candidates
+        return [(None, array_folder(self.folder, stage) / "configs" / "000.yaml")] * array.num_jobs
 
-    Args:
-        trust_code: Run the folder's copy of the code that was last submitted, instead of the user's current code.
-    """
-    if unknown := [text for text in overrides if text != ACCEPT_OVERRIDE]:
-        raise ConfigError(f"{unknown[0]}: resume takes only {ACCEPT_OVERRIDE}. Remove it.")
-    if overrides and trust_code:
-        raise ConfigError(f"{ACCEPT_OVERRIDE}: has no effect, because --trust-code uses the submitted code. Remove it.")
-    campaign = open_campaign(folder)
-    with pin_latest_code(folder) if trust_code else nullcontext():
-        _prepare_runs(campaign, accept=bool(overrides))
-        return _submit_and_wait(campaign, accept=bool(overrides))
+    def describe(self) -> str:
+        return format_status_table(self.statuses, read_results(self._campaign))
 
+    def resume(self, *, accept: bool, trust_code: bool) -> int:
+        """Resubmit the jobs whose runs have not ended, and return an exit code as `run_campaign` does."""
+        with pin_latest_code(self.folder) if trust_code else nullcontext():
+            self.prepare_runs(accept=accept)
+            return self.submit(accept=accept)
 
-def _prepare_runs(campaign: Campaign, *, accept: bool) -> None:
-    """Check the planned runs with their stored configs, apply accepted edits, and reopen the jobs of deleted runs."""
-    folder, policy = campaign.folder, ACCEPT_OVERRIDE if accept else "run.code_change=refuse"
-    arrays, planned, origins = campaign.arrays, dict[str, list[Job]](), set[Path]()
-    for array in arrays:
-        planned[array.name] = []
-        for run in read_plan(folder, array.name) or ():
-            config = load_config(folder / run.config, [policy])
-            origins.add(run_folder(config).parents[2].resolve())  # CAMPAIGN/runs/STAGE/RUN
-            config = apply_settings(config, {"run.output_dir": str((folder / run.run).parent)})
-            planned[array.name].append(Job(0, tuple(run.overrides), run.label, config))
-    workload = Workload(runs=planned, outputs=folder, restart_hint=RESTART_HINT)
-    has_work = workload.pending or any(read_plan(folder, name) is None for name in campaign.definition.stages)
-    if has_work and (origin := next(iter(origins - {folder.resolve()}), None)):
-        raise CheckpointError(
-            f"{folder} was set up as {origin}, where its jobs would write their runs. Move it back or replace that "
-            "path with a link to it, or start again in another --folder."
-        )
-    workload.require_valid()
+    def prepare_runs(self, *, accept: bool) -> None:
+        """Check the planned runs with their stored configs, and call `reopen_runs`."""
+        folder, policy = self.folder, ACCEPT_OVERRIDE if accept else "run.code_change=refuse"
+        planned, origins = dict[str, list[Job]](), set[Path]()
+        for array in self.arrays:
+            planned[array.name] = []
+            for run in read_plan(folder, array.name) or ():
+                config = load_config(folder / run.config, [policy])
+                origins.add(run_folder(config).parents[2].resolve())  # CAMPAIGN/runs/STAGE/RUN
+                config = apply_settings(config, {"run.output_dir": str((folder / run.run).parent)})
+                planned[array.name].append(Job(0, tuple(run.overrides), run.label, config))
+        workload = Workload(runs=planned, outputs=folder, restart_hint=RESTART_HINT)
+        has_work = workload.pending or any(read_plan(folder, name) is None for name in self._campaign.definition.stages)
+        if has_work and (origin := next(iter(origins - {folder.resolve()}), None)):
+            raise CheckpointError(
+                f"{folder} was set up as {origin}, where its jobs would write their runs. Move it back or replace that "
+                "path with a link to it, or start again in another --folder."
+            )
+        self.reopen_runs(workload)
 
-    def is_current(name: str, index: int, state: JobState) -> bool:
-        return index >= len(planned[name]) or workload.states[name][index].ended_as(state)  # a selection has no run
-
-    for array in arrays:
-        for run_state in workload.states[array.name]:
-            prepare_folder(run_state)
-        reopen_jobs(folder, array, load_cluster(campaign.launcher), partial(is_current, array.name))
-
-
-def _submit_and_wait(campaign: Campaign, *, accept: bool) -> int:
-    """Submit the missing jobs and return the exit code. Wait for local and deferred jobs, unless detaching."""
-    folder, arrays, cluster = campaign.folder, campaign.arrays, load_cluster(campaign.launcher)
-    files = [folder / run.config for stage in campaign.definition.stages for run in read_candidates(folder, stage)]
-    # Searching the text is faster than validating every config.
-    code = collect_code(load_config(file) for file in files if re.search("class_path|_target_", read_text(file)))
-    for array in arrays if code and not accept else ():
-        check_queued_code(folder, array.name, cluster.find_active(folder, array), code)
-    store_code(folder, arrays, cluster, code)
-    statuses = submit_and_wait(folder, arrays, launcher=campaign.launcher, only_if_needed=True)
-    if not statuses:
-        logger.info(
-            f"submitted jobs run without this process; check on them with `llama-c4 status {quote_path(folder)}`"
-        )
-        return 0
-    print(format_rankings(read_results(campaign)))
-    logger.info(f"plot the results with `llama-c4 report {quote_path(folder)} --out report.html`")
-    return report_jobs(folder, statuses)
+    def submit(self, *, accept: bool) -> int:
+        """Submit the missing jobs and return the exit code. Wait for local and deferred jobs, unless detaching."""
+        folder, stages = self.folder, self._campaign.definition.stages
+        files = [folder / run.config for stage in stages for run in read_candidates(folder, stage)]
+        self.store_current_code(files, accept=accept)
+        statuses = submit_and_wait(folder, self.arrays, launcher=self.launcher, only_if_needed=True)
+        if not statuses:
+            logger.info(
+                f"submitted jobs run without this process; check on them with `llama-c4 status {quote_path(folder)}`"
+            )
+            return 0
+        print(format_rankings(read_results(self._campaign)))
+        logger.info(f"plot the results with `llama-c4 report {quote_path(folder)} --out report.html`")
+        return report_jobs(folder, statuses)
 
 
 def _format_dry_run(

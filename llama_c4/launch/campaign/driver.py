@@ -58,8 +58,7 @@ def open_campaign(folder: Path) -> Campaign:
     if not (folder / DEFINITION_FILE).is_file():
         raise CheckpointError(
             f"{folder} is not a campaign folder ({DEFINITION_FILE} is missing). Pass the folder that "
-            "`llama-c4 campaign` printed, or run that command again if it was interrupted. To resume a single run, use "
-            "`llama-c4 train --resume RUN_FOLDER`."
+            "`llama-c4 campaign` printed, or run that command again if it was interrupted."
         )
     return Campaign(folder, load_definition(folder / DEFINITION_FILE), str(read_json(folder / CLUSTER_FILE)["on"]))
 

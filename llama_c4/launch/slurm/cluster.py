@@ -254,6 +254,6 @@ def _describe_unsubmitted(folder: Path, arrays: Sequence[JobArray], new_submissi
     }
     listing = ", ".join(f"{name} {format_ranges(indices)}" for name, indices in unsubmitted.items() if indices)
     return (
-        f"these jobs were not submitted: {listing}. The others continue (see `llama-c4 jobs {quote_path(folder)}`). "
+        f"these jobs were not submitted: {listing}. The others continue (see `llama-c4 status {quote_path(folder)}`). "
         "Run the same command to submit the missing jobs."
     )

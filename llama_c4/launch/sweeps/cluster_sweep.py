@@ -67,7 +67,8 @@ def run_cluster_sweep(
         other_sweeps.setdefault(run.folder, {})[run.index] = run.job
     for other_folder, by_index in other_sweeps.items():
         count = f"{len(by_index)} of {format_count(len(jobs), 'job')}"
-        logger.info(f"{count} already submitted, with the earlier settings: `llama-c4 jobs {quote_path(other_folder)}`")
+        command = f"llama-c4 status {quote_path(other_folder)}"
+        logger.info(f"{count} already submitted, with the earlier settings: `{command}`")
     submitted_numbers = {run.job.number for run in submitted}
     ended: list[tuple[JobStatus, Job, Path]] = []
     if remaining := [job for job in jobs if job.number not in submitted_numbers]:

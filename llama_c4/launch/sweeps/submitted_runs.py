@@ -128,7 +128,7 @@ def _match_jobs(folder: Path, jobs_by_run_folder: dict[Path, Job], launcher: str
             changes = ", ".join(list_recipe_differences(load_config(config_file), job.config))
             raise ConfigError(
                 f"{run_folder(job.config)}: a queued or running job trains another recipe there ({changes}). Choose "
-                f"another hydra.sweep.dir or run.name, or run `llama-c4 jobs {quote_path(folder)} --cancel`."
+                f"another hydra.sweep.dir or run.name, or run `llama-c4 cancel {quote_path(folder)}`."
             )
 
 

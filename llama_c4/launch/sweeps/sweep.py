@@ -20,14 +20,16 @@ from llama_c4.config.composition.hydra_compose import (
     read_widen,
     use_as_hydra_config,
 )
-from llama_c4.config.composition.hydra_node import UNSET_DIR
+from llama_c4.config.composition.hydra_node import UNSET_DIR, pin_timestamps
 from llama_c4.config.composition.interpolation import read_unresolved
 from llama_c4.config.composition.sweep_axes import prepend_sweep_axes
 from llama_c4.config.errors import ConfigError, UserError
 from llama_c4.config.formatting import format_count
 from llama_c4.config.identity import run_folder
+from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.rules import check_debug_launcher
 from llama_c4.config.world import read_rank_info
+from llama_c4.launch.job import import_run_training
 from llama_c4.launch.job_arrays import TRAIN_CALL, JobArray
 from llama_c4.launch.search.search import Search
 from llama_c4.launch.search.search_space import plan_examples, read_search_space
@@ -40,6 +42,7 @@ from llama_c4.launch.sweeps.cost_forecast import format_forecast
 from llama_c4.launch.sweeps.in_process import Train, run_basic_sweep, run_sweep_in_packs
 from llama_c4.launch.sweeps.plugin_sweep import check_plugin_launcher, run_plugin_sweep
 from llama_c4.launch.sweeps.submitted_runs import SWEEP_ARRAY
+from llama_c4.launch.sweeps.sweep_record import SweepRecorder, name_record, replace_overrides
 from llama_c4.launch.sweeps.trunk_plan import find_queued_trunks, order_in_waves, plan_trunks
 from llama_c4.launch.sweeps.widen_grid import Widening, extend_grid, read_widening, split_widen
 from llama_c4.launch.workload import Workload
@@ -54,6 +57,7 @@ from llama_c4.run.hydra.settings import check_job_settings, load_callbacks, read
 from llama_c4.run.state import inspect_run, prepare_folder
 from llama_c4.run.sweep import Job, plan_jobs, plan_sweep
 from llama_c4.runtime.outcome import JobOutcome, report_outcomes
+from llama_c4.runtime.stop_signals import EXIT_STOPPED, STOP_EXIT_CODES
 from llama_c4.runtime.user_code.pinned import PinnedCode
 from llama_c4.runtime.user_code.snapshot import collect_modules
 
@@ -72,6 +76,7 @@ class Sweep:
         widening: The key and limit for `widen=N`, which extends the grid up to N times if the optimum may lie outside
             it.
         search: The search, if `hydra/sweeper` selects a sweeper plugin.
+        recorder: Records the planned runs once the sweep is running.
     """
 
     launcher: str | None
@@ -80,6 +85,7 @@ class Sweep:
     config: DictConfig
     widening: Widening | None
     search: Search | None
+    recorder: SweepRecorder | None = None
 
     def describe_workload(self, jobs: Sequence[Job]) -> Workload:
         """Describe some jobs of this sweep for the checks and the forecast."""
@@ -158,10 +164,36 @@ def run_sweep(overrides: list[str], *, train: Train) -> int:
         TrainingError: A search or a third-party launcher failed.
         SystemExit: A signal stopped the launcher, or a search stopped or detached (see `Search.run`).
     """
+    return _run_recorded(read_sweep(overrides), overrides, train)
+
+
+def resume_sweep(overrides: list[str], record: str) -> int:
+    """Repeat the command in a sweep's record. Raises ConfigError if it would now train other runs; see `run_sweep`."""
     sweep = read_sweep(overrides)
-    # Later jobs, batches and trials must use the same code as the first, even if the user edits it meanwhile.
-    with PinnedCode(collect_modules(collect_code(job.config for job in sweep.jobs))):
-        return _run_with_callbacks(sweep, train)
+    if name_record(sweep.jobs) != Path(record).name:
+        raise ConfigError(
+            f"{record}: the sweep's command now gives other runs, because a config file or a variable has changed. "
+            "Restore it, or delete this file to resume only the runs that have started."
+        )
+    return _run_recorded(sweep, overrides, train_in_sweep)
+
+
+def train_in_sweep(config: RunConfig, inputs: RunInputs | None) -> int:
+    """Train one job of a sweep in this process."""
+    return import_run_training()(config, inputs=inputs, in_sweep=True)
+
+
+def _run_recorded(sweep: Sweep, overrides: Sequence[str], train: Train) -> int:
+    with use_as_hydra_config(sweep.config):
+        overrides = replace_overrides(overrides, pin_timestamps(sweep.config, is_sweep=True))
+    recorder = SweepRecorder(sweep.jobs, overrides, sweep.search.folder if sweep.search else None)
+    exit_code = EXIT_STOPPED
+    try:
+        # Later jobs, batches and trials must use the same code as the first, even if the user edits it meanwhile.
+        with PinnedCode(collect_modules(collect_code(job.config for job in sweep.jobs))):
+            return (exit_code := _run_with_callbacks(replace(sweep, recorder=recorder), train))
+    finally:
+        recorder.close(has_ended=exit_code not in STOP_EXIT_CODES and read_rank_info().rank == 0)
 
 
 def _run_with_callbacks(sweep: Sweep, train: Train) -> int:
@@ -260,6 +292,8 @@ def _run_jobs(sweep: Sweep, train: Train, jobs: Sequence[Job]) -> list[tuple[Job
         check_queued_sweeps(jobs, launcher=workload.launcher)
     for state in workload.states[SWEEP_ARRAY] if read_rank_info().rank == 0 else ():
         prepare_folder(state)
+    if sweep.recorder is not None and read_rank_info().rank == 0:
+        sweep.recorder.add(jobs)
     waves = order_in_waves(jobs, workload.trunks)
     if sweep.launcher is not None:  # only a third-party launcher cannot keep the order within a batch
         waves = [[job for wave in waves for job in wave]]

@@ -465,7 +465,7 @@ def scan(folder: Path, *, pool_code: bool = False) -> list[RunSummary]:
     runs = [read_run(path) for path in planned or find_run_folders(folder)]
     if not runs and find_study_table(folder):
         raise CheckpointError(
-            f"{folder} is an exported study, which has tables but no run folders. Read it with compare, card, response "
+            f"{folder} is an exported study, which has tables but no run folders. Read it with compare, card "
             "or scaling, or repeat its runs with the commands in its README.md."
         )
     _warn_about_foreign_runs(runs)

@@ -41,7 +41,7 @@ def run_packed_benchmark(
     records: Path,
     profile: Path | None,
 ) -> int:
-    """Run `llama-c4 benchmark-packed`: measure, print, record and plot every candidate.
+    """Run `llama-c4 benchmark --packed`: measure, print, record and plot every candidate.
 
     Args:
         overrides: Config overrides, as for `llama-c4 train`. If they select a single model, `topology=packed4_awc`

@@ -47,7 +47,7 @@ COLUMNS: Columns = {
 
 
 def run_throughput_benchmark(overrides: Sequence[str], protocol: TimingProtocol, *, records: Path) -> int:
-    """Run `llama-c4 benchmark-throughput`: measure, print, record and plot the throughput at every batch size.
+    """Run `llama-c4 benchmark --throughput`: measure, print, record and plot the throughput at every batch size.
 
     Args:
         overrides: The configurations, in sweep syntax (comma-separated values).

@@ -119,7 +119,7 @@ def test_run_that_is_training_keeps_its_wandb_run_to_itself(evaluate, run, caplo
     with (run / ".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         evaluate(run, "cloze")
-    assert "wandb-sync" in caplog.text and not (run / "wandb").exists() and read_items(run / "tasks")
+    assert "wandb sync" in caplog.text and not (run / "wandb").exists() and read_items(run / "tasks")
 
 
 @slow

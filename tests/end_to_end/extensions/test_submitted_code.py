@@ -63,7 +63,7 @@ def test_queued_jobs_keep_their_code_and_a_repeated_command_notices_the_edit(lab
     lab.edit("lab_scale.py", "1.0", "0.5")
     for overrides in ([], [RESTART], ["optim.beta1=0.9,0.5"]):
         lab.train(*sweep, *overrides, code=2)
-        assert "lab_model.Net" in lab.output and "--cancel" in lab.output
+        assert "lab_model.Net" in lab.output and "llama-c4 cancel" in lab.output
     lab.train(*sweep, ACCEPT)
     Path("lab_model.py").rename("renamed.py")
     queue.drain()

@@ -111,7 +111,7 @@ def test_training_survives_a_killed_wandb_process(micro_cache: Path, tmp_path: P
     assert run_training(with_wandb, stop=KillsWandb(20)) == 0
     assert run_training(compose_config(build_overrides(micro_cache, tmp_path / "without"))) == 0
     assert records(tmp_path / "with" / "micro") == records(tmp_path / "without" / "micro")
-    assert re.search(r"W&B.* process.*llama-c4 wandb-sync", (tmp_path / "with" / "micro" / "run.log").read_text())
+    assert re.search(r"W&B.* process.*llama-c4 wandb sync", (tmp_path / "with" / "micro" / "run.log").read_text())
 
 
 @pytest.mark.slow

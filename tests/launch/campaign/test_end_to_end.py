@@ -169,7 +169,8 @@ def test_a_campaign_without_a_token_cache_is_rejected_before_anything_is_written
         (["campaign", "campaign_demo", "--on", "debug", "--rate", "90m=1"], "--rate 90m="),
         (["campaign", "campaign_demo", "--on", "debug", "optim.lr=1"], "optim.lr=1"),
         (["campaign", "campaign_demo", "--on", "debug", "launch.time=1"], "launch.time=1"),
-        *(([command, "."], "not a campaign folder") for command in ("status", "collect", "cancel", "resume")),
+        (["collect", "."], "not a campaign folder"),
+        *(([command, "."], "has no run") for command in ("status", "cancel", "resume")),
     ],
 )
 def test_invalid_arguments_are_rejected(

@@ -14,7 +14,7 @@ from llama_c4.commands.main import main
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RunConfig
 from llama_c4.launch.campaign import select
-from llama_c4.launch.campaign.commands import collect, show_status
+from llama_c4.launch.campaign.commands import collect
 from llama_c4.launch.campaign.definition import parse_definition
 from llama_c4.launch.campaign.driver import Campaign
 from llama_c4.launch.campaign.html_report import build_overview
@@ -199,7 +199,7 @@ def test_every_report_includes_the_interim_analyses(
     campaign = run(racing, tmp_path / "c")
     line = "eliminated after 3 seeds: worse than 2 others"
     assert f"optim.lr=0.004 optim.weight_decay=0: {line}" in capsys.readouterr().out
-    assert show_status(campaign.folder) == 0 and line in capsys.readouterr().out
+    assert main(["status", str(campaign.folder)]) == 0 and line in capsys.readouterr().out
     assert collect(campaign.folder) == 0 and line in capsys.readouterr().out
     first = json.loads((campaign.folder / "comparison.json").read_text())["stages"][0]
     assert line in first["looks"][0]["recipes"][-1]["said"]
@@ -290,7 +290,7 @@ def test_the_risk_including_carry_is_reported_with_its_fixes(
     summary = risk["summary"]
     assert "carry: 5" in summary and f"[3, 5, 8, {risk['seeds']}]" in summary and "assuming normal" in summary
     assert summary in capsys.readouterr().out and summary in to_html(*build_overview(campaign, read_results(campaign)))
-    for command in (show_status, collect):
+    for command in (lambda folder: main(["status", str(folder)]), collect):
         assert command(campaign.folder) == 0 and summary in capsys.readouterr().out
     (tmp_path / "my.yaml").write_text(json.dumps(racing))
     assert main(["campaign", str(tmp_path / "my.yaml"), "--on", "slurm", "--dry-run", "--rate", "1e6"]) == 0

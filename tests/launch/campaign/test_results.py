@@ -14,7 +14,7 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.config.schema import RunConfig
-from llama_c4.launch.campaign.commands import cancel, collect, resume, show_status
+from llama_c4.launch.campaign.commands import collect
 from llama_c4.launch.campaign.definition import parse_definition
 from llama_c4.launch.campaign.driver import Campaign, read_job_arrays
 from llama_c4.launch.campaign.html_report import build_overview, write_campaign_report
@@ -77,7 +77,7 @@ def test_the_printed_ranking_explains_ties_and_missing_runs(
 
 
 def test_the_status_lists_every_job(campaign: Campaign, capsys: pytest.CaptureFixture[str]) -> None:
-    assert show_status(campaign.folder) == 0
+    assert main(["status", str(campaign.folder)]) == 0
     text = capsys.readouterr().out
     rows = [" ".join(line.split()) for line in text.splitlines()]
     assert "first 4 succeeded, 1 failed, 1 diverged" in rows and "select-first 1 succeeded" in rows
@@ -86,7 +86,7 @@ def test_the_status_lists_every_job(campaign: Campaign, capsys: pytest.CaptureFi
 
 @pytest.mark.slow
 def test_a_late_run_is_reported_and_changes_no_decision(campaign: Campaign, capsys: pytest.CaptureFixture[str]) -> None:
-    assert resume(campaign.folder) == 1  # a diverged run is not rerun
+    assert main(["resume", str(campaign.folder)]) == 1  # a diverged run is not rerun
     lines = capsys.readouterr().out.splitlines()
     assert any("after the selection" in line and line.endswith("optim.lr=0.004 optim.weight_decay=0") for line in lines)
     (late,) = read_results(campaign)[0].late_recipes
@@ -100,9 +100,9 @@ def test_a_cancelled_campaign_can_be_resumed(
     pretend(monkeypatch, lambda config, stage, starts: 3.0 + config.optim.lr)  # type: ignore[operator]
     campaign = set_up(definition, tmp_path / "c", launcher="debug")
     DebugCluster().submit(campaign.folder, read_job_arrays(campaign.definition, on="debug"))
-    cancel(campaign.folder)
+    assert main(["cancel", str(campaign.folder)]) == 0
     assert {state for job_states in states(campaign).values() for state in job_states} == {"cancelled"}
-    assert resume(campaign.folder) == 0
+    assert main(["resume", str(campaign.folder)]) == 0
     assert {state for job_states in states(campaign).values() for state in job_states} == {"succeeded"}
 
 
@@ -147,7 +147,7 @@ def test_a_read_only_campaign_has_a_report_and_a_status(
 ) -> None:
     with read_only_view(campaign.folder) as view:
         write_campaign_report(view, tmp_path / "r.html")
-        assert show_status(view) == 0 and "succeeded" in capsys.readouterr().out
+        assert main(["status", str(view)]) == 0 and "succeeded" in capsys.readouterr().out
         with pytest.raises(TrainingError, match=r"comparison\.json.*Read-only file system"):
             collect(view)
     assert "Campaign test" in (tmp_path / "r.html").read_text() and not (campaign.folder / "comparison.json").exists()

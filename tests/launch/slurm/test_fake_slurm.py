@@ -178,7 +178,7 @@ def test_a_partial_submission_lists_the_missing_jobs_and_can_be_completed(fake: 
     with pytest.raises(TrainingError) as caught:
         SlurmCluster().submit(folder, arrays)
     assert "Job violates accounting/QOS policy" in str(caught.value)
-    assert "a 4-9, b 0." in str(caught.value) and "llama-c4 jobs " in str(caught.value)
+    assert "a 4-9, b 0." in str(caught.value) and "llama-c4 status " in str(caught.value)
     fake.set_output("squeue", "".join(row(folder, f"1_{task}", "PENDING", "Resources") for task in range(4)))
     SlurmCluster().submit(folder, arrays)
     assert [(s.array.name, s.indices) for s in read_manifest(folder) if s.step == "submitted"] == [
@@ -512,7 +512,7 @@ def test_queued_jobs_keep_their_settings_and_a_detached_command_reports_final_st
     fake.set_output("squeue", row(folder, "1_0", "PENDING") + row(folder, "1_1", "PENDING"))
     assert "partition=" not in again("low")[1]
     output = again("main")[1]
-    assert "partition=low" in output and "--cancel" in output
+    assert "partition=low" in output and "llama-c4 cancel" in output
     for index in range(2):
         record(folder, "a", index, "succeeded")
     statuses, output = again("main")

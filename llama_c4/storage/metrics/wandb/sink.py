@@ -143,7 +143,7 @@ class WandbSink:
             self._pipe = None
         self._message(
             f"warning: W&B logging is disabled: {reason}. Training is not affected, metrics.jsonl has every record, "
-            "and `llama-c4 wandb-sync` uploads it as a complete W&B run."
+            "and `llama-c4 wandb sync` uploads it as a complete W&B run."
         )
 
 

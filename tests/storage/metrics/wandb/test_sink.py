@@ -192,7 +192,7 @@ def test_killed_wandb_process_causes_one_warning(tmp_path: Path, name: str) -> N
     assert run.wait_for_message().startswith("warning: W&B")
     run.sink.write(train(9999))
     run.sink.close(0)
-    assert len(run.messages) == 1 and "llama-c4 wandb-sync" in run.messages[0]
+    assert len(run.messages) == 1 and "llama-c4 wandb sync" in run.messages[0]
 
 
 def test_missing_wandb_package_causes_an_install_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,186 @@
+"""`llama-c4 status`, `cancel` and `resume`: manage the work in the folder of any run, sweep or campaign."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser, Namespace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from llama_c4.commands.command import DEFAULT_OUTPUT_DIR, Command, resolve_run_path, run_with_error_handling
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.formatting import quote_path
+from llama_c4.log import get_logger
+from llama_c4.runtime.stop_signals import STOP_EXIT_CODES
+
+if TYPE_CHECKING:
+    from llama_c4.launch.progress import Progress
+
+logger = get_logger(__name__)
+
+FOLDER_HELP = "the folder of a run, sweep or campaign, a job folder, or a folder that contains any of them"
+
+
+def add_status_arguments(parser: ArgumentParser) -> None:
+    help_text = f"{FOLDER_HELP}; default: {DEFAULT_OUTPUT_DIR}"
+    parser.add_argument(
+        "path", type=resolve_run_path, nargs="?", default=DEFAULT_OUTPUT_DIR, metavar="FOLDER", help=help_text
+    )
+    help_text = "follow the progress until nothing is running or queued; Ctrl-C stops only the watching"
+    parser.add_argument("--watch", action="store_true", help=help_text)
+
+
+def show_status(args: Namespace) -> int:
+    from llama_c4.launch.progress import read_progress, watch
+
+    print((watch if args.watch else read_progress)(args.path).format())
+    return 0
+
+
+def add_folder_argument(parser: ArgumentParser) -> None:
+    parser.add_argument("path", type=resolve_run_path, metavar="FOLDER", help=FOLDER_HELP)
+
+
+def cancel(args: Namespace) -> int:
+    """Cancel the schedules, and then stop the runs that still have a process. One error does not spare the others."""
+    from llama_c4.launch.progress import read_progress
+    from llama_c4.runtime.folder_lock import LOCK_FILE, stop_holder
+
+    progress = _read_own_progress(args)
+    actions = [s.cancel for s, tasks in progress.schedules if any(task.state != "done" for task in tasks)]
+    # A scheduler stops its own jobs, and would restart a job that another signal has stopped.
+    in_jobs = {task.folder for _, tasks in progress.schedules for task in tasks if task.state == "running"}
+    for task in progress.tasks:
+        if task.state == "running" and task.folder and task.folder not in in_jobs:
+            actions.append(partial(stop_holder, task.folder / LOCK_FILE, may_be_remote=True))
+    exit_code = max((run_with_error_handling(lambda action: action() or 0, action) for action in actions), default=0)
+    progress = read_progress(args.path)
+    print(progress.format_counts())
+    if not exit_code:
+        remark = "running jobs were asked to save a checkpoint and exit" if progress.is_active else "nothing is running"
+        logger.info(f"{remark}; continue any unfinished work with `llama-c4 resume {quote_path(args.path)}`")
+    return exit_code
+
+
+def add_resume_arguments(parser: ArgumentParser) -> None:
+    add_folder_argument(parser)
+    help_text = (
+        "run.code_change=accept accepts an edit of your code that does not affect the results; runs outside a sweep or "
+        "campaign also take the overrides of train --resume"
+    )
+    parser.add_argument("rest", nargs="*", metavar="OVERRIDE", help=help_text)
+    help_text = "run the code as it was submitted, from a campaign's or job folder's copy; only if you trust the folder"
+    parser.add_argument("--trust-code", action="store_true", help=help_text)
+
+
+def resume(args: Namespace) -> int:
+    """Resume each schedule that has unfinished tasks, and then the unfinished runs that no schedule has.
+
+    Returns:
+        The exit code of work that was stopped, which ends the command; otherwise the highest exit code.
+    """
+    from llama_c4.api import resume_run
+    from llama_c4.launch.tasks import ACCEPT_OVERRIDE, ACTIVE_STATES, ENDED_STATES
+
+    progress = _read_own_progress(args)
+    if progress.schedules and (unknown := [text for text in args.rest if text != ACCEPT_OVERRIDE]):
+        raise ConfigError(f"{unknown[0]}: a sweep or campaign resumes only with {ACCEPT_OVERRIDE}. Remove it.")
+    if args.trust_code and not progress.schedules:
+        raise ConfigError(
+            "--trust-code: applies only to campaigns and job folders. Runs resume with your current code."
+        )
+    if args.trust_code and args.rest:
+        raise ConfigError(f"{ACCEPT_OVERRIDE}: has no effect, because --trust-code uses the submitted code. Remove it.")
+    actions = []
+    ended = {task.folder for task in progress.tasks if task.folder and task.state in ENDED_STATES}
+    taken = {task.folder for task in progress.tasks if task.folder and task.state in ACTIVE_STATES}
+    for schedule, tasks in progress.schedules:
+        unfinished = [t for t in tasks if (t.folder not in ended if t.folder else t.state not in ENDED_STATES)]
+        folders = {task.folder for task in unfinished if task.folder}
+        active = {task.folder for task in tasks if task.state in ACTIVE_STATES}
+        if (folders - active) & taken:  # its jobs would train the runs of another process, or of a newer schedule
+            continue
+        if schedule.folder == args.path or any(task.state not in ACTIVE_STATES for task in unfinished):
+            actions.append(partial(schedule.resume, accept=bool(args.rest), trust_code=args.trust_code))
+        taken |= folders
+    for task in progress.tasks:
+        is_extended = task.folder == args.path.resolve() and args.rest  # a finished run may get a larger budget
+        if task.folder in progress.runs.keys() - taken and (task.folder not in ended or is_extended):
+            actions.append(partial(resume_run, task.folder, args.rest))
+    if not actions:
+        logger.info(f"{args.path}: nothing to resume ({progress.format_counts()})")
+    exit_codes = [0]
+    for action in actions:
+        exit_codes.append(run_with_error_handling(action))
+        if exit_codes[-1] in STOP_EXIT_CODES:
+            break
+    return max(exit_codes)
+
+
+def _read_own_progress(args: Namespace) -> Progress:
+    """Read a folder's progress. Raises ConfigError if its runs are part of active work outside the folder."""
+    from llama_c4.launch.progress import find_enclosing_schedule, read_progress
+
+    if (schedule := find_enclosing_schedule(progress := read_progress(args.path))) is not None:
+        command = f"llama-c4 {'cancel' if args.command == 'cancel' else 'status'} {quote_path(schedule.folder)}"
+        raise ConfigError(f"{args.path} is part of a sweep or campaign that is running or queued. Use `{command}`.")
+    return progress
+
+
+def add_jobs_arguments(parser: ArgumentParser) -> None:
+    help_text = f"a job folder, or a directory to search for job folders; default: {DEFAULT_OUTPUT_DIR}"
+    parser.add_argument("folder", type=Path, nargs="?", metavar="FOLDER", help=help_text)
+    parser.add_argument("--cancel", action="store_true", help="cancel the job folder's unfinished jobs")
+
+
+def run_jobs(args: Namespace) -> int:
+    """Show or cancel only jobs, in the tab-separated format that scripts read."""
+    from llama_c4.launch.job_folder import JobFolder, find_job_folders
+    from llama_c4.launch.monitor import summarize_states
+    from llama_c4.launch.paths import JOB_MANIFEST_FILE
+
+    directory = args.folder or DEFAULT_OUTPUT_DIR
+    if args.cancel:
+        if args.folder is None:
+            raise ConfigError("--cancel: needs a job folder. Use `llama-c4 cancel FOLDER`.")
+        JobFolder(directory).cancel()
+        print(summarize_states(JobFolder(directory).statuses))
+    elif not (directory / JOB_MANIFEST_FILE).exists() and (folders := find_job_folders(directory)):
+        for folder in folders:
+            print(f"{folder}\t{summarize_states(JobFolder(folder).statuses)}", flush=True)
+    else:
+        print(f"no job folders in {directory}" if args.folder is None else JobFolder(directory).describe())
+    return 0
+
+
+COMMANDS = [
+    Command(
+        "status",
+        "show what is done, running and queued, the time left and the best loss",
+        ["llama-c4 status outputs/sweep --watch", "llama-c4 status outputs/campaigns/demo"],
+        add_status_arguments,
+        show_status,
+    ),
+    Command(
+        "cancel",
+        "stop a run, sweep or campaign so that it can be resumed",
+        ["llama-c4 cancel outputs/sweep", "llama-c4 cancel outputs/campaigns/demo"],
+        add_folder_argument,
+        cancel,
+    ),
+    Command(
+        "resume",
+        "continue the unfinished runs and jobs of a run, sweep or campaign",
+        ["llama-c4 resume outputs/demo", "llama-c4 resume outputs/campaigns/demo"],
+        add_resume_arguments,
+        resume,
+    ),
+    Command(
+        "jobs",
+        "list or cancel only submitted jobs; `llama-c4 status` and `cancel` accept any folder",
+        ["llama-c4 jobs", "llama-c4 jobs outputs/sweeps/slurm-1a2b3c4d --cancel"],
+        add_jobs_arguments,
+        run_jobs,
+        replaced_by="status, cancel",
+    ),
+]

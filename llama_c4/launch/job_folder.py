@@ -1,0 +1,168 @@
+"""Show, cancel and resubmit the jobs of a job folder, with any launcher."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from contextlib import chdir, nullcontext, suppress
+from functools import cache, cached_property, partial
+from pathlib import Path
+
+from llama_c4.config.errors import CheckpointError, ConfigError, UserError
+from llama_c4.config.formatting import format_count, quote_path
+from llama_c4.config.stored import load_config
+from llama_c4.config.yaml_io import read_text
+from llama_c4.launch.job_arrays import TRAIN_CALL, JobArray, JobStatus, load_cluster
+from llama_c4.launch.manifest import list_submitted_arrays, read_manifest
+from llama_c4.launch.monitor import reopen_jobs, report_jobs, submit_and_wait, summarize_states
+from llama_c4.launch.paths import JOB_MANIFEST_FILE, JobPaths, jobs_folder
+from llama_c4.launch.submitted_code import check_queued_code, pin_latest_code, store_code
+from llama_c4.launch.sweeps.submitted_runs import read_planned_runs
+from llama_c4.launch.tasks import ACCEPT_OVERRIDE, Task, measure_size
+from llama_c4.launch.workload import Workload
+from llama_c4.run.code_changes import collect_code
+from llama_c4.run.state import prepare_folder
+from llama_c4.run.sweep import Job
+from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
+from llama_c4.runtime.outcome import JobState
+
+RunFiles = tuple[Path | None, Path]
+"""A job's run folder (None until the run is chosen) and its config file."""
+_TASK_STATES = {"succeeded": "done", "pending": "not started", "deferred": "not started", "cancelled": "stopped"}
+"""The state of a job that is not active → the state of its task, where the two differ."""
+
+
+class JobFolder:
+    """The `Schedule` of a sweep on a launcher with a queue, or of the jobs of `evaluate` or `analyse`."""
+
+    def __init__(self, folder: Path) -> None:
+        """Read the submissions. Raises CheckpointError if there are none."""
+        if not (submissions := read_manifest(folder)):
+            raise CheckpointError(
+                f"{folder} has no jobs ({JOB_MANIFEST_FILE} is missing or empty). Use `llama-c4 status` or `cancel`."
+            )
+        self.folder, self.launcher, self.arrays = folder, submissions[-1].launcher, list_submitted_arrays(submissions)
+        self._cwd = Path(submissions[-1].cwd)
+
+    @cached_property
+    def statuses(self) -> list[JobStatus]:
+        """The status of every job on first use."""
+        return load_cluster(self.launcher).read_statuses(self.folder, self.arrays)
+
+    @cached_property
+    def _is_moved(self) -> bool:
+        """True if a sweep's folder is no longer in the output directory to which its jobs would write."""
+        links = {(self._cwd / run["run"]).parent / "sweeps" / self.folder.resolve().name for run in self._plan}
+        return self.folder.resolve() not in map(Path.resolve, links)
+
+    @cached_property
+    def _plan(self) -> list[dict[str, str]]:
+        return read_planned_runs(self.folder)
+
+    def list_runs(self, array: JobArray) -> Sequence[RunFiles]:
+        """List the runs of an array that trains. Jobs after the last run have no work."""
+        runs = [(self._cwd / run["run"], self.folder / run["config"]) for run in self._plan]
+        return [(self.folder.resolve().parents[1] / r.name if self._is_moved else r, config) for r, config in runs]
+
+    def read_tasks(self) -> list[Task]:
+        tasks, is_attended = [], self.is_attended()
+        for array in self.arrays:
+            statuses = [status for status in self.statuses if status.array_name == array.name]
+            is_waiting = any(status.state in ("pending", "deferred", "stopped") for status in statuses)
+            queued = load_cluster(self.launcher).find_active(self.folder, array) if is_waiting else set()
+            runs = self.list_runs(array) if array.call == TRAIN_CALL else None
+            for status in statuses if runs is None else statuses[: len(runs)]:
+                if status.state == "skipped":
+                    continue
+                is_queued = status.index in queued or (is_attended and status.state == "pending")
+                state: str = "queued" if is_queued and status.state != "running" else status.state
+                state = _TASK_STATES.get(state, state)
+                if runs is not None:
+                    folder, config = runs[status.index]
+                    size = (0, 0) if state == "done" else _read_size(config.resolve())
+                    tasks.append(
+                        Task(folder.name if folder else status.label, state, folder and folder.resolve(), size)
+                    )
+                else:
+                    tasks.append(Task(status.label, state))
+        return tasks
+
+    def is_attended(self) -> bool:
+        return bool(is_locked(jobs_folder(self.folder) / LOCK_FILE))
+
+    def describe(self) -> str:
+        """Format one line per job, and the number of jobs in each state."""
+        lines = []
+        for status in self.statuses:
+            log_path = JobPaths(self.folder, status.array_name, status.index).log
+            columns = [status.label, status.job or "-", status.state, format_count(status.attempts, "attempt")]
+            lines.append("\t".join([*columns, str(log_path), status.reason.partition("\n")[0]]))
+        return "\n".join([*lines, summarize_states(self.statuses)])
+
+    def cancel(self) -> None:
+        load_cluster(self.launcher).cancel(self.folder, self.arrays)
+
+    def resume(self, *, accept: bool, trust_code: bool) -> int:
+        """Submit the jobs that have not ended again, with their stored settings, and wait as their command did."""
+        trains = self.arrays[0].call == TRAIN_CALL
+        if not trains and not trust_code:
+            raise ConfigError(
+                f"{self.folder}: its jobs call the functions and the copies of code that the folder names. Repeat the "
+                f"command that submitted them, or run `llama-c4 resume {quote_path(self.folder)} --trust-code`."
+            )
+        if not self._cwd.is_dir() or (trains and self._is_moved):
+            raise CheckpointError(
+                f"{self.folder} was submitted from {self._cwd}, and one of them has moved. Repeat the command that "
+                "submitted it, or resume a single run with `llama-c4 resume RUN_FOLDER`."
+            )
+        self.folder = self.folder.resolve()
+        with pin_latest_code(self.folder) if trust_code and trains else nullcontext(), chdir(self._cwd):
+            if trains:
+                files = [self.folder / run["config"] for run in self._plan]
+                policy = ["run.on_finished=skip", ACCEPT_OVERRIDE if accept else "run.code_change=refuse"]
+                jobs = [Job(0, (), file.name, load_config(file, policy)) for file in files]
+                self.reopen_runs(Workload(runs={self.arrays[0].name: jobs}, outputs=self.folder))
+                self.store_current_code(files, accept=accept)
+            return report_jobs(self.folder, submit_and_wait(self.folder, self.arrays, launcher=self.launcher))
+
+    def reopen_runs(self, workload: Workload) -> None:
+        """Check the runs of every array, apply accepted edits, and reopen the jobs of deleted runs."""
+        workload.require_valid()
+
+        def is_current(name: str, index: int, state: JobState) -> bool:
+            return index >= len(workload.states[name]) or workload.states[name][index].ended_as(state)  # or has no run
+
+        for array in self.arrays:
+            for run_state in workload.states[array.name]:
+                prepare_folder(run_state)
+            reopen_jobs(self.folder, array, load_cluster(self.launcher), partial(is_current, array.name))
+
+    def store_current_code(self, config_files: Sequence[Path], *, accept: bool) -> None:
+        """Copy the code that the configs name for the next submission. Raises ConfigError if queued jobs differ."""
+        cluster = load_cluster(self.launcher)
+        # Searching the text is faster than validating every config.
+        code = collect_code(load_config(f) for f in config_files if re.search("class_path|_target_", read_text(f)))
+        for array in self.arrays if code and not accept else ():
+            check_queued_code(self.folder, array.name, cluster.find_active(self.folder, array), code)
+        store_code(self.folder, self.arrays, cluster, code)
+
+
+@cache
+def _read_size(config_file: Path) -> tuple[int, int]:
+    with suppress(UserError):  # only the time estimate needs it
+        return measure_size(load_config(config_file))
+    return 0, 0
+
+
+def find_job_folders(directory: Path, patterns: Sequence[str] = ("**", "*/*")) -> list[Path]:
+    """List each job folder below a directory once, with the most recently submitted last.
+
+    Args:
+        patterns: Glob patterns of the folders. `**` does not follow links, such as an outputs/sweeps on another disk.
+    """
+    manifests: dict[Path, Path] = {}
+    for pattern in patterns:
+        for path in directory.glob(f"{pattern}/{JOB_MANIFEST_FILE}"):
+            if path.parent != directory and (path.parent / "stages").is_dir():
+                manifests.setdefault(path.resolve(), path)
+    return [path.parent for path in sorted(manifests.values(), key=lambda path: path.stat().st_mtime)]

@@ -1,0 +1,222 @@
+"""Find the work in any folder, and report its progress: the tasks' states, the time left and the best loss."""
+
+from __future__ import annotations
+
+import math
+import sys
+import time
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from statistics import fmean, median
+
+from rich.console import Console
+from rich.live import Live
+from rich.text import Text
+
+from llama_c4.config.errors import CheckpointError
+from llama_c4.config.formatting import (
+    align_columns,
+    escape_control_characters,
+    format_duration,
+    format_loss,
+    format_percent,
+    quote_path,
+)
+from llama_c4.launch.campaign.commands import CampaignFolder
+from llama_c4.launch.campaign.paths import DEFINITION_FILE
+from llama_c4.launch.job_folder import JobFolder, find_job_folders
+from llama_c4.launch.paths import JOB_MANIFEST_FILE
+from llama_c4.launch.slurm.cluster import LAST_POLL_SECONDS
+from llama_c4.launch.sweeps.sweep import resume_sweep
+from llama_c4.launch.sweeps.sweep_record import RECORD_PATTERN, RecordedSweep
+from llama_c4.launch.tasks import ACTIVE_STATES, ENDED_STATES, STATES, Schedule, Task
+from llama_c4.storage.checkpoint.paths import CONFIG_FILE, find_run_folder
+from llama_c4.studies.results.final_losses import group_by_corpus, group_by_recipe
+from llama_c4.studies.results.run_summary import LIVE_STATES, RunSummary, find_run_folders, merge_runs, read_run
+
+POLL_SECONDS = 1.0
+SILENCE_SECONDS = 600.0
+"""A run whose process this machine cannot see counts as running until it has written nothing for this long."""
+
+
+@dataclass(frozen=True)
+class Progress:
+    """A snapshot of the work in a folder.
+
+    Attributes:
+        schedules: Each schedule with its view of its tasks: sweeps' commands first, then job folders, newest first.
+        tasks: All tasks, with each run once and in its actual state.
+        runs: Resolved folder → the run, for the runs that have started.
+    """
+
+    folder: Path
+    schedules: Sequence[tuple[Schedule, Sequence[Task]]]
+    tasks: Sequence[Task]
+    runs: dict[Path, RunSummary]
+
+    @property
+    def is_active(self) -> bool:
+        is_attended = any(schedule.is_attended() for schedule, _ in self.schedules)
+        return is_attended or any(task.state in ACTIVE_STATES for task in self.tasks)
+
+    def estimate_seconds_left(self) -> float | None:
+        """Estimate the training time of the active tasks, if as many run at once as now; None if unknown.
+
+        A run's time per token is the median of the runs that are closest in size, scaled by the parameter count.
+        """
+        costs: dict[int, list[float]] = {}  # parameters → seconds per token and parameter
+        for run in self.runs.values():
+            if (seconds := run.seconds("elapsed_seconds")) and run.targets and run.num_parameters:
+                costs.setdefault(run.num_parameters, []).append(seconds / run.targets / run.num_parameters)
+        durations = []
+        for task in self.tasks:
+            started = self.runs.get(task.folder) if task.folder else None
+            tokens, size = task.size
+            if task.state in ACTIVE_STATES and size and costs:
+                cost = median(costs[min(costs, key=lambda other: abs(math.log(other / size)))])
+                durations.append((tokens - ((started and started.targets) or 0)) * size * cost)
+        num_running = sum(task.state == "running" for task in self.tasks)
+        return max(*durations, sum(durations) / max(1, num_running)) if durations else None
+
+    def format_counts(self) -> str:
+        counts = Counter(task.state for task in self.tasks)
+        return ", ".join(f"{counts[state]} {state}" for state in STATES if counts[state] or state == "done")
+
+    def format_summary(self) -> str:
+        """Format the number of tasks in each state, the time left, and the best mean final loss on each corpus."""
+        parts = [self.format_counts()]
+        if any(task.state in ACTIVE_STATES for task in self.tasks):
+            seconds = self.estimate_seconds_left()
+            parts.append("time left unknown" if seconds is None else f"about {format_duration(seconds)} left")
+        corpora = group_by_corpus(merge_runs(self.runs.values()))
+        for corpus, runs in corpora.items():
+            means = [(fmean(recipe.losses.values()), recipe) for recipe in group_by_recipe(runs) if recipe.losses]
+            if finite := [pair for pair in means if math.isfinite(pair[0])]:
+                loss, best = min(finite, key=lambda pair: pair[0])
+                label = f"{best.label or best.runs[0].name}{f'; {corpus}' if len(corpora) > 1 else ''}"
+                parts.append(f"best so far: {format_loss(loss)} ({label})")
+        return escape_control_characters("; ".join(parts))
+
+    def format_tasks(self, states: Iterable[str]) -> str:
+        """Format one row per task in these states; empty if there are none."""
+        rows = [("name", "state", "done", "subset loss", "")]
+        for task in (task for state in states for task in self.tasks if task.state == state):
+            cells = ("", "", "")
+            if task.folder and (run := self.runs.get(task.folder)):
+                reason = str(run.status.get("message", "")).partition("\n")[0] if task.state == "failed" else ""
+                cells = (format_percent(run.targets, run.total_targets), format_loss(run.subset_loss), reason)
+            rows.append((task.name, task.state, *cells))
+        return align_columns([list(map(escape_control_characters, row)) for row in rows]) if rows[1:] else ""
+
+    def format(self) -> str:
+        """Format the details of a campaign or job folder, or else the tasks that are not done; then the summary."""
+        details = [text for s, _ in self.schedules if s.folder == self.folder and (text := s.describe())]
+        parts = [*(details or [self.format_tasks(STATES[1:])]), self.format_summary()]
+        if not self.is_active and any(task.state not in ENDED_STATES for task in self.tasks):
+            parts.append(f"continue with `llama-c4 resume {quote_path(self.folder)}`")
+        return "\n\n".join(filter(None, parts))
+
+
+def read_progress(folder: Path) -> Progress:
+    """Read the runs, sweeps, job folders and campaigns at or below a folder.
+
+    Raises:
+        CheckpointError: There are none, or a record of a sweep or job is corrupt.
+    """
+    if not folder.is_dir() or find_run_folder(folder) not in (None, folder):
+        hint = (
+            f"Pass the run folder {run}" if (run := find_run_folder(folder)) else "List the runs with `llama-c4 runs`"
+        )
+        raise CheckpointError(f"{folder}: expected the folder of a run, sweep or campaign. {hint}.")
+    if (folder / DEFINITION_FILE).is_file() or (folder / JOB_MANIFEST_FILE).is_file():
+        schedules = _open_schedules([], [folder])
+    else:
+        schedules = _open_schedules(folder.glob(f"**/{RECORD_PATTERN}"), find_job_folders(folder))
+    planned = [task for _, tasks in schedules for task in tasks]
+    # If several schedules have a run, the last view wins: a running job, or else one that will start.
+    ordered = sorted(planned, key=lambda task: (task.state == "running", task.state == "queued"))
+    views = {path.resolve(): Task(path.name, "not started", path.resolve()) for path in find_run_folders(folder)}
+    views |= {task.folder: task for task in ordered if task.folder}
+    runs = {path: read_run(path) for path in views if (path / CONFIG_FILE).is_file()}
+    tasks = [_correct_task(task, runs.get(path)) for path, task in views.items()]
+    if not (tasks := tasks + [task for task in planned if task.folder is None]):
+        parent = folder.parent.parent if folder.parent.name == "sweeps" else Path("outputs")  # a search that has ended
+        raise CheckpointError(
+            f"{folder} has no run, unfinished sweep, job folder or campaign. Pass the folder that has the runs, as in "
+            f"`llama-c4 status {quote_path(parent)}`."
+        )
+    return Progress(folder, schedules, tasks, runs)
+
+
+def find_enclosing_schedule(progress: Progress) -> Schedule | None:
+    """Find a schedule outside the folder that is training or has queued some of the folder's runs."""
+    if progress.schedules:
+        return None
+    for parent in progress.folder.resolve().parents[:3]:  # CAMPAIGN/runs/STAGE/RUN
+        records = [*parent.glob(RECORD_PATTERN), *parent.glob(f"sweeps/*/{RECORD_PATTERN}")]
+        campaigns = [parent] if (parent / DEFINITION_FILE).is_file() and (parent / "stages").is_dir() else []
+        for schedule, tasks in _open_schedules(records, [*find_job_folders(parent, ["sweeps/*"]), *campaigns]):
+            active = {task.folder for task in tasks if task.state in ACTIVE_STATES}
+            if any(task.folder in active and task.state not in ENDED_STATES for task in progress.tasks):
+                return schedule
+    return None
+
+
+def _open_schedules(records: Iterable[Path], job_folders: Sequence[Path]) -> list[tuple[Schedule, Sequence[Task]]]:
+    schedules: list[Schedule] = []
+    for path in sorted(records):
+        try:
+            schedules.append(RecordedSweep(path, resume_sweep))
+        except (CheckpointError, FileNotFoundError):
+            if path.exists():  # otherwise the sweep has just ended
+                raise
+    for folder in reversed(job_folders):
+        schedules.append(CampaignFolder(folder) if (folder / DEFINITION_FILE).is_file() else JobFolder(folder))
+    return [(schedule, schedule.read_tasks()) for schedule in schedules]
+
+
+def _correct_task(task: Task, run: RunSummary | None) -> Task:
+    """Combine a schedule's view of a run with the run's folder, which determines whether the run has ended."""
+    if run is None:
+        return task if task.state in (*ACTIVE_STATES, "failed", "unknown") else replace(task, state="not started")
+    state = run.status.get("state")
+    if run.has_process and state in LIVE_STATES:
+        state = "running"
+    elif run.is_diverged or run.is_stopped_early or state == "finished":
+        state = "diverged" if run.is_diverged else "stopped early" if run.is_stopped_early else "done"
+    elif state == "failed" and run.modified_at > task.queued_at:
+        return replace(task, state="failed")
+    elif run.has_process or task.state in (*ACTIVE_STATES, "failed"):
+        state = "running" if run.has_process else task.state
+    elif state in LIVE_STATES and run.has_process is None and task.state == "not started":  # no job knows better
+        state = "running" if time.time() - run.modified_at < SILENCE_SECONDS else "unknown"
+    else:
+        state = "failed" if state == "failed" else "stopped"
+    size = (run.total_targets or task.size[0], run.num_parameters or task.size[1])
+    return replace(task, state=state, size=size)
+
+
+def watch(folder: Path) -> Progress:
+    """Show the progress until nothing is running or queued, and return the final state.
+
+    A terminal shows the running tasks and the summary in place. Other outputs get a summary whenever a count changes.
+    """
+    counts, is_terminal = "", sys.stdout.isatty()
+    with Live(
+        console=Console(quiet=not is_terminal), auto_refresh=False, transient=True, redirect_stdout=False
+    ) as live:
+        while True:
+            start = time.monotonic()
+            progress = read_progress(folder)
+            # Read again before ending: the snapshot may predate the end of the process that attended the work.
+            if not progress.is_active and not (progress := read_progress(folder)).is_active:
+                return progress
+            if is_terminal:
+                live.update(Text(f"{progress.format_tasks(['running'])}\n{progress.format_summary()}"), refresh=True)
+            elif counts != (counts := progress.format_counts()):
+                print(progress.format_summary(), flush=True)
+            # Spare the scheduler, and the CPU that the runs need.
+            has_slurm = any(getattr(schedule, "launcher", None) == "slurm" for schedule, _ in progress.schedules)
+            time.sleep(max(LAST_POLL_SECONDS if has_slurm else POLL_SECONDS, 10 * (time.monotonic() - start)))

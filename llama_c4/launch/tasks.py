@@ -1,0 +1,69 @@
+"""The unit of work that `status`, `cancel` and `resume` see, and the interface of whatever schedules such units."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Protocol
+
+from llama_c4.config.schema import RunConfig
+from llama_c4.model.accounting import num_parameters
+from llama_c4.run.estimate import build_run_plan
+
+ACCEPT_OVERRIDE = "run.code_change=accept"
+ACTIVE_STATES = ("running", "queued")
+ENDED_STATES = ("done", "stopped early", "diverged")
+"""States that `resume` skips."""
+STATES = (ENDED_STATES[0], *ACTIVE_STATES, "stopped", "not started", "failed", "unknown", *ENDED_STATES[1:])
+
+
+@dataclass(frozen=True)
+class Task:
+    """A run, which need not have a folder yet, or a job that trains no run.
+
+    Attributes:
+        state: One of `STATES`.
+        folder: The resolved path of the run folder; None if there is no run, or if it has not been chosen yet.
+        size: The number of training tokens and of parameters; zeros if unknown.
+        queued_at: Seconds since the epoch. A run that has failed since then is no longer queued.
+    """
+
+    name: str
+    state: str
+    folder: Path | None = None
+    size: tuple[int, int] = (0, 0)
+    queued_at: float = math.inf
+
+
+class Schedule(Protocol):
+    """A sweep's command, a job folder or a campaign."""
+
+    @property
+    def folder(self) -> Path: ...
+
+    def read_tasks(self) -> Sequence[Task]:
+        """List the tasks. The state of a run is only the schedule's view of it, which its folder may correct."""
+
+    def is_attended(self) -> bool:
+        """Check whether a process is working through the schedule, even if no task is active at this moment."""
+
+    def describe(self) -> str:
+        """Format the details that the tasks do not show, such as job ids; empty if there are none."""
+
+    def cancel(self) -> None:
+        """Start no more tasks, and ask the running ones to save a checkpoint and exit."""
+
+    def resume(self, *, accept: bool, trust_code: bool) -> int:
+        """Continue the tasks that have not ended, and return the exit code.
+
+        Args:
+            accept: Accept edits of the user's code.
+            trust_code: Run the folder's copy of the code, instead of the user's current code.
+        """
+
+
+def measure_size(config: RunConfig) -> tuple[int, int]:
+    """Return the `Task.size` of a run."""
+    return build_run_plan(config).total_targets, num_parameters(config.model)
