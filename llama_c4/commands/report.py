@@ -6,7 +6,14 @@ from argparse import ArgumentParser, Namespace
 from dataclasses import replace
 from pathlib import Path
 
-from llama_c4.commands.command import RUNS_HELP, Command, add_pool_code, parse_positive_nats, resolve_run_path
+from llama_c4.commands.command import (
+    RUNS_HELP,
+    Command,
+    add_labels,
+    add_pool_code,
+    parse_positive_nats,
+    resolve_run_path,
+)
 from llama_c4.commands.comparison_options import add_pairing, add_table_options, get_table_options, load_table
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import quote_path
@@ -42,12 +49,17 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--noise", type=parse_positive_nats, metavar="NATS", help=help_text)
     add_pairing(parser)
     add_pool_code(parser)
+    add_labels(parser)
     add_table_options(parser)
 
 
 def run(args: Namespace) -> int:
     paths = [resolve_run_path(path) if args.ask is None else Path(path) for path in args.rest]
     is_campaign = len(paths) == 1 and (paths[0] / "campaign.yaml").is_file()
+    if is_campaign and args.label:
+        raise ConfigError(
+            f"--label: a campaign names its recipes by their overrides. Pass {quote_path(paths[0] / 'runs')}."
+        )
     if args.out is not None:
         _write_report(args, paths, is_campaign=is_campaign)
     elif len(paths) > 1:
@@ -73,7 +85,7 @@ def _write_report(args: Namespace, paths: list[Path], *, is_campaign: bool) -> N
     else:
         from llama_c4.studies.report.html import write_report
 
-        write_report(paths, args.out, formats=args.format, pool_code=args.pool_code)
+        write_report(paths, args.out, formats=args.format, pool_code=args.pool_code, labels=args.label)
     logger.info(f"wrote {args.out}, and its figures in {args.out.with_suffix('')}_figures")
 
 
@@ -83,6 +95,7 @@ def _print_summary(args: Namespace, folder: Path, *, collect: bool) -> None:
     from llama_c4.studies.descriptions import drop_redundant_columns
     from llama_c4.studies.question import write_question
     from llama_c4.studies.report.study_summary import build_table, card_to_json, read_studies, render_markdown
+    from llama_c4.studies.study import rename_recipes
     from llama_c4.studies.table_formats import print_table
 
     if unused := [name for name in args.format if name in FIGURE_FORMATS]:
@@ -100,7 +113,7 @@ def _print_summary(args: Namespace, folder: Path, *, collect: bool) -> None:
         logger.info(f"Question recorded. When the runs have finished: llama-c4 report {quote_path(folder)}")
         return
     studies = [table] if table else read_studies(folder, pool_code=args.pool_code)
-    studies = [replace(study, sd=args.noise, paired=args.paired) for study in studies]
+    studies = [replace(study, sd=args.noise, paired=args.paired) for study in rename_recipes(studies, args.label)]
     if table_format:
         results = build_table(studies)
         print_table(results if table_format == "csv" else drop_redundant_columns(results), table_format)

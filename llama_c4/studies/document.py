@@ -143,7 +143,7 @@ class Figure:
     """A figure.
 
     Attributes:
-        drawings: CSS class (`wide` or `narrow`, the screen that shows it) → inline SVG.
+        drawings: CSS class (`wide`, `narrow` or `any`: the screens that show it) → inline SVG.
         legend: Each entry's key, an inline SVG, and its label.
         name: The figure's HTML id.
         file: Relative URL of an image file, which Markdown shows. Without it, Markdown omits the figure.
@@ -172,7 +172,7 @@ class Section:
     is_open: bool | None = None
 
 
-Block = Paragraph | Bullets | Facts | Code | Table | Figure | Section | Markup | None
+Block = Paragraph | Bullets | Facts | Code | Table | Figure | Section | None
 """None is skipped, so that an optional block needs no branch."""
 
 
@@ -212,8 +212,6 @@ def to_html(*blocks: Block, level: int = 1) -> Markup:
 
 def _render_html(block: Block, level: int) -> Markup:
     match block:
-        case Markup():
-            return block
         case Paragraph(text, style):
             return element(f"p.{style}", text)
         case Bullets(items, style) if items:

@@ -6,7 +6,6 @@ import math
 import os
 from collections.abc import Collection, Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +25,7 @@ from llama_c4.launch.campaign.results import (
     write_results,
 )
 from llama_c4.launch.campaign.significance import StageSignificance
-from llama_c4.studies.descriptions import CAPTION
+from llama_c4.studies.descriptions import CAPTION, drop_redundant_columns
 from llama_c4.studies.document import (
     Block,
     Code,
@@ -36,27 +35,25 @@ from llama_c4.studies.document import (
     Span,
     Table,
     mark_code,
+    quote_code,
 )
 from llama_c4.studies.question import read_question
-from llama_c4.studies.report.answer import describe_result, describe_unranked_runs
+from llama_c4.studies.report.answer import describe_bracketing, describe_result, describe_unranked_runs
 from llama_c4.studies.report.html import Opening, write_page
-from llama_c4.studies.report.markup import build_figure
+from llama_c4.studies.report.markup import build_chart_figure
 from llama_c4.studies.report.plotting.chart import add_predictions, build_chart
 from llama_c4.studies.report.plotting.selection import build_response_plot, choose_plot
 from llama_c4.studies.report.sections import RANKING_COLUMNS, build_predictions, format_ranking_cells, score_records
 from llama_c4.studies.report.study_summary import build_studies, build_summary
 from llama_c4.studies.results.final_losses import Recipe
 from llama_c4.studies.results.labels import parse_label
-from llama_c4.studies.results.run_summary import RunSummary
 from llama_c4.studies.run_table import sort_by_rank
-from llama_c4.studies.scaling.prediction import Prediction
 
 LOSS_EXPLANATION = (
     "Recipes are ranked by the loss on the full validation split after the last update. The min subset loss is the "
     "lowest end-of-epoch loss on a subset of that split. It does not affect any decision, and the two losses are never "
     "compared with each other."
 )
-_FIGURE_FILE = "campaign.png"
 
 
 def write_campaign_report(folder: Path, out: Path, *, formats: Collection[str] = ()) -> None:
@@ -82,9 +79,13 @@ def write_campaign_report(folder: Path, out: Path, *, formats: Collection[str] =
     summary = Section("Summary", build_summary(studies, read_question(folder))) if studies else None
     records = score_records(folder, runs)
     sections = [*build_overview(campaign, stages), build_predictions(records), summary]
-    opening = Opening(title=title, answer=[build_campaign_answer(stages)], sections=sections, is_ranked=True)
-    figures = _render_summary_figure(runs, [score.prediction for record in records for score in record.scores])
-    write_page(sort_by_rank(runs), out, opening, formats=formats, figures=figures)
+    predictions = [score.prediction for record in records for score in record.scores if score.prediction.interval]
+    plot = build_response_plot("parameters") if predictions else choose_plot(runs)
+    chart = add_predictions(build_chart(replace(plot, name="campaign"), runs), predictions)
+    opening = Opening(
+        title=title, answer=[build_campaign_answer(stages)], charts=[chart], sections=sections, is_ranked=True
+    )
+    write_page(sort_by_rank(runs), out, opening, formats=formats)
     if os.access(folder, os.W_OK):  # read access is enough for a report
         write_results(campaign, stages)
 
@@ -101,21 +102,28 @@ def collect_overview(folder: Path) -> list[Block]:
 def build_campaign_answer(stages: Sequence[StageResult]) -> Paragraph:
     """State the result of the latest stage that has ranked a recipe."""
     unranked = describe_unranked_runs([summary for stage in stages for _, summary in stage.runs if summary])
-    stage = next((s for s in reversed(stages) if any(entry.rank is not None for entry in s.ranking)), None)
-    if stage is None:
+    ranked = [stage for stage in stages if any(entry.rank is not None for entry in stage.ranking)]
+    if not ranked:
         return Paragraph(f"No recipe has finished yet.{unranked}", "answer")
-    recipes = []  # named by all their settings, since the winner may be its stage's only recipe
-    for entry in stage.ranking:
-        label = format_recipe(entry.recipe)
-        is_diverged = any(s and s.is_diverged for run, s in stage.runs if run.recipe == entry.recipe)
-        losses: dict[Any, float] = (
-            {**entry.losses} if entry.rank is not None else {None: math.nan} if is_diverged else {}
-        )
-        recipes.append(Recipe(label, losses, parse_label(label)))
-    result = describe_result(replace(assess_results(stages)[stage.name].study, recipes=recipes))
+    stage, significance = ranked[-1], assess_results(stages)
+    first, last = (replace(significance[s.name].study, recipes=_list_recipes(s)) for s in (ranked[0], stage))
+    result = describe_result(last)
+    if len(ranked) > 1 and (winner := last.ranking[0].recipe) in first.entries:  # the first stage has the full grid
+        result += describe_bracketing(first, [winner], f" at stage {quote_code(ranked[0].name)}")
     is_over = stage is stages[-1] and all(build_outcome(*pair).is_final for pair in stage.runs)
     lead = f"Winner at the last stage, {stage.name}:" if is_over else f"Unfinished. So far, at stage {stage.name}:"
     return Paragraph((Span(lead, "strong"), " ", mark_code(result + unranked)), "answer")
+
+
+def _list_recipes(stage: StageResult) -> list[Recipe]:
+    """List a stage's recipes, named by all their overrides. An unranked recipe has a loss, NaN, only if it diverged."""
+    recipes = []
+    for entry in stage.ranking:
+        label, losses = format_recipe(entry.recipe), dict[Any, float](entry.losses if entry.rank is not None else {})
+        if any(summary and summary.is_diverged for run, summary in stage.runs if run.recipe == entry.recipe):
+            losses = losses or {None: math.nan}
+        recipes.append(Recipe(label, losses, parse_label(label)))
+    return recipes
 
 
 def build_overview(campaign: Campaign, stages: Sequence[StageResult], *, with_figures: bool = True) -> list[Block]:
@@ -168,13 +176,11 @@ def _build_stage(
 
 def _build_stage_figure(stage: StageResult) -> Block:
     """Draw the final loss against the stage's swept settings; None if it sweeps no numeric setting."""
-    from llama_c4.studies.report.plotting.render import render_svg  # imports matplotlib, which takes a second
-
     runs = [summary for _, summary in stage.runs if summary is not None]
     if not runs or not (plot := choose_plot(runs)).is_response:
         return None
-    chart = build_chart(replace(plot, name=f"stage-{stage.name.encode().hex()}"), runs)
-    return build_figure(f"{plot.title}, stage {stage.name}", partial(render_svg, chart), chart.legend, chart.caption)
+    plot = replace(plot, name=f"stage-{stage.name.encode().hex()}", title=f"{plot.title}, stage {stage.name}")
+    return build_chart_figure(build_chart(plot, runs))
 
 
 def _build_ranking(stage: StageResult, significance: StageSignificance) -> Table:
@@ -196,7 +202,8 @@ def _build_ranking(stage: StageResult, significance: StageSignificance) -> Table
                 "; ".join(filter(None, remarks)),
             ]
         )
-    return Table.from_columns([*columns, ("min subset loss", "number"), ("promoted", ""), ("remarks", "")], rows)
+    columns += [("min subset loss", "number"), ("promoted", ""), ("remarks", "")]
+    return drop_redundant_columns(Table.from_columns(columns, rows))
 
 
 def _build_presets(campaign: Campaign, stages: Sequence[StageResult]) -> Block:
@@ -210,11 +217,3 @@ def _build_presets(campaign: Campaign, stages: Sequence[StageResult]) -> Block:
     )
     files = [Section(name, [Code(text, "yaml")], is_open=False) for name, text in presets.items()]
     return Section("Presets", [Paragraph(caption, "muted"), *files])
-
-
-def _render_summary_figure(runs: Sequence[RunSummary], predictions: Sequence[Prediction]) -> dict[str, bytes]:
-    """Render the figure as file name → PNG. The result is empty until a recipe has finished."""
-    from llama_c4.studies.report.plotting.render import render_figure_file  # imports matplotlib, which takes a second
-
-    chart = add_predictions(build_chart(build_response_plot("parameters"), runs), predictions)
-    return {_FIGURE_FILE: render_figure_file(chart, "png")} if chart.series else {}

@@ -65,23 +65,26 @@ def describe_result(study: Study) -> str:
     loss = f"{best.loss:.4f} nats per token ({format_seed_count(best.num_seeds)}{interval})"
     if not others:
         subject = f" of {quote_code(best.recipe)}" if best.recipe else ""
-        return f"The final validation loss{subject} is {loss}.{_describe_bracketing(study, [best.recipe])}"
+        return f"The final validation loss{subject} is {loss}.{describe_bracketing(study, [best.recipe])}"
     method = next((effect.recipe for effect in list_effects(study) if not _is_number(effect.value)), None)
     rival = study.entries[method] if method else others[0]
     if contrast := study.contrasts.get(rival.recipe):
         verdict = _VERDICTS[study.verdict(rival.recipe, "relevance") or Verdict.INCONCLUSIVE]
-        difference = f"{verdict}: {rival.gap:+.4f}, 95% CI {format_interval(contrast.interval)}"
+        difference = (
+            f"{verdict}: {rival.gap:+.4f}, 95% CI {format_interval(contrast.interval)} ({contrast.difference.test})"
+        )
     else:
         difference = f"is {rival.gap:.4f} higher, with too few seeds for a confidence interval"
     role = "" if len(others) == 1 else "the best alternative, " if method else "the second best, "
     return (
         f"{format_recipe(best.recipe)} has the lowest final validation loss, {loss}; "
         f"{role}{format_recipe(rival.recipe)}{role and ','} {difference}."
-        + _describe_bracketing(study, [best.recipe, *([method] if method else [])])
+        + describe_bracketing(study, [best.recipe, *([method] if method else [])])
     )
 
 
-def _describe_bracketing(study: Study, labels: Sequence[str]) -> str:
+def describe_bracketing(study: Study, labels: Sequence[str], where: str = "") -> str:
+    """State whether the tested values surround those of these recipes, in a sentence with a leading space, if any."""
     positions = [(label, *item) for label in labels for item in locate_in_grid(study, label).items()]
     edges = [
         f"{format_recipe(label)} has the {position} {quote_code(spell_key(key))} tried"
@@ -89,10 +92,10 @@ def _describe_bracketing(study: Study, labels: Sequence[str]) -> str:
         if position != "inside"
     ]
     if edges:
-        return f" The optimum is not bracketed: {', and '.join(edges)}."
+        return f" The optimum is not bracketed{where}: {', and '.join(edges)}."
     keys = " and ".join(dict.fromkeys(quote_code(spell_key(key)) for _, key, _ in positions))
     both = " for both" if len({label for label, _, _ in positions}) > 1 else ""
-    return keys and f" The optimum of {keys} is bracketed{both}."
+    return keys and f" The optimum of {keys} is bracketed{both}{where}."
 
 
 def describe_unranked_runs(runs: Sequence[RunSummary]) -> str:

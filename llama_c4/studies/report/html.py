@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from importlib import resources
@@ -15,8 +15,6 @@ from llama_c4.studies.descriptions import format_list
 from llama_c4.studies.document import (
     Block,
     Bullets,
-    Figure,
-    Markup,
     Paragraph,
     Section,
     element,
@@ -25,12 +23,13 @@ from llama_c4.studies.document import (
 )
 from llama_c4.studies.question import read_question
 from llama_c4.studies.report.answer import build_answer
-from llama_c4.studies.report.markup import build_figure, render_legend_key
-from llama_c4.studies.report.plotting.catalog import select_plots
+from llama_c4.studies.report.interactive import read_scripts
+from llama_c4.studies.report.markup import build_chart_figure, render_legend_key
+from llama_c4.studies.report.plotting.catalog import LOSS_PLOT, TRAIN_LOSS_PLOT, select_plots
 from llama_c4.studies.report.plotting.chart import Chart, build_chart
 from llama_c4.studies.report.plotting.curves import select_plotted_runs
 from llama_c4.studies.report.plotting.palette import DARK_COLORS, LIGHT_COLORS
-from llama_c4.studies.report.plotting.spec import LAYOUTS, Layout
+from llama_c4.studies.report.plotting.selection import choose_plot
 from llama_c4.studies.report.run_details import (
     build_key_metrics,
     build_run_details,
@@ -47,17 +46,16 @@ from llama_c4.studies.report.sections import (
 from llama_c4.studies.report.study_summary import build_studies, build_summary
 from llama_c4.studies.results.dynamics_records import load_dynamics
 from llama_c4.studies.results.final_losses import group_by_corpus
+from llama_c4.studies.results.labels import rename_runs
 from llama_c4.studies.results.run_summary import RunSummary, read_folders
 from llama_c4.studies.run_table import sort_by_rank
 
-# Block all scripts and network requests, even if a run's name or message contains markup.
+# Block all network requests and, except for those of `read_scripts`, all scripts,
+# even if a run's name or message contains markup.
 CONTENT_SECURITY_POLICY = "default-src 'none'; style-src 'unsafe-inline'; img-src data:"
 
 IMAGE_SUFFIXES = {".pdf", ".svg", ".png", ".eps", ".jpg", ".jpeg"}
 MAX_ALERTS = 10
-
-Drawings = Mapping[tuple[Chart, Layout], Markup]
-"""(chart, layout) → inline SVG."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,18 +64,25 @@ class Opening:
 
     Attributes:
         answer: The result in a sentence or two, directly below the title.
-        sections: What follows the first figure, such as rankings, methods and caveats.
+        charts: The figures that show the result, which follow the answer. They are also saved as files.
+        sections: What follows these figures, such as rankings, methods and caveats.
         is_ranked: Whether `sections` contain a ranking of the recipes.
     """
 
     title: str
     answer: Sequence[Block] = ()
+    charts: Sequence[Chart] = ()
     sections: Sequence[Block] = ()
     is_ranked: bool = False
 
 
 def write_report(
-    run_dirs: Sequence[Path], out: Path, *, formats: Collection[str] = (), pool_code: bool = False
+    run_dirs: Sequence[Path],
+    out: Path,
+    *,
+    formats: Collection[str] = (),
+    pool_code: bool = False,
+    labels: Sequence[str] = (),
 ) -> None:
     """Write a report and its figure files; see `write_page`.
 
@@ -86,6 +91,7 @@ def write_report(
         out: The HTML file, or a Markdown file if it ends in `.md`. Its parent folder is created if needed.
         formats: Figure formats to write in addition to PNG: `svg` and `pdf`.
         pool_code: Treat runs that differ only in their user code as one recipe.
+        labels: The values of `--label`.
 
     Raises:
         TrainingError: The files cannot be written.
@@ -93,7 +99,7 @@ def write_report(
     _check_out(out)
     if not run_dirs:
         raise CheckpointError("a report needs at least one run folder, such as outputs/demo")
-    runs = sort_by_rank(read_folders(run_dirs, pool_code=pool_code))
+    runs = sort_by_rank(rename_runs(read_folders(run_dirs, pool_code=pool_code), labels))
     question = read_question(run_dirs[0]) if len(run_dirs) == 1 else None
     records = score_records(run_dirs[0], runs) if len(run_dirs) == 1 else []
     studies = build_studies(runs)
@@ -101,18 +107,14 @@ def write_report(
     summary = Section("Summary", build_summary(compared, question)) if compared else None
     names = format_list(list(dict.fromkeys(folder.resolve().name for folder in run_dirs)))
     title = f"{names}: {format_count(len(runs), 'run')}" if len(runs) > 1 else runs[0].name
-    opening = Opening(title=title, answer=build_answer(studies), sections=[summary, build_predictions(records)])
+    if not (plot := choose_plot(runs)).is_response:  # these curves replace the standard figure of the same metric
+        plot = replace(plot, name=(TRAIN_LOSS_PLOT if plot.layers[0].kind == "train" else LOSS_PLOT).name)
+    sections = [summary, build_predictions(records)]
+    opening = Opening(title=title, answer=build_answer(studies), charts=[build_chart(plot, runs)], sections=sections)
     write_page(runs, out, opening, formats=formats)
 
 
-def write_page(
-    runs: Sequence[RunSummary],
-    out: Path,
-    opening: Opening,
-    *,
-    formats: Collection[str] = (),
-    figures: Mapping[str, bytes] | None = None,
-) -> None:
+def write_page(runs: Sequence[RunSummary], out: Path, opening: Opening, *, formats: Collection[str] = ()) -> None:
     """Write the report to `out` and the figures to the sibling folder `<out.stem>_figures`.
 
     All figures are rendered first and the files are replaced together, so a failure leaves an earlier report intact.
@@ -122,33 +124,30 @@ def write_page(
         runs: One or more runs, best first.
         out: The HTML file, or a Markdown file if it ends in `.md`.
         formats: Figure formats to write in addition to PNG: `svg` and `pdf`.
-        figures: File name → content of further figures to save.
 
     Raises:
         TrainingError: The files cannot be written.
     """
     # Importing matplotlib takes a second.
-    from llama_c4.studies.report.plotting.render import render_figure_file, render_svg
+    from llama_c4.studies.report.plotting.render import render_figure_file
 
     _check_out(out)
     runs_with_dynamics = {run.path: load_dynamics(run) for run in select_plotted_runs(runs)}
     runs = [runs_with_dynamics.get(run.path, run) for run in runs]
     plotted_runs = list(runs_with_dynamics.values())
-    charts = [build_chart(plot, plotted_runs) for plot in select_plots(plotted_runs)]
+    first = [chart.plot.name for chart in opening.charts]
+    charts = [build_chart(plot, plotted_runs) for plot in select_plots(plotted_runs) if plot.name not in first]
     folder = out.with_name(f"{out.stem}_figures")
     contents = {
         folder / f"{chart.plot.name}.{file_format}": render_figure_file(chart, file_format)
-        for chart in charts
+        for chart in (*opening.charts, *charts)
         for file_format in dict.fromkeys(("png", *formats))
     }
-    contents |= {folder / name: content for name, content in (figures or {}).items()}
-    drawings = {(chart, layout): render_svg(chart, layout) for chart in charts for layout in LAYOUTS}
     if out.suffix.lower() == ".md":
-        contents[out] = to_markdown(
-            Section(opening.title, _build_blocks(runs, drawings, opening, folder.name))
-        ).encode()
+        text = to_markdown(Section(opening.title, _build_blocks(runs, opening, charts, folder.name)))
     else:
-        contents[out] = render_page(runs, drawings, opening).encode()
+        text = render_page(runs, opening, charts)
+    contents[out] = text.encode()
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
         atomic_write_files(contents)
@@ -169,25 +168,31 @@ def _check_out(out: Path) -> None:
         )
 
 
-def render_page(runs: Sequence[RunSummary], drawings: Drawings, opening: Opening) -> str:
-    """Render the HTML document from the runs (best first) and the SVG of each plot and layout."""
+def render_page(runs: Sequence[RunSummary], opening: Opening, charts: Sequence[Chart] = ()) -> str:
+    """Render the HTML document from the runs (best first), and the charts that follow those of the opening."""
     title = (opening.title, " ", build_state_badge(runs[0])) if len(runs) == 1 else opening.title
     date = Paragraph(f"Generated {datetime.now(UTC):%Y-%m-%d %H:%M} UTC.", "muted")
-    body = to_html(Section(title, [*_build_blocks(runs, drawings, opening), build_run_details(runs), date]))
+    body = to_html(Section(title, [*_build_blocks(runs, opening, charts), build_run_details(runs), date]))
+    scripts = read_scripts() if ' data-chart="' in body else {}
+    policy = f"{CONTENT_SECURITY_POLICY}; script-src {' '.join(scripts)}" if scripts else CONTENT_SECURITY_POLICY
     return (
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
-        f'<meta http-equiv="Content-Security-Policy" content="{CONTENT_SECURITY_POLICY}">'
+        f'<meta http-equiv="Content-Security-Policy" content="{policy}">'
         '<meta name="viewport" content="width=device-width, initial-scale=1"><link rel="icon" href="data:,">'
         f"{element('title', opening.title)}<style>{_render_css()}</style></head>"
-        f"<body><main>{body}</main></body></html>"
+        f"<body><main>{body}</main>{''.join(f'<script>{code}</script>' for code in scripts.values())}</body></html>"
     )
 
 
-def _build_blocks(runs: Sequence[RunSummary], drawings: Drawings, opening: Opening, folder: str = "") -> list[Block]:
+def _build_blocks(
+    runs: Sequence[RunSummary], opening: Opening, charts: Sequence[Chart], folder: str = ""
+) -> list[Block]:
     """Build the report up to the runs' details. `folder` is the name of the folder of figure files."""
     plotted_runs = select_plotted_runs(runs)
-    charts = [chart for chart in dict.fromkeys(chart for chart, _ in drawings) if chart.series]
-    figures = [replace(_build_figure(chart, drawings), file=f"{folder}/{chart.plot.name}.png") for chart in charts]
+    first_figures, figures = (
+        [build_chart_figure(chart, f"{folder}/{chart.plot.name}.png") for chart in group if chart.series]
+        for group in (opening.charts, charts)
+    )
     note = "" if figures else "No metrics have been logged yet."
     if figures and len(plotted_runs) < len(runs):
         note = (
@@ -206,6 +211,7 @@ def _build_blocks(runs: Sequence[RunSummary], drawings: Drawings, opening: Openi
         tables.append(Section(f"Runs{suffix}", [build_runs_table(group, keys)]))
     return [
         *opening.answer,
+        *first_figures,
         Bullets(_list_alerts(runs), "alert"),
         *opening.sections,
         *best,
@@ -242,8 +248,3 @@ def _describe_failure(run: RunSummary) -> str:
     outcome = "diverged, ranked last" if run.is_diverged else "failed"
     reason = run.status.get("message") or "a loss or gradient norm is not finite"
     return f"{run.name} {outcome}: {reason}"
-
-
-def _build_figure(chart: Chart, drawings: Drawings) -> Figure:
-    title, name = chart.plot.title, chart.plot.name
-    return build_figure(title, lambda layout: drawings[chart, layout], chart.legend, chart.caption, name=name)

@@ -1,4 +1,4 @@
-"""Build a report's figures from drawings and line styles."""
+"""Build a report's figures from charts and drawings."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ from llama_c4.studies.document import (
     Markup,
     element,
 )
+from llama_c4.studies.report.interactive import chart_to_json
+from llama_c4.studies.report.plotting.chart import Chart
 from llama_c4.studies.report.plotting.palette import LineStyle
-from llama_c4.studies.report.plotting.spec import LAYOUTS, Layout
+from llama_c4.studies.report.plotting.spec import LAYOUTS, WIDE_LAYOUT, Layout
 
 # Outlines of matplotlib's markers in a box of 30 x 12 around (15, 6).
 _MARKER_PATHS = {
@@ -33,18 +35,26 @@ def render_legend_key(style: LineStyle) -> Markup:
 
 
 def build_figure(
-    title: str,
-    draw: Callable[[Layout], Markup],
-    legend: Iterable[tuple[LineStyle, str]],
-    caption: str,
-    *,
-    name: str = "",
+    title: str, draw: Callable[[Layout], Markup], legend: Iterable[tuple[LineStyle, str]], caption: str
 ) -> Figure:
-    """Build a figure for wide and narrow screens.
+    """Build a figure for wide and narrow screens. `draw` returns the inline SVG for a layout."""
+    return Figure(title, {layout.name: draw(layout) for layout in LAYOUTS}, caption, _render_legend(legend))
+
+
+def build_chart_figure(chart: Chart, file: str = "") -> Figure:
+    """Build a chart's figure. Loss curves are interactive, with one drawing for print and for browsers without scripts.
 
     Args:
-        draw: Returns the inline SVG for a layout.
-        legend: (style, label) pairs; may be empty.
+        file: Relative URL of the chart's image file, if it has one.
     """
-    keys = [(render_legend_key(style), label) for style, label in legend]
-    return Figure(title, {layout.name: draw(layout) for layout in LAYOUTS}, caption, keys, name)
+    from llama_c4.studies.report.plotting.render import render_svg  # imports matplotlib, which takes a second
+
+    data = chart_to_json(chart)
+    layouts = {"any": WIDE_LAYOUT} if data else {layout.name: layout for layout in LAYOUTS}
+    drawings = {screen: render_svg(chart, layout) for screen, layout in layouts.items()}
+    legend = [] if chart.plot.is_heat_map else _render_legend(chart.legend)
+    return Figure(chart.plot.title, drawings, chart.caption, legend, chart.plot.name, file, data)
+
+
+def _render_legend(legend: Iterable[tuple[LineStyle, str]]) -> list[tuple[Markup, str]]:
+    return [(render_legend_key(style), label) for style, label in legend]

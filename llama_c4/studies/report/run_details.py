@@ -171,8 +171,11 @@ def _build_reproduction(run: RunSummary) -> list[Block]:
 def _build_lineage(run: RunSummary) -> Block:
     if not run.lineage:
         return Paragraph("No lineage.jsonl.", "muted")
-    keys = list(dict.fromkeys(key for line in run.lineage for key in line))
-    return Table(keys, [[_format_value(line.get(key)) for key in keys] for line in run.lineage])
+    rows = [
+        (_format_value(line.get("time")), "; ".join(f"{k}: {_format_value(x)}" for k, x in line.items() if k != "time"))
+        for line in run.lineage
+    ]
+    return Table.from_columns([("time", "setting"), ("record", "")], rows)
 
 
 def _describe_setting(key: str) -> tuple[str, str]:

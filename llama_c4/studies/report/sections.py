@@ -29,8 +29,15 @@ from llama_c4.studies.report.markup import build_figure
 from llama_c4.studies.report.plotting.palette import get_line_style
 from llama_c4.studies.report.plotting.spec import Layout
 from llama_c4.studies.results.final_losses import Recipe, get_final_loss, get_final_subset_loss
-from llama_c4.studies.results.labels import find_differing_keys, format_setting_value, spell_key
-from llama_c4.studies.results.run_summary import DATA_SEED, SEED_KEY, RunSummary
+from llama_c4.studies.results.labels import (
+    apply_choices,
+    collapse_model_shape,
+    find_differing_keys,
+    format_setting_value,
+    rename_label,
+    spell_key,
+)
+from llama_c4.studies.results.run_summary import DATA_SEED, RENAMES_KEY, SEED_KEY, RunSummary
 from llama_c4.studies.scaling.observations import observe
 from llama_c4.studies.scaling.prediction import Score
 from llama_c4.studies.scaling.records import (
@@ -146,10 +153,15 @@ def build_setting_columns(rows: Sequence[Mapping[str, Any]]) -> tuple[list[tuple
 
     More than `MAX_SETTING_COLUMNS` settings share one column, which wraps, so that the table fits the page.
     """
+    rows = apply_choices([collapse_model_shape(row) for row in rows])
     keys = sorted(find_differing_keys(rows), key=lambda key: not key.endswith(".name"))
+
+    def format_cell(row: Mapping[str, Any], key: str) -> str:
+        return rename_label(format_setting_value(row, key), row.get(RENAMES_KEY, {}))
+
     if len(keys) <= MAX_SETTING_COLUMNS:
-        return [(spell_key(key), "setting") for key in keys], [[format_setting_value(r, k) for k in keys] for r in rows]
-    overrides = ((f"{spell_key(key)}={format_setting_value(row, key)}" for key in keys if key in row) for row in rows)
+        return [(spell_key(key), "setting") for key in keys], [[format_cell(r, k) for k in keys] for r in rows]
+    overrides = ((f"{spell_key(key)}={format_cell(row, key)}" for key in keys if key in row) for row in rows)
     return [("settings", "setting")], [[" ".join(texts)] for texts in overrides]
 
 

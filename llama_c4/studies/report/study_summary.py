@@ -28,6 +28,7 @@ from llama_c4.studies.descriptions import (
     describe_methods,
     describe_power,
     describe_variance,
+    drop_redundant_columns,
     format_interval,
     format_list,
 )
@@ -74,7 +75,7 @@ IMPORTANT_KEYS = (
 )
 """Fixed settings to list on the card, most important first. Results may not generalize to other values."""
 COLUMNS = (
-    *(("tested value", ""), ("best value", ""), ("Δ loss", "number"), ("95% CI", "")),
+    *(("tested value", ""), ("best value", ""), ("Δ loss", "number"), ("95% CI", "number")),
     *(("df", "number"), ("p", "number"), ("n", "number"), ("result", "")),
 )
 VERDICT_LABELS = {
@@ -318,7 +319,8 @@ def build_summary(all_studies: Sequence[Study], question: Mapping[str, str] | No
         items = [(LABELS.get(name, name), mark_code(f"{text}.")) for name, text in _describe_study(study)]
         items += [("warning", warning) for warning in study.warnings]
         findings = Bullets([(Span(label, "strong"), ": ", text) for label, text in items])
-        blocks.append(Section(study.name, [Table.from_columns(COLUMNS, rows, *notes) if rows else None, findings]))
+        table = drop_redundant_columns(Table.from_columns(COLUMNS, rows, *notes)) if rows else None
+        blocks.append(Section(study.name, [table, findings]))
     if question is None:
         text = (
             "No question was preregistered, so these results are exploratory. Before you publish a difference, run it "

@@ -317,6 +317,7 @@ def test_failed_report_leaves_the_previous_report_intact(
 ) -> None:
     for renderer in (render.render_figure_file, render.render_svg):
         monkeypatch.setattr(render, renderer.__name__, memoize(renderer))
+    monkeypatch.setattr("llama_c4.studies.report.html.read_scripts", dict)  # plotly.js is larger than the disk
     out, other, ballast = small_disk / "report.html", small_disk / "another.html", small_disk / "ballast"
     assert main(["report", str(reference_run), "--out", str(out)]) == 0
     before = {path: path.read_bytes() for path in small_disk.rglob("*") if path.is_file()}

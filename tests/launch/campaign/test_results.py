@@ -115,7 +115,7 @@ def test_the_page_shows_rankings_responses_heat_maps_and_presets(campaign: Campa
     assert "Darker cells" in text and "min subset loss" in text and "equal losses" in text
     assert "diverged" in text and "experiment=NAME" in text and "test-third-1" in text
     assert (campaign.folder / "comparison.json").exists() and (tmp_path / "page_figures" / "loss.png").exists()
-    assert "<script" not in text and "http://" not in text.replace("http://www.w3.org", "")
+    assert "http://" not in text.partition("<script>")[0].replace("http://www.w3.org", "")
 
 
 def test_the_page_escapes_run_messages(campaign: Campaign) -> None:

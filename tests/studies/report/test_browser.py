@@ -15,15 +15,17 @@ import pytest
 from llama_c4.studies.report.html import write_report
 from llama_c4.studies.report.plotting.catalog import PLOTS
 from llama_c4.studies.report.plotting.dynamics_catalog import DYNAMICS_PLOTS
-from tests.fake_runs import healthy, write_dynamics, write_run
+from tests.fake_runs import BATCH_TOKENS, healthy, write_dynamics, write_run
 
 webdriver = pytest.importorskip("selenium.webdriver", reason="needs selenium (a development dependency)")
+WebDriverWait = pytest.importorskip("selenium.webdriver.support.wait").WebDriverWait
 
 pytestmark = [pytest.mark.browser, pytest.mark.slow]
 
 LONG_NAME = "a-run-whose-name-is-as-long-as-a-sweep-makes-them-lr0.0056-b2_0.98-wd0.1-s42-<b>&-0123456789abcdef"
 SHOWN = [*(plot for plot in PLOTS if not plot.is_optional), *DYNAMICS_PLOTS]
-PHONE, LAPTOP = 390, 1280
+PHONE, LAPTOP = 400, 1300
+LABEL = "_a $x^2$ <b>&amp; </script> %{x}"
 FLAGS = (
     *("--headless=new", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run"),
     *("--disable-background-networking", "--disable-component-update", "--disable-sync"),
@@ -32,10 +34,10 @@ FLAGS = (
 # For each figure: the number of visible SVGs, the size of the first, its smallest font and any clipped text.
 FIGURES = """
 return [...document.querySelectorAll('figure')].map(figure => {
-  const drawings = [...figure.querySelectorAll('svg')].filter(svg => !svg.closest('.legend'));
+  const drawings = [...figure.querySelectorAll(':scope > div > svg, .chart .main-svg:first-child')];
   const shown = drawings.filter(svg => svg.getClientRects().length);
   const box = shown[0].getBoundingClientRect();
-  const scale = box.width / shown[0].viewBox.baseVal.width;
+  const scale = box.width / (shown[0].viewBox.baseVal.width || box.width);
   const texts = [...shown[0].querySelectorAll('text')];
   const outside = texts.filter(text => {
     const at = text.getBoundingClientRect();
@@ -48,7 +50,7 @@ return [...document.querySelectorAll('figure')].map(figure => {
 """
 SMALLEST_FONT = """
 return Math.min(...[...document.querySelectorAll('body *')]
-  .filter(e => e.getClientRects().length && !e.closest('figure svg')
+  .filter(e => e.getClientRects().length && !e.closest('svg')
     && [...e.childNodes].some(n => n.nodeType === 3 && n.textContent.trim()))
   .map(e => parseFloat(getComputedStyle(e).fontSize)));
 """
@@ -63,7 +65,7 @@ def report(tmp_path_factory: pytest.TempPathFactory) -> Path:
         write_run(runs, f"seed-{seed}", seed=seed, loss=lambda update, s=seed: healthy(update) + 0.01 * (s - 42))
     write_run(runs, "diverged", lr=0.5, loss=lambda update: math.nan if update > 70 else healthy(update) * 1.2)
     write_run(runs, "unfinished", updates=50, state="training")
-    write_report([runs], out)
+    write_report([runs], out, labels=[f"lr=0.5={LABEL}"])
     return out
 
 
@@ -82,11 +84,13 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     driver.quit()
 
 
-@pytest.fixture(params=[LAPTOP, PHONE], ids=["1280px", "390px"])
+@pytest.fixture(scope="module", params=[LAPTOP, PHONE], ids=["1300px", "400px"])
 def opened(request: pytest.FixtureRequest, browser: Any, report: Path) -> Any:
     """The report in a laptop-sized or phone-sized window, with all details expanded."""
-    is_phone = request.param == PHONE
-    size = {"width": request.param, "height": 844, "deviceScaleFactor": 2, "mobile": is_phone}
+    size = {"width": request.param, "height": 800, "deviceScaleFactor": 1, "mobile": request.param == PHONE}
+    browser.execute_cdp_cmd("Network.enable", {})
+    offline = {"offline": True, "latency": 0, "downloadThroughput": -1, "uploadThroughput": -1}
+    browser.execute_cdp_cmd("Network.emulateNetworkConditions", offline)
     browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
     browser.get("about:blank")
     for log in ("browser", "performance"):
@@ -136,7 +140,7 @@ def test_a_name_with_markup_is_text(opened: Any) -> None:
 def test_captions_explain_nonfinite_values(opened: Any) -> None:
     captions = [e.text for e in opened.find_elements("css selector", "#loss figcaption, #grad_norm figcaption")]
     assert len(captions) == 2
-    assert all(re.search(r"×.*shading.*NaN", caption) for caption in captions)
+    assert all(re.search("×.*diverged", caption) for caption in captions)
 
 
 BROKEN_WORDS = """
@@ -155,13 +159,107 @@ def test_run_names_wrap_only_at_hyphens(opened: Any) -> None:
     assert opened.execute_script(BROKEN_WORDS) == []
 
 
-@pytest.mark.parametrize("scheme", ["light", "dark"])
-def test_the_page_follows_the_colour_scheme_of_the_reader(browser: Any, report: Path, scheme: str) -> None:
+def wait_for(browser: Any, script: str) -> Any:
+    return WebDriverWait(browser, 10, poll_frequency=0.05).until(lambda _: browser.execute_script(script))
+
+
+def move_mouse(browser: Any, kind: str, x: float, y: float, **options: Any) -> None:
+    browser.execute_cdp_cmd("Input.dispatchMouseEvent", {"type": kind, "x": x, "y": y, **options})
+
+
+def locate(browser: Any, selector: str) -> dict[str, float]:
+    """Scroll to an element, and return its rectangle in the window."""
+    script = "const e = document.querySelector(arguments[0]); e.scrollIntoView({block: 'center'});"
+    return browser.execute_script(f"{script} return e.getBoundingClientRect().toJSON()", selector)
+
+
+def test_the_answer_and_its_figure_are_on_the_first_screen(opened: Any) -> None:
+    answer, figure = opened.find_elements("css selector", "h1 + .answer, .answer + .plots #loss")
+    assert f"{healthy(120) + 0.07:.4f}" in answer.text and "1 diverged" in answer.text
+    assert figure.rect["y"] + figure.rect["height"] <= 800
+
+
+def test_tables_fit_a_laptop_screen(opened: Any) -> None:
+    script = "return [...document.querySelectorAll('.scroll')].filter(e => e.scrollWidth > e.clientWidth).length"
+    assert opened.execute_script(script) == 0 or opened.execute_script("return innerWidth") == PHONE
+
+
+def test_the_legend_hides_curves_and_their_bands(opened: Any) -> None:
+    count = "document.querySelectorAll('#loss .scatterlayer .trace').length"
+    before = opened.execute_script(f"return {count}")
+    (entry,) = (e for e in opened.find_elements("css selector", "#loss .legend label") if LABEL in e.text)
+    entry.click()
+    wait_for(opened, f"return {count} < {before}")
+    entry.click()
+    for entry in (entries := opened.find_elements("css selector", "#loss .legend label")):
+        entry.click()
+    wait_for(opened, f"return {count} === 0")
+    for entry in entries:
+        entry.click()
+    wait_for(opened, f"return {count} === {before}")
+
+
+def test_dragging_zooms_and_a_double_click_resets(opened: Any) -> None:
+    span = "(([low, high]) => high - low)(document.querySelector('#loss_last_half .chart').layout.xaxis.range)"
+    before, area = opened.execute_script(f"return {span}"), locate(opened, "#loss_last_half .nsewdrag")
+    x, y, left = area["x"] + area["width"] / 2, area["y"] + area["height"] / 2, {"button": "left"}
+    move_mouse(opened, "mouseMoved", x, y)
+    move_mouse(opened, "mousePressed", x, y, clickCount=1, **left)
+    move_mouse(opened, "mouseMoved", x + area["width"] / 4, y + 60, buttons=1, **left)
+    move_mouse(opened, "mouseReleased", x + area["width"] / 4, y + 60, clickCount=1, **left)
+    wait_for(opened, f"return {span} < {before} / 3")
+
+    def double_click(_: Any) -> bool:
+        """On a busy machine, two clicks may be too far apart to count."""
+        for kind in 2 * ("mousePressed", "mouseReleased"):
+            move_mouse(opened, kind, x, y, clickCount=1, **left)
+        return opened.execute_script(f"return {span}") > 0.9 * before
+
+    WebDriverWait(opened, 20).until(double_click)
+
+
+def test_hovering_shows_the_value_and_the_label_as_text(opened: Any) -> None:
+    area = locate(opened, "#loss .nsewdrag")
+    layout, loss = (
+        opened.execute_script("return document.querySelector('#loss .chart').layout"),
+        healthy(30) * 1.2 + 0.05,
+    )
+    (left, right), (bottom, top) = layout["xaxis"]["range"], layout["yaxis"]["range"]
+    x = area["x"] + area["width"] * (30 * BATCH_TOKENS - left) / (right - left)
+    move_mouse(opened, "mouseMoved", x, area["y"] + area["height"] * (top - loss) / (top - bottom))
+    text = wait_for(opened, "return document.querySelector('#loss .hovertext')?.textContent")
+    assert f"{loss:.4f}" in text and LABEL in text
+    assert opened.execute_script("return document.documentElement.scrollWidth <= innerWidth")
+    assert opened.get_log("browser") == []
+
+
+@pytest.mark.parametrize("scheme", ["dark", "light"])
+def test_the_page_follows_the_colour_scheme_of_the_reader(opened: Any, scheme: str) -> None:
     features = [{"name": "prefers-color-scheme", "value": scheme}]
-    browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": features})
-    browser.get(report.as_uri())
+    opened.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": features})
     script = "const s = getComputedStyle(document.body); return [s.backgroundColor, s.color]"
-    page, ink = ([int(part) for part in colour[4:-1].split(",")] for colour in browser.execute_script(script))
+    page, ink = ([int(part) for part in colour[4:-1].split(",")] for colour in opened.execute_script(script))
     assert (sum(page) < sum(ink)) == (scheme == "dark")
-    axis = "return getComputedStyle(document.querySelector('#loss .wide text')).fill"
-    assert browser.execute_script(axis) == f"rgb({', '.join(map(str, ink))})"
+    for axis in ("#lr .wide text", "#loss .chart .xtick text"):
+        fill = f"getComputedStyle(document.querySelector('{axis}')).fill"
+        wait_for(opened, f"return {fill} === 'rgb({', '.join(map(str, ink))})'")
+
+
+def test_print_shows_the_static_drawing(opened: Any) -> None:
+    opened.execute_cdp_cmd("Emulation.setEmulatedMedia", {"media": "print"})
+    shown = [e.is_displayed() for e in opened.find_elements("css selector", "#loss > .chart, #loss > .any")]
+    opened.execute_cdp_cmd("Emulation.setEmulatedMedia", {"media": ""})
+    assert shown == [False, True]
+
+
+def test_without_scripts_the_curves_are_static(browser: Any, report: Path) -> None:
+    first_tab = browser.current_window_handle
+    browser.switch_to.new_window()
+    browser.execute_cdp_cmd("Emulation.setScriptExecutionDisabled", {"value": True})
+    browser.get(report.as_uri())
+    drawings = [
+        (e.get_attribute("class"), e.is_displayed()) for e in browser.find_elements("css selector", "#loss > div")
+    ]
+    browser.close()
+    browser.switch_to.window(first_tab)
+    assert drawings == [("any", True)]

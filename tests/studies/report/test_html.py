@@ -11,17 +11,14 @@ from pathlib import Path
 
 import pytest
 
+from llama_c4.commands.main import main
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError
 from llama_c4.config.fields import leaves
 from llama_c4.run.compose import compose_config
-from llama_c4.studies.document import (
-    Markup,
-)
 from llama_c4.studies.report.html import Opening, render_page, write_report
 from llama_c4.studies.report.plotting import render
-from llama_c4.studies.report.plotting.catalog import PLOTS
+from llama_c4.studies.report.plotting.catalog import PLOTS, TRAIN_LOSS_PLOT
 from llama_c4.studies.report.plotting.chart import Chart, build_chart
-from llama_c4.studies.report.plotting.spec import LAYOUTS
 from llama_c4.studies.report.run_details import build_runs_table
 from llama_c4.studies.results.run_summary import RunSummary, read_run, scan
 from tests.fake_runs import healthy, write_run
@@ -51,16 +48,12 @@ class Reader(HTMLParser):
         assert self.open.pop() == tag
 
     def handle_data(self, data: str) -> None:
-        self.text += data
+        self.text += "" if self.open[-1:] == ["script"] else data
 
 
 def render_without_figures(*folders: Path) -> str:
     """Render the page without its figures, which are slow to draw."""
-    runs = [read_run(folder) for folder in folders]
-    charts = [build_chart(plot, runs) for plot in PLOTS]
-    return render_page(
-        runs, {(chart, layout): Markup() for chart in charts for layout in LAYOUTS}, Opening(title="runs")
-    )
+    return render_page([read_run(folder) for folder in folders], Opening(title="runs"))
 
 
 @pytest.fixture(scope="module")
@@ -85,11 +78,12 @@ def test_page_loads_no_external_resources(page_of_all: str) -> None:
         v for _, attributes in reader.tags for k, v in attributes.items() if k in ("src", "href", "xlink:href")
     ]
     assert all(reference is not None and reference.startswith(("#", "data:,")) for reference in references)
-    assert {tag for tag, _ in reader.tags} & {"script", "img", "iframe", "object", "embed", "base", "form"} == set()
-    assert re.findall(r"url\((?!#)|@import|https?://", page_of_all) == []
+    assert {tag for tag, _ in reader.tags} & {"img", "iframe", "object", "embed", "base", "form"} == set()
+    assert re.findall(r"url\((?!#)|@import|https?://", page_of_all.partition("<script>")[0]) == []
     policy = next(a["content"] for _, a in reader.tags if a.get("http-equiv") == "Content-Security-Policy")
     assert policy is not None
     assert policy.startswith("default-src 'none';")
+    assert re.search(r"script-src( 'sha256-[\w+/=]+'){2}$", policy)
 
 
 def test_summary_has_the_key_metrics(page_of_all: str) -> None:
@@ -257,7 +251,7 @@ def test_pdf_and_svg_figures_are_written_with_the_pngs(tmp_path: Path) -> None:
     out = tmp_path / "out" / "r.html"
     write_report([write_run(tmp_path, "run")], out, formats=["pdf", "svg"])
     names = {path.name for path in (tmp_path / "out" / "r_figures").iterdir()}
-    assert {"loss.png", "loss.pdf", "loss.svg"} <= names and len(names) == 15
+    assert {"loss.png", "loss.pdf", "loss.svg"} <= names and len(names) == 18
 
 
 def test_each_corpus_has_its_own_best_run(tmp_path: Path) -> None:
@@ -291,12 +285,9 @@ def test_large_study_states_what_is_omitted(tmp_path: Path) -> None:
         settings = {**template.settings, "optim.lr": rate}
         return replace(template, path=template.path / f"r{rate}", settings=settings, status={"state": "failed"})
 
-    text = render_page(
-        [run(rate) for rate in range(1000)],
-        {},
-        Opening(title="runs"),
-    )
-    assert len(text) < 1_500_000
+    runs = [run(rate) for rate in range(1000)]
+    text = render_page(runs, Opening(title="runs"), [build_chart(TRAIN_LOSS_PLOT, runs)])
+    assert len(text.partition("<script>")[0]) < 1_500_000
     page_text = Reader(text).text
     assert "All 1,000 runs" in page_text and "r999" in page_text
     assert all(count in page_text for count in ("12 of 1,000 runs", "10 of 1,000 runs", "991 more"))
@@ -309,3 +300,14 @@ def test_reproduction_command_quotes_any_run_name(tmp_path: Path, name: str) -> 
     args = shlex.split(html.unescape(commands).splitlines()[-1])
     assert args[:2] == ["llama-c4", "train"]
     assert compose_config(args[2:]).run.name == f"{name}-again"
+
+
+@pytest.mark.slow
+def test_markdown_report_opens_with_the_result_and_links_its_figures(tmp_path: Path) -> None:
+    for lr in (0.001, 0.002):
+        write_run(tmp_path / "rates", f"run{lr}", lr=lr, loss=lambda update, lr=lr: healthy(update) + 10 * lr)
+    assert main(["report", str(tmp_path / "rates"), "--out", str(tmp_path / "r.md"), "--label", "lr=0.001=slow"]) == 0
+    title, answer, figure, *_ = (text := (tmp_path / "r.md").read_text()).split("\n\n")
+    assert title == "# rates: 2 runs" and answer.startswith("`slow` has the lowest") and "r_figures/loss.png" in figure
+    links = re.findall(r"!\[.*]\((.*)\)", text)
+    assert sorted(tmp_path / link for link in links) == sorted((tmp_path / "r_figures").iterdir())
