@@ -6,7 +6,7 @@ from argparse import ArgumentParser, Namespace
 from dataclasses import replace
 from pathlib import Path
 
-from llama_c4.commands.command import RUNS_HELP, Command, add_pool_code, resolve_run_path
+from llama_c4.commands.command import RUNS_HELP, Command, add_labels, add_pool_code, resolve_run_path
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.log import get_logger
 
@@ -28,6 +28,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--ylim", nargs=2, type=float, metavar=("LOW", "HIGH"), help="range of the y axis")
     help_text = "PDF, SVG or PNG file to write; default: plot.pdf"
     parser.add_argument("--out", type=Path, default=Path("plot.pdf"), metavar="FILE", help=help_text)
+    add_labels(parser)
     add_pool_code(parser)
 
 
@@ -38,6 +39,7 @@ def run(args: Namespace) -> int:
     from llama_c4.studies.report.plotting.selection import build_plot
     from llama_c4.studies.report.plotting.spec import PAPER_LAYOUT
     from llama_c4.studies.results.dynamics_records import load_dynamics
+    from llama_c4.studies.results.labels import rename_runs
     from llama_c4.studies.results.pooling import list_pooling_warnings
     from llama_c4.studies.results.run_summary import read_folders
 
@@ -45,7 +47,7 @@ def run(args: Namespace) -> int:
     if file_format not in FORMATS or args.out.is_dir():
         raise ConfigError(f"--out {args.out}: expected a file that ends in .pdf, .svg or .png, such as loss.pdf.")
     runs = read_folders([resolve_run_path(path) for path in args.rest], pool_code=args.pool_code)
-    runs = [load_dynamics(run) for run in runs] if args.y else runs
+    runs = rename_runs([load_dynamics(run) for run in runs] if args.y else runs, args.label)
     plot = build_plot(runs, **{name: getattr(args, name) for name in _MAPPINGS})
     if args.ylim:
         low, high = args.ylim

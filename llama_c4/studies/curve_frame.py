@@ -26,7 +26,7 @@ def curves(folders: str | Path | Sequence[str | Path], *, pool_code: bool = Fals
     The columns are:
 
         run, path            the run's name and folder
-        recipe               a label that is the same for runs that differ only in their seeds
+        label                the recipe's label, which is the same for runs that differ only in their seeds
         seed, state          the state is `finished`, `diverged`, `stopped early`, …
         kind                 the kind of record: `train`, `validation`, `final_validation`, `dynamics`, …
         tokens, step, time   tokens trained on, optimizer steps, and seconds of training
@@ -55,7 +55,7 @@ def curves(folders: str | Path | Sequence[str | Path], *, pool_code: bool = Fals
         axes = fields.reindex(columns=["kind", "targets", "update"]).set_axis(["kind", "tokens", "step"], axis=1)
         axes["time"] = convert_to_seconds(run, axes["tokens"])
         frames.append(pandas.concat([axes, fields.drop(columns=axes.columns, errors="ignore")], axis=1))
-    rows = pandas.DataFrame([{"recipe": labels[run.path], **describe_run(run)} for run in runs])
+    rows = pandas.DataFrame([{"label": labels[run.path], **describe_run(run)} for run in runs])
     rows = rows.loc[rows.index.repeat([len(frame) for frame in frames])].reset_index(drop=True)
     fields = pandas.concat([frame for frame in frames if len(frame)] or frames, ignore_index=True)
     fields = fields.rename(columns={name: f"record.{name}" for name in rows.columns})  # a callback may log `seed`

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import textwrap
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -143,12 +143,12 @@ class Painter:
                         frame = {"color": self.colours["ink"], "linewidth": 2 * self.scale, "clip_on": False}
                         self.axes.add_patch(Rectangle(corner, 1, 1, fill=False, zorder=3, **frame))  # type: ignore[arg-type]
         self.axes.set_xticks(range(len(ticks)), list(ticks.values()), fontsize=font_size)
-        self.axes.set_yticks(range(len(rows)), [label.partition("=")[2] for label in rows])
+        self.axes.set_yticks(range(len(rows)), [label.rpartition("=")[2] for label in rows])
         self.axes.set(xlim=(-0.5, len(ticks) - 0.5), ylim=(-0.5, len(rows) - 0.5))
         self.axes.grid(False)
 
 
-def add_legend(figure: Figure, chart: Chart, layout: Layout, escape: Callable[[str], str]) -> float:
+def add_legend(figure: Figure, chart: Chart, layout: Layout) -> float:
     """Add the legend and the notes at the bottom, enlarge the figure to fit them, and return the added points."""
     scale, muted = layout.scale, LIGHT_COLORS["muted"]
     has_markers = chart.plot.is_response or any(series.layer.marker_size for series in chart.series)
@@ -173,8 +173,8 @@ def add_legend(figure: Figure, chart: Chart, layout: Layout, escape: Callable[[s
             entries.append((Patch(color=muted, alpha=BAND_ALPHA, linewidth=0), meaning))
     width = figure.get_figwidth() * POINTS_PER_INCH
     max_chars = int(2 * width / layout.font)
-    notes = textwrap.wrap(escape(" ".join(chart.notes)), max_chars)
-    labels = [elide_middle(escape(label), max_chars - 8) for _, label in entries]
+    notes = textwrap.wrap(" ".join(chart.notes), max_chars)
+    labels = [elide_middle(label, max_chars - 8) for _, label in entries]
 
     def count_chars(num_rows: int) -> int:
         return sum(7 + max(map(len, labels[start : start + num_rows])) for start in range(0, len(labels), num_rows))

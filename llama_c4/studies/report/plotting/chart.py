@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Hashable, Mapping, Sequence
+import re
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -11,6 +12,7 @@ import numpy as np
 
 from llama_c4.config.formatting import format_count
 from llama_c4.studies.curve_frame import convert_to_seconds, describe_run
+from llama_c4.studies.descriptions import format_list
 from llama_c4.studies.optima import choose_scale
 from llama_c4.studies.report.plotting.curves import (
     Band,
@@ -23,9 +25,11 @@ from llama_c4.studies.report.plotting.curves import (
     select_plotted_runs,
 )
 from llama_c4.studies.report.plotting.encoding import (
+    Level,
     Row,
     assign_styles,
     find_swept_keys,
+    find_varying_keys,
     format_column_value,
     format_level,
     get_level,
@@ -34,11 +38,20 @@ from llama_c4.studies.report.plotting.encoding import (
 )
 from llama_c4.studies.report.plotting.palette import DASHES, NUM_HUES, LineStyle, get_line_style
 from llama_c4.studies.report.plotting.spec import PROGRESS_LABELS, Layer, Plot
-from llama_c4.studies.results.final_losses import Recipe, get_final_loss, group_by_corpus, group_by_seed
-from llama_c4.studies.results.run_summary import RunSummary
+from llama_c4.studies.results.final_losses import (
+    Recipe,
+    get_final_loss,
+    group_by_corpus,
+    group_by_recipe,
+    group_by_seed,
+)
+from llama_c4.studies.results.labels import rename_label
+from llama_c4.studies.results.run_summary import RENAMES_KEY, RunSummary
 from llama_c4.studies.scaling.prediction import Prediction
 from llama_c4.studies.stats.optimum_fit import fit_optimum
 from llama_c4.studies.study import Study
+
+Rows = Mapping[Path, Row]
 
 MAX_LINEAR_RATIO = 30
 """Above this ratio of the runs' lengths, a linear x axis would squeeze the short runs into its left edge."""
@@ -128,71 +141,97 @@ class Chart:
         symbols = [f"{'Bands and bars' if key == '▒' else key}: {text}." for key, text in self.symbols.items()]
         return " ".join(filter(None, (self.plot.caption, *symbols, *self.notes)))
 
+    def map_text(self, change: Callable[[str], str]) -> Chart:
+        """Apply a function to the labels of the series, the legend, the panels and the ticks."""
+        return replace(
+            self,
+            series=[replace(item, label=change(item.label), panel=change(item.panel)) for item in self.series],
+            legend=[(style, change(label)) for style, label in self.legend],
+            x_ticks=self.x_ticks and {position: change(label) for position, label in self.x_ticks.items()},
+        )
+
 
 def build_chart(plot: Plot, runs: Sequence[RunSummary]) -> Chart:
     """Compute a figure's data. Only runs that differ in nothing but their seeds are averaged."""
-    rows = {run.path: describe_run(run) for run in runs}
-    for corpus, corpus_runs in group_by_corpus(runs).items():
-        for run in corpus_runs:
-            rows[run.path]["corpus"] = corpus
-    mapped = [key for key in (plot.x * plot.is_response, plot.hue, plot.style, plot.column) if key]
-    selects_best = plot.is_response or bool(plot.hue or plot.style)
-    # Losses on different corpora cannot compete, so each corpus gets a panel.
-    has_corpora = selects_best and len(list_levels(rows.values(), ["corpus"])) > 1
-    panel_keys = [key for key in (plot.column, "corpus" * has_corpora) if key]
-    shown, notes = list(runs), []
-    if plot.is_response:
-        layer = plot.layers[0]
-        shown = [run for run in runs if get_final_value(run, layer) is not None]
-        shown = [run for run in shown if rows[run.path].get(plot.x) is not None]
-        reason = f"without a final value or {plot.x}" if any(row.get(plot.x) is None for row in rows.values()) else ""
-        if len(shown) < len(runs):
-            notes.append(
-                f"Not shown: {format_count(len(runs) - len(shown), 'run')} {reason or 'without a final value'}."
-            )
-    elif not selects_best and len(shown := select_plotted_runs(runs)) < len(runs):
-        notes.append(f"Only the best recipes are shown ({len(shown)} of {len(runs):,} runs).")
+    if runs and (renames := runs[0].settings.get(RENAMES_KEY)):
+        return _build_renamed_chart(plot, runs, renames)
+    corpora = group_by_corpus(runs)
+    rows = {run.path: describe_run(run) | {"corpus": name} for name, members in corpora.items() for run in members}
+    mapped = [key for key in (plot.x if plot.is_response else "", plot.hue, plot.style, plot.column) if key]
+    panels = [plot.column] if plot.column else []
+    if plot.selects_best and len(corpora) > 1:  # losses on different corpora cannot compete
+        panels.append("corpus")
+    shown, notes = _select_runs(plot, runs, rows)
     recipes = list({run.recipe: rows[run.path] for run in shown}.values())
-    swept = find_swept_keys(recipes, [*mapped, *panel_keys])
+    swept = find_swept_keys(recipes, [*mapped, *panels])
     hue, style = _choose_hue_and_style(plot, recipes, swept)
-    if selects_best:
-        cells: dict[Hashable, dict[str, list[RunSummary]]] = {}
-        for run in shown:
-            cell = get_level(rows[run.path], [*mapped, *panel_keys, *hue, *style])
-            cells.setdefault(cell, {}).setdefault(run.recipe, []).append(run)
-        best = {run.path for cell in cells.values() for run in min(cell.values(), key=combine_sort_keys)}
-        if others := [run for run in shown if run.path not in best]:
+    if plot.selects_best:
+        cells = _group_by_level(shown, rows, [*mapped, *panels, *hue, *style])
+        best = [run for cell in cells for run in min(_group_by_recipe(cell).values(), key=combine_sort_keys)]
+        if len(best) < len(shown):
             keys = ", ".join(key for key in swept if key not in (*hue, *style)) or "the other settings"
-            diverged = f"; {count} diverged" if (count := sum(run.is_diverged for run in others)) else ""
-            notes.append(f"Best final loss over {keys} ({format_count(len(others), 'other run')}{diverged}).")
-        shown = [run for run in shown if run.path in best]
-    # Sorting makes the figure independent of the order and ranking of the runs.
-    order = {level: index for index, level in enumerate(list_levels(rows.values(), [*panel_keys, *hue, *style]))}
-    shown.sort(key=lambda run: (order[get_level(rows[run.path], [*panel_keys, *hue, *style])], run.path))
-    groups: dict[Hashable, list[RunSummary]] = {}
-    for run in shown:
-        groups.setdefault(get_level(rows[run.path], [*panel_keys, *hue, *style]), []).append(run)
+            diverged = sum(run.is_diverged for run in shown) - sum(run.is_diverged for run in best)
+            others = format_count(len(shown) - len(best), "other run") + (f", {diverged} diverged" if diverged else "")
+            notes.append(f"Best final loss over {keys} ({others}).")
+        shown = best
+    groups = _group_by_level(shown, rows, [*panels, *hue, *style])
     if plot.is_response:
-        lines = [Line(tuple(group)) for group in groups.values()]
+        lines = [Line(tuple(group)) for group in groups]
     else:
-        lines = build_lines(shown, split=lambda run: get_level(rows[run.path], mapped))
+        lines = build_lines([run for group in groups for run in group], lambda run: get_level(rows[run.path], mapped))
+    is_split = len(lines) > len(groups)  # a recipe has runs that cannot be averaged, such as a diverged seed
     line_rows = [{**rows[line.runs[0].path], "line": line.label} for line in lines]
-    if not (hue or style or plot.is_response) and len(lines) > len(groups):
-        hue = ["line"]  # runs of one recipe that cannot be averaged
+    hue = ["line"] if is_split and not (hue or style) else hue
     styles, legend = assign_styles(line_rows, hue, style)
-    templates = [
-        Series(
-            (len(lines) > len(groups) and line.label) or format_level([*hue, *style], get_level(row, [*hue, *style])),
-            line_style,
-            Layer("", ""),
-            Curve(np.empty(0), np.empty(0)),
-            runs=line.runs,
-            panel=format_level(panel_keys, get_level(row, panel_keys)),
-        )
-        for line, row, line_style in zip(lines, line_rows, styles, strict=True)
-    ]
-    chart = Chart(plot, templates, legend, PROGRESS_LABELS.get(plot.x) or name_setting(plot.x), notes=notes)
+    empty = Layer("", ""), Curve(np.empty(0), np.empty(0))
+    series = []
+    for line, row, line_style in zip(lines, line_rows, styles, strict=True):
+        label, panel = (format_level(keys, get_level(row, keys)) for keys in ([*hue, *style], panels))
+        series.append(Series(line.label if is_split else label, line_style, *empty, runs=line.runs, panel=panel))
+    chart = Chart(plot, series, legend, PROGRESS_LABELS.get(plot.x) or name_setting(plot.x), notes=notes)
     return _add_responses(chart, runs, rows) if plot.is_response else _add_curves(chart)
+
+
+def _build_renamed_chart(plot: Plot, runs: Sequence[RunSummary], renames: Mapping[str, str]) -> Chart:
+    """Build the chart from the original names, so that `--label` changes no colour, and then rename its labels."""
+    chart = build_chart(plot, [replace(run, settings={**run.settings, RENAMES_KEY: {}}) for run in runs])
+    # A legend is shorter than a recipe's label in a table: it has `mup32` for `width=mup32`, and no implied settings.
+    short = {old.partition("=")[2]: new for old, new in renames.items() if re.fullmatch(r"\w+=[^\d\s]\S*", old)}
+    renamed = {recipe.runs[0].recipe: recipe.label for recipe in group_by_recipe(runs)}
+    for series in chart.series:
+        labels = {renamed[run.recipe] for run in series.runs}
+        if len(labels) == 1 and labels <= set(renames.values()) and series.label not in ("", series.layer.label):
+            short[series.label] = labels.pop()
+    return chart.map_text(lambda text: rename_label(text, {**short, **renames}))
+
+
+def _select_runs(plot: Plot, runs: Sequence[RunSummary], rows: Rows) -> tuple[list[RunSummary], list[str]]:
+    """Select the runs that a figure can show, and describe those that it omits or that ended early."""
+    if plot.is_response:
+        shown = [run for run in runs if None not in (get_final_value(run, plot.layers[0]), rows[run.path].get(plot.x))]
+        note = f"Not shown: {format_count(len(runs) - len(shown), 'run')} without a final value or {plot.x}."
+    else:
+        shown = list(runs) if plot.selects_best else select_plotted_runs(runs)
+        note = f"Only the best recipes are shown ({len(shown)} of {len(runs):,} runs)."
+    notes = [note] if len(shown) < len(runs) else []
+    if num_stopped := sum(run.is_stopped_early for run in shown):
+        notes.append(f"{format_count(num_stopped, 'run')} stopped early.")
+    return shown, notes
+
+
+def _group_by_level(runs: Sequence[RunSummary], rows: Rows, keys: Sequence[str]) -> list[list[RunSummary]]:
+    """Group runs by some columns, in the order of their values, so that no figure depends on the runs' ranking."""
+    groups: dict[Level, list[RunSummary]] = {level: [] for level in list_levels((rows[r.path] for r in runs), keys)}
+    for run in sorted(runs, key=lambda run: run.path):
+        groups[get_level(rows[run.path], keys)].append(run)
+    return list(groups.values())
+
+
+def _group_by_recipe(runs: Sequence[RunSummary]) -> dict[str, list[RunSummary]]:
+    recipes: dict[str, list[RunSummary]] = {}
+    for run in runs:
+        recipes.setdefault(run.recipe, []).append(run)
+    return recipes
 
 
 def name_setting(key: str) -> str:
@@ -254,6 +293,7 @@ def _add_curves(chart: Chart) -> Chart:
     if any(np.nan_to_num(half_width).any() for half_width in half_widths.values()):
         for index, half_width in half_widths.items():
             series[index] = replace(series[index], band=Band.around(series[index].curve, half_width))
+    series = [item for item in series if np.isfinite(item.curve.x).any()]
     drawn = {(item.style.colour, item.style.dashes) for item in series}
     legend = [
         (s, label) for s, label in chart.legend if (s.colour, s.dashes) in drawn or not s.marker or s.colour == "ink"
@@ -280,7 +320,7 @@ def get_final_value(run: RunSummary, layer: Layer) -> float | None:
     return values[-1] if values and run.result.get("status") == "finished" else None
 
 
-def _add_responses(chart: Chart, runs: Sequence[RunSummary], rows: Mapping[Path, Row]) -> Chart:
+def _add_responses(chart: Chart, runs: Sequence[RunSummary], rows: Rows) -> Chart:
     """Fill each of the chart's empty series with one point per value of x. `runs` includes those that are not shown."""
     plot, layer = chart.plot, replace(chart.plot.layers[0], marker_size=0, marker_label="")
     is_loss = layer.field.endswith("loss")
@@ -290,9 +330,7 @@ def _add_responses(chart: Chart, runs: Sequence[RunSummary], rows: Mapping[Path,
     positions = {value: float(value if is_numeric else index) for index, value in enumerate(values)}
 
     def build_study(members: Sequence[RunSummary]) -> Study:
-        recipes: dict[str, list[RunSummary]] = {}
-        for run in members:
-            recipes.setdefault(run.recipe, []).append(run)
+        recipes = _group_by_recipe(members)
         return Study([Recipe.from_runs(*item, lambda run: get_final_value(run, layer)) for item in recipes.items()])
 
     # As in `compare`, a corpus is one study. Fits and size ladders estimate the seed variance per model size.
@@ -302,9 +340,7 @@ def _add_responses(chart: Chart, runs: Sequence[RunSummary], rows: Mapping[Path,
 
     series = []
     for line in chart.series:
-        points: dict[float, list[RunSummary]] = {}
-        for run in sorted(line.runs, key=lambda run: positions[rows[run.path][plot.x]]):
-            points.setdefault(positions[rows[run.path][plot.x]], []).append(run)
+        points = {positions[rows[p[0].path][plot.x]]: p for p in _group_by_level(line.runs, rows, [plot.x])}
         losses = {x: next(iter(build_study(point).losses.values())) for x, point in points.items()}
         curve = Curve(np.array(list(losses)), np.array([np.mean(list(seeds.values())) for seeds in losses.values()]))
         half_width = np.full(len(points), np.nan)
@@ -325,12 +361,15 @@ def _add_responses(chart: Chart, runs: Sequence[RunSummary], rows: Mapping[Path,
                 bounds = curve.x[0] if low is None else low, curve.x[-1] if high is None else high
                 line = replace(line, optimum=(fit.minimum.optimum, *bounds))
         series.append(line)
-    legend = chart.legend
+    legend, notes = chart.legend, list(chart.notes)
+    others = {key: None for item in series for key in find_varying_keys([rows[run.path] for run in item.runs])}
+    if is_numeric and plot.x != "parameters" and (tied := [key for key in others if key != plot.x]):
+        notes.append(f"Changing together with {plot.x}: {format_list(tied)}.")
     if plot.x == "parameters" and not (plot.hue or plot.style) and len(series) > 1:
         series, legend = _highlight_promoted(series)
     is_x_log = is_numeric and len(values) > 1 and values[0] > 0 and values[-1] >= 3 * values[0]
     ticks = {position: format_column_value(plot.x, value) for value, position in positions.items()}
-    return replace(chart, series=series, legend=legend, is_x_log=is_x_log, x_ticks=ticks)
+    return replace(chart, series=series, legend=legend, is_x_log=is_x_log, x_ticks=ticks, notes=notes)
 
 
 def _highlight_promoted(series: Sequence[Series]) -> tuple[list[Series], list[tuple[LineStyle, str]]]:

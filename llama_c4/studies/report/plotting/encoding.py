@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_compact, format_setting
+from llama_c4.config.identity import CHOICES_KEY, OVERRIDES_KEY
 from llama_c4.studies.report.plotting.palette import DASHES, MARKERS, LineStyle, get_line_style, get_ordered_style
 from llama_c4.studies.results.labels import label_sort_key
 from llama_c4.studies.results.run_summary import defines_recipe
@@ -39,15 +40,27 @@ def list_levels(rows: Iterable[Row], keys: Sequence[str]) -> list[Level]:
     return sorted({get_level(row, keys) for row in rows}, key=lambda level: [order(value) for value in level])
 
 
+def find_varying_keys(rows: Sequence[Row]) -> list[str]:
+    """List the config groups and recipe settings in which runs differ."""
+    # A run that did not record its choices lacks most groups, which is not a difference.
+    older = [row for row in rows if not row.get(CHOICES_KEY)]
+    columns = [key for key in dict.fromkeys(key for row in rows for key in row) if key not in _IDENTITY_COLUMNS]
+    varying = [key for key in columns if len({row.get(key) for row in rows}) > 1 and defines_recipe(key, True)]
+    return [key for key in varying if "." in key or all(key in row for row in older)]
+
+
 def find_swept_keys(recipes: Sequence[Row], given: Sequence[str] = ()) -> list[str]:
-    """Find columns that, together with `given`, distinguish the recipes. Config groups are preferred to settings.
+    """Find columns that, together with `given`, distinguish the recipes. Groups and overridden keys are preferred.
 
     A column that follows from the earlier ones is left out, such as the tuned learning rate of each optimizer.
     """
-    columns = [key for key in dict.fromkeys(key for row in recipes for key in row) if key not in _IDENTITY_COLUMNS]
-    varying = [key for key in columns if len({row.get(key) for row in recipes}) > 1 and defines_recipe(key, True)]
+    overridden = {key for row in recipes for key in row.get(OVERRIDES_KEY) or ()}
+
+    def order(key: str) -> tuple[object, ...]:
+        return "." in key, key not in overridden, not key.startswith("model"), label_sort_key(key)
+
     keys = list(given)
-    for key in sorted(varying, key=lambda key: ("." in key, not key.startswith("model"), label_sort_key(key))):
+    for key in sorted(find_varying_keys(recipes), key=order):
         if len({get_level(row, [*keys, key]) for row in recipes}) > len({get_level(row, keys) for row in recipes}):
             keys.append(key)
     return keys[len(given) :]

@@ -19,7 +19,6 @@ from matplotlib.axes import Axes
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 from matplotlib.font_manager import FontEntry, FontProperties, findfont, fontManager, get_font
-from matplotlib.text import Text
 from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter, NullLocator, ScalarFormatter
 
 from llama_c4.config.formatting import escape_control_characters, format_tick
@@ -65,15 +64,14 @@ def render_figure_file(chart: Chart, file_format: str, layout: Layout | None = N
             c.encode("unicode_escape").decode() if c in missing else c for c in escape_control_characters(text)
         )
 
+    chart = chart.map_text(escape)
     rc_params = {"font.family": families, "pdf.fonttype": 42}
     image = io.BytesIO()
     with _use_style(_build_rc_params(layout, LIGHT_COLORS) | rc_params):
         figure = _draw(chart, layout, LIGHT_COLORS)
         if has_title := layout is WIDE_LAYOUT:
             figure.suptitle(chart.plot.title, fontsize=layout.font + 1)
-        for text in figure.findobj(Text) if missing_glyphs else ():
-            text.set_text(escape(text.get_text()))
-        _set_margins(figure, layout, above=2 * has_title * layout.font, below=add_legend(figure, chart, layout, escape))
+        _set_margins(figure, layout, above=2 * has_title * layout.font, below=add_legend(figure, chart, layout))
         figure.savefig(image, format=file_format, dpi=PNG_DPI[layout.name], metadata=_NO_METADATA[file_format])
     return image.getvalue()
 

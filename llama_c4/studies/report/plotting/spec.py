@@ -106,6 +106,11 @@ class Plot:
         """Whether the figure shows final values against a setting, rather than curves."""
         return self.x not in PROGRESS_LABELS and self.build_curves is None
 
+    @property
+    def selects_best(self) -> bool:
+        """Whether recipes that the figure does not distinguish compete, so that only the best is drawn."""
+        return self.is_response or bool(self.hue or self.style)
+
     def extract_curves(self, run: RunSummary) -> list[tuple[Layer, Curve]]:
         """Extract a run's curves, omitting empty layers. For a time axis, x is in tokens, which seeds share."""
         if self.build_curves is not None:
