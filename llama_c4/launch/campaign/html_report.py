@@ -41,7 +41,8 @@ from llama_c4.studies.question import read_question
 from llama_c4.studies.report.answer import describe_bracketing, describe_result, describe_unranked_runs
 from llama_c4.studies.report.html import Opening, write_page
 from llama_c4.studies.report.markup import build_chart_figure
-from llama_c4.studies.report.plotting.chart import add_predictions, build_chart
+from llama_c4.studies.report.plotting.chart import build_chart
+from llama_c4.studies.report.plotting.predictions import add_predictions
 from llama_c4.studies.report.plotting.selection import build_response_plot, choose_plot
 from llama_c4.studies.report.sections import RANKING_COLUMNS, build_predictions, format_ranking_cells, score_records
 from llama_c4.studies.report.study_summary import build_studies, build_summary

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-
 from llama_c4.studies.document import (
     Figure,
     Markup,
@@ -12,7 +10,7 @@ from llama_c4.studies.document import (
 from llama_c4.studies.report.interactive import chart_to_json
 from llama_c4.studies.report.plotting.chart import Chart
 from llama_c4.studies.report.plotting.palette import LineStyle
-from llama_c4.studies.report.plotting.spec import LAYOUTS, WIDE_LAYOUT, Layout
+from llama_c4.studies.report.plotting.spec import LAYOUTS, WIDE_LAYOUT
 
 # Outlines of matplotlib's markers in a box of 30 x 12 around (15, 6).
 _MARKER_PATHS = {
@@ -34,13 +32,6 @@ def render_legend_key(style: LineStyle) -> Markup:
     return element("svg.key", line, marker, attributes={"viewBox": "0 0 30 12", "aria-hidden": "true"})
 
 
-def build_figure(
-    title: str, draw: Callable[[Layout], Markup], legend: Iterable[tuple[LineStyle, str]], caption: str
-) -> Figure:
-    """Build a figure for wide and narrow screens. `draw` returns the inline SVG for a layout."""
-    return Figure(title, {layout.name: draw(layout) for layout in LAYOUTS}, caption, _render_legend(legend))
-
-
 def build_chart_figure(chart: Chart, file: str = "") -> Figure:
     """Build a chart's figure. Loss curves are interactive, with one drawing for print and for browsers without scripts.
 
@@ -52,9 +43,5 @@ def build_chart_figure(chart: Chart, file: str = "") -> Figure:
     data = chart_to_json(chart)
     layouts = {"any": WIDE_LAYOUT} if data else {layout.name: layout for layout in LAYOUTS}
     drawings = {screen: render_svg(chart, layout) for screen, layout in layouts.items()}
-    legend = [] if chart.plot.is_heat_map else _render_legend(chart.legend)
+    legend = [] if chart.plot.is_heat_map else [(render_legend_key(style), label) for style, label in chart.legend]
     return Figure(chart.plot.title, drawings, chart.caption, legend, chart.plot.name, file, data)
-
-
-def _render_legend(legend: Iterable[tuple[LineStyle, str]]) -> list[tuple[Markup, str]]:
-    return [(render_legend_key(style), label) for style, label in legend]

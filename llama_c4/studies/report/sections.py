@@ -2,32 +2,26 @@
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import Mapping, Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
-from llama_c4.config.formatting import format_compact, format_integer
+from llama_c4.config.formatting import format_integer
 from llama_c4.storage.metrics.records import read_json
 from llama_c4.studies.descriptions import CAPTION, format_gap_to_best, format_loss_with_ci
 from llama_c4.studies.document import (
     Block,
     Bullets,
     Cell,
-    Markup,
     Number,
     Paragraph,
     Section,
     Span,
     Table,
 )
-from llama_c4.studies.report.markup import build_figure
-from llama_c4.studies.report.plotting.palette import get_line_style
-from llama_c4.studies.report.plotting.spec import Layout
+from llama_c4.studies.report.markup import build_chart_figure
+from llama_c4.studies.report.plotting.predictions import build_prediction_chart
 from llama_c4.studies.results.final_losses import Recipe, get_final_loss, get_final_subset_loss
 from llama_c4.studies.results.labels import (
     apply_choices,
@@ -49,18 +43,12 @@ from llama_c4.studies.scaling.records import (
     locate_records,
     read_records,
 )
-from llama_c4.studies.stats.scaling import Z_95, extrapolate_size
 from llama_c4.studies.study import RankingEntry, Study
 from llama_c4.studies.task_comparison import HEADER, build_score_rows, list_notes, read_run_results
 
 MAX_SETTING_COLUMNS = 3
 RANKING_COLUMNS = (("may be the best", ""), ("Δ loss", "number"))
 """The columns that follow the loss in every ranking table."""
-
-_PREDICTION_CAPTION = (
-    "Lines and bands: the predicted loss and its prediction interval. Open markers: the losses that the prediction "
-    "was made from. Filled markers: observed losses. × at the top: diverged."
-)
 
 
 def score_records(folder: Path, runs: Sequence[RunSummary]) -> list[ScoredRecord]:
@@ -78,47 +66,13 @@ def build_predictions(records: Sequence[ScoredRecord], *, with_figure: bool = Tr
     if with_figure and (
         scores := [score for record in records for score in record.scores if score.prediction.interval]
     ):
-        legend = [(get_line_style(index), describe_target(score.prediction)) for index, score in enumerate(scores)]
-        blocks.append(build_figure("Loss by model size", partial(_draw_chart, scores), legend, _PREDICTION_CAPTION))
+        blocks.append(build_chart_figure(build_prediction_chart(scores)))
     return Section("Predictions", blocks) if records else None
 
 
 def _describe(score: Score) -> str:
     lines = ". ".join(f"{name.capitalize()}: {text}" for name, text in describe_score(score))
     return f"{describe_target(score.prediction)}. {lines}."
-
-
-def _draw_chart(scores: Sequence[Score], layout: Layout) -> Markup:
-    from llama_c4.studies.report.plotting.render import render_custom_svg  # imports matplotlib, which takes a second
-
-    tooltips = {f"point-{index}": _describe(score) for index, score in enumerate(scores)}
-
-    def draw(axes: Any, colours: Mapping[str, str]) -> None:
-        axes.set_xscale("log")
-        ticks = set()
-        for index, score in enumerate(scores):
-            prediction, style = score.prediction, get_line_style(index)
-            colour, size = colours[style.colour], prediction.parameters
-            ticks |= {size, *(anchor for anchor, _ in prediction.anchors)}
-            if prediction.anchors and prediction.sd:
-                small, large = prediction.anchors
-                sizes = np.geomspace(large[0], size, 20)
-                curve = [extrapolate_size(small, large, n, prediction.seed_sd) for n in sizes]
-                means, sds = np.array([(point.mean, point.sd) for point in curve]).T
-                half_widths = Z_95 * (sds + prediction.sd - sds[-1])  # includes the error of a longer budget
-                axes.fill_between(sizes, means - half_widths, means + half_widths, color=colour, alpha=0.15, lw=0)
-                axes.plot([small[0], *sizes], [small[1], *means], color=colour, linestyle=style.linestyle)
-                axes.plot(*zip(small, large, strict=True), style.marker, color=colour, fillstyle="none", markersize=7)
-            axes.plot([size, size], prediction.interval, color=colour, gid=f"point-{index}")
-            if score.observed == math.inf:
-                axes.plot(size, 0.97, "x", color=colour, transform=axes.get_xaxis_transform(), markersize=8)
-            elif score.observed is not None:
-                axes.plot(size, score.observed, style.marker, color=colour, markersize=7, gid=f"observed-{index}")
-        axes.set_xticks(sorted(ticks), [format_compact(tick) for tick in sorted(ticks)])
-        axes.set_xticks([], minor=True)
-        axes.set(xlabel="parameters", ylabel="nats per token")
-
-    return render_custom_svg("predictions", draw, layout, titles=tooltips)
 
 
 def build_seed_table(runs: Sequence[RunSummary]) -> Block:

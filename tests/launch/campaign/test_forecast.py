@@ -144,7 +144,7 @@ def test_toy_sizes_are_recorded_as_uncalibrated_and_a_diverged_run_is_a_miss(tmp
     page = (tmp_path / "report.html").read_text()
     assert all(text in page for text in ("uncalibrated prediction interval", "diverged, a miss", "1 of 2 inside"))
     assert "Loss by model size" in page
-    assert "observed-0" in page
+    assert 'id="predictions-wide-' in page
     assert (tmp_path / "report_figures" / "campaign.png").read_bytes().startswith(b"\x89PNG")
     chart = build_chart(choose_plot(runs := scan(folder)), runs)
     assert {5.0, 4.6, 4.3} <= {loss for series in chart.series for loss in series.curve.y}

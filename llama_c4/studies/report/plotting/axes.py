@@ -68,14 +68,13 @@ class Painter:
             colour, curve = self.colours[series.style.colour], series.curve
             self._draw_series(series, colour)
             if gaps := curve.find_nonfinite_ranges():
-                is_response = self.chart.plot.is_response
                 mark(
-                    curve.x[~np.isfinite(curve.y)].tolist() if is_response else np.unique(gaps).tolist(),
+                    (curve.x[~np.isfinite(curve.y)] if series.layer.marker_size else np.unique(gaps)).tolist(),
                     _TOP,
                     "×",
                     colour,
                 )
-                for first, last in () if is_response or series.layer.marker_size else gaps:
+                for first, last in () if series.layer.marker_size else gaps:
                     self.axes.axvspan(first, last, color=colour, alpha=0.15, linewidth=0)
             if log and (ranges := curve.find_nonpositive_ranges()):
                 mark(np.unique(ranges).tolist(), _BOTTOM, "▼", colour)
@@ -94,17 +93,20 @@ class Painter:
                 self._draw_reference_line(*bound)
 
     def _draw_series(self, series: Series, colour: str) -> None:
-        layer, style, is_response = series.layer, series.style, self.chart.plot.is_response
+        layer, style = series.layer, series.style
         visible = series.curve.mask_undrawable(log=self.chart.plot.log).downsample(self.max_points)
-        if series.band and (layer.marker_size or is_response):
+        if series.band and layer.marker_size:
             self.axes.vlines(series.band.x, series.band.low, series.band.high, color=colour, linewidth=1.5 * self.scale)
         elif series.band:
             band = series.band.downsample(self.max_points)
             self.axes.fill_between(band.x, band.low, band.high, color=colour, alpha=BAND_ALPHA, linewidth=0)
         (line,) = self.axes.plot(visible.x, visible.y, color=colour, alpha=layer.alpha)
-        line.set(linestyle="none" if layer.marker_size else style.linestyle, linewidth=layer.width * self.scale)
-        if layer.marker_size or is_response:
-            line.set(marker=style.marker, markersize=(layer.marker_size or 8) * self.scale, zorder=4)
+        line.set(
+            linestyle="none" if layer.marker_size and not layer.is_joined else style.linestyle,
+            linewidth=layer.width * self.scale,
+        )
+        if layer.marker_size:
+            line.set(marker=style.marker, markersize=layer.marker_size * self.scale, zorder=4)
             line.set(markeredgecolor=self.colours["page"], markeredgewidth=0.6 * self.scale)
             return
         # A point between two NaNs has no line segment, so it needs a marker.
@@ -151,8 +153,8 @@ class Painter:
 def add_legend(figure: Figure, chart: Chart, layout: Layout) -> float:
     """Add the legend and the notes at the bottom, enlarge the figure to fit them, and return the added points."""
     scale, muted = layout.scale, LIGHT_COLORS["muted"]
-    has_markers = chart.plot.is_response or any(series.layer.marker_size for series in chart.series)
-    sizes = {series.label: series.layer.marker_size for series in chart.series if series.layer.label == series.label}
+    has_markers = chart.plot.is_response or all(series.layer.marker_size for series in chart.series)
+    sizes = {series.label: series.layer.marker_size for series in chart.series if series.layer.label}
     entries: list[tuple[Any, str]] = []
     for style, label in () if chart.plot.is_heat_map else chart.legend:
         handle = Line2D([], [], color=LIGHT_COLORS[style.colour], linewidth=1.8 * scale, markersize=6 * scale)

@@ -47,7 +47,6 @@ from llama_c4.studies.results.final_losses import (
 )
 from llama_c4.studies.results.labels import rename_label
 from llama_c4.studies.results.run_summary import RENAMES_KEY, RunSummary
-from llama_c4.studies.scaling.prediction import Prediction
 from llama_c4.studies.stats.optimum_fit import fit_optimum
 from llama_c4.studies.study import Study
 
@@ -124,10 +123,10 @@ class Chart:
         """Symbol → meaning, for the symbols that the figure uses."""
         series, has_cells = self.series, self.plot.is_heat_map
         nonfinite = "diverged" if any(run.is_diverged for item in series for run in item.runs) else "NaN or infinite"
-        seeds = sorted({len(group_by_seed(item.runs)) for item in series if item.band and item.runs})
-        count = f"{seeds[0]} " if len(seeds) == 1 and not self.plot.is_response else ""
+        seeds = {len(group_by_seed(item.runs)) for item in series}
+        count = f"{min(seeds)} " if len(seeds) == 1 and not self.plot.is_response else ""
         candidates = (
-            ("▒", f"mean of {count}seeds, 95% CI", seeds and not has_cells),
+            ("▒", f"mean of {count}seeds, 95% CI", any(item.band and item.runs for item in series) and not has_cells),
             ("○", "best tested", any(item.best for item in series) and not has_cells),
             ("◆", "fitted optimum, 95% CI", any(item.optimum for item in series) and not has_cells),
             ("×", nonfinite, any(s.curve.find_nonfinite_ranges() for s in series)),
@@ -209,7 +208,8 @@ def _select_runs(plot: Plot, runs: Sequence[RunSummary], rows: Rows) -> tuple[li
     """Select the runs that a figure can show, and describe those that it omits or that ended early."""
     if plot.is_response:
         shown = [run for run in runs if None not in (get_final_value(run, plot.layers[0]), rows[run.path].get(plot.x))]
-        note = f"Not shown: {format_count(len(runs) - len(shown), 'run')} without a final value or {plot.x}."
+        missing = "a final value" + f" or {plot.x}" * any(row.get(plot.x) is None for row in rows.values())
+        note = f"Not shown: {format_count(len(runs) - len(shown), 'run')} without {missing}."
     else:
         shown = list(runs) if plot.selects_best else select_plotted_runs(runs)
         note = f"Only the best recipes are shown ({len(shown)} of {len(runs):,} runs)."
@@ -322,11 +322,11 @@ def get_final_value(run: RunSummary, layer: Layer) -> float | None:
 
 def _add_responses(chart: Chart, runs: Sequence[RunSummary], rows: Rows) -> Chart:
     """Fill each of the chart's empty series with one point per value of x. `runs` includes those that are not shown."""
-    plot, layer = chart.plot, replace(chart.plot.layers[0], marker_size=0, marker_label="")
+    plot, layer = chart.plot, chart.plot.layers[0]
     is_loss = layer.field.endswith("loss")
     values = [value for (value,) in list_levels((rows[r.path] for s in chart.series for r in s.runs), [plot.x])]
     is_numeric = all(map(is_number, values))
-    layer = layer if is_numeric or plot.x == "model" else replace(layer, marker_size=8)  # names have no order to join
+    layer = replace(layer, marker_size=8, is_joined=is_numeric or plot.x == "model")  # other names have no order
     positions = {value: float(value if is_numeric else index) for index, value in enumerate(values)}
 
     def build_study(members: Sequence[RunSummary]) -> Study:
@@ -381,16 +381,3 @@ def _highlight_promoted(series: Sequence[Series]) -> tuple[list[Series], list[tu
     others = [replace(item, style=OTHER_STYLE) for item in series if item not in promoted]
     legend = [(item.style, item.label) for item in coloured] + [(OTHER_STYLE, "other recipes")] * bool(others)
     return [*others, *coloured], legend
-
-
-def add_predictions(chart: Chart, predictions: Sequence[Prediction]) -> Chart:
-    """Add recorded predictions to a figure of loss against model size, slightly to the right of the observed losses."""
-    points = [(p.parameters, p.loss, *p.interval) for p in predictions if p.loss is not None and p.interval]
-    if not points:
-        return chart
-    sizes, losses, low, high = np.array(sorted(points)).T
-    x, label = sizes * np.geomspace(1.04, 1.08, len(sizes)), "recorded prediction and its interval"
-    layer, style = Layer("", "", marker_size=6, label=label), LineStyle("ink", "X", ())
-    series = Series(label, style, layer, Curve(x, losses), Band(x, low, high), panel=chart.panels[0])
-    ticks = {size: format_column_value("parameters", size) for size in sizes} | (chart.x_ticks or {})
-    return replace(chart, series=[*chart.series, series], legend=[*chart.legend, (style, label)], x_ticks=ticks)

@@ -22,7 +22,7 @@ from matplotlib.font_manager import FontEntry, FontProperties, findfont, fontMan
 from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter, NullLocator, ScalarFormatter
 
 from llama_c4.config.formatting import escape_control_characters, format_tick
-from llama_c4.studies.report.markup import Markup, element
+from llama_c4.studies.report.markup import Markup
 from llama_c4.studies.report.plotting.axes import Painter, add_legend
 from llama_c4.studies.report.plotting.chart import Chart, name_setting
 from llama_c4.studies.report.plotting.curves import MAX_POINTS
@@ -105,52 +105,22 @@ def render_svg(chart: Chart, layout: Layout) -> Markup:
 
     Its colours are CSS variables: --ink, --muted, --grid, --page, and those of the series, such as --s0.
     """
-    return _render_inline_svg(lambda colours: _draw(chart, layout, colours), layout, name=chart.plot.name)
-
-
-def render_custom_svg(
-    name: str, draw: Callable[[Axes, Mapping[str, str]], None], layout: Layout, *, titles: Mapping[str, str]
-) -> Markup:
-    """Render a custom figure as an inline SVG element, like `render_svg`.
-
-    Args:
-        name: A name that is unique within the page, made of letters, digits and hyphens.
-        draw: Called with the axes and the palette (colour name → value).
-        layout: Figure and font size.
-        titles: Artist `gid` → tooltip text.
-    """
-
-    def build_figure(colours: Mapping[str, str]) -> Figure:
-        figure = Figure()
-        FigureCanvasAgg(figure)
-        axes = figure.add_subplot()
-        draw(axes, colours)
-        _format_y_ticks(axes, log=False)
-        return figure
-
-    return _render_inline_svg(build_figure, layout, name=name, titles=titles)
-
-
-def _render_inline_svg(
-    draw: Callable[[Mapping[str, str]], Figure], layout: Layout, *, name: str, titles: Mapping[str, str] | None = None
-) -> Markup:
     placeholders = {name: f"#fe{index:04x}" for index, name in enumerate(LIGHT_COLORS)}
     text = io.StringIO()
     with _use_style(_build_rc_params(layout, placeholders)):
-        figure = draw(placeholders)
+        figure = _draw(chart, layout, placeholders)
         _set_margins(figure, layout, above=0, below=0)
         figure.savefig(text, format="svg", transparent=True, metadata=_NO_METADATA["svg"])
-    return _to_inline_svg(text.getvalue(), colours=placeholders, prefix=f"{name}-{layout.name}-", titles=titles or {})
+    return _to_inline_svg(text.getvalue(), colours=placeholders, prefix=f"{chart.plot.name}-{layout.name}-")
 
 
-def _to_inline_svg(svg_text: str, *, colours: Mapping[str, str], prefix: str, titles: Mapping[str, str]) -> Markup:
+def _to_inline_svg(svg_text: str, *, colours: Mapping[str, str], prefix: str) -> Markup:
     """Convert a matplotlib SVG file to an element without a prologue, style sheet, font or fixed size.
 
     Args:
         svg_text: Contents of the file. matplotlib has escaped its text, and only the tags are changed here.
         colours: CSS variable name → its placeholder colour in the file.
         prefix: Prepended to every id, since ids must be unique within the page.
-        titles: Group id → tooltip text, which is escaped.
     """
     drawing = svg_text[svg_text.index("<svg") :]
     drawing = re.sub(r"<defs>\s*<style.*?</style>\s*</defs>", "", drawing, flags=re.DOTALL)
@@ -162,9 +132,6 @@ def _to_inline_svg(svg_text: str, *, colours: Mapping[str, str], prefix: str, ti
 
     names = {colour: name for name, colour in colours.items()}
     drawing = re.sub("<[^>]*>", convert, drawing)
-    for group, title in titles.items():
-        start = f'<g id="{prefix}{group}">'
-        drawing = drawing.replace(start, start + element("title", title))
     return Markup(
         re.sub(r'<svg [^>]*?viewBox="([^"]*)"[^>]*>', r'<svg viewBox="\1" aria-hidden="true">', drawing, count=1)
     )

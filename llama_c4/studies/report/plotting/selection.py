@@ -100,7 +100,7 @@ def build_plot(
 
 def _find_metric(runs: Sequence[RunSummary], name: str) -> Layer:
     """Find a metric by `KIND/FIELD`, or by its field, for which validation records are preferred."""
-    if name == "validation/loss" and any(get_final_loss(run) is not None for run in runs):
+    if name == "validation/loss":
         return replace(FINAL_LOSS, kind="validation")
     metrics = {
         f"{kind}/{field}": replace(FINAL_LOSS, kind=str(kind), field=field)

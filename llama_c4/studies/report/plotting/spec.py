@@ -42,6 +42,7 @@ class Layer:
         kind: The kind of metrics record, such as `train` or `validation`.
         field: The record field on the y axis.
         marker_size: Marker size in points; 0 draws a line.
+        is_joined: Whether a line joins the markers.
         label: Legend label, if the figure shows several quantities. In a single-run report, each labelled layer gets a
             different colour.
         marker_label: Legend label of a layer that has the colour of its run, and differs only in its line or markers.
@@ -54,6 +55,7 @@ class Layer:
     alpha: float = 0.85
     label: str = ""
     marker_label: str = ""
+    is_joined: bool = False
 
 
 @dataclass(frozen=True)
