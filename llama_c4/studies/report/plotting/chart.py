@@ -122,7 +122,8 @@ class Chart:
     def symbols(self) -> dict[str, str]:
         """Symbol → meaning, for the symbols that the figure uses."""
         series, has_cells = self.series, self.plot.is_heat_map
-        nonfinite = "diverged" if any(run.is_diverged for item in series for run in item.runs) else "NaN or infinite"
+        is_diverged = self.plot.is_response or any(run.is_diverged for item in series for run in item.runs)
+        nonfinite = "diverged" if is_diverged else "NaN or infinite"
         seeds = {len(group_by_seed(item.runs)) for item in series}
         count = f"{min(seeds)} " if len(seeds) == 1 and not self.plot.is_response else ""
         candidates = (
