@@ -160,7 +160,7 @@ def test_run_names_wrap_only_at_hyphens(opened: Any) -> None:
 
 
 def wait_for(browser: Any, script: str) -> Any:
-    return WebDriverWait(browser, 10, poll_frequency=0.05).until(lambda _: browser.execute_script(script))
+    return WebDriverWait(browser, 20, poll_frequency=0.05).until(lambda _: browser.execute_script(script))
 
 
 def move_mouse(browser: Any, kind: str, x: float, y: float, **options: Any) -> None:
@@ -211,8 +211,9 @@ def test_dragging_zooms_and_a_double_click_resets(opened: Any) -> None:
 
     def double_click(_: Any) -> bool:
         """On a busy machine, two clicks may be too far apart to count."""
-        for kind in 2 * ("mousePressed", "mouseReleased"):
-            move_mouse(opened, kind, x, y, clickCount=1, **left)
+        for count in (1, 2):
+            move_mouse(opened, "mousePressed", x, y, clickCount=count, **left)
+            move_mouse(opened, "mouseReleased", x, y, clickCount=count, **left)
         return opened.execute_script(f"return {span}") > 0.9 * before
 
     WebDriverWait(opened, 20).until(double_click)

@@ -173,7 +173,7 @@ def _draw(chart: Chart, layout: Layout, colours: Mapping[str, str]) -> Figure:
     plot, panels = chart.plot, chart.panels
     width = layout.width * (2 if layout is PAPER_LAYOUT and len(panels) > 1 else 1)
     num_rows = (
-        math.ceil(len(panels) / int(width / (MIN_PANEL_WIDTH * layout.font) / (1 + plot.is_heat_map) or 1))
+        math.ceil(len(panels) / max(1, int(width / (MIN_PANEL_WIDTH * layout.font) / (1 + plot.is_heat_map))))
         if len(panels) > 1
         else 1
     )
