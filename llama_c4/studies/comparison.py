@@ -25,6 +25,7 @@ from llama_c4.studies.descriptions import (
     format_test,
 )
 from llama_c4.studies.diagnostics import find_outliers, format_seed
+from llama_c4.studies.document import Cell, Number, Table
 from llama_c4.studies.json_keys import to_json
 from llama_c4.studies.results.differences import find_recipe_differences, format_differences
 from llama_c4.studies.results.final_losses import Recipe
@@ -34,7 +35,7 @@ from llama_c4.studies.stats.sampling_error import add_sampling_error
 from llama_c4.studies.stats.seed_variance import SeedVariance, sample_variance
 from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN, Difference, pairing_gain
 from llama_c4.studies.study import Study
-from llama_c4.studies.table_formats import Cell, Number, Table, render_table
+from llama_c4.studies.table_formats import render_table
 
 Facts = Iterator[tuple[str, str]]
 """(label, text) rows of the report."""

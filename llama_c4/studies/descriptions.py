@@ -7,12 +7,13 @@ from collections.abc import Collection, Sequence
 
 from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_count
 from llama_c4.studies.diagnostics import find_outliers
+from llama_c4.studies.document import Cell, Number, Table
 from llama_c4.studies.results.run_summary import SEED_KEY
 from llama_c4.studies.stats.multiple_comparisons import Contrast, Verdict
 from llama_c4.studies.stats.seed_variance import SeedVariance
 from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN, Difference, max_sd_for_significance
 from llama_c4.studies.study import RankingEntry, Study
-from llama_c4.studies.table_formats import Cell, Number, Table, format_p
+from llama_c4.studies.table_formats import format_p
 
 TEST_COLUMNS = ("95% CI low", "95% CI high", "t", "df", "p", "test")
 _MAX_LISTED_NAMES = 5

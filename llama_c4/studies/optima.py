@@ -30,6 +30,7 @@ from llama_c4.config.stored import load_config
 from llama_c4.storage.metrics.records import nonfinite_to_none
 from llama_c4.studies.descriptions import format_interval, format_list, format_test
 from llama_c4.studies.diagnostics import check_losses
+from llama_c4.studies.document import Cell, Number, Table
 from llama_c4.studies.json_keys import to_json
 from llama_c4.studies.results.final_losses import Recipe, format_evaluate_command
 from llama_c4.studies.results.labels import Settings, build_run_labels, find_differing_keys, join_label, spell_key
@@ -51,7 +52,6 @@ from llama_c4.studies.stats.optimum_fit import (
 from llama_c4.studies.stats.seed_variance import SeedVariance, select_non_diverged_recipes
 from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
 from llama_c4.studies.study import Study
-from llama_c4.studies.table_formats import Cell, Number, Table
 
 _DECAY_KEY = re.compile(r"(beta_?\d?|momentum)$")
 _LOGARITHM_KEY = re.compile(r"log_?(2|10)")

@@ -8,15 +8,7 @@ import sys
 from collections.abc import Callable
 
 from llama_c4.config.formatting import align_columns, escape_control_characters
-from llama_c4.studies.document import (
-    Cell,
-    Number,
-    Table,
-    Text,
-    to_markdown,
-)
-
-__all__ = ["Cell", "Number", "Table", "escape_for_spreadsheet", "format_p", "print_table", "render_table"]
+from llama_c4.studies.document import Number, Table, Text, to_markdown
 
 _LATEX_ESCAPES = str.maketrans(
     {character: f"\\{character}" for character in "&%$#_{}"}

@@ -19,6 +19,7 @@ from llama_c4.config.formatting import escape_control_characters, format_count
 from llama_c4.log import get_logger
 from llama_c4.storage.checkpoint.paths import find_run_folder
 from llama_c4.studies.descriptions import format_interval
+from llama_c4.studies.document import Cell, Number, Table
 from llama_c4.studies.results.evaluations import (
     TASKS_FOLDER,
     Score,
@@ -33,7 +34,6 @@ from llama_c4.studies.results.pooling import list_pooling_warnings
 from llama_c4.studies.results.run_summary import RunSummary, merge_runs, read_run, scan
 from llama_c4.studies.stats.sampling_error import Ratio, estimate_difference
 from llama_c4.studies.stats.t_tests import compare_means
-from llama_c4.studies.table_formats import Cell, Number, Table
 
 logger = get_logger(__name__)
 

@@ -15,9 +15,7 @@ from llama_c4.studies.descriptions import (
     format_loss_with_ci,
     summarize_ranking,
 )
-from llama_c4.studies.document import (
-    to_html,
-)
+from llama_c4.studies.document import to_html
 from llama_c4.studies.report.sections import build_seed_table
 from llama_c4.studies.results.final_losses import group_by_recipe
 from llama_c4.studies.results.run_summary import scan

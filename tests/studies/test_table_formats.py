@@ -7,7 +7,8 @@ import random
 
 from markdown_it import MarkdownIt
 
-from llama_c4.studies.table_formats import Number, Table, format_p, print_table, render_table
+from llama_c4.studies.document import Number, Table
+from llama_c4.studies.table_formats import format_p, print_table, render_table
 
 
 def test_names_survive_markdown_and_csv():

@@ -11,9 +11,7 @@ import numpy as np
 import pytest
 
 from llama_c4.commands.main import main
-from llama_c4.studies.document import (
-    to_html,
-)
+from llama_c4.studies.document import to_html
 from llama_c4.studies.report.sections import build_task_table
 from llama_c4.studies.results.evaluations import Score, TaskResult, compute_digest, compute_items_digest, write_result
 from llama_c4.studies.results.run_summary import read_run

@@ -26,17 +26,7 @@ from llama_c4.launch.campaign.results import (
 )
 from llama_c4.launch.campaign.significance import StageSignificance
 from llama_c4.studies.descriptions import CAPTION, drop_redundant_columns
-from llama_c4.studies.document import (
-    Block,
-    Code,
-    Facts,
-    Paragraph,
-    Section,
-    Span,
-    Table,
-    mark_code,
-    quote_code,
-)
+from llama_c4.studies.document import Block, Code, Facts, Paragraph, Section, Span, Table, mark_code, quote_code
 from llama_c4.studies.question import read_question
 from llama_c4.studies.report.answer import describe_bracketing, describe_result, describe_unranked_runs
 from llama_c4.studies.report.html import Opening, write_page

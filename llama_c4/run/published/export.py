@@ -51,9 +51,7 @@ from llama_c4.storage.checkpoint.paths import (
 )
 from llama_c4.storage.checkpoint.weights import load_weights
 from llama_c4.storage.metrics.records import to_line
-from llama_c4.studies.document import (
-    to_markdown,
-)
+from llama_c4.studies.document import to_markdown
 from llama_c4.studies.published.dataset_card import (
     DatasetCard,
     build_run_section,

@@ -31,14 +31,7 @@ from llama_c4.config.yaml_io import write_tree
 from llama_c4.runtime.user_code.main_module import MAIN
 from llama_c4.runtime.user_code.record import read_copy, read_versions
 from llama_c4.storage.checkpoint.paths import CONFIG_FILE, TOKENIZER_FILE
-from llama_c4.studies.document import (
-    Bullets,
-    Code,
-    Paragraph,
-    Section,
-    Span,
-    mark_code,
-)
+from llama_c4.studies.document import Bullets, Code, Paragraph, Section, Span, mark_code
 from llama_c4.studies.published.linked_folder import is_foreign
 from llama_c4.studies.results.run_summary import RunSummary
 

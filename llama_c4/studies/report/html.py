@@ -12,15 +12,7 @@ from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError
 from llama_c4.config.formatting import format_count
 from llama_c4.runtime.atomic_io import atomic_write_files, describe_write_error
 from llama_c4.studies.descriptions import format_list
-from llama_c4.studies.document import (
-    Block,
-    Bullets,
-    Paragraph,
-    Section,
-    element,
-    to_html,
-    to_markdown,
-)
+from llama_c4.studies.document import Block, Bullets, Paragraph, Section, element, to_html, to_markdown
 from llama_c4.studies.question import read_question
 from llama_c4.studies.report.answer import build_answer
 from llama_c4.studies.report.interactive import read_scripts

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-from llama_c4.studies.document import (
-    Figure,
-    Markup,
-    element,
-)
+from llama_c4.studies.document import Figure, Markup, element
 from llama_c4.studies.report.interactive import chart_to_json
 from llama_c4.studies.report.plotting.chart import Chart
 from llama_c4.studies.report.plotting.palette import LineStyle

@@ -8,9 +8,7 @@ import pytest
 from markdown_it import MarkdownIt
 
 from llama_c4.commands.main import main
-from llama_c4.studies.document import (
-    to_html,
-)
+from llama_c4.studies.document import to_html
 from llama_c4.studies.report.study_summary import build_summary, card_to_json, read_studies, render_markdown
 from llama_c4.studies.setting_effects import find_boundary_optima, list_diverging_values, list_effects
 from tests.studies.fake_studies import write_study

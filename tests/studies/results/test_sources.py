@@ -12,9 +12,7 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.storage.checkpoint.json_records import ORIGIN_FILE, Origin, read_origin, write_origin
 from llama_c4.storage.checkpoint.paths import check_path_exists
 from llama_c4.studies.comparable_runs import read_comparable_runs
-from llama_c4.studies.document import (
-    to_html,
-)
+from llama_c4.studies.document import to_html
 from llama_c4.studies.report.plotting.chart import build_chart
 from llama_c4.studies.report.plotting.curves import extract_curve
 from llama_c4.studies.report.plotting.spec import Layer, Plot
