@@ -90,14 +90,21 @@ class Progress:
         if any(task.state in ACTIVE_STATES for task in self.tasks):
             seconds = self.estimate_seconds_left()
             parts.append("time left unknown" if seconds is None else f"about {format_duration(seconds)} left")
-        corpora = group_by_corpus(merge_runs(self.runs.values()))
+        stage = self._find_latest_stage()
+        corpora = group_by_corpus(merge_runs(run for path, run in self.runs.items() if stage in (None, path.parent)))
         for corpus, runs in corpora.items():
             means = [(fmean(recipe.losses.values()), recipe) for recipe in group_by_recipe(runs) if recipe.losses]
             if finite := [pair for pair in means if math.isfinite(pair[0])]:
                 loss, best = min(finite, key=lambda pair: pair[0])
                 label = f"{best.label or best.runs[0].name}{f'; {corpus}' if len(corpora) > 1 else ''}"
-                parts.append(f"best so far: {format_loss(loss)} ({label})")
+                parts.append(f"best so far{f' at stage {stage.name}' if stage else ''}: {format_loss(loss)} ({label})")
         return escape_control_characters("; ".join(parts))
+
+    def _find_latest_stage(self) -> Path | None:
+        """Find the folder of a campaign's last stage with a finished run. Stages do not compete with each other."""
+        done = {task.folder for task in self.tasks if task.state == "done"}
+        tasks = self.schedules[0][1] if (self.folder / DEFINITION_FILE).is_file() else ()
+        return next((task.folder.parent for task in reversed(tasks) if task.folder and task.folder in done), None)
 
     def format_tasks(self, states: Iterable[str]) -> str:
         """Format one row per task in these states; empty if there are none."""

@@ -14,6 +14,8 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.config.schema import RunConfig
+from llama_c4.launch import job_folder
+from llama_c4.launch.campaign import driver
 from llama_c4.launch.campaign.commands import collect
 from llama_c4.launch.campaign.definition import parse_definition
 from llama_c4.launch.campaign.driver import Campaign, read_job_arrays
@@ -80,6 +82,16 @@ def test_the_status_lists_every_job(campaign: Campaign, capsys: pytest.CaptureFi
     rows = [" ".join(line.split()) for line in text.splitlines()]
     assert "first 4 succeeded, 1 failed, 1 diverged" in rows and "select-first 1 succeeded" in rows
     assert sum(line.startswith("second ") for line in text.splitlines()) == 5  # its summary and four slots
+
+
+@pytest.mark.slow
+def test_the_best_loss_is_that_of_the_latest_stage(
+    definition: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    pretend(monkeypatch, lambda config, stage, starts: {"first": 2, "second": 3}.get(stage, 4) + config.optim.lr)  # type: ignore[operator]
+    monkeypatch.setattr(job_folder, "TRAIN_CALL", driver.TRAIN_CALL)  # the mocks count as training jobs
+    assert main(["status", str(run_through(definition, tmp_path / "c").folder)]) == 0
+    assert "best so far at stage third: 4.0010" in capsys.readouterr().out
 
 
 @pytest.mark.slow
