@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Sequence
 from contextlib import chdir, nullcontext, suppress
@@ -104,13 +105,19 @@ class JobFolder:
 
     def resume(self, *, accept: bool, trust_code: bool) -> int:
         """Submit the jobs that have not ended again, with their stored settings, and wait as their command did."""
-        trains = self.arrays[0].call == TRAIN_CALL
+        trains = all(array.call == TRAIN_CALL for array in self.arrays)
         if not trains and not trust_code:
             raise ConfigError(
                 f"{self.folder}: its jobs call the functions and the copies of code that the folder names. Repeat the "
                 f"command that submitted them, or run `llama-c4 resume {quote_path(self.folder)} --trust-code`."
             )
-        if not self._cwd.is_dir() or (trains and self._is_moved):
+        # The jobs import from the recorded working directory, and run the recorded setup commands.
+        if not trust_code and (self.folder / JOB_MANIFEST_FILE).stat().st_uid != os.getuid():
+            raise CheckpointError(
+                f"{self.folder} was submitted by another user, so its jobs are not repeated. Run the sweep's command "
+                "yourself, or resume a single run with `llama-c4 resume RUN_FOLDER`."
+            )
+        if not (self._cwd.is_absolute() and self._cwd.is_dir()) or (trains and self._is_moved):
             raise CheckpointError(
                 f"{self.folder} was submitted from {self._cwd}, and one of them has moved. Repeat the command that "
                 "submitted it, or resume a single run with `llama-c4 resume RUN_FOLDER`."

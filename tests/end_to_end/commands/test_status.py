@@ -112,12 +112,15 @@ def test_a_single_run_is_cancelled_and_resumed(micro, start, tmp_path, capsys):
 
 
 @pytest.mark.slow
-def test_a_job_folder_trains_its_deleted_run_again(micro, tmp_path, capsys):
+def test_a_job_folder_trains_its_deleted_run_again_only_for_its_owner(micro, tmp_path, capsys, monkeypatch):
     runs = tmp_path / "runs"
     command(capsys, "train", *SWEEP, *unnamed(micro), "hydra/launcher=debug")
     (folder,) = (runs / "sweeps").iterdir()
     shutil.rmtree(runs / "lr0.002")
     assert "2 done, 1 not started" in command(capsys, "status", folder)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "getuid", lambda: folder.stat().st_uid + 1)
+        assert "another user" in command(capsys, "resume", runs, code=2) and not (runs / "lr0.002").exists()
     command(capsys, "resume", folder)
     assert [len(read_run(run).lineage) for run in sorted(runs.glob("lr*"))] == [1, 1, 1]
 
