@@ -144,7 +144,9 @@ def run_jobs(args: Namespace) -> int:
         if args.folder is None:
             raise ConfigError("--cancel: needs a job folder. Use `llama-c4 cancel FOLDER`.")
         JobFolder(directory).cancel()
-        print(summarize_states(JobFolder(directory).statuses))
+        statuses = JobFolder(directory).statuses
+        is_busy = any(status.state == "running" for status in statuses)
+        print(summarize_states(statuses) + "; running jobs were asked to save a checkpoint and exit" * is_busy)
     elif not (directory / JOB_MANIFEST_FILE).exists() and (folders := find_job_folders(directory)):
         for folder in folders:
             print(f"{folder}\t{summarize_states(JobFolder(folder).statuses)}", flush=True)

@@ -25,7 +25,7 @@ from llama_c4.config.formatting import (
     format_count,
     quote_path,
 )
-from llama_c4.config.overrides.from_config import format_override
+from llama_c4.config.overrides.from_config import format_override, to_overrides
 from llama_c4.config.stored import load_config
 from llama_c4.storage.metrics.records import nonfinite_to_none
 from llama_c4.studies.descriptions import format_interval, format_list, format_test
@@ -271,9 +271,11 @@ def _estimate(key: str, label: str, series: Mapping[float, Recipe], study: Study
     return Optimum(key, label, losses, scale, seed_variance, fit, off_axis, best.runs)
 
 
-def suggest_next_sweep(optimum: Optimum) -> str:
+def suggest_next_sweep(optimum: Optimum, *, is_standalone: bool = False) -> str:
     """Build the command of a sweep that refines an optimum, from the saved config of its best run.
 
+    Args:
+        is_standalone: List the settings as overrides, so that a script can edit the command or run it elsewhere.
     Returns:
         An empty string if no further sweep would help, if the runs are branches, or if this llama_c4 release cannot
         load the run's config.
@@ -290,12 +292,18 @@ def suggest_next_sweep(optimum: Optimum) -> str:
     run = optimum.runs[0]
     try:
         config = load_config(run.path)
+        settings = to_overrides(config) if is_standalone else []
     except ConfigError:
         return ""
     folder = run.path.relative_to(Path.cwd()) if run.path.is_relative_to(Path.cwd()) else run.path
     overrides = [f"{key}={','.join(map(str, choices))}" for key, choices in ((optimum.key, values), (SEED_KEY, seeds))]
-    if Path(config.run.output_dir).resolve() != run.path.parent:
-        overrides.append(format_override("run.output_dir", str(folder.parent)))
+    is_moved = Path(config.run.output_dir).resolve() != run.path.parent
+    if is_moved or (is_standalone and config.run.output_dir != "outputs"):
+        overrides.append(format_override("run.output_dir", str(run.path.parent) if is_moved else config.run.output_dir))
+    if is_standalone:
+        swept_keys = (to_stored_key(optimum.key, run.settings), SEED_KEY)
+        fixed = [item for item in settings if to_stored_key(item.partition("=")[0], run.settings) not in swept_keys]
+        return shlex.join(["llama-c4", "train", "-m", *fixed, *overrides])
     return f"llama-c4 train -m --config-path {quote_path(folder)} {shlex.join(overrides)}"
 
 
@@ -471,7 +479,7 @@ def _optimum_to_json(optimum: Optimum) -> dict[str, Any]:
         "between": optimum.values_between,
         "at_zero": _difference_to_json(optimum.off_axis.get(0)),
         "off_axis": {str(value): _difference_to_json(difference) for value, difference in optimum.off_axis.items()},
-        "next": suggest_next_sweep(optimum) or None,
+        "next": suggest_next_sweep(optimum, is_standalone=True) or None,
     }
 
 

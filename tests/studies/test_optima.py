@@ -70,6 +70,11 @@ def test_an_optimum_for_each_combination_of_the_other_settings(tmp_path, capsys)
     assert [(c.optim.lr, c.runtime.seed, c.optim.beta2, c.run.output_dir) for c in configs] == expected
     assert not any(run_folder(config).exists() for config in configs)
 
+    assert main(["response", str(tmp_path), "--over", "optim.lr", "--json"]) == 0
+    args = shlex.split(json.loads(capsys.readouterr().out)["responses"][1]["next"])
+    assert {"optim.lr=0.0114,0.0163", "optim.beta2=0.999", f"run.output_dir={tmp_path}"} <= {*args}
+    assert [run_folder(job.config) for job in plan_sweep(args[3:])] == list(map(run_folder, configs))
+
 
 @pytest.mark.slow
 def test_optimum_scaling_with_model_size(tmp_path, capsys):
