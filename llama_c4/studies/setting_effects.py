@@ -19,7 +19,9 @@ from llama_c4.studies.results.labels import (
     format_setting_value,
     is_recipe_key,
     label_sort_key,
+    rename_label,
 )
+from llama_c4.studies.results.run_summary import RENAMES_KEY
 from llama_c4.studies.stats.multiple_comparisons import Verdict
 from llama_c4.studies.study import RankingEntry, Study
 
@@ -63,6 +65,11 @@ class SettingEffect:
 def list_effects(study: Study) -> list[SettingEffect]:
     """List the effects of all non-best values of the settings that differ between the ranked recipes."""
     settings, effects = _collect_settings(study), []
+    renames = study.runs[0].settings.get(RENAMES_KEY, {}) if study.runs else {}
+
+    def rename(key: str, value: str) -> str:
+        return str(renames.get(f"{key}={value}") or rename_label(value, renames))
+
     for key in _find_varied_keys([settings[entry.recipe] for entry in study.ranking]):
         best_by_value: dict[str, RankingEntry] = {}
         for entry in study.ranking:  # sorted best first
@@ -73,8 +80,8 @@ def list_effects(study: Study) -> list[SettingEffect]:
             effects.append(
                 SettingEffect(
                     setting=key,
-                    value=value,
-                    best=best,
+                    value=rename(key, value),
+                    best=rename(key, best),
                     loss_increase=entry.gap,
                     interval=contrast.interval if contrast else None,
                     num_seeds=entry.num_seeds,

@@ -297,7 +297,8 @@ def rename_recipes(studies: Sequence[Study], options: Sequence[str]) -> list[Stu
 
     def rename(recipe: Recipe) -> Recipe:
         runs = [replace(run, settings={**run.settings, RENAMES_KEY: renames}) for run in recipe.runs]
-        settings = runs[0].settings if runs else recipe.settings
+        words = {renames.get(key, key) if text is ... else key: text for key, text in recipe.settings.items()}
+        settings = runs[0].settings if runs else words
         return replace(recipe, label=rename_label(recipe.label, renames), runs=runs, settings=settings)
 
     return [replace(study, recipes=list(map(rename, study.recipes))) for study in studies]

@@ -254,7 +254,7 @@ def is_recipe_key(key: str) -> bool:
     So are callbacks, because `RunSummary.settings` omits those that only observe.
     """
     leaf = leaves().get(to_schema_key(key))
-    return key not in (SEED_KEY, DATA_SEED) and (
+    return key not in (SEED_KEY, DATA_SEED, RENAMES_KEY) and (
         leaf is None or leaf[0].kind == "recipe" or key.startswith("callbacks.")
     )
 

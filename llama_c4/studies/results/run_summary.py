@@ -162,12 +162,11 @@ class RunSummary:
 
     @property
     def choices(self) -> Mapping[str, str]:
-        """Config group → the selected name, such as optim → cautious, or its `--label`; empty for older runs.
+        """Config group → the selected name, such as optim → cautious; empty for older runs.
 
         A group is missing if no file describes it, as after `optim._target_=...`.
         """
-        choices, renames = parse_choices(self.settings.get(CHOICES_KEY)), self.settings.get(RENAMES_KEY, {})
-        return {group: renames.get(f"{group}={name}", renames.get(name, name)) for group, (name, _) in choices.items()}
+        return {group: name for group, (name, _) in parse_choices(self.settings.get(CHOICES_KEY)).items()}
 
     @property
     def faults(self) -> tuple[str, ...]:
@@ -465,7 +464,7 @@ def scan(folder: Path, *, pool_code: bool = False) -> list[RunSummary]:
     runs = [read_run(path) for path in planned or find_run_folders(folder)]
     if not runs and find_study_table(folder):
         raise CheckpointError(
-            f"{folder} is an exported study, which has tables but no run folders. Read it with compare, card "
+            f"{folder} is an exported study, which has tables but no run folders. Read it with compare, report "
             "or scaling, or repeat its runs with the commands in its README.md."
         )
     _warn_about_foreign_runs(runs)

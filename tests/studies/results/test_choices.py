@@ -136,7 +136,6 @@ def test_label_renames_choices_and_parts(project: Project):
     project.add("+width=mup32 optim.lr=0.1", "+width=sp64 optim.lr=0.2")
     runs = rename_runs(scan(project.runs), [r"mup32=$\mu$P", "lr=0.2=η=0.2"])
     assert [recipe.label for recipe in group_by_recipe(runs)] == [r"$\mu$P lr=0.1", "width=sp64 η=0.2"]
-    assert runs[0].choices["width"] == r"$\mu$P"
 
 
 def test_compare_applies_label_and_rejects_bad_names(project: Project, capsys: pytest.CaptureFixture[str]):
@@ -147,6 +146,25 @@ def test_compare_applies_label_and_rejects_bad_names(project: Project, capsys: p
     for option, message in [("careful=C", "adamw, cautious"), ("cautious=", "OLD=NEW"), ("cautious=adamw", "both")]:
         assert main([*command, option]) == 2
         assert message in capsys.readouterr().err
+
+
+def test_a_summary_applies_label_and_fixes_no_other_setting(project: Project, capsys: pytest.CaptureFixture[str]):
+    def summarize(*options: str) -> str:
+        assert main(["report", str(project.runs), "--json", *options]) == 0
+        return capsys.readouterr().out
+
+    project.add("+width=mup32 optim=adamw", "+width=sp64 optim=cautious", "+width=mup32 optim=cautious")
+    expected = summarize().replace("cautious", "C-AdamW").replace("width=sp64", "SP").replace("sp64", "SP")
+    assert summarize("--label=cautious=C-AdamW", "--label=sp64=SP") == expected
+
+
+def test_label_renames_the_methods_of_a_table(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+    rows = [f"{name} lr={lr},1,{3 + gap + lr}" for name, gap in (("a", 0), ("muon", 1)) for lr in (0.1, 0.2, 0.4)]
+    (table := tmp_path / "losses.csv").write_text("\n".join(["recipe,seed,loss", *rows]))
+    for command, *options in (["report"], ["compare", "--over=lr"]):
+        assert main([command, str(table), *options, "--format=latex", "--label=muon=Ours"]) == 0
+        text = capsys.readouterr().out
+        assert "Ours" in text and "muon" not in text
 
 
 def test_the_run_table_shows_the_names(project: Project):
