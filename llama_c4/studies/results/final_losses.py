@@ -95,12 +95,17 @@ def format_evaluate_command(runs: Sequence[RunSummary]) -> str:
     return escape_control_characters(f"llama-c4 evaluate {' '.join(paths)}") if paths else ""
 
 
-def group_by_recipe(runs: Sequence[RunSummary], get_loss: GetLoss = get_final_loss) -> list[Recipe]:
-    """Group runs by recipe, in order of first appearance."""
+def split_by_recipe(runs: Sequence[RunSummary]) -> dict[str, list[RunSummary]]:
+    """Map each `RunSummary.recipe` to its runs, in order of first appearance."""
     groups: dict[str, list[RunSummary]] = {}
     for run in runs:
         groups.setdefault(run.recipe, []).append(run)
-    recipes = list(groups.values())
+    return groups
+
+
+def group_by_recipe(runs: Sequence[RunSummary], get_loss: GetLoss = get_final_loss) -> list[Recipe]:
+    """Group runs into labelled recipes, in order of first appearance."""
+    recipes = list(split_by_recipe(runs).values())
     settings = [{k: v for k, v in group[0].settings.items() if k not in (SEED_KEY, DATA_SEED)} for group in recipes]
     names = disambiguate(
         build_run_labels(settings), lambda indices: shorten_names([recipes[index][0].name for index in indices])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -17,14 +17,16 @@ from llama_c4.studies.optima import choose_scale
 from llama_c4.studies.report.plotting.curves import (
     Band,
     Curve,
-    Line,
+    Points,
     align_curves,
-    build_lines,
     combine_sort_keys,
     compute_half_widths,
+    group_by_line,
+    label_lines,
     select_plotted_runs,
 )
 from llama_c4.studies.report.plotting.encoding import (
+    Legend,
     Level,
     Row,
     assign_styles,
@@ -44,6 +46,7 @@ from llama_c4.studies.results.final_losses import (
     group_by_corpus,
     group_by_recipe,
     group_by_seed,
+    split_by_recipe,
 )
 from llama_c4.studies.results.labels import rename_label
 from llama_c4.studies.results.run_summary import RENAMES_KEY, RunSummary
@@ -93,7 +96,7 @@ class Chart:
 
     plot: Plot
     series: Sequence[Series]
-    legend: Sequence[tuple[LineStyle, str]]
+    legend: Legend
     x_name: str
     is_x_log: bool = False
     x_ticks: dict[float, str] | None = None
@@ -167,29 +170,36 @@ def build_chart(plot: Plot, runs: Sequence[RunSummary]) -> Chart:
     hue, style = _choose_hue_and_style(plot, recipes, swept)
     if plot.selects_best:
         cells = _group_by_level(shown, rows, [*mapped, *panels, *hue, *style])
-        best = [run for cell in cells for run in min(_group_by_recipe(cell).values(), key=combine_sort_keys)]
-        if len(best) < len(shown):
-            keys = ", ".join(key for key in swept if key not in (*hue, *style)) or "the other settings"
-            diverged = sum(run.is_diverged for run in shown) - sum(run.is_diverged for run in best)
-            others = format_count(len(shown) - len(best), "other run") + (f", {diverged} diverged" if diverged else "")
-            notes.append(f"Best final loss over {keys} ({others}).")
+        best = [run for cell in cells for run in min(split_by_recipe(cell).values(), key=combine_sort_keys)]
+        notes += _describe_losers(shown, best, [key for key in swept if key not in (*hue, *style)])
         shown = best
     groups = _group_by_level(shown, rows, [*panels, *hue, *style])
-    if plot.is_response:
-        lines = [Line(tuple(group)) for group in groups]
-    else:
-        lines = build_lines([run for group in groups for run in group], lambda run: get_level(rows[run.path], mapped))
-    is_split = len(lines) > len(groups)  # a recipe has runs that cannot be averaged, such as a diverged seed
-    line_rows = [{**rows[line.runs[0].path], "line": line.label} for line in lines]
-    hue = ["line"] if is_split and not (hue or style) else hue
-    styles, legend = assign_styles(line_rows, hue, style)
-    empty = Layer("", ""), Curve(np.empty(0), np.empty(0))
-    series = []
-    for line, row, line_style in zip(lines, line_rows, styles, strict=True):
-        label, panel = (format_level(keys, get_level(row, keys)) for keys in ([*hue, *style], panels))
-        series.append(Series(line.label if is_split else label, line_style, *empty, runs=line.runs, panel=panel))
+    ordered = [run for group in groups for run in group]
+    lines = groups if plot.is_response else group_by_line(ordered, lambda run: get_level(rows[run.path], mapped))
+    series, legend = _style_lines(lines, rows, hue, style, panels, is_split=len(lines) > len(groups))
     chart = Chart(plot, series, legend, PROGRESS_LABELS.get(plot.x) or name_setting(plot.x), notes=notes)
     return _add_responses(chart, runs, rows) if plot.is_response else _add_curves(chart)
+
+
+def _describe_losers(runs: Sequence[RunSummary], best: Sequence[RunSummary], keys: Sequence[str]) -> list[str]:
+    diverged = sum(run.is_diverged for run in runs) - sum(run.is_diverged for run in best)
+    others = format_count(len(runs) - len(best), "other run") + (f", {diverged} diverged" if diverged else "")
+    return [f"Best final loss over {', '.join(keys) or 'the other settings'} ({others})."] * (len(best) < len(runs))
+
+
+def _style_lines(
+    lines: list[list[RunSummary]], rows: Rows, hue: list[str], style: list[str], panels: list[str], *, is_split: bool
+) -> tuple[list[Series], Legend]:
+    """Build an empty series per line. `is_split`: a recipe has runs that cannot be averaged, such as a diverged one."""
+    names = label_lines(lines) if is_split else [""] * len(lines)
+    line_rows = [{**rows[runs[0].path], "line": name} for runs, name in zip(lines, names, strict=True)]
+    hue = ["line"] if is_split and not (hue or style) else hue
+    styles, legend = assign_styles(line_rows, hue, style)
+    series, empty = [], (Layer("", ""), Curve(np.empty(0), np.empty(0)))
+    for runs, row, line_style in zip(lines, line_rows, styles, strict=True):
+        label, panel = (format_level(keys, get_level(row, keys)) for keys in ([*hue, *style], panels))
+        series.append(Series(row["line"] if is_split else label, line_style, *empty, runs=runs, panel=panel))
+    return series, legend
 
 
 def _build_renamed_chart(plot: Plot, runs: Sequence[RunSummary], renames: Mapping[str, str]) -> Chart:
@@ -228,13 +238,6 @@ def _group_by_level(runs: Sequence[RunSummary], rows: Rows, keys: Sequence[str])
     return list(groups.values())
 
 
-def _group_by_recipe(runs: Sequence[RunSummary]) -> dict[str, list[RunSummary]]:
-    recipes: dict[str, list[RunSummary]] = {}
-    for run in runs:
-        recipes.setdefault(run.recipe, []).append(run)
-    return recipes
-
-
 def name_setting(key: str) -> str:
     return SETTING_LABELS.get(key, key)
 
@@ -256,44 +259,16 @@ def _choose_hue_and_style(plot: Plot, recipes: Sequence[Row], swept: list[str]) 
 
 def _add_curves(chart: Chart) -> Chart:
     """Replace each of the chart's empty series with one series per layer."""
-    plot, series = chart.plot, []
-    seeds: dict[Hashable, dict[int, np.ndarray]] = {}  # study → index of a series → its values, [seeds, n]
-    corpora = group_by_corpus(run for line in chart.series for run in line.runs)
-    corpus_by_path = {run.path: corpus for corpus, runs in corpora.items() for run in runs}
-    is_single_run = len(corpus_by_path) == 1
-    for line in chart.series:
-        first = line.runs[0]
-        if plot.build_curves is not None:
-            curves = [item for run in line.runs for item in plot.extract_curves(run)[0 if is_single_run else -1 :]]
-            series += [replace(line, layer=layer, curve=curve) for layer, curve in curves]
-            continue
-        by_layer: dict[Layer, dict[Hashable, list[Curve]]] = {}
-        for run in line.runs:
-            for layer, curve in plot.extract_curves(run):
-                by_layer.setdefault(layer, {}).setdefault(run.pairing_seed, []).append(curve)
-        for layer, by_seed in by_layer.items():
-            # The branches of one parent are not independent, so they count as one seed.
-            x, y = align_curves([Curve(x, y.mean(axis=0)) for x, y in map(align_curves, by_seed.values())])
-            if len(y) > 1 and len(x):
-                # `Study` pools the variance of similar final losses. Other metrics have no such rule.
-                is_pooled = layer.field.endswith("loss") and first.result.get("status") == "finished"
-                study = (layer, corpus_by_path[first.path]) if is_pooled else len(series)
-                seeds.setdefault(study, {})[len(series)] = y
-            series.append(replace(line, layer=layer, curve=Curve(x, y.mean(axis=0))))
-        # A run that diverges stops at once, so most of its metrics do not show it.
-        end = {"step": first.update, "bytes": None}.get(plot.x, first.targets)
-        is_marked = any(not np.isfinite(item.curve.y).all() for item in series if item.runs is line.runs)
-        if first.is_diverged and end is not None and plot.layers and not is_marked:
-            series.append(replace(line, layer=plot.layers[0], curve=Curve(np.array([end]), np.array([np.nan]))))
-    if plot.x == "time":
-        times = [np.mean([convert_to_seconds(run, item.curve.x) for run in item.runs], axis=0) for item in series]
-        series = [replace(item, curve=Curve(x, item.curve.y)) for item, x in zip(series, times, strict=True)]
-    half_widths: dict[int, np.ndarray] = {}
-    for members in seeds.values():
-        half_widths |= dict(zip(members, compute_half_widths(list(members.values())), strict=True))
-    if any(np.nan_to_num(half_width).any() for half_width in half_widths.values()):
-        for index, half_width in half_widths.items():
-            series[index] = replace(series[index], band=Band.around(series[index].curve, half_width))
+    plot, is_single_run = chart.plot, sum(len(line.runs) for line in chart.series) == 1
+    if plot.build_curves is None:
+        series = _add_bands([mean for line in chart.series for mean in _average_seeds(plot, line)])
+    else:
+        series = [
+            replace(line, layer=layer, curve=curve)
+            for line in chart.series
+            for run in line.runs
+            for layer, curve in plot.extract_curves(run)[0 if is_single_run else -1 :]
+        ]
     series = [item for item in series if np.isfinite(item.curve.x).any()]
     drawn = {(item.style.colour, item.style.dashes) for item in series}
     legend = [
@@ -308,6 +283,41 @@ def _add_curves(chart: Chart) -> Chart:
         lengths = [end for item in series for end in (*item.curve.x[:1], *item.curve.x[-1:])]
     is_x_log = max(lengths, default=0) > MAX_LINEAR_RATIO * min(lengths, default=0)
     return replace(chart, series=series, legend=legend, is_x_log=is_x_log)
+
+
+def _average_seeds(plot: Plot, line: Series) -> Iterator[tuple[Series, Points]]:
+    """Yield each layer's mean curve, with the values of its seeds, [seeds, n]."""
+    by_layer: dict[Layer, dict[Hashable, list[Curve]]] = {}
+    for run in line.runs:
+        for layer, curve in plot.extract_curves(run):
+            by_layer.setdefault(layer, {}).setdefault(run.pairing_seed, []).append(curve)
+    aligned = [  # the branches of one parent are not independent, so they count as one seed
+        (layer, *align_curves([Curve(x, y.mean(axis=0)) for x, y in map(align_curves, by_seed.values())]))
+        for layer, by_seed in by_layer.items()
+    ]
+    # A run that diverges stops at once, so most of its metrics do not show it.
+    end = {"step": line.runs[0].update, "bytes": None}.get(plot.x, line.runs[0].targets)
+    if line.runs[0].is_diverged and end is not None and plot.layers and all(np.isfinite(y).all() for *_, y in aligned):
+        aligned.append((plot.layers[0], np.array([end]), np.array([[np.nan]])))
+    for layer, x, y in aligned:
+        x = np.mean([convert_to_seconds(run, x) for run in line.runs], axis=0) if plot.x == "time" else x
+        yield replace(line, layer=layer, curve=Curve(x, y.mean(axis=0))), y
+
+
+def _add_bands(means: Sequence[tuple[Series, Points]]) -> list[Series]:
+    """Give a band to every mean of several seeds, or to none if no seeds differ."""
+    corpora = group_by_corpus(series.runs[0] for series, _ in means)
+    corpus_by_path = {run.path: corpus for corpus, runs in corpora.items() for run in runs}
+    studies: dict[Hashable, dict[Series, Points]] = {}
+    for series, y in means:
+        if len(y) > 1 and y.size:
+            # `Study` pools the variance of similar final losses. Other metrics have no such rule.
+            is_pooled = series.layer.field.endswith("loss") and series.runs[0].result.get("status") == "finished"
+            study = (series.layer, corpus_by_path[series.runs[0].path]) if is_pooled else series
+            studies.setdefault(study, {})[series] = y
+    widths = {s: w for ys in studies.values() for s, w in zip(ys, compute_half_widths([*ys.values()]), strict=True)}
+    widths = widths if any(np.nan_to_num(width).any() for width in widths.values()) else {}
+    return [replace(s, band=Band.around(s.curve, widths[s])) if s in widths else s for s, _ in means]
 
 
 # --- final values against a setting -----------------------------------------------------------------------------------
@@ -331,7 +341,7 @@ def _add_responses(chart: Chart, runs: Sequence[RunSummary], rows: Rows) -> Char
     positions = {value: float(value if is_numeric else index) for index, value in enumerate(values)}
 
     def build_study(members: Sequence[RunSummary]) -> Study:
-        recipes = _group_by_recipe(members)
+        recipes = split_by_recipe(members)
         return Study([Recipe.from_runs(*item, lambda run: get_final_value(run, layer)) for item in recipes.items()])
 
     # As in `compare`, a corpus is one study. Fits and size ladders estimate the seed variance per model size.
@@ -373,7 +383,7 @@ def _add_responses(chart: Chart, runs: Sequence[RunSummary], rows: Rows) -> Char
     return replace(chart, series=series, legend=legend, is_x_log=is_x_log, x_ticks=ticks, notes=notes)
 
 
-def _highlight_promoted(series: Sequence[Series]) -> tuple[list[Series], list[tuple[LineStyle, str]]]:
+def _highlight_promoted(series: Sequence[Series]) -> tuple[list[Series], Legend]:
     """Colour the recipes that reached the largest sizes, and draw the many others of a campaign in grey."""
     by_reach = sorted(series, key=lambda item: (-item.curve.x[-1], np.nan_to_num(item.curve.y[-1], nan=math.inf)))
     smallest = min(item.curve.x[0] for item in series)

@@ -155,49 +155,33 @@ def trim_start(curve: Curve, start: float) -> Curve:
 # --- lines ------------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True)
-class Line:
-    """Runs that a figure shows as one line.
-
-    Attributes:
-        runs: One run, or runs of one recipe with distinct seeds and equal progress.
-        label: Text that distinguishes the line from the others; empty if it is the only line.
-    """
-
-    runs: tuple[RunSummary, ...]
-    label: str = ""
-
-
-def build_lines(runs: Sequence[RunSummary], split: Callable[[RunSummary], Hashable] = lambda run: None) -> list[Line]:
-    """Group runs into labelled lines, in order of first appearance. Runs that differ in `split` never share a line."""
-    groups = _group_by_line(runs, split)
-    return [Line(group, name) for group, name in zip(groups, _label_lines(groups), strict=True)]
-
-
 def combine_sort_keys(group: Sequence[RunSummary]) -> tuple[bool, int, float]:
     """Combine the runs' sort keys, so that groups sort by mean loss."""
     is_diverged, tiers, losses = zip(*(run.sort_key for run in group), strict=True)
     return any(is_diverged), max(tiers), fmean(losses)
 
 
-def _group_by_line(
+def group_by_line(
     runs: Sequence[RunSummary], split: Callable[[RunSummary], Hashable] = lambda run: None
-) -> list[tuple[RunSummary, ...]]:
-    """Group the runs that share a line. Each diverged run gets a separate line."""
+) -> list[list[RunSummary]]:
+    """Group the runs that share a line: those of one recipe with distinct seeds, equal progress and equal `split`.
+
+    Each diverged run gets a separate line.
+    """
     groups: dict[tuple[object, ...], list[RunSummary]] = {}
     for run in runs:
         key: tuple[object, ...] = (run.recipe, split(run), run.path if run.is_diverged else run.targets)
         while any(_get_all_seeds(other) == _get_all_seeds(run) for other in groups.get(key, ())):
             key = (*key, "again")  # runs with the same seed are not independent replicates
         groups.setdefault(key, []).append(run)
-    return [tuple(group) for group in groups.values()]
+    return list(groups.values())
 
 
 def _get_all_seeds(run: RunSummary) -> tuple[object, object]:
     return run.pairing_seed, get_seeds(run.settings)  # they differ only for a branch with other seeds than its parent
 
 
-def _label_lines(groups: Sequence[tuple[RunSummary, ...]]) -> list[str]:
+def label_lines(groups: Sequence[Sequence[RunSummary]]) -> list[str]:
     """Label lines by their differing settings, then by progress, and finally by run name."""
     if len(groups) < 2:
         return [""] * len(groups)
@@ -215,14 +199,14 @@ def _label_lines(groups: Sequence[tuple[RunSummary, ...]]) -> list[str]:
 
 def select_plotted_runs(runs: Sequence[RunSummary]) -> list[RunSummary]:
     """Select all runs or, if there are more lines than styles, the runs of each corpus's best recipes."""
-    if len(_group_by_line(runs)) <= NUM_STYLES:
+    if len(group_by_line(runs)) <= NUM_STYLES:
         return list(runs)
     corpora = group_by_corpus(runs).values()
     lines_per_corpus = math.ceil(MAX_LINES / len(corpora))
     best = [
         group
         for corpus_runs in corpora
-        for group in sorted(_group_by_line(corpus_runs), key=combine_sort_keys)[:lines_per_corpus]
+        for group in sorted(group_by_line(corpus_runs), key=combine_sort_keys)[:lines_per_corpus]
     ]
     selected = {run.path for group in best[:NUM_STYLES] for run in group}
     return [run for run in runs if run.path in selected]

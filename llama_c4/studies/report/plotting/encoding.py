@@ -17,6 +17,7 @@ Row = Mapping[str, Any]
 """The columns of one run; see `curve_frame.describe_run`."""
 Level = tuple[Any, ...]
 """A run's values of some columns."""
+Legend = Sequence[tuple[LineStyle, str]]
 
 _IDENTITY_COLUMNS = ("run", "path", "seed", "state", "parameters")
 
@@ -83,9 +84,7 @@ def format_level(keys: Sequence[str], level: Level) -> str:
     return " ".join(parts)
 
 
-def assign_styles(
-    rows: Sequence[Row], hue: Sequence[str], style: Sequence[str]
-) -> tuple[list[LineStyle], list[tuple[LineStyle, str]]]:
+def assign_styles(rows: Sequence[Row], hue: Sequence[str], style: Sequence[str]) -> tuple[list[LineStyle], Legend]:
     """Return each row's style, and the legend. Three or more values of a numeric `hue` get ordered colours."""
     hues, styles = list_levels(rows, hue), list_levels(rows, style)
     is_ordered = len(hues) > 2 and all(len(level) == 1 and is_number(level[0]) for level in hues)

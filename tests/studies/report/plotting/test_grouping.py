@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.studies.report.plotting.curves import MAX_LINES, build_lines, select_plotted_runs
+from llama_c4.studies.report.plotting.curves import MAX_LINES, group_by_line, label_lines, select_plotted_runs
 from llama_c4.studies.results.final_losses import group_by_corpus
 from llama_c4.studies.results.labels import build_run_labels
 from llama_c4.studies.results.run_summary import RunSummary, read_run, scan
@@ -22,7 +22,8 @@ def test_diverged_unfinished_and_repeated_runs_get_separate_lines(tmp_path: Path
     write_run(tmp_path, "b-again", seed=1)
     write_run(tmp_path, "diverged", seed=2, loss=lambda update: math.nan)
     write_run(tmp_path, "unfinished", seed=3, updates=60, state="interrupted")
-    lines = {tuple(run.name for run in line.runs): line.label for line in build_lines(scan(tmp_path))}
+    groups = group_by_line(scan(tmp_path))
+    lines = {tuple(run.name for run in runs): label for runs, label in zip(groups, label_lines(groups), strict=True)}
     assert list(lines) == [("a", "b"), ("b-again",), ("diverged",), ("unfinished",)]
     assert len(set(lines.values())) == 4
 
