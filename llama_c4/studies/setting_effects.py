@@ -22,6 +22,7 @@ from llama_c4.studies.results.labels import (
     rename_label,
 )
 from llama_c4.studies.results.run_summary import RENAMES_KEY
+from llama_c4.studies.scaling.observations import BUDGET_KEYS
 from llama_c4.studies.stats.multiple_comparisons import Verdict
 from llama_c4.studies.study import RankingEntry, Study
 
@@ -122,10 +123,14 @@ def locate_in_grid(study: Study, label: str) -> dict[str, str]:
     """Map each numeric setting to the position of a recipe's value: `lowest`, `highest` or `inside`.
 
     The value is compared with those of the recipes that differ only in this setting and have finished or diverged. A
-    setting without such a recipe is omitted, and so is the value 0, below which no grid can be extended.
+    setting without such a recipe is omitted, and so is the value 0, below which no grid can be extended. Recipes of
+    another model size or token budget do not count, because these have no optimum.
     """
     settings, positions = _collect_settings(study), {}
-    own, tried = settings[label], [settings[other] for other, losses in study.losses.items() if losses]
+    sizes = {recipe.label: recipe.runs[0].num_parameters for recipe in study.recipes if recipe.runs}
+    own = settings[label]
+    tried = [settings[k] for k, losses in study.losses.items() if losses and sizes.get(k) in (None, sizes.get(label))]
+    tried = [other for other in tried if all(other.get(key) == own.get(key) for key in BUDGET_KEYS)]
     keys = _find_varied_keys(tried)
     for key in keys:
         line = [other.get(key) for other in tried if all(other.get(k) == own.get(k) for k in keys if k != key)]

@@ -194,3 +194,14 @@ def grid(**losses_by_optimizer):
 def test_summary_opens_with_the_result(cells, expected, tmp_path):
     write_study(tmp_path, cells)
     assert re.search(expected, render_markdown(tmp_path).split("\n\n")[1])
+
+
+@pytest.mark.parametrize("key", ["model.hidden_size", "training.total_tokens"])
+def test_model_size_and_token_budget_have_no_optimum(key, tmp_path):
+    losses = {1: 4.7, 2: 4.6, 4: 4.8}
+    cells = {((key, n), ("optim.lr", rate)): runs(loss - n / 100) for n in (16, 32) for rate, loss in losses.items()}
+    write_study(tmp_path, cells)
+    for path in tmp_path.glob("*/result.json"):
+        size = 2 if "hidden_size: 32" in path.with_name("config.yaml").read_text() else 1
+        path.write_text(json.dumps(json.loads(path.read_text()) | {"num_parameters": size}))
+    assert render_markdown(tmp_path).split("\n\n")[1].endswith("The optimum of `optim.lr` is bracketed.")
