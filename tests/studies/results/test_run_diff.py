@@ -60,3 +60,9 @@ def test_diff_reports_equal_runs_and_missing_copies(tmp_path: Path, capsys: pyte
     assert not diff["code"] and "mine.py" in diff["notes"][0]
     assert main(["diff", runs[0], str(tmp_path)]) == 2
     assert "not a run folder" in capsys.readouterr().err
+
+
+def test_diff_names_the_selected_config_files(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+    runs = [str(write_run(tmp_path, name, overrides=(f"optim={name}",))) for name in ("adamw", "sgd")]
+    assert main(["diff", *runs]) == 0
+    assert "  optim: adamw → sgd\n" in capsys.readouterr().out
