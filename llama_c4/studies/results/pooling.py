@@ -25,7 +25,9 @@ def list_pooling_warnings(runs: Sequence[RunSummary]) -> list[str]:
             f"{by_version[False]} does not. If the model has stacked or bare weights, they were optimized differently"
         )
     if stopped := [escape_control_characters(run.name) for run in runs if run.is_stopped_early]:
-        warnings.append(f"left out {format_count(len(stopped), 'run')} that stopped early, such as {stopped[0]}")
+        warnings.append(
+            f"no final loss for {format_count(len(stopped), 'run')} that stopped early, such as {stopped[0]}"
+        )
     for choice in ("auto", "fastest"):
         automatic = (run for run in runs if run.settings.get("runtime.precision") == choice)
         precisions = {run.environment["precision"]: run.name for run in automatic if run.environment.get("precision")}

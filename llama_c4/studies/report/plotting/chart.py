@@ -373,7 +373,8 @@ def _add_responses(chart: Chart, runs: Sequence[RunSummary], rows: Rows) -> Char
                 line = replace(line, optimum=(fit.minimum.optimum, *bounds))
         series.append(line)
     legend, notes = chart.legend, list(chart.notes)
-    others = {key: None for item in series for key in find_varying_keys([rows[run.path] for run in item.runs])}
+    finished = ([rows[run.path] for run in item.runs if not run.is_diverged] for item in series)
+    others = {key: None for line_rows in finished for key in find_varying_keys(line_rows)}
     if is_numeric and plot.x != "parameters" and (tied := [key for key in others if key != plot.x]):
         notes.append(f"Changing together with {plot.x}: {format_list(tied)}.")
     if plot.x == "parameters" and not (plot.hue or plot.style) and len(series) > 1:

@@ -9,7 +9,7 @@ from llama_c4.config.errors import ConfigError, did_you_mean
 from llama_c4.studies.curve_frame import describe_run
 from llama_c4.studies.report.plotting.catalog import LOSS_PLOT, PLOTS, TRAIN_LOSS_PLOT
 from llama_c4.studies.report.plotting.chart import get_final_value, name_setting
-from llama_c4.studies.report.plotting.encoding import find_swept_keys, is_number, list_levels
+from llama_c4.studies.report.plotting.encoding import Row, find_swept_keys, is_number, list_levels
 from llama_c4.studies.report.plotting.spec import PROGRESS_LABELS, Layer, Plot
 from llama_c4.studies.results.final_losses import get_final_loss
 from llama_c4.studies.results.run_summary import RunSummary
@@ -52,7 +52,8 @@ def _choose_curves(runs: Sequence[RunSummary]) -> Plot:
         return replace(LOSS_PLOT, name="summary")
     layers = [replace(layer, label=layer.marker_label, marker_label="") for layer in LOSS_PLOT.layers]
     layers.append(replace(TRAIN_LOSS_PLOT.layers[0], label="training", marker_label=""))
-    return replace(LOSS_PLOT, name="summary", title="Loss", y_label="loss (nats per token)", layers=tuple(layers))
+    plot = replace(LOSS_PLOT, name="summary", title="Loss", y_label="loss (nats per token)", layers=tuple(layers))
+    return replace(plot, caption=f"{plot.caption} Thin line: training loss.")
 
 
 def build_response_plot(x: str) -> Plot:
@@ -70,13 +71,9 @@ def build_plot(
         ConfigError: An option names no column or metric of the runs, or no run has a value to draw.
     """
     x = _X_ALIASES.get(x, x)
-    columns = {key for run in runs for key in describe_run(run)}
-    for option, key in {"x": x, "hue": hue, "style": style, "column": column}.items():
-        known = columns | set(PROGRESS_LABELS) if option == "x" else columns
-        if key and key not in known:
-            swept = ", ".join(find_swept_keys([describe_run(run) for run in runs])) or "no setting"
-            hint = _suggest(key, known, ".") or f"These runs sweep {swept}."
-            raise ConfigError(f"--{option} {key}: these runs have no such setting. {hint}")
+    rows = [describe_run(run) for run in runs]
+    x = _find_column("x", x, rows, PROGRESS_LABELS)
+    hue, style, column = (_find_column(*item, rows) for item in (("hue", hue), ("style", style), ("column", column)))
     if not (x or y or hue or style or column):
         return choose_plot(runs)
     plot = replace(_choose_curves(runs), x=x or "tokens")
@@ -96,6 +93,17 @@ def build_plot(
         other = Plot("summary", y, _name_metric(layer), "", (replace(layer, marker_size=6 * is_sparse),))
         plot = replace(next(standard, other), x=plot.x)
     return replace(plot, hue=hue, style=style, column=column)
+
+
+def _find_column(option: str, name: str, rows: Sequence[Row], others: Collection[str] = ()) -> str:
+    """Find a column by its key, or by an unambiguous end of it, as legends write `lr` for `optim.lr`."""
+    known = {*others, *(key for row in rows for key in row)}
+    if not name or name in known:
+        return name
+    if len(matches := [key for key in known if key.endswith(f".{name}")]) == 1:
+        return matches[0]
+    hint = _suggest(name, known, ".") or f"These runs sweep {', '.join(find_swept_keys(rows)) or 'no setting'}."
+    raise ConfigError(f"--{option} {name}: these runs have no such setting. {hint}")
 
 
 def _find_metric(runs: Sequence[RunSummary], name: str) -> Layer:

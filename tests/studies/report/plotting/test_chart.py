@@ -104,6 +104,17 @@ def test_a_setting_that_changes_along_a_line_is_named(make: Any) -> None:
     assert chart.notes == ["Changing together with optim.lr: optim.weight_decay."]
 
 
+def test_a_tie_between_diverged_runs_is_not_a_change_along_a_line(make: Any) -> None:
+    losses = {(lr, wd): 3 - wd if lr < RATES[-1] else math.nan for lr in RATES for wd in (0, 0.1)}
+    runs = [make(loss, {"optim.lr": lr, "optim.weight_decay": wd}) for (lr, wd), loss in losses.items()]
+    (note,) = chart_of(runs, x="optim.lr", hue="optim").notes
+    assert note.startswith("Best final loss over optim.weight_decay")
+
+
+def test_a_setting_can_be_named_as_in_the_legend(sweep: list[RunSummary]) -> None:
+    assert build_plot(sweep, x="lr", column="beta2") == build_plot(sweep, x="optim.lr", column="optim.beta2")
+
+
 def test_a_run_that_stopped_early_has_no_final_value(sweep: list[RunSummary], make: Any) -> None:
     chart = chart_of([*sweep, make(1.0, {"optim.lr": 0.008}, status="stopped_early")])
     assert list(chart.x_ticks or ()) == list(RATES) and "Not shown: 1 run" in chart.notes[0]
@@ -194,7 +205,7 @@ def test_labels_stay_text(folder: Path, tmp_path: Path, options: list[str]) -> N
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        (["--x", "lr"], "Did you mean optim.lr"),
+        (["--x", "name"], "Did you mean data.name or "),
         (["--hue", "optimm"], "Did you mean optim?"),
         (["--y", "gradnorm"], "Did you mean train/grad_norm?"),
         (["--x", "bytes"], "logged no"),
