@@ -43,8 +43,9 @@ def test_model_and_newton_schulz_get_the_same_precision(monkeypatch, overrides, 
 def test_runs_that_resolved_the_precision_differently_get_a_warning(monkeypatch, choice, second, num_warnings):
     for other_check in ("list_code_warnings", "_list_branch_warnings"):
         monkeypatch.setattr(pooling, other_check, lambda runs: [])
+    common = {"settings": {"runtime.precision": choice}, "is_stopped_early": False}
     runs = [
-        SimpleNamespace(name=name, settings={"runtime.precision": choice}, environment={"precision": precision})
+        SimpleNamespace(name=name, environment={"precision": precision}, **common)
         for name, precision in (("a", "float32"), ("b", second))
     ]
     expected = f"runtime.precision={choice} resolved to float32 (a) and bfloat16 (b)"

@@ -29,8 +29,8 @@ from llama_c4.studies.descriptions import CAPTION, drop_redundant_columns
 from llama_c4.studies.document import Block, Code, Facts, Paragraph, Section, Span, Table, mark_code, quote_code
 from llama_c4.studies.question import read_question
 from llama_c4.studies.report.answer import describe_bracketing, describe_result, describe_unranked_runs
+from llama_c4.studies.report.figures import build_chart_figure
 from llama_c4.studies.report.html import Opening, write_page
-from llama_c4.studies.report.markup import build_chart_figure
 from llama_c4.studies.report.plotting.chart import build_chart
 from llama_c4.studies.report.plotting.predictions import add_predictions
 from llama_c4.studies.report.plotting.selection import build_response_plot, choose_plot

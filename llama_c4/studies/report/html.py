@@ -15,8 +15,8 @@ from llama_c4.studies.descriptions import format_list
 from llama_c4.studies.document import Block, Bullets, Paragraph, Section, element, to_html, to_markdown
 from llama_c4.studies.question import read_question
 from llama_c4.studies.report.answer import build_answer
+from llama_c4.studies.report.figures import build_chart_figure, render_legend_key
 from llama_c4.studies.report.interactive import read_scripts
-from llama_c4.studies.report.markup import build_chart_figure, render_legend_key
 from llama_c4.studies.report.plotting.catalog import LOSS_PLOT, TRAIN_LOSS_PLOT, select_plots
 from llama_c4.studies.report.plotting.chart import Chart, build_chart
 from llama_c4.studies.report.plotting.curves import select_plotted_runs

@@ -11,7 +11,7 @@ from llama_c4.config.formatting import format_integer
 from llama_c4.storage.metrics.records import read_json
 from llama_c4.studies.descriptions import CAPTION, format_gap_to_best, format_loss_with_ci
 from llama_c4.studies.document import Block, Bullets, Cell, Number, Paragraph, Section, Span, Table
-from llama_c4.studies.report.markup import build_chart_figure
+from llama_c4.studies.report.figures import build_chart_figure
 from llama_c4.studies.report.plotting.predictions import build_prediction_chart
 from llama_c4.studies.results.final_losses import Recipe, get_final_loss, get_final_subset_loss
 from llama_c4.studies.results.labels import (

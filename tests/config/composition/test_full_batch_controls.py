@@ -71,7 +71,7 @@ def test_a_control_is_saved_as_an_ordinary_run(tmp_path: Path) -> None:
     config = compose_config([*RUN, "control=fresh"])
     (tmp_path / "config.yaml").write_text(to_yaml(config))
     assert load_config(tmp_path) == config
-    assert "control" not in to_yaml(config)
+    assert "control:" not in to_yaml(config)  # it remains only as a name in run.choices
 
 
 @pytest.mark.parametrize(

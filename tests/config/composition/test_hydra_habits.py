@@ -59,9 +59,9 @@ def test_a_file_in_a_subfolder_extends_a_choice_of_its_group(tmp_path):
 
 def test_integers_may_be_written_in_scientific_notation(tmp_path):
     folder = write_config(tmp_path, "experiment/lab", "training: {total_tokens: 1e9}")
-    expected = repr(llama_c4.compose("training.total_tokens=1000000000"))
-    assert repr(llama_c4.compose("training.total_tokens=1e9")) == expected
-    assert repr(llama_c4.compose(folder, "experiment=lab")) == expected
+    expected = repr(llama_c4.compose("training.total_tokens=1000000000").training)
+    assert repr(llama_c4.compose("training.total_tokens=1e9").training) == expected
+    assert repr(llama_c4.compose(folder, "experiment=lab").training) == expected
     with pytest.raises(ConfigError, match=r"total_tokens=1\.25e1"):
         llama_c4.compose("training.total_tokens=1.25e1")
 

@@ -22,7 +22,7 @@ from matplotlib.font_manager import FontEntry, FontProperties, findfont, fontMan
 from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter, NullLocator, ScalarFormatter
 
 from llama_c4.config.formatting import escape_control_characters, format_tick
-from llama_c4.studies.report.markup import Markup
+from llama_c4.studies.document import Markup
 from llama_c4.studies.report.plotting.axes import Painter, add_legend
 from llama_c4.studies.report.plotting.chart import Chart, name_setting
 from llama_c4.studies.report.plotting.curves import MAX_POINTS
