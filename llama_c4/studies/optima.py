@@ -33,7 +33,7 @@ from llama_c4.studies.diagnostics import check_losses
 from llama_c4.studies.document import Cell, Number, Table
 from llama_c4.studies.json_keys import to_json
 from llama_c4.studies.results.final_losses import Recipe, format_evaluate_command
-from llama_c4.studies.results.labels import Settings, build_run_labels, find_differing_keys, join_label, spell_key
+from llama_c4.studies.results.labels import Settings, find_differing_keys, join_label, label_runs, spell_key
 from llama_c4.studies.results.run_summary import DATA_SEED, SEED_KEY, RunSummary
 from llama_c4.studies.stats.multiple_comparisons import Contrast
 from llama_c4.studies.stats.optimum_fit import (
@@ -169,8 +169,11 @@ def estimate_optima(study: Study, key: str, *, equivalence_margin: float = DEFAU
     for group in series.values():
         by_size.setdefault(_identify_size(group, key), []).extend(group.values())
     studies = {size: replace(study, recipes=members) for size, members in by_size.items()}
-    settings = [_drop_setting(next(iter(group.values())).settings, key) for group in swept]
-    labels = build_run_labels(settings) if study.runs else map(join_label, settings)
+    firsts = [next(iter(group.values())) for group in swept]
+    if study.runs:
+        labels = label_runs([replace(r.runs[0], settings=_drop_setting(r.settings, key)) for r in firsts], omit=())
+    else:
+        labels = [join_label(_drop_setting(r.settings, key)) for r in firsts]
     responses = [
         _estimate(key, label, group, studies[_identify_size(group, key)], equivalence_margin)
         for label, group in zip(labels, swept, strict=True)

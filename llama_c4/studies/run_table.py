@@ -31,13 +31,13 @@ from llama_c4.studies.results.final_losses import group_by_corpus, group_by_reci
 from llama_c4.studies.results.labels import (
     GENERATED_SUFFIX,
     apply_choices,
-    build_run_labels,
+    label_runs,
     rename_label,
     rename_runs,
     strip_recipe_hash,
 )
 from llama_c4.studies.results.pooling import list_pooling_warnings
-from llama_c4.studies.results.run_summary import DATA_SEED, RENAMES_KEY, SEED_KEY, RunSummary, scan
+from llama_c4.studies.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, scan
 from llama_c4.studies.study import Study
 from llama_c4.studies.table_formats import escape_for_spreadsheet
 
@@ -113,10 +113,7 @@ def build_columns(runs: Sequence[RunSummary]) -> list[Column]:
     differences: dict[Path, str] = {}
     for group in groups.values():
         keys_in_name = (SEED_KEY, DATA_SEED) if all(GENERATED_SUFFIX.search(run.name) for run in group) else ()
-        run_labels = build_run_labels(
-            [{key: value for key, value in run.settings.items() if key not in keys_in_name} for run in group]
-        )
-        differences |= {run.path: label for run, label in zip(group, run_labels, strict=True)}
+        differences |= {run.path: label for run, label in zip(group, label_runs(group, keys_in_name), strict=True)}
     for run, named in zip(runs, apply_choices([run.settings for run in runs]), strict=True):
         chosen = {
             key: str(value).split()[0]
@@ -124,7 +121,7 @@ def build_columns(runs: Sequence[RunSummary]) -> list[Column]:
             if value != run.settings.get(key, ...) and isinstance(value, str)
         }
         parts = (name if key.endswith(".name") else f"{key}={name}" for key, name in chosen.items())
-        renamed = (rename_label(part, run.settings.get(RENAMES_KEY, {})) for part in parts)
+        renamed = (rename_label(part, run.renames) for part in parts)
         shown = f" {differences[run.path]} {run.name.replace('-', ' ')} "
         differences[run.path] = " ".join(
             [*(p for p in renamed if f" {p} " not in shown), differences[run.path]]

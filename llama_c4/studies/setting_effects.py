@@ -19,9 +19,8 @@ from llama_c4.studies.results.labels import (
     format_setting_value,
     is_recipe_key,
     label_sort_key,
-    rename_label,
+    rename_value,
 )
-from llama_c4.studies.results.run_summary import RENAMES_KEY
 from llama_c4.studies.scaling.observations import BUDGET_KEYS
 from llama_c4.studies.stats.multiple_comparisons import Verdict
 from llama_c4.studies.study import RankingEntry, Study
@@ -66,11 +65,7 @@ class SettingEffect:
 def list_effects(study: Study) -> list[SettingEffect]:
     """List the effects of all non-best values of the settings that differ between the ranked recipes."""
     settings, effects = _collect_settings(study), []
-    renames = study.runs[0].settings.get(RENAMES_KEY, {}) if study.runs else {}
-
-    def rename(key: str, value: str) -> str:
-        return str(renames.get(f"{key}={value}") or rename_label(value, renames))
-
+    renames = study.runs[0].renames if study.runs else {}
     for key in _find_varied_keys([settings[entry.recipe] for entry in study.ranking]):
         best_by_value: dict[str, RankingEntry] = {}
         for entry in study.ranking:  # sorted best first
@@ -81,8 +76,8 @@ def list_effects(study: Study) -> list[SettingEffect]:
             effects.append(
                 SettingEffect(
                     setting=key,
-                    value=rename(key, value),
-                    best=rename(key, best),
+                    value=rename_value(key, value, renames),
+                    best=rename_value(key, best, renames),
                     loss_increase=entry.gap,
                     interval=contrast.interval if contrast else None,
                     num_seeds=entry.num_seeds,

@@ -21,7 +21,7 @@ from llama_c4.studies.loss_table.reader import read_table
 from llama_c4.studies.results.final_losses import GetLoss, Recipe, get_final_loss, group_by_recipe
 from llama_c4.studies.results.labels import parse_renames, rename_label
 from llama_c4.studies.results.pooling import list_pooling_warnings
-from llama_c4.studies.results.run_summary import RENAMES_KEY, RunSummary
+from llama_c4.studies.results.run_summary import RunSummary
 from llama_c4.studies.stats.distributions import t_quantile
 from llama_c4.studies.stats.multiple_comparisons import Contrast, Rule, Verdict, compute_selection_bias, order_by_mean
 from llama_c4.studies.stats.sampling_error import SamplingError
@@ -296,9 +296,8 @@ def rename_recipes(studies: Sequence[Study], options: Sequence[str]) -> list[Stu
     renames = parse_renames(options, [recipe.label for study in studies for recipe in study.recipes])
 
     def rename(recipe: Recipe) -> Recipe:
-        runs = [replace(run, settings={**run.settings, RENAMES_KEY: renames}) for run in recipe.runs]
-        words = {renames.get(key, key) if text is ... else key: text for key, text in recipe.settings.items()}
-        settings = runs[0].settings if runs else words
+        runs = [replace(run, renames=renames) for run in recipe.runs]
+        settings = {renames.get(key, key) if text is ... else key: text for key, text in recipe.settings.items()}
         return replace(recipe, label=rename_label(recipe.label, renames), runs=runs, settings=settings)
 
     return [replace(study, recipes=list(map(rename, study.recipes))) for study in studies]

@@ -80,7 +80,7 @@ def _get_table_settings(run: RunSummary) -> dict[str, Any]:
 
 def build_runs_table(runs: Sequence[RunSummary], keys: Mapping[Path, Markup]) -> Table:
     """Build one row per run, with the settings that differ. `keys` has the legend key of each plotted run."""
-    setting_columns, settings = build_setting_columns([_get_table_settings(run) for run in runs])
+    setting_columns, settings = build_setting_columns([_get_table_settings(run) for run in runs], runs[0].renames)
     columns = [("run", "name"), ("state", ""), ("final loss", "number"), ("subset loss", "number"), ("done", "number")]
     columns += [*setting_columns, ("tokens/s", "number"), ("training", "number")]
     rows = [_build_row(run, keys.get(run.path, ""), cells) for run, cells in zip(runs, settings, strict=True)]

@@ -19,10 +19,10 @@ from llama_c4.studies.results.labels import (
     collapse_model_shape,
     find_differing_keys,
     format_setting_value,
-    rename_label,
+    rename_value,
     spell_key,
 )
-from llama_c4.studies.results.run_summary import DATA_SEED, RENAMES_KEY, SEED_KEY, RunSummary
+from llama_c4.studies.results.run_summary import DATA_SEED, SEED_KEY, RunSummary
 from llama_c4.studies.scaling.observations import observe
 from llama_c4.studies.scaling.prediction import Score
 from llama_c4.studies.scaling.records import (
@@ -78,7 +78,7 @@ def build_seed_table(runs: Sequence[RunSummary]) -> Block:
         others["training sample"] = Study.from_runs(runs, lambda run: run.training_sample_loss)
         others["min subset loss"] = Study.from_runs(runs, lambda run: run.best_subset_loss)
     recipes = [{k: x for k, x in r.settings.items() if k not in (SEED_KEY, DATA_SEED)} for r in study.best_first]
-    setting_columns, settings = build_setting_columns(recipes)
+    setting_columns, settings = build_setting_columns(recipes, runs[0].renames)
     columns = [*setting_columns, (heading, "number"), *RANKING_COLUMNS]
     rows = [
         [
@@ -93,7 +93,9 @@ def build_seed_table(runs: Sequence[RunSummary]) -> Block:
     return Section("Results across seeds", [Table.from_columns(columns, rows, CAPTION, noun="recipes")])
 
 
-def build_setting_columns(rows: Sequence[Mapping[str, Any]]) -> tuple[list[tuple[str, str]], list[list[str]]]:
+def build_setting_columns(
+    rows: Sequence[Mapping[str, Any]], renames: Mapping[str, str]
+) -> tuple[list[tuple[str, str]], list[list[str]]]:
     """Build the table columns, and each row's cells, for the settings that differ between the rows.
 
     More than `MAX_SETTING_COLUMNS` settings share one column, which wraps, so that the table fits the page.
@@ -102,7 +104,7 @@ def build_setting_columns(rows: Sequence[Mapping[str, Any]]) -> tuple[list[tuple
     keys = sorted(find_differing_keys(rows), key=lambda key: not key.endswith(".name"))
 
     def format_cell(row: Mapping[str, Any], key: str) -> str:
-        return rename_label(format_setting_value(row, key), row.get(RENAMES_KEY, {}))
+        return rename_value(key, format_setting_value(row, key), renames)
 
     if len(keys) <= MAX_SETTING_COLUMNS:
         return [(spell_key(key), "setting") for key in keys], [[format_cell(r, k) for k in keys] for r in rows]

@@ -13,8 +13,8 @@ from typing import Any
 from llama_c4.config.fields import leaves
 from llama_c4.config.formatting import escape_control_characters, quote_path
 from llama_c4.storage.metrics.records import EMA_LOSS
-from llama_c4.studies.results.labels import build_run_labels, disambiguate, shorten_names
-from llama_c4.studies.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, get_seeds, merge_runs
+from llama_c4.studies.results.labels import build_run_labels, disambiguate, label_runs, shorten_names
+from llama_c4.studies.results.run_summary import RunSummary, get_seeds, merge_runs
 from llama_c4.studies.stats.seed_variance import NEAR_BEST_MARGIN
 
 GetLoss = Callable[[RunSummary], float | None]
@@ -106,10 +106,8 @@ def split_by_recipe(runs: Sequence[RunSummary]) -> dict[str, list[RunSummary]]:
 def group_by_recipe(runs: Sequence[RunSummary], get_loss: GetLoss = get_final_loss) -> list[Recipe]:
     """Group runs into labelled recipes, in order of first appearance."""
     recipes = list(split_by_recipe(runs).values())
-    settings = [{k: v for k, v in group[0].settings.items() if k not in (SEED_KEY, DATA_SEED)} for group in recipes]
-    names = disambiguate(
-        build_run_labels(settings), lambda indices: shorten_names([recipes[index][0].name for index in indices])
-    )
+    names = label_runs([group[0] for group in recipes])
+    names = disambiguate(names, lambda indices: shorten_names([recipes[index][0].name for index in indices]))
     names = disambiguate(names, lambda indices: [str(recipes[index][0].path) for index in indices])
     return [Recipe.from_runs(name, group, get_loss) for name, group in zip(names, recipes, strict=True)]
 

@@ -21,15 +21,7 @@ from llama_c4.config.fields import (
 )
 from llama_c4.config.formatting import MISSING_VALUE_TEXT, escape_control_characters, format_setting
 from llama_c4.config.identity import CHOICES_KEY, parse_choices
-from llama_c4.studies.results.run_summary import (
-    CODE_SUFFIX,
-    DATA_SEED,
-    RENAMES_KEY,
-    SEED_KEY,
-    SOURCE_KEY,
-    RunSummary,
-    get_overrides,
-)
+from llama_c4.studies.results.run_summary import CODE_SUFFIX, DATA_SEED, SEED_KEY, SOURCE_KEY, RunSummary, get_overrides
 
 Settings = Mapping[str, Any]
 
@@ -44,6 +36,12 @@ _METHOD_KEYS = ("topology.local_steps", "topology.outer.lr")
 # A comma separates parts, unless a digit follows it or it is within brackets.
 _LABEL_PART = re.compile(r"((?:[^\s,=]|,(?=\d))+)(=\[[^]]*]|=\([^)]*\)|=(?:[^\s,]|,(?=\d))*)?")
 _RESERVED_MODEL_KEYS = ("model.name", "model.vocab_size", "model.context_length")
+
+
+def label_runs(runs: Sequence[RunSummary], omit: Collection[str] = (SEED_KEY, DATA_SEED)) -> list[str]:
+    """Label runs by their settings other than `omit`, with the names that `--label` has given."""
+    labels = build_run_labels([{key: value for key, value in run.settings.items() if key not in omit} for run in runs])
+    return [rename_label(label, run.renames) for label, run in zip(labels, runs, strict=True)]
 
 
 def build_run_labels(runs: Sequence[Settings]) -> list[str]:
@@ -254,7 +252,7 @@ def is_recipe_key(key: str) -> bool:
     So are callbacks, because `RunSummary.settings` omits those that only observe.
     """
     leaf = leaves().get(to_schema_key(key))
-    return key not in (SEED_KEY, DATA_SEED, RENAMES_KEY) and (
+    return key not in (SEED_KEY, DATA_SEED) and (
         leaf is None or leaf[0].kind == "recipe" or key.startswith("callbacks.")
     )
 
@@ -269,8 +267,7 @@ def _format_label(settings: Settings, display_keys: Mapping[str, str]) -> str:
         (key, display_key, _shorten_value(key, format_setting_value(settings, key)))
         for key, display_key in present.items()
     ]
-    label = " ".join(value if key.endswith(".name") else f"{display_key}={value}" for key, display_key, value in parts)
-    return rename_label(label, settings.get(RENAMES_KEY, {}))
+    return " ".join(value if key.endswith(".name") else f"{display_key}={value}" for key, display_key, value in parts)
 
 
 def _shorten_value(key: str, value: str) -> str:
@@ -315,16 +312,15 @@ def disambiguate(names: Sequence[str], get_suffixes: Callable[[list[int]], Seque
 
 
 def rename_runs(runs: Sequence[RunSummary], options: Sequence[str]) -> list[RunSummary]:
-    """Apply the values of `--label` to runs, so that every label that is built from their settings has the new names.
+    """Apply the values of `--label` to runs, so that their recipes, tables and figures have the new names.
 
     Raises:
         ConfigError: See `parse_renames`.
     """
     if not options:
         return list(runs)
-    recipes = {run.recipe: {k: v for k, v in run.settings.items() if k not in (SEED_KEY, DATA_SEED)} for run in runs}
-    renames = parse_renames(options, build_run_labels(list(recipes.values())))
-    return [replace(run, settings={**run.settings, RENAMES_KEY: renames}) for run in runs]
+    renames = parse_renames(options, label_runs(list({run.recipe: run for run in runs}.values())))
+    return [replace(run, renames=renames) for run in runs]
 
 
 def parse_renames(options: Sequence[str], labels: Collection[str]) -> dict[str, str]:
@@ -356,6 +352,11 @@ def rename_label(label: str, renames: Mapping[str, str]) -> str:
     """Replace whole parts of a label, preferring the longest match."""
     pattern = "|".join(map(re.escape, sorted(renames, key=len, reverse=True)))
     return re.sub(rf"(?<!\S)(?:{pattern})(?!\S)", lambda match: renames[match[0]], label) if renames else label
+
+
+def rename_value(key: str, value: str, renames: Mapping[str, str]) -> str:
+    """Rename a value that a table shows without its key, such as `mup32` of `width=mup32`."""
+    return renames.get(f"{key}={value}") or rename_label(value, renames)
 
 
 # --- names ------------------------------------------------------------------------------------------------------------

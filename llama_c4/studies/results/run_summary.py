@@ -42,8 +42,6 @@ SOURCE_KEY = "training._source_"
 _BRANCH_KEY, _DIGEST_KEY = "training.branch_from", "training.source_digest"
 _STORED_SOURCE_KEYS = ("training.init_from", _BRANCH_KEY, _DIGEST_KEY)
 CODE_SUFFIX = "._code_"
-RENAMES_KEY = "run._renames_"
-"""The setting in which `labels.rename_runs` stores old name → new name."""
 _UNRECORDED = "unrecorded"
 """The code of a run from a release that did not record it."""
 LABEL_DIGITS = 8
@@ -136,6 +134,7 @@ class RunSummary:
         code: The recorded versions of the user's code.
         origin: Contents of origin.json; None if the run started from random weights.
         parent: The run that this run was branched from, if both were read together.
+        renames: Old text → new text of labels, from `--label`; see `labels.rename_runs`.
     """
 
     path: Path
@@ -155,6 +154,7 @@ class RunSummary:
     code: Versions = field(default_factory=dict)
     origin: Origin | None = None
     parent: RunSummary | None = field(default=None, repr=False)
+    renames: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def name(self) -> str:

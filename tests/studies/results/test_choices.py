@@ -16,6 +16,7 @@ from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.launch.sweeps.ranking import format_sweep_ranking
 from llama_c4.run.compose import compose_config
 from llama_c4.studies.recipes import select_workspace_settings
+from llama_c4.studies.report.run_details import build_runs_table
 from llama_c4.studies.results.final_losses import group_by_recipe
 from llama_c4.studies.results.labels import rename_runs
 from llama_c4.studies.results.run_summary import scan
@@ -190,3 +191,11 @@ def test_a_ranking_is_short_and_names_the_next_command(
     lines = format_sweep_ranking([*sorted(project.runs.iterdir()), Path("never-started")]).splitlines()
     assert [line.split()[1] for line in lines[1:-1]] == (labels[:5] if next_command else [])
     assert lines[-1:] == ([f"next: llama-c4 {next_command}"] if next_command else [])
+
+
+def test_the_tables_of_a_report_show_the_names(project: Project):
+    project.add("+width=mup32", "+width=sp64")
+    runs = rename_runs(scan(project.runs), ["mup32=muP"])
+    table = build_runs_table(runs, {})
+    assert [row[table.header.index("width")] for row in table.rows] == ["muP", "sp64"]
+    assert [run.settings for run in runs] == [run.settings for run in scan(project.runs)]

@@ -49,7 +49,7 @@ from llama_c4.studies.results.final_losses import (
     split_by_recipe,
 )
 from llama_c4.studies.results.labels import rename_label
-from llama_c4.studies.results.run_summary import RENAMES_KEY, RunSummary
+from llama_c4.studies.results.run_summary import RunSummary
 from llama_c4.studies.stats.optimum_fit import fit_optimum
 from llama_c4.studies.study import Study
 
@@ -156,8 +156,6 @@ class Chart:
 
 def build_chart(plot: Plot, runs: Sequence[RunSummary]) -> Chart:
     """Compute a figure's data. Only runs that differ in nothing but their seeds are averaged."""
-    if runs and (renames := runs[0].settings.get(RENAMES_KEY)):
-        return _build_renamed_chart(plot, runs, renames)
     corpora = group_by_corpus(runs)
     rows = {run.path: describe_run(run) | {"corpus": name} for name, members in corpora.items() for run in members}
     mapped = [key for key in (plot.x if plot.is_response else "", plot.hue, plot.style, plot.column) if key]
@@ -178,7 +176,8 @@ def build_chart(plot: Plot, runs: Sequence[RunSummary]) -> Chart:
     lines = groups if plot.is_response else group_by_line(ordered, lambda run: get_level(rows[run.path], mapped))
     series, legend = _style_lines(lines, rows, hue, style, panels, is_split=len(lines) > len(groups))
     chart = Chart(plot, series, legend, PROGRESS_LABELS.get(plot.x) or name_setting(plot.x), notes=notes)
-    return _add_responses(chart, runs, rows) if plot.is_response else _add_curves(chart)
+    chart = _add_responses(chart, runs, rows) if plot.is_response else _add_curves(chart)
+    return _rename_chart(chart, runs, runs[0].renames) if runs and runs[0].renames else chart
 
 
 def _describe_losers(runs: Sequence[RunSummary], best: Sequence[RunSummary], keys: Sequence[str]) -> list[str]:
@@ -202,9 +201,8 @@ def _style_lines(
     return series, legend
 
 
-def _build_renamed_chart(plot: Plot, runs: Sequence[RunSummary], renames: Mapping[str, str]) -> Chart:
-    """Build the chart from the original names, so that `--label` changes no colour, and then rename its labels."""
-    chart = build_chart(plot, [replace(run, settings={**run.settings, RENAMES_KEY: {}}) for run in runs])
+def _rename_chart(chart: Chart, runs: Sequence[RunSummary], renames: Mapping[str, str]) -> Chart:
+    """Apply `--label` to a finished chart, so that it changes no colour."""
     # A legend is shorter than a recipe's label in a table: it has `mup32` for `width=mup32`, and no implied settings.
     short = {old.partition("=")[2]: new for old, new in renames.items() if re.fullmatch(r"\w+=[^\d\s]\S*", old)}
     renamed = {recipe.runs[0].recipe: recipe.label for recipe in group_by_recipe(runs)}
