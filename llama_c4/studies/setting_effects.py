@@ -17,10 +17,10 @@ from llama_c4.studies.results.labels import (
     collapse_model_shape,
     find_differing_keys,
     format_setting_value,
-    is_recipe_key,
     label_sort_key,
     rename_value,
 )
+from llama_c4.studies.results.run_summary import is_recipe_key
 from llama_c4.studies.scaling.observations import BUDGET_KEYS
 from llama_c4.studies.stats.multiple_comparisons import Verdict
 from llama_c4.studies.study import RankingEntry, Study
@@ -162,7 +162,7 @@ def _collect_settings(study: Study) -> Mapping[str, Mapping[str, Any]]:
     for recipe in study.recipes:
         words = " ".join(key for key, text in recipe.settings.items() if text is ...)
         values = {
-            key: _parse_value(text) for key, text in recipe.settings.items() if text is not ... and is_recipe_key(key)
+            key: parse_value(text) for key, text in recipe.settings.items() if text is not ... and is_recipe_key(key)
         }
         parsed[recipe.label] = ({"recipe": words} if words else {}) | values
     keys = find_differing_keys(list(parsed.values())) if len(set(map(frozenset, parsed.values()))) == 1 else []
@@ -170,7 +170,8 @@ def _collect_settings(study: Study) -> Mapping[str, Mapping[str, Any]]:
     return parsed if len(distinct) == len(parsed) else {label: {"recipe": label} for label in parsed}
 
 
-def _parse_value(text: str) -> int | float | str:
+def parse_value(text: str) -> int | float | str:
+    """Convert a value's text to a number, if it is one."""
     try:
         return int(text) if text.isdecimal() else float(text)
     except ValueError:

@@ -14,7 +14,7 @@ from llama_c4.studies.document import Block, Paragraph, Span, mark_code, quote_c
 from llama_c4.studies.results.final_losses import get_final_ema_loss, get_final_loss
 from llama_c4.studies.results.labels import spell_key
 from llama_c4.studies.results.run_summary import RunSummary
-from llama_c4.studies.setting_effects import list_effects, locate_in_grid
+from llama_c4.studies.setting_effects import list_effects, locate_in_grid, parse_value
 from llama_c4.studies.stats.multiple_comparisons import Verdict
 from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
 from llama_c4.studies.study import Study
@@ -66,7 +66,7 @@ def describe_result(study: Study) -> str:
     if not others:
         subject = f" of {quote_code(best.recipe)}" if best.recipe else ""
         return f"The final validation loss{subject} is {loss}.{describe_bracketing(study, [best.recipe])}"
-    method = next((effect.recipe for effect in list_effects(study) if not _is_number(effect.value)), None)
+    method = next((effect.recipe for effect in list_effects(study) if isinstance(parse_value(effect.value), str)), None)
     rival = study.entries[method] if method else others[0]
     if contrast := study.contrasts.get(rival.recipe):
         verdict = _VERDICTS[study.verdict(rival.recipe, "relevance") or Verdict.INCONCLUSIVE]
@@ -103,14 +103,6 @@ def describe_unranked_runs(runs: Sequence[RunSummary]) -> str:
     states = Counter(run.state for run in runs if run.is_diverged or get_final_loss(run) is None)
     counts = ", ".join(f"{count:,} {state.replace('`', '')}" for state, count in states.items())
     return counts and f" Without a final loss: {counts}, of {format_count(len(runs), 'run')}."
-
-
-def _is_number(text: str) -> bool:
-    try:
-        float(text)
-    except ValueError:
-        return False
-    return True
 
 
 def format_recipe(label: str) -> str:

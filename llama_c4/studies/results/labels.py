@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import cache
 from itertools import takewhile
 from typing import Any
 
@@ -16,12 +15,19 @@ from llama_c4.config.fields import (
     ENTRY_SCHEMAS,
     get_legacy_defaults,
     leaves,
-    to_schema_key,
     to_stored_key,
 )
 from llama_c4.config.formatting import MISSING_VALUE_TEXT, escape_control_characters, format_setting
 from llama_c4.config.identity import CHOICES_KEY, parse_choices
-from llama_c4.studies.results.run_summary import CODE_SUFFIX, DATA_SEED, SEED_KEY, SOURCE_KEY, RunSummary, get_overrides
+from llama_c4.studies.results.run_summary import (
+    CODE_SUFFIX,
+    DATA_SEED,
+    SEED_KEY,
+    SOURCE_KEY,
+    RunSummary,
+    get_overrides,
+    is_recipe_key,
+)
 
 Settings = Mapping[str, Any]
 
@@ -243,18 +249,6 @@ def _count_distinct(runs: Sequence[Settings], keys: Sequence[str]) -> int:
 def label_sort_key(key: str) -> tuple[bool, bool, bool, bool]:
     """Order keys: recipe settings (`*.name` and `_METHOD_KEYS` first), then the seed, then all others."""
     return not is_recipe_key(key), key != SEED_KEY, not key.endswith(".name"), key not in _METHOD_KEYS
-
-
-@cache
-def is_recipe_key(key: str) -> bool:
-    """Check whether a setting other than the seeds affects the results. Unknown settings are assumed to affect them.
-
-    So are callbacks, because `RunSummary.settings` omits those that only observe.
-    """
-    leaf = leaves().get(to_schema_key(key))
-    return key not in (SEED_KEY, DATA_SEED) and (
-        leaf is None or leaf[0].kind == "recipe" or key.startswith("callbacks.")
-    )
 
 
 def _format_label(settings: Settings, display_keys: Mapping[str, str]) -> str:

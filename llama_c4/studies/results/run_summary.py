@@ -375,15 +375,25 @@ def get_seeds(settings: Mapping[str, Any]) -> Hashable:
 
 
 @cache
+def is_recipe_key(key: str) -> bool:
+    """Check whether a setting other than the seeds affects the results. Unknown settings are assumed to affect them.
+
+    So are callbacks, because `RunSummary.settings` omits those that only observe.
+    """
+    leaf = leaves().get(to_schema_key(key))
+    return key not in (SEED_KEY, DATA_SEED) and (
+        leaf is None or leaf[0].kind == "recipe" or key.startswith("callbacks.")
+    )
+
+
+@cache
 def defines_recipe(key: str, is_full_batch: bool) -> bool:
     """Check whether a setting distinguishes recipes. Unknown settings are assumed to distinguish them."""
-    if key in (SEED_KEY, DATA_SEED) or key.startswith(("run.", "logging.")):
+    if key.startswith(("run.", "logging.")):
         return False
-    leaf = leaves().get(to_schema_key(key))
-    is_recipe = (
-        leaf is None or leaf[0].kind == "recipe" or has_tag(key, "evaluation_data") or key.startswith("callbacks.")
+    return (
+        is_recipe_key(key) or has_tag(key, "evaluation_data") or (is_full_batch and key == "training.micro_batch_size")
     )
-    return is_recipe or (is_full_batch and key == "training.micro_batch_size")
 
 
 def _is_other_setting(key: str, settings: Mapping[str, Any]) -> bool:

@@ -14,7 +14,8 @@ from typing import Any, TypeVar
 
 from llama_c4.config.fields import get_legacy_defaults
 from llama_c4.studies.results.final_losses import is_corpus_key
-from llama_c4.studies.results.labels import Settings, build_run_labels, find_differing_keys, is_recipe_key
+from llama_c4.studies.results.labels import Settings, build_run_labels, find_differing_keys
+from llama_c4.studies.results.run_summary import is_recipe_key
 from llama_c4.studies.study import Study
 
 LR_KEY = "optim.lr"
