@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from llama_c4.config.dotted_keys import flatten_keys
-from llama_c4.config.fields import CUSTOM_GROUPS, get_legacy_defaults
+from llama_c4.config.fields import CUSTOM_GROUPS, get_legacy_defaults, has_tag
 from llama_c4.config.formatting import MISSING_VALUE_TEXT, escape_control_characters, format_setting
 from llama_c4.runtime.user_code.record import read_copy
 from llama_c4.studies.results.labels import find_differing_keys, spell_key
@@ -62,13 +62,13 @@ def diff_runs(a: RunSummary, b: RunSummary) -> dict[str, Any]:
     runs = merge_runs([a, b], pool_code=True)  # only one, if both are the same folder
     choices = [{group: name for group, name in run.choices.items() if group in CUSTOM_GROUPS} for run in runs]
     recipe = (_diff_values(choices) if all(choices) else {}) | find_recipe_differences(runs)
-    settings = [{**get_legacy_defaults(), **run.settings, **run.other_settings} for run in runs]
+    settings = _diff_values([{**get_legacy_defaults(), **run.settings, **run.other_settings} for run in runs])
     notes = [error for run in runs for error in run.errors]
     notes += [f"{run.name} has no record of its data and versions" for run in runs if not run.environment]
     return {
         "runs": [str(a.display_path), str(b.display_path)],
         "recipe": recipe,
-        "settings": {key: values for key, values in _diff_values(settings).items() if key not in recipe},
+        "settings": {key: row for key, row in settings.items() if key not in recipe and not has_tag(key, "derived")},
         "code": _diff_code(_read_sources(a, notes), _read_sources(b, notes)),
         "data": _diff_values([_select_fields(run, _DATA_FIELDS) for run in runs]),
         "versions": _diff_values([_list_versions(run) for run in runs]),

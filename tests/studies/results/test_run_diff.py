@@ -8,6 +8,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+import yaml
 
 from llama_c4.commands.main import main
 from llama_c4.runtime.user_code.record import add_versions
@@ -66,3 +67,12 @@ def test_diff_names_the_selected_config_files(tmp_path: Path, capsys: pytest.Cap
     runs = [str(write_run(tmp_path, name, overrides=(f"optim={name}",))) for name in ("adamw", "sgd")]
     assert main(["diff", *runs]) == 0
     assert "  optim: adamw → sgd\n" in capsys.readouterr().out
+
+
+def test_diff_omits_derived_settings(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+    runs = [write_run(tmp_path, name) for name in ("a", "b")]
+    tree = yaml.safe_load((runs[1] / "config.yaml").read_text())
+    tree["optim"]["is_decay_unset"] = not tree["optim"].get("is_decay_unset")
+    (runs[1] / "config.yaml").write_text(yaml.safe_dump(tree))
+    assert main(["diff", *map(str, runs), "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["settings"] == {}
