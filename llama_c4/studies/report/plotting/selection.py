@@ -6,6 +6,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from llama_c4.config.errors import ConfigError, did_you_mean
+from llama_c4.storage.metrics.records import EMA_LOSS
 from llama_c4.studies.curve_frame import describe_run
 from llama_c4.studies.report.plotting.catalog import LOSS_PLOT, PLOTS, TRAIN_LOSS_PLOT
 from llama_c4.studies.report.plotting.chart import get_final_value, name_setting
@@ -131,6 +132,7 @@ def _suggest(name: str, known: Collection[str], separator: str) -> str:
 
 
 def _name_metric(layer: Layer) -> str:
+    name = "loss of the EMA" if layer.field == EMA_LOSS else layer.field
     if layer.kind == "validation" and layer.field.endswith("loss"):
-        return f"validation subset {layer.field}"
-    return f"{_KIND_NAMES.get(layer.kind, layer.kind)} {layer.field}"
+        return f"validation subset {name}"
+    return f"{_KIND_NAMES.get(layer.kind, layer.kind)} {name}"
