@@ -138,7 +138,7 @@ def read_progress(folder: Path) -> Progress:
         )
         raise CheckpointError(f"{folder}: expected the folder of a run, sweep or campaign. {hint}.")
     if (folder / DEFINITION_FILE).is_file() or (folder / JOB_MANIFEST_FILE).is_file():
-        schedules = _open_schedules([], [folder])
+        schedules = _open_schedules([], [folder], is_named=True)
     else:
         schedules = _open_schedules(folder.glob(f"**/{RECORD_PATTERN}"), find_job_folders(folder))
     planned = [task for _, tasks in schedules for task in tasks]
@@ -171,7 +171,9 @@ def find_enclosing_schedule(progress: Progress) -> Schedule | None:
     return None
 
 
-def _open_schedules(records: Iterable[Path], job_folders: Sequence[Path]) -> list[tuple[Schedule, Sequence[Task]]]:
+def _open_schedules(
+    records: Iterable[Path], job_folders: Sequence[Path], *, is_named: bool = False
+) -> list[tuple[Schedule, Sequence[Task]]]:
     schedules: list[Schedule] = []
     for path in sorted(records):
         try:
@@ -180,7 +182,8 @@ def _open_schedules(records: Iterable[Path], job_folders: Sequence[Path]) -> lis
             if path.exists():  # otherwise the sweep has just ended
                 raise
     for folder in reversed(job_folders):
-        schedules.append(CampaignFolder(folder) if (folder / DEFINITION_FILE).is_file() else JobFolder(folder))
+        is_campaign = (folder / DEFINITION_FILE).is_file()
+        schedules.append(CampaignFolder(folder, is_named=is_named) if is_campaign else JobFolder(folder))
     return [(schedule, schedule.read_tasks()) for schedule in schedules]
 
 

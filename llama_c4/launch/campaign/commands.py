@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
@@ -135,8 +136,9 @@ def collect(folder: Path) -> int:
 class CampaignFolder(JobFolder):
     """The `Schedule` of a campaign. Its definition gives the job graph, including jobs that were never submitted."""
 
-    def __init__(self, folder: Path) -> None:
-        self._campaign = open_campaign(folder)
+    def __init__(self, folder: Path, *, is_named: bool = False) -> None:
+        """Open a campaign. `is_named` means that the user passed this folder, and not one that contains it."""
+        self._campaign, self._is_named = open_campaign(folder), is_named
         self.folder, self.launcher, self.arrays = folder, self._campaign.launcher, self._campaign.arrays
 
     def list_runs(self, array: JobArray) -> Sequence[RunFiles]:
@@ -151,6 +153,11 @@ class CampaignFolder(JobFolder):
 
     def resume(self, *, accept: bool, trust_code: bool) -> int:
         """Resubmit the jobs whose runs have not ended, and return an exit code as `run_campaign` does."""
+        if not self._is_named and (self.folder / DEFINITION_FILE).stat().st_uid != os.getuid():
+            raise CheckpointError(
+                f"{self.folder} was submitted by another user, and its launcher settings can run any command. If you "
+                f"trust them, name the campaign itself: `llama-c4 resume {quote_path(self.folder)}`."
+            )
         with pin_latest_code(self.folder) if trust_code else nullcontext():
             self.prepare_runs(accept=accept)
             return self.submit(accept=accept)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import subprocess
 import sys
@@ -114,6 +115,21 @@ def test_a_cancelled_campaign_can_be_resumed(
     assert {state for job_states in states(campaign).values() for state in job_states} == {"cancelled"}
     assert main(["resume", str(campaign.folder)]) == 0
     assert {state for job_states in states(campaign).values() for state in job_states} == {"succeeded"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_owner", [True, False])
+def test_a_campaign_below_a_folder_is_resumed_only_for_its_owner(
+    is_owner: bool, campaign: Campaign, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(job_folder, "TRAIN_CALL", driver.TRAIN_CALL)  # the mocks count as training jobs
+    if not is_owner:
+        monkeypatch.setattr(os, "getuid", lambda: campaign.folder.stat().st_uid + 1)
+        assert main(["resume", str(campaign.folder.parent)]) == 2
+        assert f"llama-c4 resume {campaign.folder}" in capsys.readouterr().err
+    assert "failed" in states(campaign)["first"]
+    assert main(["resume", str(campaign.folder.parent if is_owner else campaign.folder)]) == 1  # one run has diverged
+    assert "failed" not in states(campaign)["first"]
 
 
 @pytest.mark.slow
