@@ -29,7 +29,13 @@ from llama_c4.runtime.outcome import JobState
 
 RunFiles = tuple[Path | None, Path]
 """A job's run folder (None until the run is chosen) and its config file."""
-_TASK_STATES = {"succeeded": "done", "pending": "not started", "deferred": "not started", "cancelled": "stopped"}
+_TASK_STATES = {
+    "succeeded": "done",
+    "pending": "not started",
+    "deferred": "not started",
+    "stopped": "interrupted",
+    "cancelled": "interrupted",
+}
 """The state of a job that is not active → the state of its task, where the two differ."""
 
 

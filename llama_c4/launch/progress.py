@@ -188,22 +188,20 @@ def _open_schedules(
 
 
 def _correct_task(task: Task, run: RunSummary | None) -> Task:
-    """Combine a schedule's view of a run with the run's folder, which determines whether the run has ended."""
+    """Combine a schedule's view of a run with `RunSummary.state`, which determines whether the run has ended."""
     if run is None:
         return task if task.state in (*ACTIVE_STATES, "failed", "unknown") else replace(task, state="not started")
-    state = run.status.get("state")
-    if run.has_process and state in LIVE_STATES:
+    state = "done" if run.state.startswith("finished") else run.state.partition(" (")[0]  # without the remark
+    if run.has_process and run.status.get("state") in LIVE_STATES:  # even if it has logged a non-finite loss
         state = "running"
-    elif run.is_diverged or run.is_stopped_early or state == "finished":
-        state = "diverged" if run.is_diverged else "stopped early" if run.is_stopped_early else "done"
-    elif state == "failed" and run.modified_at > task.queued_at:
-        return replace(task, state="failed")
+    elif state in ENDED_STATES or (state == "failed" and run.modified_at > task.queued_at):
+        return replace(task, state=state)
     elif run.has_process or task.state in (*ACTIVE_STATES, "failed"):
         state = "running" if run.has_process else task.state
-    elif state in LIVE_STATES and run.has_process is None and task.state == "not started":  # no job knows better
+    elif run.state.endswith("?") and task.state == "not started":  # on another host, and no job knows better
         state = "running" if time.time() - run.modified_at < SILENCE_SECONDS else "unknown"
-    else:
-        state = "failed" if state == "failed" else "stopped"
+    elif state != "failed":
+        state = "interrupted"
     size = (run.total_targets or task.size[0], run.num_parameters or task.size[1])
     return replace(task, state=state, size=size)
 

@@ -16,7 +16,7 @@ ACCEPT_OVERRIDE = "run.code_change=accept"
 ACTIVE_STATES = ("running", "queued")
 ENDED_STATES = ("done", "stopped early", "diverged")
 """States that `resume` skips."""
-STATES = (ENDED_STATES[0], *ACTIVE_STATES, "stopped", "not started", "failed", "unknown", *ENDED_STATES[1:])
+STATES = (ENDED_STATES[0], *ACTIVE_STATES, "interrupted", "not started", "failed", "unknown", *ENDED_STATES[1:])
 
 
 @dataclass(frozen=True)

@@ -52,7 +52,7 @@ def test_a_sweep_is_watched_cancelled_and_resumed(launcher, micro, start, tmp_pa
         patch.setattr(progress.time, "sleep", cancel_instead_of_sleeping)
         text = command(capsys, "status", runs, "--watch")
     assert sweep.wait() == 75 and "\x1b" not in text
-    assert text.startswith("1 done, 1 running, 1 queued") and "1 done, 1 stopped, 1 not started" in text
+    assert text.startswith("1 done, 1 running, 1 queued") and "1 done, 1 interrupted, 1 not started" in text
 
     copy = shutil.copytree(runs, tmp_path / "copy")
     assert "llama-c4 train -m" in command(capsys, "resume", copy, code=2)
@@ -106,7 +106,7 @@ def test_a_single_run_is_cancelled_and_resumed(micro, start, tmp_path, capsys):
     run = tmp_path / "runs" / "micro"
     process = start(*micro, pauses_at=run / "metrics.jsonl")
     process.wait_until_paused()
-    assert "1 stopped" in command(capsys, "cancel", run) and process.wait() == 75
+    assert "1 interrupted" in command(capsys, "cancel", run) and process.wait() == 75
     command(capsys, "resume", run.parent)
     assert read_run(run).state == "finished" and "nothing to resume" in command(capsys, "resume", run)
 
