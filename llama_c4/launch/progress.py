@@ -35,6 +35,7 @@ from llama_c4.launch.tasks import ACTIVE_STATES, ENDED_STATES, STATES, Schedule,
 from llama_c4.storage.checkpoint.paths import CONFIG_FILE, find_run_folder
 from llama_c4.studies.results.final_losses import group_by_corpus, group_by_recipe
 from llama_c4.studies.results.run_summary import LIVE_STATES, RunSummary, find_run_folders, merge_runs, read_run
+from llama_c4.studies.stats.multiple_comparisons import order_by_mean
 
 POLL_SECONDS = 1.0
 SILENCE_SECONDS = 600.0
@@ -93,10 +94,10 @@ class Progress:
         stage = self._find_latest_stage()
         corpora = group_by_corpus(merge_runs(run for path, run in self.runs.items() if stage in (None, path.parent)))
         for corpus, runs in corpora.items():
-            means = [(fmean(recipe.losses.values()), recipe) for recipe in group_by_recipe(runs) if recipe.losses]
-            if finite := [pair for pair in means if math.isfinite(pair[0])]:
-                loss, best = min(finite, key=lambda pair: pair[0])
-                label = f"{best.label or best.runs[0].name}{f'; {corpus}' if len(corpora) > 1 else ''}"
+            losses = {recipe.label or recipe.runs[0].name: recipe.losses for recipe in group_by_recipe(runs)}
+            if ranking := order_by_mean(losses):
+                loss = fmean(losses[ranking[0]].values())
+                label = f"{ranking[0]}; {corpus}" if len(corpora) > 1 else ranking[0]
                 parts.append(f"best so far{f' at stage {stage.name}' if stage else ''}: {format_loss(loss)} ({label})")
         return escape_control_characters("; ".join(parts))
 
