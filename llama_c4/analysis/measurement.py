@@ -11,7 +11,7 @@ import hashlib
 import json
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
@@ -21,7 +21,7 @@ import numpy as np
 from llama_c4.config.errors import CheckpointError
 from llama_c4.dynamics.recording.progress import ResumeState
 from llama_c4.runtime.atomic_io import atomic_write, explain_write_errors, read_json, write_json
-from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
+from llama_c4.runtime.folder_lock import try_lock
 from llama_c4.storage.checkpoint.format import read_checkpoint, write_checkpoint
 from llama_c4.storage.metrics.records import to_strict
 
@@ -38,13 +38,8 @@ def _try_lock_folder(folder: Path) -> Iterator[bool]:
         CheckpointError: The folder cannot be created or locked.
     """
     make_result_folder(folder)
-    try:
-        lock = FolderLock(folder)
-    except FolderBusyError:
-        yield False
-        return
-    with lock:
-        yield True
+    with try_lock(folder) or nullcontext() as lock:
+        yield lock is not None
 
 
 def make_result_folder(folder: Path) -> None:

@@ -31,7 +31,7 @@ from llama_c4.launch.submitted_code import check_job_code
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.distributed.torchrun_env import share_startup_errors
-from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
+from llama_c4.runtime.folder_lock import try_lock
 from llama_c4.runtime.outcome import JobOutcome
 from llama_c4.runtime.stop_signals import EXIT_STOPPED, StopRequest
 
@@ -165,9 +165,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser.add_argument("--device", type=int, default=None)
     args = parser.parse_args(argv)
     paths = JobPaths(args.folder, args.array_name, args.index)
-    try:
-        lock = FolderLock(paths.lock.parent, paths.lock.name)  # held until the process exits
-    except FolderBusyError:
+    if (lock := try_lock(paths.lock.parent, paths.lock.name)) is None:  # held until the process exits
         return  # the job is already running; an earlier launcher process started it and then died
     if was_cancelled(paths):
         lock.release()

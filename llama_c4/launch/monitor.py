@@ -8,12 +8,7 @@ from pathlib import Path
 
 from llama_c4.config.formatting import format_count, quote_path
 from llama_c4.launch.job_arrays import TERMINAL_STATES, Cluster, JobArray, JobStatus, load_cluster
-from llama_c4.launch.manifest import (
-    count_submitted,
-    find_latest_submission,
-    read_manifest,
-    record_event,
-)
+from llama_c4.launch.manifest import count_submitted, find_latest_submission, read_manifest, record_event
 from llama_c4.launch.paths import JobPaths
 from llama_c4.launch.settings.schema import LAUNCH_FIELDS
 from llama_c4.log import get_logger

@@ -28,9 +28,7 @@ from llama_c4.launch.job_folder import JobFolder, RunFiles
 from llama_c4.launch.monitor import report_jobs, submit_and_wait
 from llama_c4.launch.paths import array_folder
 from llama_c4.launch.submitted_code import pin_latest_code
-from llama_c4.launch.sweeps.cost_forecast import (
-    format_forecast,
-)
+from llama_c4.launch.sweeps.cost_forecast import format_forecast
 from llama_c4.launch.tasks import ACCEPT_OVERRIDE
 from llama_c4.launch.workload import Workload
 from llama_c4.log import get_logger

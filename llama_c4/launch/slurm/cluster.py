@@ -11,7 +11,7 @@ import math
 import os
 import time
 from collections.abc import Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 
 from llama_c4.config.errors import ConfigError
@@ -50,7 +50,7 @@ from llama_c4.launch.slurm.scheduler import SchedulerError
 from llama_c4.launch.slurm.submission import group_by_submission, lock_and_reconcile, submit_array
 from llama_c4.log import get_logger
 from llama_c4.runtime.code_version import compute_source_sha256
-from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock, is_locked
+from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock, is_locked, try_lock
 
 logger = get_logger(__name__)
 
@@ -178,8 +178,7 @@ class _TopUp:
             return False
         if any(o.is_live is None for o in unfinished):  # squeue did not respond
             return True
-        with suppress(FolderBusyError):  # another command waits too
-            self._lock = self._lock or FolderLock(jobs_folder(self._folder), TOP_UP_LOCK)
+        self._lock = self._lock or try_lock(jobs_folder(self._folder), TOP_UP_LOCK)  # None if another command waits too
         try:
             with lock_and_reconcile(self._folder):
                 can_progress = self._submit_in_order()
