@@ -37,7 +37,7 @@ def chart_to_json(chart: Chart) -> dict[str, Any] | None:
     low, high = min(values[np.isfinite(values)], default=0.0), max(values[np.isfinite(values)], default=0.0)
     floors = {chart.plot.lower_bound(run) for series in chart.series for run in series.runs}
     return {
-        "x": {"title": chart.x_label, "log": bool(chart.is_x_log)},
+        "x": {"title": chart.x_label, "log": chart.is_x_log},
         "y": {"title": chart.y_label, "log": chart.plot.log},
         "series": [_series_to_json(chart, series, max_points) for series in chart.series],
         "floors": [floor for floor in floors if floor and len(floors) == 1 and low - floor[0] <= high - low],

@@ -104,7 +104,7 @@ class Chart:
 
     @property
     def x_label(self) -> str:
-        return self.x_name + " (log scale)" * (self.is_x_log and not self.plot.is_heat_map)
+        return f"{self.x_name} (log scale)" if self.is_x_log and not self.plot.is_heat_map else self.x_name
 
     @property
     def y_label(self) -> str:
@@ -279,7 +279,7 @@ def _add_curves(chart: Chart) -> Chart:
     lengths = [run.total_targets for item in series for run in item.runs if run.total_targets and plot.x == "tokens"]
     if plot.x == "bytes":
         lengths = [end for item in series for end in (*item.curve.x[:1], *item.curve.x[-1:])]
-    is_x_log = max(lengths, default=0) > MAX_LINEAR_RATIO * min(lengths, default=0)
+    is_x_log = bool(max(lengths, default=0) > MAX_LINEAR_RATIO * min(lengths, default=0))
     return replace(chart, series=series, legend=legend, is_x_log=is_x_log)
 
 
