@@ -39,7 +39,9 @@ class Project:
         """Remove the project's modules from `sys.modules`."""
         names = {path.stem for path in self.path.iterdir()}
         for name, module in list(sys.modules.items()):
-            if name.partition(".")[0] in names and str(self.path) in str(getattr(module, "__spec__", "")):
+            spec = getattr(module, "__spec__", None)
+            is_top_level = getattr(spec, "origin", None) == f"{self.path}/{name}.py"  # even if it was deleted
+            if is_top_level or (name.partition(".")[0] in names and str(self.path) in str(spec)):
                 del sys.modules[name]
 
 

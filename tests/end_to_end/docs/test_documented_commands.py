@@ -25,7 +25,7 @@ from llama_c4.commands.evaluate import EVALUATION_KEYS
 from llama_c4.commands.generate import GENERATION_KEYS
 from llama_c4.commands.main import build_parser, main
 from llama_c4.commands.train import train_main
-from llama_c4.config.stored import load_config
+from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.config.validation.exclusive_keys import is_on_hub
 from llama_c4.launch.campaign.candidates import compose_candidates
 from llama_c4.launch.campaign.definition import load_definition
@@ -75,6 +75,7 @@ def check_train_py(words: list[str], run: Path) -> None:
     words = ["runtime=cpu" if word == "runtime=tuned" else word for word in words]  # created by `llama-c4 benchmark`
     if any(word.startswith(("training.init_from=", "training.branch_from=")) for word in words):
         words.append(f"training.source_digest={'a' * 64}")  # so that the source need not exist
+        words = [word for word in words if not word.startswith("model.config.")]  # fields of the source's config.json
     if any(word.startswith("data.tokenizer=") and is_on_hub(word.partition("=")[2]) for word in words):
         # Give everything that would be derived, so that neither the Hub nor a run of that name is needed.
         words = [f"data.tokenizer_revision={'a' * 40}", "data.eos_token=x", "model.vocab_size=50257", *words]
@@ -97,6 +98,10 @@ def check_llama_c4(words: list[str], run: Path) -> None:
     rest = [*getattr(args, "rest", []), *extra]
     if args.command == "train" and args.resume is not None:
         load_config(run, rest)
+    elif getattr(args, "config_path", None):
+        saved = run.parent / "saved.yaml"
+        saved.write_text(to_yaml(compose_config(["data=files", "data.files=texts"])))
+        check_train_py([*(["-m"] if getattr(args, "multirun", False) else []), f"--config-path={saved}", *rest], run)
     elif args.command in ("prepare", "preflight", "train") and all("=" in word for word in rest):
         check_train_py([*(["-m"] if getattr(args, "multirun", False) else []), *rest], run)
     elif args.command == "campaign" and args.path.parts[0] != "my":
