@@ -224,7 +224,7 @@ def run(
         probes=[],
         stop=StopRequest(),
         ranks=ranks,
-        hooks=Mock(micro_batch=save_after) if saves else hooks,
+        hooks=Mock(micro_batch=save_after, stopped_by=None) if saves else hooks,
     )
     outcome.state = engine.state_dict()
     return outcome
