@@ -10,7 +10,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from llama_c4.config.fields import leaves
+from llama_c4.config.fields import get_legacy_defaults, leaves
 from llama_c4.config.formatting import escape_control_characters, quote_path
 from llama_c4.storage.metrics.records import EMA_LOSS
 from llama_c4.studies.results.labels import build_run_labels, disambiguate, label_runs, shorten_names
@@ -127,8 +127,10 @@ def find_recipes_near(loss: float, runs: Sequence[RunSummary]) -> list[Recipe]:
 def group_by_corpus(runs: Iterable[RunSummary]) -> dict[str, list[RunSummary]]:
     """Group runs with the same corpus and vocabulary under a descriptive name."""
     groups: dict[str, list[RunSummary]] = {}
+    defaults = get_legacy_defaults()  # a run that predates a setting has this value
     for run in runs:
-        groups.setdefault(repr(_get_corpus_settings(run)), []).append(run)
+        settings = [item for item in _get_corpus_settings(run).items() if item[1] != defaults.get(item[0], ...)]
+        groups.setdefault(repr(sorted(settings)), []).append(run)
     corpora = [_get_corpus_settings(group[0]) for group in groups.values()]
     names = []
     for corpus in corpora:
@@ -136,6 +138,7 @@ def group_by_corpus(runs: Iterable[RunSummary]) -> dict[str, list[RunSummary]]:
         vocabulary = f"vocabulary of {size:,}" if isinstance(size, int) else "unknown vocabulary"
         names.append(f"{corpus.get('data.name', 'unknown')}, {vocabulary}")
     names = disambiguate(names, lambda indices: build_run_labels([corpora[index] for index in indices]))
+    names = disambiguate(names, lambda indices: [f"({number + 1})" for number in range(len(indices))])
     return dict(zip(names, groups.values(), strict=True))
 
 

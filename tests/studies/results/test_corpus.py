@@ -22,6 +22,12 @@ def test_only_settings_that_select_the_text_separate_corpora(key, values, num_co
     assert len(group_by_corpus(scan(tmp_path))) == num_corpora
 
 
+@pytest.mark.parametrize(("setting", "sizes"), [(("data.padded_rows", False), [2]), (("data.other", "–"), [1, 1])])
+def test_no_run_is_lost_if_only_one_has_a_setting(setting, sizes, tmp_path):
+    write_study(tmp_path, {(("optim.lr", 0.1),): {1: 3.0}, (("optim.lr", 0.2), setting): {1: 3.0}})
+    assert [len(runs) for runs in group_by_corpus(scan(tmp_path)).values()] == sizes
+
+
 def test_all_sources_agree_on_what_a_setting_selects():
     data_leaves = {key: variants for key, variants in leaves().items() if key.startswith("data.")}
     assert all(len({leaf.selects for leaf in variants}) == 1 for variants in data_leaves.values())
