@@ -34,6 +34,11 @@ def add_arguments(parser: ArgumentParser, *, requires_over: bool = False) -> Non
         "key in the recipe names"
     )
     parser.add_argument("--over", required=requires_over, metavar="KEY", help=help_text)
+    help_text = (
+        "estimate how many times more tokens the baseline needs for each other recipe's loss; BASELINE is part of its "
+        "label, such as adamw, and it needs runs at two token budgets"
+    )
+    parser.add_argument("--speedup", metavar="BASELINE", help=help_text)
     add_statistics_options(parser)
     add_format(parser)
     add_pairing(parser)
@@ -79,15 +84,15 @@ def run(args: Namespace) -> int:
         raise CheckpointError(f"{missing[0]}: no such run, folder or table. List the runs with `llama-c4 runs`.")
     if args.tasks is not None or any(map(holds_task_results, paths)):
         return _compare_only_tasks(args, paths)
-    if (args.cache or args.ema) and not all(path.is_dir() and not find_study_table(path) for path in paths):
-        flag = "--ema" if args.ema else "--cache"
+    flag = "--ema" if args.ema else "--cache" if args.cache else "--speedup" if args.speedup is not None else None
+    if flag and not all(path.is_dir() and not find_study_table(path) for path in paths):
         raise ConfigError(f"{flag}: applies only to run folders, not to a table. Remove the option.")
     study = load_table(args, paths) or read_comparable_runs(
         paths, pool_code=args.pool_code, cache_dir=args.cache, ema=args.ema
     )
     (study,) = rename_recipes([study], args.label)
     # `tie` is the equivalence margin, and `noise` a known standard deviation of the loss across seeds.
-    comparison = Comparison(replace(study, sd=args.noise, paired=args.paired), args.tie)
+    comparison = Comparison(replace(study, sd=args.noise, paired=args.paired), args.tie, args.speedup)
     if args.format:
         results = build_table(comparison)
         print_table(results if args.format == "csv" else drop_redundant_columns(results), args.format)
@@ -116,7 +121,7 @@ def _estimate_optima(args: Namespace, paths: Sequence[Path]) -> int:
     from llama_c4.studies.study import rename_recipes
     from llama_c4.studies.table_formats import print_table
 
-    given = {"--tasks": args.tasks, "--cache": args.cache, "--ema": args.ema}
+    given = {"--tasks": args.tasks, "--cache": args.cache, "--ema": args.ema, "--speedup": args.speedup}
     given |= {"--paired": args.paired, "--unpaired": args.paired is False}
     if flags := [flag for flag, value in given.items() if value]:
         raise ConfigError(f"{', '.join(flags)}: cannot be combined with --over. Remove one of them.")
@@ -136,7 +141,7 @@ def _compare_only_tasks(args: Namespace, paths: Sequence[Path]) -> int:
     from llama_c4.studies.table_formats import print_table
     from llama_c4.studies.task_comparison import build_comparison_table, compare_tasks
 
-    unused = [*(name for name in ("noise", "cache", "ema") if getattr(args, name)), *get_table_options(args)]
+    unused = [*(name for name in ("noise", "cache", "ema", "speedup") if getattr(args, name)), *get_table_options(args)]
     if flags := [f"--{name.replace('_', '-')}" for name in (*unused, *["tie"] * (args.tie != DEFAULT_TIE_MARGIN))]:
         raise ConfigError(f"{', '.join(flags)}: applies only to losses, not to tasks. Remove the option.")
     names = [name for word in args.tasks or () for name in word.split(",") if name]
@@ -161,6 +166,7 @@ COMMANDS = [
             "llama-c4 compare outputs/a outputs/b",
             "llama-c4 compare outputs/sweep --tie 0.01",
             "llama-c4 compare outputs/sweep --over optim.lr",
+            "llama-c4 compare outputs/sweep --speedup adamw",
             "llama-c4 compare outputs/a outputs/b --tasks arc_easy",
             "llama-c4 compare losses.csv --json",
             "llama-c4 compare losses.csv --unpaired --format latex",

@@ -10,6 +10,7 @@ from functools import cached_property
 from statistics import fmean, median
 from typing import Any
 
+from llama_c4.config.errors import DataError
 from llama_c4.config.fields import get_legacy_defaults, leaves
 from llama_c4.config.formatting import align_columns, escape_control_characters, format_count
 from llama_c4.storage.metrics.records import nonfinite_to_none
@@ -22,6 +23,7 @@ from llama_c4.studies.descriptions import (
     describe_variance,
     drop_redundant_columns,
     format_interval,
+    format_list,
     format_test,
 )
 from llama_c4.studies.diagnostics import find_outliers, format_seed
@@ -30,6 +32,7 @@ from llama_c4.studies.json_keys import to_json
 from llama_c4.studies.results.differences import find_recipe_differences, format_differences
 from llama_c4.studies.results.final_losses import Recipe
 from llama_c4.studies.results.run_summary import RunSummary
+from llama_c4.studies.speedup import Speedup, estimate_speedups
 from llama_c4.studies.stats.multiple_comparisons import Contrast, Verdict, order_by_mean
 from llama_c4.studies.stats.sampling_error import add_sampling_error
 from llama_c4.studies.stats.seed_variance import SeedVariance, sample_variance
@@ -43,6 +46,7 @@ _NO_VARIANCE = (
     "no test: the variance across seeds is unknown. Add seeds, such as runtime.seed=43,44, or pass a known sd with "
     "--noise"
 )
+_SPEEDUP_COLUMNS = ("speedup", "speedup low", "speedup high")
 
 
 @dataclass(frozen=True)
@@ -51,10 +55,12 @@ class Comparison:
 
     Attributes:
         equivalence_margin: Smaller loss differences are negligible. In nats per token.
+        baseline: The parts of a label, separated by spaces, that select the baseline of `speedups`.
     """
 
     study: Study
     equivalence_margin: float = DEFAULT_TIE_MARGIN
+    baseline: str | None = None
 
     @cached_property
     def recipes(self) -> dict[str, Recipe]:
@@ -85,6 +91,20 @@ class Comparison:
     def differences(self) -> dict[str, list[Any]]:
         """Setting → its value in each of `recipes`, for the settings in which they differ; empty for a table."""
         return find_recipe_differences([recipe.runs[0] for recipe in self.recipes.values() if recipe.runs])
+
+    @cached_property
+    def speedups(self) -> dict[str, Speedup]:
+        """Recipe → its speedup over `baseline`, if that is set. Raises DataError if it is no usable baseline."""
+        if self.baseline is None:
+            return {}
+        labels = [name for name in self.recipes if set(self.baseline.split()) <= set(name.split())]
+        if not 0 < len(labels) < len(self.recipes):
+            names = format_list([escape_control_characters(name) for name in self.recipes])
+            raise DataError(
+                f"--speedup {self.baseline!r}: matches {'every' if labels else 'no'} recipe. Pass the part of the "
+                f"label that only the baseline's recipes have. The labels are: {names}."
+            )
+        return estimate_speedups(self.study, labels)
 
     @property
     def seed_variance(self) -> SeedVariance | None:
@@ -130,7 +150,19 @@ def build_table(comparison: Comparison) -> Table:
         f"equivalence margin {comparison.equivalence_margin:g}. {describe_methods(comparison.contrasts.values())}"
     )
     header = ["recipe", "n", "failed", "mean", "sd", "difference", *TEST_COLUMNS, "result"]
-    return Table(header, rows, [caption, *(f"Warning: {warning}" for warning in comparison.study.warnings)])
+    notes = [caption, *(f"Warning: {warning}" for warning in comparison.study.warnings)]
+    if speedups := comparison.speedups:
+        header += _SPEEDUP_COLUMNS
+        for name, row in zip(comparison.recipes, rows, strict=True):
+            speedup = speedups.get(name, Speedup())
+            row += [Number(number, ".2f") for number in (speedup.ratio, speedup.low, speedup.high)]
+        notes += [f"Speedup: {_define_speedup(comparison)}."]
+        notes += [f"Speedup of {name}: {speedup}." for name, speedup in speedups.items() if speedup.note]
+    return Table(header, rows, notes)
+
+
+def _define_speedup(comparison: Comparison) -> str:
+    return f"tokens that {comparison.baseline} needs for a recipe's loss / that recipe's tokens; approximate CI"
 
 
 def format_text(comparison: Comparison) -> str:
@@ -142,13 +174,16 @@ def format_text(comparison: Comparison) -> str:
     elif len(names) == 2:
         lines, facts = [f"{names[1]} vs. {names[0]}, {loss_source}"], list(_describe_two_recipes(comparison))
     else:
-        table = drop_redundant_columns(build_table(comparison))
+        table = drop_redundant_columns(build_table(comparison)).drop_columns(_SPEEDUP_COLUMNS)
         lines = [
             f"{format_count(len(names), 'recipe')}, {loss_source}, lowest mean first",
             *(f"  {line}" for line in render_table(Table(table.header, table.rows), "text").splitlines()),
             "",
         ]
         facts = list(_describe_many_recipes(comparison))
+    if comparison.speedups:
+        facts += [("speedup", _define_speedup(comparison))]
+        facts += [("", f"{name}: {speedup}") for name, speedup in comparison.speedups.items()]
     facts += [("" if i else "differs in", line) for i, line in enumerate(format_differences(comparison.differences))]
     if comparison.contrasts:
         methods = textwrap.wrap(describe_methods(comparison.contrasts.values()), 96, break_on_hyphens=False)
@@ -328,6 +363,8 @@ def comparison_to_json(comparison: Comparison) -> dict[str, Any]:
             # Use a separate key if runs failed, so that scripts reading `difference` cannot pick an unstable recipe.
             key = "difference" if comparison.is_complete(name) else "finished_runs_difference"
             (result if len(study.losses) == 2 else row)[key] = _contrast_to_json(comparison, name)
+        if name in comparison.speedups:
+            row["speedup"] = to_json(comparison.speedups[name])
         result["recipes"].append(row)
     return result
 

@@ -1,0 +1,111 @@
+"""The speedup in tokens over a baseline, and `llama-c4 compare --speedup`."""
+
+import csv
+import json
+import math
+
+import numpy as np
+import pytest
+
+from llama_c4.studies.speedup import estimate_speedup
+from llama_c4.studies.stats.scaling import Normal, TooFewRunsError
+from tests.studies.fake_studies import write_study
+from tests.studies.test_comparison import run_compare
+
+ERROR = 0.0035 / math.sqrt(3)
+BASELINE = {40: Normal(3.452800, ERROR), 80: Normal(3.374770, ERROR)}
+WORKED = pytest.approx((1.20257, 1.13804, 1.27076), abs=1e-5)
+
+
+def curve(tokens):
+    return 3 + 2 * tokens**-0.4
+
+
+def test_worked_example():
+    speedup = estimate_speedup(BASELINE, 40, Normal(3.429879, ERROR))
+    assert (speedup.ratio, speedup.low, speedup.high) == WORKED
+    assert math.log(speedup.high / speedup.ratio) / 1.96 == pytest.approx(0.028138, abs=1e-6)
+
+
+@pytest.mark.parametrize(("needed", "model_error"), [(30, 0.2 * math.log(4 / 3)), (100, 0.1 * math.log(5 / 4))])
+def test_power_law_is_inverted_between_the_nearest_budgets(needed, model_error):
+    baseline = {tokens: Normal(curve(tokens), 0) for tokens in (40, 80, 160)} | {1000: Normal(2.0, 0)}
+    speedup = estimate_speedup(baseline, 50, Normal(curve(needed), 0))
+    assert (speedup.ratio, speedup.high) == pytest.approx((needed / 50, needed / 50 * math.exp(1.96 * model_error)))
+
+
+def test_interval_covers_the_true_speedup():
+    draws = np.random.default_rng(0).normal([curve(40), curve(80), curve(44)], 0.004, (2000, 3))
+    speedups = [
+        estimate_speedup({40: Normal(a, 0.004), 80: Normal(b, 0.004)}, 40, Normal(c, 0.004)) for a, b, c in draws
+    ]
+    assert 0.935 < np.mean([speedup.low < 1.1 < speedup.high for speedup in speedups]) < 0.975
+
+
+@pytest.mark.parametrize(("loss", "bounds", "run"), [(3.3, (4, None), 160), (1, (4, None), 160), (4, (None, 0.5), 20)])
+def test_distant_loss_gives_a_bound_and_the_run_to_add(loss, bounds, run):
+    speedup = estimate_speedup(BASELINE, 40, Normal(loss, ERROR))
+    assert (speedup.ratio, speedup.low, speedup.high) == (None, *bounds) and f" {run} tokens" in str(speedup)
+
+
+@pytest.mark.parametrize("long_loss", [3.452, 3.5])
+def test_baseline_without_a_clear_gain_gives_no_number(long_loss):
+    speedup = estimate_speedup(BASELINE | {80: Normal(long_loss, ERROR)}, 40, Normal(3.4, ERROR))
+    assert (speedup.ratio, speedup.low, speedup.high) == (None, None, None)
+
+
+def test_close_budgets_are_rejected():
+    with pytest.raises(TooFewRunsError, match="120 tokens"):
+        estimate_speedup({40: BASELINE[40], 60: BASELINE[80]}, 40, Normal(3.4, ERROR))
+
+
+def write_runs(folder, losses, offsets=(-0.002, 0, 0.002)):
+    """Write (optimizer, tokens, rate) → mean loss, with one seed per offset."""
+    keys = "optim.name", "training.total_tokens", "optim.lr"
+    cells = {
+        tuple(zip(keys, recipe, strict=True)): {seed: loss + offset for seed, offset in enumerate(offsets)}
+        for recipe, loss in losses.items()
+    }
+    write_study(folder, cells)
+    return folder
+
+
+LOSSES = {("adamw", 4000, 0.01): 3.452800, ("adamw", 8000, 0.01): 3.374770, ("muon", 4000, 0.01): 3.429879}
+
+
+def read_speedups(capsys, *args):
+    rows = json.loads(run_compare(capsys, *args, "--speedup", "adamw", "--json"))["recipes"]
+    return [row["speedup"] for row in rows if "speedup" in row]
+
+
+def test_compare_uses_the_best_baseline_of_each_budget_in_every_format(tmp_path, capsys):
+    others = {("adamw", 8000, 0.02): 3.39, ("adamw", 4000, 0.02): math.nan, ("sgd", 4000, 0.01): math.nan}
+    args = write_runs(tmp_path, LOSSES | others), "--noise", 0.0035
+    muon, sgd = read_speedups(capsys, *args)
+    assert (muon["ratio"], muon["low"], muon["high"]) == WORKED and sgd["ratio"] is None
+    text = run_compare(capsys, *args, "--speedup", "adamw")
+    assert "1.20x, 95% CI [1.14, 1.27]" in text
+    rows = csv.DictReader(run_compare(capsys, *args, "--speedup", "adamw", "--format", "csv").splitlines())
+    assert [float(row["speedup high"]) for row in rows if row["speedup"]] == [muon["high"]]
+    assert "speedup" not in run_compare(capsys, *args)
+
+
+def test_compare_needs_a_variance_for_the_interval(tmp_path, capsys):
+    (single,) = read_speedups(capsys, write_runs(tmp_path / "one", LOSSES, offsets=[0]))
+    (estimated,) = read_speedups(capsys, write_runs(tmp_path / "three", LOSSES))
+    (known,) = read_speedups(capsys, tmp_path / "three", "--noise", 0.002)
+    assert single["ratio"] == pytest.approx(known["ratio"]) and single["low"] is single["high"] is None
+    assert estimated["low"] < known["low"] < known["high"] < estimated["high"]
+
+
+@pytest.mark.parametrize(
+    ("args", "named"),
+    [(["muon"], "8,000 tokens"), (["lion"], "muon"), ([""], "every"), (["adamw", "--over", "optim.lr"], "--speedup")],
+)
+def test_compare_rejects_an_unusable_baseline(tmp_path, capsys, args, named):
+    assert named in run_compare(capsys, write_runs(tmp_path, LOSSES), "--speedup", *args, code=2)
+
+
+def test_compare_rejects_a_table(tmp_path, capsys):
+    (table := tmp_path / "losses.csv").write_text("recipe,loss\nadamw,3.4\nmuon,3.3\n")
+    assert "--speedup" in run_compare(capsys, table, "--speedup", "adamw", code=2)
