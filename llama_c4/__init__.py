@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from llama_c4.config.errors import TrainingError, UserError
     from llama_c4.run.loading.inference import load
     from llama_c4.studies.curve_frame import curves
+    from llama_c4.studies.ladder_search import search_ladder
     from llama_c4.studies.recipes import recipes
     from llama_c4.studies.trial import trial
     from llama_c4.trainer.callback import Callback, TrainingContext
@@ -33,6 +34,7 @@ __all__ = [
     "load_harness_model",
     "prepare",
     "recipes",
+    "search_ladder",
     "train",
     "trial",
 ]
@@ -48,6 +50,7 @@ _MODULE_BY_EXPORT = {
     "load_harness_model": "llama_c4.analysis.tasks.entry",
     "prepare": "llama_c4.api",
     "recipes": "llama_c4.studies.recipes",
+    "search_ladder": "llama_c4.studies.ladder_search",
     "train": "llama_c4.api",
     "trial": "llama_c4.studies.trial",
 }

@@ -60,7 +60,6 @@ _MODEL_SIZE_PATTERN = re.compile(
     re.IGNORECASE,
 )
 """Matches the model size in a table's recipe name, such as `model=20m`, `n_layer=6` or `90M`."""
-_SIGNIFICANT_DIGITS = 3
 _EXTRA_SEEDS = 2
 
 
@@ -108,16 +107,11 @@ class Optimum:
         """Values to test next between the tested values, if the grid is too coarse for a fit."""
         return [] if self.fit is None else self._round_new_values(self.fit.values_between)
 
-    def count_decimals(self, value: float) -> int:
-        """Count the decimals for three significant digits of the value, of 1 - beta, or of a linear axis's step."""
-        magnitude = self.scale.step or (1 - value if self.scale is TIME_CONSTANT_SCALE else value)
-        return _SIGNIFICANT_DIGITS - 1 - math.floor(math.log10(magnitude))
-
     def round_value(self, value: float) -> float:
         """Round a computed value for display and for overrides."""
         if all(isinstance(tested, int) for tested in self.losses):
             return round(value)
-        return round(value, self.count_decimals(value))
+        return round(value, self.scale.count_decimals(value))
 
     def _round_new_values(self, values: Sequence[float]) -> list[float]:
         rounded = dict.fromkeys(self.round_value(value) for value in values if value in self.scale)
@@ -353,7 +347,8 @@ def tabulate_optima(optima: Optima) -> Table:
         interval = fit.interval if fit and seed_variance else (None, None)
         values = [fit.best if fit else None, minimum.optimum if minimum else None, *interval]
         numbers = [
-            Number(value, "g" if value is None else f".{max(0, optimum.count_decimals(value))}f") for value in values
+            Number(value, "g" if value is None else f".{max(0, optimum.scale.count_decimals(value))}f")
+            for value in values
         ]
         method = "cubic fit" if minimum else "bracket" if fit and seed_variance else ""
         variance = [

@@ -45,6 +45,7 @@ POWER_LAW_SD = 0.15
 _Z_95 = NormalDist().inv_cdf(0.975)
 _MIN_SKEW = 0.01  # lower bound on the prior standard deviation of q
 _GRID_POINTS = 4001
+_SIGNIFICANT_DIGITS = 3
 _RATIO_TOLERANCE = 1.001
 
 LossesByValue = Mapping[float, Mapping[Any, float]]
@@ -71,6 +72,11 @@ class Scale:
 
     def __contains__(self, value: float) -> bool:
         return self.low < value < self.high
+
+    def count_decimals(self, value: float) -> int:
+        """Count the decimals for three significant digits of the value, of 1 - beta, or of a linear axis's step."""
+        magnitude = self.step or (self.high - value if self.high < math.inf else value)
+        return _SIGNIFICANT_DIGITS - 1 - math.floor(math.log10(magnitude))
 
     @classmethod
     def linear(cls, values: Sequence[float]) -> Scale:

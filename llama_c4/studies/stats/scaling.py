@@ -188,18 +188,19 @@ def estimate_log_optimum(fit: OptimumFit, tested: Iterable[float]) -> Normal | N
     return Normal(math.log(fit.minimum.optimum), (high - low) / (2 * Z_95))
 
 
-def predict_log_lr(log_optima: Mapping[int, Normal], parameters: int) -> Normal:
+def predict_log_lr(log_optima: Mapping[int, Normal], parameters: int, prior_slope: float = LR_SLOPE) -> Normal:
     """Predict ln(best learning rate) at size N by weighted regression on ln N, with a normal prior on the slope.
 
     Args:
         log_optima: Size → ln(best learning rate) and its standard error. One size is enough.
+        prior_slope: The prior's mean. With another mean, the rule applies to other hyperparameters.
     """
     sizes = sorted(log_optima)
     x, y = np.log(np.array(sizes, dtype=float)), np.array([log_optima[size].mean for size in sizes])
     weights = 1 / (np.array([log_optima[size].sd for size in sizes]) ** 2 + POWER_LAW_SD**2)
     x_mean, y_mean = np.average(x, weights=weights), np.average(y, weights=weights)
     precision = weights @ (x - x_mean) ** 2 + LR_SLOPE_SD**-2
-    slope = (weights @ ((x - x_mean) * (y - y_mean)) + LR_SLOPE * LR_SLOPE_SD**-2) / precision
+    slope = (weights @ ((x - x_mean) * (y - y_mean)) + prior_slope * LR_SLOPE_SD**-2) / precision
     distance = math.log(parameters) - x_mean
     variance = POWER_LAW_SD**2 + 1 / weights.sum() + distance**2 / precision
     return Normal(float(y_mean + slope * distance), math.sqrt(variance))

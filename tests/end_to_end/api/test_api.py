@@ -31,6 +31,7 @@ NAMES = [
     "load_harness_model",
     "prepare",
     "recipes",
+    "search_ladder",
     "train",
     "trial",
 ]

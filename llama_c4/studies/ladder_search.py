@@ -1,0 +1,379 @@
+"""Tune hyperparameters on a ladder of model sizes, as a pure function from finished losses to the next runs.
+
+Every axis is logarithmic. At each size, from the smallest:
+
+1. Extrapolate: predict the center from the optima of the smaller sizes.
+2. Bracket: run the center and, on each axis, its neighbors at half and twice its value. While another run is better,
+   make it the center and run its missing neighbors. The runs of one such round are independent of each other.
+3. Estimate: on each axis, take the vertex of the parabola through the center and its neighbors.
+
+Losses are in nats per token. Costs are in runs of the largest size: a run costs N D / (N D of the largest size), for N
+parameters and D tokens. See docs/scaling.md.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import pairwise, product
+from numbers import Integral, Real
+from typing import Literal, NamedTuple
+
+from llama_c4.config.errors import ConfigError, DivergedError, TrainingError
+from llama_c4.log import get_logger
+from llama_c4.studies.optima import choose_scale
+from llama_c4.studies.stats.optimum_fit import Scale
+from llama_c4.studies.stats.scaling import LR_SLOPE, Normal, predict_log_lr
+from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
+
+logger = get_logger(__name__)
+
+BATCH_SLOPE = 0.5
+"""Prior mean of the slope of ln(best batch size) over ln N."""
+OPTIMUM_SD = 0.15
+"""Assumed standard error of an estimated ln(optimum)."""
+MAX_EXCESS_LOSS = 0.1
+"""A neighbor counts as at most this much worse than the center, because a cliff is not a parabola."""
+DEFAULT_SPAN = 64
+"""Without a bound, an axis ends this factor away from its start."""
+_STEP = math.log(2)
+_RATE_KEY = re.compile(r"(^|[._])(lr|learning_rate)$")
+
+
+def _is_positive(value: object) -> bool:
+    return isinstance(value, Real) and not isinstance(value, bool) and 0 < float(value) < math.inf
+
+
+@dataclass(frozen=True)
+class Axis:
+    """A searched setting. A beta or momentum is searched as its time constant, -1 / ln(beta).
+
+    Attributes:
+        start: The first center. If it is an integer, so are all values.
+        bounds: The lowest and highest permitted value; None for `DEFAULT_SPAN`.
+        multiple: All values are multiples of this integer, as a batch size is of the context length.
+        slope: Prior mean of the slope of ln(optimum) over ln N. By default it is -0.4 for a learning rate, 0.5 for a
+            batch size and otherwise 0. Under muP, which already accounts for the width, use -0.2 for the rate.
+    """
+
+    key: str
+    start: float
+    bounds: tuple[float | None, float | None] = (None, None)
+    multiple: int | None = None
+    slope: float | None = None
+
+    def __post_init__(self) -> None:
+        setting = f"{self.key}={self.start!r}"
+        if not _is_positive(self.start) or self.scale.step or self.start not in self.scale:
+            raise ConfigError(
+                f"{setting}: the search is logarithmic, so it needs a positive start that is not itself a logarithm, "
+                "and below 1 for a beta. Start from a typical value, such as 0.1."
+            )
+        if self.multiple is not None and (self.multiple < 1 or self.multiple % 1 or self.start % self.multiple):
+            raise ConfigError(f"{setting}: expected a multiple of a positive integer, but it is {self.multiple}.")
+        (low, high), is_valid = self.bounds, all(x is None or x in self.scale for x in self.bounds)
+        if not is_valid or not (low or 0) <= self.start <= (high or math.inf):
+            raise ConfigError(
+                f"{setting}: expected positive, finite bounds around this start (below 1 for a beta), but they are "
+                f"{self.bounds}. Change them, or use None for the default."
+            )
+
+    @cached_property
+    def scale(self) -> Scale:
+        return choose_scale(self.key, [self.start])
+
+    @property
+    def is_rate(self) -> bool:
+        return bool(_RATE_KEY.search(self.key))
+
+    @cached_property
+    def values(self) -> list[float]:
+        """The lattice start * 2^(k/2) within the bounds, ascending, rounded to three digits or to the multiple."""
+        low, high = (
+            sign * math.log(DEFAULT_SPAN) if bound is None else self.to_log(bound) - self.to_log(self.start)
+            for sign, bound in zip((-1, 1), self.bounds, strict=True)
+        )
+        steps = range(round(2 * low / _STEP), round(2 * high / _STEP) + 1)
+        exact = [self.from_log(self.to_log(self.start) + k * _STEP / 2) for k in steps if k]
+        multiple = self.multiple or isinstance(self.start, Integral)
+        rounded = [
+            multiple * round(x / multiple) if multiple else round(x, self.scale.count_decimals(x)) for x in exact
+        ]
+        low, high = self.bounds[0] or 0, self.bounds[1] or math.inf
+        return sorted({self.start, *(x for x in rounded if x in self.scale and low <= x <= high)})
+
+    def to_log(self, value: float) -> float:
+        return math.log(self.scale.x(value))
+
+    def from_log(self, position: float) -> float:
+        return self.scale.value(math.exp(position))
+
+    def snap(self, value: float) -> float:
+        """Return the nearest value of the lattice."""
+        return min(self.values, key=lambda x: abs(self.to_log(x) - self.to_log(value)))
+
+    def step(self, value: float, direction: int) -> float:
+        """Return the neighbor nearest to half (direction -1) or twice (+1) the value; at a bound, the value itself."""
+        beyond = (x for x in self.values if (x - value) * direction > 0)
+        return min(beyond, key=lambda x: abs(self.to_log(x) - self.to_log(value) - direction * _STEP), default=value)
+
+    def predict(self, optima: Mapping[int, float], parameters: int) -> float:
+        """Extrapolate size → optimum to another size. Without optima, return the start."""
+        if not optima:
+            return self.start
+        default = LR_SLOPE if self.is_rate else BATCH_SLOPE if "batch" in self.key else 0.0
+        log_optima = {size: Normal(self.to_log(value), OPTIMUM_SD) for size, value in optima.items()}
+        return self.from_log(predict_log_lr(log_optima, parameters, default if self.slope is None else self.slope).mean)
+
+    def find_vertex(self, center: float, excess_below: float, excess_above: float) -> float:
+        """Find the minimum of the parabola through a center and its neighbors, whose losses are higher by a and b.
+
+        With neighbors at half and twice the center, it is center * 2^((a - b) / (2 (a + b))).
+        """
+        a, b = min(excess_below, MAX_EXCESS_LOSS), min(excess_above, MAX_EXCESS_LOSS)
+        u, v = (abs(self.to_log(self.step(center, direction)) - self.to_log(center)) for direction in (-1, 1))
+        return self.from_log(self.to_log(center) + (a * v**2 - b * u**2) / (2 * (a * v + b * u))) if a + b else center
+
+
+class Candidate(NamedTuple):
+    """A run: a model size, and a (key, value) pair for each axis."""
+
+    parameters: int
+    values: tuple[tuple[str, float], ...]
+
+    @property
+    def settings(self) -> dict[str, float]:
+        return dict(self.values)
+
+    def move(self, axis: Axis, direction: int) -> Candidate:
+        """Return the neighbor on one axis; at a bound, the candidate itself."""
+        values = tuple((key, axis.step(x, direction) if key == axis.key else x) for key, x in self.values)
+        return Candidate(self.parameters, values)
+
+
+@dataclass(frozen=True)
+class SizeResult:
+    """The completed search at one size.
+
+    Attributes:
+        predicted: The settings that the smaller sizes predicted, before rounding to the lattice.
+        losses: Every run, in the order of proposal → its loss; infinite if it diverged, None if it has none.
+        best: The run with the lowest loss; None if no loss is finite.
+        optimum: The estimated best settings. An axis that is not bracketed has the best run's value.
+        unbracketed: Key → the reason why its optimum may be beyond the tested values.
+    """
+
+    parameters: int
+    predicted: dict[str, float]
+    losses: dict[Candidate, float | None]
+    best: Candidate | None
+    optimum: dict[str, float]
+    unbracketed: dict[str, str]
+
+    def list_near_ties(self, margin: float = DEFAULT_TIE_MARGIN) -> list[Candidate]:
+        """List the other runs whose loss is within `margin` of the best loss, best first."""
+        finite = {run: loss for run, loss in self.losses.items() if loss is not None and loss < math.inf}
+        ranked = sorted(finite, key=finite.__getitem__)
+        return [run for run in ranked if run != self.best and finite[run] <= finite[ranked[0]] + margin]
+
+
+@dataclass(frozen=True)
+class SearchResult:
+    """The state of a search.
+
+    Attributes:
+        status: `confirmed` if the largest size's best run is bracketed on every axis, `not confirmed` if it is only a
+            prediction, and `failed` if a size had no finite loss. Only `running` has `next_runs`.
+        sizes: The completed sizes, smallest first.
+        next_runs: The unfinished runs of the current round. They have one size and can run in parallel.
+        cost: The cost of all runs proposed so far, in runs of the largest size.
+    """
+
+    status: Literal["running", "confirmed", "not confirmed", "not bracketed", "failed"]
+    sizes: Sequence[SizeResult]
+    next_runs: Sequence[Candidate]
+    cost: float
+
+    @property
+    def settings(self) -> dict[str, float]:
+        """The settings of the best run at the largest size. Raises TrainingError if there is no such run."""
+        if self.next_runs:
+            raise TrainingError("the search has no result until its next runs have finished.")
+        if (last := self.sizes[-1]).best is None:
+            raise TrainingError(
+                f"no run with {last.parameters:,} parameters has a finite loss. Start from more stable settings."
+            )
+        return last.best.settings
+
+
+@dataclass(frozen=True)
+class LadderSearch:
+    """The definition of a search. It has no state: `advance` replays it from the losses, so it also resumes.
+
+    Attributes:
+        parameters: The model sizes, ascending.
+        confirm: Bracket the largest size too. If False, run only its predicted center.
+        budget: The highest cost. The first round of every size is reserved, so the search reaches the largest size.
+        tokens: The training tokens of each size, for the costs; by default proportional to the size.
+        max_rounds: The most rounds per size. A round has at most 2 * len(axes) + 1 runs.
+    """
+
+    axes: Sequence[Axis]
+    parameters: Sequence[int]
+    confirm: bool = True
+    budget: float = math.inf
+    tokens: Sequence[int] | None = None
+    max_rounds: int = 12
+
+    def __post_init__(self) -> None:
+        keys, sizes = [axis.key for axis in self.axes], list(self.parameters)
+        if not keys or len(set(keys)) < len(keys):
+            raise ConfigError(f"searched settings {keys}: expected one or more distinct keys, such as optim.lr.")
+        if not sizes or not all(map(_is_positive, sizes)) or any(a >= b for a, b in pairwise(sizes)):
+            raise ConfigError(f"parameters={sizes}: expected increasing parameter counts, such as [20e6, 50e6].")
+        if self.tokens is not None and (len(self.tokens) != len(sizes) or not all(map(_is_positive, self.tokens))):
+            raise ConfigError(f"tokens={self.tokens}: expected a positive count for each of the {len(sizes)} sizes.")
+        if self.max_rounds < 1:
+            raise ConfigError(f"max_rounds={self.max_rounds}: expected an integer >= 1.")
+        if not self.budget >= (needed := self._reserve(0)):
+            raise ConfigError(
+                f"budget={self.budget}: one round at each size costs {math.ceil(100 * needed) / 100} runs of the "
+                "largest size. Raise the budget, or search fewer settings."
+            )
+
+    def list_candidates(self) -> list[Candidate]:
+        """List every run that the search can propose, so that all can be validated before the first starts."""
+        lattice = list(product(*([(axis.key, value) for value in axis.values] for axis in self.axes)))
+        return [Candidate(size, values) for size in self.parameters for values in lattice]
+
+    @cached_property
+    def run_costs(self) -> dict[int, float]:
+        """Size → the cost of one run."""
+        compute = [float(n) * d for n, d in zip(self.parameters, self.tokens or self.parameters, strict=True)]
+        return {size: x / compute[-1] for size, x in zip(self.parameters, compute, strict=True)}
+
+    @property
+    def cost_range(self) -> tuple[float, float]:
+        """The cost if every size takes one full round, and an upper bound."""
+        # A later round knows its center. A prediction is repeated only if it diverged.
+        later_round = sum(cost * (2 * len(self._select_axes(size)) or 1) for size, cost in self.run_costs.items())
+        return self._reserve(0), min(self.budget, self._reserve(0) + (self.max_rounds - 1) * later_round)
+
+    def advance(self, losses: Mapping[Candidate, float | None]) -> SearchResult:
+        """Replay the search up to the first round that has unfinished runs.
+
+        Args:
+            losses: Finished run → its final loss; not finite if it diverged. None marks a run that ended without a
+                final loss, such as by stopping early: it is not proposed again, and brackets nothing. Runs that the
+                search does not propose are ignored.
+        """
+        sizes: list[SizeResult] = []
+        cost = 0.0
+        for size, run_cost in self.run_costs.items():
+            predicted = {a.key: a.predict({s.parameters: s.optimum[a.key] for s in sizes}, size) for a in self.axes}
+            center = Candidate(size, tuple((axis.key, axis.snap(predicted[axis.key])) for axis in self.axes))
+            seen: dict[Candidate, float | None] = {}
+            for _ in range(self.max_rounds):
+                neighbors = (center.move(axis, direction) for axis in self._select_axes(size) for direction in (-1, 1))
+                runs = [run for run in dict.fromkeys([center, *neighbors]) if run not in seen]
+                if seen and cost + len(runs) * run_cost + self._reserve(size) > self.budget:
+                    break
+                cost += len(runs) * run_cost
+                if unfinished := [run for run in runs if run not in losses]:
+                    return SearchResult("running", sizes, unfinished, cost)
+                seen |= {run: x if (x := losses[run]) is None or math.isfinite(x) else math.inf for run in runs}
+                previous, center = center, self._choose_center(center, seen)
+                if center == previous:
+                    break
+            sizes.append(self._summarize(center, predicted, seen))
+            if sizes[-1].best is None:
+                return SearchResult("failed", sizes, [], cost)
+        if not self.confirm:
+            return SearchResult("not confirmed", sizes, [], cost)
+        return SearchResult("not bracketed" if sizes[-1].unbracketed else "confirmed", sizes, [], cost)
+
+    def _select_axes(self, size: int) -> Sequence[Axis]:
+        """Select the axes that are bracketed at a size."""
+        return self.axes if self.confirm or size != self.parameters[-1] else ()
+
+    def _reserve(self, size: int) -> float:
+        """Compute the cost of the first rounds of all larger sizes."""
+        return sum(cost * (2 * len(self._select_axes(n)) + 1) for n, cost in self.run_costs.items() if n > size)
+
+    def _choose_center(self, center: Candidate, seen: Mapping[Candidate, float | None]) -> Candidate:
+        """Choose the best run, preferring the center in a tie. If no loss is finite, lower the learning rate."""
+        if finite := {run: loss for run, loss in seen.items() if loss is not None and loss < math.inf}:
+            return min(finite, key=lambda run: (finite[run], run != center))
+        return next((center.move(axis, -1) for axis in self.axes if axis.is_rate), center)
+
+    def _summarize(
+        self, center: Candidate, predicted: dict[str, float], seen: dict[Candidate, float | None]
+    ) -> SizeResult:
+        if (loss := seen.get(center)) is None or loss == math.inf:
+            return SizeResult(center.parameters, predicted, seen, None, {}, {})
+        optimum, unbracketed = center.settings, {}
+        for axis in self._select_axes(center.parameters):
+            below, above = center.move(axis, -1), center.move(axis, 1)
+            if center in (below, above):
+                unbracketed[axis.key] = "the best value is at a bound"
+            elif below not in seen or above not in seen:
+                unbracketed[axis.key] = "the budget or the rounds ran out"
+            elif (loss_below := seen[below]) is None or (loss_above := seen[above]) is None:
+                unbracketed[axis.key] = "a neighbor of the best run has no final loss"
+            else:
+                optimum[axis.key] = axis.find_vertex(optimum[axis.key], loss_below - loss, loss_above - loss)
+        return SizeResult(center.parameters, predicted, seen, center, optimum, unbracketed)
+
+
+def search_ladder(
+    objective: Callable[[int, dict[str, float]], float | None],
+    parameters: Sequence[int],
+    start: Mapping[str, float],
+    confirm: bool = True,
+    *,
+    bounds: Mapping[str, tuple[float | None, float | None]] | None = None,
+    multiples: Mapping[str, int] | None = None,
+    slopes: Mapping[str, float] | None = None,
+    budget: float = math.inf,
+    tokens: Sequence[int] | None = None,
+) -> SearchResult:
+    """Tune positive hyperparameters of any trainer on small models first, and extrapolate them to the largest.
+
+    Args:
+        objective: Trains `objective(parameters, settings)` and returns the final loss, in nats per token: NaN or
+            infinity if the run diverged, or None if it stopped early. It is called once per run.
+        parameters: The parameter counts of the model sizes, ascending.
+        start: Key → the first value to try at the smallest size, such as `{"optim.lr": 3e-3}`. Integers stay integers.
+        confirm: Search at the largest size too. If False, train only the predicted settings there.
+        bounds: Key → the lowest and highest value; by default a factor of 64 from the start.
+        multiples: Key → an integer that divides all its values, such as the context length for a batch size.
+        slopes: Key → the expected slope of ln(optimum) over ln(parameters). The default is -0.4 if the key ends in
+            `lr` or `learning_rate`, 0.5 if it contains `batch`, and otherwise 0.
+        budget: The highest total cost, in runs of the largest size.
+        tokens: The training tokens of each size, for the costs; by default proportional to the size.
+
+    Returns:
+        The result, with `settings`, `status`, `cost` and the runs of all `sizes`.
+
+    Raises:
+        UserError: An argument is invalid. The objective was not called.
+    """
+    bounds, multiples, slopes = bounds or {}, multiples or {}, slopes or {}
+    if unknown := sorted({*bounds, *multiples, *slopes} - set(start)):
+        raise ConfigError(f"{unknown[0]}: has bounds, a multiple or a slope, but is not searched. Add it to `start`.")
+    axes = [Axis(k, x, bounds.get(k, (None, None)), multiples.get(k), slopes.get(k)) for k, x in start.items()]
+    search, losses = LadderSearch(axes, parameters, confirm, budget, tokens), dict[Candidate, float | None]()
+    while (result := search.advance(losses)).next_runs:
+        for run in result.next_runs:
+            try:
+                loss = objective(run.parameters, run.settings)
+            except DivergedError:  # from `llama_c4.train`
+                loss = math.inf
+            losses[run] = None if loss is None else float(loss)
+    for size in result.sizes:
+        for key, reason in size.unbracketed.items():
+            logger.warning(f"{key} is not bracketed at {size.parameters:,} parameters: {reason}")
+    return result
