@@ -16,3 +16,6 @@ rope_scaling: null
 scale_residual_init: true
 embedding_init_std: null
 head_init_std: null
+parametrization: standard
+base_width: null
+base_depth: null

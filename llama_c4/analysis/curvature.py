@@ -24,6 +24,7 @@ import numpy as np
 from llama_c4.analysis.measurement import MeasurementResult, Part, PartProgress
 from llama_c4.analysis.settings import AnalysisConfig
 from llama_c4.config.param_groups import list_optimizer_classes
+from llama_c4.config.parametrization import is_scaled
 from llama_c4.config.schema import CustomScheduleConfig, ParamGroupConfig, RunConfig
 from llama_c4.config.workers import select_worker
 from llama_c4.dynamics.estimators.directional_curvature import curvature_by_block
@@ -214,7 +215,8 @@ def build_threshold(
     if optimizer_state is None or list_optimizer_classes(optim):
         saved = optimizer_state or {}
         class_sets_lr = "members" in saved or any(factor != 1 for factor in saved.get("lr_factors", ()))
-        return Threshold(lr, has_single_lr=not (class_sets_lr or any(map(_sets_lr, optim.groups.values()))))
+        config_sets_lr = is_scaled(config.model) or any(map(_sets_lr, optim.groups.values()))
+        return Threshold(lr, has_single_lr=not (class_sets_lr or config_sets_lr))
     # The parameter groups hold the optimizer's hyperparameters; the schedule provides `lr`.
     optimizer = build_optimizer(optim, model, kernel="plain")
     load_optimizer_state(optimizer, model, optimizer_state)

@@ -28,7 +28,7 @@ Tag = Literal[
     "path",  # a leading ~ means the home directory
     "loader",  # affects only how a token cache is read, so it applies to any corpus
     "same_tokens",  # normally does not affect which tokens a run reads
-    "initial_weights",  # affects only the initial weights of a model
+    "initial_weights",  # affects a model's initial weights, but not its forward pass
     "same_tensors",  # another model setting that changes no tensor, so it may differ from a source's
     "not_inherited",  # describes a run's machine, start, files or uploads, so a branch does not take it from its parent
     "same_on_ranks",  # must be equal on all ranks, although it is not in the recipe
@@ -187,6 +187,15 @@ class LlamaConfig:
     head_init_std: float | None = recipe(ge=0, before=None, default=None, tags={"initial_weights"})
     """Standard deviation of the initial output head, which needs tie_embeddings=false. 0 starts with uniform
     predictions. null uses init_std."""
+    parametrization: Literal["standard", "mup", "completep"] = recipe(
+        before="standard", default="standard", tags={"initial_weights"}
+    )
+    """Scaling of the initial weights, learning rates, weight decay and Adam's eps, whose settings then describe a base
+    model. mup (muP) scales with the width, at a fixed head size. completep (CompleteP) also scales with the depth."""
+    base_width: int | None = recipe(gt=0, before=None, default=None, tags={"initial_weights"})
+    """For mup and completep: the hidden_size of the base model, on which the hyperparameters were tuned."""
+    base_depth: int | None = recipe(gt=0, before=None, default=None, tags={"initial_weights"})
+    """For completep: the num_layers of the base model. It also replaces num_layers in scale_residual_init."""
 
     document_begin = None
 
@@ -202,12 +211,13 @@ class LlamaConfig:
 
     @property
     def option_tags(self) -> list[str]:
-        """Abbreviations of the options that change the size of the model, for the run's name."""
+        """Abbreviations of the options that change the model's size or scaling, for the run's name."""
         options = {
             f"kv{self.num_kv_heads}": self.num_kv_heads,
             f"hd{self.head_dim}": self.head_dim,
             "untied": not self.tie_embeddings,
             "qknorm": self.qk_norm,
+            self.parametrization: self.parametrization != "standard",
         }
         return [tag for tag, is_set in options.items() if is_set]
 

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from llama_c4.config.custom_model import FORWARD_HINT, bind_model
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.instantiate import translate_user_errors
+from llama_c4.config.parametrization import compute_factors
 from llama_c4.config.schema import CustomModelConfig, LlamaSubclassConfig
 from llama_c4.model.fused_llama import FusedLlama
 from llama_c4.model.language_model import LanguageModel, LinearHeadModel, has_hooks, is_original_method
@@ -206,6 +207,14 @@ def build_custom_model(
 def _check_llama_subclass(module: Llama, subject: str) -> None:
     if module.init_seed is None:
         raise ConfigError(f"{subject}: the constructor does not pass the run's options on to Llama. {FORWARD_HINT}")
+    scale = compute_factors(module.config, "norm.weight", "norm").init
+    weight = dict(module.named_parameters()).get("norm.weight")
+    if scale != 1 and (weight is None or not torch.allclose(weight, torch.full_like(weight, scale))):
+        raise ConfigError(
+            f"{subject}: model.parametrization={module.config.parametrization} scales the logits of a tied head by "
+            f"initializing norm.weight to {scale:g}, but the class changes the final norm. Initialize its weight to "
+            "config.base_width / config.hidden_size, or set model.tie_embeddings=false."
+        )
     for name in ("loss_sum", "loss_from_hidden"):  # they are bypassed whenever a hook or a measurement needs logits
         if not is_original_method(module, name, LinearHeadModel):
             raise ConfigError(

@@ -203,6 +203,7 @@ class LlamaFamily(_TransformerFamily[LlamaConfig]):
         config = dataclasses.replace(
             self.config, vocab_size=8, context_length=8, num_layers=2, hidden_size=16, num_heads=4, intermediate_size=8,
             init_std=1.0, num_kv_heads=self.config.num_kv_heads and 2, head_dim=self.config.head_dim and 6,
+            parametrization="standard", base_width=None, base_depth=None,
         )  # fmt: skip
         with torch.no_grad():
             model = llama.build_model(config, seed=0, device="cpu", dtype=torch.float64)

@@ -25,7 +25,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from llama_c4.config.architecture import check_attention_settings, get_head_size, get_num_kv_heads
-from llama_c4.config.schema import LlamaConfig, RopeScalingConfig
+from llama_c4.config.parametrization import RESIDUAL_PROJECTIONS, check_base_size, compute_factors
+from llama_c4.config.schema import LlamaConfig, Role, RopeScalingConfig
 from llama_c4.model.fused_llama import FusedLlama
 from llama_c4.model.language_model import FastPath, LinearHeadModel
 from llama_c4.model.ops.attention import (
@@ -40,8 +41,6 @@ from llama_c4.model.ops.cross_entropy import LossImpl
 from llama_c4.model.worker_axis import add_worker_axis
 from llama_c4.runtime.seeding import make_generator
 
-RESIDUAL_PROJECTIONS = ("attention.wo.weight", "ffn.w_down.weight")
-"""Projections that write to the residual stream. By default, their initial std is divided by sqrt(2 · num_layers)."""
 MAX_ROPE_POSITIONS = 2**17
 """Most positions in a stored RoPE table. The limit of a Hugging Face model can be far beyond any length in use."""
 
@@ -189,7 +188,7 @@ class Llama(LinearHeadModel):
 
     Raises:
         ConfigError: The selected attention kernel cannot run on this device.
-        ValueError: `dtype` is half precision, or the settings of the attention heads or of RoPE are inconsistent.
+        ValueError: `dtype` is half precision, or the settings of the heads, RoPE or the base size are inconsistent.
     """
 
     def __init__(
@@ -212,7 +211,7 @@ class Llama(LinearHeadModel):
                 f"dtype={str(dtype).removeprefix('torch.')}: parameters must be float32 or float64, because small "
                 "updates would be lost. For mixed precision, set runtime.precision=bfloat16."
             )
-        if errors := list(check_attention_settings(config)):
+        if errors := [*check_attention_settings(config), *check_base_size(config)]:
             raise ValueError("\n".join(errors))
         self._config, self.loss_impl, self.uses_flex_attention = config, loss, attention == "flex"
         self.recompute, self.fast_path, self.init_seed = recompute, fast_path, seed
@@ -276,7 +275,7 @@ class Llama(LinearHeadModel):
             if (name := names.get(parameter)) is None:
                 raise ValueError("init_matrices needs a submodule of the model. Assign the module first")
             rng = None if self.init_seed is None else make_generator(self.init_seed, f"initial weights of {name}")
-            parameter.copy_(_draw_matrix(self.config, name, parameter.shape, rng))
+            parameter.copy_(_draw_matrix(self, name, parameter.shape, rng))
 
 
 @torch.no_grad()
@@ -285,23 +284,25 @@ def init_weights(model: Llama, seed: int | None) -> None:
 
     Matrices are drawn from a normal distribution with std `init_std`, or `init_std / sqrt(2 · num_layers)` for the
     residual projections if `scale_residual_init` is set. `embedding_init_std` and `head_init_std` replace `init_std`
-    for their matrices. Norm scales are 1. Weights are drawn in float32 on CPU, one parameter at a time, so they do not
-    depend on device or dtype.
+    for their matrices. Norm scales are 1. muP and CompleteP multiply these values; see `config.parametrization`.
+    Weights are drawn in float32 on CPU, one parameter at a time, so they do not depend on device or dtype.
     """
     rng = None if seed is None else make_generator(seed, "initial weights")
     for name, parameter in model.named_parameters():
         if parameter.dim() == 1:
-            parameter.fill_(1.0)
+            parameter.fill_(compute_factors(model.config, name, "norm").init)
         else:
-            parameter.copy_(_draw_matrix(model.config, name, parameter.shape, rng))
+            parameter.copy_(_draw_matrix(model, name, parameter.shape, rng))
 
 
-def _draw_matrix(config: LlamaConfig, name: str, shape: torch.Size, rng: torch.Generator | None) -> Tensor:
+def _draw_matrix(model: Llama, name: str, shape: torch.Size, rng: torch.Generator | None) -> Tensor:
+    config, owner = model.config, model.get_submodule(name.rpartition(".")[0])
+    role: Role = "embedding" if isinstance(owner, nn.Embedding) else "head" if name == "lm_head.weight" else "matrix"
     is_scaled = config.scale_residual_init and name.endswith(RESIDUAL_PROJECTIONS)
-    depth_scale = math.sqrt(2 * config.num_layers) if is_scaled else 1.0
+    depth_scale = math.sqrt(2 * (config.base_depth or config.num_layers)) if is_scaled else 1.0
     std = {"embedding.weight": config.embedding_init_std, "lm_head.weight": config.head_init_std}.get(name)
-    values = torch.empty(shape, dtype=torch.float32, device="cpu")
-    return values.normal_(0.0, config.init_std / depth_scale if std is None else std, generator=rng)
+    std = (config.init_std / depth_scale if std is None else std) * compute_factors(config, name, role).init
+    return torch.empty(shape, dtype=torch.float32, device="cpu").normal_(0.0, std, generator=rng)
 
 
 def build_llama_config(**settings: Any) -> LlamaConfig:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -10,14 +10,15 @@ from torch import nn
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.param_groups import get_reference_lr
-from llama_c4.config.schema import CustomOptimConfig, OptimConfig
+from llama_c4.config.parametrization import MuonScaling, is_scaled
+from llama_c4.config.schema import CustomOptimConfig, LlamaConfig, OptimConfig
 from llama_c4.config.workers import require_scalar
 from llama_c4.optim.custom.plan import CustomPlan, plan_group_optimizer, plan_main_optimizer
 from llama_c4.optim.elementwise import ELEMENTWISE_RULES
 from llama_c4.optim.lr_schedule import rescale_steps
 from llama_c4.optim.muon import MATRIX_RULES
 from llama_c4.optim.optimizer import LR_FACTOR, CombinedOptimizer, ParamGroup, UpdateRule, set_lr
-from llama_c4.optim.param_groups import Group, split_groups
+from llama_c4.optim.param_groups import Group, split_by_factors, split_groups
 from llama_c4.optim.roles import describe_parameters
 
 RULES: dict[str, type[UpdateRule]] = {rule.name: rule for rule in (*ELEMENTWISE_RULES, *MATRIX_RULES)}
@@ -72,7 +73,14 @@ def plan_optimizers(
             "have a _target_, or make one of their classes the main optimizer."
         )
     names = sorted(name for name, config in optim.groups.items() if config.class_path is not None)
-    return plans + [plan_group_optimizer(optim, [group for group in groups if group.name == name]) for name in names]
+    plans += [plan_group_optimizer(optim, [group for group in groups if group.name == name]) for name in names]
+    config: Any = getattr(model, "config", None)
+    return [_apply_parametrization(plan, config) for plan in plans] if is_scaled(config) else plans
+
+
+def _apply_parametrization(plan: BuiltInPlan | CustomPlan, model: LlamaConfig) -> BuiltInPlan | CustomPlan:
+    groups = (part for group in plan.groups for part in split_by_factors(group, model, plan.get_muon_scaling(group)))
+    return replace(plan, groups=tuple(groups))
 
 
 @dataclass(frozen=True)
@@ -95,6 +103,10 @@ class BuiltInPlan:
         """The setting that selects the optimizer, for messages."""
         return f"optim={self.optim.name}"
 
+    def get_muon_scaling(self, group: Group) -> MuonScaling | None:
+        """Describe a group's update for muP, if it is orthogonalized."""
+        return RULES[self.optim.name].get_muon_scaling(self.optim, group)
+
     def build(self, kernel: str) -> torch.optim.Optimizer:
         """Construct the optimizer."""
         groups = [
@@ -110,7 +122,7 @@ class BuiltInPlan:
         return optimizer
 
     def resolve_options(self, group: Group) -> dict[str, Any]:
-        """Merge a group's default options with those from `optim.groups`."""
+        """Merge a group's default options with those from `optim.groups`, and apply its factors."""
         overrides = dict(group.config.init_args)
         if overrides.keys() & {"betas", "beta1", "beta2"}:
             defaults = group.options.get("betas") or (vars(self.optim)["beta1"], vars(self.optim)["beta2"])
@@ -121,4 +133,7 @@ class BuiltInPlan:
         if lr is not None and group.options.get("role", "matrix") != "matrix":
             overrides["lr_ratio"] = 1.0  # the group's rate replaces optim.embedding.lr_ratio and the like
         factor = (optim_lr if lr is None else lr) / reference_lr if reference_lr else 1.0
-        return {**group.options, **overrides, "weight_decay": group.weight_decay, LR_FACTOR: factor}
+        options = {**group.options, **overrides}
+        if group.factors.eps != 1 and (eps := options.get("eps", vars(self.optim).get("eps"))) is not None:
+            options["eps"] = eps * group.factors.eps
+        return options | {"weight_decay": group.weight_decay, LR_FACTOR: factor * group.factors.lr}

@@ -26,6 +26,7 @@ import torch
 from torch import Tensor, nn
 
 from llama_c4.config.errors import ConfigError
+from llama_c4.config.parametrization import MuonScaling
 from llama_c4.config.schema import (
     AdamGroupConfig,
     AnvilConfig,
@@ -154,6 +155,11 @@ class MatrixRule(UpdateRule):
             options = {"role": role, "lr_ratio": adam.lr_ratio, "betas": (adam.beta1, adam.beta2), "eps": adam.eps}
             groups.append(Group(group.members, {**group.options, **options}))
         return groups
+
+    @classmethod
+    def get_muon_scaling(cls, config: Any, group: Group) -> MuonScaling | None:
+        is_matrix = group.options["role"] == "matrix"
+        return MuonScaling(config.adjust_lr, cls(config).scales_decay_by_step_size) if is_matrix else None
 
     @classmethod
     def build(cls, config: Any, groups: list[ParamGroup], kernel: str, *, is_on_cuda: bool) -> torch.optim.Optimizer:

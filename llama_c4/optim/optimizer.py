@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.optim.adamw import adamw
 
 from llama_c4.config.errors import CheckpointError
+from llama_c4.config.parametrization import MuonScaling
 from llama_c4.config.workers import require_scalar
 from llama_c4.optim.param_groups import Group, build_decay_groups
 from llama_c4.optim.roles import ParameterInfo
@@ -72,6 +73,11 @@ class UpdateRule:
     def build_groups(cls, config: Any, parameters: Sequence[ParameterInfo], model: nn.Module) -> list[Group]:
         """Assign the parameters to the default groups, which `optim.groups` may split further."""
         return build_decay_groups(parameters, weight_decay=require_scalar(config.weight_decay))
+
+    @classmethod
+    def get_muon_scaling(cls, config: Any, group: Group) -> MuonScaling | None:
+        """Describe a group's orthogonalized update for muP. None gives the group the factors of AdamW."""
+        return None
 
     @classmethod
     def build(cls, config: Any, groups: list[ParamGroup], kernel: str, *, is_on_cuda: bool) -> torch.optim.Optimizer:

@@ -8,7 +8,8 @@ from typing import Any
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.param_groups import list_patterns, list_roles
-from llama_c4.config.schema import ParamGroupConfig
+from llama_c4.config.parametrization import UNSCALED, Factors, MuonScaling, compute_factors
+from llama_c4.config.schema import LlamaConfig, ParamGroupConfig
 from llama_c4.optim.roles import ParameterInfo, check_pattern, summarize_names
 
 
@@ -20,12 +21,14 @@ class Group:
         options: The optimizer's default options for these parameters, such as `weight_decay`.
         name: The entry of `optim.groups` that selected the parameters, if any.
         config: That entry's settings, which override `options`.
+        factors: Multipliers of the resulting settings, from `model.parametrization`.
     """
 
     members: tuple[ParameterInfo, ...]
     options: Mapping[str, Any]
     name: str | None = None
     config: ParamGroupConfig = field(default_factory=ParamGroupConfig)
+    factors: Factors = UNSCALED
 
     @property
     def key(self) -> str:
@@ -35,7 +38,8 @@ class Group:
     @property
     def weight_decay(self) -> float:
         """The weight decay that applies to the group."""
-        return self.options["weight_decay"] if self.config.weight_decay is None else self.config.weight_decay
+        decay: float = self.options["weight_decay"] if self.config.weight_decay is None else self.config.weight_decay
+        return decay * self.factors.weight_decay
 
     def get_peak_lr(self, optim_lr: float) -> float | None:
         """Return the peak learning rate that `optim.groups` sets, or None if it sets none."""
@@ -70,6 +74,14 @@ def split_groups(defaults: Sequence[Group], configs: Mapping[str, ParamGroupConf
                 config = default.config if name is None else configs[name]
                 groups.append(replace(default, members=members, name=name, config=config))
     return groups
+
+
+def split_by_factors(group: Group, model: LlamaConfig, muon: MuonScaling | None) -> list[Group]:
+    """Split a group by the factors that `model.parametrization` gives its parameters."""
+    members: dict[Factors, list[ParameterInfo]] = {}
+    for info in group.members:
+        members.setdefault(compute_factors(model, info.name, info.role, muon), []).append(info)
+    return [replace(group, members=tuple(infos), factors=factors) for factors, infos in members.items()]
 
 
 def _select(parameters: Sequence[ParameterInfo], configs: Mapping[str, ParamGroupConfig]) -> dict[ParameterInfo, str]:

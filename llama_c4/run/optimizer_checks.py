@@ -11,9 +11,10 @@ from torch import nn
 from llama_c4.config.composition.hydra_compose import compose_defaults
 from llama_c4.config.instantiate import import_target, translate_user_errors
 from llama_c4.config.param_groups import get_reference_lr, uses_roles
-from llama_c4.config.schema import CustomModelConfig, CustomOptimConfig, RunConfig
+from llama_c4.config.parametrization import is_scaled
+from llama_c4.config.schema import CustomModelConfig, CustomOptimConfig, LlamaConfig, RunConfig
 from llama_c4.config.workers import select_worker
-from llama_c4.model.family import get_family
+from llama_c4.model.family import LlamaFamily, get_family
 from llama_c4.optim.build import BuiltInPlan, plan_optimizers
 from llama_c4.optim.custom.evaluation_weights import has_modes
 from llama_c4.optim.custom.plan import MUON_FLAG, CustomPlan, bind_optimizer
@@ -87,6 +88,8 @@ def describe_optimizer(config: RunConfig, engine: Engine, plan: TrainingPlan) ->
         return
     model, optimizer = trained
     yield from _describe_groups(config, model, optimizer)
+    if isinstance(config.model, LlamaConfig) and is_scaled(config.model):
+        yield from _list_parametrization_warnings(config.model, model, optimizer)
     if isinstance(config.model, CustomModelConfig) and uses_roles(config.optim):
         yield from (f"warning: {warning}" for warning in list_role_warnings(model))
     if isinstance(config.optim, CustomOptimConfig) and 0 < config.optim.lr < MIN_RELATIVE_LR:
@@ -101,6 +104,26 @@ def describe_optimizer(config: RunConfig, engine: Engine, plan: TrainingPlan) ->
             yield (
                 f"warning: lr_schedule={config.lr_schedule.name} decays the learning rate, but {type(member).__name__} "
                 "has separate evaluation weights. If it is schedule-free, select lr_schedule=constant"
+            )
+
+
+def _list_parametrization_warnings(
+    config: LlamaConfig, model: nn.Module, optimizer: torch.optim.Optimizer
+) -> Iterator[str]:
+    """Warn about the user's parameters and optimizers, for which the factors rest on assumptions."""
+    prefix, built_in = f"warning: model.parametrization={config.parametrization}", LlamaFamily(config).parameter_shapes
+    if added := [info for info in describe_parameters(model) if info.name not in built_in]:
+        yield (
+            f"{prefix} scales the optimizer settings of {summarize_names(added, limit=4)} by role, and their initial "
+            "values only in init_matrices. Only attention.wo and ffn.w_down count as residual projections"
+        )
+    for member in (member for member in list_members(optimizer) if get_rule(member) is None):
+        if not isinstance(member, torch.optim.Muon):
+            has_eps = any(isinstance(group.get("eps"), float) for group in member.param_groups)
+            muon = f" (like Muon with {MUON_FLAG})" if MUON_FLAG in member.param_groups[0] else ""
+            yield (
+                f"{prefix} assumes that {type(member).__name__} updates like AdamW{muon}, with decoupled weight decay"
+                + ("" if has_eps else ". Its groups have no numeric eps, so no epsilon is scaled")
             )
 
 

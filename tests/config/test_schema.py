@@ -113,6 +113,7 @@ def test_schema_has_no_default_values() -> None:
     optional -= {"ema_half_life", "share_trunk", "init_from", "branch_from", "source_digest"}
     optional -= {"num_kv_heads", "head_dim", "tie_embeddings", "qk_norm", "rope_scaling"}
     optional -= {"scale_residual_init", "embedding_init_std", "head_init_std", "zero_based", "padded_rows"}
+    optional -= {"parametrization", "base_width", "base_depth"}
     optional -= {"local_steps", "outer", "timeout_minutes", "sync_every", "ignore_hf_fields"}
     optional -= {"param_roles", "param_roles_version", "is_decay_unset", "debug", "choices", "overrides"}
     assert optional == {"tensorboard", "code_change", "groups", "aux_losses", "callbacks", *counted}

@@ -15,6 +15,7 @@ ALIASES = {
     "scheduler": "lr_schedule",
     "lr_scheduler": "lr_schedule",
     "dataset": "data",
+    "parametrization": "model.parametrization",
     **{f"{group}.class_path": f"{group}._target_" for group in ("model", "optim", "lr_schedule", "data")},
     "training.tokens_per_parameters": "training.tokens_per_parameter",
 }

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, cast
 from llama_c4.config.architecture import check_attention_settings
 from llama_c4.config.formatting import format_value
 from llama_c4.config.param_groups import list_optimizer_classes
+from llama_c4.config.parametrization import check_base_size
 from llama_c4.config.pretrained.causal_lm import get_causal_lm_fields, get_length_limit
 from llama_c4.config.schema import (
     DYNAMICS_NEEDS,
@@ -27,6 +28,7 @@ from llama_c4.config.schema import (
     CustomOptimConfig,
     CustomScheduleConfig,
     DynamicsConfig,
+    LlamaConfig,
     RunConfig,
     ScheduledMomentumConfig,
     SpeedrunConfig,
@@ -157,6 +159,17 @@ def check_attention(config: RunConfig) -> Iterator[str]:
         yield (
             f"model.window_blocks={format_value(windows)} (blocks of 128 tokens) has no effect with "
             f"model.context_length={length}. Use a smaller window, or null."
+        )
+
+
+def check_parametrization(config: RunConfig) -> Iterator[str]:
+    if not isinstance(model := config.model, LlamaConfig):
+        return
+    yield from check_base_size(model)
+    if model.parametrization != "standard" and config.optim.name in ("sgd", "heavy_ball", "nesterov", "speedrun"):
+        yield (
+            f"model.parametrization={model.parametrization} has no factors for optim={config.optim.name}. Select "
+            "optim=adamw or muon, or set model.parametrization=standard."
         )
 
 
@@ -557,6 +570,7 @@ def check_causal_lm(config: RunConfig) -> Iterator[str]:
 RULES = (
     check_dependent_keys,
     check_attention,
+    check_parametrization,
     check_causal_lm,
     check_batch_size,
     check_fixed_set,

@@ -14,6 +14,7 @@ from torch import Tensor
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.instantiate import BoundTarget, bind_target, import_target
 from llama_c4.config.param_groups import get_reference_lr
+from llama_c4.config.parametrization import UNSCALED, MuonScaling
 from llama_c4.config.schema import CustomClass, CustomOptimConfig, OptimConfig
 from llama_c4.config.workers import require_scalar
 from llama_c4.optim.custom.evaluation_weights import has_modes
@@ -90,6 +91,12 @@ class CustomPlan:
         options = group.config.init_args
         return {k: v for k, v in options.items() if group.config.class_path is None or k not in self.config.init_args}
 
+    def get_muon_scaling(self, group: Group) -> MuonScaling | None:
+        """Describe a group's update for muP, if the class is torch's Muon or the group has `use_muon`."""
+        options = {**self.config.init_args, **group.options, **group.config.init_args}
+        is_muon = _is_torch_muon(self.target) or options.get(MUON_FLAG)
+        return MuonScaling(options.get("adjust_lr_fn") or "original") if is_muon else None
+
     def build_groups(self, kernel: str) -> list[dict[str, Any]]:
         """Build the groups in the format of `torch.optim`. torch's classes honor the kernel option `foreach`."""
         groups = []
@@ -111,7 +118,7 @@ class CustomPlan:
             group_type: Creates the dict of each group.
 
         Raises:
-            ConfigError: The run's learning rate is 0, but the class gives a group another one.
+            ConfigError: The class gives a group a learning rate although the run's is 0, or merges scaled groups.
         """
         names = {info.parameter: info.name for group in self.groups for info in group.members}
         try:
@@ -124,9 +131,26 @@ class CustomPlan:
             group[LR_FACTOR] = self._compute_lr_factor(group.get("lr"))
             if has_names:
                 group["param_names"] = [names[p] for p in group["params"]]
+        if any(group.factors != UNSCALED for group in self.groups):
+            self._apply_factors(optimizer)
         if has_modes(optimizer):
             optimizer.train()  # type: ignore[attr-defined]
         return optimizer
+
+    def _apply_factors(self, optimizer: torch.optim.Optimizer) -> None:
+        """Scale the rates and epsilons after construction, because the class may have filled in its defaults."""
+        by_parameter = {info.parameter: group.factors for group in self.groups for info in group.members}
+        for group in (group for group in optimizer.param_groups if group["params"]):
+            factors, *others = {by_parameter.get(p) for p in group["params"]}
+            if factors is None or others:
+                raise ConfigError(
+                    f"{self.subject} does not keep its parameter groups, so model.parametrization cannot scale them. "
+                    "Pass the groups on to torch.optim.Optimizer, or set model.parametrization=standard."
+                )
+            group[LR_FACTOR] *= factors.lr
+            for key, factor in ("lr", factors.lr), ("eps", factors.eps):
+                if isinstance(value := dict.get(group, key), float):  # a RecordingGroup must not count this read
+                    group[key] = value * factor
 
     def _compute_lr_factor(self, initial_lr: float | Tensor | None) -> float:
         reference_lr, lr = get_reference_lr(self.optim), self.lr if initial_lr is None else float(initial_lr)
@@ -181,11 +205,15 @@ def _read_parameters(key: str, class_path: str) -> Mapping[str, inspect.Paramete
     return {"params": inspect.Parameter("params", inspect.Parameter.VAR_KEYWORD)}
 
 
+def _is_torch_muon(target: BoundTarget) -> bool:
+    return isinstance(target.factory, type) and issubclass(target.factory, torch.optim.Muon)
+
+
 def plan_main_optimizer(optim: CustomOptimConfig, groups: Sequence[Group]) -> list[CustomPlan]:
     """Plan `optim._target_`. A Muon class gets only the hidden matrices, and AdamW gets the other parameters."""
     target = bind_optimizer("optim", optim)
     plan = CustomPlan("optim", optim, target, tuple(groups), optim, optim.lr)
-    if not (isinstance(target.factory, type) and issubclass(target.factory, torch.optim.Muon)):
+    if not _is_torch_muon(target):
         return [_add_muon_flags(plan)]
     ratio = 1.0 if optim.init_args.get("adjust_lr_fn") == "match_rms_adamw" else MUON_ADAMW_LR_RATIO
     adamw = replace(plan, config=MUON_ADAMW, target=bind_optimizer("optim", MUON_ADAMW), lr=ratio * optim.lr)

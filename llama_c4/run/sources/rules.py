@@ -25,6 +25,7 @@ _FIXED_IN_BRANCH = {
     "model.class_path": "the weights would not fit",
     "model.context_length": _DATA_POSITION,
     "model.param_roles.*": _OPTIMIZER_STATE,
+    **dict.fromkeys(("model.parametrization", "model.base_*"), "the weights are scaled for the parent's value"),
     "optim.name": _OPTIMIZER_STATE,
     "optim.class_path": _OPTIMIZER_STATE,
     "optim.groups.*.class_path": _OPTIMIZER_STATE,

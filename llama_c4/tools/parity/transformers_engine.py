@@ -28,6 +28,7 @@ class _HuggingFaceAdapter(nn.Module):
         for name, child in model.named_children():
             self.add_module(name, child)
         self._hf_model = [hf_model]  # the list keeps its parameters from being registered
+        self.config = model.config  # for the optimizer's muP factors
         self._names = map_to_hf_names(model.config)
 
     def loss_sum(self, tokens: Tensor, targets: Tensor) -> Tensor:

@@ -27,6 +27,7 @@ HUB = "TinyLlama/TinyLlama-1.1B-intermediate-step-1431k-3T"
 
 PACKED = ["topology=packed4_awc"]
 GPT2 = [f"model._target_={CAUSAL_LM_TARGET}", "+model.config.model_type=gpt2"]
+MUP = ["model.parametrization=mup", "model.base_width=160"]
 SEPARATE = ["topology=identity", "topology.streams=separate"]
 
 
@@ -46,6 +47,13 @@ VIOLATIONS: list[tuple[list[str], str]] = [
     (["run.debug=true", "runtime.processes=2"], "runtime.processes=1"),
     (["run.debug=true", "runtime.attention=flex", "runtime.compile=true"], "runtime.attention=auto"),
     (["model.head_init_std=0"], "model.tie_embeddings=false"),
+    (MUP[:1], "Set model.base_width"),
+    (MUP[1:], "model.base_width=null or model.parametrization=mup"),
+    ([*MUP, "model.base_depth=4"], "model.parametrization=completep"),
+    (["model.parametrization=completep", MUP[1]], "Set model.base_depth"),
+    ([*MUP, "optim=sgd"], "optim=sgd"),
+    ([*MUP, "optim=speedrun"], "model.parametrization=standard"),
+    (["model=speedrun_tiny", MUP[0]], "applies only to llama"),
     (["training.tokens_per_parameter=null"], "training.total_tokens=NUMBER"),
     (["training.tokens_per_parameter=2", "training.total_tokens=9"], "all but one"),
     (["training.epoch_tokens=1024000", "training.epoch_updates=1"], "all but one"),
@@ -272,6 +280,7 @@ def test_every_rule_message_is_covered_by_a_violation(monkeypatch: pytest.Monkey
 
 
 VALID_AT_BOUNDARY = [
+    [*MUP, "optim=sign"],
     ["training.tokens_per_parameter=null", "training.total_tokens=7"],
     ["lr_schedule.warmup_steps=0"],
     ["model.hidden_size=16", "model.num_heads=8"],
