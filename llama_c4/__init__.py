@@ -1,6 +1,6 @@
 """A PyTorch and Hydra framework for optimization research on small Llama-style language models.
 
-The names in `__all__` are the stable Python API (docs/python.md). Each is imported lazily, on first use.
+The names in `__all__` are the stable Python API (docs/reference/python.md). Each is imported lazily, on first use.
 """
 
 import sys

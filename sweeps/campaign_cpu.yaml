@@ -1,6 +1,6 @@
 # The published campaign (6, 4 and 2 runs at 20 targets per parameter) with 0.17, 0.32 and 0.65 million parameters, which
-# takes 90 minutes on one CPU core. Add data.files=FOLDER, with at least 14 million tokens of text. docs/results.md has
-# the commands and the results on Wikipedia.
+# takes 90 minutes on one CPU core. Add data.files=FOLDER, with at least 14 million tokens of text.
+# docs/appendix/results.md has the commands and the results on Wikipedia.
 name: cpu
 overrides:
   - experiment=cpu_small

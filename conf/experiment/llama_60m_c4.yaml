@@ -1,6 +1,6 @@
 # @package _global_
 # The Llama-60M benchmark of optimizer papers (GaLore, arXiv 2403.03507): 58,073,600 parameters, 10,000 updates of 512
-# padded C4 documents. See docs/c4_benchmark.md. Prepare the data first: llama-c4 prepare experiment=llama_60m_c4
+# padded C4 documents. See docs/evaluation.md. Prepare the data first: llama-c4 prepare experiment=llama_60m_c4
 defaults:
   - override /lr_schedule: cosine_zero_based
 

@@ -1,6 +1,6 @@
 # @package _global_
 # Muon, linear decay and an untied head, for the built-in Llama. The values were tuned on models of 0.17 and 1.3 million
-# parameters. They are UNTUNED for 20m and all larger sizes; see docs/recipe.md.
+# parameters. They are UNTUNED for 20m and all larger sizes; see docs/training.md.
 defaults:
   - override /optim: muon_modern
   - override /lr_schedule: linear_modern

@@ -1,7 +1,7 @@
 """Temporarily switch a model to implementations that are suited to second derivatives.
 
 The built-in models switch to closed-form second derivatives of attention, SwiGLU and the cross-entropy, which compute
-the same function of the same weights (see docs/numerics.md) faster than autograd. In any other model,
+the same function of the same weights (see docs/appendix/methods.md) faster than autograd. In any other model,
 scaled_dot_product_attention switches to its math kernel, the only one with a double backward.
 """
 

@@ -1,4 +1,4 @@
-"""Estimate how many times more tokens a baseline needs to reach another recipe's loss. See docs/scaling.md.
+"""Estimate how many times more tokens a baseline needs to reach another recipe's loss. See docs/tuning.md.
 
 Only final losses of complete schedules are used. Where a training curve crosses a loss is biased by the unfinished
 learning-rate decay.

@@ -1,4 +1,4 @@
-"""Keep the diagram of docs/architecture.md in sync with the enforced import layers."""
+"""Keep the diagram of docs/appendix/development.md in sync with the enforced import layers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 def test_diagram_matches_the_import_layers() -> None:
-    page = (ROOT / "docs/architecture.md").read_text()
+    page = (ROOT / "docs/appendix/development.md").read_text()
     documented = re.findall(r"^│ (\w+(?: \| \w+)*)", page, flags=re.MULTILINE)
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
     enforced = [layer.removesuffix(" | _moved") for layer in contracts[0]["layers"]]

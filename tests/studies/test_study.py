@@ -74,7 +74,7 @@ def test_every_command_gives_the_same_interval(num_recipes, tmp_path, monkeypatc
         intervals.append([row["behind_low"], row["behind_high"]])
 
     expected = tuple(stats.ttest_rel(B, A).confidence_interval())
-    if num_recipes == 3:  # Games-Howell, with the moderated variances of docs/statistics.md
+    if num_recipes == 3:  # Games-Howell, with the moderated variances of docs/appendix/methods.md
         variances = [stats.tvar(runs) for runs in losses.values()]
         prior = sorted(variances)[1] * 2 / stats.chi2.median(2)
         a, b = (max(variance, (4 * prior + 2 * variance) / 6) / 3 for variance in variances[:2])

@@ -66,7 +66,7 @@ def convert_dict_config(config: DictConfig, inherit: Inherit) -> RunConfig:
     if missing := [name for name in get_fields(RunConfig) if name not in (*sections, *ENTRY_SCHEMAS)]:
         raise ConfigError(
             f"the config lacks the sections {', '.join(missing)}. Add `train` to its defaults list and "
-            "pkg://llama_c4.conf to hydra.searchpath; see docs/hydra.md."
+            "pkg://llama_c4.conf to hydra.searchpath; see docs/configuration.md."
         )
     return finish(_ApplicationDraft(config, sections), inherit)
 

@@ -1,6 +1,6 @@
 """Define metric records (flat dicts of scalars with a `kind`) and their strict JSON encoding, and read them from files.
 
-`docs/runs.md` gives the meaning and unit of each field. Strict JSON cannot represent non-finite numbers, so they are
+docs/appendix/formats.md defines each field. Strict JSON cannot represent non-finite numbers, so they are
 written as null, with a sibling "<field>_nonfinite" whose value is "nan", "inf" or "-inf".
 
 Readers with an `errors` argument append a message with the file and line instead of raising. A partial last JSONL line,

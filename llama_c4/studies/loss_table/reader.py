@@ -1,4 +1,4 @@
-"""Read final losses from a table written by W&B, pandas, a spreadsheet or llama-c4. See docs/loss_tables.md."""
+"""Read final losses from a table written by W&B, pandas, a spreadsheet or llama-c4 (docs/appendix/formats.md)."""
 
 from __future__ import annotations
 

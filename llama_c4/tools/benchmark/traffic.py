@@ -6,7 +6,7 @@ The command needs a CUDA device, but the result does not depend on the device's 
 operand sizes. Each operand counts once, with the number of elements that the kernel can access, and twice if the kernel
 mutates it. No cache reuse between kernels is assumed. A kernel's minimum time is the larger of its memory time and its
 matmul time. Other instructions are not counted, so the time is too low for kernels that are bound by them, such as the
-backward passes of RoPE and SwiGLU (see docs/performance.md). Kernels inside a CUDA graph are not counted.
+backward passes of RoPE and SwiGLU (see docs/appendix/results.md). Kernels inside a CUDA graph are not counted.
 """
 
 from __future__ import annotations

@@ -85,7 +85,7 @@ def run_parity(overrides: Sequence[str], *, skip: Collection[str] = ()) -> int:
         line, outcome = _compare(case, tracer)
         print(line, flush=True)
         outcomes[outcome] += 1
-    print("Values are relative differences after two updates. docs/numerics.md explains the rounding tolerances.")
+    print("Values are relative differences after two updates. docs/appendix/methods.md explains the tolerances.")
     print(", ".join(f"{outcomes[outcome]} {outcome}" for outcome in ("passed", "failed", "skipped")))
     return min(1, outcomes["failed"])
 

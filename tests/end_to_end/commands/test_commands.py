@@ -195,7 +195,7 @@ def test_run_files_agree_on_run_id_and_identities(finished: Path, micro_cache: P
 
 
 def test_every_field_of_results_and_evaluations_is_documented(finished: Path) -> None:
-    documented = set(re.findall(r"`([^`\s]+)`", (ROOT / "docs" / "runs.md").read_text(encoding="utf-8")))
+    documented = set(re.findall(r"`([^`\s]+)`", (ROOT / "docs/appendix/formats.md").read_text(encoding="utf-8")))
     written = set(json.loads((finished / "result.json").read_text())) | set(evaluate(finished, run=finished))
     assert written - documented == set()
 

@@ -1,4 +1,4 @@
-"""The trial loop of docs/statistics.md on real runs, with one ineffective change and one improvement."""
+"""The trial loop of docs/runs.md on real runs, with one ineffective change and one improvement."""
 
 from __future__ import annotations
 
@@ -12,9 +12,7 @@ import llama_c4
 from llama_c4.studies.trial import trial
 from tests.end_to_end.conftest import ROOT, micro_overrides
 
-LOOP = re.search(
-    r"^```python\n(recipe, best.*?)^```", (ROOT / "docs/statistics.md").read_text(), re.MULTILINE | re.DOTALL
-)
+LOOP = re.search(r"^```python\n(recipe, best.*?)^```", (ROOT / "docs/runs.md").read_text(), re.MULTILINE | re.DOTALL)
 
 
 def run_loop(overrides: list[str], changes: list[str]) -> dict[str, object]:
@@ -24,7 +22,7 @@ def run_loop(overrides: list[str], changes: list[str]) -> dict[str, object]:
     text = text.replace('["optim.lr=8e-3", "optim.beta2=0.99"]', repr(changes))
     assert repr(overrides) in text and repr(changes) in text
     namespace: dict[str, object] = {"llama_c4": llama_c4}
-    exec(compile(text, "docs/statistics.md", "exec"), namespace)
+    exec(compile(text, "docs/runs.md", "exec"), namespace)
     return namespace
 
 

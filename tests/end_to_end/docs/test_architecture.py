@@ -1,4 +1,4 @@
-"""docs/architecture.md lists the files that one update enters."""
+"""docs/appendix/development.md lists the files that one update enters."""
 
 import re
 import sys
@@ -20,7 +20,7 @@ def test_an_update_enters_the_documented_files(micro, monkeypatch):
     monkeypatch.setattr(Progress, "finish", finish_and_trace)
     llama_c4.train(llama_c4.compose(*micro))
     files = {Path(file).relative_to(package).as_posix() for file in entered if Path(file).is_relative_to(package)}
-    section = (ROOT / "docs/architecture.md").read_text().partition("## One update")[2].partition("\n## ")[0]
+    section = (ROOT / "docs/appendix/development.md").read_text().partition("## One update")[2].partition("\n## ")[0]
     documented = re.findall(r"^\d+\. \[(.+?)\]", section, flags=re.MULTILINE)
     assert {file for file in files if file.startswith(("trainer/", "model/", "optim/"))} == set(documented)
     assert len(documented) <= 14

@@ -20,7 +20,7 @@ from llama_c4.run.compose import compose_config
 from tests.end_to_end.conftest import ROOT, quiet_environment
 from tests.warm_start import WarmStart
 
-DOCUMENTS = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+DOCUMENTS = [ROOT / "README.md", *sorted(page for page in (ROOT / "docs").rglob("*.md") if page.name != "cli.md")]
 SMALL = "model.num_layers=1 model.hidden_size=32 model.num_heads=2 model.intermediate_size=64"
 SHORT = f"{SMALL} lr_schedule.warmup_steps=1 evaluation.full_at_end=false evaluation.subset_blocks=8"
 SHORT_DEMO = f"training.total_tokens=24576 training.epoch_tokens=24576 logging.log_every=1 {SHORT}"

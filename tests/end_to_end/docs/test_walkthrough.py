@@ -36,7 +36,7 @@ PROMPT = "The president"
 
 def find_commands(prefix: str) -> list[list[str]]:
     """Return the arguments of the documented commands with this prefix, without the `timeout` wrapper."""
-    lines = commands(ROOT / "docs" / "training.md", "")
+    lines = [line for line in commands(ROOT / "docs" / "training.md", "") if "--cfg" not in line]
     unwrapped = [re.sub(r"^timeout -s KILL \d+ | \|\| echo killed$", "", line) for line in lines]
     return [shlex.split(line) for line in unwrapped if line.startswith(prefix)]
 

@@ -123,7 +123,7 @@ def test_same_command_reproduces_the_run(finished: dict[str, Path], micro_cache:
 
 @pytest.mark.parametrize("name", TOPOLOGIES)
 def test_every_recorded_field_is_documented(name: str, finished: dict[str, Path]) -> None:
-    documented = set(re.findall(r"`([^`\s]+)`", (ROOT / "docs" / "runs.md").read_text(encoding="utf-8")))
+    documented = set(re.findall(r"`([^`\s]+)`", (ROOT / "docs/appendix/formats.md").read_text(encoding="utf-8")))
     evaluate(finished[name], "--worker", "0")
     lines = (finished[name] / "evaluations.jsonl").read_text().splitlines()
     written = [*rows(finished[name]), result(finished[name]), *map(json.loads, lines)]

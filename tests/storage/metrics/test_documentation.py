@@ -1,4 +1,4 @@
-"""docs/runs.md documents the record fields and run states that the code writes."""
+"""The manual documents the record fields and run states that the code writes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ import pytest
 from llama_c4.storage.checkpoint.run_folder import Status
 from llama_c4.storage.metrics.records import FIELDS_BY_KIND
 
-TEXT = (Path(__file__).resolve().parents[3] / "docs" / "runs.md").read_text(encoding="utf-8")
+DOCS = Path(__file__).resolve().parents[3] / "docs"
+TEXT = "".join((DOCS / name).read_text(encoding="utf-8") for name in ("runs.md", "appendix/formats.md"))
 NAMED = set(re.findall(r"`([^`\s]+)`", TEXT))
 
 

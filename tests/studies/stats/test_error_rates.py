@@ -1,4 +1,4 @@
-"""Error rates and power on resampled residuals of real runs. `pytest -s` prints the figures in docs/statistics.md."""
+"""Error rates and power on resampled residuals of real runs. `pytest -s` prints the documented figures."""
 
 import csv
 import math

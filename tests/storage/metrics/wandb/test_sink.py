@@ -365,13 +365,13 @@ def test_workspace_charts_use_documented_fields(wandb_server: WandbServer, capsy
     charts = [panel["config"] for section in sections for panel in section["panels"]]
     assert [section["name"] for section in sections] == ["Sweep", *CURVES]
     assert charts[0]["xAxis"] == "config:optim.value.lr" and charts[0]["yAxis"] == "summary:final_validation/loss"
-    documented = {name: (ROOT / "docs" / f"{name}.md").read_text() for name in ("runs", "dynamics")}
+    documented = "".join((ROOT / "docs" / name).read_text() for name in ("appendix/formats.md", "full_batch.md"))
     lines = [chart for chart in charts if "metrics" in chart]
     assert sum(len(chart["metrics"]) for chart in lines) > 15
     for chart in lines:
         for metric in (chart["xAxis"], *chart["metrics"], *filter(None, [chart.get("metricRegex")])):
             kind, _, field = metric.removesuffix("/.*").partition("/")
-            assert f"`{field}`" in documented["dynamics" if "/" in field else "runs"]
+            assert f"`{field}`" in documented
             assert kind == chart["xAxis"].split("/")[0]
 
 

@@ -158,7 +158,7 @@ def test_statistics_with_another_definition_are_converted_or_kept_apart() -> Non
 
 
 def test_the_docs_list_every_renamed_statistic() -> None:
-    page = (Path(__file__).parents[4] / "docs" / "dynamics.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[4] / "docs" / "full_batch.md").read_text(encoding="utf-8")
     documented: dict[str, str] = {}
     for line in page.split("### Metric names in nanogpt-fullbatch")[1].split("\n\n")[2].splitlines():
         documented |= zip(*(re.findall("`([^`]+)`", cell) for cell in line.split("|")[1:3]), strict=False)
