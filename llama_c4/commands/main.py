@@ -17,6 +17,7 @@ from llama_c4.commands import (
     completion,
     diff,
     evaluate,
+    examples,
     export,
     generate,
     parity,
@@ -48,6 +49,7 @@ COMMAND_GROUPS: dict[str, list[Command]] = {
         *diff.COMMANDS,
     ],
     OTHER_GROUP: [
+        *examples.COMMANDS,
         *preflight.COMMANDS,
         *scaling.COMMANDS,
         *trial.COMMANDS,

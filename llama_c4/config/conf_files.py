@@ -48,6 +48,18 @@ def sweeps_dir() -> Path:
     return _find_data_dir("sweeps", "sweep")
 
 
+def examples_dir() -> Path:
+    """Return `examples/`, next to `conf_dir()`."""
+    return _find_data_dir("examples", "conf")
+
+
+def suggest_config_dir(name: str, user_dirs: Iterable[Path] = ()) -> str:
+    """Suggest `--config-dir conf` if only `./conf` has the file of `GROUP/CHOICE` or a campaign. Else return ""."""
+    folders = (Path("conf"), conf_dir(), sweeps_dir(), *user_dirs)
+    is_local, *is_elsewhere = (os.path.isfile(f"{folder}/{name}.yaml") for folder in folders)  # noqa: PTH113 - no errors
+    return f"To use conf/{name}.yaml, add {CONFIG_DIR} conf." if is_local and not any(is_elsewhere) else ""
+
+
 def is_built_in(path: Path) -> bool:
     """Check whether a config file ships with llama_c4."""
     return path.is_relative_to(conf_dir()) or path.is_relative_to(sweeps_dir())

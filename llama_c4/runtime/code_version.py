@@ -22,8 +22,8 @@ def compute_source_sha256(*, include_conf: bool = True) -> str:
     files = {f"conf/{path.relative_to(conf_dir()).as_posix()}": path for path in conf_files}
     for path in PACKAGE_DIR.rglob("*.py"):
         relative = path.relative_to(PACKAGE_DIR)
-        # conf and sweeps are modules in a checkout but folders in a wheel; skip them so that both hashes are equal.
-        if relative.parts[0].removesuffix(".py") not in ("conf", "sweeps"):
+        # Only a wheel has these folders inside the package; skip them so that both hashes are equal.
+        if relative.parts[0].removesuffix(".py") not in ("conf", "sweeps", "examples"):
             files[f"llama_c4/{relative.as_posix()}"] = path
     digest = hashlib.sha256()
     for name in sorted(files):

@@ -16,7 +16,8 @@ from llama_c4.runtime.code_version import compute_source_sha256, read_git_state
 
 ROOT = Path(__file__).resolve().parents[2]
 # hatchling leaves out the files that .gitignore matches.
-SOURCES = (".gitignore", "pyproject.toml", "README.md", "LICENSE", "conf", "sweeps", "llama_c4", "hydra_plugins")
+DATA_FOLDERS = ("conf", "sweeps", "examples")
+SOURCES = (".gitignore", "pyproject.toml", "README.md", "LICENSE", *DATA_FOLDERS, "llama_c4", "hydra_plugins")
 
 
 @pytest.fixture(scope="module")
@@ -47,7 +48,7 @@ def test_wheel_contains_all_modules_config_files_and_the_command(wheel: Path) ->
         (entry_points,) = [n for n in names if n.endswith(".dist-info/entry_points.txt")]
         commands = archive.read(entry_points).decode()
     modules = {str(p.relative_to(ROOT)) for p in (ROOT / "llama_c4").rglob("*.py")}
-    settings = {f"llama_c4/{p.relative_to(ROOT)}" for name in ("conf", "sweeps") for p in (ROOT / name).rglob("*.yaml")}
+    settings = {f"llama_c4/{p.relative_to(ROOT)}" for name in DATA_FOLDERS for p in (ROOT / name).rglob("*.yaml")}
     assert "llama_c4/conf/train.yaml" in settings
     assert (modules | settings) - names == {"llama_c4/conf.py", "llama_c4/sweeps.py"}
     assert "llama-c4 = llama_c4.__main__:main" in commands
@@ -68,6 +69,15 @@ def test_installed_wheel_composes_a_config_outside_a_checkout(wheel: Path, tmp_p
     command = [sys.executable, "-c", code]
     process = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env=environment)
     assert process.stdout.startswith(f"{tmp_path / 'installed' / 'llama_c4' / 'conf'} "), process.stderr
+
+
+@pytest.mark.slow
+def test_installed_wheel_copies_the_examples(wheel: Path, tmp_path: Path) -> None:
+    shutil.unpack_archive(wheel, tmp_path / "site", "zip")
+    environment = {**os.environ, "PYTHONPATH": str(tmp_path / "site")}
+    subprocess.run([sys.executable, "-m", "llama_c4", "examples", "mine"], cwd=tmp_path, env=environment, check=True)
+    for name in ("lion.py", "app.yaml", "conf/optim/lion.yaml"):
+        assert (tmp_path / "mine" / name).read_bytes() == (ROOT / "examples" / name).read_bytes()
 
 
 PLAIN_HYDRA = """

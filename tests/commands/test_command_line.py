@@ -263,7 +263,7 @@ def test_main_help_describes_the_main_commands_and_names_the_others(capsys):
     *lines, closing_line = capsys.readouterr().out.splitlines()
     described = [line.split()[0] for line in lines if re.match(r"  \w", line)]
     others = closing_line.partition(": ")[2].split(", ")
-    assert others == ["preflight", "scaling", "trial", "benchmark", "parity", "wandb", "completion"]
+    assert others == ["examples", "preflight", "scaling", "trial", "benchmark", "parity", "wandb", "completion"]
     assert sorted([*described, *others]) == sorted(name for name, c in COMMANDS.items() if not c.replaced_by)
 
 

@@ -88,6 +88,27 @@ def test_missing_directory_or_file_is_named(argument: str, parts: list[str], fol
     assert [part for part in parts if part not in str(caught.value)] == []
 
 
+@pytest.mark.parametrize(
+    ("name", "command"),
+    [
+        ("experiment/mine", "train experiment=mine"),
+        ("optim/mine", "train -m optim=adamw,mine"),
+        ("sweep/mine", "train -m sweep=mine"),
+        ("hydra/launcher/ours", "train -m hydra/launcher=ours"),
+        ("width/narrow", "train width=narrow"),
+        ("width/narrow", "train +width=narrow --cfg job"),
+        ("plan", "campaign plan"),
+    ],
+)
+def test_a_file_in_the_local_conf_folder_gets_a_hint(name, command, tmp_path, monkeypatch, capsys, caplog) -> None:
+    monkeypatch.chdir(tmp_path)
+    path = Path("conf", f"{name}.yaml")
+    path.parent.mkdir(parents=True)
+    path.write_text(TEXT)
+    main(command.split())
+    assert f"{path}, add --config-dir conf" in "".join(capsys.readouterr()) + caplog.text
+
+
 def test_file_path_as_choice_suggests_the_choice_name(folder: Path) -> None:
     with pytest.raises(ConfigError, match=r" experiment=mine$"):
         compose_config(["--config-dir=my conf", "experiment=my conf/experiment/mine.yaml"])

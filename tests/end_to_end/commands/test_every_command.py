@@ -56,6 +56,7 @@ CASES = {
     "wandb": ("workspace lab/project {run}", "lab/project"),
     "wandb-sync": ("{run} --offline", "W&B run"),
     "wandb-workspace": ("lab/project", "lab/project"),
+    "examples": ("mine", "lion.py"),
     "completion": ("bash", "complete"),
 }  # fmt: skip
 TRIAL_DROPPED = 12

@@ -1,0 +1,52 @@
+"""`llama-c4 examples`: copy the example files out of the package."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser, Namespace
+from pathlib import Path
+
+from llama_c4.commands.command import Command
+from llama_c4.config.conf_files import examples_dir, is_built_in
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.formatting import quote_path
+from llama_c4.runtime.atomic_io import atomic_write, explain_write_errors
+
+
+def add_arguments(parser: ArgumentParser) -> None:
+    help_text = "the destination; existing files are never overwritten; default: the working directory"
+    parser.add_argument("folder", nargs="?", type=Path, default=Path(), metavar="FOLDER", help=help_text)
+
+
+def run(args: Namespace) -> int:
+    folder, examples = args.folder, examples_dir()
+    if is_built_in((folder / "conf").resolve()):
+        raise ConfigError(f"{folder.absolute()}: holds the built-in conf/. Name another folder: llama-c4 examples mine")
+    # Not all files: Python and earlier runs may have left __pycache__ and outputs there.
+    for source in (file for pattern in ("*.py", "*.yaml", "conf/**/*.yaml") for file in sorted(examples.glob(pattern))):
+        path, content = folder / source.relative_to(examples), source.read_bytes()
+        with explain_write_errors(path):
+            if path.exists() or path.is_symlink():
+                is_equal = path.is_file() and path.read_bytes() == content
+                print(f"kept    {path} ({'up to date' if is_equal else 'differs from the example'})")
+                continue
+            path.parent.mkdir(parents=True, exist_ok=True)
+            with atomic_write(path) as file:
+                file.write(content)
+        print(f"copied  {path}")
+    print("\nTrain a toy model with the optimizer in lion.py (offline, a few minutes on a CPU):")
+    if not folder.samefile("."):
+        print(f"  cd {quote_path(folder)}")
+    print("  llama-c4 prepare experiment=demo")
+    print("  llama-c4 train --config-dir conf experiment=demo optim=lion run.name=lion")
+    return 0
+
+
+COMMANDS = [
+    Command(
+        "examples",
+        "copy an example model, optimizer, loss and callback into a folder",
+        ["llama-c4 examples", "llama-c4 examples my_project"],
+        add_arguments,
+        run,
+    )
+]

@@ -1,0 +1,51 @@
+"""`llama-c4 examples` copies the examples and never overwrites a file."""
+
+import shlex
+from pathlib import Path
+
+import pytest
+
+import llama_c4
+from llama_c4.commands.main import main
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+@pytest.fixture(autouse=True)
+def _empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def list_files(folder: Path) -> dict[Path, bytes]:
+    files = (path for path in folder.rglob("*") if path.is_file() and "__pycache__" not in path.parts)
+    return {path.relative_to(folder): path.read_bytes() for path in files}
+
+
+def test_all_examples_are_copied_and_the_printed_command_composes(capsys, monkeypatch):
+    assert main(["examples", "my ideas/first"]) == 0
+    assert list_files(Path("my ideas/first")) == list_files(ROOT / "examples")
+    change_folder, _, train = map(shlex.split, capsys.readouterr().out.splitlines()[-3:])
+    monkeypatch.chdir(change_folder[1])
+    assert llama_c4.compose(*train[2:]).optim.lr == 5e-4
+
+
+def test_edited_files_and_links_are_kept(capsys):
+    Path("lion.py").write_text("# mine")
+    Path("gpt2.py").symlink_to("elsewhere.py")
+    assert main(["examples"]) == 0
+    assert Path("lion.py").read_text() == "# mine" and Path("gpt2.py").is_symlink() and Path("z_loss.py").is_file()
+    assert "lion.py (differs" in capsys.readouterr().out
+    assert main(["examples"]) == 0
+    assert "copied" not in capsys.readouterr().out
+
+
+def test_the_built_in_conf_folder_is_not_changed(capsys):
+    Path("conf").symlink_to(ROOT / "conf")
+    assert main(["examples"]) == 2
+    assert "built-in" in capsys.readouterr().err and not Path("lion.py").exists()
+
+
+def test_a_file_as_the_folder_is_reported(capsys):
+    Path("notes").write_text("text")
+    assert main(["examples", "notes"]) == 1
+    assert "cannot be written" in capsys.readouterr().err
