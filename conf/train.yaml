@@ -1,6 +1,6 @@
 # The primary config. This folder holds all default values; llama_c4/config/schema.py has the types, bounds and
-# descriptions. `preset` holds the published recipe of a model size or packed topology. Other groups interpolate it, so
-# command-line choices always take precedence. `topology` comes after `model` and `training` because its recipe and
+# descriptions. `preset` holds the published settings of a model size or packed topology. Other groups interpolate it,
+# so command-line choices always take precedence. `topology` comes after `model` and `training` because its preset and
 # budget override theirs.
 defaults:
   - optional _cli: hydra # in _plugins/, which only our own commands search

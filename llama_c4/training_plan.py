@@ -174,7 +174,8 @@ class TrainingPlan:
             raise CheckpointError(
                 f"the checkpoint's position (update {progress.update}, micro-step {progress.micro_step}, "
                 f"{progress.sequences} sequences) does not fit this run of {self.num_updates} updates and "
-                f"{self.total_sequences} sequences. It was saved with a different budget, batch size or epoch length."
+                f"{self.total_sequences} sequences. It was saved with a different budget, batch size or evaluation "
+                "interval."
             )
 
 
@@ -244,8 +245,8 @@ def _compute_exact_boundaries(
     """Compute boundary k = min(ceil(k·epoch/T), ceil(total/T)) for k = 1, 2, ... until the total is reached."""
     if epoch < context_length and epoch < total:
         raise ConfigError(
-            f"training.epoch_tokens: a virtual epoch of {float(epoch):g} targets is shorter than one sequence of "
-            f"{context_length}, so some epochs would be empty. Set it to {context_length} or more."
+            f"training.epoch_tokens: an evaluation interval of {float(epoch):g} tokens is shorter than one sequence of "
+            f"{context_length}, so some intervals would be empty. Set it to {context_length} or more."
         )
     total_sequences = math.ceil(total / context_length)
     _check_num_epochs(math.ceil(total / epoch))
@@ -255,8 +256,8 @@ def _compute_exact_boundaries(
     for k, boundary in enumerate(boundaries, start=1):
         if boundary % num_workers:
             raise ConfigError(
-                f"training.epoch_boundary=exact: virtual epoch {k} ends after {boundary} sequences, which cannot be "
-                f"split evenly among {num_workers} workers. Set training.total_tokens and training.epoch_tokens "
+                f"training.epoch_boundary=exact: evaluation interval {k} ends after {boundary} sequences, which cannot "
+                f"be split evenly among {num_workers} workers. Set training.total_tokens and training.epoch_tokens "
                 f"to multiples of {num_workers * context_length}, or set training.epoch_boundary=whole_updates."
             )
     return boundaries
@@ -265,7 +266,7 @@ def _compute_exact_boundaries(
 def _check_num_epochs(epochs: int) -> None:
     if epochs > MAX_EPOCHS:
         raise ConfigError(
-            f"training.total_tokens: the budget spans {epochs} virtual epochs (maximum: {MAX_EPOCHS}). Increase "
+            f"training.total_tokens: the budget spans {epochs} evaluation intervals (maximum: {MAX_EPOCHS}). Increase "
             "training.epoch_tokens or reduce the budget."
         )
 
@@ -278,17 +279,17 @@ def _compute_update_boundaries(total: Fraction, epoch: Fraction, batch_tokens: i
     num_epochs = total / epoch
     if num_epochs.denominator != 1:
         raise ConfigError(
-            f"training.epoch_boundary=whole_updates: expected a whole number of virtual epochs, but {float(total):g} "
-            f"targets are {float(num_epochs):g} epochs of {float(epoch):g}. Change the budget or the epoch length, "
-            "or set training.epoch_boundary=exact."
+            f"training.epoch_boundary=whole_updates: expected a whole number of evaluation intervals, but "
+            f"{float(total):g} tokens are {float(num_epochs):g} intervals of {float(epoch):g}. Change the budget or "
+            "training.epoch_tokens, or set training.epoch_boundary=exact."
         )
     _check_num_epochs(int(num_epochs))
     updates = [math.floor(k * epoch / batch_tokens + Fraction(1, 2)) for k in range(1, int(num_epochs) + 1)]
     for k, (start, end) in enumerate(zip([0, *updates], updates, strict=False), start=1):
         if end == start:
             raise ConfigError(
-                f"training.epoch_boundary=whole_updates: virtual epoch {k} of {float(epoch):g} targets contains no "
-                f"update at training.batch_tokens={batch_tokens}. Use a longer epoch or a smaller batch."
+                f"training.epoch_boundary=whole_updates: evaluation interval {k} of {float(epoch):g} tokens contains "
+                f"no update at training.batch_tokens={batch_tokens}. Use a longer interval or a smaller batch."
             )
     return updates
 
@@ -309,8 +310,8 @@ def select_checkpoint_epochs(training: TrainingConfig, *, num_epochs: int) -> tu
         epochs = tuple(sorted(set(training.checkpoint_epochs or ())))
         if not epochs or epochs[-1] > num_epochs:
             raise ConfigError(
-                f"training.checkpoint_epochs={list(epochs)}: expected at least one epoch, and none beyond the run's "
-                f"last epoch ({num_epochs})."
+                f"training.checkpoint_epochs={list(epochs)}: expected at least one evaluation interval, and none "
+                f"beyond the run's last ({num_epochs})."
             )
         return epochs
     return ()

@@ -1,5 +1,5 @@
 # Which learning rate, weight decay and beta2 transfer from 20M to 90M parameters? The published single-seed campaign: 6
-# runs at 20M, 4 at 50M and 2 at 90M, each with 20 targets per parameter. Published result: lr 0.001 and 0.003, both
+# runs at 20M, 4 at 50M and 2 at 90M, each with 20 tokens per parameter. Published result: lr 0.001 and 0.003, both
 # with weight decay 0.1, are promoted to 50M, then with beta2 0.99 to 90M, where lr 0.001 wins with loss 3.0494.
 name: 20m-50m-90m
 overrides:

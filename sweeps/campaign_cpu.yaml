@@ -1,4 +1,4 @@
-# The published campaign (6, 4 and 2 runs at 20 targets per parameter) with 0.17, 0.32 and 0.65 million parameters, which
+# The published campaign (6, 4 and 2 runs at 20 tokens per parameter) with 0.17, 0.32 and 0.65 million parameters, which
 # takes 90 minutes on one CPU core. Add data.files=FOLDER, with at least 14 million tokens of text.
 # docs/appendix/results.md has the commands and the results on Wikipedia.
 name: cpu

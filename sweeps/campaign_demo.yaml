@@ -1,5 +1,5 @@
 # A toy version of the published campaign (6, 4 and 2 runs) on the sample corpus: minutes on two CPU cores. The models
-# have 0.6, 1.3 and 2.6 million parameters and train on 65,536 targets each. The results do not apply to C4.
+# have 0.6, 1.3 and 2.6 million parameters and train on 65,536 tokens each. The results do not apply to C4.
 name: demo
 overrides:
   - model=tiny

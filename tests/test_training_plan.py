@@ -91,15 +91,15 @@ def test_doubled_budget_keeps_earlier_whole_update_boundaries(workers: int) -> N
 
 def test_epoch_without_an_update_is_rejected() -> None:
     config = training(total_tokens=24, epoch_tokens=4, batch_tokens=16, epoch_boundary="whole_updates")
-    with pytest.raises(ConfigError, match=r"epoch 1 of 4 targets .*training.batch_tokens=16"):
+    with pytest.raises(ConfigError, match=r"interval 1 of 4 tokens .*training.batch_tokens=16"):
         build_plan(config, num_parameters=1, context_length=4)
-    with pytest.raises(ConfigError, match=r"training.epoch_tokens: .* 3 targets .* 4"):
+    with pytest.raises(ConfigError, match=r"training.epoch_tokens: .* 3 tokens .* 4"):
         build_plan(training(total_tokens=24, epoch_tokens=3), num_parameters=1, context_length=4)
 
 
 def test_whole_updates_reject_a_fractional_number_of_epochs() -> None:
     config = training(total_tokens=100, epoch_tokens=64, batch_tokens=16, epoch_boundary="whole_updates")
-    with pytest.raises(ConfigError, match=r"100 targets.* 1\.5625 epochs.* 64"):
+    with pytest.raises(ConfigError, match=r"100 tokens.* 1\.5625 intervals.* 64"):
         build_plan(config, num_parameters=1, context_length=4)
 
 
@@ -109,7 +109,7 @@ def test_indivisible_batch_is_rejected_with_nearest_valid_size() -> None:
 
 
 def test_boundary_indivisible_among_workers_is_rejected() -> None:
-    with pytest.raises(ConfigError, match=r"epoch 1 .* 5 sequences.* 2 workers"):
+    with pytest.raises(ConfigError, match=r"interval 1 .* 5 sequences.* 2 workers"):
         build_plan(training(total_tokens=40, epoch_tokens=20), num_parameters=1, context_length=4, num_workers=2)
     with pytest.raises(ConfigError, match=r"4 sequences.* 3 workers.* training.batch_tokens=24"):
         build_plan(training(total_tokens=48, epoch_tokens=48), num_parameters=1, context_length=4, num_workers=3)

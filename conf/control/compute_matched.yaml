@@ -1,4 +1,4 @@
-# Minibatches of the same fixed set, for the same total targets: equal compute, more updates.
+# Minibatches of the same fixed set, for the same total tokens: equal compute, more updates.
 data: fixed
 batch_tokens: ${preset.batch_tokens}
 match: targets

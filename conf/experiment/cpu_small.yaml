@@ -1,5 +1,5 @@
 # @package _global_
-# The smallest model of `campaign_cpu`: 0.17 million parameters at 20 targets per parameter, on your own text in
+# The smallest model of `campaign_cpu`: 0.17 million parameters at 20 tokens per parameter, on your own text in
 # ./corpus or data.files=FOLDER. Takes two minutes on one CPU core.
 defaults:
   - override /model: tiny

@@ -1,5 +1,5 @@
 # @package _global_
-# The demo with the modern recipe: a lower loss from half as many targets.
+# The demo with recipe=modern: a lower loss from half as many tokens.
 defaults:
   - demo
   - override /recipe: modern

@@ -1,6 +1,6 @@
 # @package _global_
-# The demo with four packed workers, each with the demo's batch size. The recipe and global batch size are the same for
-# all topologies, so runs with `topology=packed4_atc`, `topology.name=complete` or `topology=sync` are comparable.
+# The demo with four packed workers, each with the demo's batch size. The optimizer and global batch size are the same
+# for all topologies, so runs with `topology=packed4_atc`, `topology.name=complete` or `topology=sync` are comparable.
 defaults:
   - demo
   - override /topology: packed4_awc

@@ -1,6 +1,6 @@
 # @package _global_
 # Training without gradient noise: every update uses the exact gradient over a fixed set. This toy version trains a tiny
-# model on the first 32,768 targets of the sample corpus, with the published schedule. The corpus is large enough for
+# model on the first 32,768 tokens of the sample corpus, with the published schedule. The corpus is large enough for
 # all controls except control=fresh_10x.
 defaults:
   - override /model: tiny

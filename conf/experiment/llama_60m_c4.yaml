@@ -6,7 +6,7 @@ defaults:
 
 model:
   vocab_size: 32000 # without T5's 100 sentinel tokens
-  context_length: 255 # a row of 256 tokens has 255 targets
+  context_length: 255 # a row of 256 tokens has 255 predicted tokens
   num_layers: 8
   hidden_size: 512
   num_heads: 8

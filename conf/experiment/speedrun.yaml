@@ -1,5 +1,5 @@
 # @package _global_
-# The 262M NanoGPT speedrun model on fresh data: 8 rows of 49,152 targets per update, for as many updates as the
+# The 262M NanoGPT speedrun model on fresh data: 8 rows of 49,152 tokens per update, for as many updates as the
 # published minibatch run. Prepare the data first: llama-c4 prepare experiment=speedrun data.files=FOLDER
 defaults:
   - override /model: speedrun

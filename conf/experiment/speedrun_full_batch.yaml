@@ -1,5 +1,5 @@
 # @package _global_
-# The published full-batch run: every update uses the exact gradient over the first 16,272 rows (799.8M targets). As
+# The published full-batch run: every update uses the exact gradient over the first 16,272 rows (799.8M tokens). As
 # published, it logs metrics and all dynamics at every update, evaluates every 5 and saves a checkpoint every 50.
 defaults:
   - speedrun
@@ -28,7 +28,7 @@ evaluation:
   sampled_train_tokens: ${data.fixed_tokens}
   sample_blocks: 204
 dynamics:
-  probe_sequences: 33 # 1.6M targets
+  probe_sequences: 33 # 1.6M tokens
   probe_batch_size: 1
   hessian: finite_differences # double backward on rows this long does not fit in memory
   files_without: [value_embeds] # more than half of all parameters

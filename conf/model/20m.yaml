@@ -1,5 +1,5 @@
 # @package _global_
-# 20,403,520 unique parameters. Recipe: winner of the published three-seed sweep at batch size 131,072.
+# 20,403,520 unique parameters. Preset: winner of the published three-seed sweep at batch size 131,072.
 defaults:
   - /model/llama@model
   - _self_

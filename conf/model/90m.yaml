@@ -1,5 +1,5 @@
 # @package _global_
-# 91,605,120 unique parameters. Recipe: winner of the published single-seed campaign at batch size 32,768.
+# 91,605,120 unique parameters. Preset: winner of the published single-seed campaign at batch size 32,768.
 defaults:
   - /model/llama@model
   - /model/_recipe/90m@preset

@@ -1,6 +1,6 @@
 # @package _global_
 # NanoGPT speedrun record 360, as in the published full-batch run: 261,799,411 parameters, including 154,533,888 in
-# value embeddings. Documents are packed into rows of 49,152 tokens.
+# value embeddings. Sequence packing fills rows of 49,152 tokens.
 model:
   name: speedrun
   vocab_size: 50304 # GPT-2's 50,257 entries, padded

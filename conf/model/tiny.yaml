@@ -1,5 +1,5 @@
 # @package _global_
-# A toy for demos and tests on a laptop. Its recipe is not published; it was chosen on the sample corpus.
+# A toy for demos and tests on a laptop. Its preset is not published; it was chosen on the sample corpus.
 defaults:
   - /model/llama@model
   - /model/_recipe/tiny@preset

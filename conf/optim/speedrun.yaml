@@ -20,7 +20,7 @@ orthogonalize_in: ${oc.select:preset.orthogonalize_in.${runtime.precision},float
 grad_clip: null
 adam:
   lr_ratio: 0.34782608695652173 # 0.008 / 0.023
-  # The record's 1e-10 applies to a loss summed over 49,152 targets. This value is rescaled for the mean loss.
+  # The record's 1e-10 applies to a loss summed over 49,152 tokens. This value is rescaled for the mean loss.
   eps: 2.0345052083333333e-15
   lm_head: {lr_ratio: 1.0, beta1: 0.5, beta2: 0.95, weight_decay: 0.75}
   value_embeds: {lr_ratio: 70.0, beta1: 0.75, beta2: 0.95, weight_decay: 0.025}

@@ -1,4 +1,4 @@
-# One CUDA device, as in the published recipes.
+# One CUDA device, as in the published runs.
 defaults:
   - auto
   - _self_

@@ -1,5 +1,5 @@
 # @package _global_
-# The preset's budget and epoch length, in numbers of blocks that divide evenly among 1, 2, 4 and 8 workers.
+# The preset's budget and evaluation interval, in numbers of blocks that divide evenly among 1, 2, 4 and 8 workers.
 training:
   total_tokens: ${preset.packed_total_tokens}
   tokens_per_parameter: null

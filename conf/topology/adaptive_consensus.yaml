@@ -1,5 +1,5 @@
 # @package _global_
-# Four workers whose mixing weakens as the learning rate decays. Recipe: published for batch size 32,768.
+# Four workers whose mixing weakens as the learning rate decays. Preset: published for batch size 32,768.
 defaults:
   - /topology/_packed@topology
   - /topology/_packed_budget

@@ -1,5 +1,5 @@
 # @package _global_
-# Four workers that step and then mix. Recipe: published for the 20M model at batch size 131,072.
+# Four workers that step and then mix. Preset: published for the 20M model at batch size 131,072.
 defaults:
   - /topology/_packed@topology
   - /topology/_packed_budget

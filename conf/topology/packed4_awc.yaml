@@ -1,5 +1,5 @@
 # @package _global_
-# Four workers. Recipe: winner of the published three-seed sweep of the 20M model at batch size 131,072.
+# Four workers. Preset: winner of the published three-seed sweep of the 20M model at batch size 131,072.
 defaults:
   - /topology/_packed@topology
   - /topology/_packed_budget

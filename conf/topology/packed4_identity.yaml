@@ -1,5 +1,5 @@
 # @package _global_
-# The no-communication baseline for packed4_awc: the same recipe and data, but the four workers never mix.
+# The no-communication baseline for packed4_awc: the same preset and data, but the four workers never mix.
 defaults:
   - /topology/packed4_awc
   - _self_

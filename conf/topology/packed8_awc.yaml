@@ -1,5 +1,5 @@
 # @package _global_
-# Eight workers. Recipe: published for the 20M model at batch size 131,072.
+# Eight workers. Preset: published for the 20M model at batch size 131,072.
 defaults:
   - /topology/_packed@topology
   - /topology/_packed_budget

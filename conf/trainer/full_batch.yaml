@@ -1,5 +1,5 @@
 # @package _global_
-# Every update uses the exact gradient over the fixed set (the first data.fixed_tokens targets of the cache), which
+# Every update uses the exact gradient over the fixed set (the first data.fixed_tokens tokens of the cache), which
 # therefore determines the batch size. The 350 updates and the schedule follow the published full-batch run.
 defaults:
   - override /lr_schedule: full_batch

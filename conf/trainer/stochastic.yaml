@@ -1,2 +1,2 @@
-# Minibatch training: each update takes the next training.batch_tokens targets of the stream.
+# Minibatch training: each update takes the next training.batch_tokens tokens of the stream.
 name: stochastic

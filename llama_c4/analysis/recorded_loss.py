@@ -99,4 +99,4 @@ def _recompute_training_sample_loss(
     eager_runtime = replace(runtime, compile_mode=None)
     validator = Validator(cache, evaluation, context_length=model.config.context_length, runtime=eager_runtime)
     result = validator.evaluate_training_sample(model)
-    return f"{result.num_targets} targets of the training sample", result.loss, rows[-1]["loss"]
+    return f"{result.num_targets} tokens of the training sample", result.loss, rows[-1]["loss"]

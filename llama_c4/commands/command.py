@@ -31,7 +31,7 @@ CHECKPOINT_HELP = (
 )
 WORKER_HELP = "in packed (decentralized) runs, use worker K (counted from 0) instead of the workers' mean"
 RATE_HELP = (
-    "throughput in targets per second, used to estimate the run time; default: the median of finished runs of the same "
+    "throughput in tokens per second, used to estimate the run time; default: the median of finished runs of the same "
     "model size"
 )
 RUNS_HELP = "a run folder, a folder that contains runs, or a campaign folder"

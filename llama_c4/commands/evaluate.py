@@ -48,7 +48,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         "more runs or checkpoints, and overrides of evaluation.*, runtime.*, data.cache_dir or run.code_change; all "
         "other settings come from the run",
     )
-    help_text = "evaluate only the validation subset that is used after each epoch, instead of the whole split"
+    help_text = "evaluate only the validation subset that is used during training, instead of the whole split"
     parser.add_argument("--subset", action="store_true", help=help_text)
     help_text = "in packed (decentralized) runs, evaluate only worker K (counted from 0); default: as during training"
     parser.add_argument("--worker", type=int, metavar="K", help=help_text)
@@ -225,7 +225,7 @@ def _format_result(result: dict[str, Any], path: Path, position: str, scope: str
     worker = f", worker {result['worker']}" if "worker" in result else ""
     return (
         f"{path} ({position}{worker}): {scope} validation loss {result['loss']:.6f} nats per token, "
-        f"perplexity {result['perplexity']:.3f}{bits}, {result['num_targets']} targets"
+        f"perplexity {result['perplexity']:.3f}{bits}, {result['num_targets']} tokens"
     )
 
 

@@ -105,7 +105,7 @@ class CustomClass:
     class_path: str = recipe(pattern=IMPORT_PATH)
     """Import path of the class or function, MODULE.NAME. It is stored as class_path."""
     init_args: Annotated[dict[str, Any], AfterValidator(_require_finite)] = recipe()
-    """Arguments of the target. Set them next to _target_, or here if a setting of the section has the same name."""
+    """Arguments of _target_. Set them next to it, or here if a setting of the section has the same name."""
 
 
 def _no_entries() -> Any:
@@ -145,7 +145,7 @@ class LlamaConfig:
     vocab_size: int = recipe(gt=1, le=MAX_VOCAB_SIZE)
     """Vocabulary size (V): the rows of the embedding. It may exceed the size of the tokenizer."""
     context_length: int = recipe(gt=0, tags={"same_tensors"})
-    """Sequence length (T): the number of prediction targets per sequence."""
+    """Sequence length (T): the number of predicted tokens per sequence."""
     num_layers: int = recipe(gt=0)
     """Number of transformer layers (L)."""
     hidden_size: int = recipe(gt=0)
@@ -245,8 +245,8 @@ class SpeedrunConfig:
     vocab_size: int = recipe(gt=1, le=MAX_VOCAB_SIZE)
     """Vocabulary size (V): the rows of the embedding. It may exceed the size of the tokenizer."""
     context_length: int = recipe(gt=0, tags={"same_tensors"})
-    """Sequence length (T): the number of prediction targets per training sequence of packed documents. segment_cap
-    applies only to sequences up to this length."""
+    """Sequence length (T): the number of predicted tokens per training sequence, with sequence packing.
+    segment_cap applies only to sequences up to this length."""
     num_layers: Literal[11] = recipe()
     """Number of transformer layers, fixed by the architecture."""
     num_heads: Literal[6] = recipe()
@@ -283,7 +283,7 @@ class CustomModelConfig(CustomClass):
     vocab_size: int = recipe(gt=1, le=MAX_VOCAB_SIZE)
     """Vocabulary size (V): the number of logits. It may exceed the size of the tokenizer."""
     context_length: int = recipe(gt=0, tags={"same_tensors"})
-    """Sequence length (T): the number of prediction targets per sequence."""
+    """Sequence length (T): the number of predicted tokens per sequence."""
     num_parameters: int | None = observation(gt=0, default=None, tags={"not_inherited", "derived"})
     """Number of unique parameters. It is counted when the config is composed, and cannot be set."""
     num_embedding_parameters: int | None = observation(ge=0, default=None, tags={"not_inherited", "derived"})
@@ -667,7 +667,7 @@ class _ScheduleBase:
     """Length of the linear learning-rate warm-up, in full updates of training.batch_tokens. Set exactly one of
     warmup_steps and warmup_fraction."""
     warmup_fraction: float | None = recipe(ge=0, le=1)
-    """Length of the linear learning-rate warm-up, as a fraction of the run's total targets."""
+    """Length of the linear learning-rate warm-up, as a fraction of the run's total tokens."""
 
 
 @frozen
@@ -703,7 +703,7 @@ class LinearConfig(_ScheduleBase):
     min_lr_ratio: float = recipe(ge=0, le=1)
     """Final learning rate, as a fraction of the peak."""
     counts: Literal["targets", "updates"] = recipe(before="targets")
-    """Measure of progress for the decay: the targets consumed after an update, or the updates completed before it."""
+    """Measure of progress for the decay: the tokens consumed after an update, or the updates completed before it."""
 
 
 @frozen
@@ -745,12 +745,12 @@ class _DataBase:
     prefetch: bool = machine(selects="nothing", tags={"loader"})
     """Loader v2: prefetch the next group of shards in a background thread."""
     fixed_tokens: int | None = recipe(gt=0, before=None, selects="order", tags={"loader"})
-    """Size of the fixed set, in targets: training repeats only the first fixed_tokens targets of the cache. null reads
+    """Size of the fixed set, in tokens: training repeats only the first fixed_tokens tokens of the cache. null reads
     the whole cache, up to data.passes times.
     """
     passes: int = recipe(gt=0, before=1, selects="order", tags={"loader"})
     """Maximum number of passes over the cache's training data, each in a different order. Passes are unrelated to
-    virtual epochs.
+    the training.epoch_* settings.
     """
     shuffle_blocks: bool = recipe(before=True, selects="order", tags={"loader"})
     """Shuffle the training sequences within each shard group, range or pass. false reads them in cache order.
@@ -1009,7 +1009,7 @@ class TokenFilesConfig(_DataBase):
     train_tokens: int | None = machine(gt=0, selects="order")
     """Number of training tokens to prepare, rounded up to whole sequences. null prepares what the budget needs."""
     validation_tokens: int | None = machine(gt=0)
-    """Number of validation targets to prepare, taken from the start of the files. null prepares all."""
+    """Number of validation tokens to prepare, taken from the start of the files. null prepares all."""
 
     @property
     def is_pretokenized(self) -> bool:
@@ -1234,34 +1234,34 @@ class RescueConfig:
 @frozen
 class TrainingConfig:
     tokens_per_parameter: float | None = recipe(gt=0)
-    """Token budget, in targets per unique parameter. A Llama's untied output head and QK-norm scales are not counted.
+    """Token budget, in tokens per unique parameter. A Llama's untied output head and QK-norm scales are not counted.
     Set exactly one of tokens_per_parameter, total_tokens and total_updates.
     """
     total_tokens: int | None = recipe(gt=0)
-    """Token budget, in targets (predicted tokens)."""
+    """Token budget: the number of predicted tokens to train on."""
     total_updates: int | None = recipe(gt=0, before=None)
     """Token budget, in updates (optimizer steps) of batch_tokens each."""
     epoch_tokens_per_parameter: float | None = recipe(gt=0)
-    """Length of a virtual epoch (the interval between validations), in targets per unique parameter, counted as for
-    tokens_per_parameter. Set exactly one of epoch_tokens_per_parameter, epoch_tokens and epoch_updates.
+    """Evaluation interval (a virtual epoch), in tokens per unique parameter, counted as for tokens_per_parameter.
+    Set exactly one of epoch_tokens_per_parameter, epoch_tokens and epoch_updates.
     """
     epoch_tokens: int | None = recipe(gt=0)
-    """Length of a virtual epoch (the interval between validations), in targets."""
+    """Evaluation interval (a virtual epoch), in tokens."""
     epoch_updates: int | None = recipe(gt=0, before=None)
-    """Length of a virtual epoch (the interval between validations), in updates of batch_tokens each."""
+    """Evaluation interval (a virtual epoch), in updates of batch_tokens each."""
     epoch_boundary: Literal["exact", "whole_updates"] = recipe()
-    """Where virtual epochs end. exact shortens the last update of each epoch. whole_updates rounds to full updates."""
+    """Where evaluation intervals end. exact shortens each one's last update. whole_updates rounds to full updates."""
     batch_tokens: int = recipe(gt=0)
-    """Global batch size (B): targets per update, summed over all workers and ranks."""
+    """Global batch size (B): tokens per update, summed over all workers and ranks."""
     micro_batch_size: int = machine(gt=0, tags={"same_on_ranks"})
     """Sequences per forward and backward pass. Gradient accumulation makes up the rest of batch_tokens."""
     checkpoint_policy: Literal["final", "interval", "explicit", "none"] = observation(tags={"not_inherited"})
     """Checkpoints to keep. final keeps the final checkpoint. interval and explicit also save epoch checkpoints, as set
     by checkpoint_every_epochs and checkpoint_epochs. none keeps no checkpoint of a finished run."""
     checkpoint_every_epochs: int | None = observation(gt=0, tags={"not_inherited"})
-    """Epochs between epoch checkpoints, for checkpoint_policy=interval. null saves every epoch."""
+    """Evaluation intervals between epoch checkpoints, for checkpoint_policy=interval. null saves after each one."""
     checkpoint_epochs: tuple[PositiveInt, ...] | None = observation(tags={"not_inherited"})
-    """Epochs (counted from 1) after which to save an epoch checkpoint, for checkpoint_policy=explicit."""
+    """Evaluation intervals (counted from 1) after which to save an epoch checkpoint, for checkpoint_policy=explicit."""
     ema_half_life: float | None = recipe(gt=0, le=0.5, before=None, default=None)
     """Also keep and validate an exponential moving average (EMA) of the weights, with this half-life as a fraction of
     the updates so far, such as 0.05. It is not a decay rate such as 0.999. Training is unchanged. null keeps no EMA."""
@@ -1287,12 +1287,12 @@ class TrainingConfig:
 @frozen
 class EvaluationConfig:
     subset_blocks: int = observation(gt=0, tags={"evaluation_data"})
-    """Size of the validation subset that is evaluated after every epoch, in sequences."""
+    """Size of the validation subset that is evaluated during training, in sequences."""
     subset_seed: Seed = observation(tags={"evaluation_data"})
     """Seed that selects the sequences of the validation subset."""
     sampled_train_tokens: int | None = observation(gt=0, before=None, tags={"evaluation_data"})
-    """Also measure the loss on a fixed sample of training data after every epoch. The sample is spread over this many
-    targets at the start of the cache, and sample_blocks sets its size. null disables the measurement.
+    """Also measure the loss on a fixed sample of training data at every evaluation. The sample is spread over this
+    many tokens at the start of the cache, and sample_blocks sets its size. null disables the measurement.
     """
     sample_blocks: int | None = observation(gt=0, before=None, tags={"evaluation_data"})
     """Size n of the training-loss sample, in sequences. If sampled_train_tokens covers M sequences, the sample is
@@ -1300,7 +1300,7 @@ class EvaluationConfig:
     intervals.
     """
     context_length: int | None = observation(gt=0, before=None, tags={"evaluation_data"})
-    """Validation sequence length in targets, for models that accept longer sequences than they are trained on. null
+    """Validation sequence length in tokens, for models that accept longer sequences than they are trained on. null
     uses model.context_length.
     """
     batch_size: int = observation(gt=0)
@@ -1471,7 +1471,7 @@ class RuntimeConfig:
     Compilation, checkpoints and rank 0's measurements may take longer.
     """
     sync_every: int = machine(gt=0, before=10, default=10, tags={"same_on_ranks"})
-    """Packed workers on several ranks wait for each other only after this many updates and at the end of an epoch.
+    """Packed workers on several ranks wait for each other only after this many updates and at each evaluation.
     Stops and recovery checkpoints happen there.
     """
     threads: int | None = machine(gt=0, le=1024, tags={"not_inherited"})

@@ -205,9 +205,9 @@ def read_master_address() -> tuple[str, int]:
     if not (host and port):
         size, address = read_rank_info().size, "MASTER_ADDR=$(hostname) MASTER_PORT=29500"
         hint = {
-            _OPEN_MPI: f"Use `{address} mpirun -x MASTER_ADDR -x MASTER_PORT -n {size} python train.py …`",
-            _MPICH: f"Use `{address} mpirun -n {size} python train.py …`",
-        }.get(variables or _TORCH, f"Set both, or use `torchrun --nproc-per-node={size} train.py …`")
+            _OPEN_MPI: f"Use `{address} mpirun -x MASTER_ADDR -x MASTER_PORT -n {size} llama-c4 train …`",
+            _MPICH: f"Use `{address} mpirun -n {size} llama-c4 train …`",
+        }.get(variables or _TORCH, f"Set both, or use `torchrun --nproc-per-node={size} -m llama_c4 train …`")
         raise ConfigError(f"this process is one of {size} ranks, but MASTER_ADDR or MASTER_PORT is not set. {hint}.")
     if not (port.isdecimal() and 0 < int(port) < 2**16):
         raise ConfigError(f"MASTER_PORT={port} in the environment: expected a port from 1 to 65535.")

@@ -191,7 +191,7 @@ class TokenSplit:
         if self.fixed_context_length != context_length:
             raise DataError(
                 f"model.context_length={context_length}: data.cache_dir={self.shards[0].path.parent} has rows of "
-                f"{self.fixed_context_length} targets. Set model.context_length={self.fixed_context_length}, or "
+                f"{self.fixed_context_length} tokens. Set model.context_length={self.fixed_context_length}, or "
                 "prepare another cache."
             )
         return context_length + 1
@@ -318,7 +318,7 @@ def describe_cache(cache: TokenCache) -> str:
     line = f"{cache.path}: {train:,} training and {validation:,} validation tokens"
     if cache.train.padding_id is not None:
         train, validation = cache.train.num_targets, cache.validation.num_targets
-        line += f" with padding ({train:,} and {validation:,} targets)"
+        line += f" with padding ({train:,} and {validation:,} predicted tokens)"
     num_unknown = sum(count_unknown_tokens(split["shards"]) for split in cache.manifest["splits"].values())
     return line + (
         f", {100 * num_unknown / (train + validation):.2g}% of them unknown to the tokenizer" if num_unknown else ""

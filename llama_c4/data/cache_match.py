@@ -165,7 +165,7 @@ def find_capacity_error(
     command = command or (lambda changes: " ".join(["llama-c4 prepare …", *(f"{k}={v}" for k, v in changes.items())]))
     required_tokens = count_required_tokens(data, total_sequences=needed_sequences, context_length=context_length)
     problem = (
-        f"data.cache_dir={cache.path}: the run needs {needed_sequences} sequences of {context_length} targets, but the "
+        f"data.cache_dir={cache.path}: the run needs {needed_sequences} sequences of {context_length} tokens, but the "
         f"cache's {cache.train.num_tokens} training tokens provide {usable_sequences}"
     )
     if data.passes > 1:

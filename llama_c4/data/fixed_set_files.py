@@ -89,8 +89,8 @@ class FixedSet:
         stored_length = self.tokens.shape[1] - 1
         if stored_length % context_length:
             raise DataError(
-                f"the fixed set's rows of {stored_length} targets cannot be cut into sequences of {context_length}. "
-                f"Use a context length that divides {stored_length}."
+                f"the fixed set's rows of {stored_length} predicted tokens cannot be cut into sequences of "
+                f"{context_length}. Use a context length that divides {stored_length}."
             )
         if stored_length == context_length:
             return self.tokens
@@ -224,7 +224,7 @@ def _check_capacity(cache: TokenCache, spec: FixedSetSpec) -> None:
     if spec.num_rows > available:
         hint = f"Set data.fixed_tokens={available * spec.context_length} or less, or prepare a larger cache"
         raise DataError(
-            f"{cache.path}: the cache has {available} sequences of {spec.context_length} targets, but the fixed set "
+            f"{cache.path}: the cache has {available} sequences of {spec.context_length} tokens, but the fixed set "
             f"needs {spec.num_rows} sequences. {hint}."
         )
 

@@ -57,7 +57,7 @@ class ProbeSet:
             num_valid = int((batch.targets != IGNORE_INDEX).sum())
             if num_valid != batch.num_targets or not num_valid:
                 raise ValueError(
-                    f"probe set {self.name}: batch {index} has {num_valid} non-ignored targets and "
+                    f"probe set {self.name}: batch {index} has {num_valid} predicted tokens and "
                     f"num_targets={batch.num_targets}; expected equal, positive counts"
                 )
 

@@ -283,7 +283,7 @@ class LlamaFamily(_TransformerFamily[LlamaConfig]):
             overrides = " and ".join(f"model.{name}={value}" for name, value in heads.items() if value)
             yield (
                 f"with {overrides}, {setting} gives {abs(counted / default - 1):.1%} "
-                f"{'fewer' if counted < default else 'more'} targets than with the default heads; set "
+                f"{'fewer' if counted < default else 'more'} tokens than with the default heads; set "
                 "training.total_tokens to compare at equal budgets"
             )
 

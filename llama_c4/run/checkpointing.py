@@ -140,8 +140,7 @@ def _find_extension_error(config: RunConfig, header: CheckpointHeader, position:
     consumed = position.sequences * config.model.context_length
     if consumed > last_extensible:
         return (
-            f"the learning-rate decay began after {last_extensible} targets, and the checkpoint is at {consumed}; "
-            f"{hint}"
+            f"the learning-rate decay began after {last_extensible} tokens, and the checkpoint is at {consumed}; {hint}"
         )
     if consumed == header.total_targets and not position.micro_step and config.topology.is_mid_round(position.update):
         return (

@@ -59,9 +59,10 @@ def build_plan_without_schedule_checks(config: RunConfig) -> TrainingPlan:
     if is_batch_whole_set(config.data, config.training) and misaligned_end is not None:
         fixed_tokens = config.data.fixed_tokens
         raise ConfigError(
-            f"data.fixed_tokens={fixed_tokens}: an epoch ends after {misaligned_end * plan.context_length} targets, "
-            "in the middle of a pass, so the epoch's last update would not cover the whole fixed set. Set "
-            f"training.epoch_tokens and training.total_tokens to multiples of {fixed_tokens}."
+            f"data.fixed_tokens={fixed_tokens}: an evaluation interval ends after "
+            f"{misaligned_end * plan.context_length} tokens, in the middle of a pass, so its last update would not "
+            "cover the whole fixed set. Set training.epoch_tokens and training.total_tokens to multiples of "
+            f"{fixed_tokens}."
         )
     return plan
 

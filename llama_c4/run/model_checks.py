@@ -81,8 +81,8 @@ class _ModelCheck:
         problem = "it calls torch.distributed, but a rank without data skips the model"
         if uneven := [size for size in (plan.batch_sequences, *sorted(last_sizes)) if 0 < size % step <= step - rows]:
             raise ConfigError(
-                f"{self.subject}: {problem}, as in an update of {uneven[0] * plan.context_length} targets. Make the "
-                f"batch size, epoch length and budget multiples of {step * plan.context_length} targets, or "
+                f"{self.subject}: {problem}, as in an update of {uneven[0] * plan.context_length} tokens. Make the "
+                f"batch size, evaluation interval and budget multiples of {step * plan.context_length} tokens, or "
                 "communicate in on_update_end of a callback with affects_training=true."
             )
         return f"{problem}. Communicate only if self.training and measure no dynamics, or the run may hang or crash."

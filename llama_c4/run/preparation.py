@@ -86,7 +86,7 @@ def run_preparation(
     if fixed_set is not None and fixed_tokens is not None:
         spec = FixedSetSpec.from_model(config.model, fixed_tokens=fixed_tokens)
         digest = make_fixed_set(fixed_set, cache, spec)
-        logger.info(f"{fixed_set}: {spec.num_rows} rows of {spec.context_length} targets, digest {digest}")
+        logger.info(f"{fixed_set}: {spec.num_rows} rows of {spec.context_length} tokens, digest {digest}")
     return 0
 
 

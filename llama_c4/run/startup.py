@@ -192,12 +192,12 @@ def describe_run(config: RunConfig, shared: SharedContext, run_dir: Path) -> Ite
     ranks = runtime.ranks
     world = f", on each of {ranks.size} ranks ({format_count(len(set(ranks.hosts)), 'host')})" if ranks.size > 1 else ""
     yield (
-        f"{run_dir}: {worker_prefix}{parameters:,} parameters, {plan.total_targets:,} targets in "
-        f"{format_count(plan.num_updates, 'update')} and {format_count(plan.num_epochs, 'epoch')}, on "
+        f"{run_dir}: {worker_prefix}{parameters:,} parameters, {plan.total_targets:,} tokens in "
+        f"{format_count(plan.num_updates, 'update')} and {format_count(plan.num_epochs, 'evaluation interval')}, on "
         f"{runtime.device} in {runtime.precision} with {format_count(runtime.threads, 'thread')}{world}"
     )
     if shared.cache.train.padding_id is not None:
-        yield "the budget and `targets` include padding; `unpadded_targets`, losses and throughput do not"
+        yield "the budget and the metric `targets` include padding; `unpadded_targets`, losses and throughput do not"
     yield from get_family(config.model).describe_budget(config.training.tokens_per_parameter)
     yield from runtime.notes
     yield _describe_runtime(config, runtime)
@@ -206,7 +206,7 @@ def describe_run(config: RunConfig, shared: SharedContext, run_dir: Path) -> Ite
     passes = total_targets / max(1, shared.cache.train.num_tokens)
     usage = f"{100 * passes:.3g}% of the training tokens" if passes <= 1 else f"the training tokens {passes:.2f} times"
     if fixed_tokens is not None:
-        usage = f"a fixed set (the first {fixed_tokens:,} targets) {total_targets / fixed_tokens:.4g} times"
+        usage = f"a fixed set (the first {fixed_tokens:,} tokens) {total_targets / fixed_tokens:.4g} times"
     yield f"{describe_cache(shared.cache)}; training reads {usage}"
 
     if isinstance(config.lr_schedule, CustomScheduleConfig):

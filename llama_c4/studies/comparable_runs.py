@@ -127,7 +127,7 @@ def _check_same_validation_split(runs: Sequence[RunSummary]) -> None:
     """Raise CheckpointError unless all runs were evaluated on the same validation split."""
     run_by_split = {name: group[0] for name, group in group_by_corpus(runs).items()}
     if len(run_by_split) == 1:
-        run_by_split = {f"{num_tokens:,} targets": run for run in runs if (num_tokens := run.result.get("num_targets"))}
+        run_by_split = {f"{num_tokens:,} tokens": run for run in runs if (num_tokens := run.result.get("num_targets"))}
     if len(run_by_split) > 1:
         examples = "; ".join(f"{run.name}: {split}" for split, run in list(run_by_split.items())[:2])
         raise CheckpointError(

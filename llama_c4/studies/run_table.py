@@ -54,6 +54,7 @@ class Column:
         display: Formats a run's cell for the terminal; None if the column appears only in TSV output.
         value: Returns a run's value for TSV output.
         drop_priority: On a narrow terminal, columns with larger values are hidden first; 0 means never hidden.
+        tsv_heading: The heading that scripts read in TSV output, if it differs from `heading`.
     """
 
     heading: str
@@ -61,6 +62,7 @@ class Column:
     value: Callable[[RunSummary], object]
     drop_priority: int = 0
     is_left_aligned: bool = False
+    tsv_heading: str = ""
 
 
 def _format_setting(value: object) -> str:
@@ -86,13 +88,19 @@ COLUMNS = (
         drop_priority=1,
     ),
     Column("update", lambda r: format_integer(r.update), lambda r: r.update, drop_priority=5),
-    Column("targets", lambda r: format_compact(r.targets), lambda r: r.targets, drop_priority=7),
+    Column("tokens", lambda r: format_compact(r.targets), lambda r: r.targets, drop_priority=7, tsv_heading="targets"),
     Column("budget", lambda r: format_compact(r.total_targets), lambda r: r.total_targets, drop_priority=8),
     Column("subset loss", lambda r: format_loss(r.subset_loss), lambda r: r.subset_loss, drop_priority=3),
     Column("final loss", _format_final_loss, lambda r: r.final_loss),
     Column("lr", lambda r: _format_setting(r.lr), lambda r: r.lr, drop_priority=4),
     Column("seed", lambda r: _format_setting(r.seed), lambda r: r.seed, drop_priority=9),
-    Column("targets/s", lambda r: format_compact(r.throughput), lambda r: r.throughput, drop_priority=6),
+    Column(
+        "tokens/s",
+        lambda r: format_compact(r.throughput),
+        lambda r: r.throughput,
+        drop_priority=6,
+        tsv_heading="targets/s",
+    ),
     Column(
         "age",
         lambda r: format_age(time.time() - r.modified_at),
@@ -266,7 +274,7 @@ def format_tsv(runs: Sequence[RunSummary]) -> str:
         Column("parameters", None, lambda run: run.num_parameters),
     ]
     rows = [
-        [column.heading for column in columns],
+        [column.tsv_heading or column.heading for column in columns],
         *([_format_tsv_cell(column.value(run)) for column in columns] for run in runs),
     ]
     return "".join("\t".join(row) + "\n" for row in rows)

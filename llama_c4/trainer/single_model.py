@@ -100,7 +100,7 @@ class SingleModelEngine(Engine):
         """
         (lr,) = lrs
         if num_targets == 0:
-            raise TrainingError(f"update {update.number} has no targets to train on: every label is ignored")
+            raise TrainingError(f"update {update.number} has no tokens to train on: every label is ignored")
         self.use_training_weights()
         divisor = num_targets
         if (hook := self._step_hook) is not None:

@@ -1,7 +1,7 @@
 # @package _global_
 # Shared settings of the 20M small-batch study: four workers, short sequences, 5% warm-up and cosine decay to zero. The
 # study compared recipes on seed 42 and reran the best on seeds 43 and 44; to do that, add runtime.seed=43,44 and their
-# hyperparameters. Budgets are 20 targets per parameter in whole updates, up to three updates fewer than published.
+# hyperparameters. Budgets are 20 tokens per parameter in whole updates, up to three updates fewer than published.
 defaults:
   - override /model: 20m
   - override /topology: packed4_awc_reciprocal

@@ -1,5 +1,5 @@
 # @package _global_
-# Does the speedrun architecture learn faster than Llama at toy size? Both models train on the same packed rows for the
+# Does the speedrun architecture learn faster than Llama at toy size? Both models train on the same sequences for the
 # same budget and similar CPU time, with the speedrun's optimizers and schedule: 2 models x 3 learning rates.
 # `sweep=architectures_adamw` repeats this with AdamW. Preregistered analysis: for each optimizer, the difference in
 # full validation loss and its 95% confidence interval, from seeds 2, 3 and 4 at the best learning rate of seed 1. If

@@ -1,5 +1,5 @@
 # @package _global_
-# One model versus four workers with each scheme, at the same recipe: 3 runs of a minute each on the sample corpus.
+# One model versus four workers with each scheme, with the same optimizer: 3 runs of a minute each on the sample corpus.
 defaults:
   - override /experiment: demo_packed
 

@@ -1,7 +1,7 @@
 # @package _global_
-# Which recipe is best for batches of 16 sequences of 512 targets? 6 x 5 x 7 = 210 runs. With _32, _64 and _128 (210
+# Which recipe is best for batches of 16 sequences of 512 tokens? 6 x 5 x 7 = 210 runs. With _32, _64 and _128 (210
 # each) and their _unclipped variants (120 each), these are the published 1,320 runs. The last beta2 has a half-life of
-# ten million targets. Published winner over three seeds: lr 0.002, beta1 0.99, beta2 0.9999, loss 3.5708.
+# ten million tokens. Published winner over three seeds: lr 0.002, beta1 0.99, beta2 0.9999, loss 3.5708.
 defaults:
   - _small_batch_20m
   - _self_

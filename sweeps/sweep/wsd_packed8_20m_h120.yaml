@@ -1,5 +1,5 @@
 # @package _global_
-# wsd_packed8_20m_h20 with 120 targets per parameter and the remaining learning rates: 36 runs.
+# wsd_packed8_20m_h20 with 120 tokens per parameter and the remaining learning rates: 36 runs.
 # Launch it after wsd_packed8_20m_h80: its runs then start from that sweep's last checkpoints before the decay.
 defaults:
   - wsd_packed8_20m_h20

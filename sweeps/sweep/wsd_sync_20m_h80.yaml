@@ -1,5 +1,5 @@
 # @package _global_
-# wsd_sync_20m_h20 with 80 targets per parameter and the remaining learning rates: 54 runs.
+# wsd_sync_20m_h20 with 80 tokens per parameter and the remaining learning rates: 54 runs.
 # Launch it after wsd_sync_20m_h40: its runs then start from that sweep's last checkpoints before the decay.
 defaults:
   - wsd_sync_20m_h20

@@ -84,5 +84,5 @@ def test_summary_reports_the_smaller_budget_of_gqa() -> None:
     plain, grouped = (compose_config(["model=20m", *options]) for options in ([], OPTIONS[:1]))
     saving = 1 - build_run_plan(grouped).total_targets / build_run_plan(plain).total_targets
     (line,) = describe_budget(grouped)
-    assert f"model.num_kv_heads=1, training.tokens_per_parameter=20 gives {saving:.1%} fewer targets" in line
+    assert f"model.num_kv_heads=1, training.tokens_per_parameter=20 gives {saving:.1%} fewer tokens" in line
     assert not list(describe_budget(compose_config(["model=20m", OPTIONS[0], "training.total_tokens=1e8"])))

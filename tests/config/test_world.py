@@ -73,7 +73,7 @@ def test_rank_is_read_from_the_launcher(variables: str, expected: RankInfo, expo
         (f"{STEP} WORLD_SIZE=8", "WORLD_SIZE=8 contradicts SLURM_STEP_NUM_TASKS=4"),
         (f"{STEP} RANK=0 WORLD_SIZE=4", "RANK=0 contradicts SLURM_PROCID=3"),
         ("RANK=1 WORLD_SIZE=2", "MASTER_ADDR .*torchrun --nproc-per-node=2"),
-        (OPEN_MPI, "mpirun -x MASTER_ADDR -x MASTER_PORT -n 2 python train.py"),
+        (OPEN_MPI, "mpirun -x MASTER_ADDR -x MASTER_PORT -n 2 llama-c4 train"),
         (f"{TORCHRUN} MASTER_PORT=70000", "MASTER_PORT=70000"),
     ],
 )

@@ -52,7 +52,7 @@ def test_the_rows_are_the_first_sequences_of_the_cache(cache: TokenCache, tmp_pa
     assert torch.equal(actual.tokens, expected.tokens) and torch.equal(actual.targets, expected.targets)
     halves = to_batch(fixed_set.blocks(4))
     assert torch.equal(halves.targets, read_sequences(cache.train, range(30), context_length=4, device=CPU).targets)
-    with pytest.raises(DataError, match=r" 8 targets.*sequences.* 3"):
+    with pytest.raises(DataError, match=r" 8 predicted tokens.*sequences.* 3"):
         fixed_set.blocks(3)
 
 
@@ -88,7 +88,7 @@ def test_different_corrupt_and_oversized_sets_are_rejected(cache: TokenCache, tm
     (folder / "train_tokens.npy").write_bytes(content)
     with pytest.raises(DataError, match=r"train_tokens\.npy is corrupt"):
         make_fixed_set(folder, cache, RULE)
-    with pytest.raises(DataError, match=r"has 16 sequences of 8 targets.* 17"):
+    with pytest.raises(DataError, match=r"has 16 sequences of 8 tokens.* 17"):
         write_fixed_set(
             tmp_path / "x", cache, FixedSetSpec(num_rows=17, context_length=8, document_end=3, segment_cap=4)
         )

@@ -107,7 +107,7 @@ def test_unpacked_stream_supports_any_context_length(folder: Path) -> None:
 
 def test_changed_row_settings_or_files_are_rejected(folder: Path) -> None:
     cache = prepare_cache(folder)
-    with pytest.raises(DataError, match=r"10 targets.*model.context_length=10"):
+    with pytest.raises(DataError, match=r"10 tokens.*model.context_length=10"):
         cache.train.num_sequences(5)
     with pytest.raises(DataError, match=r"rows.context_length: 10 .*cache.* 20 "):
         prepare_cache(folder, "model.context_length=20")
@@ -165,5 +165,5 @@ def test_fixed_set_round_trips_through_the_published_layout(folder: Path) -> Non
     assert read_rows(prepare_cache(fixed, *overrides)) == rows.tolist()
     with pytest.raises(DataError, match=r"row 0 .*model.name=speedrun.*model.segment_cap=3"):
         prepare_cache(fixed, *overrides, "model.segment_cap=3")
-    with pytest.raises(DataError, match=r"has rows of 10 targets.*model.context_length=20"):
+    with pytest.raises(DataError, match=r"has rows of 10 predicted tokens.*model.context_length=20"):
         prepare_cache(fixed, *overrides[:1], f"data.cache_dir={folder.parent}/other", "model.context_length=20")

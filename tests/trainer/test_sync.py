@@ -78,7 +78,7 @@ def test_empty_micro_batch_adds_nothing_and_empty_update_is_an_error() -> None:
     engine, update = tiny_engine(), PLAN.update(2)
     tokens, nothing = torch.zeros(1, 4, dtype=torch.int64), torch.full((1, 4), IGNORE_INDEX)
     engine.accumulate(Batch(tokens, nothing, 0), update)
-    with pytest.raises(TrainingError, match=r"update 3 .*no targets"):
+    with pytest.raises(TrainingError, match=r"update 3 .*no tokens"):
         engine.apply(0.01, update)
     engine.accumulate(batch := TinyStream().batch(8, 2), update)
     loss = exact_gradient(TinyModel(), batch)[0]

@@ -10,7 +10,11 @@ from llama_c4.config.schema import CustomScheduleConfig, RunConfig
 
 EXCLUSIVE_KEYS = {
     "the budget": ("training.tokens_per_parameter", "training.total_tokens", "training.total_updates"),
-    "the epoch length": ("training.epoch_tokens_per_parameter", "training.epoch_tokens", "training.epoch_updates"),
+    "the evaluation interval": (
+        "training.epoch_tokens_per_parameter",
+        "training.epoch_tokens",
+        "training.epoch_updates",
+    ),
     "the warm-up": ("lr_schedule.warmup_steps", "lr_schedule.warmup_fraction"),
 }
 """Quantity → the alternative keys that can set it."""

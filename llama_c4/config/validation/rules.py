@@ -200,7 +200,7 @@ def check_fixed_set(config: RunConfig) -> Iterator[str]:
     elif fixed_tokens is not None and batch > fixed_tokens and not config.trainer.is_full_batch:
         yield (
             f"training.batch_tokens={batch} exceeds data.fixed_tokens={fixed_tokens}, so an update would repeat "
-            f"targets. Set training.batch_tokens={fixed_tokens} (the full batch) or less."
+            f"tokens. Set training.batch_tokens={fixed_tokens} (the full batch) or less."
         )
     if fixed_tokens is not None and config.data.passes > 1:
         yield (

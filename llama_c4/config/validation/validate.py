@@ -51,8 +51,7 @@ _DTYPE_HINT = (
 _ACCUMULATION_HINT = "Gradient accumulation is derived from training.batch_tokens and training.micro_batch_size."
 _LENGTH_HINT = "Set the run length with training.total_updates or training.total_tokens."
 _EPOCHS_HINT = (
-    f"{_LENGTH_HINT} data.passes limits the passes over the data. An epoch here is the interval between validations, "
-    "set by training.epoch_tokens."
+    f"{_LENGTH_HINT} data.passes limits the passes over the data. training.epoch_tokens sets the evaluation interval."
 )
 UNKNOWN_KEY_HINTS = {
     "betas": "Use optim.beta1 and optim.beta2.",
@@ -62,7 +61,7 @@ UNKNOWN_KEY_HINTS = {
     "dtype": _DTYPE_HINT,
     "grad_accum_steps": _ACCUMULATION_HINT,
     "gradient_accumulation_steps": _ACCUMULATION_HINT,
-    "batch_size": "Use training.batch_tokens (targets per update) or training.micro_batch_size (sequences per pass).",
+    "batch_size": "Use training.batch_tokens (tokens per update) or training.micro_batch_size (sequences per pass).",
     "max_steps": _LENGTH_HINT,
     "steps": _LENGTH_HINT,
     "epochs": _EPOCHS_HINT,

@@ -83,7 +83,7 @@ def prepare(
     if cache.train.num_sequences(context_length) == 0 and not data.is_evaluation_only:
         raise DataError(
             f"data.cache_dir={path}: {cache.train.num_tokens} training tokens are too few for one sequence of "
-            f"model.context_length={context_length} targets. Use more text or a shorter context."
+            f"model.context_length={context_length} tokens. Use more text or a shorter context."
         )
     return cache
 

@@ -154,7 +154,8 @@ class _TokenReader:
         for path in self._paths[split]:
             if path.name == TOKENS_FILE:
                 raise DataError(
-                    f"{path} contains packed rows, not consecutive tokens. Remove data.longest_document=null."
+                    f"{path} was made with sequence packing and has no consecutive tokens. "
+                    "Remove data.longest_document=null."
                 )
             yield self._read(path, split)
 
@@ -176,7 +177,7 @@ class _TokenReader:
             )
         if rows.shape[1] != self._sequence_tokens:
             raise DataError(
-                f"{path} has rows of {rows.shape[1] - 1} targets, but "
+                f"{path} has rows of {rows.shape[1] - 1} predicted tokens, but "
                 f"model.context_length={self._sequence_tokens - 1}. Set model.context_length={rows.shape[1] - 1}."
             )
         self._check_and_record(path, rows, "train")

@@ -58,7 +58,7 @@ def format_rankings(stages: Sequence[StageResult]) -> str:
     cost = compute_cost(stages)
     hours = f"{cost.training_hours:.3g} hours of training, {cost.elapsed_hours:.3g} in total"
     return "\n\n".join(
-        [*tables, f"cost: {format_count(cost.runs, 'run')}, {formatting.format_compact(cost.targets)} targets, {hours}"]
+        [*tables, f"cost: {format_count(cost.runs, 'run')}, {formatting.format_compact(cost.targets)} tokens, {hours}"]
     )
 
 

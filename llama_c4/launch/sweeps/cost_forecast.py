@@ -167,7 +167,7 @@ def parse_rates(arguments: Sequence[str]) -> dict[str, float]:
             rate = 0.0
         if not 0 < rate < float("inf"):
             raise ConfigError(
-                f"--rate {argument}: expected targets per second > 0, such as --rate 1.6e6 or --rate 20m=1.6e6."
+                f"--rate {argument}: expected tokens per second > 0, such as --rate 1.6e6 or --rate 20m=1.6e6."
             )
         rates[stage] = rate
     return rates
@@ -193,7 +193,7 @@ def format_forecast(forecasts: Sequence[Forecast]) -> str:
     """Format a table of each stage's jobs, model size, tokens, time, disk space and memory, with totals."""
     if not forecasts:
         return "all runs have already ended"
-    header = ("stage", "jobs", "parameters", "targets/run", "targets/s", "time/run", "time", "disk", "memory/run")
+    header = ("stage", "jobs", "parameters", "tokens/run", "tokens/s", "time/run", "time", "disk", "memory/run")
     rows = [header, *(_format_row(f) for f in forecasts)]
     hours = [f.hours for f in forecasts]
     total_hours = None if any(h is None for h in hours) else sum(h for h in hours if h is not None)

@@ -79,7 +79,7 @@ class TrunkPlan:
         lines = [f"no WSD trunk sharing for {format_count(n, 'run')}: {reason}" for reason, n in self.reasons.items()]
         saving = (
             f"WSD trunks: {len(self.sources)} of {format_count(self.num_runs, 'run')} can start from a shorter run, "
-            f"which leaves {format_compact(self.trained_targets)} of {format_compact(self.total_targets)} targets "
+            f"which leaves {format_compact(self.trained_targets)} of {format_compact(self.total_targets)} tokens "
             f"({self.trained_targets / max(1, self.total_targets):.1%}) to train"
         )
         return [saving, *lines] if self.sources else lines

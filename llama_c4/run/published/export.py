@@ -216,8 +216,8 @@ def _list_card_settings(config: RunConfig) -> Iterator[tuple[str, str]]:
     yield "data", config.data.name
     if config.data.fixed_tokens is not None:
         passes = plan.total_targets / config.data.fixed_tokens
-        yield "fixed set", f"{config.data.fixed_tokens:,} targets, read {passes:.4g} times"
-    yield "targets per update", f"{config.training.batch_tokens:,}"
+        yield "fixed set", f"{config.data.fixed_tokens:,} tokens, read {passes:.4g} times"
+    yield "tokens per update", f"{config.training.batch_tokens:,}"
     yield "updates", f"{plan.num_updates:,}"
     yield "optimizer", f"{config.optim.name}, lr {config.optim.lr}, schedule {config.lr_schedule.name}"
     yield "seed", str(config.runtime.seed)

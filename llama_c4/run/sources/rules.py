@@ -99,7 +99,7 @@ def _list_branch_conflicts(config: RunConfig, parent: RunConfig) -> Iterator[str
     if config.data.loader == parent.data.loader == "v1" and config.data.fixed_tokens is None:
         old, new = (build_plan_without_schedule_checks(run).total_targets for run in (parent, config))
         if old != new:
-            yield f"the budget: {old} → {new} targets (the data order of loader=v1 depends on it)"
+            yield f"the budget: {old} → {new} tokens (the data order of loader=v1 depends on it)"
     recipes = [select_settings(run, "recipe") for run in (parent, config)]
     for key, change in list_changes(config, parent).items():
         reason = next((reason for pattern, reason in fixed.items() if fnmatchcase(key, pattern)), None)
@@ -115,7 +115,7 @@ def find_branch_update(plan: TrainingPlan, origin: Origin) -> int:
     Raises:
         ConfigError: The budget ends at or before the branch point, or no update starts there.
     """
-    subject = f"training.branch_from={origin.source}: the checkpoint is at {origin.targets} targets"
+    subject = f"training.branch_from={origin.source}: the checkpoint is at {origin.targets} tokens"
     if origin.targets >= plan.total_targets:
         raise ConfigError(
             f"{subject}, and the budget of {plan.total_targets} includes them, so nothing is left to train. Raise the "
@@ -125,7 +125,7 @@ def find_branch_update(plan: TrainingPlan, origin: Origin) -> int:
     index = bisect_left(range(plan.num_updates), sequences, key=lambda i: plan.update(i).first_sequence)
     if index == plan.num_updates or plan.update(index).first_sequence != sequences:
         raise ConfigError(
-            f"{subject}, in the middle of an update at this batch size and epoch length. Set training.epoch_tokens to "
-            f"{origin.targets} or a divisor of it, with training.epoch_boundary=exact."
+            f"{subject}, in the middle of an update at this batch size and evaluation interval. Set "
+            f"training.epoch_tokens to {origin.targets} or a divisor of it, with training.epoch_boundary=exact."
         )
     return index

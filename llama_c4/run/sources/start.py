@@ -101,7 +101,7 @@ class Start:
                 "topology.local_steps, so this branch differs from a longer run that starts from scratch"
             )
         if not self.has_same_cache() or any(key.startswith(_DATA_KEYS) and key != "data.passes" for key in changes):
-            yield f"the data order differs from the parent's; its first {origin.targets} targets are skipped"
+            yield f"the data order differs from the parent's; its first {origin.targets} tokens are skipped"
         if any(key.startswith(("lr_schedule.", *EXTENDABLE_KEYS)) for key in changes):
             yield from _describe_lr_jump(self.config, self.inputs.plan, self.source)
             decay_start = max_tokens_for_extension(
@@ -111,7 +111,7 @@ class Start:
             )
             if decay_start is not None and decay_start < origin.targets:
                 yield (
-                    f"warning: the learning-rate decay begins after {decay_start} targets, before the branch point at "
+                    f"warning: the learning-rate decay begins after {decay_start} tokens, before the branch point at "
                     f"{origin.targets}. For the whole decay, raise the budget or lower lr_schedule.decay_fraction."
                 )
 

@@ -152,11 +152,11 @@ def _check_extension(
 ) -> None:
     error = None
     if expected.total_targets <= saved.total_targets:
-        error = f"the saved budget is {saved.total_targets} targets, and a budget can only grow"
+        error = f"the saved budget is {saved.total_targets} tokens, and a budget can only grow"
     elif saved.loader.startswith("v1"):
         error = "the run cannot be extended, because the data order of loader v1 depends on the total budget; use v2"
     elif (reason := find_error()) is not None:
-        error = f"the run cannot be extended to {expected.total_targets} targets: {reason}"
+        error = f"the run cannot be extended to {expected.total_targets} tokens: {reason}"
     if not extend:
         hint = "" if error else "; set training.extend=true to resume with the larger budget"
         raise CheckpointError(_describe_recipe_mismatch(file, changes.values()) + hint)

@@ -231,7 +231,7 @@ class PlainSink:
         if name == FINAL_EVALUATION_PHASE and self._time_left.begin_final():
             remaining = format_duration(self._time_left.seconds_left(self._plan.total_targets))
             self.message(
-                f"evaluating the full validation split, {format_compact(self._final_targets)} targets  {remaining} left"
+                f"evaluating the full validation split, {format_compact(self._final_targets)} tokens  {remaining} left"
             )
 
     def close(self, exit_code: int) -> None:
@@ -317,7 +317,7 @@ def render_bar(
     fraction = targets / plan.total_targets
     fields = [
         (0, f"{100 * fraction:5.1f}%"),
-        (3, f"{format_compact(targets)}/{format_compact(plan.total_targets)} targets"),
+        (3, f"{format_compact(targets)}/{format_compact(plan.total_targets)} tokens"),
     ]
     if train is not None:
         fields.append((1, f"loss {_format_number(train['loss'], '.4f')}"))
@@ -349,7 +349,7 @@ def format_record(record: Record, *, plan: TrainingPlan, seconds_left: float | N
     if record["kind"] == "forward_agreement":
         return _format_agreement(record)
     if record["kind"] == "diverged":
-        return f"worker {record['worker']} diverged in update {record['update']}, epoch {record['epoch']}"
+        return f"worker {record['worker']} diverged in update {record['update']}, interval {record['epoch']}"
     if record["kind"] == "dynamics_time":
         return _format_dynamics_time(record)
     fields = "  ".join(f"{key}={_format_value(value)}" for key, value in record.items() if key != "kind")
@@ -359,12 +359,12 @@ def format_record(record: Record, *, plan: TrainingPlan, seconds_left: float | N
 def _format_train(record: Record, plan: TrainingPlan, seconds_left: float | None) -> str:
     parts = (
         f"update {record['update']}/{plan.num_updates}",
-        f"epoch {record['epoch']}/{plan.num_epochs}",
-        f"{format_compact(record['targets'])}/{format_compact(plan.total_targets)} targets",
+        f"interval {record['epoch']}/{plan.num_epochs}",
+        f"{format_compact(record['targets'])}/{format_compact(plan.total_targets)} tokens",
         f"loss {_format_number(record['loss'], '.4f')}",
         f"lr {_format_number(record['lr'], '.2e')}",
         f"grad norm {_format_number(record['grad_norm'], '.3g')}",
-        f"{format_compact(record['targets_per_second'])} targets/s",
+        f"{format_compact(record['targets_per_second'])} tokens/s",
         f"{format_duration(seconds_left)} left",
     )
     return "  ".join(parts)
@@ -379,8 +379,8 @@ def _format_validation(record: Mapping[str, Any]) -> str:
     ]
     parts += [] if bits_per_byte is None else [f"{bits_per_byte:.4f} bits per byte"]
     parts += [f"EMA loss {record[EMA_LOSS]:.4f}"] if EMA_LOSS in record else []
-    parts += [f"{format_compact(record['num_targets'])} targets in {format_duration(record['seconds'])}"]
-    return f"{label} after update {record['update']}, epoch {record['epoch']}: {', '.join(parts)}"
+    parts += [f"{format_compact(record['num_targets'])} tokens in {format_duration(record['seconds'])}"]
+    return f"{label} after update {record['update']}, interval {record['epoch']}: {', '.join(parts)}"
 
 
 def _format_consensus(record: Mapping[str, Any]) -> str:
@@ -388,7 +388,7 @@ def _format_consensus(record: Mapping[str, Any]) -> str:
     prefix = "consensus_distance/"
     largest_key = max((key for key in record if key.startswith(prefix)), key=lambda key: record[key])
     return (
-        f"consensus after update {record['update']}, epoch {record['epoch']}: distance "
+        f"consensus after update {record['update']}, interval {record['epoch']}: distance "
         f"{record['consensus_distance']:.4g}, largest in {largest_key.removeprefix(prefix)}: {record[largest_key]:.4g}"
     )
 
@@ -399,7 +399,7 @@ def _format_agreement(record: Mapping[str, Any]) -> str:
         record[f"{name}_loss"] for name in ("training", "evaluation", "full_precision")
     )
     return (
-        f"forward check after update {record['update']}, epoch {record['epoch']}: loss "
+        f"forward check after update {record['update']}, interval {record['epoch']}: loss "
         f"{_format_number(training_loss, '.4f')} in training, {_format_number(evaluation_loss, '.4f')} in evaluation, "
         f"{_format_number(full_precision_loss, '.4f')} in full precision"
     )

@@ -25,7 +25,7 @@ FILE_DESCRIPTIONS = {
     "RUN/metrics.jsonl": "training loss, learning rate, gradient norm and validation losses",
     "RUN/dynamics/scalars.jsonl": "training dynamics, one row per update; units and probe sets are in the same folder",
     "RUN/dynamics/arrays": "step t: per-tensor and per-micro-batch arrays",
-    "RUN/micro_batches": "step t: loss sum and number of targets of each micro-batch, before the step",
+    "RUN/micro_batches": "step t: loss sum and number of predicted tokens of each micro-batch, before the step",
     "RUN/gradients": "step t: gradient of the mean loss at the weights before the step, per tensor",
     "RUN/updates": "step t: weights after the step minus weights before it, per tensor",
     "RUN/token_losses": "step t: float16 [M, T] at the weights before the step; row k matches row k of `dataset/`",
@@ -39,7 +39,7 @@ ANALYSIS_DESCRIPTIONS = {
     "sharpness/raw": "largest eigenvalue · η / 2, with learning rate η; gradient descent is stable only below 1",
     "sharpness/relative": "largest eigenvalue of the preconditioned Hessian / the optimizer's stability threshold",
     "spectrum/trace": "sum of all eigenvalues (negative_share: fraction of negative eigenvalues)",
-    "gns/b_simple": "gradient noise scale, in targets (gns/trace: trace of the per-target gradient covariance)",
+    "gns/b_simple": "gradient noise scale, in tokens (gns/trace: trace of the per-token gradient covariance)",
     "curv/probe_grad": "g'Hg / |g|² along the gradient g",
 }
 """Key in the results of a checkpoint analysis → description."""

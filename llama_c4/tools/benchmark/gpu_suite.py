@@ -128,20 +128,20 @@ def _maximum(key: str) -> Callable[[Results], float | None]:
 
 
 GOALS = (
-    Goal("20m, 128 × 1024 targets per update: targets/s", _throughput("20m"), 1.9e6, True, published=1.842e6),
+    Goal("20m, 128 × 1024 tokens per update: tokens/s", _throughput("20m"), 1.9e6, True, published=1.842e6),
     Goal("20m, peak memory: GiB", lambda r: r["20m"]["peak_memory_bytes"] / 2**30, 12, False, ".1f", 20.5),
-    Goal("90m, 32 × 1024 targets per update: targets/s", _throughput("90m"), 513e3, True, published=513e3),
+    Goal("90m, 32 × 1024 tokens per update: tokens/s", _throughput("90m"), 513e3, True, published=513e3),
     Goal("packed-4 vs one model, same batch", _throughput("packed-4", baseline="20m"), 0.98, True, ".2f", 0.98),
     Goal("packed-8 vs one model, same batch", _throughput("packed-8", baseline="20m"), 0.96, True, ".2f", 0.93),
     Goal(
-        "20m, 11 × (4 × 512) as a CUDA graph: targets/s",
+        "20m, 11 × (4 × 512) as a CUDA graph: tokens/s",
         _throughput("accumulation-graph"),
         900e3,
         True,
         published=854e3,
     ),
     # This run is host-bound. The value that tiny-llm published is for updates without gradient accumulation.
-    Goal("20m, 11 × (4 × 512), no CUDA graph: targets/s", _throughput("accumulation"), 187e3, True, published=187e3),
+    Goal("20m, 11 × (4 × 512), no CUDA graph: tokens/s", _throughput("accumulation"), 187e3, True, published=187e3),
     # The bound is loose because it covers 170 nondeterministic bfloat16 updates. `parity` has tighter bounds.
     Goal("max relative loss difference, graph vs no graph", _compute_cuda_graph_loss_error, 0.01, False, ".1e"),
     Goal("recompilations after warm-up, max over runs", _maximum("recompilations"), 0, False),
@@ -205,7 +205,7 @@ def run_suite(names: Sequence[str], *, records: Path, budget_minutes: float, is_
             results[name] = result
         result = results[name]
         outcome = (
-            f"{result['targets_per_second']:,.0f} targets/s" if "targets_per_second" in result else result["reason"]
+            f"{result['targets_per_second']:,.0f} tokens/s" if "targets_per_second" in result else result["reason"]
         )
         logger.info(f"{name}: {result['status']}, {outcome}")
         write_text(output_dir / "page.md", format_page(results, is_trial=is_trial))

@@ -1,7 +1,7 @@
 """Benchmark training or evaluation against other libraries, with the same weights and tokens.
 
 The candidates run in separate processes and take turns, one micro-batch each (see `tools.profiling.interleave`).
-Gradients accumulate as in the model's recipe, except that the first update has one micro-batch, so that the optimizer
+Gradients accumulate as in the model's preset, except that the first update has one micro-batch, so that the optimizer
 state exists from then on, and that the last update ends with the last round. The table shows the median seconds per
 micro-batch, the median per-round speedup, the peak memory of the process, and the last update's loss, which confirms
 that all candidates did the same work. The medians include the optimizer step only with --micro-steps 1.
@@ -291,7 +291,7 @@ def main(args: Sequence[str] | None = None) -> None:
     parser = build_benchmark_parser(
         __doc__, model="20m", micro_batch_size=4, threads=count_usable_threads(), rounds=7, warmup=2
     )
-    help_text = f"micro-batches per update; default: as in the model's recipe, or 1 with the {HF_TRAINER_NAME}"
+    help_text = f"micro-batches per update; default: as in the model's preset, or 1 with the {HF_TRAINER_NAME}"
     parser.add_argument("--micro-steps", type=partial(parse_int, minimum=1), metavar="N", help=help_text)
     parser.add_argument("--precision", choices=("float32", "bfloat16"), default="float32")
     parser.add_argument("--mkl", choices=("default", "avx512"), default="default", help="set runtime.mkl")

@@ -211,7 +211,7 @@ def format_traffic_table(calls: Mapping[str, KernelStats], targets: int) -> str:
             f"{stats.bytes_moved / 1e9:8.2f} {stats.flops / 1e12:7.2f} {stats.seconds * 1e3:7.2f} {stats.count:6d}"
         )
         lines.append(f"{numbers}  {name}")
-    return "\n".join([*lines, f"at most {targets / total.seconds:,.0f} targets/s"])
+    return "\n".join([*lines, f"at most {targets / total.seconds:,.0f} tokens/s"])
 
 
 def main(args: Sequence[str] | None = None) -> None:

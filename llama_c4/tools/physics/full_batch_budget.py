@@ -80,7 +80,7 @@ def fit(updates: Mapping[int, float]) -> UpdatesLaw:
     Raises:
         ConfigError: There are too few batch sizes, or S(B) does not decrease toward a positive limit.
     """
-    summary = ", ".join(f"{count:.1f} with {size:,} targets" for size, count in updates.items()) or "none"
+    summary = ", ".join(f"{count:.1f} with {size:,} tokens" for size, count in updates.items()) or "none"
     if len(updates) < MIN_BATCH_SIZES:
         raise ConfigError(
             f"{len(updates)} batch sizes reached the loss on fresh data, but the fit needs {MIN_BATCH_SIZES} (updates: "
@@ -103,18 +103,18 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("runs", type=Path, help="folder that contains the run folders")
     parser.add_argument("--loss", type=float, required=True, help="target validation loss, in nats per token")
-    parser.add_argument("--fixed-tokens", type=int, required=True, help="number of targets in the full batch")
+    parser.add_argument("--fixed-tokens", type=int, required=True, help="number of tokens in the full batch")
     args = parser.parse_args()
     try:
         best = find_fastest_recipes(group_by_recipe(scan(args.runs)), args.loss)
         law = fit({size: updates for size, (updates, _) in best.items()})
     except UserError as error:
         parser.error(str(error))
-    print("| targets per update | updates | fit | learning rate |\n| --- | --- | --- | --- |")
+    print("| tokens per update | updates | fit | learning rate |\n| --- | --- | --- | --- |")
     for size, (updates, recipe) in best.items():
         print(f"| {size:,} | {updates:.1f} | {law.updates(size):.1f} | {recipe.runs[0].lr} |")
     print(f"S(B) = {law.s_min:.1f} (1 + {law.b_noise:,.0f} / B), RMS relative error {law.residual:.1%}")
-    print(f"full batch of {args.fixed_tokens:,} targets: {law.updates(args.fixed_tokens):.1f} updates")
+    print(f"full batch of {args.fixed_tokens:,} tokens: {law.updates(args.fixed_tokens):.1f} updates")
 
 
 if __name__ == "__main__":

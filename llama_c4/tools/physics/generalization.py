@@ -22,9 +22,9 @@ from llama_c4.studies.results.run_summary import RunSummary, scan
 
 HEADINGS = (
     "training",
-    "targets per update",
+    "tokens per update",
     "updates",
-    "targets",
+    "tokens",
     "seeds",
     "training sample",
     "validation",
@@ -39,7 +39,7 @@ def describe_data(recipe: Recipe) -> str:
     if fixed_tokens is None:
         return "fresh data"
     is_full_batch = fixed_tokens == settings.get("training.batch_tokens")
-    return f"{'full batch' if is_full_batch else 'small batches'} on {fixed_tokens:,} fixed targets"
+    return f"{'full batch' if is_full_batch else 'small batches'} on {fixed_tokens:,} fixed tokens"
 
 
 def format_row(recipe: Recipe) -> tuple[str, ...]:

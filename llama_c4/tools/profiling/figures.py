@@ -52,7 +52,7 @@ def _draw_tuning(axes: Axes, candidates: Sequence[CandidateResult]) -> None:
     sizes = sorted({_micro_batch_size(candidate) for candidate in candidates})
     axes.set_xscale("log", base=2)
     axes.set_xticks(sizes, [str(size) for size in sizes])
-    axes.set(xlabel="micro-batch size (sequences)", ylabel="targets per second")
+    axes.set(xlabel="micro-batch size (sequences)", ylabel="tokens per second")
     axes.set_ylim(0, 1.3 * max((candidate.throughput for candidate in usable), default=0.0))
     axes.yaxis.set_major_formatter(lambda value, _: formatting.format_tick(value))
 
@@ -115,7 +115,7 @@ def _draw_throughput(axes: Axes, candidates: Mapping[str, Sequence[CandidateResu
     sizes = sorted({_micro_batch_size(candidate) for series in candidates.values() for candidate in series})
     axes.set_xscale("log", base=2)
     axes.set_xticks(sizes, [str(size) for size in sizes])
-    axes.set(xlabel="batch size per model (sequences)", ylabel="targets per second")
+    axes.set(xlabel="batch size per model (sequences)", ylabel="tokens per second")
     axes.legend(frameon=False, fontsize="x-small", ncols=2)
     headroom = 1.15 + 0.1 * ((len(candidates) + 1) // 2)  # for the legend
     axes.set_ylim(0, headroom * max(candidate.throughput for series in candidates.values() for candidate in series))

@@ -75,7 +75,7 @@ def run_packed_benchmark(
     for count, worker_config in configs.items():
         folder = None if profile is None else profile / f"{count}-workers"
         results[count] = measure_runs(build_candidates(worker_config, profile=folder), protocol)
-        print(f"{count} workers, {worker_config.training.batch_tokens:,} targets per update")
+        print(f"{count} workers, {worker_config.training.batch_tokens:,} tokens per update")
         print(format_table(build_columns(results[count]), results[count]), flush=True)
         for name, result in results[count].items():
             metadata = {"benchmark": "packed", "overrides": list(overrides), "num_workers": count, "candidate": name}
@@ -144,7 +144,7 @@ def build_columns(results: Mapping[str, Result]) -> Columns:
         return lambda row: f"{1000 * row['part_seconds'][phase]:.2f}"
 
     return {
-        "targets/s": lambda row: f"{row['targets_per_second']:,.0f}",
+        "tokens/s": lambda row: f"{row['targets_per_second']:,.0f}",
         # "windows" holds the throughput of each timing window.
         "packed speedup": lambda row: format_ratio(results["packed"], row, "windows"),
         **{f"{phase.replace('_', '-')} ms": build_phase_formatter(phase) for phase in PHASES},

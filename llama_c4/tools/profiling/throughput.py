@@ -38,7 +38,7 @@ SIZE_KEY = "training.micro_batch_size"
 SWEPT_KEYS = ("training.batch_tokens", SIZE_KEY)
 COLUMNS: Columns = {
     "sequences": lambda row: f"{row['sequences']}",
-    "targets/s": lambda row: f"{row['targets_per_second']:,.0f}",
+    "tokens/s": lambda row: f"{row['targets_per_second']:,.0f}",
     "utilization": lambda row: f"{row['utilization']:.0%}",
     "GiB": lambda row: _format_gib(row["peak_memory_bytes"]),
     "max sequences": lambda row: f"{'' if row['is_full'] else '≥ '}{row['most_sequences']}",

@@ -321,12 +321,12 @@ def _save_best(
     measured_tokens, batch_tokens = best.result["batch_tokens"], compose_config(overrides).training.batch_tokens
     if measured_tokens < batch_tokens:
         print(
-            f"measured with {measured_tokens:,} targets per update, "
+            f"measured with {measured_tokens:,} tokens per update, "
             f"because {batch_tokens:,} would take too long on this CPU"
         )
     print("utilization: model FLOP/s as a fraction of the FLOP/s of a large matmul on this machine")
     if not get_family(compose_config(overrides).model).has_exact_costs:
-        print("a custom model is assumed to need 6 FLOPs per parameter and target; attention and sparsity are ignored")
+        print("a custom model is assumed to need 6 FLOPs per parameter and token; attention and sparsity are ignored")
     settings = {**best.result["machine_settings"], **best.settings, "runtime.tuned_for": best.result["tuned_for"]}
     path = save_preset(settings, throughput=best.throughput, command=shlex.join(["llama-c4", "benchmark", *overrides]))
     print(f"best: {' '.join(_format_overrides(best.settings))}; saved as {path}; to train with it:")
@@ -347,7 +347,7 @@ def format_result(candidate: CandidateResult) -> str:
     compiling = f", compiling {result['compile_seconds']:.1f} s" if result["compile_seconds"] else ""
     recompilations = f", {result['recompilations']} recompilations" if result["recompilations"] else ""
     return (
-        f"{result['targets_per_second']:>12,.0f} targets/s{memory}  {result['utilization']:.0%} utilization  "
+        f"{result['targets_per_second']:>12,.0f} tokens/s{memory}  {result['utilization']:.0%} utilization  "
         f"startup {result['start_seconds']:.1f} s{compiling}{recompilations}{rejected}"
     )
 
@@ -375,7 +375,7 @@ def save_preset(settings: Settings, *, throughput: float, command: str) -> Path:
     for key, value in settings.items():
         group, name = key.split(".")
         nested_settings.setdefault(group, {})[name] = value
-    header = f"# @package _global_\n# Written by `{command}`: {throughput:,.0f} targets per second.\n"
+    header = f"# @package _global_\n# Written by `{command}`: {throughput:,.0f} tokens per second.\n"
     defaults = "defaults:\n  - /runtime/auto@runtime\n  - _self_\n\n"
     with suppress(OSError):  # the write below reports the error
         path.parent.mkdir(parents=True, exist_ok=True)

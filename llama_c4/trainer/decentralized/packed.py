@@ -212,7 +212,7 @@ class PackedEngine(Engine):
         counts = [] if self._all_have_targets else self.target_counts.tolist()
         if 0 in counts:
             raise TrainingError(
-                f"update {update.number} has no targets to train on for worker {self.workers[counts.index(0)]}: "
+                f"update {update.number} has no tokens to train on for worker {self.workers[counts.index(0)]}: "
                 "every label is ignored"
             )
         norm_of_sum = compute_worker_gradient_norms(self.arena.gradients)

@@ -122,7 +122,7 @@ class ForwardConsistencyProbe(Probe):
             formatted_losses = ", ".join(f"{name} {loss:.4f}" for name, loss in losses.items())
             self._log(
                 f"warning: after update {progress.update} the forward passes differ by {difference:.4f} nats per "
-                f"target on the same tokens ({formatted_losses}), more than "
+                f"token on the same batch ({formatted_losses}), more than "
                 f"evaluation.forward_tolerance={self._tolerance:g}. Validation losses may not reflect the model being "
                 "trained."
             )

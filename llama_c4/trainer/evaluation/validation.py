@@ -379,5 +379,5 @@ def check_entropy_floor(
         raise TrainingError(
             f"the validation loss{context} is {loss:.6f} nats per token, more than {STANDARD_ERRORS} standard errors "
             f"({standard_error:.6f} each) below the source's entropy of {floor:.6f}. Look for a label leak: "
-            "attention to later tokens, unshifted targets, or validation text in the training data."
+            "attention to later tokens, unshifted labels, or validation text in the training data."
         )

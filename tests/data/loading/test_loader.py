@@ -267,7 +267,7 @@ def test_excessive_budget_error_suggests_sufficient_values(cache: TokenCache) ->
     build(cache, markov(cache), SEQUENCES).close()
     with pytest.raises(DataError) as caught:
         build(cache, markov(cache), SEQUENCES + 1)
-    assert re.search(r"29 sequences of 4 targets.* 129 training tokens \w+ 28", str(caught.value))
+    assert re.search(r"29 sequences of 4 tokens.* 129 training tokens \w+ 28", str(caught.value))
     assert "data.train_tokens=133" in str(caught.value)  # group 5 ends at token 131, its look-ahead is token 132
     assert "training.total_tokens=112" in str(caught.value)
 
@@ -275,7 +275,7 @@ def test_excessive_budget_error_suggests_sufficient_values(cache: TokenCache) ->
 def test_exhausted_source_includes_its_partial_last_group(tmp_path: Path) -> None:
     ended = write_cache(tmp_path / "cache", complete=True)
     build(ended, markov(ended), 32).close()
-    with pytest.raises(DataError, match=r"33 sequences of 4 targets.* 129 training tokens \w+ 32"):
+    with pytest.raises(DataError, match=r"33 sequences of 4 tokens.* 129 training tokens \w+ 32"):
         build(ended, markov(ended), 33)
 
 

@@ -28,7 +28,7 @@ PARITY_SKIPS = " ".join(f"--skip {group}" for group in ("compiled", "transformer
 CASES = {
     "prepare": ("{overrides} --verify", "cache"),
     "train": ("{overrides} logging.progress=plain", "full validation"),
-    "preflight": ("{overrides} run.name=planned", "targets"),
+    "preflight": ("{overrides} run.name=planned", "tokens/run"),
     "runs": ("study", "finished"),
     "evaluate": ("{run} --subset", "loss"),
     "generate": ("{run} Hello --tokens 3", "Hello"),
@@ -51,7 +51,7 @@ CASES = {
     "card": ("study", "optim.lr"),
     "benchmark": (f"{TINY} training.batch_tokens=16 runtime.compile=false {TIMING}", "runtime=tuned"),
     "benchmark-packed": (f"{TINY} topology=packed4_awc {BATCH} --num-workers 2 {TIMING}", "sequential"),
-    "benchmark-throughput": (f"{TINY} {TIMING}", "targets/s"),
+    "benchmark-throughput": (f"{TINY} {TIMING}", "tokens/s"),
     "parity": (f"{shlex.join(SHAPE)} runtime.device=cpu runtime.threads=1 {PARITY_SKIPS}", "0 failed"),
     "wandb": ("workspace lab/project {run}", "lab/project"),
     "wandb-sync": ("{run} --offline", "W&B run"),

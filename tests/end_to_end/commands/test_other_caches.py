@@ -80,7 +80,7 @@ def test_a_test_set_gives_the_right_loss_and_leaves_the_validation_alone(command
         logits = torch.cat([run.model(block[None])[0] for block in ids[:-1].split(16)])
     expected = float(torch.nn.functional.cross_entropy(logits.double(), ids[1:]))
     assert parse_loss(line) == pytest.approx(expected, abs=1e-5)
-    assert f"{len(ids) - 1} targets of test, context length " in line
+    assert f"{len(ids) - 1} tokens of test, context length " in line
 
     after = read_files("outputs/a")
     assert before.items() <= after.items() and {path.parts[2] for path in after.keys() - before} == {"other_caches"}

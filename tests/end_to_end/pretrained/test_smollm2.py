@@ -112,7 +112,7 @@ def test_evaluate_on_a_cache(name: str, shared: Path, tmp_path: Path, capsys: py
     assert main(["evaluate", name, cache, "evaluation.context_length=256", "runtime.device=cpu"]) == 0
     line = capsys.readouterr().out
     assert float(re.findall(r"loss (\S+)", line)[0]) == pytest.approx(3.100487, abs=1e-4)
-    assert COMMIT in line and "0.9814 bits per byte" in line and "320 targets" in line
+    assert COMMIT in line and "0.9814 bits per byte" in line and "320 tokens" in line
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")

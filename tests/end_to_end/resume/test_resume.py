@@ -204,7 +204,7 @@ def test_wsd_in_its_decay_can_be_resumed_but_not_extended(micro: list[str], tmp_
     short = [*micro, *WSD]
     assert run([*short, "run.name=reference"])[0] == 0
     assert run(short, stop_at=74)[0] == 75  # 2,064 targets or more
-    with pytest.raises(CheckpointError, match=r"decay.* 2016 targets"):
+    with pytest.raises(CheckpointError, match=r"decay.* 2016 tokens"):
         run([*short, "training.total_tokens=4480", "training.extend=true"])
     with pytest.raises(CheckpointError, match=r"run\.name") as error:
         run([*short, "run.name=reference", "training.total_tokens=4480"])

@@ -57,7 +57,7 @@ def test_counts_of_one_are_singular(micro: list[str], capsys: pytest.CaptureFixt
     length = ["training.total_tokens=128", "training.epoch_tokens=128", "lr_schedule.warmup_steps=0"]
     assert train_main(["-m", *micro, *length]) == 0
     stdout = capsys.readouterr().out
-    for noun in ("job", "update", "epoch", "thread"):
+    for noun in ("job", "update", "evaluation interval", "thread"):
         assert set(re.findall(rf" 1 ({noun}s?)\b", stdout)) == {noun}
 
 

@@ -105,7 +105,7 @@ def test_minibatch_run_on_a_fixed_set_logs_its_passes(micro: list[str], tmp_path
     config = compose_config([*micro, "data.fixed_tokens=320", "logging.progress=off"])
     assert run_training(config) == 0
     text = (tmp_path / "runs" / "micro" / "run.log").read_text()
-    assert re.search(r"fixed set.*\b320 targets.*\b7 times", text)
+    assert re.search(r"fixed set.*\b320 tokens.*\b7 times", text)
     assert "micro-batches of 3 x 16, runtime.compile=false, loss=plain, allocator=" in text
 
 
@@ -173,7 +173,7 @@ def test_analysis_recomputes_the_recorded_loss(micro: list[str], tmp_path: Path)
     last = load_weights(folder)  # no update starts from the final weights
     model.load_state_dict(dict(last.weights))
     sampled = [row["loss"] for row in records(folder) if row["kind"] == "training_sample"][-1]
-    assert re.fullmatch(rf"loss\D*256 targets\D*{sampled:.6f}\D*{sampled:.6f}\D*", str(compare(4)))
+    assert re.fullmatch(rf"loss\D*256 tokens\D*{sampled:.6f}\D*{sampled:.6f}\D*", str(compare(4)))
     assert compare(7) is None
     with torch.no_grad():
         model.embedding.weight.mul_(2)

@@ -73,7 +73,7 @@ def test_model_that_communicates_is_rejected_if_a_rank_would_skip_it(warm: WarmS
     overrides += [f"model._target_={__name__}.Unseeded", "model.communicates=true"]
     ranks = warm.start_ranks(["train.py", *overrides], 2, environment=quiet_environment())
     assert [rank.wait() for rank in ranks] == [2, 2], [rank.output() for rank in ranks]
-    assert "update of 16 targets" in ranks[0].output()[1] and "multiples of 32 targets" in ranks[0].output()[1]
+    assert "update of 16 tokens" in ranks[0].output()[1] and "multiples of 32 tokens" in ranks[0].output()[1]
     assert not (tmp_path / "run").exists()
 
 

@@ -452,7 +452,7 @@ def test_extended_run_keeps_its_first_final_checkpoint(tmp_path: Path) -> None:
     ("changes", "reason"),
     [
         ({"training": training()}, "training.extend=true"),
-        ({"extension_rule": lambda header, position: f"decays at {position}"}, "targets: decays at update 20"),
+        ({"extension_rule": lambda header, position: f"decays at {position}"}, "tokens: decays at update 20"),
         ({"grown": {"total_targets": 900}}, "a budget can only grow"),
         ({"grown": {"recipe": {"training.total_tokens": 2000, "optim.lr": 1.0}}}, "different recipe"),
     ],

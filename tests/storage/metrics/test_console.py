@@ -67,15 +67,15 @@ def train(**changes: Any) -> dict[str, Any]:
 
 def test_a_training_record_is_one_line() -> None:
     assert format_record(train(), plan=PLAN, seconds_left=4000) == (
-        "update 120/3120  epoch 2/40  15.7M/408.1M targets  loss 4.1235  lr 5.60e-03  grad norm 0.931  "
-        "65.3k targets/s  1 h 6 min left"
+        "update 120/3120  interval 2/40  15.7M/408.1M tokens  loss 4.1235  lr 5.60e-03  grad norm 0.931  "
+        "65.3k tokens/s  1 h 6 min left"
     )
 
 
 def test_a_validation_record_is_one_line() -> None:
     record = validation(78, 3.5, perplexity=33.1155, bits_per_byte=1.2)
-    text = "loss 3.5000, perplexity 33.12, 1.2000 bits per byte, 256 targets in 0.5 s"
-    assert format_record(record, plan=PLAN) == f"validation after update 78, epoch 1: {text}"
+    text = "loss 3.5000, perplexity 33.12, 1.2000 bits per byte, 256 tokens in 0.5 s"
+    assert format_record(record, plan=PLAN) == f"validation after update 78, interval 1: {text}"
     assert format_record(record | {"kind": "final_validation", "scope": "full"}, plan=PLAN).startswith(
         "full validation"
     )
@@ -85,19 +85,19 @@ def test_consensus_line_names_the_tensor_with_the_largest_distance() -> None:
     tensors = {"consensus_distance/embedding.weight": 4.0, "consensus_distance/norm.weight": 3.0}
     record = {"kind": "consensus", "update": 78, "epoch": 1, "targets": 256, "consensus_distance": 5.0, **tensors}
     line = format_record(record, plan=PLAN)
-    assert re.search(r"update 78, epoch 1: \D*5\D+embedding\.weight: 4$", line) and "norm.weight" not in line
+    assert re.search(r"update 78, interval 1: \D*5\D+embedding\.weight: 4$", line) and "norm.weight" not in line
 
 
 def test_forward_agreement_line_shows_all_three_losses() -> None:
     losses = {"training_loss": 4.1, "evaluation_loss": 4.1002, "full_precision_loss": 4.1001}
     record = {"kind": "forward_agreement", "update": 5, "epoch": 1, "targets": 256, **losses, "difference": 0.0002}
-    pattern = r"update 5, epoch 1: .*4\.1000 in training.*4\.1002 in evaluation.*4\.1001 in full precision"
+    pattern = r"update 5, interval 1: .*4\.1000 in training.*4\.1002 in evaluation.*4\.1001 in full precision"
     assert re.search(pattern, format_record(record, plan=PLAN))
 
 
 def test_divergence_line_names_the_worker() -> None:
     record = {"kind": "diverged", "worker": 2, "update": 5, "epoch": 1, "targets": 256}
-    assert format_record(record, plan=PLAN) == "worker 2 diverged in update 5, epoch 1"
+    assert format_record(record, plan=PLAN) == "worker 2 diverged in update 5, interval 1"
 
 
 @pytest.mark.parametrize("value", [None, float("nan"), float("inf")])
@@ -151,7 +151,7 @@ def test_plain_display_announces_the_final_evaluation_once() -> None:
     for _ in range(2):  # as in a pack of two runs
         display.phase(FINAL_EVALUATION_PHASE)
     (line,) = stream.getvalue().splitlines()[1:]
-    assert line.endswith("2.6M targets  1 min 40 s left")
+    assert line.endswith("2.6M tokens  1 min 40 s left")
 
 
 # --- the bar ----------------------------------------------------------------------------------------------------------
@@ -175,9 +175,9 @@ def test_the_bar_never_wraps(width: int, targets: int, phase: str, has: tuple[bo
 
 
 def test_a_wide_bar_shows_everything() -> None:
-    fields = "34.2%  139.5M/408.1M targets  loss 4.1235  validation 3.5000  lr 5.60e-03  65.3k/s  1 h 6 min left"
+    fields = "34.2%  139.5M/408.1M tokens  loss 4.1235  validation 3.5000  lr 5.60e-03  65.3k/s  1 h 6 min left"
     assert bar(140).replace("━", "") == f"   {fields}"
-    assert bar(142).count("━") == 40 and bar(120).count("━") == 18
+    assert bar(141).count("━") == 40 and bar(120).count("━") == 19
 
 
 def test_narrow_bar_keeps_the_most_important_fields() -> None:
@@ -391,5 +391,5 @@ def test_bar_stays_on_one_line_in_a_real_terminal(tmp_path: Path, width: int) ->
         subprocess.run([*tmux, "kill-server"], check=False)
     bars = [line for line in lines if "━" in line]
     assert len(bars) == 1 and "100.0%" in bars[0] and "loss" in bars[0] and lines[-1] == "the end"
-    assert ("targets  loss" in bars[0]) == (width == 140)
+    assert ("tokens  loss" in bars[0]) == (width == 140)
     assert sum(line.startswith("validation after update") for line in lines) == 3

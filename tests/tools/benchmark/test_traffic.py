@@ -66,7 +66,7 @@ def test_table_ends_with_totals_and_throughput_bound() -> None:
     calls = {"small": traffic.KernelStats(1, 1e9, 0, 0.25), "large": traffic.KernelStats(2, 3e9, 1e12, 0.75)}
     *_, large, small, total, bound = traffic.format_traffic_table(calls, targets=1000).splitlines()
     assert large.endswith("large") and small.endswith("small")
-    assert total.split() == ["4.00", "1.00", "1000.00", "3", "all"] and bound == "at most 1,000 targets/s"
+    assert total.split() == ["4.00", "1.00", "1000.00", "3", "all"] and bound == "at most 1,000 tokens/s"
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")

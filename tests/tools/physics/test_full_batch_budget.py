@@ -63,7 +63,7 @@ def test_the_residual_is_the_relative_error_of_the_fit() -> None:
 @pytest.mark.parametrize(
     ("loss", "message"),
     [
-        ("5", "30,000 targets: 22.0"),
+        ("5", "30,000 tokens: 22.0"),
         ("1.5", "2 batch sizes"),
         ("-99", "0 batch"),
     ],

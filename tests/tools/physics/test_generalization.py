@@ -43,7 +43,7 @@ FRESH = run(0, fixed=None, batch=64, sampled=2.0, validation=(2.5, 2.0))
 def test_seeds_of_a_recipe_are_one_row_with_mean_and_standard_deviation() -> None:
     full, small, fresh = group_by_recipe([FULL[0], SMALL, FULL[1], FRESH, FULL[2]])
     assert format_row(full) == (
-        "full batch on 64 fixed targets",
+        "full batch on 64 fixed tokens",
         "64",
         "2",
         "128",

@@ -340,7 +340,7 @@ def test_worker_without_targets_is_reported() -> None:
     targets = batch.targets.clone()
     targets[1] = IGNORE_INDEX
     engine.accumulate(Batch(batch.tokens, targets, 8), update_at(0, 4))
-    with pytest.raises(TrainingError, match=r"no targets .*worker 1"):
+    with pytest.raises(TrainingError, match=r"no tokens .*worker 1"):
         engine.apply(0.01, update_at(0, 4))
 
 

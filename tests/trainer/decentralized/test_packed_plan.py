@@ -47,8 +47,8 @@ def test_every_update_of_every_preset_divides_among_the_workers(model: str, topo
 @pytest.mark.parametrize(
     ("overrides", "pattern"),
     [
-        (["training.epoch_tokens=10202112", "training.total_tokens=408068096"], "epoch 1 .* 9963 sequences"),
-        (["training.total_tokens=408071168"], "epoch 40 .* 398507 sequences"),
+        (["training.epoch_tokens=10202112", "training.total_tokens=408068096"], "interval 1 .* 9963 sequences"),
+        (["training.total_tokens=408071168"], "interval 40 .* 398507 sequences"),
     ],
 )
 def test_indivisible_boundary_is_rejected_with_two_suggestions(overrides: list[str], pattern: str) -> None:

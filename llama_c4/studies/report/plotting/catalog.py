@@ -44,7 +44,7 @@ _VALIDATION_LOSSES = (
     Layer("final_validation", "loss", marker_size=8, alpha=1.0, marker_label=MARKER_LABELS["final_validation"]),
 )
 _VALIDATION_CAPTION = (
-    "Lines: validation subset, at the end of each epoch. Markers: full validation split, after the last update."
+    "Lines: validation subset, at each evaluation. Markers: full validation split, after the last update."
 )
 
 
@@ -140,7 +140,7 @@ PLOTS = (
         "Consensus distance",
         "distance from the mean",
         "Root mean square distance of the packed workers' parameters from their mean, after the last update of each "
-        "logging window (line) and of each epoch (markers).",
+        "logging window (line) and of each evaluation interval (markers).",
         (Layer("train", "consensus_distance"), Layer("consensus", "consensus_distance", marker_size=4, alpha=1.0)),
         log=True,
         is_optional=True,
