@@ -110,7 +110,7 @@ def warm_bin(warm_python: Path, tmp_path_factory: pytest.TempPathFactory) -> Pat
     return script.parent
 
 
-RUNNABLE = [d for d in DOCUMENTS if commands(d, "")]
+RUNNABLE = [d for d in DOCUMENTS if commands(d, "") and d.name != "how_to.md"]  # see test_how_to.py
 
 
 @pytest.mark.slow

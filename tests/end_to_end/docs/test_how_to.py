@@ -1,0 +1,59 @@
+"""Run the snippets of docs/how_to.md unchanged and in order, in an empty folder, and check their results."""
+
+import json
+import re
+import runpy
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import llama_c4
+from tests.end_to_end.conftest import ROOT, quiet_environment
+
+
+def run_page(folder: Path, warm_python: Path) -> str:
+    """Run all snippets in one shell and return their output. llama_c4's programs start in the fork server."""
+    snippets = re.findall(r"^```bash\n(.*?)^```", (ROOT / "docs/how_to.md").read_text(), re.MULTILINE | re.DOTALL)
+    warm, python = shlex.quote(str(warm_python)), shlex.quote(sys.executable)
+    functions = f"""
+        llama-c4() {{ {warm} -u -m llama_c4 "$@"; }}
+        python() {{ if [[ ${{2-}} == llama_c4* ]]; then {warm} -u "$@"; else {python} "$@"; fi; }}
+    """
+    process = subprocess.run(
+        ["bash", "-exc", "\n".join([functions, *snippets])],
+        cwd=folder,
+        env=quiet_environment() | {"PYTHONBREAKPOINT": "pdb.set_trace"},
+        input="c\n" * 3,  # for the debugger
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    )
+    assert process.returncode == 0, process.stdout[-4000:]
+    return process.stdout
+
+
+@pytest.mark.slow
+def test_every_snippet_does_its_task(tmp_path: Path, warm_python: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    output = run_page(tmp_path, warm_python)
+    monkeypatch.chdir(tmp_path)
+    runs = llama_c4.curves("outputs").groupby("run")
+
+    assert re.search(r"^Lion & \$2\$", Path("table.tex").read_text(), re.MULTILINE)
+    assert all(Path(name).read_bytes().startswith(b"%PDF") for name in ("curves.pdf", "transfer.pdf"))
+    assert re.search(r"lion.*: [\d.]+x, 95% CI", output) and "S(B) = " in output
+    assert len(re.findall(r"epoch-\d+ .* of outputs/caches/code", output)) == 4
+    assert output.count("(Pdb)") == 3
+    assert set(runs.get_group("hopeless").state) == {"stopped early"}
+    assert runs.get_group("overfit").query("kind == 'train'").loss.iloc[-1] < 0.1
+    assert runs.get_group("ramp2").tokens.min() > runs.get_group("ramp1").tokens.max()
+    assert "aten::" in Path("outputs/profiled/trace.json").read_text()
+    first, again = (json.loads(Path(name, "base/result.json").read_text())["loss"] for name in ("outputs", "again"))
+    assert first == again
+
+    paragraphs = list(runpy.run_path("mixture.py")["mix"]("train", ["manual.txt", "code.txt"], [0.7, 0.3]))
+    code = set(Path("code.txt").read_text().split("\n\n"))
+    share = sum(len(text) for text in paragraphs if text in code) / sum(map(len, paragraphs))
+    assert share == pytest.approx(0.3, abs=0.02)
