@@ -41,12 +41,4 @@ def run(args: Namespace) -> int:
     return 0
 
 
-COMMANDS = [
-    Command(
-        "examples",
-        "copy an example model, optimizer, loss and callback into a folder",
-        ["llama-c4 examples", "llama-c4 examples my_project"],
-        add_arguments,
-        run,
-    )
-]
+COMMANDS = [Command("examples", "copy the example code into a folder", ["llama-c4 examples mine"], add_arguments, run)]

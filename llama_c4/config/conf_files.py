@@ -53,7 +53,7 @@ def examples_dir() -> Path:
     return _find_data_dir("examples", "conf")
 
 
-def suggest_config_dir(name: str, user_dirs: Iterable[Path] = ()) -> str:
+def suggest_conf(name: str, user_dirs: Iterable[Path] = ()) -> str:
     """Suggest `--config-dir conf` if only `./conf` has the file of `GROUP/CHOICE` or a campaign. Else return ""."""
     folders = (Path("conf"), conf_dir(), sweeps_dir(), *user_dirs)
     is_local, *is_elsewhere = (os.path.isfile(f"{folder}/{name}.yaml") for folder in folders)  # noqa: PTH113 - no errors

@@ -43,6 +43,8 @@ from llama_c4.studies.table_formats import escape_for_spreadsheet
 
 COLUMN_GAP = 2
 """Number of spaces between columns."""
+TSV_HEADINGS = {"tokens": "targets", "tokens/s": "targets/s"}
+"""The released headings that scripts read, where they differ from the terminal's."""
 STATE_STYLES = {"finished": "green", "diverged": "bold red", "failed": "bold red", "interrupted": "yellow"}
 
 
@@ -54,7 +56,6 @@ class Column:
         display: Formats a run's cell for the terminal; None if the column appears only in TSV output.
         value: Returns a run's value for TSV output.
         drop_priority: On a narrow terminal, columns with larger values are hidden first; 0 means never hidden.
-        tsv_heading: The heading that scripts read in TSV output, if it differs from `heading`.
     """
 
     heading: str
@@ -62,7 +63,6 @@ class Column:
     value: Callable[[RunSummary], object]
     drop_priority: int = 0
     is_left_aligned: bool = False
-    tsv_heading: str = ""
 
 
 def _format_setting(value: object) -> str:
@@ -88,19 +88,13 @@ COLUMNS = (
         drop_priority=1,
     ),
     Column("update", lambda r: format_integer(r.update), lambda r: r.update, drop_priority=5),
-    Column("tokens", lambda r: format_compact(r.targets), lambda r: r.targets, drop_priority=7, tsv_heading="targets"),
+    Column("tokens", lambda r: format_compact(r.targets), lambda r: r.targets, drop_priority=7),
     Column("budget", lambda r: format_compact(r.total_targets), lambda r: r.total_targets, drop_priority=8),
     Column("subset loss", lambda r: format_loss(r.subset_loss), lambda r: r.subset_loss, drop_priority=3),
     Column("final loss", _format_final_loss, lambda r: r.final_loss),
     Column("lr", lambda r: _format_setting(r.lr), lambda r: r.lr, drop_priority=4),
     Column("seed", lambda r: _format_setting(r.seed), lambda r: r.seed, drop_priority=9),
-    Column(
-        "tokens/s",
-        lambda r: format_compact(r.throughput),
-        lambda r: r.throughput,
-        drop_priority=6,
-        tsv_heading="targets/s",
-    ),
+    Column("tokens/s", lambda r: format_compact(r.throughput), lambda r: r.throughput, drop_priority=6),
     Column(
         "age",
         lambda r: format_age(time.time() - r.modified_at),
@@ -274,7 +268,7 @@ def format_tsv(runs: Sequence[RunSummary]) -> str:
         Column("parameters", None, lambda run: run.num_parameters),
     ]
     rows = [
-        [column.tsv_heading or column.heading for column in columns],
+        [TSV_HEADINGS.get(column.heading, column.heading) for column in columns],
         *([_format_tsv_cell(column.value(run)) for column in columns] for run in runs),
     ]
     return "".join("\t".join(row) + "\n" for row in rows)

@@ -167,7 +167,7 @@ def test_piped_output_is_tsv_in_full_precision(outputs: Path, capsys: pytest.Cap
     print_runs(outputs)
     head, *rows = [line.split("\t") for line in capsys.readouterr().out.splitlines()]
     assert head == [
-        *(column.tsv_heading or column.heading for column in COLUMNS),
+        *(column.heading.replace("tokens", "targets") for column in COLUMNS),
         "differs in",
         "recipe",
         "data seed",
@@ -211,7 +211,7 @@ def test_empty_folder_gives_a_hint_or_only_the_tsv_header(
     for folder in (tmp_path, Path("outputs")):  # the default folder need not exist
         print_runs(folder)
         assert capsys.readouterr().out.removesuffix("\n").split("\t")[:-5] == [
-            c.tsv_heading or c.heading for c in COLUMNS
+            c.heading.replace("tokens", "targets") for c in COLUMNS
         ]
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     print_runs(Path("outputs"))

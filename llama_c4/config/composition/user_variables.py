@@ -9,7 +9,7 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf
 
 from llama_c4.config.composition.hydra_compose import Composition
-from llama_c4.config.conf_files import CONTROL_GROUP, LAUNCH_KEY, WIDEN_KEY, group_choices, suggest_config_dir
+from llama_c4.config.conf_files import CONTROL_GROUP, LAUNCH_KEY, WIDEN_KEY, group_choices, suggest_conf
 from llama_c4.config.dotted_keys import get_dotted
 from llama_c4.config.fields import get_fields, leaves
 from llama_c4.config.overrides.aliases import ALIASES
@@ -80,7 +80,7 @@ def check_extra_nodes(composition: Composition) -> tuple[list[str], list[str]]:
         ]
         errors += misplaced[:1]
         if not misplaced:
-            hint = suggest_config_dir(f"{name}/{overrides[0].value}", request.folders) if overrides else ""
+            hint = suggest_conf(f"{name}/{overrides[0].value}", request.folders) if overrides else ""
             message = f"no setting refers to `{name}`, so it is recorded but does not affect training"
             log_once(logger.warning, f"{message}. {hint}" if hint else message)
     return unknown, errors

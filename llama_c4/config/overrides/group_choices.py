@@ -11,14 +11,7 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.conf_files import (
-    CONFIG_DIR,
-    CONTROL_GROUP,
-    group_choices,
-    list_choices,
-    suggest_config_dir,
-    sweeps_dir,
-)
+from llama_c4.config.conf_files import CONFIG_DIR, CONTROL_GROUP, group_choices, list_choices, suggest_conf, sweeps_dir
 from llama_c4.config.fields import ENTRY_SCHEMAS, get_fields, get_sections, list_selectable_variants
 from llama_c4.config.formatting import format_value, quote_path
 from llama_c4.config.overrides.aliases import resolve_alias
@@ -43,7 +36,7 @@ def explain_choice(choice: Override, folders: Sequence[Path] = ()) -> str | None
     group, value = choice.key, choice.value.strip().strip("'\"")
     if (name := group.partition("@")[0]) != group and name in group_choices():
         return f"{choice.text}: a built-in group cannot be moved to another package. Use {name}={value}."
-    if hint := suggest_config_dir(f"{group}/{value}", folders):
+    if hint := suggest_conf(f"{group}/{value}", folders):
         return f"{group}={value}: unknown choice. {hint}"
     if "/" in group and not choice.is_hydra and not any((folder / name).is_dir() for folder in folders):
         return f"{choice.text}: unknown config group {name}. Available: {', '.join(sorted(group_choices()))}."

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from pydantic import TypeAdapter, ValidationError
 
-from llama_c4.config.conf_files import LAUNCH_KEY, conf_dir, group_choices, suggest_config_dir
+from llama_c4.config.conf_files import LAUNCH_KEY, conf_dir, group_choices, suggest_conf
 from llama_c4.config.dotted_keys import get_dotted
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import (
@@ -220,7 +220,7 @@ class TreeValidator:
             )
         if resolve_alias(key) != key:
             return f"{text}: aliases work only on the command line. In files, write {resolve_alias(key)}."
-        if hint := suggest_config_dir(text.replace("=", "/", 1)) or UNKNOWN_KEY_HINTS.get(key.rsplit(".", 1)[-1]):
+        if hint := suggest_conf(text.replace("=", "/", 1)) or UNKNOWN_KEY_HINTS.get(key.rsplit(".", 1)[-1]):
             return f"{text}: unknown setting. {hint}"
         is_launcher_key = key in read_tree(conf_dir() / LAUNCH_KEY / "slurm.yaml")
         if similar := f"hydra.launcher.{key}" if is_launcher_key else suggest_keys(key):

@@ -16,7 +16,7 @@ from typing import Any, cast
 from pydantic import TypeAdapter, ValidationError
 
 from llama_c4.config.composition.sweep_axes import check_sweep_size
-from llama_c4.config.conf_files import CONFIG_DIR, group_choices, suggest_config_dir, sweeps_dir
+from llama_c4.config.conf_files import CONFIG_DIR, group_choices, suggest_conf, sweeps_dir
 from llama_c4.config.dotted_keys import flatten_keys, set_dotted
 from llama_c4.config.errors import ConfigError, did_you_mean
 from llama_c4.config.fields import CUSTOM_GROUPS, get_fields, get_nullable_sections, leaves, list_leaves, to_schema_key
@@ -80,7 +80,7 @@ def find_definition(path: Path, config_dirs: Sequence[Path] = ()) -> Path:
     if match is None:
         custom_files = (file for folder in config_dirs for file in folder.glob("*.yaml"))
         available = ", ".join(sorted(file.stem for file in (*sweeps_dir().glob("campaign_*.yaml"), *custom_files)))
-        hint = suggest_config_dir(path.stem, config_dirs) or f"Pass a YAML file, or one of {available}."
+        hint = suggest_conf(path.stem, config_dirs) or f"Pass a YAML file, or one of {available}."
         raise ConfigError(f"{path}: no such campaign file. {hint}")
     return match
 
