@@ -11,7 +11,6 @@ final norm if the head is tied, and 1/n into the residual projections.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
 from typing import NamedTuple
 
 from llama_c4.config.schema import LlamaConfig, Role
@@ -75,16 +74,3 @@ def compute_factors(model: LlamaConfig, name: str, role: Role, muon: MuonScaling
     step_size, shape_factor = lr * m, math.sqrt(m) if muon.adjust_lr == "match_rms_adamw" else 1.0
     lr = step_size / shape_factor
     return Factors(init, lr, 1 / (lr * step_size if muon.scales_decay_by_step_size else lr), 1.0)
-
-
-def check_base_size(model: LlamaConfig) -> Iterator[str]:
-    """Yield an error for each base size that the parametrization needs but lacks, or has but ignores."""
-    setting = f"model.parametrization={model.parametrization}"
-    for key, value, size, users in (
-        ("model.base_width", model.base_width, "hidden_size", ("mup", "completep")),
-        ("model.base_depth", model.base_depth, "num_layers", ("completep",)),
-    ):
-        if value is None and model.parametrization in users:
-            yield f"{key}=null: {setting} requires a value. Set {key} to the {size} of the model that you tuned."
-        elif value is not None and model.parametrization not in users:
-            yield f"{key}={value} has no effect with {setting}. Set {key}=null or model.parametrization={users[0]}."

@@ -25,8 +25,9 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from llama_c4.config.architecture import check_attention_settings, get_head_size, get_num_kv_heads
-from llama_c4.config.parametrization import RESIDUAL_PROJECTIONS, check_base_size, compute_factors
+from llama_c4.config.parametrization import RESIDUAL_PROJECTIONS, compute_factors
 from llama_c4.config.schema import LlamaConfig, Role, RopeScalingConfig
+from llama_c4.config.validation.dependent_keys import check_dependent_keys
 from llama_c4.model.fused_llama import FusedLlama
 from llama_c4.model.language_model import FastPath, LinearHeadModel
 from llama_c4.model.ops.attention import (
@@ -211,7 +212,7 @@ class Llama(LinearHeadModel):
                 f"dtype={str(dtype).removeprefix('torch.')}: parameters must be float32 or float64, because small "
                 "updates would be lost. For mixed precision, set runtime.precision=bfloat16."
             )
-        if errors := [*check_attention_settings(config), *check_base_size(config)]:
+        if errors := [*check_attention_settings(config), *check_dependent_keys(model=config)]:
             raise ValueError("\n".join(errors))
         self._config, self.loss_impl, self.uses_flex_attention = config, loss, attention == "flex"
         self.recompute, self.fast_path, self.init_seed = recompute, fast_path, seed

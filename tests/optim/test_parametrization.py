@@ -15,10 +15,12 @@ from torch import Tensor, nn
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RunConfig
+from llama_c4.model.arena import Arena
 from llama_c4.model.family import get_family
 from llama_c4.model.llama import Llama, build_model
 from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.optimizer import get_lr, set_lr
+from llama_c4.optim.packed_optimizer import LocalOptimizers
 from llama_c4.run.compose import compose_config
 from tests.tiny_llama import llama_config
 
@@ -227,6 +229,34 @@ def test_subclass_gets_factors_by_role_and_must_keep_the_scale_of_a_tied_head() 
     assert settings[WQ][0] == 0.001 / 4
     with pytest.raises(ConfigError, match=r"model\.tie_embeddings=false"):
         build(replace(config.model, tie_embeddings=True))
+
+
+class Unchanged(Llama):
+    pass
+
+
+def test_subclass_with_a_tied_head_gets_the_weights_and_settings_of_the_built_in_model() -> None:
+    built_in, subclass = (compose(*SHAPE, *SCALED, *extra) for extra in ([], [f"model._target_={__name__}.Unchanged"]))
+    assert read_settings(subclass) == read_settings(built_in)
+    torch.testing.assert_close(*(build(config.model).state_dict() for config in (subclass, built_in)), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("recipe", ["optim=adamw", "recipe=modern"])
+def test_packed_worker_takes_the_steps_of_a_single_model(recipe: str) -> None:
+    config = compose(*SHAPE, *SCALED, recipe, "optim.groups.norm.eps=0.1")
+    model = build(config.model)
+    arena = Arena(build_model(config.model, seed=0, dtype=torch.float64, num_workers=2))
+    optimizer, local = (
+        build_optimizer(config.optim, model, kernel="plain"),
+        LocalOptimizers(config.optim, arena, kernel="plain"),
+    )
+    weights, gradients = (arena.layout.worker_views(rows, 1) for rows in (arena.parameters, arena.gradients))
+    for _ in range(2):
+        train(model, optimizer, draw_tokens(17, 4, 5), 1)
+        for name, p in model.named_parameters():
+            gradients[name].copy_(p.grad)
+        local.step([config.optim.lr] * 2, torch.ones(2, dtype=torch.float64))
+    torch.testing.assert_close(dict(weights), dict(model.named_parameters()), rtol=0, atol=1e-12)
 
 
 def test_python_api_needs_the_base_size() -> None:

@@ -53,6 +53,19 @@ def test_each_job_equals_the_single_run() -> None:
     ]
 
 
+def test_a_key_that_only_some_jobs_enable_is_null_in_the_others() -> None:
+    jobs = plan_sweep(["parametrization=standard,mup,completep", "model.base_width=80,160", "+model.base_depth=4"])
+    models = [job.config.model for job in jobs]
+    assert [(model.parametrization, model.base_width, model.base_depth) for model in models] == [
+        ("standard", None, None),
+        *(("mup", width, None) for width in (80, 160)),
+        *(("completep", width, 4) for width in (80, 160)),
+    ]
+    assert jobs[0].config == compose_config(["run.on_finished=skip"])
+    with pytest.raises(ConfigError, match=r"model\.base_depth=4 has no effect"):
+        plan_sweep(["parametrization=standard,mup", "model.base_width=80", "model.base_depth=4"])
+
+
 def test_sweep_writes_no_files_and_keeps_the_working_directory(tmp_path: Path) -> None:
     run_sweep(["optim.lr=1,2"], train=Recorder())
     assert list(tmp_path.rglob("*")) == [tmp_path / "outputs"] and Path.cwd() == tmp_path

@@ -21,6 +21,7 @@ from llama_c4.config.conf_files import split_config_dirs
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.overrides.aliases import resolve_alias
 from llama_c4.config.overrides.parser import SWEEP_PARAMS, Override, read_overrides
+from llama_c4.config.validation.dependent_keys import unset_disabled_keys
 
 MAX_JOBS_ENV_VAR = "LLAMA_C4_MAX_JOBS"
 DEFAULT_MAX_JOBS = 10_000
@@ -62,7 +63,8 @@ def expand_sweep(overrides: Sequence[str]) -> list[list[str]]:
         raise ConfigError(*errors)
     swept = [f"{axis[0].lstrip('+').partition('=')[0]} ({len(axis):,} values)" for axis in axes if len(axis) > 1]
     check_sweep_size(math.prod(map(len, axes)), " x ".join(swept))
-    return [[*split_config_dirs(overrides)[0], *job, *(o.text for o in request.hydra)] for job in product(*axes)]
+    jobs = unset_disabled_keys([list(job) for job in product(*axes)])
+    return [[*split_config_dirs(overrides)[0], *job, *(o.text for o in request.hydra)] for job in jobs]
 
 
 def _expand_axis(override: Override) -> list[str]:

@@ -11,7 +11,6 @@ import re
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import is_dataclass
 from functools import partial
-from operator import attrgetter
 from pathlib import Path
 from types import FunctionType
 from typing import Any, NamedTuple, cast
@@ -19,7 +18,6 @@ from typing import Any, NamedTuple, cast
 from llama_c4.config.architecture import check_attention_settings
 from llama_c4.config.formatting import format_value
 from llama_c4.config.param_groups import list_optimizer_classes
-from llama_c4.config.parametrization import check_base_size
 from llama_c4.config.pretrained.causal_lm import get_causal_lm_fields, get_length_limit
 from llama_c4.config.schema import (
     DYNAMICS_NEEDS,
@@ -36,6 +34,7 @@ from llama_c4.config.schema import (
     TrainerConfig,
     WsdConfig,
 )
+from llama_c4.config.validation.dependent_keys import check_dependent_keys
 from llama_c4.config.validation.exclusive_keys import check_exactly_one, is_on_hub
 from llama_c4.config.validation.group_rules import check_assigned_roles, check_embedding_ratio, check_param_groups
 from llama_c4.config.validation.worker_rules import (
@@ -48,14 +47,6 @@ from llama_c4.config.validation.worker_rules import (
 from llama_c4.config.world import check_processes, describe_world, world_size
 
 MAX_NAME_BYTES = 200
-# Key → (controlling key, enabling value, example). A key applies only if its controlling key has the enabling value.
-# It is then required, unless the example, which error messages suggest, is None.
-DEPENDENT_KEYS = {
-    "topology.matching_seed": ("topology.name", "random_matching", "NUMBER"),
-    "topology.matrix_file": ("topology.name", "matrix", "FILE.json"),
-    "training.checkpoint_every_epochs": ("training.checkpoint_policy", "interval", None),
-    "training.checkpoint_epochs": ("training.checkpoint_policy", "explicit", "[1,2]"),
-}
 
 
 def check_rules(
@@ -98,17 +89,8 @@ class _ReadRecorder:
         return value
 
 
-def check_dependent_keys(config: RunConfig) -> Iterator[str]:
-    for key, (controlling_key, enabling_value, example) in DEPENDENT_KEYS.items():
-        group, name = key.split(".")
-        value, actual = getattr(getattr(config, group), name, None), attrgetter(controlling_key)(config)
-        if actual == enabling_value and example is not None and value in (None, ()):
-            yield f"{key}={format_value(value)}: {controlling_key}={actual} requires a value. Set {key}={example}."
-        elif actual != enabling_value and value is not None:
-            yield (
-                f"{key}={format_value(value)} has no effect with {controlling_key}={actual}. "
-                f"Set {key}=null or {controlling_key}={enabling_value}."
-            )
+def check_enabled_keys(config: RunConfig) -> Iterator[str]:
+    yield from check_dependent_keys(model=config.model, topology=config.topology, training=config.training)
 
 
 def check_attention(config: RunConfig) -> Iterator[str]:
@@ -165,7 +147,6 @@ def check_attention(config: RunConfig) -> Iterator[str]:
 def check_parametrization(config: RunConfig) -> Iterator[str]:
     if not isinstance(model := config.model, LlamaConfig):
         return
-    yield from check_base_size(model)
     if model.parametrization != "standard" and config.optim.name in ("sgd", "heavy_ball", "nesterov", "speedrun"):
         yield (
             f"model.parametrization={model.parametrization} has no factors for optim={config.optim.name}. Select "
@@ -568,7 +549,7 @@ def check_causal_lm(config: RunConfig) -> Iterator[str]:
 
 
 RULES = (
-    check_dependent_keys,
+    check_enabled_keys,
     check_attention,
     check_parametrization,
     check_causal_lm,
