@@ -3,13 +3,14 @@
 import json
 import math
 import random
+from dataclasses import replace
 
 import pytest
 
 from llama_c4.commands.main import main
 from llama_c4.studies.loss_table.options import TableOptions
-from llama_c4.studies.scaling.observations import Observation, select_settings
-from llama_c4.studies.scaling.prediction import Prediction, score
+from llama_c4.studies.scaling.observations import Observation, Target, select_settings
+from llama_c4.studies.scaling.prediction import Prediction, predict, score
 from llama_c4.studies.study import Study
 from tests.studies.fake_studies import write_study
 
@@ -193,6 +194,25 @@ def test_3000_rows_are_read_as_one_recipe_or_rejected_before_any_prediction(scal
     (prediction,) = scaling(rows, "--json", header="name,parameters,tokens,loss")["predictions"]
     assert (prediction["anchors"], prediction["observed"]) == ([[25_000_000, 4.4], [75_000_000, 3.7]], 3.2)
     assert "--recipe-column" in scaling(rows, code=2)
+
+
+@pytest.mark.parametrize(
+    ("parametrization", "expected"), [("standard", 0.01 / 4), ("mup", 0.1 / 2), ("completep", None)]
+)
+def test_the_rate_comes_from_sweeps_of_the_same_parametrization_and_its_slope_prior(parametrization, expected):
+    def place(name, parameters):
+        settings = {"model.parametrization": name}
+        return {"recipe": settings, "settings": settings, "parameters": parameters, "tokens": 20 * parameters}
+
+    runs = [
+        Observation(**place(name, 10**6), lr=best * 2**k, losses={1: 4 + 0.05 * k**2})
+        for name, best in (("standard", 0.01), ("mup", 0.1))
+        for k in range(-2, 3)
+    ]
+    runs = [replace(run, recipe={**run.recipe, "optim.lr": run.lr}) for run in runs]
+    assert predict(runs, Target(**place(parametrization, 32 * 10**6))).lr == (
+        expected and pytest.approx(expected, rel=0.01)
+    )
 
 
 @pytest.mark.slow

@@ -22,7 +22,7 @@ MAX_PAIRS = 1_000_000
 """Limit on targets × observations, to which the time of the predictions is proportional."""
 EDGE_WARNING = "the best learning rate is at the edge of its grid"
 _WEB_TEXT = ("c4", "fineweb", "refinedweb", "openwebtext", "redpajama", "dclm")
-_BATCH_KEY, _OPTIMIZER_KEY = "training.batch_tokens", "optim.name"
+_BATCH_KEY, _OPTIMIZER_KEY, _MUP_KEY = "training.batch_tokens", "optim.name", "model.parametrization"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -320,7 +320,7 @@ def _add_lr(
 
     sweeps: dict[int, dict[str, list[Observation]]] = {}
     for run in inputs:
-        is_alike = all(run.settings.get(key) == target.settings.get(key) for key in (_BATCH_KEY, _OPTIMIZER_KEY))
+        is_alike = all(run.settings.get(k) == target.settings.get(k) for k in (_BATCH_KEY, _OPTIMIZER_KEY, _MUP_KEY))
         is_alike &= bool(target.settings) or run.label == target.label  # a table's recipe may be a batch size
         if run.lr and is_alike and is_close(run.tokens / run.parameters, target.tokens / target.parameters):
             sweeps.setdefault(run.parameters, {}).setdefault(repr({**run.recipe, LR_KEY: None}), []).append(run)
@@ -339,12 +339,13 @@ def _add_lr(
             warnings.append(f"{EDGE_WARNING} at {size:,} parameters ({fit.best:g}), so that size is left out")
     if not log_optima:
         return replace(prediction, warnings=warnings)
-    log_lr = scaling.predict_log_lr(log_optima, target.parameters)
+    is_mup = target.settings.get(_MUP_KEY, "standard") != "standard"
+    log_lr = scaling.predict_log_lr(log_optima, target.parameters, scaling.MUP_LR_SLOPE if is_mup else scaling.LR_SLOPE)
     is_adamw = target.settings.get(_OPTIMIZER_KEY, "adamw") == "adamw"
     return replace(
         prediction,
         lr=math.exp(log_lr.mean),
         lr_interval=tuple(map(math.exp, log_lr.interval)),
-        lr_calibrated=is_adamw and not _list_exceeded_limits(target, list(log_optima)),
+        lr_calibrated=is_adamw and not is_mup and not _list_exceeded_limits(target, list(log_optima)),
         warnings=warnings,
     )

@@ -24,6 +24,8 @@ BUDGET_EXPONENT = 0.4
 MIN_SEED_SD = 0.005
 LR_SLOPE, LR_SLOPE_SD = -0.4, 0.25
 """Normal prior on the slope of ln(best learning rate) over ln N."""
+MUP_LR_SLOPE = -0.2
+"""The prior's mean under muP and CompleteP, whose factors already account for the width. From one toy ladder."""
 MIN_SPACING = 1.6
 """Smallest ratio between the two sizes, or the two budgets, that define a curve."""
 MAX_SIZE_RATIO, MAX_BUDGET_RATIO = 30, 8
@@ -38,6 +40,7 @@ CONSTANTS = {
     "budget_exponent": BUDGET_EXPONENT,
     "min_seed_sd": MIN_SEED_SD,
     "lr_slope": LR_SLOPE,
+    "mup_lr_slope": MUP_LR_SLOPE,
     "lr_slope_sd": LR_SLOPE_SD,
     "lr_lack_of_fit": POWER_LAW_SD,
 }
