@@ -22,6 +22,7 @@ COUNTED = ("launches", "waits", "replays", "faults")
 def count_updates(num_updates: int, overrides: Sequence[str]) -> dict[str, Any]:
     """Train without computing values, and return the counters of each update and the peak memory."""
     stop_computing()
+    _skip_autotuning()
     config = compose_config(["data=markov", "runtime=gpu", *overrides])
     counts = {name: get_variable(name) for name in COUNTED}
     updates: list[dict[str, int]] = []
@@ -39,3 +40,11 @@ def count_updates(num_updates: int, overrides: Sequence[str]) -> dict[str, Any]:
         "peak_bytes": torch.cuda.max_memory_allocated(),
         "estimated_bytes": estimate_run_memory(config, "cuda"),
     }
+
+
+def _skip_autotuning() -> None:
+    """Compile each Triton kernel for one block size, which no counter depends on. `test_traffic` compiles them all."""
+    from torch._inductor.runtime import triton_heuristics
+
+    unique_configs = triton_heuristics.unique_configs
+    triton_heuristics.unique_configs = lambda configs: unique_configs(configs)[:1]
