@@ -81,7 +81,7 @@ def measure_peak_bytes(work: Callable[[], None]) -> int:
 def measure_training_peak(
     config: ModelConfig, *, micro_batch_size: int, precision: str, loss: str, recompute: bool = False
 ) -> int:
-    """Measure the peak bytes of two updates with two micro-steps each."""
+    """Measure the peak bytes of two updates. The second has optimizer state and accumulates two micro-steps."""
     tokens = torch.randint(0, config.vocab_size, (micro_batch_size, config.context_length))
 
     def train() -> None:
@@ -90,8 +90,8 @@ def measure_training_peak(
         model = build(config, seed=0, device="cpu", dtype=dtype, attention="auto", loss=loss)
         model.recompute = recompute
         optimizer = torch.optim.AdamW(model.parameters(), fused=True)
-        for _ in range(2):
-            for _ in range(2):
+        for num_micro_steps in (1, 2):
+            for _ in range(num_micro_steps):
                 with torch.autocast("cpu", dtype=torch.bfloat16, enabled=precision == "bfloat16"):
                     total = model.loss_sum(tokens, tokens)
                 total.backward()

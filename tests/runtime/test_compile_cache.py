@@ -67,10 +67,16 @@ def test_later_process_reuses_compiled_kernels(tmp_path: Path) -> None:
     compiler, log = tmp_path / "c++", tmp_path / "calls"
     compiler.write_text(f'#!/bin/sh\necho "$@" >> {log}\nexec g++ "$@"\n')
     compiler.chmod(0o755)
-    run_script(tmp_path, COMPILE, CXX=str(compiler))
+    # Precompiling torch's headers and probing the instruction sets would take longer than these two kernels.
+    variables = {
+        "CXX": str(compiler),
+        "TORCHINDUCTOR_CPP_CACHE_PRECOMPILE_HEADERS": "0",
+        "TORCHINDUCTOR_VEC_ISA_OK": "1",
+    }
+    run_script(tmp_path, COMPILE, **variables)
     assert ".main.cpp" in log.read_text()
     log.write_text("")
-    run_script(tmp_path, COMPILE, CXX=str(compiler))
+    run_script(tmp_path, COMPILE, **variables)
     assert ".main.cpp" not in log.read_text()
 
 
