@@ -10,6 +10,7 @@ uniformly drawn number of stop polls, bounded so that the last part of the run r
 from __future__ import annotations
 
 import ctypes
+import gc
 import os
 import random
 import signal
@@ -77,6 +78,7 @@ def main(kills: int, overrides: Sequence[str]) -> None:
     seconds, polls = time_run([*overrides, "run.name=whole"])
     seconds_per_poll = (seconds - start) / polls
     rng, config = random.Random(kills), compose_config(overrides)
+    gc.freeze()  # a full collection would make an attempt copy all pages of this process
     for number in range(kills):
         is_starting = number % 5 == 0
         moment = rng.uniform(0, start if is_starting else 2 * seconds_per_poll)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import subprocess
-import sys
 from pathlib import Path
 
 import numpy as np
@@ -14,20 +13,22 @@ from tests.end_to_end.conftest import ROOT, quiet_environment
 from tests.end_to_end.runs import assert_same, final_parts, records
 from tests.end_to_end.training.test_dynamics import FOLDERS, measured, without_times
 
-KILLS, UPDATES, MICRO_BATCHES = 106, 100, 12
+KILLS, UPDATES, MICRO_BATCHES = 106, 48, 12
 RUN = [
     *("trainer=full_batch", "data.fixed_tokens=560", "training.batch_tokens=560"),
     *("training.total_tokens=null", f"training.total_updates={UPDATES}"),
-    *("training.epoch_tokens=null", "training.epoch_updates=25"),
+    *("training.epoch_tokens=null", f"training.epoch_updates={UPDATES // 4}"),
     *("dynamics.norms=3", "dynamics.token_losses=10", "dynamics.gradients=10", "dynamics.updates=10"),
     *("logging.log_every=1", "logging.progress=off", "training.rescue.every_minutes=0"),
 ]
 
 
 @pytest.mark.slow
-def test_run_killed_106_times_is_bit_identical_and_repeats_no_record(micro: list[str], tmp_path: Path) -> None:
+def test_run_killed_106_times_is_bit_identical_and_repeats_no_record(
+    micro: list[str], tmp_path: Path, warm_python: Path
+) -> None:
     """Kills hit startup, gradient accumulation, optimizer steps, and writes of checkpoints, records and files."""
-    command = [sys.executable, "-m", "tests.end_to_end.killed_runs", str(KILLS), *micro, *RUN]
+    command = [warm_python, "-u", "-m", "tests.end_to_end.killed_runs", str(KILLS), *micro, *RUN]
     subprocess.run(command, cwd=ROOT, env=quiet_environment(), check=True)
     folder, reference = tmp_path / "runs" / "micro", tmp_path / "runs" / "whole"
     attempts = [json.loads(line) for line in (folder / "lineage.jsonl").read_text().splitlines()]

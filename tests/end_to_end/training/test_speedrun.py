@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 from pathlib import Path
 
 import numpy as np
@@ -97,8 +96,8 @@ def test_commands_read_a_published_run_without_modifying_it(
 
 
 @pytest.mark.slow
-def test_run_killed_20_times_resumes_bitwise(overrides: list[str]) -> None:
-    command = [sys.executable, "-m", "tests.end_to_end.killed_runs", str(KILLS), *overrides]
+def test_run_killed_20_times_resumes_bitwise(overrides: list[str], warm_python: Path) -> None:
+    command = [warm_python, "-u", "-m", "tests.end_to_end.killed_runs", str(KILLS), *overrides]
     subprocess.run(command, cwd=ROOT, env=quiet_environment(), check=True)
     killed, whole = (find_output_dir(overrides) / name for name in ("killed", "whole"))
     assert_same(final_parts(killed), final_parts(whole))
