@@ -115,7 +115,7 @@ def warm() -> Iterator[WarmStart]:
 
 @pytest.fixture(scope="session")
 def warm_python(warm: WarmStart) -> Path:
-    """An executable that runs `-u -m MODULE` in the fork server."""
+    """An executable that runs `-u -m MODULE` or `-c CODE` in the fork server."""
     return warm.build_python()
 
 
@@ -124,6 +124,12 @@ def warm_jobs(warm_python: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run the local and SLURM jobs that this process submits in the fork server. They cannot be stopped by a signal."""
     for module in ("local", "slurm.submitit_adapter"):
         monkeypatch.setattr(f"llama_c4.launch.{module}.sys", SimpleNamespace(executable=str(warm_python)))
+
+
+@pytest.fixture
+def warm_ranks(warm_python: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Spawn the ranks of `runtime.processes` in the fork server, for commands that run there. They get no signals."""
+    monkeypatch.setenv("WARM_PYTHON", str(warm_python))
 
 
 @pytest.fixture(scope="session")
@@ -164,6 +170,13 @@ def _fast_tests_stay_offline(request: pytest.FixtureRequest) -> Iterator[None]:
     """Fail a test that is not marked slow if it contacts the Hugging Face Hub from this process."""
     with nullcontext() if request.node.get_closest_marker("slow") else forbid_remote_requests():
         yield
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _freeze_survivors() -> None:
+    """Exclude what earlier files have left, mostly libraries, from the collection that a run with user code makes."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True)

@@ -1,4 +1,4 @@
-"""A stand-in for `python -m MODULE` that runs the module in a child of the fork server, which saves the imports.
+"""A stand-in for `python -u -m MODULE` and `python -c CODE` that runs in the fork server, which saves the imports.
 
 Jobs and scripts start it in place of the interpreter. The child gets its arguments, environment, working directory and
 standard streams, and the stand-in ends as the child does. Signals are not forwarded: if the stand-in dies, the child is
@@ -62,14 +62,18 @@ def _run_module(args: list[str], environment: dict[str, str], folder: str) -> in
     os.environ.update(environment)
     sys.path[:0] = [folder, *filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))]
     sys.dont_write_bytecode = bool(environment.get("PYTHONDONTWRITEBYTECODE"))
-    assert args[:2] == ["-u", "-m"], args
+    assert args[:2] == ["-u", "-m"] or args[0] == "-c", args
     for stream in (sys.stdout, sys.stderr):
         stream.reconfigure(write_through=True)
-    sys.argv = args[2:]
-    if not hasattr(sys.modules.get(args[2]), "__path__"):  # runpy warns if a module, unlike a package, is imported
-        sys.modules.pop(args[2], None)
     try:
-        runpy.run_module(args[2], run_name="__main__", alter_sys=True)
+        if args[0] == "-c":
+            sys.argv = [args[0], *args[2:]]
+            exec(args[1], {"__name__": "__main__"})
+        else:
+            sys.argv = args[2:]
+            if not hasattr(sys.modules.get(args[2]), "__path__"):  # runpy warns if a module is imported already
+                sys.modules.pop(args[2], None)
+            runpy.run_module(args[2], run_name="__main__", alter_sys=True)
     except SystemExit as stop:
         if not isinstance(stop.code, int):
             raise

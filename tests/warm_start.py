@@ -22,6 +22,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from llama_c4.runtime.child_process import run_in_child_process
 from tests import warm_python
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -33,17 +34,23 @@ PARENT = """
 import atexit, gc, glob, hashlib, json, os, pickle, signal, sys, threading, time
 gc.set_threshold(int(sys.argv[1]))
 from contextlib import suppress
+from types import SimpleNamespace
 import torch._dynamo, torch._inductor.config
 import llama_c4.storage.checkpoint.huggingface, llama_c4.storage.checkpoint.rebuild_weights
 import llama_c4.data.preparation.prepare, llama_c4.data.fixed_set_files
 import llama_c4.run.preparation, llama_c4.api, llama_c4.launch.sweeps.in_process, llama_c4.run.train
+import llama_c4.launch.entry, llama_c4.launch.sweeps.sweep, llama_c4.launch.sweeps.ranking
+import scipy.sparse.csgraph, scipy.special
 from llama_c4.storage.checkpoint.store import AsyncWriter
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.run.compose import compose_config
 from llama_c4.config.composition import hydra_compose
+from llama_c4.run.data_parallel import spawn
 from llama_c4.run.hydra.description import build_full_config, describe_job
+from llama_c4.runtime.environment_record import _describe_software
 from llama_c4.runtime.stop_signals import StopRequest
+from tests.warm_start import estimate_in_process
 
 class SharedMerges(dict):
     # Hydra takes half a second to merge a choice of config files, so later commands reuse merges of built-in files.
@@ -70,6 +77,9 @@ class SharedMerges(dict):
 overrides = ["model=tiny", "data=markov", "runtime=cpu", "optim.lr=1e-3", "run.output_dir=/runs/a_1", "run.name=a"]
 build_full_config(describe_job(compose_config(overrides), overrides))
 hydra_compose._merge_cache = SharedMerges(hydra_compose._merge_cache)
+llama_c4.launch.sweeps.in_process.run_in_child_process = estimate_in_process
+if torch.version.cuda is None:  # reading cuDNN's version may initialize CUDA, after which a process cannot fork
+    _describe_software()
 
 gc.freeze()
 
@@ -112,6 +122,8 @@ def run_command(request):
         pause_at(request["pauses_at"], request["paused"])
     os.environ.clear()
     os.environ.update(request["environment"])
+    if python := os.environ.get("WARM_PYTHON"):  # see the fixture `warm_ranks`
+        spawn.sys = SimpleNamespace(executable=python)
     os.chdir(request["folder"])
     for number, name in enumerate(("/dev/null", request["stdout"], request["stderr"])):
         os.dup2(os.open(name, os.O_RDWR), number)
@@ -145,6 +157,13 @@ for line in sys.stdin:
     sys.stderr.flush()
     os._exit(code)
 """
+
+
+def estimate_in_process(function: Callable[[Any], Any], config: Any) -> Any:
+    """Replace the child process that estimates a pack's memory on a CPU, which would spend seconds importing torch."""
+    if function.__name__ == "estimate_memory_fraction" and config.runtime.device == "cpu":
+        return function(config)
+    return run_in_child_process(function, config)
 
 
 class WarmStart:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.warm_start import Started, WarmStart
+from tests.warm_start import Started, WarmStart, estimate_in_process
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -40,6 +40,12 @@ BUDGET = [
     "logging.log_every=2",
     "evaluation.subset_blocks=16",
 ]
+
+
+@pytest.fixture(autouse=True)
+def _estimate_packs_in_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Do as the fork server does. `tests/launch/sweeps/test_in_process.py` starts the real child process."""
+    monkeypatch.setattr("llama_c4.launch.sweeps.in_process.run_in_child_process", estimate_in_process)
 
 
 @pytest.fixture

@@ -123,6 +123,7 @@ def test_changing_the_run_must_be_declared(run, what):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("warm_ranks")
 def test_data_parallel_ranks_apply_losses_and_callbacks_alike(run, train, micro):
     overrides = [*meddler("gradients"), TRACER, f"aux_losses.n._target_={PLUGINS}.NormPenalty"]
     overrides += ["runtime.precision=float64"]

@@ -105,6 +105,7 @@ def test_dropout_buffers_and_extra_state_resume_bitwise(overrides: list[str], pa
     assert "BatchNorm" in log and "not bit-exactly" not in log and "same gradient twice" not in log
 
 
+@pytest.mark.usefixtures("warm_ranks")
 def test_two_ranks_resume_within_an_update(paths: list[str], tmp_path: Path, start: Start, train: Command) -> None:
     overrides, folder = (
         [

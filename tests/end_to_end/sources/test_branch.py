@@ -152,6 +152,7 @@ def test_branch_from_a_wsd_trunk_file(base: list[str]) -> None:
     assert_continues(fit(f"training.branch_from={PARENT}/trunk.pt"), PARENT, 10)
 
 
+@pytest.mark.usefixtures("warm_ranks")
 def test_two_ranks_continue_their_parent(base: list[str], train: Command) -> None:
     for overrides in [*base, *KEEP_EPOCHS], [BRANCH, "run.name=branch", "runtime.threads=1"]:
         done = train(*overrides, "runtime.processes=2", cwd=Path.cwd())

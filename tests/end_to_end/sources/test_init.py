@@ -65,6 +65,7 @@ def test_packed_source_gives_its_mean_or_one_worker(base: list[str], micro_cache
         assert_same(load_weights(run), load_weights(EPOCH_1, worker))
 
 
+@pytest.mark.usefixtures("warm_ranks")
 def test_initial_weights_as_the_source_reproduce_training_from_scratch(base: list[str], train: Command) -> None:
     """This holds on two ranks too, and with an optimizer whose state is new."""
     fit(*base, "optim.lr=0", "runtime.seed=1", "run.name=parent")

@@ -53,6 +53,7 @@ def assert_same_numbers(run: Path, single: Path) -> None:
         torch.testing.assert_close(actual[name], weight, rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.usefixtures("warm_ranks")
 def test_more_ranks_than_micro_steps_match_a_single_process(
     micro: list[str], single: Path, tmp_path: Path, train: Command
 ) -> None:
@@ -62,6 +63,7 @@ def test_more_ranks_than_micro_steps_match_a_single_process(
     assert_same_numbers(tmp_path / "runs" / "micro", single)
 
 
+@pytest.mark.usefixtures("warm_ranks")
 def test_rank_zero_writes_samples_after_other_ranks_exit(tmp_path: Path, train: Command) -> None:
     overrides = text_overrides(tmp_path / "corpus", tmp_path / "cache", tmp_path / "runs")
     assert main(["prepare", *overrides]) == 0
@@ -107,6 +109,7 @@ def test_error_after_rendezvous_is_reported_once(micro: list[str], train: Comman
     assert errors.startswith("runtime.device=cuda") and errors.count("\n") == 1
 
 
+@pytest.mark.usefixtures("warm_ranks")
 def test_divergence_is_reported_once(micro: list[str], tmp_path: Path, train: Command) -> None:
     errors = train(*micro, "runtime.processes=2", "optim.lr=1e30", "logging.progress=off").stderr
     assert "finite" in errors and errors.count("\n") == 1
@@ -158,6 +161,7 @@ def test_killed_rank_ends_the_run_which_resumes_with_another_world_size(
     assert_same_numbers(folder, single)
 
 
+@pytest.mark.usefixtures("warm_ranks")
 def test_sigterm_stops_all_ranks_between_micro_steps(
     micro: list[str], single: Path, tmp_path: Path, start: Start
 ) -> None:

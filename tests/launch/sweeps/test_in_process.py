@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import num_workers
 from llama_c4.launch.sweeps.in_process import estimate_memory_fraction, measure_memory_fraction, plan_packs
@@ -92,3 +94,9 @@ def test_memory_is_estimated_and_measured_on_this_machine(tmp_path: Path) -> Non
     expected, measured = estimate_memory_fraction(config), measure_memory_fraction(config)
     assert expected is not None and measured is not None
     assert 0 < expected < measured < 0.2, "libraries alone take more than this model"
+
+
+@pytest.mark.slow
+def test_a_child_process_estimates_the_memory_by_default(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("llama_c4.launch.sweeps.in_process.SAFE_FRACTION", 0)  # any estimate calls for a trial
+    assert labels(plan_packs(jobs(tmp_path, *SIX[:2]), measure=killed)) == [["r0"], ["r1"]]
