@@ -533,7 +533,9 @@ class _MatrixConfig(_OptimBase):
     sqrt(max(rows, columns)) for match_rms_adamw.
     """
     down_lr_ratio: PositiveFloat = recipe()
-    """Additional learning-rate multiplier for the MLP down-projections."""
+    """Additional learning-rate multiplier for the MLP down-projections. In a custom model, these are the matrices
+    that reduce to the embedding's width.
+    """
     orthogonalize_in: Literal["float32", "bfloat16", "fastest"] = recipe()
     """Precision of the orthogonalization. fastest is bfloat16 on devices with bfloat16 instructions, and float32
     otherwise; it is the default with runtime.precision=fastest. With runtime.precision=float64, float32 and fastest
@@ -1437,7 +1439,8 @@ class RuntimeConfig:
     """The `mode` argument of torch.compile."""
     cuda_graph: bool | Literal["auto"] = machine(before=False, tags={"not_inherited"})
     """Capture updates as CUDA graphs and replay them. auto does so when kernel launches on the host would be the
-    bottleneck. Not yet tested on a GPU.
+    bottleneck: up to 16,384 tokens per forward pass, and not with a custom optimizer from outside torch.optim. Not yet
+    tested on a GPU.
     """
     attention: Literal["auto", "flash", "cudnn", "efficient", "flex", "math", "reference"] = machine(
         tags={"same_on_ranks"}

@@ -68,16 +68,18 @@ class LaunchConfig:
     gpus: Gpus | None = setting(sbatch="gpus-per-node", alias="gpus_per_node", requests="gpus", expected=_GPU_FORMAT)
     """GPUs per node, as COUNT or TYPE:COUNT. A training job has one rank per GPU."""
     cpus: int | None = setting(sbatch="cpus-per-task", alias="cpus_per_task", requests="cpus", gt=0)
-    """CPU cores per task; null requests the share of a node's cores that matches the task's GPUs."""
+    """CPU cores per task; null requests the share of a node's cores that matches the task's GPUs. In a local job, it
+    limits each rank's threads.
+    """
     mem: str | None = setting(sbatch="mem", alias="mem_gb", **_MEMORY)
-    """Memory per node; a number without a unit is in MiB."""
+    """Memory per node. A number without a unit is in GB for `mem_gb`, and in MiB for `mem`."""
     time: str | None = setting(
         sbatch="time",
         alias="timeout_min",
         expected="a time such as 90 (minutes), 12:00:00 or 1-12:00:00",
         pattern=r"^([0-9]+-)?[0-9]+(:[0-9]+){0,2}$",
     )
-    """Time limit per attempt: MINUTES, HOURS:MINUTES:SECONDS or DAYS-HOURS; 0 means no limit."""
+    """Time limit, which starts again after a requeue: MINUTES, HOURS:MINUTES:SECONDS or DAYS-HOURS; 0 means none."""
     signal_seconds: int | None = setting(alias="signal_delay_s", gt=0)
     """Seconds before the time limit at which a job is signalled to save a checkpoint and requeue itself."""
     restarts: int | None = setting(ge=0)
@@ -87,44 +89,48 @@ class LaunchConfig:
     max_array_size: int | None = setting(gt=0)
     """Maximum number of tasks per SLURM array; null uses the scheduler's limit."""
     slots: int | None = setting(gt=0)
-    """Maximum number of concurrent jobs on this machine."""
+    """Maximum number of concurrent jobs on this machine; null runs one per GPU, or one at a time without a GPU."""
     python: str | None = setting(min_length=1)
     """The jobs' Python interpreter, which may use the variables in `environment`; null uses the current one."""
     setup: tuple[str, ...] | None = setting(expected=_LIST_FORMAT)
     """Bash commands to run at the start of a job."""
     environment: dict[str, dict[str, str | int]] | None = setting()
-    """Architecture (the output of `uname -m`, or `any`) → environment variables of the jobs on it."""
+    """Architecture (the output of `uname -m`, or `any`) → environment variables, as in {aarch64:{NAME:VALUE}}."""
     code_change: Literal["tell", "refuse"] | None = setting()
-    """Action if the source code changed after submission: log a message (`tell`) or fail the job (`refuse`)."""
+    """Action if llama_c4 itself changed after submission: log a message (`tell`) or fail the job (`refuse`)."""
     detach: bool | None = setting()
     """Exit after submitting a sweep instead of waiting for its jobs."""
     exclude: str | None = setting(sbatch="exclude", is_site_name=True, min_length=1)
     gres: str | None = setting(sbatch="gres", is_site_name=True, requests="gpus", min_length=1)
     gpus_per_task: Gpus | None = setting(sbatch="gpus-per-task", requests="gpus", expected=_GPU_FORMAT)
+    """GPUs per task. It is submitted as --gpus-per-node, because NCCL needs all of the job's GPUs on a node."""
     cpus_per_gpu: int | None = setting(sbatch="cpus-per-gpu", requests="cpus", gt=0)
     mem_per_cpu: str | None = setting(sbatch="mem-per-cpu", **_MEMORY)
     mem_per_gpu: str | None = setting(sbatch="mem-per-gpu", **_MEMORY)
     nodes: int | None = setting(sbatch="nodes", default=1, gt=0)
     tasks_per_node: int | None = setting(sbatch="ntasks-per-node", default=1, gt=0)
-    """Processes per node. For a training job with GPUs, `assign_ranks` replaces 1 with the number of GPUs per node."""
+    """Processes per node. For a training job with GPUs, 1 means one per GPU."""
     max_num_timeout: int | None = setting(ge=0)
-    """Maximum number of requeues at the time limit. Unlike `restarts`, it does not count preemptions."""
+    """Maximum number of requeues at the time limit. Unlike `restarts`, it ignores preemptions. 0 disables them."""
     name: str | None = setting(min_length=1)
     """Prefix of the job name; null uses the name of the sweep's folder."""
     comment: str | None = setting(sbatch="comment", min_length=1)
     submitit_folder: str | None = setting(min_length=1)
     """Folder of the batch scripts and SLURM's output, relative to the sweep's folder; null uses `jobs`."""
     stderr_to_stdout: bool | None = setting(default=False)
+    """Write a job's stderr to the file of its stdout."""
     use_srun: bool | None = setting(default=True)
+    """Start the job with srun, which a job with several tasks needs."""
     srun_args: tuple[str, ...] | None = setting(expected=_LIST_FORMAT)
+    """Additional arguments of srun."""
     additional_parameters: dict[str, str | int | bool] | None = setting(
         expected="sbatch options with their values, such as {mail-type:END}"
     )
-    """Additional sbatch options by their long names."""
+    """Additional sbatch options by their long names, except those that the launcher needs, such as array."""
     timeout_min: float | None = setting(expected="a whole number of minutes, such as 720", ge=0)
-    """Minutes after which a local job saves a checkpoint and stops; 0 means no limit. SLURM jobs use `time`."""
+    """Minutes after which a local job saves a checkpoint and stops; 0 or null means no limit."""
     mem_gb: float | None = setting(expected="a number of gigabytes, such as 32", ge=0)
-    """Memory of a local job in GiB, which limits the number of concurrent jobs. SLURM jobs use `mem`."""
+    """Memory of a local job in GiB, which limits the number of concurrent jobs."""
     sources: dict[str, str] = Field(default_factory=dict)
     """Field → `KEY=VALUE` as the user wrote it, for messages. Not a setting."""
 

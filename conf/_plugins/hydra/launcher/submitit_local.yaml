@@ -1,4 +1,4 @@
-# hydra-submitit-launcher's keys, run by llama_c4's local queue. See docs/sweeps.md, "Launcher settings".
+# hydra-submitit-launcher's keys, run by llama_c4's local queue. See docs/reference/settings.md.
 _target_: hydra_plugins.llama_c4_launcher.LocalLauncher
 
 timeout_min: null  # the plugin's default of 60 would stop long runs, and local jobs are not requeued

@@ -1,4 +1,4 @@
-# hydra-submitit-launcher's keys, run by llama_c4's SLURM back end. See docs/sweeps.md, "Launcher settings".
+# hydra-submitit-launcher's keys, run by llama_c4's SLURM back end. See docs/reference/settings.md.
 _target_: hydra_plugins.llama_c4_launcher.SlurmLauncher
 
 partition: null
