@@ -40,7 +40,7 @@ demo: $(INSTALLED)  ## prepare data, train, write a report and generate text; of
 	$(BIN)/llama-c4 report outputs/$(DEMO_NAME) --out outputs/$(DEMO_NAME)/report.html
 	$(BIN)/llama-c4 generate outputs/$(DEMO_NAME) "My fellow citizens"
 
-# All four runs read the same sequences in the same order. docs/decentralized.md describes the tuning.
+# All four runs read the same sequences in the same order. docs/appendix/results.md describes the tuning.
 COMPARE := experiment=demo_packed run.output_dir=outputs/compare
 compare: $(INSTALLED)  ## compare synchronous training with four packed workers (AWC, ATC, no mixing)
 	$(BIN)/llama-c4 prepare experiment=demo

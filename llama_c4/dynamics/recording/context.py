@@ -1,7 +1,7 @@
 """Input and output types of the statistics that are recorded during training.
 
 Keys have the form `group/name`, or `group/name/block` for a parameter block (a layer). The standard error of a value
-measured on the probe set is stored as `KEY_error`. docs/full_batch.md defines every key.
+measured on the probe set is stored as `KEY_error`. docs/appendix/formats.md defines every key.
 
 Notation: D = number of parameters.
 """

@@ -1,4 +1,4 @@
-"""Dynamics files in a run folder. docs/full_batch.md defines their contents.
+"""Dynamics files in a run folder. docs/appendix/formats.md defines their contents.
 
     dynamics/scalars.jsonl                  one row per measured update
     dynamics/units.json                     units of the scalars

@@ -78,6 +78,7 @@ class _ProcessGroups:
         self._lock = threading.Lock()
 
     def create(self, store: dist.Store, rank: int, size: int) -> None:
+        # Only a last resort after the watchdog. If NCCL itself reports an error, torch may still end the process.
         timeout = timedelta(seconds=2 * LONG_TIMEOUT_SECONDS)
         if self._is_own:
             backend = "cpu:gloo,cuda:nccl" if torch.cuda.is_available() else "gloo"

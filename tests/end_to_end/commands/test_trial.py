@@ -1,4 +1,4 @@
-"""The trial loop of docs/runs.md on real runs, with one ineffective change and one improvement."""
+"""The trial loop of docs/reference/python.md on real runs, with one ineffective change and one improvement."""
 
 from __future__ import annotations
 
@@ -12,17 +12,18 @@ import llama_c4
 from llama_c4.studies.trial import trial
 from tests.end_to_end.conftest import ROOT, micro_overrides
 
-LOOP = re.search(r"^```python\n(recipe, best.*?)^```", (ROOT / "docs/runs.md").read_text(), re.MULTILINE | re.DOTALL)
+PAGE = ROOT / "docs/reference/python.md"
+LOOP = re.search(r"^(recipe, best.*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL)
 
 
 def run_loop(overrides: list[str], changes: list[str]) -> dict[str, object]:
-    """Run the documented loop with another recipe and other changes, and return its variables."""
+    """Run the documented loop with another recipe, other changes and four baseline seeds, and return its variables."""
     assert LOOP
     text = LOOP[1].replace('["experiment=demo", "run.name=null", "run.on_finished=skip"]', repr(overrides))
-    text = text.replace('["optim.lr=8e-3", "optim.beta2=0.99"]', repr(changes))
+    text = text.replace('["optim.lr=8e-3", "optim.beta2=0.99"]', repr(changes)).replace("range(1, 11)", "range(1, 5)")
     assert repr(overrides) in text and repr(changes) in text
     namespace: dict[str, object] = {"llama_c4": llama_c4}
-    exec(compile(text, "docs/runs.md", "exec"), namespace)
+    exec(compile(text, PAGE, "exec"), namespace)
     return namespace
 
 
@@ -34,8 +35,6 @@ def test_killed_loop_resumes_to_the_same_verdicts(
     base = [override for override in micro_overrides(micro_cache, tmp_path) if not override.startswith("run.")]
     overrides = [*base, "run.name=null", "run.on_finished=skip", "logging.progress=off", "optim.lr=1e-4"]
     overrides.append("training.total_tokens=560")
-    for seed in range(1, 5):
-        llama_c4.train(llama_c4.compose(*overrides, "run.output_dir=trials/baseline", f"runtime.seed={seed}"))
     changes = ["optim.eps=1.1e-8", "optim.lr=1e-2"]
 
     class Killed(BaseException):

@@ -1,6 +1,6 @@
-"""Run the `bash` blocks of the README and docs, and check their links.
+"""Run the `bash` blocks of the pages that assume a checkout, and check the links and images of all pages.
 
-Commands that are not run are checked by test_documented_commands.py.
+test_manual.py and test_how_to.py run the other pages, and test_documented_commands.py checks what is not run.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ import os
 import re
 import shlex
 import shutil
-import string
 import subprocess
 import sys
 from pathlib import Path
@@ -20,49 +19,35 @@ from llama_c4.run.compose import compose_config
 from tests.end_to_end.conftest import ROOT, quiet_environment
 from tests.warm_start import WarmStart
 
-DOCUMENTS = [ROOT / "README.md", *sorted(page for page in (ROOT / "docs").rglob("*.md") if page.name != "cli.md")]
+PAGES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
+DOCUMENTS = [page for page in PAGES if page.name not in ("CHANGELOG.md", "CONTRIBUTING.md", "cli.md")]
+"""The pages whose commands are tested. cli.md only repeats the help texts."""
+CHECKOUT_PAGES = [page for page in DOCUMENTS if page.name in ("README.md", "tutorial.md", "new_idea.md")]
 SMALL = "model.num_layers=1 model.hidden_size=32 model.num_heads=2 model.intermediate_size=64"
 SHORT = f"{SMALL} lr_schedule.warmup_steps=1 evaluation.full_at_end=false evaluation.subset_blocks=8"
 SHORT_DEMO = f"training.total_tokens=24576 training.epoch_tokens=24576 logging.log_every=1 {SHORT}"
-SHORT_WALKTHROUGH = f"training.batch_tokens=4096 training.total_tokens=8192 training.epoch_tokens=8192 {SHORT}"
 SHORTCUTS = {
     r"^make test\b": "make -n test",  # would run this suite recursively
     # Never reinstall: that would point the shared environment at this temporary copy.
     r"^make demo\b": f"make -o .venv/.installed demo DEMO='{SHORT_DEMO}'",
     # The demo has just evaluated the full split.
     r"^llama-c4 evaluate outputs/demo\b": "llama-c4 evaluate outputs/demo --subset",
-    r"^python train.py -m\b": f"python train.py -m {SMALL}",
-    r"^python train.py experiment=speedrun_tiny\b": (
-        "python train.py experiment=speedrun_tiny training.total_tokens=8192 training.epoch_tokens=4096 "
-        "evaluation.subset_blocks=4 evaluation.full_at_end=false"
-    ),
     r"(model._target_=my_model.Transformer .*)training.total_tokens=.*": (
         r"\1 model.num_layers=1 model.width=32 model.mlp_width=64 training.total_tokens=2048 "
         "training.epoch_tokens=2048 evaluation.full_at_end=false evaluation.subset_blocks=8"
     ),
     r"total_tokens=131072 training.epoch_tokens=65536": f"total_tokens=16384 training.epoch_tokens=8192 {SHORT}",
-    # Trials need the full validation split, so they get a small one.
-    r'total_tokens=32768 training.epoch_tokens=32768"': (
-        f"total_tokens=8192 training.epoch_tokens=8192 {SMALL} data.cache_dir=small data.train_tokens=65536 "
-        'data.shard_tokens=8192 data.validation_tokens=2048 data.tokenizer=outputs/caches/sample-4096/tokenizer.json"'
-    ),
-    # This run finishes before the timeout. test_walkthrough.py tests the kill.
-    r"run.name=walkthrough\b": f"run.name=walkthrough {SHORT_WALKTHROUGH}",
 }
 """Regex substitutions that shorten the documented commands to seconds."""
 BLOCK = re.compile(r"^```bash(?P<mode>[^\n]*)\n(?P<text>.*?)^```", re.MULTILINE | re.DOTALL)
-CONSOLE = re.compile(r"^\$ (.+)$", re.MULTILINE)
 LINK = re.compile(r"\[[^\]]*\]\((?P<target>[^)\s]+)\)")
 
 
 def commands(document: Path, mode: str) -> list[str]:
     """Extract the commands from a page's `bash` blocks of one mode, joining continuation lines.
 
-    A block with indented lines is a script and counts as one command. The mode `console` selects the lines that start
-    with a prompt.
+    A block with indented lines is a script and counts as one command.
     """
-    if mode == "console":
-        return CONSOLE.findall(document.read_text())
     lines: list[str] = []
     for block in BLOCK.finditer(document.read_text()):
         if block["mode"].strip() == mode:
@@ -74,14 +59,9 @@ def commands(document: Path, mode: str) -> list[str]:
     return lines
 
 
-def reads_shared_data(document: Path) -> bool:
-    """Check whether a page's commands need the C4 files or the tokenizer, which are outside the checkout."""
-    return any(re.search(r"\$\{?(C4|TOKENIZER)\b", command) for command in commands(document, ""))
-
-
 def run(command: str, warm: WarmStart, folder: Path, environment: dict[str, str]) -> subprocess.CompletedProcess[str]:
     """Run a command in bash, or in a pre-imported process if it is a plain call of one of our programs."""
-    args = shlex.split(string.Template(command).safe_substitute(environment), comments=True)
+    args = shlex.split(command, comments=True)
     args = args[1:] if args[0] == "python" else args
     if args[0] in ("train.py", "llama-c4") and not re.search(r"[|*&;<>]", command):
         return warm.start(args, cwd=folder, environment=environment).completed()
@@ -110,22 +90,14 @@ def warm_bin(warm_python: Path, tmp_path_factory: pytest.TempPathFactory) -> Pat
     return script.parent
 
 
-RUNNABLE = [d for d in DOCUMENTS if commands(d, "") and d.name != "how_to.md"]  # see test_how_to.py
-
-
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("document", RUNNABLE, ids=lambda d: d.name)
-def test_commands_of_each_page_run_in_order(
-    document: Path, checkout: Path, warm: WarmStart, warm_bin: Path, request: pytest.FixtureRequest
-) -> None:
+@pytest.mark.parametrize("document", CHECKOUT_PAGES, ids=lambda d: d.name)
+def test_commands_of_each_page_run_in_order(document: Path, checkout: Path, warm: WarmStart, warm_bin: Path) -> None:
     environment = quiet_environment() | {
         "PATH": os.pathsep.join((str(warm_bin), str(Path(sys.executable).parent), os.environ["PATH"])),
         "PYTHONPATH": str(checkout),
     }
-    if reads_shared_data(document):
-        data = request.getfixturevalue("shared") / "data"
-        environment |= {"C4": str(data / "c4" / "en"), "TOKENIZER": str(data / "tokenizer" / "tokenizer.json")}
     for command in commands(document, ""):
         for pattern, replacement in SHORTCUTS.items():
             command = re.sub(pattern, replacement, command)
@@ -140,7 +112,7 @@ def read_anchors(document: Path) -> set[str]:
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda d: d.name)
+@pytest.mark.parametrize("document", PAGES, ids=lambda d: d.name)
 def test_local_links_point_to_existing_files_and_headings(document: Path) -> None:
     broken = []
     for link in LINK.findall(document.read_text()):
@@ -151,3 +123,15 @@ def test_local_links_point_to_existing_files_and_headings(document: Path) -> Non
         if not target.exists() or (anchor and anchor not in read_anchors(target)):
             broken.append(link)
     assert broken == []
+
+
+def test_every_page_and_image_is_linked() -> None:
+    links = [(page, link.partition("#")[0]) for page in PAGES for link in LINK.findall(page.read_text())]
+    linked = {(page.parent / name).resolve() for page, name in links}
+    assert {path for path in (ROOT / "docs").rglob("*") if path.is_file()} - linked == set()
+
+
+def test_the_package_names_only_existing_pages() -> None:
+    files = [*ROOT.glob("llama_c4/**/*.py"), *ROOT.glob("conf/**/*.yaml"), *ROOT.glob("sweeps/**/*.yaml")]
+    named = {name for file in files for name in re.findall(r"\bdocs/[\w/]+\.md", file.read_text())}
+    assert named and {name for name in named if not (ROOT / name).is_file()} == set()

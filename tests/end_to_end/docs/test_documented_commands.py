@@ -7,7 +7,6 @@ targets are looked up. A command for which no check exists fails.
 from __future__ import annotations
 
 import argparse
-import ast
 import importlib
 import re
 import shlex
@@ -23,21 +22,17 @@ from llama_c4.analysis.settings import ANALYSIS_GROUP, ANALYSIS_KEYS, parse_anal
 from llama_c4.commands.command import read_job_settings, split_paths_and_overrides
 from llama_c4.commands.evaluate import EVALUATION_KEYS
 from llama_c4.commands.generate import GENERATION_KEYS
-from llama_c4.commands.main import build_parser, main
+from llama_c4.commands.main import build_parser
 from llama_c4.commands.train import train_main
-from llama_c4.config.stored import load_config, to_yaml
+from llama_c4.config.stored import load_config
 from llama_c4.config.validation.exclusive_keys import is_on_hub
-from llama_c4.launch.campaign.candidates import compose_candidates
-from llama_c4.launch.campaign.definition import load_definition
-from llama_c4.launch.campaign.driver import read_job_arrays
 from llama_c4.launch.campaign.resources import configure_campaign
 from llama_c4.launch.sweeps.sweep import read_sweep
 from llama_c4.run.compose import compose_config
-from tests.end_to_end.conftest import ROOT, micro_overrides, text_overrides
+from tests.end_to_end.conftest import ROOT, micro_overrides
 from tests.end_to_end.docs.test_documentation import DOCUMENTS, commands
 
-MODES = ("no-run", "console")
-NOT_RUN = [(document.name, line) for document in DOCUMENTS for mode in MODES for line in commands(document, mode)]
+NOT_RUN = [(document.name, line) for document in DOCUMENTS for line in commands(document, "no-run")]
 EXAMPLE_PATHS = {"C4": "/data/c4/en", "TOKENIZER": "/data/tokenizer.json"}
 
 
@@ -49,25 +44,6 @@ def run(micro_cache: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return runs / "micro"
 
 
-@pytest.fixture(scope="module")
-def full_batch(run: Path, micro_cache: Path) -> Path:
-    """A sibling full-batch run of eleven updates, with the files that the documented examples read."""
-    length = ["training.total_tokens=null", "training.total_updates=11", "training.epoch_tokens=null"]
-    words = ["trainer=full_batch", "data.fixed_tokens=560", "training.batch_tokens=560", "dynamics.token_losses=10"]
-    settings = [*length, "training.epoch_updates=11", "run.name=exact", "logging.progress=off"]
-    assert train_main([*micro_overrides(micro_cache, run.parent), *words, *settings]) == 0
-    return run.parent / "exact"
-
-
-@pytest.fixture(scope="module")
-def text_run(run: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A sibling run named `demo` that was trained on text."""
-    folder = tmp_path_factory.mktemp("texts")
-    words = [*text_overrides(folder / "corpus", folder / "cache", run.parent), "run.name=demo"]
-    assert main(["prepare", *words]) == 0 and train_main(words) == 0
-    return run.parent / "demo"
-
-
 # --- argument checks, one per program ---------------------------------------------------------------------------------
 
 
@@ -75,16 +51,9 @@ def check_train_py(words: list[str], run: Path) -> None:
     words = ["runtime=cpu" if word == "runtime=tuned" else word for word in words]  # created by `llama-c4 benchmark`
     if any(word.startswith(("training.init_from=", "training.branch_from=")) for word in words):
         words.append(f"training.source_digest={'a' * 64}")  # so that the source need not exist
-        words = [word for word in words if not word.startswith("model.config.")]  # fields of the source's config.json
     if any(word.startswith("data.tokenizer=") and is_on_hub(word.partition("=")[2]) for word in words):
         # Give everything that would be derived, so that neither the Hub nor a run of that name is needed.
         words = [f"data.tokenizer_revision={'a' * 40}", "data.eos_token=x", "model.vocab_size=50257", *words]
-    if "--config-dir" in words:
-        index = words.index("--config-dir")
-        experiment = run.parent / words[index + 1] / "experiment"
-        experiment.mkdir(parents=True, exist_ok=True)
-        (experiment / "short.yaml").write_text(PRESETS[0][1])
-        words[index : index + 2] = [f"--config-dir={experiment.parent}"]
     if "-m" not in words:
         compose_config(words)
         return
@@ -98,13 +67,9 @@ def check_llama_c4(words: list[str], run: Path) -> None:
     rest = [*getattr(args, "rest", []), *extra]
     if args.command == "train" and args.resume is not None:
         load_config(run, rest)
-    elif getattr(args, "config_path", None):
-        saved = run.parent / "saved.yaml"
-        saved.write_text(to_yaml(compose_config(["data=files", "data.files=texts"])))
-        check_train_py([*(["-m"] if getattr(args, "multirun", False) else []), f"--config-path={saved}", *rest], run)
     elif args.command in ("prepare", "preflight", "train") and all("=" in word for word in rest):
         check_train_py([*(["-m"] if getattr(args, "multirun", False) else []), *rest], run)
-    elif args.command == "campaign" and args.path.parts[0] != "my":
+    elif args.command == "campaign":
         configure_campaign(args.path, rest, outputs=run, launcher_flag=args.on)
     if args.command in ("analyse", "evaluate"):
         args.rest = rest
@@ -152,17 +117,10 @@ def check_pip(words: list[str], run: Path) -> None:
     subprocess.run([sys.executable, "-c", parse, *words], check=True)
 
 
-def check_wandb(words: list[str], run: Path) -> None:
-    """Parse the arguments with W&B's own parser, without running the command."""
-    pytest.importorskip("wandb.cli.cli").cli.commands[words[0]].make_context(words[0], words[1:])
-    assert words[0] != "sweep" or (ROOT / words[1]).is_file()
-
-
 CHECKS: dict[str, Callable[[list[str], Path], None]] = {
     "python train.py": check_train_py,
     "python -m": check_module,
     "llama-c4": check_llama_c4,
-    "wandb": check_wandb,
     "make": check_make,
     "pip install": check_pip,
 }
@@ -173,7 +131,7 @@ def check(command: str, run: Path) -> None:
     while re.match(r"[A-Z_]+=", words[0]):  # skip environment assignments
         words.pop(0)
     if words[0] in ("torchrun", "srun"):  # check only the program that it starts
-        words = ["python", *words[words.index("train.py") :]]
+        words = ["llama-c4", *words[words.index("train") :]]
     if words[:3] == ["python", "-m", "pdb"]:
         words = ["llama-c4", *words[words.index("llama_c4") + 1 :]]
     programs = [program for program in CHECKS if words[: len(program.split())] == program.split()]
@@ -216,7 +174,7 @@ FENCED = re.compile(r"^```(?P<kind>[^\n]*)\n(?P<text>.*?)^```$", re.MULTILINE | 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda d: d.name)
 def test_code_blocks_have_a_tested_language_or_contain_no_command(document: Path) -> None:
     blocks = [(match["kind"].strip(), match["text"]) for match in FENCED.finditer(document.read_text())]
-    assert {kind for kind, _ in blocks} <= {"bash", "bash no-run", "console", "python", "yaml", ""}
+    assert {kind for kind, _ in blocks} <= {"bash", "bash no-run", "python", "yaml", ""}
     plain = "\n".join(text for kind, text in blocks if not kind)
     assert not re.search(r"^(\$ )?(llama-c4|python|make|source|eval) ", plain, re.MULTILINE)
 
@@ -253,43 +211,15 @@ def blocks(language: str) -> list[tuple[str, str]]:
     return [(document.name, text) for document in DOCUMENTS for text in pattern.findall(document.read_text())]
 
 
-@pytest.mark.parametrize(("document", "text"), blocks("python"))
-def test_python_blocks_parse_and_complete_examples_run(
-    document: str,
-    text: str,
-    run: Path,
-    tmp_path: Path,
-    request: pytest.FixtureRequest,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    tree = ast.parse(text)
-    if not isinstance(tree.body[0], ast.Import | ast.ImportFrom):
-        return  # a fragment
-    if document == "extending.md":
-        return  # only definitions; extensions/test_documented_code.py trains with them
-    if "outputs/exact" in text:
-        request.getfixturevalue("full_batch")
-    if "outputs/demo" in text:
-        request.getfixturevalue("text_run")
-    (tmp_path / "outputs").symlink_to(run.parent)
-    monkeypatch.chdir(tmp_path)
-    capsys.readouterr()
-    exec(compile(text, document, "exec"), {"__name__": "__main__"})
-    output = capsys.readouterr().out
-    mentions_run = "micro" in output or "outputs/exact" in text or "outputs/demo" in text
-    assert output
-    assert mentions_run or "outputs" not in text, "the example reads outputs/ but does not print the run in it"
-
-
-CAMPAIGNS = [(document, text) for document, text in blocks("yaml") if "\nstages:" in text]
-SWEEPS = [(document, text) for document, text in blocks("yaml") if "\nhydra:" in text and "pkg://" not in text]
-LAUNCHER_FILES = [(document, text) for document, text in blocks("yaml") if text.startswith("defaults: [submitit_")]
+LAUNCHER_FILES = [(document, text) for document, text in blocks("yaml") if text.startswith("# conf/hydra/launcher/")]
 WANDB_SWEEPS = [(document, text) for document, text in blocks("yaml") if text.startswith("program:")]
-APPLICATIONS = [block for block in blocks("yaml") if "pkg://" in block[1]]  # extensions/test_examples.py
-TARGETS = [block for block in blocks("yaml") if "_target_: my_code" in block[1]]  # extensions/test_documented_code.py
-OTHER_FILES = CAMPAIGNS + SWEEPS + WANDB_SWEEPS + LAUNCHER_FILES + APPLICATIONS + TARGETS
-PRESETS = [block for block in blocks("yaml") if block not in OTHER_FILES]
+
+
+def test_every_yaml_block_is_tested() -> None:
+    """test_manual.py uses the blocks that name their file, and extensions/test_examples.py the application's config."""
+    others = [text for _, text in blocks("yaml") if not text.startswith(("# conf/", "program:"))]
+    application = yaml.safe_load((ROOT / "examples/app.yaml").read_text())
+    assert all(yaml.safe_load(text).items() <= application.items() for text in others)
 
 
 @pytest.mark.slow
@@ -305,26 +235,3 @@ def test_documented_launcher_files_are_valid(document: str, text: str, tmp_path:
     (tmp_path / "hydra/launcher").mkdir(parents=True)
     (tmp_path / "hydra/launcher/ours.yaml").write_text(text)
     assert read_sweep([f"--config-dir={tmp_path}", "hydra/launcher=ours"]).launch is not None
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("document", "text"), CAMPAIGNS)
-def test_documented_campaigns_are_valid(document: str, text: str, tmp_path: Path) -> None:
-    (tmp_path / "campaign.yaml").write_text(text)
-    definition = load_definition(tmp_path / "campaign.yaml")
-    assert compose_candidates(definition, tmp_path) and read_job_arrays(definition, on="slurm")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("document", "text"), SWEEPS)
-def test_documented_sweeps_are_valid(document: str, text: str, tmp_path: Path) -> None:
-    (tmp_path / "sweep").mkdir()
-    (tmp_path / "sweep" / "mine.yaml").write_text(text)
-    assert len(read_sweep([f"--config-dir={tmp_path}", "sweep=mine"]).jobs) > 1
-
-
-@pytest.mark.parametrize(("document", "text"), PRESETS)
-def test_documented_experiment_files_compose(document: str, text: str, tmp_path: Path) -> None:
-    (tmp_path / "experiment").mkdir()
-    (tmp_path / "experiment" / "short.yaml").write_text(text)
-    assert compose_config([f"--config-dir={tmp_path}", "experiment=short"]).run.name == "short-50m"

@@ -1,4 +1,4 @@
-"""The code blocks of docs/extending.md work as written."""
+"""The text source and the schedule of docs/extending.md work as written. docs/test_manual.py runs the other blocks."""
 
 import re
 import sys
@@ -19,17 +19,14 @@ def test_a_generator_function_is_a_data_source():
 
 
 @pytest.mark.slow
-def test_the_documented_model_source_and_schedule_train(tmp_path, monkeypatch):
+def test_the_documented_source_and_schedule_train(tmp_path, monkeypatch):
     page = (ROOT / "docs/extending.md").read_text()
-    (tmp_path / "conf/model").mkdir(parents=True)
-    for name, language in {"my_code.py": "python", "conf/model/mine.yaml": "yaml"}.items():
-        blocks = re.findall(rf"^```{language}\n(.*?)^```", page, re.DOTALL | re.MULTILINE)
-        (tmp_path / name).write_text("\n\n".join(blocks))
+    (tmp_path / "my_code.py").write_text("\n\n".join(re.findall(r"^```python\n(.*?)^```", page, re.S | re.M)))
     texts = [" ".join(f"{number * word * 7919 % 99991:x}" for word in range(100)) for number in range(40)]
     (tmp_path / "texts.csv").write_text("\n".join(["text", *texts]))
     monkeypatch.chdir(tmp_path)
     overrides = [
-        "--config-dir=conf", "model=mine", "model.hidden_size=8", "model.context_length=16",
+        "model=tiny", "model.hidden_size=8", "model.context_length=16",
         "model.num_layers=1", "model.num_heads=2", "model.intermediate_size=8",
         "model.vocab_size=280", "data._target_=my_code.Table", "data.file=texts.csv", "data.prepare_processes=1",
         "lr_schedule._target_=my_code.inverse_sqrt", "lr_schedule.warmup_steps=2", "optim.lr=0.01", "runtime=cpu",

@@ -176,7 +176,7 @@ def test_documented_curvature_example_matches_finite_differences(
     published: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    text = (ROOT / "docs" / "full_batch.md").read_text().partition("## Curvature from Python")[2]
+    text = (ROOT / "docs/reference/python.md").read_text().partition("## Curvature")[2]
     code = text.partition("```python\n")[2].partition("```")[0]
     namespace: dict[str, Any] = {}
     exec(code.replace("outputs/demo", str(published / "full_batch" / "checkpoints" / "step_000002")), namespace)

@@ -110,7 +110,7 @@ def power(shared, repeats, baseline_runs, correlation, confirm, gain):
 
 @pytest.mark.slow
 def test_the_documented_power(shared):
-    text = (Path(__file__).parents[3] / "docs" / "runs.md").read_text()
+    text = (Path(__file__).parents[3] / "docs/appendix/methods.md").read_text()
     rows = re.findall(r"^\| (\d+) \| ([\d.]+) \| ([06]) \| (\d+)% \| (\d+)% \| (\d+)% \|$", text, re.MULTILINE)
     assert len(rows) == 6
     for runs, correlation, confirm, *percents in rows:

@@ -365,7 +365,7 @@ def test_workspace_charts_use_documented_fields(wandb_server: WandbServer, capsy
     charts = [panel["config"] for section in sections for panel in section["panels"]]
     assert [section["name"] for section in sections] == ["Sweep", *CURVES]
     assert charts[0]["xAxis"] == "config:optim.value.lr" and charts[0]["yAxis"] == "summary:final_validation/loss"
-    documented = "".join((ROOT / "docs" / name).read_text() for name in ("appendix/formats.md", "full_batch.md"))
+    documented = (ROOT / "docs/appendix/formats.md").read_text()
     lines = [chart for chart in charts if "metrics" in chart]
     assert sum(len(chart["metrics"]) for chart in lines) > 15
     for chart in lines:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-import re
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +15,7 @@ from hypothesis import strategies as st
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.stored import load_config
 from llama_c4.launch.sweeps.cost_forecast import read_throughputs
-from llama_c4.studies.published.readers.nanogpt_fullbatch import METRIC_NAMES, translate_statistics
+from llama_c4.studies.published.readers.nanogpt_fullbatch import translate_statistics
 from llama_c4.studies.recipes import recipes
 from llama_c4.studies.report.plotting.catalog import TRAIN_LOSS_PLOT, select_plots
 from llama_c4.studies.report.plotting.chart import build_chart
@@ -155,14 +154,6 @@ def test_nanogpt_dynamics_reach_the_figures() -> None:
 def test_statistics_with_another_definition_are_converted_or_kept_apart() -> None:
     theirs = {"cos/grad_update": -0.25, "spec/sv/u/lm_head/eff_rank": 1.384}
     assert translate_statistics(theirs) == {"cos/update_descent": 0.25, "spec/sv/update/energy_rank/lm_head": 1.384}
-
-
-def test_the_docs_list_every_renamed_statistic() -> None:
-    page = (Path(__file__).parents[4] / "docs" / "full_batch.md").read_text(encoding="utf-8")
-    documented: dict[str, str] = {}
-    for line in page.split("### Metric names in nanogpt-fullbatch")[1].split("\n\n")[2].splitlines():
-        documented |= zip(*(re.findall("`([^`]+)`", cell) for cell in line.split("|")[1:3]), strict=False)
-    assert METRIC_NAMES.items() <= documented.items()
 
 
 def test_tiny_llm_event_names_the_loss_and_steps_count_finished_updates() -> None:

@@ -1,13 +1,10 @@
-"""Run the commands of "Example: the 20M model on a CPU" in docs/training.md, with a tiny model and corpus."""
+"""Take one run on C4 files through preparation, a kill, resuming, evaluation, export and a report."""
 
 from __future__ import annotations
 
 import json
 import re
-import shlex
 import signal
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -19,26 +16,19 @@ from llama_c4.run.build import build_run_model
 from llama_c4.runtime.device_and_precision import build_runtime
 from llama_c4.storage.checkpoint.weights import load_weights
 from tests.data.small_corpus import EOS, write_corpus
-from tests.end_to_end.conftest import ROOT, SHAPE, quiet_environment
-from tests.end_to_end.docs.test_documentation import commands
+from tests.end_to_end.conftest import SHAPE, quiet_environment
 from tests.end_to_end.runs import assert_same, final_parts, records
 from tests.warm_start import Started, WarmStart
 
 pytestmark = pytest.mark.slow
 
-# These overrides are appended to the documented commands to shrink the run. The last occurrence of a key wins.
 BUDGET = ["training.epoch_tokens=2080", "training.total_tokens=2080"]
 PREPARED = [*SHAPE, "model.vocab_size=320", *BUDGET, "data.shard_tokens=512", "data.prepare_processes=1"]
+CACHE = "data.cache_dir=outputs/caches/c4-files"
 STEPS = ["training.batch_tokens=128", "training.micro_batch_size=1", "training.rescue.every_minutes=0"]
-TRAINED = [*PREPARED, *STEPS, "runtime.threads=1"]
+LOGGING = ["lr_schedule.warmup_steps=2", "evaluation.subset_blocks=8", "logging.log_every=1"]
+TRAIN = ["train", "runtime=cpu", CACHE, *PREPARED, *STEPS, *LOGGING, "runtime.threads=1"]
 PROMPT = "The president"
-
-
-def find_commands(prefix: str) -> list[list[str]]:
-    """Return the arguments of the documented commands with this prefix, without the `timeout` wrapper."""
-    lines = [line for line in commands(ROOT / "docs" / "training.md", "") if "--cfg" not in line]
-    unwrapped = [re.sub(r"^timeout -s KILL \d+ | \|\| echo killed$", "", line) for line in lines]
-    return [shlex.split(line) for line in unwrapped if line.startswith(prefix)]
 
 
 class Walkthrough:
@@ -48,20 +38,14 @@ class Walkthrough:
         self.folder, self._warm = folder, warm
         self.run = folder / "outputs" / "walkthrough"
         self.resume_output = ""
-        data = write_corpus(folder / "corpus", documents=150)
-        self._paths = {"$C4": data.files or "", "$TOKENIZER": data.tokenizer}
 
-    def start(self, args: list[str], *extra: str, pauses_at: Path | None = None) -> Started:
-        """Start a documented command, with the test model instead of the 20M model."""
-        for variable, path in self._paths.items():
-            args = [word.replace(variable, path) for word in args]
-        args = [word for word in args if word not in ("python", "model=20m")]
+    def start(self, *args: str, pauses_at: Path | None = None) -> Started:
         environment = quiet_environment()
-        return self._warm.start([*args, *extra], cwd=self.folder, environment=environment, pauses_at=pauses_at)
+        return self._warm.start(["llama-c4", *args], cwd=self.folder, environment=environment, pauses_at=pauses_at)
 
-    def execute(self, args: list[str], *extra: str) -> str:
+    def execute(self, *args: str) -> str:
         """Run a command, check that it succeeds and return its stdout."""
-        process = self.start(args, *extra).completed()
+        process = self.start(*args).completed()
         assert process.returncode == 0, process.stderr
         return process.stdout
 
@@ -70,14 +54,15 @@ class Walkthrough:
 def walk(warm: WarmStart, tmp_path_factory: pytest.TempPathFactory) -> Walkthrough:
     """A run that was killed midway and then resumed to completion."""
     walk = Walkthrough(tmp_path_factory.mktemp("walk"), warm)
-    (prepare,), (first,) = find_commands("llama-c4 prepare"), find_commands("python train.py")
-    (resume,) = find_commands("llama-c4 train")
-    walk.execute(prepare, *PREPARED)
-    process = walk.start(first, *TRAINED, pauses_at=walk.run / "rescue" / "*.pt")
+    data = write_corpus(walk.folder / "corpus", documents=150)
+    walk.execute(
+        "prepare", "data=c4_files", f"data.files={data.files}", f"data.tokenizer={data.tokenizer}", CACHE, *PREPARED
+    )
+    process = walk.start(*TRAIN, "run.name=walkthrough", pauses_at=walk.run / "rescue" / "*.pt")
     process.wait_until_paused()
     process.send_signal(signal.SIGKILL)
     assert process.wait() == -signal.SIGKILL
-    walk.resume_output = walk.execute(resume)
+    walk.resume_output = walk.execute("train", "--resume", "outputs/walkthrough")
     return walk
 
 
@@ -92,7 +77,7 @@ def test_killed_run_resumes_from_its_recovery_checkpoint(walk: Walkthrough) -> N
 
 
 def test_losses_do_not_depend_on_the_kill(walk: Walkthrough) -> None:
-    walk.execute(find_commands("python train.py")[0], *TRAINED, "run.name=undisturbed")
+    walk.execute(*TRAIN, "run.name=undisturbed")
     undisturbed = walk.run.with_name("undisturbed")
     assert records(walk.run) == records(undisturbed)
     assert_same(final_parts(walk.run), final_parts(undisturbed))
@@ -101,9 +86,7 @@ def test_losses_do_not_depend_on_the_kill(walk: Walkthrough) -> None:
 
 
 def test_evaluate_reproduces_the_logged_loss_at_another_batch_size(walk: Walkthrough) -> None:
-    (evaluate,) = find_commands("llama-c4 evaluate")
-    assert "--subset" in evaluate and any(word.startswith("evaluation.batch_size=") for word in evaluate)
-    output = walk.execute(evaluate)
+    output = walk.execute("evaluate", "outputs/walkthrough", "--subset", "evaluation.batch_size=4")
     (logged,) = [r["loss"] for r in records(walk.run) if r["kind"] == "validation"]
     match = re.search(r"validation loss:? (\d+\.\d+)", output)
     assert match and float(match[1]) == pytest.approx(logged, rel=1e-6)  # batch size affects only rounding
@@ -111,14 +94,13 @@ def test_evaluate_reproduces_the_logged_loss_at_another_batch_size(walk: Walkthr
 
 def test_export_matches_our_logits_and_generates_in_transformers(walk: Walkthrough) -> None:
     transformers = pytest.importorskip("transformers")
-    (export,), (_, generate) = find_commands("llama-c4 export"), find_commands("python")
-    walk.execute(export)
+    walk.execute("export", "outputs/walkthrough", "--to", "outputs/walkthrough-hf")
     folder = walk.run.with_name("walkthrough-hf")
     assert {"config.json", "model.safetensors", "tokenizer.json", "tokenizer_config.json"} <= {
         path.name for path in folder.iterdir()
     }
-    command = [sys.executable, *generate[1:]]
-    text = subprocess.run(command, cwd=walk.folder, env=quiet_environment(), capture_output=True, text=True).stdout
+    generator = transformers.pipeline("text-generation", str(folder))
+    text = generator(PROMPT, min_new_tokens=10, max_new_tokens=20)[0]["generated_text"]
     assert text.startswith(PROMPT) and len(text.strip()) > len(PROMPT)
 
     hf_model = transformers.AutoModelForCausalLM.from_pretrained(folder)
@@ -135,7 +117,6 @@ def test_export_matches_our_logits_and_generates_in_transformers(walk: Walkthrou
 
 
 def test_report_is_written_to_the_run_folder(walk: Walkthrough) -> None:
-    (report,) = find_commands("llama-c4 report")
-    walk.execute(report)
+    walk.execute("report", "outputs/walkthrough", "--out", "outputs/walkthrough/report.html")
     page = (walk.run / "report.html").read_text()
     assert "walkthrough" in page and "Attempts: 2" in page
