@@ -111,6 +111,10 @@ class Workload:
         user_rates = parse_rates(rates)
         if unknown := sorted(set(user_rates) - {"", *self.runs}):
             raise ConfigError(f"--rate {unknown[0]}=…: unknown stage. Choose one of {', '.join(self.runs)}.")
+
+        def select_rate(stage: str) -> float | None:  # a tuning stage's rate also applies to its STAGE@confirm
+            return user_rates.get(stage, user_rates.get(stage.partition("@")[0], user_rates.get("")))
+
         gpus = self.arrays[0].resources.num_gpus if self.arrays else None
         forecast = partial(
             forecast_stage,
@@ -120,7 +124,7 @@ class Workload:
         )
         return [
             replace(
-                forecast(stage, self._count_pending(stage), configs, rate=user_rates.get(stage, user_rates.get(""))),
+                forecast(stage, self._count_pending(stage), configs, rate=select_rate(stage)),
                 trunks=self.trunks,
             )
             for stage, configs in self.pending.items()

@@ -18,7 +18,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import pairwise, product
+from itertools import pairwise
 from numbers import Integral, Real
 from typing import Literal, NamedTuple
 
@@ -57,6 +57,7 @@ class Axis:
         multiple: All values are multiples of this integer, as a batch size is of the context length.
         slope: Prior mean of the slope of ln(optimum) over ln N. By default it is -0.4 for a learning rate, 0.5 for a
             batch size and otherwise 0. Under muP, which already accounts for the width, use -0.2 for the rate.
+        allowed: The permitted values, if only some of the lattice are valid.
     """
 
     key: str
@@ -64,6 +65,7 @@ class Axis:
     bounds: tuple[float | None, float | None] = (None, None)
     multiple: int | None = None
     slope: float | None = None
+    allowed: Sequence[float] = ()
 
     def __post_init__(self) -> None:
         setting = f"{self.key}={self.start!r}"
@@ -92,6 +94,8 @@ class Axis:
     @cached_property
     def values(self) -> list[float]:
         """The lattice start * 2^(k/2) within the bounds, ascending, rounded to three digits or to the multiple."""
+        if self.allowed:
+            return sorted(self.allowed)
         low, high = (
             sign * math.log(DEFAULT_SPAN) if bound is None else self.to_log(bound) - self.to_log(self.start)
             for sign, bound in zip((-1, 1), self.bounds, strict=True)
@@ -218,7 +222,7 @@ class LadderSearch:
         confirm: Bracket the largest size too. If False, run only its predicted center.
         budget: The highest cost. The first round of every size is reserved, so the search reaches the largest size.
         tokens: The training tokens of each size, for the costs; by default proportional to the size.
-        max_rounds: The most rounds per size. A round has at most 2 * len(axes) + 1 runs.
+        max_rounds: The most rounds, for all sizes or for each. A round has at most 2 * len(axes) + 1 runs.
     """
 
     axes: Sequence[Axis]
@@ -226,7 +230,7 @@ class LadderSearch:
     confirm: bool = True
     budget: float = math.inf
     tokens: Sequence[int] | None = None
-    max_rounds: int = 12
+    max_rounds: int | Sequence[int] = 12
 
     def __post_init__(self) -> None:
         keys, sizes = [axis.key for axis in self.axes], list(self.parameters)
@@ -236,7 +240,7 @@ class LadderSearch:
             raise ConfigError(f"parameters={sizes}: expected increasing parameter counts, such as [20e6, 50e6].")
         if self.tokens is not None and (len(self.tokens) != len(sizes) or not all(map(_is_positive, self.tokens))):
             raise ConfigError(f"tokens={self.tokens}: expected a positive count for each of the {len(sizes)} sizes.")
-        if self.max_rounds < 1:
+        if min(self._rounds.values()) < 1:
             raise ConfigError(f"max_rounds={self.max_rounds}: expected an integer >= 1.")
         if not self.budget >= (needed := self._reserve(0)):
             raise ConfigError(
@@ -244,10 +248,10 @@ class LadderSearch:
                 "largest size. Raise the budget, or search fewer settings."
             )
 
-    def list_candidates(self) -> list[Candidate]:
-        """List every run that the search can propose, so that all can be validated before the first starts."""
-        lattice = list(product(*([(axis.key, value) for value in axis.values] for axis in self.axes)))
-        return [Candidate(size, values) for size in self.parameters for values in lattice]
+    @cached_property
+    def _rounds(self) -> dict[int, int]:
+        counts = [self.max_rounds] * len(self.parameters) if isinstance(self.max_rounds, int) else self.max_rounds
+        return dict(zip(self.parameters, counts, strict=True))
 
     @cached_property
     def run_costs(self) -> dict[int, float]:
@@ -259,8 +263,11 @@ class LadderSearch:
     def cost_range(self) -> tuple[float, float]:
         """The cost if every size takes one full round, and an upper bound."""
         # A later round knows its center. A prediction is repeated only if it diverged.
-        later_round = sum(cost * (2 * len(self._select_axes(size)) or 1) for size, cost in self.run_costs.items())
-        return self._reserve(0), min(self.budget, self._reserve(0) + (self.max_rounds - 1) * later_round)
+        later_rounds = sum(
+            cost * (2 * len(self._select_axes(size)) or 1) * (self._rounds[size] - 1)
+            for size, cost in self.run_costs.items()
+        )
+        return self._reserve(0), min(self.budget, self._reserve(0) + later_rounds)
 
     def advance(self, losses: Mapping[Candidate, float | None]) -> SearchResult:
         """Replay the search up to the first round that has unfinished runs.
@@ -276,7 +283,7 @@ class LadderSearch:
             predicted = {a.key: a.predict({s.parameters: s.optimum[a.key] for s in sizes}, size) for a in self.axes}
             center = Candidate(size, tuple((axis.key, axis.snap(predicted[axis.key])) for axis in self.axes))
             seen: dict[Candidate, float | None] = {}
-            for _ in range(self.max_rounds):
+            for _ in range(self._rounds[size]):
                 neighbors = (center.move(axis, direction) for axis in self._select_axes(size) for direction in (-1, 1))
                 runs = [run for run in dict.fromkeys([center, *neighbors]) if run not in seen]
                 if seen and cost + len(runs) * run_cost + self._reserve(size) > self.budget:

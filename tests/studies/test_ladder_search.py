@@ -12,7 +12,7 @@ import pytest
 
 import llama_c4
 from llama_c4.config.errors import ConfigError, DivergedError, TrainingError
-from llama_c4.studies.ladder_search import Axis, LadderSearch, search_ladder
+from llama_c4.studies.ladder_search import Axis, Candidate, LadderSearch, search_ladder
 
 SIZES = [10**6, 3 * 10**6, 10**7]
 LR = Axis("optim.lr", 0.004)
@@ -69,7 +69,8 @@ def test_betas_and_batch_sizes_stay_valid_and_in_the_lattice():
     axes = [LR, Axis("optim.beta2", 0.95, (0.9, 0.9999)), Axis("batch_tokens", 768, (None, 8192), multiple=256)]
     search = LadderSearch(axes, SIZES[:2])
     result, losses = finish(search, objective)
-    assert result.status == "confirmed" and set(losses) <= set(search.list_candidates())
+    assert result.status == "confirmed"
+    assert all(run.settings[axis.key] in axis.values for run in losses for axis in axes)
     assert result.sizes[-1].optimum["optim.beta2"] == pytest.approx(0.996, abs=1e-4)
     assert result.sizes[-1].optimum["batch_tokens"] == pytest.approx(1500)
     assert axes[1].values[0] >= 0.9 and axes[1].values[-1] <= 0.9999
@@ -85,7 +86,8 @@ def test_next_runs_do_not_depend_on_the_order_of_finishing_or_on_other_runs():
         run = rng.choice(runs)
         losses[run] = all_losses[run]
     assert search.advance(losses) == expected and losses.keys() == all_losses.keys()
-    assert search.advance(dict.fromkeys(search.list_candidates(), 0.0) | losses) == expected
+    others = {Candidate(size, (("optim.lr", lr),)): 0.0 for size in SIZES for lr in search.axes[0].values}
+    assert search.advance(others | losses) == expected
     with pytest.raises(TrainingError):
         search.advance({}).settings  # noqa: B018
 

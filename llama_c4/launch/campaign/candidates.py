@@ -22,7 +22,7 @@ from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
 from llama_c4.launch.campaign.paths import DEFINITION_FILE, runs_folder
 from llama_c4.launch.campaign.promotion import Hyperparameters
-from llama_c4.launch.campaign.schema import CampaignDefinition
+from llama_c4.launch.campaign.schema import CONFIRM_SUFFIX, CampaignDefinition
 from llama_c4.run.checks import check_config
 from llama_c4.run.compose import compose_config
 from llama_c4.run.hydra.description import HydraJob, describe_jobs
@@ -30,7 +30,7 @@ from llama_c4.run.hydra.settings import check_jobs
 from llama_c4.run.sweep import check_sizes, merge_job_errors
 from llama_c4.storage.metrics.wandb.run_identity import read_variable
 
-_NO_LOSS_ERROR = "evaluation.full_at_end=false leaves no loss to rank the runs by. Set evaluation.full_at_end=true."
+NO_LOSS_ERROR = "evaluation.full_at_end=false leaves no loss to rank the runs by. Set evaluation.full_at_end=true."
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,6 +41,7 @@ class CandidateRun:
         recipe: The swept values, without the seed.
         config: The run's config, with a run folder inside the campaign's folder.
         hydra_overrides: The command's overrides of `hydra/launcher` and of Hydra's job settings.
+        notes: Statements about the settings that the campaign has added.
     """
 
     recipe: Hyperparameters
@@ -48,6 +49,7 @@ class CandidateRun:
     overrides: tuple[str, ...]
     config: RunConfig
     hydra_overrides: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
 
     @property
     def label(self) -> str:
@@ -95,37 +97,46 @@ def _compose_stage_candidates(
     for recipe in recipes:
         for seed in seeds:
             shared_overrides = (*definition.overrides, *definition.stages[stage].overrides)
-            overrides = _deduplicate_overrides(
-                (*shared_overrides, *_recipe_to_overrides(recipe), f"runtime.seed={seed}")
-            )
+            overrides = (*shared_overrides, *_recipe_to_overrides(recipe))
             try:
-                config = compose_config([*overrides, *hydra_overrides])
-                if config.training.branch_from is not None:
-                    raise ConfigError(
-                        f"training.branch_from={config.training.branch_from}: a campaign needs independent seeds, but "
-                        "branches share their trunk. Use a sweep (-m), or training.init_from."
-                    )
-                config = adapt_to_campaign(config, runs_folder(folder, stage), group=f"{definition.name}/{stage}")
-                check_config(config)
-                candidates.append(
-                    CandidateRun(
-                        recipe=recipe,
-                        seed=seed,
-                        overrides=overrides,
-                        config=config,
-                        hydra_overrides=tuple(hydra_overrides),
-                    )
-                )
+                candidate = compose_candidate(definition, folder, stage, overrides, recipe, seed, hydra_overrides)
+                check_config(candidate.config)
+                candidates.append(candidate)
             except ConfigError as error:
                 errors += [(format_recipe(recipe) or "the stage's only run", message) for message in error.messages]
     messages = merge_job_errors(list(dict.fromkeys(errors)), len(recipes), all_jobs_label="every run")
     messages += [] if errors else _check_duplicate_runs(candidates)
-    messages += [] if errors or candidates[0].config.evaluation.full_at_end else [_NO_LOSS_ERROR]
+    messages += [] if errors or candidates[0].config.evaluation.full_at_end else [NO_LOSS_ERROR]
     messages += [] if errors else _check_tie_breakers(candidates, definition.get_tie_breakers(stage))
     if messages:
         raise ConfigError(*(f"stages.{stage}: {message}" for message in messages))
     check_jobs(describe_candidates(candidates))
     return candidates
+
+
+def compose_candidate(
+    definition: CampaignDefinition,
+    folder: Path,
+    stage: str,
+    overrides: Sequence[str],
+    recipe: Hyperparameters,
+    seed: int,
+    hydra_overrides: Sequence[str],
+) -> CandidateRun:
+    """Compose one run of a stage from all its overrides except the seed. Raises ConfigError."""
+    overrides = deduplicate_overrides((*overrides, f"runtime.seed={seed}"))
+    config = compose_config([*overrides, *hydra_overrides])
+    if config.training.branch_from is not None:
+        raise ConfigError(
+            f"training.branch_from={config.training.branch_from}: a campaign needs independent seeds, but "
+            "branches share their trunk. Use a sweep (-m), or training.init_from."
+        )
+    is_confirmation = definition.search is not None and seed in definition.search.seeds
+    group = f"{definition.name}/{stage}{CONFIRM_SUFFIX * is_confirmation}"
+    config = adapt_to_campaign(config, runs_folder(folder, stage, is_confirmation=is_confirmation), group=group)
+    return CandidateRun(
+        recipe=recipe, seed=seed, overrides=overrides, config=config, hydra_overrides=tuple(hydra_overrides)
+    )
 
 
 def describe_candidates(candidates: Sequence[CandidateRun]) -> list[HydraJob]:
@@ -135,7 +146,7 @@ def describe_candidates(candidates: Sequence[CandidateRun]) -> list[HydraJob]:
     )
 
 
-def _deduplicate_overrides(overrides: tuple[str, ...]) -> tuple[str, ...]:
+def deduplicate_overrides(overrides: tuple[str, ...]) -> tuple[str, ...]:
     """Keep only the last override of each key. If any is malformed, keep all so that composition reports it."""
     parsed = read_overrides(overrides)
     last_per_key = [*parsed.choices.values(), *parsed.values.values(), *parsed.hydra]

@@ -14,15 +14,18 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import format_count, quote_path
 from llama_c4.config.identity import run_folder
 from llama_c4.config.stored import load_config
+from llama_c4.config.yaml_io import write_tree
 from llama_c4.launch.campaign.candidates import CandidateRun
 from llama_c4.launch.campaign.driver import open_campaign, set_up_campaign
-from llama_c4.launch.campaign.paths import DEFINITION_FILE
+from llama_c4.launch.campaign.paths import DEFINITION_FILE, REPORT_FILE
 from llama_c4.launch.campaign.plans import read_candidates, read_plan
 from llama_c4.launch.campaign.race import format_race_forecast
 from llama_c4.launch.campaign.resources import configure_campaign
 from llama_c4.launch.campaign.results import read_results, write_results
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.campaign.tables import format_rankings, format_status_table
+from llama_c4.launch.campaign.tuning import build_tuning, format_tuning_forecast, split_off_confirmations
+from llama_c4.launch.campaign.tuning_report import print_tuning_summary
 from llama_c4.launch.job_arrays import JobArray
 from llama_c4.launch.job_folder import JobFolder, RunFiles
 from llama_c4.launch.monitor import report_jobs, submit_and_wait
@@ -44,7 +47,7 @@ RESTART_HINT = (
 
 
 def run_campaign(
-    file: Path,
+    file: Path | CampaignDefinition,
     *,
     launcher_flag: str | None,
     folder: Path | None,
@@ -52,17 +55,19 @@ def run_campaign(
     dry_run: bool,
     overrides: Sequence[str] = (),
     outputs: Path = OUTPUTS_DIR,
+    default_launcher: str | None = None,
 ) -> int:
     """Submit or resume a campaign. With a local launcher or deferred jobs, wait until its jobs have ended.
 
     Args:
-        file: A campaign file, or the name of a built-in campaign.
+        file: A campaign file, the name of a built-in campaign, or a definition.
         launcher_flag: The launcher given with `--on`, if any.
         folder: The campaign's folder; None means outputs/campaigns/NAME.
         rates: Throughputs for the cost forecast in tokens per second, as NUMBER or STAGE=NUMBER.
         dry_run: Print the forecast and the jobs without writing or submitting anything.
         overrides: Run settings, config directories, the launcher and its settings, and `ACCEPT_OVERRIDE`.
         outputs: The directory whose finished runs provide throughputs for the forecast.
+        default_launcher: Used if neither the command line nor a config file selects a launcher.
     Returns:
         The exit code. If this process waited for the jobs, it is 75 if a job was stopped, or else 1 if
         a job did not succeed. Otherwise it is 0.
@@ -75,16 +80,20 @@ def run_campaign(
         outputs=outputs,
         folder=folder,
         launcher_flag=launcher_flag,
+        default_launcher=default_launcher,
     )
     accept = ACCEPT_OVERRIDE in overrides
     workload = describe_workload(definition, candidates, arrays, launcher=launcher, outputs=outputs, accept=accept)
     stage_forecasts = workload.forecast(rates)
     show = print if dry_run else logger.info  # the forecast is the result of a dry run
-    show(f"campaign {definition.name} in {folder}, on {launcher}\n{format_forecast(stage_forecasts)}")
+    place = "in this process" if launcher == "debug" else f"on {launcher}"
+    show(f"campaign {definition.name} in {folder}, {place}\n{format_forecast(stage_forecasts)}")
     for line in format_race_forecast(
         definition, stage_forecasts, gpus={array.name: array.resources.num_gpus or 0 for array in arrays}
     ):
         show(line)
+    if definition.search is not None:
+        show(format_tuning_forecast(build_tuning(definition, candidates), stage_forecasts))
     if dry_run:
         print(_format_dry_run(definition, arrays, candidates, folder))
         for line in workload.rehearse():
@@ -108,12 +117,15 @@ def describe_workload(
 ) -> Workload:
     """Describe a campaign for the checks and the forecast. `accept` accepts edits of the user's code."""
     policy = {"run.code_change": "accept"} if accept else {}
+    max_runs = {stage: definition.max_runs(stage) for stage in definition.stages}
+    if definition.search is not None:
+        candidates, max_runs = split_off_confirmations(definition, candidates)
     return Workload(
         runs={
             stage: [replace(run, config=apply_settings(run.config, policy)) for run in runs]
             for stage, runs in candidates.items()
         },
-        max_runs={stage: definition.max_runs(stage) for stage in definition.stages},
+        max_runs=max_runs,
         outputs=outputs,
         launcher=launcher,
         arrays=arrays,
@@ -124,6 +136,9 @@ def describe_workload(
 def collect(folder: Path) -> int:
     """Print the rankings, and write comparison.json and an experiment file for each of the best recipes."""
     campaign = open_campaign(folder)
+    if campaign.definition.search is not None:
+        print_tuning_summary(folder)
+        return 0
     results = read_results(campaign)
     print(format_rankings(results))
     for path in write_results(campaign, results):
@@ -191,6 +206,12 @@ class CampaignFolder(JobFolder):
                 f"submitted jobs run without this process; check on them with `llama-c4 status {quote_path(folder)}`"
             )
             return 0
+        if self._campaign.definition.search is not None:
+            print_tuning_summary(folder)
+            if statuses[-1].state == "succeeded":
+                logger.info(f"the report with the figures is {quote_path(folder / REPORT_FILE)}")
+            # A search finds the largest stable learning rate by exceeding it.
+            return report_jobs(folder, [status for status in statuses if status.state != "diverged"])
         print(format_rankings(read_results(self._campaign)))
         logger.info(f"plot the results with `llama-c4 report {quote_path(folder)} --out report.html`")
         return report_jobs(folder, statuses)
@@ -202,7 +223,15 @@ def _format_dry_run(
     candidates: Mapping[str, Sequence[CandidateRun]],
     folder: Path,
 ) -> str:
-    """Format the job graph, and the equivalent `llama-c4 train` command of each candidate run."""
+    """Format the job graph, and the equivalent `llama-c4 train` command of each candidate run.
+
+    A tuning campaign has too many of both, so its file is shown instead, without the resources.
+    """
+    ending = f"nothing was written; without --dry-run the campaign is stored in {folder}"
+    if definition.search is not None:
+        tree = {key: value for key, value in definition.to_dict().items() if not key.endswith("resources")}
+        tree["stages"] = {name: {"overrides": stage["overrides"]} for name, stage in tree["stages"].items()}
+        return f"\n# The campaign, which `llama-c4 campaign FILE` also runs:\n{write_tree(tree)}\n{ending}"
     lines = ["", "jobs:"]
     for array in arrays:
         dependency = f"after {', '.join(array.after)} {array.condition}" if array.after else "no dependency"
@@ -212,4 +241,4 @@ def _format_dry_run(
         remark = "" if num_jobs == len(runs) else f", chosen by promotion from these {len(runs)} candidates"
         lines += ["", f"stage {name}: {format_count(num_jobs, 'run')}{remark}"]
         lines += [f"  {run.label}\n    llama-c4 train {shlex.join(run.overrides)}" for run in runs]
-    return "\n".join([*lines, "", f"nothing was written; without --dry-run the campaign is stored in {folder}"])
+    return "\n".join([*lines, "", ending])

@@ -25,13 +25,13 @@ from llama_c4.config.overrides.aliases import read_override_key
 from llama_c4.config.overrides.hints import suggest_keys
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.yaml_io import keep_as_typed, read_as_text, read_tree
-from llama_c4.launch.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition, Promotion, StageDefinition
+from llama_c4.launch.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition, Promotion, Search, StageDefinition
 from llama_c4.run.hydra.settings import is_job_setting
 
 _FILE_HINT = "see sweeps/campaign_demo.yaml for an example"
 _RESOURCES_KEY_PATTERN = re.compile(r"(stages\.[^.]+\.)?(select_)?resources\b")
 _NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
-_FIELD_NAMES = [name for cls in (CampaignDefinition, StageDefinition, Promotion) for name in get_fields(cls)]
+_FIELD_NAMES = [name for cls in (CampaignDefinition, StageDefinition, Promotion, Search) for name in get_fields(cls)]
 _FIELDS_BY_KEY = {leaf.key: leaf for cls in (CampaignDefinition, StageDefinition) for leaf in list_leaves(cls, "")}
 """Key, without the prefix `stages.NAME.` → its schema. Keys that both a campaign and a stage have share their type."""
 _MISSING_HINTS = {
@@ -42,11 +42,13 @@ _MISSING_HINTS = {
 _RUN_KEY_ERROR = "run.* cannot be set in a campaign, which manages its run folders. Remove it."
 
 
-def find_and_load_definition(path: Path, config_dir_overrides: Sequence[str] = ()) -> CampaignDefinition:
+def find_and_load_definition(
+    path: Path | CampaignDefinition, config_dir_overrides: Sequence[str] = ()
+) -> CampaignDefinition:
     """Load a campaign from a file, or by name from the built-in sweeps or a custom config directory.
 
     Args:
-        path: A file, or a name with or without extension.
+        path: A file, a name with or without extension, or a campaign that is already loaded.
         config_dir_overrides: The `--config-dir` arguments. They are added to the overrides of all runs.
     Raises:
         ConfigError: The campaign does not exist or is invalid.
@@ -54,7 +56,9 @@ def find_and_load_definition(path: Path, config_dir_overrides: Sequence[str] = (
     parsed = read_overrides(config_dir_overrides)
     if parsed.errors:
         raise ConfigError(*parsed.errors)
-    definition = load_definition(find_definition(path, parsed.folders), check_size=True)
+    definition = (
+        load_definition(find_definition(path, parsed.folders), check_size=True) if isinstance(path, Path) else path
+    )
     config_dirs = (f"{CONFIG_DIR}={folder}" for folder in parsed.folders)
     return dataclasses.replace(cast("Any", definition), overrides=(*config_dirs, *definition.overrides))
 
@@ -100,7 +104,7 @@ def load_definition(path: Path, *, check_size: bool = False) -> CampaignDefiniti
     return parse_definition(keep_as_typed(tree, typed_resources), source=path, check_size=check_size)
 
 
-def parse_definition(tree: Mapping[str, Any], *, source: Path, check_size: bool = False) -> CampaignDefinition:
+def parse_definition(tree: Mapping[str, Any], *, source: Path | str, check_size: bool = False) -> CampaignDefinition:
     """Validate a campaign's parsed YAML. `source` is its file, for error messages; see also `load_definition`."""
     try:
         definition = TypeAdapter(CampaignDefinition).validate_json(json.dumps(tree))
@@ -114,7 +118,8 @@ def parse_definition(tree: Mapping[str, Any], *, source: Path, check_size: bool 
             race_seeds = (stage.promote.seeds or ()) if stage.promote else ()
             num_seeds = max(1, len(stage.seeds or definition.seeds or ()), *race_seeds)
             num_recipes = math.prod(axis_sizes[key] for key in definition.recipe_keys(name))
-            check_sweep_size(num_recipes * num_seeds, f"{source}: stages.{name}")
+            num_runs = definition.max_runs(name) if definition.search else num_recipes * num_seeds
+            check_sweep_size(num_runs, f"{source}: stages.{name}")
     if errors := dict.fromkeys(_check_rules(definition)):
         raise ConfigError(*(f"{source}: {message}" for message in errors))
     return definition
@@ -132,9 +137,8 @@ def diff_definitions(stored: CampaignDefinition, current: CampaignDefinition) ->
     keys = (key for key in dict.fromkeys((*old, *new)) if not _RESOURCES_KEY_PATTERN.match(key))
     changed = [key for key in keys if old.get(key) != new.get(key)]
     lines = [f"{key}: {_format_value(old, key)} → {_format_value(new, key)}" for key in changed]
-    if not lines and list(stored.stages) != list(current.stages):
-        lines = [f"stages: {', '.join(stored.stages)} → {', '.join(current.stages)}"]
-    return lines
+    orders = ((key, *(", ".join(getattr(side, key)) for side in (stored, current))) for key in ("stages", "arms"))
+    return lines or [f"{key}: {before} → {after}" for key, before, after in orders if before != after]
 
 
 def _format_value(settings: Mapping[str, Any], key: str) -> str:
@@ -166,6 +170,39 @@ def _check_rules(campaign: CampaignDefinition) -> Iterator[str]:
     yield from _check_distinct("seeds", campaign.seeds)
     for name in campaign.stages:
         yield from _check_stage(campaign, name)
+    if campaign.search is not None:
+        yield from _check_search(campaign, campaign.search)
+    elif campaign.arms:
+        yield "arms: applies only with a search. Add search: {keys: [optim.lr]}, or remove it."
+
+
+def _check_search(campaign: CampaignDefinition, search: Search) -> Iterator[str]:
+    if not campaign.arms:
+        yield "arms is missing. List them as NAME: [OVERRIDES], the baseline first."
+    yield from _check_distinct("search.keys", search.keys)
+    for key in search.keys:
+        if not _may_be_setting(key) or key.startswith(("run.", "runtime.")):
+            yield f"search.keys: cannot tune {key}. Did you mean {suggest_keys(key) or 'optim.lr'}?"
+    for key in search.bounds.keys() - set(search.keys):
+        yield f"search.bounds.{key}: this setting is not searched. Add it to search.keys, or remove it."
+    if len(campaign.seeds or ()) != 1:
+        yield f"seeds={format_value(campaign.seeds)}: a search tunes on one seed. Set seeds: [42]."
+    if len(set(search.seeds) - set(campaign.seeds or ())) < max(2, len(search.seeds)):
+        yield (
+            f"search.seeds={format_value(list(search.seeds))}: an interval needs at least two distinct seeds that were "
+            "not used for tuning. List them, such as 1,2,3."
+        )
+    fixed_by_stage: dict[str, str] = {}
+    for name, stage in campaign.stages.items():
+        fixed_by_stage |= {override.key: name for override in read_overrides(stage.overrides).task}
+        for field in (field for field in ("axes", "seeds", "promote") if getattr(stage, field)):
+            yield f"stages.{name}.{field}: the search chooses the runs of a stage. Remove it."
+    for key in filter(fixed_by_stage.__contains__, search.keys):
+        yield f"stages.{fixed_by_stage[key]}.overrides: sets {key}, which the search chooses. Remove it."
+    for name, overrides in campaign.arms.items():
+        yield from _check_overrides(f"arms.{name}", overrides)
+        for override in (o for o in read_overrides(overrides).task if o.key in fixed_by_stage):
+            yield f"arms.{name}: {override.text}: the model sizes set {override.key}. Remove it from the arm."
 
 
 def _check_command_line(campaign: CampaignDefinition, overrides: tuple[str, ...]) -> Iterator[str]:
@@ -192,6 +229,8 @@ def _check_stage(campaign: CampaignDefinition, name: str) -> Iterator[str]:
             f"The prefix {SELECTION_JOB_PREFIX} is reserved for selection jobs."
         )
     yield from _check_overrides(f"{key}.overrides", stage.overrides)
+    if campaign.search is not None:
+        return
     yield from _check_distinct(f"{key}.seeds", stage.seeds)
     if stage.seeds is None and campaign.seeds is None:
         yield f"{key}.seeds is missing. Set seeds: [42] for this stage or for the whole campaign."

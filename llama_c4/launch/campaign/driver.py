@@ -3,7 +3,8 @@
 All stages are submitted at once unless they exceed SLURM's submit limit. Training job arrays alternate with selection
 jobs. A selection job starts when the preceding runs have ended in any state, and the next array starts when the
 selection has succeeded. Each array has enough jobs for the maximum number of promoted recipes; unneeded jobs end as
-`skipped`. A race has one array and one selection job per round.
+`skipped`. A race or a search has one array and one selection job per round. A search's runs on new seeds start after
+its last selection job, alongside the next stage, and a final job writes the report.
 """
 
 from __future__ import annotations
@@ -22,6 +23,8 @@ from llama_c4.launch.campaign.definition import diff_definitions, load_definitio
 from llama_c4.launch.campaign.paths import CLUSTER_FILE, DEFINITION_FILE
 from llama_c4.launch.campaign.plans import read_candidates, write_candidates, write_plan
 from llama_c4.launch.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition
+from llama_c4.launch.campaign.tuning import build_tuning
+from llama_c4.launch.campaign.tuning_rounds import start_tuning
 from llama_c4.launch.job_arrays import TRAIN_CALL, JobArray
 from llama_c4.launch.paths import array_folder
 from llama_c4.launch.settings.resources import read_resources
@@ -33,6 +36,7 @@ from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock
 from llama_c4.studies.question import QUESTION_FILE as QUESTION
 
 SELECT_CALL = "llama_c4.launch.campaign.select:select_slot"
+REPORT_CALL = "llama_c4.launch.campaign.tuning_report:report_slot"
 
 
 @dataclass(frozen=True)
@@ -106,7 +110,7 @@ def read_job_arrays(definition: CampaignDefinition, *, on: str) -> list[JobArray
         name: read_resources(on, definition.resources | stage.resources, key=f"stages.{name}.resources")
         for name, stage in definition.stages.items()
     }
-    if len(definition.stages) > 1:
+    if len(definition.stages) > 1 or definition.search:
         resources[SELECTION_JOB_PREFIX] = read_resources(on, definition.select_resources, key="select_resources")
     return build_job_arrays(definition, resources)
 
@@ -118,23 +122,33 @@ def build_job_arrays(definition: CampaignDefinition, resources: Mapping[str, Lau
         resources: Stage → the resources of its training jobs, and `SELECTION_JOB_PREFIX` → those of the selection jobs.
     """
     arrays: list[JobArray] = []
+    selection: tuple[str, ...] = ()
+    confirmations: list[str] = []
+
+    def add_single_job(name: str, call: str, after: Sequence[str]) -> None:
+        arrays.append(
+            JobArray(name=name, num_jobs=1, call=call, after=tuple(after), resources=resources[SELECTION_JOB_PREFIX])
+        )
+
     for stage in definition.stages:
         for round_ in definition.list_rounds(stage):
             arrays.append(
                 JobArray(
                     name=round_.name,
-                    num_jobs=definition.max_recipes(stage) * len(round_.seeds),
+                    num_jobs=round_.max_recipes * len(round_.seeds),
                     call=TRAIN_CALL,
-                    after=(arrays[-1].name,) if arrays else (),
+                    after=selection,
                     condition="succeeded",
                     resources=resources[stage],
                 )
             )
-            if definition.next_stage(stage) is not None:
-                name, select_resources = f"{SELECTION_JOB_PREFIX}{round_.name}", resources[SELECTION_JOB_PREFIX]
-                arrays.append(
-                    JobArray(name=name, num_jobs=1, call=SELECT_CALL, after=(round_.name,), resources=select_resources)
-                )
+            if round_.is_confirmation:
+                confirmations.append(round_.name)
+            elif definition.search or definition.next_stage(stage) is not None:
+                selection = (f"{SELECTION_JOB_PREFIX}{round_.name}",)
+                add_single_job(selection[0], SELECT_CALL, [round_.name])
+    if confirmations:
+        add_single_job("@report", REPORT_CALL, confirmations)  # no stage can have this name
     return arrays
 
 
@@ -148,9 +162,11 @@ def _write_campaign(
     make_folder(folder / "stages")
     for index, (stage, runs) in enumerate(candidates.items()):
         planned = write_candidates(folder, stage, runs, ties=definition.get_tie_breakers(stage))
-        if index == 0:
+        if index == 0 and definition.search is None:
             seeds = definition.list_rounds(stage)[0].seeds
             write_plan(folder, stage, [run for run in planned if run.seed in seeds])
+    if definition.search is not None:
+        start_tuning(build_tuning(definition, candidates), folder)
     write_json(folder / CLUSTER_FILE, {"on": launcher})
     write_text(folder / DEFINITION_FILE, write_tree(definition.to_dict()))
 
@@ -179,10 +195,13 @@ def _check_same_campaign(
 def _list_config_changes(folder: Path, stage: str, runs: Sequence[CandidateRun]) -> list[str]:
     """List the run settings that changed since the campaign was set up, through edits to YAML files or the code."""
     lines: dict[str, None] = {}
-    for stored_run, candidate in zip(read_candidates(folder, stage), runs, strict=True):
+    stored_runs = read_candidates(folder, stage)
+    for stored_run, candidate in zip(stored_runs, runs, strict=False):
         # Jobs read the stored configs, so a campaign that started before a default was corrected keeps the old value.
         with_old_defaults = recompose_with_defaults(candidate.config, candidate.overrides, CORRECTED_OVERRIDES)
         if stored_run.recipe_identity not in map(recipe_identity, (candidate.config, with_old_defaults)):
             differences = list_recipe_differences(load_config(folder / stored_run.config), candidate.config)
             lines |= dict.fromkeys(f"stages.{stage}: {line}" for line in differences)
+    if len(stored_runs) != len(runs):  # other values of a search are valid
+        lines[f"stages.{stage}: {len(stored_runs)} → {len(runs)} candidate runs"] = None
     return list(lines)

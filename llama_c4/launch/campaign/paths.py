@@ -12,6 +12,15 @@ stages/NAME/warnings.json      warnings about the stage's grid, written at the p
 predictions/NAME.json          the stage's losses as predicted at that promotion
 runs/NAME/                     the stage's run folders
 presets/, comparison.json      written by `llama-c4 collect` and `llama-c4 report`
+
+A tuning campaign has no selections or predictions. Its candidates each differ from an arm's start in one setting, and
+its runs combine them. ROUND is NAME, NAME@2, …, NAME@confirm or NAME@long.
+
+search.json                    the sizes, and each arm's values to search
+stages/ROUND/plan.json         the runs of a round, whose configs are in stages/ROUND/planned/
+stages/ROUND/losses.json       the losses of a search's round, written once; the search is replayed from these files
+confirm/NAME/                  the folders of the runs on new seeds; runs/NAME/ has only the tuning runs
+report.html                    written by the last job
 """
 
 from __future__ import annotations
@@ -24,6 +33,8 @@ DEFINITION_FILE = "campaign.yaml"
 CLUSTER_FILE = "cluster.json"
 COMPARISON_FILE = "comparison.json"
 PRESETS_FOLDER = "presets"
+SEARCH_FILE = "search.json"
+REPORT_FILE = "report.html"
 
 
 def candidates_file(folder: Path, stage: str) -> Path:
@@ -42,5 +53,9 @@ def analysis_file(folder: Path, stage: str, num_seeds: int) -> Path:
     return array_folder(folder, stage) / f"look-{num_seeds}.json"
 
 
-def runs_folder(folder: Path, stage: str) -> Path:
-    return folder / "runs" / stage
+def losses_file(folder: Path, round_name: str) -> Path:
+    return array_folder(folder, round_name) / "losses.json"
+
+
+def runs_folder(folder: Path, stage: str, *, is_confirmation: bool = False) -> Path:
+    return folder / ("confirm" if is_confirmation else "runs") / stage

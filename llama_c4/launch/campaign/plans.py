@@ -14,10 +14,10 @@ from typing import Any
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import format_percent
-from llama_c4.config.identity import recipe_identity
+from llama_c4.config.identity import recipe_identity, run_folder
 from llama_c4.config.stored import to_yaml
 from llama_c4.launch.campaign.candidates import CandidateRun, describe_candidates
-from llama_c4.launch.campaign.paths import candidates_file, runs_folder
+from llama_c4.launch.campaign.paths import candidates_file
 from llama_c4.launch.campaign.promotion import Outcome, restrict_recipe, serialize_recipe
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.paths import array_folder, plan_file
@@ -58,16 +58,26 @@ def write_candidates(
         ties: The keys of the settings that break ties between equal losses.
     """
     make_folder(array_folder(folder, stage))
-    make_folder(array_folder(folder, stage) / "configs")
+    planned = write_configs(folder, array_folder(folder, stage), candidates, ties=ties)
+    store_jobs(array_folder(folder, stage), describe_candidates(candidates))
+    write_json(candidates_file(folder, stage), _to_dict(planned))
+    return planned
+
+
+def write_configs(
+    folder: Path, parent: Path, candidates: Sequence[CandidateRun], *, ties: tuple[str, ...] = ()
+) -> list[PlannedRun]:
+    """Write the resolved configs of runs to `parent`/configs, and describe the runs for a plan."""
+    make_folder(parent / "configs")
     planned = []
     for index, candidate in enumerate(candidates):
-        path = array_folder(folder, stage) / "configs" / f"{index:03d}.yaml"
+        path = parent / "configs" / f"{index:03d}.yaml"
         write_text(path, to_yaml(candidate.config))
         planned.append(
             PlannedRun(
                 config=str(path.relative_to(folder)),
                 label=candidate.label,
-                run=str((runs_folder(folder, stage) / candidate.label).relative_to(folder)),
+                run=str(Path(*run_folder(candidate.config).parts[-3:])),  # runs/STAGE/RUN
                 recipe=candidate.recipe,
                 seed=candidate.seed,
                 ties=candidate.get_settings(ties),
@@ -75,8 +85,6 @@ def write_candidates(
                 overrides=candidate.overrides,
             )
         )
-    store_jobs(array_folder(folder, stage), describe_candidates(candidates))
-    write_json(candidates_file(folder, stage), _to_dict(planned))
     return planned
 
 

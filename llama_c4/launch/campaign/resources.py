@@ -17,6 +17,7 @@ from llama_c4.config.composition.hydra_compose import compose_hydra
 from llama_c4.config.conf_files import split_config_dirs
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.overrides.parser import split_override
+from llama_c4.launch.campaign.arms import compose_arms
 from llama_c4.launch.campaign.candidates import CandidateRun, compose_candidates
 from llama_c4.launch.campaign.definition import add_overrides, find_and_load_definition
 from llama_c4.launch.campaign.driver import build_job_arrays
@@ -61,7 +62,7 @@ class ConfiguredCampaign(NamedTuple):
 
 
 def configure_campaign(
-    file: Path,
+    file: Path | CampaignDefinition,
     overrides: Sequence[str],
     *,
     outputs: Path,
@@ -72,7 +73,7 @@ def configure_campaign(
     """Compose all runs of a campaign and determine its launcher and resources, without writing anything.
 
     Args:
-        file: A campaign file, or the name of a built-in campaign.
+        file: A campaign file, the name of a built-in campaign, or a definition.
         overrides: Run settings, config folders, the launcher, its settings and Hydra's job settings, from the command
             line.
         outputs: The root output directory.
@@ -92,7 +93,8 @@ def configure_campaign(
     job_settings += list_custom_groups(overrides)
     # Report an invalid Hydra setting once, not per stage.
     compose_hydra([*split_config_dirs(overrides)[0], *launcher_choice, *job_settings])
-    candidates = compose_candidates(definition, folder, hydra_overrides=[*launcher_choice, *job_settings])
+    compose = compose_arms if definition.search else compose_candidates
+    candidates = compose(definition, folder, hydra_overrides=[*launcher_choice, *job_settings])
     config = compose_hydra([*next(iter(candidates.values()))[0].overrides, *launcher_choice, *job_settings])
     if default_launcher and not launcher_choice and config.hydra.runtime.choices[LAUNCHER_GROUP] == "basic":
         launcher_choice = [f"{LAUNCHER_GROUP}={default_launcher}"]

@@ -158,15 +158,19 @@ def write_results(campaign: Campaign, stages: Sequence[StageResult]) -> list[Pat
         "stages": [_serialize_stage(stage) | {"shown": significance[stage.name].to_dict()} for stage in stages],
         "cost": dataclasses.asdict(compute_cost(stages)),
     }
-    written = [campaign.folder / COMPARISON_FILE]
+    return write_comparison(campaign.folder, comparison, build_presets(campaign, stages))
+
+
+def write_comparison(folder: Path, comparison: Mapping[str, Any], presets: Mapping[str, str]) -> list[Path]:
+    """Write comparison.json, replace the presets (name → YAML text), and return the paths."""
+    written = [folder / COMPARISON_FILE]
     write_json(written[0], comparison)
-    presets = build_presets(campaign, stages)
     if presets:
-        make_folder(campaign.folder / PRESETS_FOLDER)
-    for stale in {p.stem for p in (campaign.folder / PRESETS_FOLDER).glob("*.yaml")} - presets.keys():
-        (campaign.folder / PRESETS_FOLDER / f"{stale}.yaml").unlink()
+        make_folder(folder / PRESETS_FOLDER)
+    for stale in {p.stem for p in (folder / PRESETS_FOLDER).glob("*.yaml")} - presets.keys():
+        (folder / PRESETS_FOLDER / f"{stale}.yaml").unlink()
     for name, text in presets.items():
-        written.append(campaign.folder / PRESETS_FOLDER / f"{name}.yaml")
+        written.append(folder / PRESETS_FOLDER / f"{name}.yaml")
         write_text(written[-1], text)
     return written
 

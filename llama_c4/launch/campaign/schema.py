@@ -2,6 +2,8 @@
 
 A stage's recipes combine the values of its axes with the settings promoted from the previous stage. A recipe is
 *complete* once it has a finite loss for every seed. `llama_c4.studies.stats.race` has the statistics of a race.
+
+A *tuning campaign* has `arms` and a `search` instead of axes and promotions. Its stages are the model sizes.
 """
 
 from __future__ import annotations
@@ -24,6 +26,8 @@ DEFAULT_TIE_BREAKERS = ("optim.lr", "optim.weight_decay", "optim.beta2")
 """Default tie-breakers for exactly equal losses: the lower value of the first differing key wins."""
 SELECTION_JOB_PREFIX = "select-"
 """Name prefix of the selection job, which ranks a round's runs and decides which recipes continue."""
+CONFIRM_SUFFIX, LONG_SUFFIX = "@confirm", "@long"
+"""Name suffixes of a tuning stage's runs on new seeds: of all arms, and of the baseline with twice the tokens."""
 
 NonEmptyStr = Annotated[str, Field(min_length=1)]
 PositiveInt = Annotated[int, Field(gt=0)]
@@ -80,6 +84,34 @@ class Promotion:
 
 
 @_frozen
+class Search:
+    """The rule that tunes every arm at every size, and then confirms the results on new seeds.
+
+    Attributes:
+        keys: The settings to tune. Each starts from the arm's own value at the smallest size.
+        bounds: Key → its lowest and highest value. Null, or no entry, means a factor of 64 from the start.
+        budget: The highest total cost, including the confirmation, in runs of the largest size. All arms get the same
+            share.
+        predict: At the largest size, train only the predicted settings instead of bracketing the optimum again.
+        rounds: The most rounds of runs per size. For k keys, null means 4 + 2k at the smallest size and then 2 + k.
+        seeds: The seeds of the confirmation. They must differ from the campaign's seed, which is used for tuning.
+        tie: The baseline's other runs within this margin of its best loss, in nats per token, are confirmed too.
+        max_ties: The most such near-ties per size.
+        speedup: Also train the baseline with twice the tokens, to estimate the speedups.
+    """
+
+    keys: tuple[NonEmptyStr, ...] = ("optim.lr",)
+    bounds: dict[str, tuple[float | None, float | None]] = Field(default_factory=dict)
+    budget: float | None = Field(default=None, gt=0, description="the cost in runs of the largest size")
+    predict: bool = False
+    rounds: int | None = Field(default=None, gt=0, le=100)
+    seeds: tuple[Seed, ...] = (1, 2, 3)
+    tie: float = Field(default=0.02, ge=0, description="a loss difference in nats")
+    max_ties: int = Field(default=2, ge=0, le=100)
+    speedup: bool = True
+
+
+@_frozen
 class StageDefinition:
     """One sweep of a campaign.
 
@@ -101,16 +133,22 @@ class StageDefinition:
 
 @dataclasses.dataclass(frozen=True)
 class Round:
-    """The runs of a stage that start together: all of them or, in a race, those between two interim analyses.
+    """The runs of a stage that start together: all of them, or one step of a race or a search.
 
     Attributes:
         name: The name of the job array: `STAGE` for the first round, then `STAGE@N` with N seeds per recipe in
-            total.
+            total. A search numbers its rounds instead.
         seeds: The seeds that every recipe is run with in this round.
+        max_recipes: The maximum number of recipes.
     """
 
     name: str
     seeds: tuple[int, ...]
+    max_recipes: int
+
+    @property
+    def is_confirmation(self) -> bool:
+        return self.name.endswith((CONFIRM_SUFFIX, LONG_SUFFIX))
 
 
 @_frozen
@@ -122,6 +160,8 @@ class CampaignDefinition:
         seeds: The default seeds of the stages.
         resources: Resources of each training job, overriding the launcher's settings.
         select_resources: Resources of each selection job, which ranks a stage's runs and promotes the best.
+        arms: Tuning only: name → the overrides of each alternative to compare. The first arm is the baseline.
+        search: Tuning only: the rule that tunes and confirms the arms.
     """
 
     name: NonEmptyStr
@@ -129,6 +169,8 @@ class CampaignDefinition:
     seeds: tuple[Seed, ...] | None = None
     resources: dict[str, Any] = Field(default_factory=dict)
     select_resources: dict[str, Any] = Field(default_factory=dict)
+    arms: dict[NonEmptyStr, tuple[NonEmptyStr, ...]] = Field(default_factory=dict)
+    search: Search | None = None
     stages: dict[str, StageDefinition]
 
     def list_seeds(self, stage: str) -> tuple[int, ...]:
@@ -138,13 +180,26 @@ class CampaignDefinition:
         return (*listed, *range(max(listed, default=0) + 1, max(listed, default=0) + 1 + num_missing))
 
     def list_rounds(self, stage: str) -> list[Round]:
-        """List the rounds of a stage. Only a race has more than one."""
-        promote, seeds = self.stages[stage].promote, self.list_seeds(stage)
+        """List the rounds of a stage. Only a race or a search has more than one."""
+        if self.search is not None:
+            return self._list_tuning_rounds(stage, self.search)
+        promote, seeds, num_recipes = self.stages[stage].promote, self.list_seeds(stage), self.max_recipes(stage)
         if promote is None or promote.seeds is None:
-            return [Round(stage, seeds)]
+            return [Round(stage, seeds, num_recipes)]
         return [
-            Round(f"{stage}@{end}" if start else stage, seeds[start:end])
+            Round(f"{stage}@{end}" if start else stage, seeds[start:end], num_recipes)
             for start, end in pairwise((0, *promote.seeds))
+        ]
+
+    def _list_tuning_rounds(self, stage: str, search: Search) -> list[Round]:
+        seeds, num_arms, num_keys = self.list_seeds(stage), len(self.arms), len(search.keys)
+        num_rounds = search.rounds or (2 + num_keys if self.previous_stage(stage) else 4 + 2 * num_keys)
+        num_neighbors = 0 if search.predict and self.next_stage(stage) is None else 2 * num_keys
+        return [
+            Round(stage, seeds, num_arms * (num_neighbors + 1)),
+            *(Round(f"{stage}@{n}", seeds, num_arms * max(1, num_neighbors)) for n in range(2, num_rounds + 1)),
+            Round(stage + CONFIRM_SUFFIX, search.seeds, num_arms + min(search.max_ties, 2 * num_neighbors)),
+            *([Round(stage + LONG_SUFFIX, search.seeds, 1)] if search.speedup and num_arms > 1 else []),
         ]
 
     def get_tie_breakers(self, stage: str) -> tuple[str, ...]:
@@ -208,7 +263,7 @@ class CampaignDefinition:
 
     def max_runs(self, stage: str) -> int:
         """Return the maximum number of runs in a stage, which is the number of jobs to submit."""
-        return self.max_recipes(stage) * len(self.list_seeds(stage))
+        return sum(round_.max_recipes * len(round_.seeds) for round_ in self.list_rounds(stage))
 
     def min_runs(self, stage: str) -> int:
         """Return the number of runs in a stage if every race is decided at its first interim analysis."""
@@ -223,4 +278,5 @@ class CampaignDefinition:
 
     def to_dict(self) -> dict[str, Any]:
         """Convert the definition to plain nested values, from which `parse_definition` restores it exactly."""
-        return cast("dict[str, Any]", json.loads(TypeAdapter(CampaignDefinition).dump_json(self)))
+        unused = set() if self.search else {"arms", "search"}
+        return cast("dict[str, Any]", json.loads(TypeAdapter(CampaignDefinition).dump_json(self, exclude=unused)))

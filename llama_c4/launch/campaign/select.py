@@ -21,6 +21,8 @@ from llama_c4.launch.campaign.plans import read_outcomes, select_candidates, wri
 from llama_c4.launch.campaign.promotion import format_too_few_error, promote, rank_by_loss
 from llama_c4.launch.campaign.race import analyse_round, list_survivors, read_analyses
 from llama_c4.launch.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition
+from llama_c4.launch.campaign.tuning import read_tuning
+from llama_c4.launch.campaign.tuning_rounds import advance_tuning
 from llama_c4.launch.paths import array_folder
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import read_json, write_json
@@ -32,7 +34,8 @@ logger = get_logger(__name__)
 def select_slot(folder: Path, stage: str, slot: int) -> None:
     """Rank the runs that this selection job waited for, and write the plan of the next stage.
 
-    In a race that is not decided yet, write the plan of the next round instead.
+    In a race that is not decided yet, write the plan of the next round instead. In a tuning campaign,
+    `advance_tuning` does the work.
 
     Args:
         folder: The campaign's folder.
@@ -44,6 +47,9 @@ def select_slot(folder: Path, stage: str, slot: int) -> None:
     """
     folder = Path(folder)
     definition = load_definition(folder / DEFINITION_FILE)
+    if definition.search is not None:
+        advance_tuning(read_tuning(definition, folder), folder, stage.removeprefix(SELECTION_JOB_PREFIX))
+        return
     source_stage, round_index = definition.locate_round(stage.removeprefix(SELECTION_JOB_PREFIX))
     next_stage = definition.next_stage(source_stage)
     later_rounds = definition.list_rounds(source_stage)[round_index + 1 :]

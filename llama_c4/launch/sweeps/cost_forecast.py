@@ -202,7 +202,7 @@ def format_forecast(forecasts: Sequence[Forecast]) -> str:
     disk = format_memory(sum(f.disk_bytes for f in forecasts))
     if len(forecasts) > 1:
         rows.append(("all", str(jobs), "", format_compact(tokens), "", "", _format_hours(total_hours), disk, ""))
-    sources = "; ".join(f"{f.stage}: {f.source}" for f in forecasts)
+    sources = "; ".join(dict.fromkeys(f"{f.stage.partition('@')[0]}: {f.source}" for f in forecasts))
     working_disk = format_memory(max(f.working_bytes for f in forecasts))
     accuracy = "accurate to about ±33%"
     if any(f.omits_activations for f in forecasts):
