@@ -23,6 +23,10 @@ def add_arguments(parser: ArgumentParser) -> None:
         help="KEY=VALUE applies to all runs; hydra/launcher=NAME selects the launcher; hydra.launcher.KEY=VALUE "
         "overrides the file's resources; run.code_change=accept accepts an edit of your code",
     )
+    add_submission_options(parser)
+
+
+def add_submission_options(parser: ArgumentParser) -> None:
     add_config_dir(parser)
     parser.add_argument("--on", choices=CLUSTERS, help=ON_HELP)
     parser.add_argument("--folder", type=Path, help="output folder of the campaign; default: outputs/campaigns/NAME")

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from llama_c4.config.conf_files import CONFIG_DIR, CONFIG_PATH
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError, UserError, is_reraised
+from llama_c4.config.formatting import quote_path
 from llama_c4.launch.job_arrays import CLUSTERS
 from llama_c4.log import log_full_error
 from llama_c4.runtime.atomic_io import UNWRITABLE_ERRNOS, describe_disk_error
@@ -232,6 +233,20 @@ def resolve_run_path(name: str) -> Path:
     if len(matches) > 1:
         raise CheckpointError(f"{name}: several runs have this name. Use one of: {', '.join(matches)}")
     return Path(*matches or [name])
+
+
+def is_tuning_folder(path: Path) -> bool:
+    """Check whether a path is the folder of a campaign of `llama-c4 tune`."""
+    return (path / "campaign.yaml").is_file() and (path / "search.json").is_file()
+
+
+def reject_tuning_folders(paths: Sequence[Path]) -> None:
+    """Raise ConfigError for a tuning campaign, whose runs on the tuning seed must not be pooled with the others."""
+    for path in filter(is_tuning_folder, paths):
+        raise ConfigError(
+            f"{path}: has both tuning runs and runs on new seeds, and only the latter are evidence. Pass a size in "
+            f"{path / 'confirm'} or {path / 'runs'}, or see the results with `llama-c4 report {quote_path(path)}`."
+        )
 
 
 def suggest_override(flag: str, argv: Sequence[str]) -> str:

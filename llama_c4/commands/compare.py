@@ -9,7 +9,14 @@ from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 
-from llama_c4.commands.command import Command, add_labels, add_pool_code, add_statistics_options, resolve_run_path
+from llama_c4.commands.command import (
+    Command,
+    add_labels,
+    add_pool_code,
+    add_statistics_options,
+    reject_tuning_folders,
+    resolve_run_path,
+)
 from llama_c4.commands.comparison_options import (
     RUNS_OR_TABLE_HELP,
     add_format,
@@ -78,6 +85,7 @@ def run(args: Namespace) -> int:
 
     check_format(args)
     paths = [resolve_run_path(arg) for arg in args.rest]
+    reject_tuning_folders(paths)
     if args.over is not None:
         return _estimate_optima(args, paths)
     if missing := [path for path in paths if not path.exists()]:

@@ -30,6 +30,7 @@ from llama_c4.commands import (
     status,
     train,
     trial,
+    tune,
     wandb,
 )
 from llama_c4.commands.command import Command, format_config_dirs, run_with_error_handling, suggest_override
@@ -39,7 +40,7 @@ from llama_c4.config.overrides.aliases import translate_flags
 OTHER_GROUP = "Other commands"
 """The group whose commands `llama-c4 --help` only names."""
 COMMAND_GROUPS: dict[str, list[Command]] = {
-    "Training": [*prepare.COMMANDS, *train.COMMANDS, *campaign.COMMANDS],
+    "Training": [*prepare.COMMANDS, *train.COMMANDS, *tune.COMMANDS, *campaign.COMMANDS],
     "Managing runs": [*status.COMMANDS, *runs.COMMANDS],
     "Using a trained model": [*evaluate.COMMANDS, *generate.COMMANDS, *analyse.COMMANDS, *export.COMMANDS],
     "Comparing results": [

@@ -3,12 +3,25 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser, Namespace
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from llama_c4.commands.command import RUNS_HELP, Command, add_labels, add_pool_code, resolve_run_path
+from llama_c4.commands.command import (
+    RUNS_HELP,
+    Command,
+    add_labels,
+    add_pool_code,
+    is_tuning_folder,
+    reject_tuning_folders,
+    resolve_run_path,
+)
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.log import get_logger
+
+if TYPE_CHECKING:
+    from llama_c4.studies.report.plotting.chart import Chart
 
 logger = get_logger(__name__)
 
@@ -46,23 +59,40 @@ def run(args: Namespace) -> int:
     file_format = args.out.suffix.lower().removeprefix(".")
     if file_format not in FORMATS or args.out.is_dir():
         raise ConfigError(f"--out {args.out}: expected a file that ends in .pdf, .svg or .png, such as loss.pdf.")
-    runs = read_folders([resolve_run_path(path) for path in args.rest], pool_code=args.pool_code)
-    runs = rename_runs([load_dynamics(run) for run in runs] if args.y else runs, args.label)
-    plot = build_plot(runs, **{name: getattr(args, name) for name in _MAPPINGS})
+    paths, mappings = [resolve_run_path(path) for path in args.rest], {name: getattr(args, name) for name in _MAPPINGS}
+    if len(paths) == 1 and is_tuning_folder(paths[0]) and not (any(mappings.values()) or args.pool_code):
+        chart = _build_tuning_chart(paths[0], args.label)
+    else:
+        reject_tuning_folders(paths)
+        runs = read_folders(paths, pool_code=args.pool_code)
+        runs = rename_runs([load_dynamics(run) for run in runs] if args.y else runs, args.label)
+        chart = build_chart(plot := build_plot(runs, **mappings), runs)
+        if not chart.series:
+            hint = "Check them with `llama-c4 runs`"
+            raise DataError(f"these runs have logged no {plot.y_label} against {plot.x}. {hint}.")
+        for warning in (*(error for run in runs for error in run.errors), *list_pooling_warnings(runs)):
+            logger.warning(warning)
     if args.ylim:
-        low, high = args.ylim
+        (low, high), plot = args.ylim, chart.plot
         if plot.is_heat_map or not (0 if plot.log else -float("inf")) < low < high < float("inf"):
             raise ConfigError(f"--ylim {low:g} {high:g}: expected LOW < HIGH, positive on a log axis, and no heat map.")
-        plot = replace(plot, y_limits=(low, high))
-    chart = build_chart(plot, runs)
-    if not chart.series:
-        raise DataError(f"these runs have logged no {plot.y_label} against {plot.x}. Check them with `llama-c4 runs`.")
-    for warning in (*(error for run in runs for error in run.errors), *list_pooling_warnings(runs)):
-        logger.warning(warning)
+        chart = replace(chart, plot=replace(plot, y_limits=(low, high)))
     args.out.parent.mkdir(parents=True, exist_ok=True)
     atomic_write_files({args.out: render_figure_file(chart, file_format, PAPER_LAYOUT)})
     logger.info(" ".join((f"wrote {args.out}.", *chart.notes)))
     return 0
+
+
+def _build_tuning_chart(folder: Path, labels: Sequence[str]) -> Chart:
+    """Build the first figure of a tuning campaign's report: the gain against model size, once it is known."""
+    from llama_c4.launch.campaign.tuning_charts import build_tuning_charts
+    from llama_c4.launch.campaign.tuning_report import name_arms
+    from llama_c4.launch.campaign.tuning_results import read_tuning_results
+
+    results = read_tuning_results(folder)
+    if not (charts := build_tuning_charts(results, name_arms(results, labels))):
+        raise DataError(f"{folder}: no size is tuned yet. Follow the campaign with `llama-c4 status`.")
+    return charts[0]
 
 
 COMMANDS = [

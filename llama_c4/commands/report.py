@@ -11,7 +11,9 @@ from llama_c4.commands.command import (
     Command,
     add_labels,
     add_pool_code,
+    is_tuning_folder,
     parse_positive_nats,
+    reject_tuning_folders,
     resolve_run_path,
 )
 from llama_c4.commands.comparison_options import add_pairing, add_table_options, get_table_options, load_table
@@ -55,6 +57,9 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(args: Namespace) -> int:
     paths = [resolve_run_path(path) if args.ask is None else Path(path) for path in args.rest]
+    if len(paths) == 1 and is_tuning_folder(paths[0]) and args.ask is None:
+        return _report_tuning(args, paths[0])
+    reject_tuning_folders(paths if args.ask is None else ())
     is_campaign = len(paths) == 1 and (paths[0] / "campaign.yaml").is_file()
     if is_campaign and args.label:
         raise ConfigError(
@@ -67,6 +72,27 @@ def run(args: Namespace) -> int:
     else:
         # `card` only reads.
         _print_summary(args, paths[0], collect=is_campaign and args.command == "report")
+    return 0
+
+
+def _report_tuning(args: Namespace, folder: Path) -> int:
+    from llama_c4.launch.campaign.tuning_report import print_tuning_summary, write_tuning_report
+    from llama_c4.launch.campaign.tuning_results import read_tuning_results, results_to_json
+    from llama_c4.runtime.atomic_io import format_strict_json
+
+    options = {"noise": args.noise, "paired" if args.paired else "unpaired": args.paired, **get_table_options(args)}
+    options |= {"pool_code": args.pool_code or None, "json": (args.json and (args.out or args.label)) or None}
+    formats = FIGURE_FORMATS if args.out else () if args.json else TABLE_FORMATS
+    flags = [f"--{name.replace('_', '-')}" for name, value in options.items() if value is not None]
+    if flags := flags + [f"--format {name}" for name in args.format if name not in formats]:
+        raise ConfigError(f"{', '.join(flags)}: has no effect on this report of a tuning campaign. Remove it.")
+    if args.out is not None:
+        write_tuning_report(folder, args.out, formats=args.format, labels=args.label)
+        logger.info(f"wrote {args.out}, and its figures in {args.out.with_suffix('')}_figures")
+    elif args.json:
+        print(format_strict_json(results_to_json(read_tuning_results(folder))))
+    else:
+        print_tuning_summary(folder, labels=args.label, table_format=args.format[-1] if args.format else None)
     return 0
 
 

@@ -37,6 +37,7 @@ CASES = {
     "export": ("{run} --to exported", "exported"),
     "jobs": ("study", "succeeded"),
     "campaign": ("study.yaml --folder study hydra/launcher=debug", "lr=0.01"),
+    "tune": (f"{TINY} optim.lr=0.01 --search optim.lr=0.01:0.02 --dry-run", "within [0.01, 0.02]"),
     "status": ("study", "first"),
     "collect": ("study", "comparison.json"),
     "cancel": ("study", "6 done"),

@@ -1,5 +1,6 @@
 """A user's model and optimizer go through a three-size campaign from the wheel, while the user edits their files."""
 
+import json
 import shutil
 import subprocess
 import sys
@@ -53,3 +54,23 @@ def test_a_campaign_trains_the_submitted_idea_at_every_size(wheel, lab, tmp_path
         # Tied embedding and final norm; one block with attention, a two-matrix MLP and two norms.
         expected = 64 * width + width + 4 * width**2 + 2 * 32 * width + 2 * width
         assert yaml.safe_load((run / "config.yaml").read_text())["model"]["num_parameters"] == expected
+
+
+@pytest.mark.slow
+def test_tune_compares_an_optimizer_and_a_subclass_with_the_built_in_baseline(wheel, lab, tmp_path):  # noqa: F811
+    shutil.unpack_archive(wheel, tmp_path / "site", "zip")
+    for name in ("squared_relu.py", "lion.py"):
+        shutil.copy(ROOT / "examples" / name, name)
+    base = [*SHAPE, *(text for text in lab.base if not text.startswith("model.")), "optim.lr=0.01", "runtime.seed=1,2"]
+    arms = ["optim._target_=null,lion.Lion", "--arm", f"relu2={IDEA[0]}", "--search", "optim.lr=0.005:0.01"]
+    command = [sys.executable, "-P", "-m", "llama_c4", "tune", *base, *arms, "--no-speedup", "--folder", "study"]
+    subprocess.run(command, env=quiet_environment() | {"PYTHONPATH": str(tmp_path / "site")}, check=True)
+
+    results = json.loads(Path("study/comparison.json").read_text())
+    baseline, lion, relu2 = results["results"]
+    assert [arm["name"] for arm in results["arms"]] == ["baseline", "Lion", "relu2"]
+    assert results["arms"][1]["notes"] == ["takes optim.weight_decay from the baseline"]
+    assert len({baseline["loss"], lion["loss"], relu2["loss"]}) == 3
+    assert all(row["interval"][0] < row["difference"] < row["interval"][1] for row in (lion, relu2))
+    for name in ("-lion-", "-squaredrelu-"):
+        assert len(list(Path("study/confirm/model").glob(f"*{name}*/result.json"))) == 2

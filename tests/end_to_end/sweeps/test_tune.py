@@ -1,0 +1,135 @@
+"""`llama-c4 tune` trains micro models on a Markov chain."""
+
+import json
+import shutil
+import signal
+from pathlib import Path
+
+import pytest
+
+import llama_c4
+from llama_c4.commands.main import main
+from tests.end_to_end.conftest import BUDGET, DATA, SHAPE, quiet_environment
+
+pytestmark = pytest.mark.slow
+
+SIZES = ["model.hidden_size=8,16", "runtime.seed=1,2"]
+STUDY = [*SIZES, "optim=adamw,muon", "optim.lr=0.04", "--search", "optim.lr=0.02:0.16"]
+UNSTABLE = '''
+import os
+
+import torch
+
+
+class Unstable(torch.optim.AdamW):
+    """Diverges above a learning rate of 0.03, and fails while a variable is set."""
+
+    def step(self, closure=None):
+        super().step()
+        if os.environ.get("FAIL") and os.path.exists("study/runs"):  # not in the checks before the first run
+            raise OSError("node failure")
+        if self.param_groups[0]["lr"] > 0.03:
+            self.param_groups[0]["params"][0].data.fill_(float("nan"))
+'''
+
+
+def list_overrides(cache):
+    machine = ["runtime=cpu", "runtime.threads=1", "logging.progress=off", f"data.cache_dir={cache}"]
+    return [*SHAPE, *DATA, *BUDGET, "training.epoch_tokens=2240", *machine]
+
+
+def tune(cache, folder, *args):
+    return main(["tune", *list_overrides(cache), *args, "--folder", str(folder)])
+
+
+def read_results(folder):
+    return json.loads((folder / "comparison.json").read_text())
+
+
+def read_losses(folder):
+    return {
+        str(path.relative_to(folder)): json.loads(path.read_text())["loss"] for path in folder.glob("*/*/*/result.json")
+    }
+
+
+@pytest.fixture(scope="module")
+def study(micro_cache, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("tune") / "study"
+    assert tune(micro_cache, folder, *STUDY) == 0
+    return folder
+
+
+def test_results_come_only_from_new_seeds_and_agree_with_compare(study, capsys):
+    results = read_results(study)
+    assert results["finished"] and [row["arm"] for row in results["results"]] == ["adamw", "muon"] * 2
+    assert {path.name.split("-")[-2] for path in study.glob("runs/*/*")} == {"s42"}
+    baseline, muon = results["results"][2:]
+    runs = study.glob(f"confirm/size-2/*-muon-lr{muon['settings']['optim.lr']:g}-*/result.json")
+    losses = [json.loads(path.read_text())["loss"] for path in runs]
+    assert len(losses) == 2 and muon["loss"] == pytest.approx(sum(losses) / 2)
+    assert muon["difference"] == pytest.approx(muon["loss"] - baseline["loss"])
+    assert sum(row["tuning_runs"] for row in results["results"]) == len(list(study.glob("runs/*/*")))
+
+    capsys.readouterr()
+    assert main(["compare", str(study / "confirm" / "size-2"), "--json", "--speedup", "adamw"]) == 0
+    recipes = json.loads(capsys.readouterr().out)["recipes"]
+    assert [recipe["speedup"] for recipe in recipes if recipe.get("speedup")] == [pytest.approx(muon["speedup"])]
+    assert main(["compare", str(study)]) == 2 and "only the latter are evidence" in capsys.readouterr().err
+
+
+def test_report_plot_and_presets(study, tmp_path, capsys):
+    figures = {path.stem for path in (study / "report_figures").iterdir()}
+    assert figures >= {"gain", "loss-optim.lr", "optimum-optim.lr"}
+    assert "optim.name: adamw → muon" in (study / "report.html").read_text()
+    assert main(["report", str(study), "--format", "latex", "--label", "muon=Muon & co"]) == 0
+    assert capsys.readouterr().out.count(r"Muon \& co") == 2
+    assert main(["plot", str(study), "--label", "muon=Mine", "--out", str(tmp_path / "gain.svg")]) == 0
+    assert ">Mine<" in (tmp_path / "gain.svg").read_text()
+    assert main(["report", str(study), "--noise", "0.01"]) == 2
+
+    (tmp_path / "experiment").mkdir()
+    shutil.copy(study / "presets" / "size-2-muon.yaml", tmp_path / "experiment" / "best.yaml")
+    config = llama_c4.compose(f"--config-dir={tmp_path}", "experiment=best")
+    best = read_results(study)["results"][-1]["settings"]["optim.lr"]
+    assert (config.optim.name, config.optim.lr, config.model.hidden_size) == ("muon", best, 16)
+
+
+def test_killed_search_resumes_with_the_same_runs(study, micro_cache, warm, tmp_path):
+    folder, args = tmp_path / "killed", ["llama-c4", "tune", *list_overrides(micro_cache), *STUDY]
+    pause = folder / "runs" / "size-2" / "*muon*"
+    process = warm.start(
+        [*args, "--folder", str(folder)], cwd=tmp_path, environment=quiet_environment(), pauses_at=pause
+    )
+    process.wait_until_paused()
+    process.send_signal(signal.SIGKILL)
+    assert process.wait() == -signal.SIGKILL
+    assert main(["report", str(folder)]) == 0 and not read_results(folder)["finished"]
+    assert main(["resume", str(folder)]) == 0
+    assert read_losses(folder) == read_losses(study) and read_results(folder) == read_results(study)
+
+
+def test_failed_run_holds_the_search_and_diverged_runs_lower_the_rate(micro_cache, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    Path("unstable_optim.py").write_text(UNSTABLE)
+    args = ["optim._target_=unstable_optim.Unstable", "optim.weight_decay=0", "optim.lr=0.08", "runtime.seed=1,2"]
+    args += ["--search", "optim.lr=0.01:0.08"]
+    monkeypatch.setenv("FAIL", "1")
+    assert tune(micro_cache, "study", *args) == 1
+    assert "the search cannot continue" in capsys.readouterr().err and not Path("study/confirm").exists()
+    monkeypatch.delenv("FAIL")
+    assert tune(micro_cache, "study", *args) == 0
+    (row,) = read_results(Path("study"))["results"]
+    assert (row["settings"], row["tuning_runs"], row["remarks"]) == ({"optim.lr": 0.02}, 4, [])
+
+
+def test_distant_starts_end_near_the_best_of_a_grid(micro_cache, tmp_path):
+    budget, center = ["training.total_tokens=8064", "training.epoch_tokens=8064"], 0.04
+    overrides = [*list_overrides(micro_cache), *budget, f"run.output_dir={tmp_path / 'grid'}", "runtime.seed=42"]
+    assert main(["train", "-m", *overrides, f"optim.lr={','.join(str(center * 2.0**k) for k in range(-3, 4))}"]) == 0
+    grid = {row["optim.lr"]: row["loss"] for row in llama_c4.recipes(tmp_path / "grid")}
+    assert min(grid, key=grid.get) == center
+    for name, start in {"high": 8 * center, "low": center / 8}.items():
+        assert tune(micro_cache, tmp_path / name, *SIZES, *budget, f"optim.lr={start}") == 0
+        result = read_results(tmp_path / name)["results"][-1]
+        (run,) = (tmp_path / name).glob(f"runs/size-2/*-lr{result['settings']['optim.lr']:g}-*/result.json")
+        assert json.loads(run.read_text())["loss"] <= grid[center] + 0.02
