@@ -149,7 +149,7 @@ def _open_unseen(
         )
         raise DataError(
             f"analysis.epochs=[unseen]: {cache.path} has {cache.train.num_tokens} training tokens, but an unseen "
-            f"epoch after the run's training data needs {required_tokens}. {hint}"
+            f"evaluation interval after the run's training data needs {required_tokens}. {hint}"
         )
     stream = open_group_stream(
         cache,

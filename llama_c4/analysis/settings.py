@@ -19,8 +19,8 @@ class AnalysisConfig:
     measures: tuple[Literal["curvature", "alignment", "line"], ...] = observation(min_length=1)
     """Analyses to run. curvature: extreme Hessian eigenvalues, sharpness, spectral density and gradient noise scale on
     a fixed sample of training sequences (the probe set). alignment: curvature along gradient noise, random directions
-    and workers' deviations from their mean, over a whole epoch. line: the loss along the next update, for the whole
-    model and for each layer.
+    and workers' deviations from their mean, over the data of one evaluation interval. line: the loss along the next
+    update, for the whole model and for each layer.
     """
     seed: Seed = observation()
     """Seed for random directions and batch sampling."""
@@ -49,19 +49,19 @@ class AnalysisConfig:
     density_steps: int = observation(gt=1)
     """Curvature: Lanczos steps per random vector."""
     epochs: tuple[Literal["seen", "unseen"], ...] = observation(min_length=1)
-    """Alignment: data to use. seen: the first training epoch. unseen: the same number of tokens, from the part of the
-    corpus that the run never trained on.
+    """Alignment: data to use. seen: that of the first evaluation interval. unseen: the same number of tokens, from the
+    part of the corpus that the run never trained on.
     """
     updates: int | None = observation(gt=0)
-    """Alignment: use only this many updates of the epoch; null uses all."""
+    """Alignment: use only this many updates of the evaluation interval; null uses all."""
     noise_samples: int = observation(gt=0)
-    """Alignment: batches sampled without replacement for gradient noise, capped at the number in the epoch."""
+    """Alignment: batches sampled without replacement for gradient noise, capped at the number in the data."""
     random_samples: int = observation(gt=0)
     """Alignment: number of Rademacher (±1) directions, used as the baseline."""
     consensus: bool = observation()
     """Alignment: in decentralized training, also measure each worker's deviation from the workers' mean."""
     directions_at_once: int = observation(gt=0)
-    """Alignment: directions per pass over the epoch, each a model-sized vector. A pass is also the unit of work that is
+    """Alignment: directions per pass over the data, each a model-sized vector. A pass is also the unit of work that is
     distributed over processes.
     """
 

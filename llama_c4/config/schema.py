@@ -1252,7 +1252,9 @@ class TrainingConfig:
     epoch_updates: int | None = recipe(gt=0, before=None)
     """Evaluation interval (a virtual epoch), in updates of batch_tokens each."""
     epoch_boundary: Literal["exact", "whole_updates"] = recipe()
-    """Where evaluation intervals end. exact shortens each one's last update. whole_updates rounds to full updates."""
+    """Where evaluation intervals end. exact shortens each one's last update. whole_updates rounds to full updates, so
+    that a longer budget starts with exactly the updates of a shorter one.
+    """
     batch_tokens: int = recipe(gt=0)
     """Global batch size (B): tokens per update, summed over all workers and ranks."""
     micro_batch_size: int = machine(gt=0, tags={"same_on_ranks"})
@@ -1450,7 +1452,9 @@ class RuntimeConfig:
     an unavailable backend is an error.
     """
     loss: Literal["auto", "plain", "chunked"] = machine(tags={"same_on_ranks"})
-    """Cross-entropy implementation. chunked saves memory by never materializing all logits."""
+    """Cross-entropy implementation. chunked saves memory by never materializing all logits. auto selects it on a
+    CPU, and on a GPU if the float32 logits would exceed 1 GiB, unless the run has auxiliary losses.
+    """
     optimizer_kernel: Literal["auto", "fused", "foreach", "plain"] = machine(tags={"same_on_ranks"})
     """Optimizer implementation: fused (AdamW only), foreach (multi-tensor operations) or plain (a per-tensor loop)."""
     fit_micro_batch: bool = machine(before=False)

@@ -1,8 +1,8 @@
-"""Extrapolate the final loss and the best learning rate to a larger model or token budget. See docs/scaling.md.
+"""Extrapolate the final loss and the best learning rate to a larger model or token budget.
 
 N is the number of parameters, D the number of training tokens, and losses are in nats per token. Free exponents fit the
 quirks of the smallest models, so the curvature is fixed, the curve passes through the largest run, and the error term
-is empirical. The constants were chosen on published runs.
+is empirical. The constants were chosen on published runs; see docs/appendix/methods.md.
 """
 
 from __future__ import annotations

@@ -185,7 +185,7 @@ DYNAMICS_PLOTS = (
         "alignment",
         "Curvature along noise and consensus errors",
         "v'Hv / v'v",
-        "Curvature of the loss on an epoch of seen training data. Random directions give the mean eigenvalue.",
+        "Curvature of the loss on one evaluation interval of seen data. Random directions give the mean eigenvalue.",
         (
             Layer("alignment_seen", "noise/curvature", marker_size=7, label="gradient noise"),
             Layer("alignment_seen", "random/curvature", marker_size=7, label="random directions"),
