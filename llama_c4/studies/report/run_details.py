@@ -11,7 +11,7 @@ from typing import Any
 from llama_c4.config.conf_files import CONFIG_PATH
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import leaves, to_schema_key
+from llama_c4.config.fields import get_nullable_sections, leaves, to_schema_key
 from llama_c4.config.formatting import (
     MISSING_VALUE_TEXT,
     escape_control_characters,
@@ -174,6 +174,8 @@ def _describe_setting(key: str) -> tuple[str, str]:
         return "recipe", "Hash of the code, which differs between these runs."
     if key == SOURCE_KEY:
         return "recipe", "The source and, for a branch, its update."
+    if key in get_nullable_sections():
+        return "recipe", "An optional section."
     leaf = leaves().get(to_schema_key(key))
     return (leaf[0].kind, leaf[0].doc.replace("\n", " ")) if leaf else ("unknown to this version", "")
 
