@@ -20,7 +20,7 @@ from llama_c4.config.composition.hydra_compose import compose_hydra
 from llama_c4.config.conf_files import conf_dir, group_choices
 from llama_c4.config.fields import ENTRY_SCHEMAS, Leaf, get_fields, list_leaves
 from llama_c4.config.schema import RunConfig
-from llama_c4.launch.campaign.schema import CampaignDefinition, Promotion, StageDefinition
+from llama_c4.launch.campaign.schema import CampaignDefinition, Promotion, Search, StageDefinition
 from llama_c4.launch.settings.schema import LAUNCH_FIELDS, get_tags
 
 REFERENCE_DIR = Path(__file__).resolve().parents[1] / "docs" / "reference"
@@ -179,6 +179,7 @@ def format_launcher_keys() -> str:
 def format_campaign_keys() -> str:
     """Format the keys of a campaign file, from the `Attributes` of their classes' docstrings."""
     classes = {"": CampaignDefinition, "stages.NAME.": StageDefinition, "stages.NAME.promote.": Promotion}
+    classes["search."] = Search
     rows = [
         (f"`{prefix}{name}`", doc)
         for prefix, schema in classes.items()

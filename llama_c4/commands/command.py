@@ -235,13 +235,10 @@ def resolve_run_path(name: str) -> Path:
     return Path(*matches or [name])
 
 
-def is_tuning_folder(path: Path) -> bool:
-    """Check whether a path is the folder of a campaign of `llama-c4 tune`."""
-    return (path / "campaign.yaml").is_file() and (path / "search.json").is_file()
-
-
 def reject_tuning_folders(paths: Sequence[Path]) -> None:
     """Raise ConfigError for a tuning campaign, whose runs on the tuning seed must not be pooled with the others."""
+    from llama_c4.storage.checkpoint.paths import is_tuning_folder
+
     for path in filter(is_tuning_folder, paths):
         raise ConfigError(
             f"{path}: has both tuning runs and runs on new seeds, and only the latter are evidence. Pass a size in "

@@ -13,7 +13,6 @@ from llama_c4.commands.command import (
     Command,
     add_labels,
     add_pool_code,
-    is_tuning_folder,
     reject_tuning_folders,
     resolve_run_path,
 )
@@ -47,6 +46,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(args: Namespace) -> int:
     from llama_c4.runtime.atomic_io import atomic_write_files
+    from llama_c4.storage.checkpoint.paths import is_tuning_folder
     from llama_c4.studies.report.plotting.chart import build_chart
     from llama_c4.studies.report.plotting.render import FORMATS, render_figure_file
     from llama_c4.studies.report.plotting.selection import build_plot

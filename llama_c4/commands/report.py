@@ -11,7 +11,6 @@ from llama_c4.commands.command import (
     Command,
     add_labels,
     add_pool_code,
-    is_tuning_folder,
     parse_positive_nats,
     reject_tuning_folders,
     resolve_run_path,
@@ -56,6 +55,8 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
+    from llama_c4.storage.checkpoint.paths import is_tuning_folder
+
     paths = [resolve_run_path(path) if args.ask is None else Path(path) for path in args.rest]
     if len(paths) == 1 and is_tuning_folder(paths[0]) and args.ask is None:
         return _report_tuning(args, paths[0])

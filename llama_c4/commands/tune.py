@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from argparse import ArgumentParser, Namespace
+from argparse import SUPPRESS, ArgumentParser, Namespace
+from pathlib import Path
 
 from llama_c4.commands.campaign import add_submission_options
 from llama_c4.commands.command import Command
@@ -43,15 +44,26 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--no-speedup", action="store_true", help="do not train the baseline with twice the tokens for the speedup"
     )
+    parser.add_argument(
+        "--skip-failed",
+        action="store_true",
+        help="count runs that failed with an error as diverged; add it when you repeat a command that they hold up",
+    )
+    parser.add_argument("-m", "--multirun", action="store_true", help=SUPPRESS)  # implied
     add_submission_options(parser)
 
 
 def run(args: Namespace) -> int:
-    from llama_c4.launch.campaign.commands import run_campaign
+    from llama_c4.config.overrides.parser import read_overrides
+    from llama_c4.launch.campaign.commands import OUTPUTS_DIR, run_campaign
     from llama_c4.launch.campaign.tune_command import define_tuning
 
+    # As a sweep, the campaign goes into run.output_dir, and it always names its runs after their settings.
+    output_dir = read_overrides(args.rest).values.get("run.output_dir")
+    rest = [text for text in args.rest if text != "run.name=null" and not (output_dir and text == output_dir.text)]
     options = {"budget": args.budget, "predict": args.predict, "speedup": not args.no_speedup}
-    definition, overrides = define_tuning(args.rest, keys=args.search, named_arms=args.arm, options=options)
+    options["skip_failed"] = args.skip_failed
+    definition, overrides = define_tuning(rest, keys=args.search, named_arms=args.arm, options=options)
     return run_campaign(
         definition,
         launcher_flag=args.on,
@@ -59,7 +71,7 @@ def run(args: Namespace) -> int:
         rates=args.rate,
         dry_run=args.dry_run,
         overrides=overrides,
-        default_launcher="debug",
+        outputs=Path(output_dir.parse_value()).expanduser() if output_dir else OUTPUTS_DIR,
     )
 
 

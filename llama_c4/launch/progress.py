@@ -25,7 +25,8 @@ from llama_c4.config.formatting import (
     quote_path,
 )
 from llama_c4.launch.campaign.commands import CampaignFolder
-from llama_c4.launch.campaign.paths import DEFINITION_FILE
+from llama_c4.launch.campaign.paths import DEFINITION_FILE, runs_folder
+from llama_c4.launch.campaign.schema import LONG_SUFFIX
 from llama_c4.launch.job_folder import JobFolder, find_job_folders
 from llama_c4.launch.paths import JOB_MANIFEST_FILE
 from llama_c4.launch.slurm.cluster import LAST_POLL_SECONDS
@@ -105,7 +106,8 @@ class Progress:
         """Find the folder of a campaign's last stage with a finished run. Stages do not compete with each other."""
         done = {task.folder for task in self.tasks if task.state == "done"}
         tasks = self.schedules[0][1] if (self.folder / DEFINITION_FILE).is_file() else ()
-        return next((task.folder.parent for task in reversed(tasks) if task.folder and task.folder in done), None)
+        stages = (task.folder.parent for task in reversed(tasks) if task.folder and task.folder in done)
+        return next((path for path in stages if path != runs_folder(path.parents[1], path.name, LONG_SUFFIX)), None)
 
     def format_tasks(self, states: Iterable[str]) -> str:
         """Format one row per task in these states; empty if there are none."""

@@ -80,7 +80,7 @@ class Axis:
         if not is_valid or not (low or 0) <= self.start <= (high or math.inf):
             raise ConfigError(
                 f"{setting}: expected positive, finite bounds around this start (below 1 for a beta), but they are "
-                f"{self.bounds}. Change them, or use None for the default."
+                f"{self.bounds}. Change the start or the bounds."
             )
 
     @cached_property

@@ -13,7 +13,7 @@ preset:
   lr: 0.016
 data:
   cache_dir: outputs/caches/toy
-  train_tokens: 1100000
+  train_tokens: 1179649 # 18 full shards, for the largest size at 40 tokens per parameter
   validation_tokens: 65536
   shard_tokens: 65536
 training:

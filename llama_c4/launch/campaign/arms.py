@@ -22,12 +22,12 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import diff_settings, select_settings
 from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.overrides.parser import read_overrides
-from llama_c4.config.schema import RunConfig
+from llama_c4.config.schema import CustomOptimConfig, RunConfig
 from llama_c4.config.validation.dependent_keys import DEPENDENT_KEYS, unset_disabled_keys
 from llama_c4.config.workers import num_workers
 from llama_c4.launch.campaign.candidates import NO_LOSS_ERROR, CandidateRun, compose_candidate, describe_candidates
 from llama_c4.launch.campaign.paths import DEFINITION_FILE
-from llama_c4.launch.campaign.schema import LONG_SUFFIX, CampaignDefinition, Search
+from llama_c4.launch.campaign.schema import ARM_KEY, LONG_KEY, LONG_SUFFIX, CampaignDefinition, Search
 from llama_c4.run.checks import check_config
 from llama_c4.run.estimate import build_run_plan
 from llama_c4.run.hydra.settings import check_jobs
@@ -35,14 +35,14 @@ from llama_c4.run.sweep import check_sizes
 from llama_c4.studies.ladder_search import Axis
 from llama_c4.studies.scaling.observations import LR_KEY
 
-ARM_KEY, LONG_KEY = "arm", "long"
-"""The entries of a recipe, besides the searched settings: the arm's name, and true for twice the tokens."""
 TOKEN_TOLERANCE = 0.01
 """Budgets count as equal within this fraction, because they are rounded to sequences or updates."""
 _BUDGET_KEYS = ("training.tokens_per_parameter", "training.total_tokens", "training.total_updates")
 _DATA_KEYS = ("data.", "model.vocab_size", "model.context_length", "runtime.data_seed")
 _INHERITED_KEYS = (LR_KEY, "optim.weight_decay", "optim.grad_clip")
 """The settings of a custom optimizer that have a default which its author did not choose."""
+_ADAM_BETAS = (0.9, 0.999)
+_LONG_CHANGE = "the token budget, which is doubled for the speedup"
 
 
 @freeze_timestamps()
@@ -136,18 +136,15 @@ class _Composer:
         run = self.compose(overrides, {ARM_KEY: arm})
         if baseline is None:
             return run
-        inherited = {}
-        if run.config.optim.custom_class:
-            chosen = list_user_keys(CommandDraft([*run.overrides, *self.hydra_overrides]).origins)
-            defaults = run.get_settings(tuple(key for key in _INHERITED_KEYS if key not in chosen))
-            inherited = {key: x for key, x in baseline.get_settings(tuple(defaults)).items() if x != defaults[key]}
+        inherited, notes = _inherit_optimizer_settings(run, baseline)
         has_same_budget = run.get_settings(_BUDGET_KEYS) == baseline.get_settings(_BUDGET_KEYS)
         if has_same_budget and _count_tokens(run.config) != (tokens := _count_tokens(baseline.config)):
             inherited |= dict.fromkeys(_BUDGET_KEYS) | {"training.total_tokens": tokens}
         run = self.compose([*overrides, *(format_override(*item) for item in inherited.items())], run.recipe)
         _check_comparable(baseline.config, run.config)
         names = [key for key, value in inherited.items() if value is not None]
-        return replace(run, notes=(f"takes {', '.join(names)} from the baseline",) if names else ())
+        notes[:0] = [f"takes {', '.join(names)} from the baseline"] if names else []
+        return replace(run, notes=tuple(notes))
 
     def compose_changes(self, arm: CandidateRun, axes: Sequence[Axis], *, is_baseline: bool) -> list[CandidateRun]:
         """Compose an arm's start, followed by the runs that differ from it in one respect."""
@@ -184,13 +181,41 @@ class _Composer:
             if not changes[axis.key]:
                 raise ConfigError(f"{axis.key}={axis.start}: cannot be searched, because {reason}")
         changes["runtime.seed"] = [self.compose(start.overrides, start.recipe, seed) for seed in seeds]
-        _check_independent(start, changes)
-        runs = [start, *(run for runs in changes.values() for run in runs)]
         if is_baseline and self.definition.list_rounds(self.stage)[-1].name.endswith(LONG_SUFFIX):
             doubled = [format_override(key, 2 * size) for key, size in start.get_settings(_BUDGET_KEYS).items() if size]
-            runs.append(self.compose([*start.overrides, *doubled], {**start.recipe, LONG_KEY: True}, seeds[0]))
-            check_config(runs[-1].config)
-        return runs
+            changes[_LONG_CHANGE] = [self.compose([*start.overrides, *doubled], {**start.recipe, LONG_KEY: True})]
+            check_config(changes[_LONG_CHANGE][0].config)
+        _check_independent(start, changes)
+        return [start, *(run for runs in changes.values() for run in runs)]
+
+
+def _inherit_optimizer_settings(run: CandidateRun, baseline: CandidateRun) -> tuple[dict[str, Any], list[str]]:
+    """Return the baseline's values for what the user has left unset in a custom optimizer, and notes on the rest.
+
+    A class has Adam's betas if it has their default. The betas of other classes, such as Lion, mean something else.
+    The built-in optimizers decouple their weight decay, so torch's switch for that counts as a setting too.
+    """
+    if not isinstance(optim := run.config.optim, CustomOptimConfig):
+        return {}, []
+    from llama_c4.optim.custom.plan import bind_optimizer  # imports torch, as checking this run does
+
+    chosen = list_user_keys(CommandDraft([*run.overrides, *run.hydra_overrides]).origins)
+    defaults = run.get_settings(tuple(key for key in _INHERITED_KEYS if key not in chosen))
+    inherited = {key: x for key, x in baseline.get_settings(tuple(defaults)).items() if x != defaults[key]}
+    unset = {
+        name: p.default for name, p in bind_optimizer("optim", optim).parameters.items() if name not in optim.init_args
+    }
+    *pair, own = baseline.get_settings(("optim.beta1", "optim.beta2", "optim.betas")).values()
+    notes = []
+    if unset.get("betas") == _ADAM_BETAS and (own or None not in pair):
+        inherited["optim.betas"] = list(own or pair)
+    elif "betas" in unset:
+        notes.append(f"keeps its class's default betas={unset['betas']}")
+    if unset.get("decoupled_weight_decay") is False and not baseline.config.optim.custom_class:
+        inherited["optim.decoupled_weight_decay"] = True
+    elif "optim.weight_decay" in inherited:
+        notes.append("set or search optim.weight_decay if the class applies it as an L2 penalty, which is far stronger")
+    return inherited, notes
 
 
 def _build_axes(run: CandidateRun, search: Search) -> list[Axis]:
@@ -229,6 +254,7 @@ def _check_independent(start: CandidateRun, changes: Mapping[str, Sequence[Candi
     keys = {
         name: {key for run in runs for key in list_changes(tree, asdict(run.config))} for name, runs in changes.items()
     }
+    keys.get(_LONG_CHANGE, set()).difference_update(("run.output_dir", "logging.wandb.group"))  # applied last
     for a, b in combinations(keys, 2):
         if shared := sorted(keys[a] & keys[b]):
             raise ConfigError(f"{shared[0]}: depends on both {a} and {b}. Let it interpolate only one of them.")

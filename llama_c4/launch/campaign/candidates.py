@@ -22,7 +22,7 @@ from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
 from llama_c4.launch.campaign.paths import DEFINITION_FILE, runs_folder
 from llama_c4.launch.campaign.promotion import Hyperparameters
-from llama_c4.launch.campaign.schema import CONFIRM_SUFFIX, CampaignDefinition
+from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.run.checks import check_config
 from llama_c4.run.compose import compose_config
 from llama_c4.run.hydra.description import HydraJob, describe_jobs
@@ -131,9 +131,8 @@ def compose_candidate(
             f"training.branch_from={config.training.branch_from}: a campaign needs independent seeds, but "
             "branches share their trunk. Use a sweep (-m), or training.init_from."
         )
-    is_confirmation = definition.search is not None and seed in definition.search.seeds
-    group = f"{definition.name}/{stage}{CONFIRM_SUFFIX * is_confirmation}"
-    config = adapt_to_campaign(config, runs_folder(folder, stage, is_confirmation=is_confirmation), group=group)
+    suffix = definition.find_round_suffix(recipe, seed)
+    config = adapt_to_campaign(config, runs_folder(folder, stage, suffix), group=f"{definition.name}/{stage}{suffix}")
     return CandidateRun(
         recipe=recipe, seed=seed, overrides=overrides, config=config, hydra_overrides=tuple(hydra_overrides)
     )

@@ -22,11 +22,11 @@ from llama_c4.launch.campaign.plans import read_candidates, read_plan
 from llama_c4.launch.campaign.race import format_race_forecast
 from llama_c4.launch.campaign.resources import configure_campaign
 from llama_c4.launch.campaign.results import read_results, write_results
-from llama_c4.launch.campaign.schema import CampaignDefinition
+from llama_c4.launch.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition
 from llama_c4.launch.campaign.tables import format_rankings, format_status_table
 from llama_c4.launch.campaign.tuning import build_tuning, format_tuning_forecast, split_off_confirmations
 from llama_c4.launch.campaign.tuning_report import print_tuning_summary
-from llama_c4.launch.job_arrays import JobArray
+from llama_c4.launch.job_arrays import JobArray, JobStatus
 from llama_c4.launch.job_folder import JobFolder, RunFiles
 from llama_c4.launch.monitor import report_jobs, submit_and_wait
 from llama_c4.launch.paths import array_folder
@@ -55,7 +55,6 @@ def run_campaign(
     dry_run: bool,
     overrides: Sequence[str] = (),
     outputs: Path = OUTPUTS_DIR,
-    default_launcher: str | None = None,
 ) -> int:
     """Submit or resume a campaign. With a local launcher or deferred jobs, wait until its jobs have ended.
 
@@ -67,7 +66,6 @@ def run_campaign(
         dry_run: Print the forecast and the jobs without writing or submitting anything.
         overrides: Run settings, config directories, the launcher and its settings, and `ACCEPT_OVERRIDE`.
         outputs: The directory whose finished runs provide throughputs for the forecast.
-        default_launcher: Used if neither the command line nor a config file selects a launcher.
     Returns:
         The exit code. If this process waited for the jobs, it is 75 if a job was stopped, or else 1 if
         a job did not succeed. Otherwise it is 0.
@@ -80,7 +78,6 @@ def run_campaign(
         outputs=outputs,
         folder=folder,
         launcher_flag=launcher_flag,
-        default_launcher=default_launcher,
     )
     accept = ACCEPT_OVERRIDE in overrides
     workload = describe_workload(definition, candidates, arrays, launcher=launcher, outputs=outputs, accept=accept)
@@ -207,14 +204,28 @@ class CampaignFolder(JobFolder):
             )
             return 0
         if self._campaign.definition.search is not None:
-            print_tuning_summary(folder)
-            if statuses[-1].state == "succeeded":
-                logger.info(f"the report with the figures is {quote_path(folder / REPORT_FILE)}")
-            # A search finds the largest stable learning rate by exceeding it.
-            return report_jobs(folder, [status for status in statuses if status.state != "diverged"])
+            return self._report_tuning(statuses)
         print(format_rankings(read_results(self._campaign)))
         logger.info(f"plot the results with `llama-c4 report {quote_path(folder)} --out report.html`")
         return report_jobs(folder, statuses)
+
+    def _report_tuning(self, statuses: Sequence[JobStatus]) -> int:
+        """Print the results. Return 1 if an arm has none at the largest size, but not for runs that only diverged."""
+        results = print_tuning_summary(self.folder)
+        if not results.is_finished:  # the jobs after a failed selection job only repeat its error
+            stuck = (
+                i
+                for i, s in enumerate(statuses)
+                if s.state == "failed" and s.array_name.startswith(SELECTION_JOB_PREFIX)
+            )
+            causes = [s for s in statuses[: next(stuck, len(statuses)) + 1] if s.state not in ("diverged", "cancelled")]
+            logger.info(f"continue with `llama-c4 resume {quote_path(self.folder)}`")
+            return report_jobs(self.folder, causes) or 1
+        if statuses[-1].state != "succeeded":
+            return report_jobs(self.folder, statuses[-1:])
+        if (report := self.folder / REPORT_FILE).exists():
+            logger.info(f"the report with the figures is {quote_path(report)}")
+        return int(any(row.loss is None for row in results.rows[-len(results.tuning.arms) :]))
 
 
 def _format_dry_run(

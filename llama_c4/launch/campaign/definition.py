@@ -135,7 +135,7 @@ def diff_definitions(stored: CampaignDefinition, current: CampaignDefinition) ->
         for override in (*parsed.choices.values(), *parsed.values.values(), *parsed.hydra):
             settings[f"overrides: {override.key}"] = override.parse_value()
     keys = (key for key in dict.fromkeys((*old, *new)) if not _RESOURCES_KEY_PATTERN.match(key))
-    changed = [key for key in keys if old.get(key) != new.get(key)]
+    changed = [key for key in keys if key != "search.skip_failed" and old.get(key) != new.get(key)]
     lines = [f"{key}: {_format_value(old, key)} → {_format_value(new, key)}" for key in changed]
     orders = ((key, *(", ".join(getattr(side, key)) for side in (stored, current))) for key in ("stages", "arms"))
     return lines or [f"{key}: {before} → {after}" for key, before, after in orders if before != after]
@@ -192,6 +192,8 @@ def _check_search(campaign: CampaignDefinition, search: Search) -> Iterator[str]
             f"search.seeds={format_value(list(search.seeds))}: an interval needs at least two distinct seeds that were "
             "not used for tuning. List them, such as 1,2,3."
         )
+    if search.predict and len(campaign.stages) == 1:
+        yield "search.predict: one size leaves nothing to predict from. Add smaller sizes, or remove --predict."
     fixed_by_stage: dict[str, str] = {}
     for name, stage in campaign.stages.items():
         fixed_by_stage |= {override.key: name for override in read_overrides(stage.overrides).task}

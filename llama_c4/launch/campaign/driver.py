@@ -21,10 +21,10 @@ from llama_c4.config.yaml_io import write_tree
 from llama_c4.launch.campaign.candidates import CandidateRun, describe_candidates
 from llama_c4.launch.campaign.definition import diff_definitions, load_definition
 from llama_c4.launch.campaign.paths import CLUSTER_FILE, DEFINITION_FILE
-from llama_c4.launch.campaign.plans import read_candidates, write_candidates, write_plan
+from llama_c4.launch.campaign.plans import read_candidates, read_plan, write_candidates, write_plan
 from llama_c4.launch.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition
 from llama_c4.launch.campaign.tuning import build_tuning
-from llama_c4.launch.campaign.tuning_rounds import start_tuning
+from llama_c4.launch.campaign.tuning_rounds import start_tuning, store_round_jobs
 from llama_c4.launch.job_arrays import TRAIN_CALL, JobArray
 from llama_c4.launch.paths import array_folder
 from llama_c4.launch.settings.resources import read_resources
@@ -97,6 +97,9 @@ def set_up_campaign(
             _check_same_campaign(definition, candidates, folder, launcher=launcher)
             for stage, runs in candidates.items():  # refresh the Hydra settings and hydra.job.env_copy values
                 store_jobs(array_folder(folder, stage), describe_candidates(runs))
+                for round_ in definition.list_rounds(stage) if definition.search else ():
+                    if plan := read_plan(folder, round_.name):
+                        store_round_jobs(folder, round_.name, plan)
             if open_campaign(folder).definition != definition:
                 write_text(folder / DEFINITION_FILE, write_tree(definition.to_dict()))
         else:

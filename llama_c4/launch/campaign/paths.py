@@ -20,6 +20,7 @@ search.json                    the sizes, and each arm's values to search
 stages/ROUND/plan.json         the runs of a round, whose configs are in stages/ROUND/planned/
 stages/ROUND/losses.json       the losses of a search's round, written once; the search is replayed from these files
 confirm/NAME/                  the folders of the runs on new seeds; runs/NAME/ has only the tuning runs
+long/NAME/                     those of the baseline with twice the tokens
 report.html                    written by the last job
 """
 
@@ -33,7 +34,6 @@ DEFINITION_FILE = "campaign.yaml"
 CLUSTER_FILE = "cluster.json"
 COMPARISON_FILE = "comparison.json"
 PRESETS_FOLDER = "presets"
-SEARCH_FILE = "search.json"
 REPORT_FILE = "report.html"
 
 
@@ -57,5 +57,6 @@ def losses_file(folder: Path, round_name: str) -> Path:
     return array_folder(folder, round_name) / "losses.json"
 
 
-def runs_folder(folder: Path, stage: str, *, is_confirmation: bool = False) -> Path:
-    return folder / ("confirm" if is_confirmation else "runs") / stage
+def runs_folder(folder: Path, stage: str, suffix: str = "") -> Path:
+    """Return the parent of a stage's run folders. A round with the suffix `@confirm` or `@long` has its own."""
+    return folder / (suffix.removeprefix("@") or "runs") / stage

@@ -79,7 +79,8 @@ def configure_campaign(
         outputs: The root output directory.
         folder: The campaign's folder; None means `outputs/campaigns/NAME`.
         launcher_flag: The launcher given with `--on`, if any.
-        default_launcher: Used if neither the command line nor a config file selects a launcher.
+        default_launcher: Used if neither the command line nor a config file selects a launcher. A tuning campaign
+            otherwise runs in this process, as a sweep does.
     Raises:
         ConfigError: An override, the file or one of its runs is invalid.
     """
@@ -96,6 +97,7 @@ def configure_campaign(
     compose = compose_arms if definition.search else compose_candidates
     candidates = compose(definition, folder, hydra_overrides=[*launcher_choice, *job_settings])
     config = compose_hydra([*next(iter(candidates.values()))[0].overrides, *launcher_choice, *job_settings])
+    default_launcher = default_launcher or ("debug" if definition.search else None)
     if default_launcher and not launcher_choice and config.hydra.runtime.choices[LAUNCHER_GROUP] == "basic":
         launcher_choice = [f"{LAUNCHER_GROUP}={default_launcher}"]
     stage_settings = {

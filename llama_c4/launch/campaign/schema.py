@@ -11,7 +11,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from itertools import pairwise, product
 from typing import Annotated, Any, cast
 
@@ -28,6 +28,8 @@ SELECTION_JOB_PREFIX = "select-"
 """Name prefix of the selection job, which ranks a round's runs and decides which recipes continue."""
 CONFIRM_SUFFIX, LONG_SUFFIX = "@confirm", "@long"
 """Name suffixes of a tuning stage's runs on new seeds: of all arms, and of the baseline with twice the tokens."""
+ARM_KEY, LONG_KEY = "arm", "long"
+"""The entries of a tuning recipe, besides the searched settings: the arm's name, and true for twice the tokens."""
 
 NonEmptyStr = Annotated[str, Field(min_length=1)]
 PositiveInt = Annotated[int, Field(gt=0)]
@@ -98,6 +100,8 @@ class Search:
         tie: The baseline's other runs within this margin of its best loss, in nats per token, are confirmed too.
         max_ties: The most such near-ties per size.
         speedup: Also train the baseline with twice the tokens, to estimate the speedups.
+        skip_failed: Count a run that failed with an error as diverged, instead of waiting until it succeeds. This key
+            may be changed when the campaign is resumed.
     """
 
     keys: tuple[NonEmptyStr, ...] = ("optim.lr",)
@@ -109,6 +113,7 @@ class Search:
     tie: float = Field(default=0.02, ge=0, description="a loss difference in nats")
     max_ties: int = Field(default=2, ge=0, le=100)
     speedup: bool = True
+    skip_failed: bool = False
 
 
 @_frozen
@@ -201,6 +206,12 @@ class CampaignDefinition:
             Round(stage + CONFIRM_SUFFIX, search.seeds, num_arms + min(search.max_ties, 2 * num_neighbors)),
             *([Round(stage + LONG_SUFFIX, search.seeds, 1)] if search.speedup and num_arms > 1 else []),
         ]
+
+    def find_round_suffix(self, recipe: Mapping[str, Any], seed: int) -> str:
+        """Return the suffix of the confirmation round to which a run belongs; empty for any other run."""
+        if self.search is None:
+            return ""
+        return LONG_SUFFIX if LONG_KEY in recipe else CONFIRM_SUFFIX if seed in self.search.seeds else ""
 
     def get_tie_breakers(self, stage: str) -> tuple[str, ...]:
         """Return the keys that break ties between equal losses in a stage."""

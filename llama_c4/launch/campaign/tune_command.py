@@ -49,6 +49,10 @@ def define_tuning(
     search = {"keys": list(bounds), "bounds": {key: pair for key, pair in bounds.items() if pair}, **options}
     if seeds := lists.pop(_SEED_KEY, None):
         search["seeds"] = [read_overrides([text]).values[_SEED_KEY].parse_value() for text in seeds]
+    if "model" in lists and (dimension := next((key for key in _SIZE_KEYS[1:] if key in lists), None)):
+        raise ConfigError(
+            f"{dimension}: the list of `model` already gives the sizes. To compare its values, use --arm."
+        )
     stages = _list_sizes([lists.pop(key) for key in _SIZE_KEYS if key in lists])
     arms = _list_arms(list(lists.values()), named_arms)
     tree = {
@@ -88,7 +92,7 @@ def _list_sizes(lists: Sequence[Sequence[str]]) -> dict[str, Sequence[str]]:
     names = [_to_name(text.removeprefix("model=")) for text, *_ in sizes if text.startswith("model=")]
     if len(set(names)) < len(sizes):
         names = [f"size-{number}" for number in range(1, len(sizes) + 1)]
-    return dict(zip(names, sizes, strict=True)) or {"model": []}
+    return dict(zip(names, sizes, strict=True)) or {"size-1": []}
 
 
 def _list_arms(lists: Sequence[Sequence[str]], named_arms: Sequence[str]) -> dict[str, Sequence[str]]:

@@ -1,6 +1,6 @@
 """The rule of a tuning campaign: a ladder search per arm, the runs that confirm it, and their cost.
 
-Costs are in runs of the baseline at the largest size. Only `write_tuning` and `read_tuning` do I/O.
+Costs are in runs of the largest size, whichever arm they belong to. Only `write_tuning` and `read_tuning` do I/O.
 """
 
 from __future__ import annotations
@@ -15,14 +15,24 @@ from typing import Any
 
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.formatting import escape_control_characters, format_duration
-from llama_c4.launch.campaign.arms import ARM_KEY, LONG_KEY, diff_arms, list_starts
+from llama_c4.launch.campaign.arms import diff_arms, list_starts
 from llama_c4.launch.campaign.candidates import CandidateRun
-from llama_c4.launch.campaign.paths import SEARCH_FILE
-from llama_c4.launch.campaign.schema import CONFIRM_SUFFIX, LONG_SUFFIX, CampaignDefinition, Round, Search
+from llama_c4.launch.campaign.plans import PlannedRun, build_outcome
+from llama_c4.launch.campaign.schema import (
+    ARM_KEY,
+    CONFIRM_SUFFIX,
+    LONG_KEY,
+    LONG_SUFFIX,
+    CampaignDefinition,
+    Round,
+    Search,
+)
 from llama_c4.launch.sweeps.cost_forecast import Forecast
 from llama_c4.launch.tasks import measure_size
 from llama_c4.runtime.atomic_io import read_json, write_json
+from llama_c4.storage.checkpoint.paths import SEARCH_FILE
 from llama_c4.studies.ladder_search import Axis, Candidate, LadderSearch, SearchResult
+from llama_c4.studies.results.run_summary import RunSummary
 from llama_c4.studies.stats.scaling import MUP_LR_SLOPE
 
 Losses = Mapping[str, Mapping[Candidate, float | None]]
@@ -131,6 +141,11 @@ class Tuning:
                     recipes.append({ARM_KEY: arm, **done.best.settings, LONG_KEY: True})
         return recipes
 
+    def has_ended(self, run: PlannedRun, summary: RunSummary | None) -> bool:
+        """Check whether a run has a loss, or is accepted without one."""
+        is_skipped = self.search.skip_failed and summary is not None and summary.status.get("state") == "failed"
+        return is_skipped or build_outcome(run, summary).is_final
+
     def to_candidate(self, stage: str, recipe: Mapping[str, Any]) -> Candidate:
         axes = self.arms[recipe[ARM_KEY]].axes
         return Candidate(self.parameters[stage], tuple((axis.key, recipe[axis.key]) for axis in axes))
@@ -204,8 +219,7 @@ def split_off_confirmations(
     max_runs: dict[str, int] = {}
     for stage, runs in candidates.items():
         for run in runs:
-            suffix = LONG_SUFFIX if LONG_KEY in run.recipe else CONFIRM_SUFFIX * (run.seed != runs[0].seed)
-            groups.setdefault(stage + suffix, []).append(run)
+            groups.setdefault(stage + definition.find_round_suffix(run.recipe, run.seed), []).append(run)
         for round_ in definition.list_rounds(stage):
             name = round_.name if round_.is_confirmation else stage
             max_runs[name] = max_runs.get(name, 0) + round_.max_recipes * len(round_.seeds)

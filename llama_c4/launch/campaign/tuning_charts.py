@@ -29,9 +29,9 @@ def build_tuning_charts(results: TuningResults, names: Mapping[str, str]) -> lis
     gains = [(r, (-c.difference.mean, -c.interval[1], -c.interval[0])) for r in rows if (c := r.contrast)]
     speedups = [(r, (s.ratio, s.low or math.nan, s.high or math.nan)) for r in rows if (s := r.speedup) and s.ratio]
     caption = f"Loss of {baseline} minus each arm's, on new seeds, with 95% CIs. Above zero, the arm is better."
-    gain = Plot("gain", f"Gain over {baseline} (95% CI)", "loss reduction (nats per token)", caption, ())
+    gain = Plot("gain", f"Gain over {baseline}", "loss reduction (nats, 95% CI)", caption, ())
     caption = f"The tokens that {baseline} needs for an arm's loss, divided by the arm's, with approximate 95% CIs."
-    speedup = Plot("speedup", f"Speedup over {baseline} (95% CI)", "speedup in tokens", caption, ())
+    speedup = Plot("speedup", f"Speedup over {baseline}", "speedup in tokens (95% CI)", caption, ())
     charts = [
         _add_baseline(_chart_by_size(gain, results, names, gains), 0.0, baseline),
         _add_baseline(_chart_by_size(speedup, results, names, speedups), 1.0, baseline),
@@ -40,7 +40,7 @@ def build_tuning_charts(results: TuningResults, names: Mapping[str, str]) -> lis
         name = name_setting(key)
         searches = [(row, row.search) for row in rows if row.search and key in row.search.optimum]
         optima = [(row, (search.optimum[key], math.nan, math.nan)) for row, search in searches]
-        caption = "The vertex of the parabola through the best tuning run and its neighbors, or else that run's value."
+        caption = "Interpolated between the best tuning run and its neighbors or, if not bracketed, that run's value."
         plot = Plot(f"optimum-{key}", f"Best {name} against model size", f"best {name}", caption, (), log=True)
         charts += [_chart_losses(results, names, key), _chart_by_size(plot, results, names, optima)]
     return [chart for chart in charts if chart.series]
@@ -58,7 +58,9 @@ def _chart_by_size(
         style, band = get_line_style(list(names).index(arm)), Band(x, low, high) if has_intervals else None
         series.append(Series(names[arm], style, _POINTS, Curve(x, y), band))
     legend, ticks = [(s.style, s.label) for s in series], {float(n): format_compact(n) for n in sizes.values()}
-    return Chart(replace(plot, x="parameters"), series, legend, "parameters", is_x_log=True, x_ticks=ticks)
+    is_same_size = all(row.parameters in (None, sizes[row.stage]) for row in results.rows)
+    x_name = "parameters" if is_same_size else f"parameters of {names[results.tuning.baseline]}"
+    return Chart(replace(plot, x="parameters"), series, legend, x_name, is_x_log=True, x_ticks=ticks)
 
 
 def _add_baseline(chart: Chart, height: float, label: str) -> Chart:
@@ -73,7 +75,7 @@ def _chart_losses(results: TuningResults, names: Mapping[str, str], key: str) ->
     """Chart the tuning runs' losses against one setting, with a panel per arm and a line per size."""
     stages = list(results.tuning.parameters)
     styles = {stage: get_ordered_style(index, max(2, len(stages))) for index, stage in enumerate(stages)}
-    labels = {stage: f"{format_compact(size)} parameters" for stage, size in results.tuning.parameters.items()}
+    labels = {stage: f"size {format_compact(size)}" for stage, size in results.tuning.parameters.items()}
 
     def list_series() -> Iterator[Series]:
         for row in results.rows:
@@ -92,5 +94,5 @@ def _chart_losses(results: TuningResults, names: Mapping[str, str], key: str) ->
     caption = "Tuning runs, on one seed, with the other searched settings at their best values."
     plot = Plot(f"loss-{key}", f"Final loss against {name}", "final validation loss", caption, (), x=key)
     legend = list({item.label: (item.style, item.label) for item in series}.values())
-    ticks = {float(x): f"{x:g}" for item in series for x in item.curve.x}
+    ticks = {float(x): f"{x:.10g}" for item in series for x in item.curve.x}
     return Chart(plot, series, legend, name, is_x_log=True, x_ticks=ticks)

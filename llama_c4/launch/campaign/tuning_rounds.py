@@ -18,7 +18,7 @@ from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.stored import restore_config
 from llama_c4.config.yaml_io import read_tree
-from llama_c4.launch.campaign.arms import ARM_KEY, list_changes
+from llama_c4.launch.campaign.arms import list_changes
 from llama_c4.launch.campaign.candidates import CandidateRun, deduplicate_overrides
 from llama_c4.launch.campaign.paths import losses_file
 from llama_c4.launch.campaign.plans import (
@@ -30,7 +30,7 @@ from llama_c4.launch.campaign.plans import (
     write_configs,
     write_plan,
 )
-from llama_c4.launch.campaign.schema import Round
+from llama_c4.launch.campaign.schema import ARM_KEY, Round
 from llama_c4.launch.campaign.tuning import Losses, Tuning, write_tuning
 from llama_c4.launch.paths import array_folder, plan_file
 from llama_c4.launch.stored_jobs import load_job, store_jobs
@@ -60,7 +60,7 @@ def advance_tuning(tuning: Tuning, folder: Path, round_name: str) -> None:
     later_rounds, next_stage = tuning.definition.list_rounds(stage)[index + 1 :], tuning.definition.next_stage(stage)
     with FolderLock(array_folder(folder, stage)):
         if not losses_file(folder, round_name).exists():
-            _record_losses(folder, round_name)
+            _record_losses(tuning, folder, round_name)
         results = tuning.advance(read_losses(tuning, folder, last_round=round_name))
         is_over = not tuning.list_recipes(results, stage)
         rounds = [*later_rounds, *(tuning.list_rounds(next_stage)[:1] if next_stage else ())]
@@ -88,13 +88,13 @@ def read_losses(tuning: Tuning, folder: Path, *, last_round: str = "") -> Losses
     return losses
 
 
-def _record_losses(folder: Path, round_name: str) -> None:
+def _record_losses(tuning: Tuning, folder: Path, round_name: str) -> None:
     if (plan := read_plan(folder, round_name)) is None:
         raise CheckpointError(f"{round_name} has no runs yet, because the previous selection job has not succeeded.")
     records, unfinished = [], []
     for run in plan:
         outcome = build_outcome(run, summary := read_summary(folder, run))
-        if summary is None or not outcome.is_final:
+        if summary is None or not tuning.has_ended(run, summary):
             unfinished.append(f"\n  {run.label}: {outcome.reason}")
         else:
             is_diverged = outcome.loss is None and (summary.is_diverged or not summary.is_stopped_early)
@@ -102,7 +102,8 @@ def _record_losses(folder: Path, round_name: str) -> None:
     if unfinished:
         raise TrainingError(
             f"{round_name}: the search cannot continue until these runs finish or diverge:{''.join(unfinished)}\n"
-            "Rerun them with `llama-c4 resume` on the campaign's folder."
+            "Rerun them with `llama-c4 resume` on the campaign's folder. If their settings cause the error, repeat the "
+            "command with --skip-failed (search.skip_failed in a file), which counts them as diverged."
         )
     write_json(losses_file(folder, round_name), records)
 
@@ -113,25 +114,31 @@ def _write_round(folder: Path, round_: Round, recipes: Sequence[Mapping[str, Any
     planned = []
     if recipes:
         candidates = read_candidates(folder, round_.name.partition("@")[0])
-        arms = {run.recipe[ARM_KEY]: run for run in reversed(candidates)}
         runs = [_combine(folder, candidates, recipe, seed) for recipe in recipes for seed in round_.seeds]
         make_folder(parent := array_folder(folder, round_.name) / "planned")
-        planned = write_configs(folder, parent, runs)
-        jobs = []
-        for num, run in enumerate(runs):
-            overrides = tuple(override.for_hydra for override in read_overrides(run.overrides).task)
-            jobs.append(replace(load_job(folder / arms[run.recipe[ARM_KEY]].config), overrides=overrides, num=num))
-        store_jobs(parent, jobs)
+        store_round_jobs(folder, round_.name, planned := write_configs(folder, parent, runs))
     write_plan(folder, round_.name, planned)
+
+
+def store_round_jobs(folder: Path, round_name: str, plan: Sequence[PlannedRun]) -> None:
+    """Give the runs of a round, which has at least one, the current Hydra settings of their arms."""
+    starts = {run.recipe[ARM_KEY]: run for run in reversed(read_candidates(folder, round_name.partition("@")[0]))}
+    arms = {arm: load_job(folder / start.config) for arm, start in starts.items()}
+    jobs = [
+        replace(
+            arms[run.recipe[ARM_KEY]], overrides=tuple(o.for_hydra for o in read_overrides(run.overrides).task), num=num
+        )
+        for num, run in enumerate(plan)
+    ]
+    store_jobs((folder / plan[0].config).parents[1], jobs)
 
 
 def _combine(folder: Path, candidates: Sequence[PlannedRun], recipe: Mapping[str, Any], seed: int) -> CandidateRun:
     """Build a run from its arm's start and the stored candidates that each make one of its changes."""
     start, *others = (run for run in candidates if run.recipe[ARM_KEY] == recipe[ARM_KEY])
     changed = [{**start.recipe, key: value} for key, value in recipe.items() if start.recipe.get(key) != value]
-    parts = [run for run in others if run.recipe in changed]
-    # The seed comes last, because the candidate with twice the tokens has a seed too.
-    parts += [run for run in others if run.recipe == start.recipe and run.seed == seed]
+    parts = [run for run in others if run.recipe == start.recipe and run.seed == seed]
+    parts += [run for run in others if run.recipe in changed]  # after the seed, whose folder a long run replaces
     assert len(parts) == len(changed) + (seed != start.seed)
     start_tree = read_tree(folder / start.config)
     tree, overrides = copy.deepcopy(start_tree), list(start.overrides)

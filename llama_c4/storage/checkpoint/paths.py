@@ -17,6 +17,7 @@ RECOVERY_FOLDER = "rescue"
 CHECKPOINTS_FOLDER = "checkpoints"
 TRUNK_FILE = "trunk.pt"
 WEIGHTS_FILE = "model.safetensors"
+SEARCH_FILE = "search.json"
 CONFIG_FILE = "config.yaml"
 HYDRA_FILE = "hydra.yaml"
 STATUS_FILE = "status.json"
@@ -158,3 +159,14 @@ def list_checkpoints(run_dir: Path) -> list[Path]:
     folders = [path for path in sorted((run_dir / CHECKPOINTS_FOLDER).glob("*")) if _EPOCH_NAME.fullmatch(path.name)]
     epoch_files = [folder / STATE_FILE for folder in folders]
     return [*finals, *filter(Path.is_file, epoch_files), *list_recovery_checkpoints(run_dir)]
+
+
+def is_tuning_folder(path: Path) -> bool:
+    """Check whether a path is the folder of a campaign of `llama-c4 tune`."""
+    return (path / SEARCH_FILE).is_file() and (path / "stages").is_dir()
+
+
+def is_tuning_run(run_dir: Path) -> bool:
+    """Check whether a run belongs to the search of such a campaign, and not to its confirmation."""
+    runs_dir = run_dir.absolute().parent.parent
+    return runs_dir.name == "runs" and is_tuning_folder(runs_dir.parent)

@@ -12,6 +12,7 @@ from typing import Any
 
 from llama_c4.config.fields import get_legacy_defaults, leaves
 from llama_c4.config.formatting import escape_control_characters, quote_path
+from llama_c4.storage.checkpoint.paths import is_tuning_run
 from llama_c4.storage.metrics.records import EMA_LOSS
 from llama_c4.studies.results.labels import build_run_labels, disambiguate, label_runs, shorten_names
 from llama_c4.studies.results.run_summary import RunSummary, get_seeds, merge_runs
@@ -45,8 +46,12 @@ class Recipe:
 
     @classmethod
     def from_runs(cls, label: str, runs: Sequence[RunSummary], get_loss: GetLoss) -> Recipe:
-        """Collect one loss per seed. The branches of one parent are not independent, so they give their mean."""
-        ranked = (run for run in runs if run.is_diverged or not run.is_stopped_early)
+        """Collect one loss per seed. The branches of one parent are not independent, so they give their mean.
+
+        The tuning run for which `tune` chose a recipe is biased by that choice, so it does not count next to new seeds.
+        """
+        unbiased = [run for run in runs if not is_tuning_run(run.path)] or runs
+        ranked = (run for run in unbiased if run.is_diverged or not run.is_stopped_early)
         losses = {
             run.path: loss for run in ranked if (loss := math.nan if run.is_diverged else get_loss(run)) is not None
         }

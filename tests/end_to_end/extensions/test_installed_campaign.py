@@ -69,8 +69,9 @@ def test_tune_compares_an_optimizer_and_a_subclass_with_the_built_in_baseline(wh
     results = json.loads(Path("study/comparison.json").read_text())
     baseline, lion, relu2 = results["results"]
     assert [arm["name"] for arm in results["arms"]] == ["baseline", "Lion", "relu2"]
-    assert results["arms"][1]["notes"] == ["takes optim.weight_decay from the baseline"]
+    notes = results["arms"][1]["notes"]
+    assert notes[:2] == ["takes optim.weight_decay from the baseline", "keeps its class's default betas=(0.9, 0.99)"]
     assert len({baseline["loss"], lion["loss"], relu2["loss"]}) == 3
     assert all(row["interval"][0] < row["difference"] < row["interval"][1] for row in (lion, relu2))
     for name in ("-lion-", "-squaredrelu-"):
-        assert len(list(Path("study/confirm/model").glob(f"*{name}*/result.json"))) == 2
+        assert len(list(Path("study/confirm/size-1").glob(f"*{name}*/result.json"))) == 2

@@ -26,7 +26,7 @@ class Unstable(torch.optim.AdamW):
 
     def step(self, closure=None):
         super().step()
-        if os.environ.get("FAIL") and os.path.exists("study/runs"):  # not in the checks before the first run
+        if os.environ.get("FAIL") and self.param_groups[0]["params"][0].shape == (64, 16):  # not the checks' tensors
             raise OSError("node failure")
         if self.param_groups[0]["lr"] > 0.03:
             self.param_groups[0]["params"][0].data.fill_(float("nan"))
@@ -71,9 +71,12 @@ def test_results_come_only_from_new_seeds_and_agree_with_compare(study, capsys):
     assert sum(row["tuning_runs"] for row in results["results"]) == len(list(study.glob("runs/*/*")))
 
     capsys.readouterr()
-    assert main(["compare", str(study / "confirm" / "size-2"), "--json", "--speedup", "adamw"]) == 0
-    recipes = json.loads(capsys.readouterr().out)["recipes"]
-    assert [recipe["speedup"] for recipe in recipes if recipe.get("speedup")] == [pytest.approx(muon["speedup"])]
+    assert muon["speedup"] is not None and len(list(study.glob("long/size-2/*-adamw-*"))) == 2
+    rows = {row["loss"]: row for row in llama_c4.recipes(study / "confirm" / "size-2")}
+    worse = rows[max(muon["loss"], baseline["loss"])]
+    assert worse["p"] == pytest.approx(muon["p"])
+    assert {row["loss"] for row in llama_c4.recipes(study)} >= rows.keys()  # not pooled with the tuning seed
+    assert main(["status", str(study)]) == 0 and f"size-2: {min(rows):.4f}" in capsys.readouterr().out
     assert main(["compare", str(study)]) == 2 and "only the latter are evidence" in capsys.readouterr().err
 
 
@@ -120,6 +123,13 @@ def test_failed_run_holds_the_search_and_diverged_runs_lower_the_rate(micro_cach
     assert tune(micro_cache, "study", *args) == 0
     (row,) = read_results(Path("study"))["results"]
     assert (row["settings"], row["tuning_runs"], row["remarks"]) == ({"optim.lr": 0.02}, 4, [])
+
+    monkeypatch.setenv("FAIL", "1")
+    args[-1] = "optim.lr=0.05:0.08"
+    assert tune(micro_cache, "failing", *args) == 1 and not Path("failing/report.html").exists()
+    assert tune(micro_cache, "failing", *args, "--skip-failed") == 1
+    results = read_results(Path("failing"))
+    assert results["finished"] and results["results"][0]["remarks"] == ["no run of its search had a finite loss"]
 
 
 def test_distant_starts_end_near_the_best_of_a_grid(micro_cache, tmp_path):

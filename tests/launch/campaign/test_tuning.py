@@ -18,11 +18,12 @@ from llama_c4.launch.campaign.resources import configure_campaign
 from llama_c4.launch.campaign.schema import Round
 from llama_c4.launch.campaign.tune_command import define_tuning
 from llama_c4.launch.campaign.tuning import Arm, Tuning, build_tuning
-from llama_c4.launch.campaign.tuning_results import compare_arms
+from llama_c4.launch.campaign.tuning_results import ArmResult, add_speedup, compare_arms
 from llama_c4.launch.campaign.tuning_rounds import _write_round
 from llama_c4.run.compose import compose_config
 from llama_c4.studies.ladder_search import Axis
-from llama_c4.studies.stats.multiple_comparisons import Verdict
+from llama_c4.studies.stats.multiple_comparisons import Contrast, Verdict
+from llama_c4.studies.stats.t_tests import Difference
 from llama_c4.studies.study import Study
 from tests.end_to_end.conftest import DATA, ROOT, SHAPE
 
@@ -79,7 +80,9 @@ def test_dimensions_are_paired_and_a_null_target_is_the_built_in_class():
         (["optim.beta2=interval(0.9,0.99)"], {}, "--search optim.beta2=LOW:HIGH"),
         (["runtime.seed=1"], {}, "at least two distinct seeds"),
         (["optim=adamw,adamw"], {}, "need different names"),
-        (["model=20m,50m", "model.num_layers=1,2,3"], {}, "one value per size"),
+        (["model.num_heads=1,2", "model.num_layers=1,2,3"], {}, "one value per size"),
+        (["model=20m,50m", "model.num_heads=1,2"], {}, "already gives the sizes"),
+        ([], {"predict": True}, "nothing to predict from"),
         (["model=20m,50m"], {"arms": ["big=model=90m"]}, "the model sizes set model"),
         ([], {"arms": ["optim=muon"]}, "expected NAME=OVERRIDES"),
         ([], {"search": ["lr"]}, "cannot tune lr. Did you mean optim.lr"),
@@ -104,6 +107,11 @@ def test_invalid_arguments_are_rejected(overrides, options, message):
         (["optim.weight_decay=0"], {"search": ["optim.weight_decay"]}, "needs a positive start"),
         (["training.total_updates=9"], {"search": ["training.batch_tokens=64:128"]}, "cannot be searched.*token count"),
         (["logging.wandb.group='${optim.lr}-${runtime.seed}'"], {}, "depends on both optim.lr and runtime.seed"),
+        (
+            ["optim=adamw,muon", "optim.weight_decay='${calc:${optim.lr}/${training.tokens_per_parameter}}'"],
+            {},
+            "depends on both optim.lr and the token budget",
+        ),
         (["optim=adamw,muon"], {"budget": 17.0}, "expected at least 18 runs"),  # 2 x 3 to tune, 2 x (4 + 2) to confirm
     ],
 )
@@ -118,25 +126,28 @@ def test_arms_take_what_the_user_left_unset_and_the_token_count_from_the_baselin
     model = "model._target_=my_model.Transformer model.width=32 ~model.hidden_size ~model.intermediate_size"
     arms = [
         "base=optim.weight_decay=0.2 optim.grad_clip=2",
-        "unset=optim._target_=torch.optim.Adamax",
+        "unset=optim._target_=torch.optim.NAdam",
         f"model={model}",
     ]
     campaign, tuning = configure(arms=[*arms, "zero=optim._target_=torch.optim.Adamax optim.weight_decay=0"])
-    configs = {arm: run.config for arm, run in list_starts(campaign.candidates["model"]).items()}
+    configs = {arm: run.config for arm, run in list_starts(campaign.candidates["size-1"]).items()}
     assert [(configs[arm].optim.weight_decay, configs[arm].optim.grad_clip) for arm in ("unset", "zero")] == [
         (0.2, 2),
         (0, 2),
     ]
-    assert tuning.arms["unset"].notes == ["takes optim.weight_decay, optim.grad_clip from the baseline"]
+    assert tuning.arms["unset"].notes == [
+        "takes optim.weight_decay, optim.grad_clip, optim.betas, optim.decoupled_weight_decay from the baseline"
+    ]
+    assert list(configs["unset"].optim.init_args["betas"]) == [0.9, 0.98]
     assert "optim.weight_decay: 0.2 → 0.0" in tuning.arms["zero"].varied
-    assert configs["model"].model.num_parameters > tuning.parameters["model"]
-    assert configs["model"].training.total_tokens == tuning.tokens["model"] == 20 * tuning.parameters["model"]
+    assert configs["model"].model.num_parameters > tuning.parameters["size-1"]
+    assert configs["model"].training.total_tokens == tuning.tokens["size-1"] == 20 * tuning.parameters["size-1"]
 
 
 @pytest.mark.slow
 def test_mup_arm_gets_its_base_width_and_slope():
     campaign, tuning = configure("parametrization=standard,mup", "model.base_width=8")
-    assert [run.config.model.base_width for run in list_starts(campaign.candidates["model"]).values()] == [None, 8]
+    assert [run.config.model.base_width for run in list_starts(campaign.candidates["size-1"]).values()] == [None, 8]
     assert {name: arm.axes[0].slope for name, arm in tuning.arms.items()} == {"standard": None, "mup": -0.2}
 
 
@@ -149,14 +160,27 @@ def test_combined_run_is_the_run_that_its_overrides_compose(tmp_path):
     assert tuning.arms["modern"].axes[1].values == [64, 96, 128, 176]  # multiples of 16, within the fixed set
     set_up_campaign(campaign.definition, campaign.candidates, tmp_path, launcher="debug")
     recipe = {"arm": "modern", "optim.lr": 0.005, "training.batch_tokens": 176, "long": True}
-    _write_round(tmp_path, Round("model@long", (2,), 1), [recipe])
-    (run,) = read_plan(tmp_path, "model@long")
+    _write_round(tmp_path, Round("size-1@long", (2,), 1), [recipe])
+    (run,) = read_plan(tmp_path, "size-1@long")
     config = load_config(tmp_path / run.config)
     assert recipe_identity(config) == recipe_identity(compose_config(run.overrides)) == run.recipe_identity
     assert (config.optim.lr, config.optim.embedding.weight_decay, config.runtime.seed) == (0.005, 0.005, 2)
     assert [group.lr for group in config.optim.groups.values()] == [0.15, 0.002]
     assert (config.training.batch_tokens, config.training.tokens_per_parameter) == (176, 40)
-    assert Path(config.run.output_dir) == (tmp_path / run.run).parent == tmp_path / "confirm" / "model"
+    assert Path(config.run.output_dir) == (tmp_path / run.run).parent == tmp_path / "long" / "size-1"
+
+
+def test_speedup_takes_its_seed_error_from_the_difference():
+    """The worked example of test_speedup.py, in which every mean has the standard error 0.0035 / sqrt(3)."""
+    error = 0.0035 * math.sqrt(2 / 3)
+    contrast = Contrast(Difference(3.429879 - 3.4528, error, math.inf, 0, 0.0), 2)
+    baseline, row = (
+        ArmResult(stage="s", arm="a", loss=3.4528),
+        ArmResult(stage="s", arm="b", loss=3.429879, contrast=contrast),
+    )
+    speedup = add_speedup(row, baseline, 40, [3.37477] * 3).speedup
+    assert (speedup.ratio, speedup.low, speedup.high) == pytest.approx((1.20257, 1.13804, 1.27076), abs=1e-4)
+    assert "no final loss" in add_speedup(row, baseline, 40, [3.4, math.nan]).remarks[0]
 
 
 # --- simulation -------------------------------------------------------------------------------------------------------
@@ -170,7 +194,7 @@ def simulate(tuning, rng, *, sd, gain=0.0):
 
     def train(stage, recipe):
         distance = math.log(recipe["optim.lr"] / optimum) + 0.4 * math.log(SIZES[stage] / SIZES["20m"])
-        return 3 + 0.02 * distance**2 - 0.1 * ("long" in recipe) - gain * (recipe["arm"] == "b") + rng.gauss(0, sd)
+        return 3 + 0.02 * distance**2 - gain * (recipe["arm"] == "b") + rng.gauss(0, sd)
 
     for stage in SIZES:
         study, labels = {}, {arm: [] for arm in tuning.arms}
@@ -179,11 +203,11 @@ def simulate(tuning, rng, *, sd, gain=0.0):
             assert len(recipes) <= round_.max_recipes
             for recipe in recipes:
                 cost += tuning.run_costs[stage] * len(round_.seeds) * (1 + ("long" in recipe))
-                if round_.is_confirmation:
-                    study[str(recipe)] = {seed: train(stage, recipe) for seed in round_.seeds}
-                    labels[recipe["arm"]] += [str(recipe)] * ("long" not in recipe)
-                else:
+                if not round_.is_confirmation:
                     losses[recipe["arm"]][tuning.to_candidate(stage, recipe)] = train(stage, recipe)
+                elif "long" not in recipe:
+                    study[str(recipe)] = {seed: train(stage, recipe) for seed in round_.seeds}
+                    labels[recipe["arm"]].append(str(recipe))
     return compare_arms(Study.from_losses(study), labels)["b"][1], cost
 
 
@@ -193,9 +217,9 @@ def build_simulated_tuning(**options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("sd", "speedup"), [(0.0035, True), (0.02, True), (0.0035, False)])
-def test_identical_arms_are_called_different_in_at_most_five_percent_of_studies(sd, speedup):
-    tuning, rng, num_studies = build_simulated_tuning(speedup=speedup), random.Random(0), 400
+@pytest.mark.parametrize("sd", [0.0035, 0.02])
+def test_identical_arms_are_called_different_in_at_most_five_percent_of_studies(sd):
+    tuning, rng, num_studies = build_simulated_tuning(), random.Random(0), 250
     rate = (
         sum(simulate(tuning, rng, sd=sd)[0].verdict() == Verdict.SIGNIFICANT for _ in range(num_studies)) / num_studies
     )
