@@ -77,8 +77,10 @@ def test_example_runs_as_documented(name, installed, demo_cache, tmp_path):
         assert kinds["norms"]["largest"] == max(row[f"layers.{i}"] for row in measured for i in range(4))
 
 
-def test_every_yaml_file_belongs_to_one_example():
-    assert {path.relative_to(EXAMPLES).as_posix() for path in EXAMPLES.rglob("*.yaml")} == {*YAML_FILES.values()}
+def test_every_yaml_file_belongs_to_one_example_or_to_the_tutorial():
+    tutorial = {"conf/experiment/toy.yaml", *(f"conf/model/{size}.yaml" for size in ("12k", "19k", "27k"))}
+    files = {path.relative_to(EXAMPLES).as_posix() for path in EXAMPLES.rglob("*.yaml")}
+    assert files == {*YAML_FILES.values(), *tutorial}
 
 
 def test_the_example_model_is_the_built_in_llama(monkeypatch):
