@@ -22,7 +22,7 @@ from tests.warm_start import WarmStart
 PAGES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
 DOCUMENTS = [page for page in PAGES if page.name not in ("CHANGELOG.md", "CONTRIBUTING.md", "cli.md")]
 """The pages whose commands are tested. cli.md only repeats the help texts."""
-CHECKOUT_PAGES = [page for page in DOCUMENTS if page.name in ("README.md", "tutorial.md", "new_idea.md")]
+CHECKOUT_PAGES = [page for page in DOCUMENTS if page.name == "README.md"]
 SMALL = "model.num_layers=1 model.hidden_size=32 model.num_heads=2 model.intermediate_size=64"
 SHORT = f"{SMALL} lr_schedule.warmup_steps=1 evaluation.full_at_end=false evaluation.subset_blocks=8"
 SHORT_DEMO = f"training.total_tokens=24576 training.epoch_tokens=24576 logging.log_every=1 {SHORT}"
@@ -32,11 +32,6 @@ SHORTCUTS = {
     r"^make demo\b": f"make -o .venv/.installed demo DEMO='{SHORT_DEMO}'",
     # The demo has just evaluated the full split.
     r"^llama-c4 evaluate outputs/demo\b": "llama-c4 evaluate outputs/demo --subset",
-    r"(model._target_=my_model.Transformer .*)training.total_tokens=.*": (
-        r"\1 model.num_layers=1 model.width=32 model.mlp_width=64 training.total_tokens=2048 "
-        "training.epoch_tokens=2048 evaluation.full_at_end=false evaluation.subset_blocks=8"
-    ),
-    r"total_tokens=131072 training.epoch_tokens=65536": f"total_tokens=16384 training.epoch_tokens=8192 {SHORT}",
 }
 """Regex substitutions that shorten the documented commands to seconds."""
 BLOCK = re.compile(r"^```bash(?P<mode>[^\n]*)\n(?P<text>.*?)^```", re.MULTILINE | re.DOTALL)

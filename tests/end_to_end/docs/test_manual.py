@@ -26,6 +26,7 @@ EVALUATION = "evaluation.subset_blocks=4 evaluation.samples=0"
 SHAPE = "model.num_layers=1 model.hidden_size=16 model.num_heads=2 model.intermediate_size=32"
 BUDGET = "training.total_tokens=8192 training.epoch_tokens=4096"
 DEMO = f"{DATA} {EVALUATION} {BUDGET} lr_schedule.warmup_steps=1 {SHAPE}"
+TOY_BUDGET = "training.tokens_per_parameter=0.25 training.epoch_tokens_per_parameter=0.25"
 FULL_BATCH = "data.fixed_tokens=512 training.total_updates=2 training.epoch_updates=1"
 SHORTCUTS = {
     # Overrides are inserted before the documented ones, which therefore win.
@@ -36,6 +37,8 @@ SHORTCUTS = {
     r"experiment=full_batch": f"experiment=full_batch {DATA} {EVALUATION} {SHAPE} {FULL_BATCH}",
     r" control=": " training.batch_tokens=256 control=",
     r"experiment=speedrun_tiny": f"experiment=speedrun_tiny {DATA} {EVALUATION} {BUDGET} training.total_tokens=4096",
+    r"experiment=toy": f"experiment=toy {DATA} {EVALUATION} {TOY_BUDGET}",
+    r"model=12k,19k,27k": "model=12k,27k runtime.seed=1,2 --search optim.lr=0.004:0.016",
     r"dynamics=basic": "dynamics=basic dynamics.probe_sequences=8",
     r"llama-c4 analyse \S+": r"\g<0> analysis.max_products=2 analysis.density_steps=2 analysis.density_samples=2",
     r"_updates=640": "_updates=2",
