@@ -28,7 +28,7 @@ from llama_c4.studies.results.evaluations import (
     read_results,
     select_largest,
 )
-from llama_c4.studies.results.final_losses import group_by_recipe, group_by_seed
+from llama_c4.studies.results.final_losses import drop_biased_runs, group_by_recipe, group_by_seed
 from llama_c4.studies.results.labels import parse_renames, rename_label
 from llama_c4.studies.results.pooling import list_pooling_warnings
 from llama_c4.studies.results.run_summary import RunSummary, merge_runs, read_run, scan
@@ -163,7 +163,7 @@ def _collect_recipes(paths: Sequence[Path], warnings: list[str], *, pool_code: b
     if len(groups) == 1 and not recipes:  # the user compares seeds, or repetitions, of one recipe
         groups = [(str(path), tuple(runs)) for path, runs in runs_by_path.items()]
     for label, group in groups:
-        members = [run for run in group if not run.is_stopped_early]
+        members = [run for run in drop_biased_runs(group) if not run.is_stopped_early]
         results_by_path = {run.path: _read_checkpoint_results(run.path, None, warnings) for run in members}
         by_seed = group_by_seed([run for run in members if results_by_path[run.path]])
         seeds = {run.path: seed for seed, same_seed in by_seed.items() for run in same_seed}

@@ -10,7 +10,7 @@ from statistics import fmean, median
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_count
-from llama_c4.studies.loss_table.columns import Columns, normalize
+from llama_c4.studies.loss_table.columns import BIAS_HEADING, Columns, normalize
 from llama_c4.studies.loss_table.parsing import Row
 from llama_c4.studies.stats.t_tests import infer_rounding_step
 
@@ -127,6 +127,8 @@ def _read_loss_or_skip_reason(path: Path, row: Row, columns: Columns) -> float |
     statuses = {_classify_status(cell) for cell in (text, *(row.cells[index] for index in columns.status))}
     if "unfinished" in statuses:
         return "unfinished run"
+    if BIAS_HEADING in columns.header and row.cells[columns.header.index(BIAS_HEADING)].lower() == "true":
+        return "tuning run of a recipe that has new seeds"
     # Checked before failure: dropping a run that crashed on a NaN would make an unstable recipe look good.
     if "diverged" in statuses or _NOT_FINITE.fullmatch(text):
         return math.nan

@@ -13,7 +13,7 @@ from llama_c4.studies.descriptions import CAPTION, format_gap_to_best, format_lo
 from llama_c4.studies.document import Block, Bullets, Cell, Number, Paragraph, Section, Span, Table
 from llama_c4.studies.report.figures import build_chart_figure
 from llama_c4.studies.report.plotting.predictions import build_prediction_chart
-from llama_c4.studies.results.final_losses import Recipe, get_final_loss, get_final_subset_loss
+from llama_c4.studies.results.final_losses import Recipe, drop_biased_runs, get_final_loss, get_final_subset_loss
 from llama_c4.studies.results.labels import (
     apply_choices,
     collapse_model_shape,
@@ -123,10 +123,11 @@ def format_ranking_cells(entry: RankingEntry | None, *, digits: int = 4) -> list
 
 def _format_seed_counts(recipe: Recipe) -> str:
     """Format the number of runs (for branches, of parents), and how many of them diverged or are unfinished."""
-    diverged = sum(run.is_diverged for run in recipe.runs)
-    unfinished = len({run.pairing_seed for run in recipe.runs}) - len(recipe.losses)
+    runs = drop_biased_runs(recipe.runs)
+    diverged = sum(run.is_diverged for run in runs)
+    unfinished = len({run.pairing_seed for run in runs}) - len(recipe.losses)
     parts = [f"{diverged} diverged" if diverged else "", f"{unfinished} not finished" if unfinished else ""]
-    count = len({run.pairing_seed for run in recipe.runs}) if recipe.runs[0].is_branch else len(recipe.runs)
+    count = len({run.pairing_seed for run in runs}) if runs[0].is_branch else len(runs)
     return ", ".join(filter(None, [format_integer(count), *parts]))
 
 

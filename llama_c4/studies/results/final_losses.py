@@ -46,18 +46,21 @@ class Recipe:
 
     @classmethod
     def from_runs(cls, label: str, runs: Sequence[RunSummary], get_loss: GetLoss) -> Recipe:
-        """Collect one loss per seed. The branches of one parent are not independent, so they give their mean.
-
-        The tuning run for which `tune` chose a recipe is biased by that choice, so it does not count next to new seeds.
-        """
-        unbiased = [run for run in runs if not is_tuning_run(run.path)] or runs
-        ranked = (run for run in unbiased if run.is_diverged or not run.is_stopped_early)
+        """Collect one loss per seed. The branches of one parent are not independent, so they give their mean."""
+        ranked = (run for run in drop_biased_runs(runs) if run.is_diverged or not run.is_stopped_early)
         losses = {
             run.path: loss for run in ranked if (loss := math.nan if run.is_diverged else get_loss(run)) is not None
         }
         groups = group_by_seed([run for run in runs if run.path in losses])
         means = {seed: fmean(losses[run.path] for run in group) for seed, group in groups.items()}
         return cls(label, means, runs[0].settings, runs)
+
+
+def drop_biased_runs(runs: Sequence[RunSummary]) -> list[RunSummary]:
+    """Drop the tuning runs whose recipes also have new seeds. `tune` chose those recipes for these runs' low losses."""
+    tuning_paths = {run.path for run in runs if is_tuning_run(run.path)}
+    confirmed = {run.recipe for run in runs if run.path not in tuning_paths} if tuning_paths else set()
+    return [run for run in runs if run.path not in tuning_paths or run.recipe not in confirmed]
 
 
 def group_by_seed(runs: Sequence[RunSummary]) -> dict[Hashable, list[RunSummary]]:

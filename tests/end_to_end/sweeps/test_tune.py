@@ -9,6 +9,9 @@ import pytest
 
 import llama_c4
 from llama_c4.commands.main import main
+from llama_c4.studies.report.plotting.catalog import LOSS_PLOT
+from llama_c4.studies.report.plotting.chart import build_chart
+from llama_c4.studies.results.run_summary import scan
 from tests.end_to_end.conftest import BUDGET, DATA, SHAPE, quiet_environment
 
 pytestmark = pytest.mark.slow
@@ -78,6 +81,18 @@ def test_results_come_only_from_new_seeds_and_agree_with_compare(study, capsys):
     assert {row["loss"] for row in llama_c4.recipes(study)} >= rows.keys()  # not pooled with the tuning seed
     assert main(["status", str(study)]) == 0 and f"size-2: {min(rows):.4f}" in capsys.readouterr().out
     assert main(["compare", str(study)]) == 2 and "only the latter are evidence" in capsys.readouterr().err
+
+
+def test_exports_and_curves_do_not_pool_the_tuning_seed_with_new_seeds(study, tmp_path, capsys):
+    assert main(["export", str(study), "--as", "dataset", "--to", str(tmp_path / "export")]) == 0
+    capsys.readouterr()
+    assert main(["compare", str(tmp_path / "export"), "--json"]) == 0
+    output = capsys.readouterr().out
+    assert all(str(row["loss"])[:8] in output for row in read_results(study)["results"])
+
+    runs = [run for run in scan(study) if run.settings["model.hidden_size"] == 16]
+    seeds = {frozenset(run.seed for run in series.runs) for series in build_chart(LOSS_PLOT, runs).series}
+    assert frozenset({1, 2}) in seeds and seeds <= {frozenset({1, 2}), frozenset({42})}
 
 
 def test_report_plot_and_presets(study, tmp_path, capsys):

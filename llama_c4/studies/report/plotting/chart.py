@@ -42,6 +42,7 @@ from llama_c4.studies.report.plotting.palette import DASHES, NUM_HUES, LineStyle
 from llama_c4.studies.report.plotting.spec import PROGRESS_LABELS, Layer, Plot
 from llama_c4.studies.results.final_losses import (
     Recipe,
+    drop_biased_runs,
     get_final_loss,
     group_by_corpus,
     group_by_recipe,
@@ -156,6 +157,7 @@ class Chart:
 
 def build_chart(plot: Plot, runs: Sequence[RunSummary]) -> Chart:
     """Compute a figure's data. Only runs that differ in nothing but their seeds are averaged."""
+    runs = drop_biased_runs(runs)
     corpora = group_by_corpus(runs)
     rows = {run.path: describe_run(run) | {"corpus": name} for name, members in corpora.items() for run in members}
     mapped = [key for key in (plot.x if plot.is_response else "", plot.hue, plot.style, plot.column) if key]
