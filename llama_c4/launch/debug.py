@@ -28,10 +28,10 @@ class DebugCluster:
         return check_gpu_requests(arrays, num_gpus) if num_gpus else []
 
     def submit(self, folder: Path, arrays: Sequence[JobArray]) -> None:
-        enqueue(folder, arrays, launcher="debug", is_alive=_is_alive)
+        enqueue(folder, arrays, launcher="debug")
 
     def read_statuses(self, folder: Path, arrays: Sequence[JobArray]) -> list[JobStatus]:
-        return read_statuses(folder, arrays, is_alive=_is_alive)
+        return read_statuses(folder, arrays)
 
     def find_active(self, folder: Path, array: JobArray) -> set[int]:
         return set()
@@ -64,12 +64,12 @@ class DebugCluster:
                         self._run(folder, status)
 
     def _run(self, folder: Path, status: JobStatus) -> None:
-        attempt = begin(folder, status.array_name, status.index, job=None)
-        result = run_job_function(attempt.paths, attempt.submission)
-        attempt.write_result(result)
+        paths = JobPaths(folder, status.array_name, status.index)
+        if (lock := try_lock(paths.lock.parent, paths.lock.name)) is None:
+            return  # another command has just started this job
+        with lock:
+            attempt = begin(folder, status.array_name, status.index, job=None)
+            result = run_job_function(paths, attempt.submission)
+            attempt.write_result(result)
         if result.state == "stopped":
             raise SystemExit(result.exit_code)
-
-
-def _is_alive(paths: JobPaths) -> bool:
-    return False  # jobs run synchronously, so none is running when this is called

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 from llama_c4.launch.job_arrays import DONE_STATES, JobArray, JobStatus
@@ -16,21 +16,16 @@ from llama_c4.launch.manifest import (
 )
 from llama_c4.launch.paths import JobPaths, JobRecord, make_folders, read_record, write_record
 from llama_c4.runtime.code_version import compute_source_sha256
+from llama_c4.runtime.folder_lock import is_locked
 from llama_c4.runtime.outcome import JobState
 
-IsAlive = Callable[[JobPaths], bool]
 
-
-def enqueue(folder: Path, arrays: Sequence[JobArray], *, launcher: str, is_alive: IsAlive) -> None:
-    """Add the new, failed, stopped and cancelled jobs to the manifest.
-
-    Args:
-        is_alive: Checks whether a job's process is running.
-    """
+def enqueue(folder: Path, arrays: Sequence[JobArray], *, launcher: str) -> None:
+    """Add the new, failed, stopped and cancelled jobs to the manifest."""
     source_hash = compute_source_sha256()
     for array in arrays:
         make_folders(folder, array.name)
-        array_statuses = read_statuses(folder, [array], is_alive=is_alive)
+        array_statuses = read_statuses(folder, [array])
         submissions = read_manifest(folder)
         queued = {
             s.index
@@ -45,30 +40,26 @@ def enqueue(folder: Path, arrays: Sequence[JobArray], *, launcher: str, is_alive
             record_event(folder, "submitted", submission, job=None)
 
 
-def read_statuses(folder: Path, arrays: Sequence[JobArray], *, is_alive: IsAlive) -> list[JobStatus]:
-    """Derive each job's status from its record and from whether its process is alive."""
+def read_statuses(folder: Path, arrays: Sequence[JobArray]) -> list[JobStatus]:
+    """Derive each job's status from its record and from its lock, which is held while it runs."""
     submissions = read_manifest(folder)
-    return [
-        _read_status(folder, submissions, array.name, index, is_alive)
-        for array in arrays
-        for index in range(array.num_jobs)
-    ]
+    return [_read_status(folder, submissions, array.name, index) for array in arrays for index in range(array.num_jobs)]
 
 
-def _read_status(
-    folder: Path, submissions: Sequence[Submission], array_name: str, index: int, is_alive: IsAlive
-) -> JobStatus:
+def _read_status(folder: Path, submissions: Sequence[Submission], array_name: str, index: int) -> JobStatus:
     paths = JobPaths(folder, array_name, index)
     submission, record = find_latest_submission(submissions, array_name, index), read_record(paths)
     if record is None or submission is None:
         return JobStatus(array_name=array_name, index=index, state="pending")
     state: JobState = record.state
     reason = record.reason
-    if is_alive(paths):
+    if is_locked(paths.lock):
         state, reason = "running", ""
     elif record.submission != submission.name:
         state, reason = "pending", ""
     elif record.state == "running":
+        if read_record(paths) != record:  # the job has ended since its record was read
+            return _read_status(folder, submissions, array_name, index)
         state, reason = (
             "failed",
             "the process exited without recording a result (it was killed, or the machine went down)",

@@ -50,10 +50,10 @@ class LocalCluster:
     def submit(self, folder: Path, arrays: Sequence[JobArray]) -> None:
         for array in arrays:
             make_submitit_folder(folder, array.resources)
-        enqueue(folder, arrays, launcher="local", is_alive=_is_alive)
+        enqueue(folder, arrays, launcher="local")
 
     def read_statuses(self, folder: Path, arrays: Sequence[JobArray]) -> list[JobStatus]:
-        return read_statuses(folder, arrays, is_alive=_is_alive)
+        return read_statuses(folder, arrays)
 
     def find_active(self, folder: Path, array: JobArray) -> set[int]:
         states = ("running", "pending") if is_locked(jobs_folder(folder) / LOCK_FILE) else ("running",)
@@ -76,9 +76,9 @@ class LocalCluster:
         deadline = time.monotonic() + STOP_SECONDS
         for status in running:
             paths = JobPaths(folder, status.array_name, status.index)
-            while _is_alive(paths) and time.monotonic() < deadline:
+            while is_locked(paths.lock) and time.monotonic() < deadline:
                 time.sleep(POLL_SECONDS)
-            if _is_alive(paths):
+            if is_locked(paths.lock):
                 _send_signal(_read_local_pid(folder, status), signal.SIGKILL)
         for updated in self.read_statuses(folder, arrays):
             was_running = any((s.array_name, s.index) == (updated.array_name, updated.index) for s in running)
@@ -148,7 +148,7 @@ class _Queue:
         """Assign free devices to the jobs whose dependencies are satisfied, in order."""
         self._reap_processes()
         for array in self._arrays:
-            job_statuses = read_statuses(self._folder, self._arrays, is_alive=_is_alive)
+            job_statuses = read_statuses(self._folder, self._arrays)
             array_statuses = [s for s in job_statuses if s.array_name == array.name]
             blocker = find_blocker(array, job_statuses)
             waiting = self._list_waiting(array, array_statuses)
@@ -177,7 +177,7 @@ class _Queue:
     def _reap_processes(self) -> None:
         """Reap exited processes. A job that died before writing a record is marked as failed, not restarted."""
         ended = {key: process for key, (process, _) in self._children.items() if process.poll() is not None}
-        for status in read_statuses(self._folder, self._arrays, is_alive=_is_alive):
+        for status in read_statuses(self._folder, self._arrays):
             process = ended.get((status.array_name, status.index))
             if process is None:
                 continue
@@ -245,10 +245,6 @@ def _can_progress(arrays: Sequence[JobArray], job_statuses: Sequence[JobStatus])
         array.name in pending_arrays and (is_ready(array, job_statuses) or find_blocker(array, job_statuses))
         for array in arrays
     )
-
-
-def _is_alive(paths: JobPaths) -> bool:
-    return bool(is_locked(paths.lock))
 
 
 def _read_local_pid(folder: Path, status: JobStatus) -> int | None:

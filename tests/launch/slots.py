@@ -13,6 +13,8 @@ from typing import Any
 
 from llama_c4.config.errors import DivergedError, TrainingError
 from llama_c4.config.world import read_rank_info
+from llama_c4.launch.debug import DebugCluster
+from llama_c4.launch.manifest import list_submitted_arrays, read_manifest
 from llama_c4.launch.paths import JobPaths, read_record
 from llama_c4.runtime.stop_signals import StopRequest
 
@@ -35,6 +37,12 @@ def _write(folder: Path, stage: str, slot: int, row: object) -> None:
 def note(folder: Path, stage: str, slot: int) -> None:
     """Write one row."""
     _write(folder, stage, slot, "done")
+
+
+def reads_status(folder: Path, stage: str, slot: int) -> None:
+    """Write the state that `status` reports for this job."""
+    arrays = list_submitted_arrays(read_manifest(folder))
+    _write(folder, stage, slot, DebugCluster().read_statuses(folder, arrays)[slot].state)
 
 
 def overlaps(folder: Path, stage: str, slot: int) -> None:

@@ -62,6 +62,11 @@ def test_every_job_runs_once_even_if_the_command_is_repeated(cluster: type[Clust
     assert len(read_manifest(folder)) == 1
 
 
+def test_a_job_in_this_process_is_reported_as_running(folder: Path) -> None:
+    assert run(DebugCluster(), folder, [make_array("a", 1, "reads_status")]) == {"a": ["succeeded"]}
+    assert rows(folder, "a", 0) == ["running"]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("cluster", CLUSTERS)
 def test_a_stage_waits_for_the_end_or_the_success_of_another(cluster: type[Cluster], folder: Path) -> None:
