@@ -14,6 +14,7 @@ from llama_c4.commands.command import (
     add_checkpoint_argument,
     add_overrides,
     check_keys,
+    reject_tuning_folders,
     resolve_checkpoint,
 )
 from llama_c4.config.errors import ConfigError, DataError, UserError
@@ -77,6 +78,7 @@ def run(args: Namespace) -> int:
     if args.path.is_dir() and not (args.path / "config.yaml").is_file():
         from llama_c4.run.published.export import export_study_dataset
 
+        reject_tuning_folders([args.path])
         return export_study_dataset(args.path, args.to)
     from llama_c4.run.published.export import export_run_dataset
     from llama_c4.run.published.import_run import resolve_published_run
