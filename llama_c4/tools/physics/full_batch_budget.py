@@ -103,7 +103,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("runs", type=Path, help="folder that contains the run folders")
     parser.add_argument("--loss", type=float, required=True, help="target validation loss, in nats per token")
-    parser.add_argument("--fixed-tokens", type=int, required=True, help="number of tokens in the full batch")
+    parser.add_argument("--fixed-tokens", type=int, help="predict the updates for a full batch of this many tokens")
     args = parser.parse_args()
     try:
         best = find_fastest_recipes(group_by_recipe(scan(args.runs)), args.loss)
@@ -114,7 +114,9 @@ def main() -> None:
     for size, (updates, recipe) in best.items():
         print(f"| {size:,} | {updates:.1f} | {law.updates(size):.1f} | {recipe.runs[0].lr} |")
     print(f"S(B) = {law.s_min:.1f} (1 + {law.b_noise:,.0f} / B), RMS relative error {law.residual:.1%}")
-    print(f"full batch of {args.fixed_tokens:,} tokens: {law.updates(args.fixed_tokens):.1f} updates")
+    print(f"critical batch size: {law.b_noise:,.0f} tokens")
+    if args.fixed_tokens is not None:
+        print(f"full batch of {args.fixed_tokens:,} tokens: {law.updates(args.fixed_tokens):.1f} updates")
 
 
 if __name__ == "__main__":
