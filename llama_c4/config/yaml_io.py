@@ -25,7 +25,7 @@ else:  # some systems build PyYAML without libyaml; the fallback is equivalent b
 # Implicit types of unquoted scalars: (tag, pattern, possible first characters).
 _IMPLICIT_TYPES = (
     ("null", r"(null|~|)$", ["n", "~", ""]),
-    ("bool", r"(true|false|True|False)$", list("tfTF")),
+    ("bool", r"(true|false|True|False|TRUE|FALSE)$", list("tfTF")),
     ("int", r"[-+]?(0|[1-9][0-9]*)$", list("-+0123456789")),
     (
         "float",
