@@ -301,6 +301,8 @@ def _describe_shared_state(runs: Sequence[RunSummary]) -> str:
         variants = {(run.pairing_seed, repr(state[key])) for run, state in zip(runs, states, strict=True)}
         return "same" if len(variants) == len({run.pairing_seed for run in runs}) else "different"
 
+    if len({run.total_targets for run in runs}) > 1:  # a digest covers the whole budget, so it cannot show a prefix
+        return f"{describe('initial_weights')} initial weights, different token budgets"
     data = "data order" if has_digests else "data settings"
     return f"{describe('initial_weights')} initial weights, {describe('blocks')} {data}"
 
@@ -312,7 +314,7 @@ def _select_state_settings(run: RunSummary) -> dict[str, Any]:
     cache = run.environment.get("cache_identity") or run.result.get("cache_identity")
     return {
         "initial_weights": sorted(item for item in settings.items() if item[0].startswith("model.")),
-        "blocks": [*order, settings.get("model.context_length"), cache, run.total_targets],
+        "blocks": [*order, settings.get("model.context_length"), cache],
     }
 
 

@@ -176,6 +176,12 @@ def test_runs_with_different_data_orders_are_paired_and_labelled(override, tmp_p
     assert re.search(r"3 \(seeds 1 2 3\).*different data settings", run_compare(capsys, tmp_path))
 
 
+def test_different_budgets_are_not_called_a_different_data_order(tmp_path, capsys):
+    write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3))
+    write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3), worse=0.02, overrides=("training.total_tokens=1966080",))
+    assert "same initial weights, different token budgets" in run_compare(capsys, tmp_path)
+
+
 def test_different_model_shapes_share_only_the_data(tmp_path, capsys):
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3))
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3), worse=0.02, overrides=("model.num_layers=2",))
