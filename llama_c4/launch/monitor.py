@@ -39,7 +39,8 @@ def submit_and_wait(
     num_deferred = sum(status.state == "deferred" for status in statuses)
     remark = "" if num_new + num_deferred == num_jobs else " (the others are pending, running or finished)"
     hint = f"follow them with `llama-c4 status {quote_path(folder)} --watch`"
-    logger.info(f"{num_new} of {format_count(num_jobs, 'job')} submitted to {launcher}{remark}; {hint}")
+    place = "to run in this process" if launcher == "debug" else f"submitted to {launcher}"
+    logger.info(f"{num_new} of {format_count(num_jobs, 'job')} {place}{remark}; {hint}")
     if not cluster.is_local and (outdated := _list_outdated_settings(folder, arrays, statuses)):
         hint = f"to apply the new settings, run `{cancel}` and then this command again"
         logger.info(f"pending and running jobs keep {', '.join(outdated)}; {hint}")
@@ -54,7 +55,7 @@ def submit_and_wait(
         cluster.detach(folder)
         return []
     try:
-        cluster.wait(folder, arrays, log_prefix=f"{launcher}: ")
+        cluster.wait(folder, arrays, log_prefix="" if launcher == "debug" else f"{launcher}: ")
     except KeyboardInterrupt:
         logger.error(f"running jobs continue; run the same command to resume waiting, or `{cancel}`")
         raise

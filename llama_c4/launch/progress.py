@@ -95,7 +95,10 @@ class Progress:
         stage = self._find_latest_stage()
         corpora = group_by_corpus(merge_runs(run for path, run in self.runs.items() if stage in (None, path.parent)))
         for corpus, runs in corpora.items():
-            losses = {recipe.label or recipe.runs[0].name: recipe.losses for recipe in group_by_recipe(runs)}
+            losses = {
+                r.label or (f"mean of {len(r.losses)} seeds" if len(r.losses) > 1 else r.runs[0].name): r.losses
+                for r in group_by_recipe(runs)
+            }
             if ranking := order_by_mean(losses):
                 loss = fmean(losses[ranking[0]].values())
                 label = f"{ranking[0]}; {corpus}" if len(corpora) > 1 else ranking[0]
