@@ -179,6 +179,8 @@ def test_runs_with_different_data_orders_are_paired_and_labelled(override, tmp_p
 def test_different_budgets_are_not_called_a_different_data_order(tmp_path, capsys):
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3))
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3), worse=0.02, overrides=("training.total_tokens=1966080",))
+    for path in tmp_path.glob("*1966080/status.json"):
+        path.write_text(json.dumps(json.loads(path.read_text()) | {"total_targets": 1966080}))
     assert "same initial weights, different token budgets" in run_compare(capsys, tmp_path)
 
 
