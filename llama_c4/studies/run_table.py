@@ -27,7 +27,8 @@ from llama_c4.config.formatting import (
     format_percent,
     format_setting,
 )
-from llama_c4.studies.results.final_losses import group_by_corpus, group_by_recipe
+from llama_c4.studies.loss_table.columns import BIAS_HEADING
+from llama_c4.studies.results.final_losses import drop_biased_runs, group_by_corpus, group_by_recipe
 from llama_c4.studies.results.labels import (
     GENERATED_SUFFIX,
     apply_choices,
@@ -267,6 +268,8 @@ def format_tsv(runs: Sequence[RunSummary]) -> str:
         Column("corpus", None, lambda run: corpora[run.path]),
         Column("parameters", None, lambda run: run.num_parameters),
     ]
+    if len(unbiased := {run.path for run in drop_biased_runs(runs)}) < len(runs):
+        columns.append(Column(BIAS_HEADING, None, lambda run: run.path not in unbiased))
     rows = [
         [TSV_HEADINGS.get(column.heading, column.heading) for column in columns],
         *([_format_tsv_cell(column.value(run)) for column in columns] for run in runs),
