@@ -81,13 +81,7 @@ def set_up_campaign(
         ConfigError: The folder holds another campaign. The message lists the differences.
         CheckpointError: The folder cannot be created or used, or another process is setting it up.
     """
-    if folder.exists():
-        names = {entry.name for entry in folder.iterdir()} - {QUESTION} if folder.is_dir() else {folder.name}
-        if names and not names & {DEFINITION_FILE, LOCK_FILE}:
-            listing = ", ".join(sorted(names)[:5])
-            raise CheckpointError(
-                f"{folder} is not empty ({listing}) and not a campaign folder. Choose another --folder."
-            )
+    _check_no_other_files(folder)
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
@@ -105,6 +99,19 @@ def set_up_campaign(
         else:
             _write_campaign(definition, candidates, folder, launcher=launcher)
     return open_campaign(folder)
+
+
+def check_folder(
+    definition: CampaignDefinition, candidates: Mapping[str, Sequence[CandidateRun]], folder: Path, *, launcher: str
+) -> list[str]:
+    """Return the reasons for which `set_up_campaign` would reject a folder's contents. Writes nothing."""
+    try:
+        _check_no_other_files(folder)
+        if (folder / DEFINITION_FILE).exists():
+            _check_same_campaign(definition, candidates, folder, launcher=launcher)
+    except (CheckpointError, ConfigError) as error:
+        return [str(error)]
+    return []
 
 
 def read_job_arrays(definition: CampaignDefinition, *, on: str) -> list[JobArray]:
@@ -172,6 +179,16 @@ def _write_campaign(
         start_tuning(build_tuning(definition, candidates), folder)
     write_json(folder / CLUSTER_FILE, {"on": launcher})
     write_text(folder / DEFINITION_FILE, write_tree(definition.to_dict()))
+
+
+def _check_no_other_files(folder: Path) -> None:
+    """Reject a path that is a file, or a folder that has files but no campaign."""
+    if not folder.exists():
+        return
+    names = {entry.name for entry in folder.iterdir()} - {QUESTION} if folder.is_dir() else {folder.name}
+    if names and not names & {DEFINITION_FILE, LOCK_FILE}:
+        listing = ", ".join(sorted(names)[:5])
+        raise CheckpointError(f"{folder} is not empty ({listing}) and not a campaign folder. Choose another --folder.")
 
 
 def _check_same_campaign(

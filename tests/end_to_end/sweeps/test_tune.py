@@ -1,6 +1,7 @@
 """`llama-c4 tune` trains micro models on a Markov chain."""
 
 import json
+import re
 import shutil
 import signal
 from pathlib import Path
@@ -9,6 +10,8 @@ import pytest
 
 import llama_c4
 from llama_c4.commands.main import main
+from llama_c4.launch.campaign.driver import open_campaign
+from llama_c4.launch.slurm.cluster import SlurmCluster
 from llama_c4.studies.report.plotting.catalog import LOSS_PLOT
 from llama_c4.studies.report.plotting.chart import build_chart
 from llama_c4.studies.results.run_summary import scan
@@ -18,6 +21,7 @@ pytestmark = pytest.mark.slow
 
 SIZES = ["model.hidden_size=8,16", "runtime.seed=1,2"]
 STUDY = [*SIZES, "optim=adamw,muon", "optim.lr=0.04", "--search", "optim.lr=0.02:0.16"]
+SMALLEST_SIZE = re.compile("(runs|confirm)/size-1/")
 UNSTABLE = '''
 import os
 
@@ -88,8 +92,12 @@ def test_exports_and_curves_do_not_pool_the_tuning_seed_with_new_seeds(study, tm
     assert main(["export", str(study), *export]) == 2 and main(["export", str(study.parent), *export]) == 0
     capsys.readouterr()
     assert main(["compare", str(tmp_path / "export"), "--json"]) == 0
-    output = capsys.readouterr().out
-    assert all(str(row["loss"])[:8] in output for row in read_results(study)["results"])
+    outputs = [capsys.readouterr().out]
+    assert main(["runs", str(study)]) == 0
+    (tmp_path / "runs.tsv").write_text(capsys.readouterr().out)
+    assert main(["compare", str(tmp_path / "runs.tsv"), "--json"]) == 0
+    outputs.append(capsys.readouterr().out)
+    assert all(str(row["loss"])[:8] in output for row in read_results(study)["results"] for output in outputs)
 
     runs = [run for run in scan(study) if run.settings["model.hidden_size"] == 16]
     seeds = {frozenset(run.seed for run in series.runs) for series in build_chart(LOSS_PLOT, runs).series}
@@ -111,6 +119,33 @@ def test_report_plot_and_presets(study, tmp_path, capsys):
     config = llama_c4.compose(f"--config-dir={tmp_path}", "experiment=best")
     best = read_results(study)["results"][-1]["settings"]["optim.lr"]
     assert (config.optim.name, config.optim.lr, config.model.hidden_size) == ("muon", best, 16)
+
+
+def test_dry_run_reports_a_folder_that_holds_something_else(study, micro_cache, capsys):
+    assert tune(micro_cache, study, *STUDY, "--dry-run") == 0 and "would be rejected" not in capsys.readouterr().out
+    assert tune(micro_cache, study, *STUDY, "--predict", "--dry-run") == 0
+    assert f"would be rejected: {study} holds another campaign" in capsys.readouterr().out
+    assert tune(micro_cache, study.parent, *STUDY, "--dry-run") == 0
+    assert f"would be rejected: {study.parent} is not empty" in capsys.readouterr().out
+
+
+@pytest.mark.slurm
+@pytest.mark.timeout(900)
+@pytest.mark.usefixtures("warm_jobs")
+def test_cancelled_study_on_slurm_resumes_to_the_same_losses(slurm, study, micro_cache, tmp_path):
+    folder = tmp_path / "slurm"
+    args = ["model.hidden_size=8", *STUDY[1:], "--no-speedup", "hydra/launcher=submitit_slurm"]
+    slurm.run("scontrol", "update", "partitionname=main", "state=down")  # all jobs stay in the queue
+    try:
+        assert tune(micro_cache, folder, *args, "hydra.launcher.cpus_per_task=1") == 0
+        assert main(["cancel", str(folder)]) == 0
+    finally:
+        slurm.run("scontrol", "update", "partitionname=main", "state=up")
+    assert not read_losses(folder) and main(["resume", str(folder)]) == 0
+    SlurmCluster().wait(folder, open_campaign(folder).arrays)
+    assert read_results(folder)["finished"] and (folder / "report.html").exists()
+    in_process = read_losses(study)
+    assert read_losses(folder) == {path: in_process[path] for path in in_process if SMALLEST_SIZE.match(path)}
 
 
 def test_killed_search_resumes_with_the_same_runs(study, micro_cache, warm, tmp_path):
