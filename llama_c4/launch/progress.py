@@ -89,9 +89,11 @@ class Progress:
     def format_summary(self) -> str:
         """Format the number of tasks in each state, the time left, and the best mean final loss on each corpus."""
         parts = [self.format_counts()]
-        if any(task.state in ACTIVE_STATES for task in self.tasks):
+        if active := [task for task in self.tasks if task.state in ACTIVE_STATES]:
             seconds = self.estimate_seconds_left()
-            parts.append("time left unknown" if seconds is None else f"about {format_duration(seconds)} left")
+            # A job whose run is not chosen yet may be skipped.
+            bound = "up to " if any(task.folder is None and task.size[1] for task in active) else ""
+            parts.append("time left unknown" if seconds is None else f"{bound}about {format_duration(seconds)} left")
         stage = self._find_latest_stage()
         corpora = group_by_corpus(merge_runs(run for path, run in self.runs.items() if stage in (None, path.parent)))
         for corpus, runs in corpora.items():

@@ -174,3 +174,6 @@ def test_time_left_scales_with_tokens_parameters_and_parallel_runs(tmp_path):
     tasks = [Task(str(index), state, Path(str(index)), size) for index, state in enumerate(["running", "queued"] * 2)]
     snapshot = progress.Progress(tmp_path, [], tasks, {run.path: run})
     assert snapshot.estimate_seconds_left() == pytest.approx(4 * 2 * run.seconds("elapsed_seconds") / 2)
+    assert "; about " in snapshot.format_summary()
+    unchosen = Task("next round", "queued", None, size)
+    assert "; up to about " in progress.Progress(tmp_path, [], [*tasks, unchosen], {run.path: run}).format_summary()
