@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from llama_c4 import __version__
 from llama_c4.commands.command import (
+    OVERRIDES_HELP,
     Command,
     add_config_dir,
     add_overrides,
@@ -41,7 +42,7 @@ class _RejectFlag(Action):
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    add_overrides(parser)
+    add_overrides(parser, f"{OVERRIDES_HELP}; `--cfg job` prints the keys, and an unknown choice lists the valid ones")
     add_config_dir(parser)
     add_saved_config(parser)
     parser.add_argument(
