@@ -254,16 +254,18 @@ def _check_unlisted(
     """Return a hint if an argument that the signature does not list is invalid.
 
     A signature with `**kwargs` accepts every name, including a typo that then has no effect. Such a name is accepted if
-    the source code mentions it, rejected if it resembles a known name, and otherwise accepted with a warning.
+    the source code reads it as a key or an attribute, rejected if the source lacks it and it resembles a known name,
+    and otherwise accepted with a warning. A local variable of that name does not show that the argument is used.
     """
     owners = inspect.getmro(factory)[:-1] if isinstance(factory, type) and has_var_kwargs else (factory,)
     listed = [p for owner in owners for p in _read_signature(owner).parameters.values()]
     names = [p.name for p in listed if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY) and p.name not in reserved]
     if not has_var_kwargs:
         return did_you_mean(name, names, prefix=f"{key}.") or f"valid arguments: {', '.join(names) or 'none'}"
-    if name in names or any(name in _read_identifiers(owner) for owner in owners):
+    prefixes = {prefix for owner in owners for prefix, identifier in _read_identifiers(owner) if identifier == name}
+    if name in names or any(prefixes):
         return None
-    if hint := did_you_mean(name, names, prefix=f"{key}.", cutoff=0.85):
+    if not prefixes and (hint := did_you_mean(name, names, prefix=f"{key}.", cutoff=0.85)):
         return hint
     label = getattr(factory, "__name__", "the target")
     message = f"{key}.{name} is passed to the **kwargs of {label}, so it cannot be checked and may have no effect"
@@ -272,9 +274,10 @@ def _check_unlisted(
 
 
 @cache
-def _read_identifiers(owner: Any) -> frozenset[str]:
+def _read_identifiers(owner: Any) -> frozenset[tuple[str, str]]:
+    """Read the identifiers in the source code, each as (the quote or dot before it or "", the identifier)."""
     with suppress(OSError, TypeError):
-        return frozenset(re.findall(r"\w+", inspect.getsource(owner)))
+        return frozenset(re.findall(r"(['\".]?)(\w+)", inspect.getsource(owner)))
     return frozenset()
 
 

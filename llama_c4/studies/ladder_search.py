@@ -177,6 +177,17 @@ class SizeResult:
     optimum: dict[str, float]
     unbracketed: dict[str, str]
 
+    def list_ineffective_keys(self) -> list[str]:
+        """List the keys for which all runs that differ from the best run only in that key have exactly its loss."""
+        if (best := self.best) is None:
+            return []
+        losses: dict[str, set[float | None]] = {}
+        for run, loss in self.losses.items():
+            changed = [key for key, value in run.values if value != best.settings[key]]
+            if len(changed) == 1:
+                losses.setdefault(changed[0], set()).add(loss)
+        return [key for key, values in losses.items() if values == {self.losses[best]}]
+
     def list_near_ties(self, margin: float = DEFAULT_TIE_MARGIN) -> list[Candidate]:
         """List the other runs whose loss is within `margin` of the best loss, best first."""
         finite = {run: loss for run, loss in self.losses.items() if loss is not None and loss < math.inf}

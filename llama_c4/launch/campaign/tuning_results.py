@@ -118,6 +118,10 @@ def _describe_search(tuning: Tuning, stage: str, arm: str, search: SearchResult,
         return replace(row, remarks=["no run of its search had a finite loss"] * (search.status == "failed"))
     remarks = [f"{key} is not bracketed: {reason}" for key, reason in size.unbracketed.items()]
     remarks += [f"has no {key} to search" for key in tuning.search.keys if key not in size.best.settings]
+    if ineffective := size.list_ineffective_keys():
+        remarks += [f"{key} had no effect: its tested values gave identical losses" for key in ineffective]
+        optimum = {key: value for key, value in size.optimum.items() if key not in ineffective}
+        row = replace(row, search=replace(size, optimum=optimum))
     if tuning.search.predict and tuning.definition.next_stage(stage) is None:
         remarks.append("the settings are predicted, and not confirmed to be the best")
         row = replace(row, search=replace(size, optimum={}))

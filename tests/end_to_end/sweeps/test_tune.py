@@ -22,6 +22,15 @@ pytestmark = pytest.mark.slow
 SIZES = ["model.hidden_size=8,16", "runtime.seed=1,2"]
 STUDY = [*SIZES, "optim=adamw,muon", "optim.lr=0.04", "--search", "optim.lr=0.02:0.16"]
 SMALLEST_SIZE = re.compile("(runs|confirm)/size-1/")
+IGNORING = """
+import torch
+
+
+class Ignoring(torch.optim.AdamW):
+    def __init__(self, params, lr, **kwargs):
+        beta2 = 0.95
+        super().__init__(params, lr=lr, betas=(kwargs["momentum"], beta2), weight_decay=0)
+"""
 UNSTABLE = '''
 import os
 
@@ -181,6 +190,19 @@ def test_failed_run_holds_the_search_and_diverged_runs_lower_the_rate(micro_cach
     assert tune(micro_cache, "failing", *args, "--skip-failed") == 1
     results = read_results(Path("failing"))
     assert results["finished"] and results["results"][0]["remarks"] == ["no run of its search had a finite loss"]
+
+
+def test_setting_that_the_optimizer_ignores_has_no_optimum(micro_cache, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    Path("ignoring_optim.py").write_text(IGNORING)
+    args = ["optim._target_=ignoring_optim.Ignoring", "optim.weight_decay=0", "optim.lr=0.04", "runtime.seed=1,2"]
+    args += ["optim.beta2=0.99", "optim.momentum=0.5", "--search", "optim.lr=0.02:0.08,optim.beta2"]
+    assert tune(micro_cache, "study", *args) == 0
+    log = "".join(capsys.readouterr())
+    assert "optim.beta2 is passed to the **kwargs" in log and "optim.momentum is passed" not in log
+    (row,) = read_results(Path("study"))["results"]
+    assert [text.split()[0] for text in row["remarks"] if "had no effect" in text] == ["optim.beta2"]
+    assert list(row["optimum"]) == ["optim.lr"]
 
 
 def test_distant_starts_end_near_the_best_of_a_grid(micro_cache, tmp_path):
