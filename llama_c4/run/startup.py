@@ -86,6 +86,13 @@ def check_start(
     Raises:
         UserError: The checkpoint or the source is unusable, or does not fit the run.
     """
+    if (first_batch := inputs.plan.update(0).targets) < state.config.training.batch_tokens:
+        log_once(
+            logger.warning,
+            f"training.batch_tokens={state.config.training.batch_tokens}: updates have only about {first_batch} "
+            "tokens, because the evaluation interval limits them. Raise training.epoch_tokens, and the budget if "
+            "needed, to at least the batch size.",
+        )
     if not state.resumes:
         return open_start(state.config, inputs, state.folder, source) if get_source(state.config.training) else None
     position, status = check_latest_checkpoint(state.config, state.folder, inputs, precision), read_status(state.folder)

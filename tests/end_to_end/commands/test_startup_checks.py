@@ -15,7 +15,7 @@ from llama_c4.model import llama
 from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from llama_c4.runtime.folder_lock import FolderLock
-from tests.end_to_end.conftest import micro_overrides
+from tests.end_to_end.conftest import BUDGET, DATA, SHAPE, micro_overrides
 from tests.end_to_end.runs import StopAt
 
 RUN = Path("runs", "micro")
@@ -175,3 +175,10 @@ def test_little_disk_space_is_a_warning_if_a_checkpoint_fits(case, capsys):
     set_free_bytes(case.monkeypatch, 200_000)
     assert main(["preflight", "-m", *case.micro, "run.name=null", "runtime.seed=1,2,3"]) == 0
     assert (error := capsys.readouterr().err).count("warning") == 1 and "the runs may need" in error
+
+
+@pytest.mark.parametrize(("batch_tokens", "warns"), [(448, False), (896, True)])
+def test_batch_larger_than_the_evaluation_interval_is_a_warning(batch_tokens, warns, micro_cache, tmp_path, capsys):
+    overrides = [*SHAPE, *DATA, *BUDGET, "runtime=cpu", f"data.cache_dir={micro_cache}", f"run.output_dir={tmp_path}"]
+    assert main(["preflight", *overrides, "training.epoch_tokens=448", f"training.batch_tokens={batch_tokens}"]) == 0
+    assert ("updates have only about 448 tokens" in "".join(capsys.readouterr())) == warns
