@@ -47,8 +47,10 @@ class UpdatesLaw:
 def count_updates_to_loss(recipe: Recipe, loss: float) -> float:
     """Count the updates until a recipe's validation loss, averaged over its seeds, reaches `loss`.
 
-    The count is interpolated between evaluations, and is at least the update of the first evaluation. It is infinite if
-    the loss is never reached or a seed diverged.
+    The count is interpolated between evaluations. It is infinite if the loss is never reached or a seed diverged.
+
+    Raises:
+        ConfigError: The count is unknown, because the loss was reached before the first evaluation.
     """
     if any(run.is_diverged for run in recipe.runs):
         return math.inf
@@ -57,16 +59,30 @@ def count_updates_to_loss(recipe: Recipe, loss: float) -> float:
     if not updates:
         return math.inf
     best_so_far = np.minimum.accumulate([fmean(curve[update] for curve in curves) for update in updates])
+    if best_so_far[0] < loss and updates[0] > 1:
+        raise ConfigError(
+            f"--loss {loss:g}: {recipe.runs[0].name} is already at {best_so_far[0]:.4f} in its first evaluation, after "
+            f"{updates[0]} updates. Choose a lower --loss, or train with a smaller training.epoch_tokens."
+        )
     return float(np.interp(loss, best_so_far[::-1], updates[::-1], left=math.inf))
 
 
 def find_fastest_recipes(recipes: Sequence[Recipe], loss: float) -> dict[int, tuple[float, Recipe]]:
-    """Map each batch size B that reached the loss without repeating data to S(B) and its fastest recipe."""
+    """Map each batch size B that reached the loss without repeating data to S(B) and its fastest recipe.
+
+    Raises:
+        ConfigError: A recipe's S(B) is unknown, or its updates were smaller than B.
+    """
     best: dict[int, tuple[float, Recipe]] = {}
-    for recipe in recipes:
-        settings, updates = recipe.runs[0].settings, count_updates_to_loss(recipe, loss)
-        batch_tokens = settings["training.batch_tokens"]
-        if settings.get("data.fixed_tokens") is None and updates < best.get(batch_tokens, (math.inf,))[0]:
+    for recipe in (recipe for recipe in recipes if recipe.runs[0].settings.get("data.fixed_tokens") is None):
+        run = recipe.runs[0]
+        batch_tokens, first = run.settings["training.batch_tokens"], next(iter(run.get_records("validation")), {})
+        if first.get("update") == 1 and first.get("targets", batch_tokens) < batch_tokens:
+            raise ConfigError(
+                f"{run.name}: the evaluation interval limited training.batch_tokens={batch_tokens} to "
+                f"{first['targets']}. Move the run away, and train with a larger training.epoch_tokens."
+            )
+        if (updates := count_updates_to_loss(recipe, loss)) < best.get(batch_tokens, (math.inf,))[0]:
             best[batch_tokens] = updates, recipe
     return dict(sorted(best.items()))
 

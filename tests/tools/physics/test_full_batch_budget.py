@@ -66,6 +66,7 @@ def test_the_residual_is_the_relative_error_of_the_fit() -> None:
         ("5", "30,000 tokens: 22.0"),
         ("1.5", "2 batch sizes"),
         ("-99", "0 batch"),
+        ("7.9", "in its first evaluation, after 7 updates"),
     ],
 )
 def test_command_prints_prediction_or_error(
@@ -84,3 +85,11 @@ def test_command_prints_prediction_or_error(
 def test_increasing_update_counts_are_rejected() -> None:
     with pytest.raises(ConfigError, match="S_min"):
         fit({1000: 10.0, 2000: 20.0, 4000: 30.0})
+
+
+def test_batch_that_the_evaluation_interval_limited_is_rejected(runs: Path) -> None:
+    row = {"kind": "validation", "update": 1, "targets": 2048, "loss": 7.0}
+    for path in runs.glob("8000-0.001-*/metrics.jsonl"):
+        path.write_text(json.dumps(row) + "\n")
+    with pytest.raises(ConfigError, match="batch_tokens=8000 to 2048"):
+        find_fastest_recipes(group_by_recipe(scan(runs)), LOSS)
