@@ -16,7 +16,7 @@ from llama_c4.config.identity import run_folder
 from llama_c4.config.stored import load_config
 from llama_c4.config.yaml_io import write_tree
 from llama_c4.launch.campaign.candidates import CandidateRun
-from llama_c4.launch.campaign.driver import check_folder, open_campaign, set_up_campaign
+from llama_c4.launch.campaign.driver import list_folder_errors, open_campaign, set_up_campaign
 from llama_c4.launch.campaign.paths import DEFINITION_FILE, REPORT_FILE
 from llama_c4.launch.campaign.plans import read_candidates, read_plan
 from llama_c4.launch.campaign.race import format_race_forecast
@@ -93,7 +93,7 @@ def run_campaign(
         show(format_tuning_forecast(build_tuning(definition, candidates), stage_forecasts))
     if dry_run:
         print(_format_dry_run(definition, arrays, candidates, folder))
-        for line in (*check_folder(definition, candidates, folder, launcher=launcher), *workload.rehearse()):
+        for line in (*list_folder_errors(definition, candidates, folder, launcher=launcher), *workload.rehearse()):
             print(f"would be rejected: {line}")
         return 0
     workload.require_valid()

@@ -101,7 +101,7 @@ def set_up_campaign(
     return open_campaign(folder)
 
 
-def check_folder(
+def list_folder_errors(
     definition: CampaignDefinition, candidates: Mapping[str, Sequence[CandidateRun]], folder: Path, *, launcher: str
 ) -> list[str]:
     """Return the reasons for which `set_up_campaign` would reject a folder's contents. Writes nothing."""

@@ -37,7 +37,7 @@ LISTING_HEADINGS = {
 }
 """The headings by which the output of `llama-c4 runs` is recognized."""
 BIAS_HEADING = "selection_bias"
-"""The column of our tables of runs that is true for the runs that `drop_biased_runs` drops."""
+"""The column that marks the runs that `drop_biased_runs` drops, in an exported study and in `llama-c4 runs`."""
 _STATUS_HEADING = "(run )?(status|state)"
 _NOT_A_SETTING = re.compile(
     r"|unnamed \d+|index|name|run|run name|commit|user|tags|sweep|runtime|step|global step|update|epoch|iter|iteration|"
