@@ -159,6 +159,8 @@ def compose_command(overrides: Sequence[str], *, job_num: int | None = None) -> 
                 apply_hydra_override(config, override)
             elif override.prefix == "~":
                 delete_key(config, override)
+            elif override.selects_built_in:
+                _check_built_in(config, override)
             elif not override.is_sweep:
                 OmegaConf.update(config, override.key, override.parse_value(), merge=False)
                 applied[override.key] = override.value.strip()
@@ -171,12 +173,21 @@ def compose_command(overrides: Sequence[str], *, job_num: int | None = None) -> 
     return Composition(request, defaults, config, applied, list(missing), errors)
 
 
+def _check_built_in(config: DictConfig, override: Override) -> None:
+    """Raise ConfigError if `GROUP._target_=null` meets a config file that names a class."""
+    group = override.key.partition(".")[0]
+    if OmegaConf.select(config, f"{group}.name") in CUSTOM_VARIANTS:
+        raise ConfigError(
+            f"{override.text}: null stands for the built-in class, but the selected config has a custom {group}. "
+            f"Select a built-in one with {group}=NAME."
+        )
+
+
 def merge_defaults(request: Request) -> tuple[MergedDefaults, dict[str, str]]:
     """Merge the selected files; also return an error message for each group whose choice does not exist."""
     groups = {o.key: o for o in (*request.choices.values(), *request.hydra) if o.is_group and not o.is_sweep}
-    merge = partial(
-        _merge, request.folders, [group for group in CUSTOM_GROUPS if f"{group}._target_" in request.values]
-    )
+    targets = {group: target for group in CUSTOM_GROUPS if (target := request.values.get(f"{group}._target_"))}
+    merge = partial(_merge, request.folders, [group for group in targets if not targets[group].selects_built_in])
     try:
         defaults = merge(list(groups.values()))
     except ConfigError as error:
@@ -196,9 +207,8 @@ def _apply_saved_config(defaults: MergedDefaults, request: Request) -> MergedDef
         return defaults
     defaults = _replace_with_saved(defaults, path.absolute(), path.exists() and path.stat().st_ctime_ns)
     for group in CUSTOM_GROUPS:
-        if (target := request.values.get(f"{group}._target_")) and (
-            name := defaults.settings[group]["name"]
-        ) not in CUSTOM_VARIANTS:
+        target, name = request.values.get(f"{group}._target_"), defaults.settings[group]["name"]
+        if target and not target.selects_built_in and name not in CUSTOM_VARIANTS:
             raise ConfigError(f"{target.text}: cannot replace {group}={name} of a saved config. Remove --config-path.")
     return defaults
 

@@ -22,7 +22,15 @@ from omegaconf.errors import OmegaConfBaseException
 from llama_c4.config.composition.interpolation import resolve_settings
 from llama_c4.config.conf_files import CONFIG_PATH, LAUNCH_KEY, group_choices, parse_config_dirs, split_config_dirs
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import coerce_value, get_nullable_sections, get_sections, is_text_key, is_text_list, leaves
+from llama_c4.config.fields import (
+    CUSTOM_GROUPS,
+    coerce_value,
+    get_nullable_sections,
+    get_sections,
+    is_text_key,
+    is_text_list,
+    leaves,
+)
 from llama_c4.config.formatting import to_hydra_value
 from llama_c4.config.overrides.aliases import resolve_alias, translate_python_value
 from llama_c4.config.overrides.hints import explain_spaces, explain_sweep, explain_syntax, explain_unassignable
@@ -58,6 +66,11 @@ class Override:
     @property
     def is_hydra(self) -> bool:
         return re.split("[./]", self.key)[0] == "hydra"
+
+    @property
+    def selects_built_in(self) -> bool:
+        """Whether this is `GROUP._target_=null`, which lets a sweep compare a custom class with the built-in one."""
+        return self.key in (f"{group}._target_" for group in CUSTOM_GROUPS) and self.value.strip().lower() == "null"
 
     @cached_property
     def for_hydra(self) -> str:

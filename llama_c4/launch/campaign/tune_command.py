@@ -102,7 +102,7 @@ def _list_arms(lists: Sequence[Sequence[str]], named_arms: Sequence[str]) -> dic
         check_sweep_size(num_arms := num_arms * len(values), "the arms")
     arms: list[tuple[str, Sequence[str]]] = []
     for combination in product(*lists) if lists or not named_arms else ():
-        texts = [text for text in combination if not re.search(r"\._target_=null$", text)]
+        texts = [text for text in combination if not split_override(text).selects_built_in]
         arms.append((" ".join(map(_name_value, texts)) or DEFAULT_ARM, texts))
     for argument in named_arms:
         name, has_overrides, text = argument.partition("=")

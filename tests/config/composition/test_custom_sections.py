@@ -166,3 +166,11 @@ def test_errors_are_reported_before_the_class_is_imported(overrides: list[str], 
     with pytest.raises(ConfigError) as caught:
         compose_config(overrides)
     assert message in str(caught.value)
+
+
+def test_null_target_selects_the_built_in_class() -> None:
+    built_in, custom = (job.config for job in plan_sweep(["optim._target_=null,anywhere.Lion"]))
+    assert recipe_identity(built_in) == recipe_identity(compose_config([]))
+    assert custom.optim.class_path == "anywhere.Lion"
+    with pytest.raises(ConfigError, match="the selected config has a custom optim"):
+        compose_config(["optim=custom", "optim._target_=null"])
