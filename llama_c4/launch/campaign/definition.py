@@ -16,7 +16,7 @@ from typing import Any, cast
 from pydantic import TypeAdapter, ValidationError
 
 from llama_c4.config.composition.sweep_axes import check_sweep_size
-from llama_c4.config.conf_files import CONFIG_DIR, group_choices, suggest_conf, sweeps_dir
+from llama_c4.config.conf_files import CONFIG_DIR, group_choices, split_config_dirs, suggest_conf, sweeps_dir
 from llama_c4.config.dotted_keys import flatten_keys, set_dotted
 from llama_c4.config.errors import ConfigError, did_you_mean
 from llama_c4.config.fields import CUSTOM_GROUPS, get_fields, get_nullable_sections, leaves, list_leaves, to_schema_key
@@ -49,7 +49,8 @@ def find_and_load_definition(
 
     Args:
         path: A file, a name with or without extension, or a campaign that is already loaded.
-        config_dir_overrides: The `--config-dir` arguments. They are added to the overrides of all runs.
+        config_dir_overrides: The `--config-dir` arguments. They are added to the overrides of all runs, and replace the
+            file's config directories that do not exist, as in a campaign that was copied from another machine.
     Raises:
         ConfigError: The campaign does not exist or is invalid.
     """
@@ -59,8 +60,11 @@ def find_and_load_definition(
     definition = (
         load_definition(find_definition(path, parsed.folders), check_size=True) if isinstance(path, Path) else path
     )
-    config_dirs = (f"{CONFIG_DIR}={folder}" for folder in parsed.folders)
-    return dataclasses.replace(cast("Any", definition), overrides=(*config_dirs, *definition.overrides))
+    config_dirs = [f"{CONFIG_DIR}={folder}" for folder in parsed.folders]
+    stored_dirs = split_config_dirs(definition.overrides)[0]
+    missing = [text for text in stored_dirs if config_dirs and read_overrides([text]).errors]
+    kept = (text for text in definition.overrides if text not in missing)
+    return dataclasses.replace(cast("Any", definition), overrides=(*config_dirs, *kept))
 
 
 def add_overrides(definition: CampaignDefinition, overrides: Sequence[str]) -> CampaignDefinition:

@@ -12,7 +12,13 @@ from llama_c4.config.conf_files import sweeps_dir
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import CosineConfig
 from llama_c4.launch.campaign.candidates import compose_candidates
-from llama_c4.launch.campaign.definition import diff_definitions, find_definition, load_definition, parse_definition
+from llama_c4.launch.campaign.definition import (
+    diff_definitions,
+    find_and_load_definition,
+    find_definition,
+    load_definition,
+    parse_definition,
+)
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.model.accounting import num_parameters
 from llama_c4.run.estimate import describe_workload
@@ -245,3 +251,10 @@ def test_different_stages_make_a_different_campaign(tree: dict[str, Any], defini
     tree["stages"] = {"first": tree["stages"]["first"], "other": tree["stages"]["second"]}
     del tree["stages"]["other"]["promote"]
     assert diff_definitions(definition, parse(tree))
+
+
+def test_config_dir_of_the_command_replaces_only_missing_ones(tree: dict[str, Any], tmp_path: Path) -> None:
+    given, stored, missing = (f"--config-dir={path}" for path in (tmp_path, sweeps_dir(), tmp_path / "elsewhere"))
+    definition = parse(tree | {"overrides": [missing, stored, "data=markov"]})
+    assert find_and_load_definition(definition, [given]).overrides == (given, stored, "data=markov")
+    assert find_and_load_definition(definition) == definition  # composing its runs then reports the missing directory
