@@ -67,6 +67,17 @@ def build_plan_without_schedule_checks(config: RunConfig) -> TrainingPlan:
     return plan
 
 
+def find_batch_limit(config: RunConfig, plan: TrainingPlan) -> str | None:
+    """Return a message if the evaluation interval is shorter than a batch, so that no update has the requested size."""
+    if (first_batch := plan.update(0).targets) >= config.training.batch_tokens:
+        return None
+    return (
+        f"training.batch_tokens={config.training.batch_tokens}: updates have only about {first_batch} tokens, because "
+        "the evaluation interval limits them. Raise training.epoch_tokens, and the budget if needed, to at least the "
+        "batch size."
+    )
+
+
 def describe_workload(config: RunConfig) -> str:
     """Describe the model shape and batch size, for comparison with `runtime.tuned_for`.
 

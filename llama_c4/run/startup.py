@@ -22,7 +22,7 @@ from llama_c4.run.checkpointing import check_latest_checkpoint
 from llama_c4.run.checks import collect_errors
 from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.data_parallel.consistency import compare_runtimes
-from llama_c4.run.estimate import resolve_loss_backend
+from llama_c4.run.estimate import find_batch_limit, resolve_loss_backend
 from llama_c4.run.hydra.job import find_active_job, scratch_job
 from llama_c4.run.memory_fit import check_memory
 from llama_c4.run.model_checks import check_custom_model
@@ -86,13 +86,8 @@ def check_start(
     Raises:
         UserError: The checkpoint or the source is unusable, or does not fit the run.
     """
-    if (first_batch := inputs.plan.update(0).targets) < state.config.training.batch_tokens:
-        log_once(
-            logger.warning,
-            f"training.batch_tokens={state.config.training.batch_tokens}: updates have only about {first_batch} "
-            "tokens, because the evaluation interval limits them. Raise training.epoch_tokens, and the budget if "
-            "needed, to at least the batch size.",
-        )
+    if warning := find_batch_limit(state.config, inputs.plan):
+        log_once(logger.warning, warning)
     if not state.resumes:
         return open_start(state.config, inputs, state.folder, source) if get_source(state.config.training) else None
     position, status = check_latest_checkpoint(state.config, state.folder, inputs, precision), read_status(state.folder)

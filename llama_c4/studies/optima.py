@@ -53,7 +53,7 @@ from llama_c4.studies.stats.seed_variance import SeedVariance, select_non_diverg
 from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
 from llama_c4.studies.study import Study
 
-_DECAY_KEY = re.compile(r"(beta_?\d?|momentum)$")
+_DECAY_KEY = re.compile(r"(beta_?\d?|betas\.\d|momentum)$")
 _LOGARITHM_KEY = re.compile(r"log_?(2|10)")
 _MODEL_SIZE_PATTERN = re.compile(
     r"(\S+\.)?(model_|n_?|num_|d_|hidden_)?(model|size|params|parameters|width|depth|dim|embd|layers?)=.*|[\d.]+[kmb]",

@@ -29,7 +29,7 @@ from llama_c4.launch.campaign.candidates import NO_LOSS_ERROR, CandidateRun, com
 from llama_c4.launch.campaign.paths import DEFINITION_FILE
 from llama_c4.launch.campaign.schema import ARM_KEY, LONG_KEY, LONG_SUFFIX, CampaignDefinition, Search
 from llama_c4.run.checks import check_config
-from llama_c4.run.estimate import build_run_plan
+from llama_c4.run.estimate import build_run_plan, find_batch_limit
 from llama_c4.run.hydra.settings import check_jobs
 from llama_c4.run.sweep import check_sizes
 from llama_c4.studies.ladder_search import Axis
@@ -37,6 +37,7 @@ from llama_c4.studies.scaling.observations import LR_KEY
 
 TOKEN_TOLERANCE = 0.01
 """Budgets count as equal within this fraction, because they are rounded to sequences or updates."""
+_BATCH_KEY = "training.batch_tokens"
 _BUDGET_KEYS = ("training.tokens_per_parameter", "training.total_tokens", "training.total_updates")
 _DATA_KEYS = ("data.", "model.vocab_size", "model.context_length", "runtime.data_seed")
 _INHERITED_KEYS = (LR_KEY, "optim.weight_decay", "optim.grad_clip")
@@ -165,6 +166,8 @@ class _Composer:
             run = self.compose(overrides, {**arm.recipe, **starts, key: value})
             check_config(run.config)
             _check_comparable(start.config, run.config)
+            if key == _BATCH_KEY and (error := find_batch_limit(run.config, build_run_plan(run.config))):
+                raise ConfigError(error)
             return run
 
         notes = (f"{', '.join(group_rates)}: scaled in proportion to {LR_KEY}",) if group_rates else ()
@@ -223,7 +226,7 @@ def _build_axes(run: CandidateRun, search: Search) -> list[Axis]:
     starts = {key: value for key, value in run.get_settings(search.keys).items() if value is not None}
     if not starts:
         raise ConfigError(f"has no value for {', '.join(search.keys)}, so it cannot be tuned. Search {LR_KEY} too.")
-    multiples = {"training.batch_tokens": run.config.model.context_length * (num_workers(run.config.topology) or 1)}
+    multiples = {_BATCH_KEY: run.config.model.context_length * (num_workers(run.config.topology) or 1)}
     return [Axis(key, x, search.bounds.get(key, (None, None)), multiples.get(key)) for key, x in starts.items()]
 
 

@@ -56,8 +56,13 @@ class CandidateRun:
         return build_run_label(self.config)
 
     def get_settings(self, keys: tuple[str, ...]) -> dict[str, Any]:
-        """Look up settings in the run's config. Keys that do not apply, such as another optimizer's, give None."""
+        """Look up settings in the run's config. Keys that do not apply, such as another optimizer's, give None.
+
+        As in an override, `optim.betas.1` is an element of a list.
+        """
         settings = flatten_keys(dataclasses.asdict(self.config))
+        lists = {key: value for key, value in settings.items() if isinstance(value, list | tuple)}
+        settings |= {f"{key}.{index}": x for key, value in lists.items() for index, x in enumerate(value)}
         return {key: settings.get(to_stored_key(key, settings)) for key in keys}
 
 

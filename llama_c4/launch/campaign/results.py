@@ -6,6 +6,7 @@ Everything is read from the campaign's folder on demand, so results are also ava
 from __future__ import annotations
 
 import dataclasses
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -256,5 +257,7 @@ def format_preset(config_file: Path, overrides: Sequence[str], *, comment: str) 
         if reads_size(override.text):  # so that the preset follows another size too
             set_dotted(tree, key, override.parse_value())
         elif key != "runtime.seed":
-            set_dotted(tree, key, get_dotted(settings, to_stored_key(key, stored_keys)))
+            # A file cannot set one element of a list, such as optim.betas.1, so it gets the whole list.
+            whole = key if to_stored_key(key, stored_keys) in stored_keys else re.sub(r"\.\d+(\..*)?$", "", key)
+            set_dotted(tree, whole, get_dotted(settings, to_stored_key(whole, stored_keys)))
     return f"# @package _global_\n# {comment}\n{write_tree({k: v for k, v in tree.items() if v})}"

@@ -15,6 +15,7 @@ from llama_c4.launch.campaign.definition import parse_definition
 from llama_c4.launch.campaign.driver import set_up_campaign
 from llama_c4.launch.campaign.plans import read_plan
 from llama_c4.launch.campaign.resources import configure_campaign
+from llama_c4.launch.campaign.results import format_preset
 from llama_c4.launch.campaign.schema import Round
 from llama_c4.launch.campaign.tune_command import define_tuning
 from llama_c4.launch.campaign.tuning import Arm, Tuning, build_tuning
@@ -149,6 +150,23 @@ def test_mup_arm_gets_its_base_width_and_slope():
     campaign, tuning = configure("parametrization=standard,mup", "model.base_width=8")
     assert [run.config.model.base_width for run in list_starts(campaign.candidates["size-1"]).values()] == [None, 8]
     assert {name: arm.axes[0].slope for name, arm in tuning.arms.items()} == {"standard": None, "mup": -0.2}
+
+
+@pytest.mark.slow
+def test_search_omits_batches_that_the_evaluation_interval_would_limit():
+    _, tuning = configure("training.epoch_tokens=256", search=["training.batch_tokens=128:1024"])
+    assert tuning.arms["baseline"].axes[0].values == [128, 176, 256]
+
+
+@pytest.mark.slow
+def test_element_of_a_list_is_searched_and_its_preset_has_the_whole_list(tmp_path):
+    arm = ["optim._target_=torch.optim.NAdam", "optim.betas=[0.8,0.9]"]
+    campaign, tuning = configure(*arm, search=["optim.betas.1=0.9:0.95"], folder=tmp_path)
+    assert tuning.arms["baseline"].axes[0].values == [0.9, 0.9282, 0.9487]  # time constants in steps of sqrt(2)
+    set_up_campaign(campaign.definition, campaign.candidates, tmp_path, launcher="debug")
+    _, run = read_plan(tmp_path, "size-1")
+    preset = yaml.safe_load(format_preset(tmp_path / run.config, run.overrides, comment=""))
+    assert preset["optim"]["betas"] == load_config(tmp_path / run.config).optim.init_args["betas"] == [0.8, 0.9487]
 
 
 @pytest.mark.slow
