@@ -1,7 +1,7 @@
 """Predict how many full-batch updates reach a target loss, from runs with smaller batches that never repeat data.
 
     llama-c4 train -m sweep=full_batch_budget
-    python -m llama_c4.tools.physics.full_batch_budget outputs/full_batch_budget --loss 6 --fixed-tokens 65536
+    python -m llama_c4.tools.physics.full_batch_budget outputs/full_batch_budget --loss 5.6 --fixed-tokens 65536
 
 Let B be the tokens per update, and S(B) the updates needed to reach the loss with the best learning rate and run
 length tried. We fit S(B) = S_min (1 + B_noise / B) (McCandlish et al. 2018, arXiv 1812.06162).
@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import math
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -47,10 +48,8 @@ class UpdatesLaw:
 def count_updates_to_loss(recipe: Recipe, loss: float) -> float:
     """Count the updates until a recipe's validation loss, averaged over its seeds, reaches `loss`.
 
-    The count is interpolated between evaluations. It is infinite if the loss is never reached or a seed diverged.
-
-    Raises:
-        ConfigError: The count is unknown, because the loss was reached before the first evaluation.
+    The count is interpolated between evaluations. It is infinite if the loss is never reached or a seed diverged,
+    and NaN if the loss was reached at an unknown update before the first evaluation.
     """
     if any(run.is_diverged for run in recipe.runs):
         return math.inf
@@ -60,20 +59,20 @@ def count_updates_to_loss(recipe: Recipe, loss: float) -> float:
         return math.inf
     best_so_far = np.minimum.accumulate([fmean(curve[update] for curve in curves) for update in updates])
     if best_so_far[0] < loss and updates[0] > 1:
-        raise ConfigError(
-            f"--loss {loss:g}: {recipe.runs[0].name} is already at {best_so_far[0]:.4f} in its first evaluation, after "
-            f"{updates[0]} updates. Choose a lower --loss, or train with a smaller training.epoch_tokens."
-        )
+        return math.nan
     return float(np.interp(loss, best_so_far[::-1], updates[::-1], left=math.inf))
 
 
 def find_fastest_recipes(recipes: Sequence[Recipe], loss: float) -> dict[int, tuple[float, Recipe]]:
     """Map each batch size B that reached the loss without repeating data to S(B) and its fastest recipe.
 
+    A batch size whose S(B) is unknown is omitted with a warning.
+
     Raises:
-        ConfigError: A recipe's S(B) is unknown, or its updates were smaller than B.
+        ConfigError: A recipe's updates were smaller than B.
     """
     best: dict[int, tuple[float, Recipe]] = {}
+    unknown: set[int] = set()
     for recipe in (recipe for recipe in recipes if recipe.runs[0].settings.get("data.fixed_tokens") is None):
         run = recipe.runs[0]
         batch_tokens, first = run.settings["training.batch_tokens"], next(iter(run.get_records("validation")), {})
@@ -82,9 +81,17 @@ def find_fastest_recipes(recipes: Sequence[Recipe], loss: float) -> dict[int, tu
                 f"{run.name}: the evaluation interval limited training.batch_tokens={batch_tokens} to "
                 f"{first['targets']}. Move the run away, and train with a larger training.epoch_tokens."
             )
-        if (updates := count_updates_to_loss(recipe, loss)) < best.get(batch_tokens, (math.inf,))[0]:
+        if math.isnan(updates := count_updates_to_loss(recipe, loss)):
+            unknown.add(batch_tokens)
+        elif updates < best.get(batch_tokens, (math.inf,))[0]:
             best[batch_tokens] = updates, recipe
-    return dict(sorted(best.items()))
+    for size in sorted(unknown):
+        print(
+            f"warning: omitting the batch size {size:,}, which is below --loss {loss:g} at its first evaluation. "
+            "Choose a lower --loss, or train with a smaller training.epoch_tokens.",
+            file=sys.stderr,
+        )
+    return {size: best[size] for size in sorted(best.keys() - unknown)}
 
 
 def fit(updates: Mapping[int, float]) -> UpdatesLaw:
@@ -100,7 +107,7 @@ def fit(updates: Mapping[int, float]) -> UpdatesLaw:
     if len(updates) < MIN_BATCH_SIZES:
         raise ConfigError(
             f"{len(updates)} batch sizes reached the loss on fresh data, but the fit needs {MIN_BATCH_SIZES} (updates: "
-            f"{summary}). Choose a higher --loss, train longer or add batch sizes."
+            f"{summary}). Choose another --loss, train longer or add batch sizes."
         )
     sizes, measured = np.array(list(updates), dtype=float), np.array(list(updates.values()))
     terms = np.stack([1 / measured, 1 / (sizes * measured)], axis=1)

@@ -66,7 +66,7 @@ def test_the_residual_is_the_relative_error_of_the_fit() -> None:
         ("5", "30,000 tokens: 22.0"),
         ("1.5", "2 batch sizes"),
         ("-99", "0 batch"),
-        ("7.9", "in its first evaluation, after 7 updates"),
+        ("7.9", "omitting the batch size"),
     ],
 )
 def test_command_prints_prediction_or_error(
