@@ -80,6 +80,7 @@ COMMANDS = [
         "tune",
         "tune alternatives at several model sizes, and compare them on new seeds",
         [
+            "llama-c4 tune experiment=demo optim=adamw,muon --no-speedup --dry-run",
             "llama-c4 tune model=20m,50m,90m optim=adamw,muon --dry-run",
             "llama-c4 tune model=20m,50m,90m recipe=published,modern --search optim.lr,optim.weight_decay "
             "hydra/launcher=submitit_slurm",

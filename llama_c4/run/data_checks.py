@@ -157,7 +157,7 @@ def open_run_cache(config: RunConfig, overrides: Sequence[str] | None = None) ->
         command = format_prepare_command(overrides, changes)
         if isinstance(error, MissingCacheError):
             raise DataError(format_missing_cache(Path(config.data.cache_dir), command)) from None
-        raise DataError(f"{error}; then prepare it with: {command}") from None
+        raise DataError(f"{error}\nThen prepare the cache with: {command}") from None
     # Preparing the cache again would not fix these errors.
     check_document_token(cache, config.model)
     check_cache_code(config.data, accept=config.run.code_change == "accept")

@@ -415,7 +415,8 @@ def format_divergence_error(update: Update, loss: float, norm: float, lr: float,
     return (
         f"the {quantity} of update {update.number} is not finite (worker {worker}, loss {loss:g}, "
         f"gradient norm {norm:g}, lr {lr:g}). The update was not applied, so the parameters are unchanged since "
-        f"update {update.index}. Try a smaller optim.lr, a longer warm-up or runtime.precision=float32."
+        f"update {update.index}. Try a smaller optim.lr, a longer warm-up or, in a bfloat16 run, "
+        "runtime.precision=float32. logging.log_every=1 records every update before this one."
     )
 
 

@@ -91,6 +91,7 @@ def write_repeat_files(folder: Path, runs: Mapping[str, RunSummary]) -> Section:
         Paragraph("First set these shell variables to the paths of your copies:") if variables else None,
         Bullets(variables),
         Code("\n".join([*prepare.values(), *train]), "bash"),
+        Paragraph(mark_code("`llama-c4 runs` then lists the new losses, to check against `runs.jsonl`.")),
     ]
     return Section("Repeating the runs", blocks)
 

@@ -121,7 +121,10 @@ def _find_metric(runs: Sequence[RunSummary], name: str) -> Layer:
     candidates = [name, f"validation/{name}", f"train/{name}", *(key for key in metrics if metrics[key].field == name)]
     if found := next((key for key in candidates if key in metrics), None):
         return metrics[found]
-    hint = _suggest(name, metrics, "/") or "Name a field of metrics.jsonl, such as train/loss or grad_norm."
+    if any(key.startswith("train/") for key in metrics):
+        hint = _suggest(name, metrics, "/") or "Name a field of metrics.jsonl, such as train/loss or grad_norm."
+    else:
+        hint = _suggest(name, metrics, "/") or "They have no training record yet; logging.log_every sets the interval."
     raise ConfigError(f"--y {name}: these runs logged no such metric. {hint}")
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import shutil
 import statistics
 import xml.etree.ElementTree as ElementTree
 from dataclasses import replace
@@ -200,6 +201,13 @@ def test_labels_stay_text(folder: Path, tmp_path: Path, options: list[str]) -> N
     assert set(names.values()) <= set(list_texts(out.read_text()))
     inline = render_svg(chart_of(rename_runs(scan(folder), [f"sgd={names['sgd']}"]), x="optim"), WIDE_LAYOUT)
     assert names["sgd"] in list_texts(inline)
+
+
+def test_run_without_training_records_gets_a_hint(folder: Path, tmp_path: Path, capsys) -> None:
+    shutil.copytree(folder / "adamw1", tmp_path / "run")
+    (tmp_path / "run" / "metrics.jsonl").write_text("")
+    assert main(["plot", str(tmp_path / "run"), "--y", "grad_norm", "--out", str(tmp_path / "figure.pdf")]) != 0
+    assert "no training record yet; logging.log_every" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
