@@ -48,11 +48,14 @@ def test_every_snippet_does_its_task(tmp_path: Path, warm_python: Path, monkeypa
     assert len(re.findall(r"epoch-\d+ .* of outputs/caches/code", output)) == 4
     assert output.count("(Pdb)") == 3
     assert set(runs.get_group("hopeless").state) == {"stopped early"}
+    unstable = runs.get_group("unstable").query("kind == 'train'")
+    assert set(unstable.state) == {"diverged"} and unstable.grad_norm.max() > 1e3 and Path("unstable.pdf").is_file()
     assert runs.get_group("overfit").query("kind == 'train'").loss.iloc[-1] < 0.1
     assert runs.get_group("ramp2").tokens.min() > runs.get_group("ramp1").tokens.max()
     assert "aten::" in Path("outputs/profiled/trace.json").read_text()
     first, again = (json.loads(Path(name, "base/result.json").read_text())["loss"] for name in ("outputs", "again"))
     assert first == again
+    assert "stored in outputs/tuned_again" in output and "would be rejected" not in output
 
     paragraphs = list(runpy.run_path("mixture.py")["mix"]("train", ["manual.txt", "code.txt"], [0.7, 0.3]))
     code = set(Path("code.txt").read_text().split("\n\n"))

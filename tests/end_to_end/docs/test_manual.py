@@ -74,6 +74,7 @@ def inputs(warm: WarmStart, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with the user's texts that the pages mention, and the demo's token cache, which is slow to prepare."""
     folder = tmp_path_factory.mktemp("inputs")
     shutil.copytree(ROOT / "docs/appendix", folder / "texts")
+    (folder / "book.txt").write_text("\n".join(page.read_text() for page in sorted((folder / "texts").iterdir())))
     (folder / "test.jsonl").write_text(json.dumps({"text": (ROOT / "LICENSE").read_text()}) + "\n")
     args = ["llama-c4", "prepare", "experiment=demo", *DEMO.split()]
     process = warm.start(args, cwd=folder, environment=quiet_environment()).completed()
