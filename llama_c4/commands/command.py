@@ -241,8 +241,9 @@ def reject_tuning_folders(paths: Sequence[Path]) -> None:
 
     for path in filter(is_tuning_folder, paths):
         raise ConfigError(
-            f"{path}: has both tuning runs and runs on new seeds, and only the latter are evidence. Pass a size in "
-            f"{path / 'confirm'} or {path / 'runs'}, or see the results with `llama-c4 report {quote_path(path)}`."
+            f"{path}: has both tuning runs and runs on new seeds, and only the latter are evidence. Pass "
+            f"{path / 'confirm'} (new seeds), {path / 'runs'} (tuning) or one size in them, or see the results with "
+            f"`llama-c4 report {quote_path(path)}`."
         )
 
 

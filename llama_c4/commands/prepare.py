@@ -149,6 +149,7 @@ COMMANDS = [
             "llama-c4 prepare experiment=demo",
             "llama-c4 prepare model=50m",
             "llama-c4 prepare model=20m data.tokenizer=openai-community/gpt2",
+            "llama-c4 prepare experiment=demo data=files data.files=book.txt data.holdout_fraction=0.05",
             "llama-c4 prepare --verify data=sample model=tiny",
         ],
         add_arguments,

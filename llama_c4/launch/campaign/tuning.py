@@ -235,6 +235,11 @@ def format_tuning_forecast(tuning: Tuning, forecasts: Sequence[Forecast]) -> str
         )
         lines += [f"arm {name}{' (baseline)' * (name == tuning.baseline)}: searches {'; '.join(ranges)}"]
         lines += [f"  {line}" for line in (*arm.notes, *arm.varied)]
+    if len({len(arm.axes) for arm in tuning.arms.values()}) > 1:
+        lines.append(
+            "note: the arms search different numbers of settings, which favors those with more. If an arm has a "
+            "setting under another key, search both, as in --search optim.lr,optim.beta2,optim.betas.1."
+        )
     search_cost = [sum(search.cost_range[end] for search in tuning.searches.values()) for end in (0, 1)]
     low, high = map(sum, zip(search_cost, tuning.confirmation_cost, strict=True))
     largest = list(tuning.parameters)[-1]

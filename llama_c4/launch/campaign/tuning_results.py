@@ -189,7 +189,11 @@ def add_speedup(row: ArmResult, baseline: ArmResult, tokens: int, losses: Sequen
         )
     else:
         speedup = Speedup(note="a run of the baseline with twice the tokens has no final loss")
-    return replace(row, speedup=speedup, remarks=[*row.remarks, *[f"speedup: {speedup.note}"] * bool(speedup.note)])
+    notes = [speedup.note] * bool(speedup.note)
+    if baseline.search and baseline.search.best and baseline.search.best.settings != baseline.settings:
+        settings = format_recipe(baseline.search.best.settings)
+        notes.append(f"the baseline's longer runs use {settings}, not the near-tie")
+    return replace(row, speedup=speedup, remarks=[*row.remarks, *(f"speedup: {note}" for note in notes)])
 
 
 def _read_losses(runs: Runs) -> dict[Any, float]:

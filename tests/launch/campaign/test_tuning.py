@@ -2,6 +2,7 @@
 
 import math
 import random
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -18,11 +19,11 @@ from llama_c4.launch.campaign.resources import configure_campaign
 from llama_c4.launch.campaign.results import format_preset
 from llama_c4.launch.campaign.schema import Round
 from llama_c4.launch.campaign.tune_command import define_tuning
-from llama_c4.launch.campaign.tuning import Arm, Tuning, build_tuning
+from llama_c4.launch.campaign.tuning import Arm, Tuning, build_tuning, format_tuning_forecast
 from llama_c4.launch.campaign.tuning_results import ArmResult, add_speedup, compare_arms
 from llama_c4.launch.campaign.tuning_rounds import _write_round
 from llama_c4.run.compose import compose_config
-from llama_c4.studies.ladder_search import Axis
+from llama_c4.studies.ladder_search import Axis, search_ladder
 from llama_c4.studies.stats.multiple_comparisons import Contrast, Verdict
 from llama_c4.studies.stats.t_tests import Difference
 from llama_c4.studies.study import Study
@@ -170,6 +171,13 @@ def test_element_of_a_list_is_searched_and_its_preset_has_the_whole_list(tmp_pat
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("keys", "is_unequal"), [([], True), (["optim.beta2=0.98:0.99"], False)])
+def test_forecast_notes_that_one_arm_searches_more_settings(keys, is_unequal):
+    _, tuning = configure("optim._target_=null,torch.optim.NAdam", search=[NARROW, "optim.betas.1=0.98:0.99", *keys])
+    assert ("search different numbers of settings" in format_tuning_forecast(tuning, [])) == is_unequal
+
+
+@pytest.mark.slow
 def test_combined_run_is_the_run_that_its_overrides_compose(tmp_path):
     """It has two searched values, a new seed, twice the tokens, fixed group rates and an interpolation."""
     search = [NARROW, "training.batch_tokens=64:512"]
@@ -199,6 +207,14 @@ def test_speedup_takes_its_seed_error_from_the_difference():
     speedup = add_speedup(row, baseline, 40, [3.37477] * 3).speedup
     assert (speedup.ratio, speedup.low, speedup.high) == pytest.approx((1.20257, 1.13804, 1.27076), abs=1e-4)
     assert "no final loss" in add_speedup(row, baseline, 40, [3.4, math.nan]).remarks[0]
+
+    search = search_ladder(lambda _, settings: math.log(settings["optim.lr"] / 0.01) ** 2, [1000], {"optim.lr": 0.01})
+    for rate, remarks in (
+        (0.01, []),
+        (0.02, ["speedup: the baseline's longer runs use optim.lr=0.01, not the near-tie"]),
+    ):
+        confirmed = replace(baseline, search=search.sizes[0], settings={"optim.lr": rate})
+        assert add_speedup(row, confirmed, 40, [3.37477] * 3).remarks == remarks
 
 
 # --- simulation -------------------------------------------------------------------------------------------------------
