@@ -45,7 +45,7 @@ class CommandDraft(Draft):
         request, applied = composition.request, composition.applied
         self._unknown_nodes, node_errors = check_extra_nodes(composition)
         errors = [*composition.errors, *node_errors, *_check_unexpanded_axes(composition, is_job=job_num is not None)]
-        skipped_keys = request.values.keys() - applied.keys()
+        skipped_keys = {key for key, o in request.values.items() if key not in applied and not o.selects_built_in}
         origins = [
             ValueOrigin(SetBy.OVERRIDE, {*applied, *request.choices}),
             ValueOrigin(SetBy.SKIPPED_OVERRIDE, skipped_keys),

@@ -162,7 +162,7 @@ def compose_command(overrides: Sequence[str], *, job_num: int | None = None) -> 
             elif override.selects_built_in:
                 _check_built_in(config, override)
             elif not override.is_sweep:
-                OmegaConf.update(config, override.key, override.parse_value(), merge=False)
+                OmegaConf.update(config, _locate(config, override.key), override.parse_value(), merge=False)
                 applied[override.key] = override.value.strip()
         except ConfigError as error:
             errors += error.messages
@@ -173,13 +173,26 @@ def compose_command(overrides: Sequence[str], *, job_num: int | None = None) -> 
     return Composition(request, defaults, config, applied, list(missing), errors)
 
 
+def _locate(config: DictConfig, key: str) -> str:
+    """Return the key to update. For an element such as `optim.betas.1`, a saved config has the list in `init_args`."""
+    if match := re.fullmatch(r"([\w.]+)\.(\w+)\.(\d+)", key):
+        section, name, index = match.groups()
+        lists = (
+            OmegaConf.select(config, path, throw_on_resolution_failure=False)
+            for path in (f"{section}.{name}", f"{section}.init_args.{name}")
+        )
+        if list(map(OmegaConf.is_list, lists)) == [False, True]:
+            return f"{section}.init_args.{name}.{index}"
+    return key
+
+
 def _check_built_in(config: DictConfig, override: Override) -> None:
     """Raise ConfigError if `GROUP._target_=null` meets a config file that names a class."""
     group = override.key.partition(".")[0]
     if OmegaConf.select(config, f"{group}.name") in CUSTOM_VARIANTS:
         raise ConfigError(
             f"{override.text}: null stands for the built-in class, but the selected config has a custom {group}. "
-            f"Select a built-in one with {group}=NAME."
+            f"Select a built-in one with {group}=NAME, and without --config-path."
         )
 
 

@@ -174,3 +174,9 @@ def test_null_target_selects_the_built_in_class() -> None:
     assert custom.optim.class_path == "anywhere.Lion"
     with pytest.raises(ConfigError, match="the selected config has a custom optim"):
         compose_config(["optim=custom", "optim._target_=null"])
+
+
+def test_element_of_a_saved_list_is_overridden(tmp_path: Path) -> None:
+    (tmp_path / "config.yaml").write_text(to_yaml(compose_config([*LION, BETAS])))
+    config = compose_config([f"--config-path={tmp_path / 'config.yaml'}", "optim.betas.1=0.99"])
+    assert config.optim.init_args == {"betas": [0.9, 0.99]}
