@@ -18,6 +18,12 @@ def flatten_keys(tree: Mapping[Any, Any], prefix: str = "") -> dict[str, Any]:
     return pairs
 
 
+def flatten_elements(tree: Mapping[Any, Any]) -> dict[str, Any]:
+    """Return the elements of a nested mapping's lists by their keys in an override, such as `optim.betas.1`."""
+    lists = {key: value for key, value in flatten_keys(tree).items() if isinstance(value, list | tuple)}
+    return {f"{key}.{index}": element for key, value in lists.items() for index, element in enumerate(value)}
+
+
 def set_dotted(tree: dict[str, Any], key: str, value: Any) -> None:
     """Set a dotted key, creating missing sections. Do nothing if a parent key holds a value other than a section."""
     *path, name = key.split(".")

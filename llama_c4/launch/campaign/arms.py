@@ -17,7 +17,7 @@ from typing import Any
 from llama_c4.config.composition.command import CommandDraft
 from llama_c4.config.composition.hydra_compose import freeze_timestamps
 from llama_c4.config.composition.origins import list_user_keys
-from llama_c4.config.dotted_keys import flatten_keys
+from llama_c4.config.dotted_keys import flatten_elements, flatten_keys
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import diff_settings, select_settings
 from llama_c4.config.overrides.from_config import format_override
@@ -85,9 +85,18 @@ def list_starts(candidates: Sequence[CandidateRun]) -> dict[str, CandidateRun]:
 
 
 def list_changes(start: Mapping[str, Any], changed: Mapping[str, Any]) -> dict[str, Any]:
-    """Return dotted key → new value, for the settings in which two configs, given as dictionaries, differ."""
-    before = flatten_keys(start)
-    return {key: value for key, value in flatten_keys(changed).items() if before.get(key) != value}
+    """Return dotted key → new value, for the settings in which two configs, given as dictionaries, differ.
+
+    Lists of equal length differ by element, so that changes of two elements can be combined.
+    """
+    before, changes = flatten_keys(start), {}
+    for key, value in flatten_keys(changed).items():
+        old, new = (flatten_elements({key: side}) for side in (before.get(key), value))
+        if old and old.keys() == new.keys():
+            changes |= {element: new[element] for element in new if old[element] != new[element]}
+        elif before.get(key) != value:
+            changes[key] = value
+    return changes
 
 
 def diff_arms(baseline: CandidateRun, run: CandidateRun) -> list[str]:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.config.conf_files import group_choices, split_config_dirs
-from llama_c4.config.dotted_keys import apply_settings, flatten_keys
+from llama_c4.config.dotted_keys import apply_settings, flatten_elements, flatten_keys
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import leaves, to_stored_key
 from llama_c4.config.identity import build_run_label
@@ -60,9 +60,8 @@ class CandidateRun:
 
         As in an override, `optim.betas.1` is an element of a list.
         """
-        settings = flatten_keys(dataclasses.asdict(self.config))
-        lists = {key: value for key, value in settings.items() if isinstance(value, list | tuple)}
-        settings |= {f"{key}.{index}": x for key, value in lists.items() for index, x in enumerate(value)}
+        tree = dataclasses.asdict(self.config)
+        settings = flatten_keys(tree) | flatten_elements(tree)
         return {key: settings.get(to_stored_key(key, settings)) for key in keys}
 
 

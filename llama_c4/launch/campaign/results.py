@@ -256,7 +256,7 @@ def format_preset(config_file: Path, overrides: Sequence[str], *, comment: str) 
     for key, override in parsed.values.items():
         if reads_size(override.text):  # so that the preset follows another size too
             set_dotted(tree, key, override.parse_value())
-        elif key != "runtime.seed":
+        elif key != "runtime.seed" and not override.selects_built_in:
             # A file cannot set one element of a list, such as optim.betas.1, so it gets the whole list.
             whole = key if to_stored_key(key, stored_keys) in stored_keys else re.sub(r"\.\d+(\..*)?$", "", key)
             set_dotted(tree, whole, get_dotted(settings, to_stored_key(whole, stored_keys)))

@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.dotted_keys import set_dotted
+from llama_c4.config.dotted_keys import get_dotted, set_dotted
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.stored import restore_config
@@ -145,7 +145,11 @@ def _combine(folder: Path, candidates: Sequence[PlannedRun], recipe: Mapping[str
     for part in parts:
         overrides += [text for text in part.overrides if text not in start.overrides]
         for key, value in list_changes(start_tree, read_tree(folder / part.config)).items():
-            set_dotted(tree, key, value)
+            parent, _, name = key.rpartition(".")
+            if isinstance(elements := get_dotted(tree, parent), list):
+                elements[int(name)] = value
+            else:
+                set_dotted(tree, key, value)
     return CandidateRun(
         recipe=recipe, seed=seed, overrides=deduplicate_overrides(tuple(overrides)), config=restore_config(tree)
     )

@@ -171,6 +171,27 @@ def test_element_of_a_list_is_searched_and_its_preset_has_the_whole_list(tmp_pat
 
 
 @pytest.mark.slow
+def test_two_elements_of_a_list_are_combined(tmp_path):
+    arm = ["optim._target_=torch.optim.NAdam", "optim.betas=[0.9,0.9]"]
+    campaign, _ = configure(*arm, search=["optim.betas.0=0.9:0.95,optim.betas.1=0.9:0.95"], folder=tmp_path)
+    set_up_campaign(campaign.definition, campaign.candidates, tmp_path, launcher="debug")
+    recipe = {"arm": "baseline", "optim.betas.0": 0.9282, "optim.betas.1": 0.9487}
+    _write_round(tmp_path, Round("size-1@confirm", (2,), 1), [recipe])
+    (run,) = read_plan(tmp_path, "size-1@confirm")
+    config = load_config(tmp_path / run.config)
+    assert config.optim.init_args["betas"] == [0.9282, 0.9487]
+    assert recipe_identity(config) == recipe_identity(compose_config(run.overrides))
+
+
+@pytest.mark.slow
+def test_preset_of_a_null_target_names_no_class(tmp_path):
+    campaign, _ = configure(arms=["base=model._target_=null"], folder=tmp_path)
+    set_up_campaign(campaign.definition, campaign.candidates, tmp_path, launcher="debug")
+    run = read_plan(tmp_path, "size-1")[0]
+    assert "_target_" not in format_preset(tmp_path / run.config, run.overrides, comment="")
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("keys", "is_unequal"), [([], True), (["optim.beta2=0.98:0.99"], False)])
 def test_forecast_notes_that_one_arm_searches_more_settings(keys, is_unequal):
     _, tuning = configure("optim._target_=null,torch.optim.NAdam", search=[NARROW, "optim.betas.1=0.98:0.99", *keys])
