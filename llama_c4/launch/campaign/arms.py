@@ -89,7 +89,7 @@ def list_changes(start: Mapping[str, Any], changed: Mapping[str, Any]) -> dict[s
 
     Lists of equal length differ by element, so that changes of two elements can be combined.
     """
-    before, changes = flatten_keys(start), {}
+    before, changes = flatten_keys(start), dict[str, Any]()
     for key, value in flatten_keys(changed).items():
         old, new = (flatten_elements({key: side}) for side in (before.get(key), value))
         if old and old.keys() == new.keys():
