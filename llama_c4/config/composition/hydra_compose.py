@@ -162,7 +162,7 @@ def compose_command(overrides: Sequence[str], *, job_num: int | None = None) -> 
             elif override.selects_built_in:
                 _check_built_in(config, override)
             elif not override.is_sweep:
-                OmegaConf.update(config, _locate(config, override.key), override.parse_value(), merge=False)
+                OmegaConf.update(config, _find_update_key(config, override.key), override.parse_value(), merge=False)
                 applied[override.key] = override.value.strip()
         except ConfigError as error:
             errors += error.messages
@@ -173,7 +173,7 @@ def compose_command(overrides: Sequence[str], *, job_num: int | None = None) -> 
     return Composition(request, defaults, config, applied, list(missing), errors)
 
 
-def _locate(config: DictConfig, key: str) -> str:
+def _find_update_key(config: DictConfig, key: str) -> str:
     """Return the key to update. For an element such as `optim.betas.1`, a saved config has the list in `init_args`."""
     if match := re.fullmatch(r"([\w.]+)\.(\w+)\.(\d+)", key):
         section, name, index = match.groups()
