@@ -20,13 +20,14 @@ from typing import Any, NamedTuple, cast
 import torch
 from torch import Tensor, nn
 
+from llama_c4.model.double_backward.attention import double_backward_attention
 from llama_c4.model.language_model import (
     calls_original_forward,
     has_hooks,
     is_original_function,
     is_plain_weight,
 )
-from llama_c4.model.ops.attention import Mask
+from llama_c4.model.ops.attention import Mask, is_builtin_attention
 from llama_c4.model.ops.fused import (
     CPU_BACKEND,
     GPU_BACKEND,
@@ -83,8 +84,13 @@ class FusedLlama:
                 and model is model.hidden.__self__
                 and is_original_function(sys.modules[LLAMA_MODULE].apply_rope, LLAMA_MODULE, "apply_rope")
                 and _has_original_submodules(model, "Llama")
+                and all(self.supports_attention(block.attention.attend) for block in model.layers)
             )
         return False
+
+    def supports_attention(self, attend: object) -> bool:
+        """Check for a built-in function. Others could notice that the features of q and k are in another order."""
+        return is_builtin_attention(attend) or attend is double_backward_attention
 
     def get_backend(self, device: torch.device) -> Backend:
         """Return the kernels for inputs on `device`."""
@@ -98,7 +104,7 @@ class FusedLlama:
         for i, block in enumerate(model.layers):
             # Read the weights now: `functional_call` may have swapped them back when checkpointing recomputes a block.
             apply = partial(apply_block, block, BlockWeights.read(block), backend)
-            x = model.maybe_checkpoint(apply, x, rope, masks[i % len(masks)])
+            x = model.maybe_checkpoint(apply, x, rope, masks[i % len(masks)], is_pure=True)
         return backend.normalize_final(x, model.norm.weight, model.norm.eps)
 
 

@@ -19,12 +19,10 @@ from typing import Any, Protocol, Self, TypeGuard, TypeVar
 
 import torch
 from torch import Tensor, nn
-from torch.func import functional_call
 from torch.nn.modules import module as torch_module
-from torch.utils.checkpoint import checkpoint
 
 from llama_c4.config.schema import ModelConfig
-from llama_c4.model.double_backward.linear import build_checkpoint_contexts
+from llama_c4.model.activation_checkpointing import call_with_checkpointing
 from llama_c4.model.ops.cross_entropy import (
     EAGER_KERNELS,
     IGNORE_INDEX,
@@ -153,11 +151,13 @@ class LinearHeadModel(LanguageModel):
         loss_impl: Cross-entropy implementation used by `loss_sum`.
         softcap: Optional soft cap on the logits.
         fast_path: Optional faster implementation of `hidden`.
+        allows_fused_head: False makes losses call `forward`, which also turns off the fast path.
     """
 
     loss_impl: AnyLossImpl
     fast_path: FastPath | None = None
     softcap: Softcap | None = None
+    allows_fused_head: bool = True
 
     @property
     @abstractmethod
@@ -177,6 +177,7 @@ class LinearHeadModel(LanguageModel):
         """Check whether a loss may bypass `forward`, so that it never materializes all logits."""
         return (
             not torch.compiler.is_compiling()  # compiled code would not repeat the other checks
+            and self.allows_fused_head
             and not has_hooks(self, recurse=False)
             and not is_transformed()
             and calls_original_forward(self, LinearHeadModel)
@@ -206,23 +207,17 @@ class LinearHeadModel(LanguageModel):
         """
         return hidden(tokens)
 
-    def maybe_checkpoint(self, function: Callable[..., Result], *args: object) -> Result:
-        """Call `function`, with activation checkpointing if `recompute` is set and gradients are enabled."""
+    def maybe_checkpoint(self, function: Callable[..., Result], *args: object, is_pure: bool = False) -> Result:
+        """Call `function`, with activation checkpointing if `recompute` is set and gradients are enabled.
+
+        The recomputation gets the same random numbers and, if `function` is a module, the same buffers.
+
+        Args:
+            is_pure: The function draws no random numbers and changes no state, so nothing has to be restored.
+        """
         if not (self.recompute and torch.is_grad_enabled()):
             return function(*args)
-        is_module = isinstance(function, nn.Module)  # a module may have been replaced by one with dropout
-        # context_fn is needed only for double backward, which torch.compile does not support. Omit it when compiling,
-        # because it would be interpreted as a selective checkpointing policy.
-        kwargs: dict[str, Any] = {}
-        if not torch.compiler.is_compiling():
-            if is_transformed():  # torch.func does not support checkpointing
-                return function(*args)
-            kwargs["context_fn"] = build_checkpoint_contexts
-            if isinstance(function, nn.Module):
-                # Bind the weights: a caller's `functional_call` will have swapped them back by the time of backward.
-                function, args = partial(functional_call, function, dict(function.named_parameters())), (args,)
-        result: Result = checkpoint(function, *args, use_reentrant=False, preserve_rng_state=is_module, **kwargs)
-        return result
+        return call_with_checkpointing(function, *args, is_pure=is_pure)
 
     def logits(self, hidden: Tensor) -> Tensor:
         """Project final hidden states to logits: [..., T, C] → [..., T, V]."""

@@ -64,8 +64,9 @@ class RotaryTable(nn.Module):
     """Cosines and sines of the rotary position embedding (RoPE), shared by all layers.
 
     At position m, feature pair i is rotated by m · theta^(-2i/K), unless `scaling` lowers that frequency. The table is
-    float32, or float64 in a float64 model. It is recomputed when the model is moved or cast, so that it never loses
-    precision, and is not in the state dict. For a sequence beyond `MAX_ROPE_POSITIONS`, it is computed in each call.
+    float32, or float64 in a float64 model, and is not in the state dict. It follows changes of the dtype and of the
+    constructor's arguments, unless it was edited. For a sequence beyond `MAX_ROPE_POSITIONS`, it is computed in each
+    call.
     """
 
     table: Tensor
@@ -79,7 +80,18 @@ class RotaryTable(nn.Module):
         """Return (cos, sin) for the first `length` positions, [length, K/2, 2]."""
         if length > self.length:
             raise ValueError(f"{length} tokens exceed the model's context length of {self.length}")
-        return self.table[:length] if length <= len(self.table) else self._compute(self.table, length)
+        if length > max(len(self.table), MAX_ROPE_POSITIONS):
+            return self._compute(self.table, length)
+        return self.table[:length]
+
+    def reset_table(self) -> None:
+        """Compute the table again, which discards any edit."""
+        self.table = self._compute(self.table, min(self.length, MAX_ROPE_POSITIONS))
+
+    def _is_edited(self) -> bool:
+        if isinstance(self.table, nn.Parameter):
+            return True
+        return not self.table.is_meta and not torch.equal(self.table, self._compute(self.table, len(self.table)))
 
     def _compute(self, like: Tensor, length: int) -> Tensor:
         dtype = torch.promote_types(like.dtype, torch.float32)
@@ -88,10 +100,25 @@ class RotaryTable(nn.Module):
         angles = torch.outer(torch.arange(length, dtype=dtype, device="cpu"), frequencies)
         return torch.stack((angles.cos(), angles.sin()), dim=-1).to(like.device)
 
+    def __setattr__(self, name: str, value: Any) -> None:
+        is_argument = name in ("length", "head_size", "theta", "scaling")
+        is_outdated = is_argument and hasattr(self, "table") and not self._is_edited()
+        super().__setattr__(name, value)
+        if is_outdated:
+            self.reset_table()
+
     def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> RotaryTable:
-        # Module.to, .half, .cuda, .to_empty etc. all call _apply. An empty tensor reveals the new device and dtype.
-        self.table = self._compute(fn(self.table.new_empty(0)), len(self.table))
-        return self
+        # Module.to, .half, .cuda, .to_empty etc. all call _apply. They must not round or discard the table's values.
+        def convert(tensor: Tensor) -> Tensor:
+            if tensor is not self.table:
+                return fn(tensor)
+            target = fn(tensor.new_empty(0))  # reveals the new device and dtype
+            dtype = torch.promote_types(target.dtype, torch.float32)
+            if (tensor.is_meta or dtype != tensor.dtype) and not self._is_edited():
+                return self._compute(target, len(tensor))
+            return tensor.to(target.device, dtype)
+
+        return super()._apply(convert, recurse)
 
 
 def scale_frequencies(frequencies: Tensor, scaling: RopeScalingConfig | None) -> Tensor:

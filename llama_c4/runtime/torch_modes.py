@@ -32,29 +32,37 @@ def preserve_state(model: nn.Module) -> Iterator[None]:
 
 @contextmanager
 def preserve_buffers(model: nn.Module) -> Iterator[None]:
-    """Restore the model's persistent buffers and extra state after the block.
-
-    Non-persistent buffers are left alone: they are usually caches, which must stay consistent with other attributes.
-    """
-    buffers = [
-        (module, name, buffer, buffer.clone())
-        for module in model.modules()
-        for name, buffer in module.named_buffers(recurse=False, remove_duplicate=False)
-        if _is_persistent(module, name)
-    ]
-    extra_states = [
-        (module, copy.deepcopy(module.get_extra_state()))
-        for module in model.modules()
-        if type(module).get_extra_state is not nn.Module.get_extra_state
-    ]
+    """Restore the model's persistent buffers and extra state after the block."""
+    snapshot = BufferSnapshot(model)
     try:
         yield
     finally:
-        for module, name, buffer, value in buffers:
+        snapshot.restore()
+
+
+class BufferSnapshot:
+    """A copy of a model's persistent buffers and extra state.
+
+    Non-persistent buffers are left alone: they are usually caches, which must stay consistent with other attributes.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        self._buffers = []
+        self._extra_states = []
+        for module in model.modules():
+            for name, buffer in module.named_buffers(recurse=False, remove_duplicate=False):
+                if _is_persistent(module, name):
+                    self._buffers.append((module, name, buffer, buffer.detach().clone()))
+            if type(module).get_extra_state is not nn.Module.get_extra_state:
+                self._extra_states.append((module, copy.deepcopy(module.get_extra_state())))
+
+    def restore(self) -> None:
+        """Give the model the copied values. This can be repeated."""
+        for module, name, buffer, value in self._buffers:
             buffer.data.copy_(value)  # through `data`, so that autograd graphs that saved the buffer stay valid
             setattr(module, name, buffer)
-        for module, extra_state in extra_states:
-            module.set_extra_state(extra_state)
+        for module, extra_state in self._extra_states:
+            module.set_extra_state(copy.deepcopy(extra_state))
 
 
 def _is_persistent(module: nn.Module, buffer_name: str) -> bool:

@@ -162,6 +162,7 @@ CHANGES: dict[str, Callable[[Any, pytest.MonkeyPatch], object]] = {
     "class forward": lambda _, patch: patch.setattr(SwiGLU, "forward", negated(SwiGLU.forward)),
     "torch's class forward": lambda _, patch: patch.setattr(nn.Linear, "forward", negated(nn.Linear.forward)),
     "class call": lambda _, patch: patch.setattr(SwiGLU, "__call__", negated(SwiGLU.forward)),
+    "attention function": lambda m, _: setattr(m.layers[0].attention, "attend", negated(m.layers[0].attention.attend)),
     "rope function": lambda _, patch: patch.setattr(llama, "apply_rope", lambda x, rope: x),
     "root forward": lambda m, _: setattr(m, "forward", negated(m.forward)),
     "subclass forward": lambda m, _: setattr(m, "__class__", subclass_with_negated("forward")),
@@ -176,7 +177,6 @@ CHANGES: dict[str, Callable[[Any, pytest.MonkeyPatch], object]] = {
 EQUIVALENT_CHANGES: dict[str, Callable[[Any, pytest.MonkeyPatch], object]] = {
     "fewer blocks": lambda m, _: m.layers.pop(0),
     "epsilon": lambda m, _: setattr(m.layers[0].ffn_norm, "eps", 0.5),
-    "attention function": lambda m, _: setattr(m.layers[0].attention, "attend", negated(m.layers[0].attention.attend)),
     "another linear": lambda m, _: m.layers[0].ffn.add_module("w_up", copy.deepcopy(m.layers[1].ffn.w_up)),
 }
 """Changes that the fast path follows."""

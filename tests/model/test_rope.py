@@ -106,6 +106,22 @@ def test_round_trip_cast_preserves_the_table() -> None:
     assert torch.equal(model.to(torch.bfloat16).to(torch.float64).rotary.table, before)
 
 
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32, torch.float64])
+@pytest.mark.parametrize("wrap", [torch.clone, torch.nn.Parameter])
+def test_cast_keeps_an_edited_table(dtype, wrap) -> None:
+    rotary = RotaryTable(T, K, 100.0)
+    edited = rotary.table / 3
+    rotary.table = wrap(edited.clone())
+    rotary.theta = 5.0
+    assert torch.equal(rotary.to(dtype)(T).float(), edited)
+
+
+def test_table_follows_a_changed_base() -> None:
+    rotary = RotaryTable(T, K, 100.0)
+    rotary.theta = 5.0
+    assert torch.equal(rotary(T), RotaryTable(T, K, 5.0)(T))
+
+
 def test_to_empty_materializes_a_meta_table() -> None:
     with torch.device("meta"):
         table = RotaryTable(T, K, 100.0)

@@ -139,12 +139,12 @@ class Speedrun(LinearHeadModel):
         for layer in range(NUM_LAYERS - 1):
             if layer == 4:
                 saved["gates 1"] = self._gates(1, x)
-            x = self.maybe_checkpoint(self._apply_layer, layer, x, dict(saved), context)
+            x = self.maybe_checkpoint(self._apply_layer, layer, x, dict(saved), context, is_pure=True)
             if layer in (3, 7):
                 saved[f"c{layer}"] = x
         saved["c9"] = x
-        x, saved["b10"] = self.maybe_checkpoint(self._apply_last_layer, x, dict(saved), context)
-        return rms_norm(self.maybe_checkpoint(self._apply_final_mix, x, saved))
+        x, saved["b10"] = self.maybe_checkpoint(self._apply_last_layer, x, dict(saved), context, is_pure=True)
+        return rms_norm(self.maybe_checkpoint(self._apply_final_mix, x, saved, is_pure=True))
 
     def subsequence_length(self, length: int) -> int:
         return choose_subsequence_length(self.config, length)
