@@ -150,8 +150,9 @@ class FrozenEmbedding(Llama):
 
 class SkippingBlock(Block):
     def forward(self, x, rope, mask=None):
-        keep = not self.training or random.random() > 0.5
-        return x + keep * (super().forward(x, rope, mask) - x)
+        if self.training and random.random() < 0.3:
+            return x
+        return super().forward(x, rope, mask)
 
 
 class LayerDrop(Llama):

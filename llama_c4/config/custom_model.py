@@ -41,11 +41,11 @@ def bind_model(model: CustomModelConfig) -> BoundTarget:
         try:
             return bind_target("model", model, base=nn.Module, offered=offered)
         except ConfigError as error:
-            if not _extends_llama(import_target("model", model.class_path)):
+            if not extends_llama(import_target("model", model.class_path)):
                 raise
             raise ConfigError(f"{error}\nA subclass of Llama gets its size as `config`. {FORWARD_HINT}") from None
     target = bind_target("model", model, base=nn.Module, offered=offered, reserved=_LLAMA_ARGUMENTS)
-    if not _extends_llama(target.factory):
+    if not extends_llama(target.factory):
         raise ConfigError(f"{target.subject}: model.name={model.name} needs a subclass of llama_c4.model.llama.Llama.")
     try:
         inspect.signature(target.factory).bind_partial(**_LLAMA_ARGUMENTS)
@@ -63,7 +63,7 @@ def needs_llama_config(path: str) -> bool:
 
     try:
         factory = import_target("model", path)
-        if not _extends_llama(factory):
+        if not extends_llama(factory):
             return False
         if (parameter := inspect.signature(factory).parameters.get("config")) is not None:
             return parameter.default is parameter.empty
@@ -74,7 +74,7 @@ def needs_llama_config(path: str) -> bool:
     return False
 
 
-def _extends_llama(factory: object) -> bool:
+def extends_llama(factory: object) -> bool:
     """Recognize Llama by its name, so that a copy of its file counts too."""
     return {"Llama", "LinearHeadModel"} <= {base.__name__ for base in getattr(factory, "__mro__", ())}
 

@@ -54,7 +54,7 @@ def _make_repeatable(function: Callable[..., Result], module: nn.Module | None) 
 
     def call(*args: object) -> Result:
         nonlocal initial_state
-        # A compiled graph applies each side effect once. After a graph break, torch calls this function eagerly.
+        # A compiled graph has its own recomputation. After a graph break, torch calls this function eagerly.
         if torch.compiler.is_compiling():
             return function(*args)
         if initial_state is None:

@@ -23,6 +23,13 @@ from llama_c4.runtime.seeding import fork_global_generators
 EXTRA_STATE = "_extra_state"
 """Last part of the `state_dict` key under which torch stores the result of a module's `get_extra_state`."""
 _SERIALIZED = b"llama_c4 extra state\0"
+SHORTCUTS = {
+    "cast": "the cast of the whole module to the run's device and dtype",
+    "fused_head": "the loss that bypasses forward (runtime.loss)",
+    "fast_path": "the fast path",
+    "recompute": "activation checkpointing (runtime.recompute=true)",
+}
+"""Name → description of each way in which a run departs from the plain modules. `fast_path` needs `fused_head`."""
 
 
 @final
@@ -176,6 +183,7 @@ def build_custom_model(
     device: torch.device,
     dtype: torch.dtype,
     loss: LossImpl = "plain",
+    disabled_shortcuts: frozenset[str] = frozenset(),
     **options: Any,
 ) -> CustomModel:
     """Construct the user's module in training mode. The global random number generators are left unchanged.
@@ -184,12 +192,15 @@ def build_custom_model(
     subclass of Llama is constructed like the built-in model, and only the modules that it adds start on the CPU.
 
     Args:
+        disabled_shortcuts: Keys of `SHORTCUTS`.
         options: The other arguments of `Llama`, which only a subclass receives.
 
     Raises:
         ConfigError: The target cannot be imported, or its constructor fails.
     """
     target = bind_model(config)
+    if "recompute" in disabled_shortcuts:  # the constructor may act on its argument
+        options["recompute"] = False
     with translate_user_errors(target.subject, "the constructor"):
         with fork_global_generators(seed, "custom model", device=device):
             if isinstance(config, LlamaSubclassConfig):
@@ -198,10 +209,34 @@ def build_custom_model(
                 _check_llama_subclass(module, target.subject)
             else:
                 module = target()
-        cast_module(module.to(device), dtype)
+        if "cast" in disabled_shortcuts:
+            _convert_tensors(module, device, dtype)
+        else:
+            cast_module(module.to(device), dtype)
+        if isinstance(module, LinearHeadModel):
+            _disable_shortcuts(module, disabled_shortcuts)
         for parameter in module.parameters():  # gradients get their parameter's layout, and clipping flattens them
             parameter.data = parameter.data.contiguous()
         return CustomModel(module, config, seed=seed, loss=loss).train()
+
+
+def _convert_tensors(module: nn.Module, device: torch.device, dtype: torch.dtype) -> None:
+    """Move and cast the tensors without `Module.to`, which a class can override. No buffer loses precision."""
+    for parameter in module.parameters():
+        parameter_dtype = dtype if parameter.is_floating_point() else parameter.dtype
+        parameter.data = parameter.data.to(device, parameter_dtype)
+    for buffer in module.buffers():
+        buffer_dtype = torch.promote_types(buffer.dtype, dtype) if buffer.is_floating_point() else buffer.dtype
+        buffer.data = buffer.data.to(device, buffer_dtype)
+
+
+def _disable_shortcuts(module: LinearHeadModel, shortcuts: frozenset[str]) -> None:
+    if "fused_head" in shortcuts:
+        module.allows_fused_head = False
+    if "fast_path" in shortcuts:
+        module.fast_path = None
+    if "recompute" in shortcuts:
+        module.recompute = False
 
 
 def _check_llama_subclass(module: Llama, subject: str) -> None:

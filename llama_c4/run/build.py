@@ -231,7 +231,10 @@ def build_run_model(config: RunConfig, runtime: Runtime, *, initialize: bool = T
         ConfigError: The attention backend is not available, or a custom model cannot be constructed.
     """
     seed = broadcast_to_workers(config.runtime.seed, 1)[0]
-    return get_family(config.model).build(seed=seed, initialize=initialize, **_resolve_model_options(config, runtime))
+    options = _resolve_model_options(config, runtime)
+    if runtime.disabled_shortcuts:
+        options["disabled_shortcuts"] = runtime.disabled_shortcuts
+    return get_family(config.model).build(seed=seed, initialize=initialize, **options)
 
 
 def build_packed_model(config: RunConfig, runtime: Runtime, *, workers: int | None, first_worker: int = 0) -> Llama:

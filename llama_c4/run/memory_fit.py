@@ -127,7 +127,10 @@ def _list_alternatives(config: RunConfig, runtime: Runtime) -> Iterator[Settings
     """Yield settings that save memory without changing the recipe, best first. The first is empty (no change)."""
     sequential_workers = {BATCH_WORKERS_KEY: False} if runtime.batch_workers and num_workers(config.topology) else {}
     has_fixed_size = config.has_fixed_micro_batch_size
-    for recompute in ({}, {RECOMPUTE_KEY: True}):
+    recompute_options: list[Settings] = [{}]
+    if "recompute" not in runtime.disabled_shortcuts:
+        recompute_options.append({RECOMPUTE_KEY: True})
+    for recompute in recompute_options:
         for micro_batch in ({}, *([] if has_fixed_size else _list_smaller_micro_batches(config))):
             yield {**micro_batch, **recompute}
             yield {**micro_batch, **sequential_workers, **recompute}

@@ -14,16 +14,24 @@ from itertools import pairwise
 from typing import cast
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+from torch.nn.modules.module import register_module_forward_pre_hook
 
+from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.instantiate import describe_exception, translate_user_errors
-from llama_c4.config.schema import DYNAMICS_NEEDS, RunConfig
+from llama_c4.config.overrides.from_config import format_override
+from llama_c4.config.schema import DYNAMICS_NEEDS, LlamaSubclassConfig, RunConfig
 from llama_c4.config.validation.rules import list_measured_dynamics
 from llama_c4.dynamics.hvp import use_hvp_backend
 from llama_c4.model.custom import EXTRA_STATE, CustomModel
+from llama_c4.model.language_model import LinearHeadModel
+from llama_c4.model.ops.attention import WINDOW_UNIT
+from llama_c4.model.probe_pass import randomize_constant_parameters
 from llama_c4.run.build import build_run_model, resolve_micro_batch_size
 from llama_c4.run.estimate import build_run_plan
+from llama_c4.run.memory_fit import check_memory
+from llama_c4.run.shortcut_checks import SHORT_LENGTH, check_shortcuts
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.seeding import fork_global_generators, make_generator
 from llama_c4.runtime.torch_modes import full_precision, preserve_buffers
@@ -37,15 +45,39 @@ ALLOW_NONCAUSAL = "allow_noncausal"
 
 
 def check_custom_model(config: RunConfig, runtime: Runtime) -> Runtime:
-    """Check that a custom model can do what the run needs. Return the runtime with any warnings added to its notes.
+    """Check that a custom model can do what the run needs.
 
+    Returns:
+        The runtime without the shortcuts that change the model's results, and with any warnings added to its notes.
     Raises:
         ConfigError: The model fails, returns no logits, sees future tokens, or lacks what a setting needs.
     """
+    runtime = check_shortcuts(config, runtime)
+    _check_memory_without_shortcuts(config, runtime)
     with fork_global_generators(0, "model check", device=runtime.device):
         check = _ModelCheck(config, runtime)
         warnings = [f"warning: {check.subject}: {problem}" for problem in check.run()]
     return replace(runtime, notes=(*runtime.notes, *warnings))
+
+
+def _check_memory_without_shortcuts(config: RunConfig, runtime: Runtime) -> None:
+    """Reject a run that fits into memory only with a shortcut that its model cannot use."""
+    replacements: dict[str, object] = {}
+    unusable = []
+    if "recompute" in runtime.disabled_shortcuts and config.runtime.recompute:
+        replacements["runtime.recompute"] = False
+        unusable.append("runtime.recompute=true")
+    if "fused_head" in runtime.disabled_shortcuts and config.runtime.loss != "plain":
+        replacements["runtime.loss"] = "plain"
+        unusable.append(f"runtime.loss={config.runtime.loss}")
+    if not replacements:
+        return
+    try:
+        check_memory(apply_settings(config, replacements), runtime)
+    except ConfigError as error:
+        raise ConfigError(
+            f"{' and '.join(unusable)}: would change the results of your model's class. With its plain modules, {error}"
+        ) from None
 
 
 class _ModelCheck:
@@ -61,13 +93,14 @@ class _ModelCheck:
     def run(self) -> Iterator[str]:
         self._check_parameters()
         num_collectives = self._runtime.ranks.count_collectives()
-        self._check_passes()
+        yield from self._check_passes()
         if self._runtime.ranks.count_collectives() > num_collectives:
             yield self._check_collectives()
         yield from self._check_output()
         yield from self._check_chunked_loss()
         yield from self._prepare_comparisons()
         yield from self._check_causality()
+        yield from self._check_masks()
         yield from self._check_evaluation_mode()
         yield from self._check_training_mode()
         self._check_second_derivatives()
@@ -104,7 +137,7 @@ class _ModelCheck:
                 "torch.view_as_real of it, and apply torch.view_as_complex in forward."
             )
 
-    def _check_passes(self) -> None:
+    def _check_passes(self) -> Iterator[str]:
         """Run a training pass, save and load the state, and run a validation pass, all as the run will."""
         model, tokens = self._model, self._tokens
         with translate_user_errors(self.subject, "state_dict"):
@@ -114,8 +147,13 @@ class _ModelCheck:
                 loss = model.loss_sum(tokens, tokens)
             if not loss.requires_grad:
                 raise ConfigError(f"{self.subject}: the logits have no gradient. Remove detach() or torch.no_grad().")
-            loss.backward()
+            recomputed: list[nn.Module] = []
+            with register_module_forward_pre_hook(lambda module, _: recomputed.append(module)):
+                loss.backward()
             model.zero_grad()
+        module = model.module
+        if isinstance(module, LinearHeadModel) and module.recompute and not (recomputed or module.can_use_fast_path()):
+            yield "runtime.recompute=true has no effect. Call each layer as self.maybe_checkpoint(layer, *inputs)."
         with translate_user_errors(self.subject, "saving and loading its state_dict"):
             state = copy.deepcopy(model.state_dict())
             try:
@@ -167,9 +205,7 @@ class _ModelCheck:
     @torch.no_grad()
     def _prepare_comparisons(self) -> Iterator[str]:
         """Make small dependencies visible: randomize zero-initialized layers, and use full precision if possible."""
-        for p in self._model.parameters():
-            if p.requires_grad and not p.any():
-                p.normal_(std=0.02)
+        randomize_constant_parameters(self._model)
         self._uses_autocast = False
         try:
             self._compute_logits(self._tokens, training=False)
@@ -224,6 +260,41 @@ class _ModelCheck:
             yield problem
         elif self._is_repeatable(training=True) and (leak := self._describe_leak(training=True)):
             yield f"in training mode, {leak} (as BatchNorm does), so the training loss may be too low."
+
+    def _check_masks(self) -> Iterator[str]:
+        """Report each mask setting without which the model computes the same logits."""
+        config = self._config.model
+        if not isinstance(config, LlamaSubclassConfig):
+            return
+        # Setting → the number of tokens after which it must have hidden some of them.
+        spans = {}
+        if config.document_end is not None:
+            spans["document_end"] = 1
+        if config.segment_cap is not None:
+            spans["segment_cap"] = config.segment_cap
+        if windows := [size for size in config.window_blocks or () if size is not None]:
+            spans["window_blocks"] = WINDOW_UNIT * min(windows)
+        for name, span in spans.items():
+            tokens = self._tokens[:1, : span + SHORT_LENGTH].clone()
+            if config.document_end is not None:  # a first document of one token, and one more document
+                tokens[tokens == config.document_end] = (config.document_end + 1) % config.vocab_size
+                tokens[:, 0] = config.document_end
+            if not self._depends_on(name, tokens):
+                yield (
+                    f"{format_override(f'model.{name}', getattr(config, name))} has no effect. Pass the masks of "
+                    "self.build_masks(tokens) to the layers, and apply them in attention."
+                )
+
+    def _depends_on(self, setting: str, tokens: Tensor) -> bool:
+        """Check whether the logits change if the model is constructed with `model.SETTING=null`."""
+        try:
+            other = _ModelCheck(apply_settings(self._config, {f"model.{setting}": None}), self._runtime)
+            other._uses_autocast = self._uses_autocast
+            other._model.load_state_dict(self._model.state_dict())
+            other_logits = other._compute_logits(tokens, training=False)
+        except Exception:  # the class needs the setting
+            return True
+        return self._differ(self._compute_logits(tokens, training=False), other_logits)
 
     def _is_repeatable(self, *, training: bool, second_seed: int = 0) -> bool:
         first, second = (self._compute_logits(self._tokens, training=training, seed=seed) for seed in (0, second_seed))

@@ -79,6 +79,8 @@ class Runtime:
     """True if kernels run asynchronously, so that reading a value synchronizes the host with the device."""
     cuda_graph: bool = False
     """Replay updates as CUDA graphs. `run.build` resolves `auto`, which depends on the run."""
+    disabled_shortcuts: frozenset[str] = frozenset()
+    """The keys of `model.custom.SHORTCUTS` that would change a custom model's results."""
     notes: tuple[str, ...] = ()
     """Explanations of automatic choices, for the run's log."""
 

@@ -31,6 +31,7 @@ from llama_c4.run.data_checks import open_run_cache
 from llama_c4.run.estimate import build_plan_without_schedule_checks, estimate_run_memory
 from llama_c4.run.memory_fit import resolve_auto
 from llama_c4.run.replica import NoCheckpoints
+from llama_c4.run.shortcut_checks import check_shortcuts
 from llama_c4.runtime.device_and_precision import Runtime, count_usable_threads
 from llama_c4.runtime.environment_record import describe_environment
 from llama_c4.runtime.hardware.memory import count_allocation_retries, read_total_memory
@@ -100,7 +101,7 @@ def measure(run: MeasuredRun, protocol: TimingProtocol, turns: Turns) -> Result:
         Throughput in tokens per second (computed as in training), timings, memory use and hardware utilization.
     """
     start, config = time.perf_counter(), run.config
-    runtime = build_exact_runtime(config)
+    runtime = check_shortcuts(config, build_exact_runtime(config))
     tuning_key = describe_tuning_setup(config, runtime)
     size = BenchmarkSize(config.training.batch_tokens, protocol.warmup, protocol.updates)
     if run.use_cpu_budget and runtime.device.type == "cpu":
