@@ -19,15 +19,19 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from llama_c4.config.errors import ConfigError, DivergedError
-from llama_c4.config.schema import CustomModelConfig, RunConfig
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.schema import CustomModelConfig, LlamaSubclassConfig, RunConfig
 from llama_c4.config.workers import num_workers
 from llama_c4.data.batch import IGNORE_INDEX, Batch
+from llama_c4.log import get_logger, log_once
 from llama_c4.model.family import get_family
+from llama_c4.model.probe_pass import NEGLIGIBLE_SHARE
 from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.run.build import build_engine, count_micro_step_sequences, resolve_micro_batch_size, set_up_run
 from llama_c4.run.compose import compose_config
 from llama_c4.run.estimate import build_run_plan
+from llama_c4.run.model_checks import check_custom_model
+from llama_c4.run.shortcut_checks import ALL_SHORTCUTS, check_shortcuts
 from llama_c4.runtime.compilation import CompilationError
 from llama_c4.runtime.device_and_precision import Precision, Runtime, build_runtime, resolve_device_type
 from llama_c4.runtime.seeding import make_generator
@@ -52,11 +56,8 @@ ROW_FORMAT = "{:26s} {:12s} {:10s} {:>8s} {:>8s} {:>8s} {:>8s}   {:24s} {}"
 Tensors = Mapping[str, Tensor]
 """Tensors keyed by llama_c4's parameter names."""
 Build = Callable[[RunConfig, Runtime, TrainingPlan], Engine]
-NEGLIGIBLE_SHARE = 1e-3
-"""Lower bound on the denominator of a tensor's relative error, as a fraction of the whole gradient's norm.
 
-Without it, the rounding noise in a vanishing gradient would appear as a large relative error.
-"""
+logger = get_logger(__name__)
 
 
 def run_parity(overrides: Sequence[str], *, skip: Collection[str] = ()) -> int:
@@ -79,6 +80,8 @@ def run_parity(overrides: Sequence[str], *, skip: Collection[str] = ()) -> int:
     print(ROW_FORMAT.format(*headings), flush=True)
     tracer, outcomes = _CaseTracer(overrides), Counter[str]()
     for case in CASES:
+        if case.kind == "subclass" and not tracer.is_subclass:
+            continue
         if case.group in skip:
             outcomes["skipped"] += 1
             continue
@@ -100,7 +103,7 @@ def _compare(case: ParityCase, tracer: _CaseTracer) -> tuple[str, Literal["passe
         return f"{case.label:26s} {case.reference_label:12s} NO: {error} (--skip {case.group} omits this row)", "failed"
     except ConfigError as error:
         return f"{case.label:26s} {case.reference_label:12s} cannot run here: {error.messages[0]}", "skipped"
-    except (DivergedError, RuntimeError) as error:  # a broken kernel must not stop the other cases
+    except Exception as error:  # a broken kernel or an error in the user's class must not stop the other cases
         reason = (str(error).strip() or type(error).__name__).splitlines()[0]
         return f"{case.label:26s} {case.reference_label:12s} NO: {reason}", "failed"
     differences = variant.compute_differences(reference)
@@ -123,14 +126,15 @@ class _CaseTracer:
 
     def __init__(self, overrides: Sequence[str]) -> None:
         self._overrides = overrides
-        user_overrides = [
-            *([] if any(re.match(r"\+*model(\._target_)?=", override) for override in overrides) else ["model=tiny"]),
-            *overrides,
-        ]
-        if isinstance(model := compose_config(user_overrides).model, CustomModelConfig):
+        user_overrides = list(overrides)
+        if not any(re.match(r"\+*model=", override) for override in overrides):
+            user_overrides.insert(0, "model=tiny")
+        model = compose_config(user_overrides).model
+        self.is_subclass = isinstance(model, LlamaSubclassConfig)
+        if isinstance(model, CustomModelConfig) and not self.is_subclass:
             raise ConfigError(
-                f"model._target_={model.class_path}: parity compares the implementations of the built-in models, and "
-                "a custom model has only one. Remove the model's settings."
+                f"model._target_={model.class_path}: parity compares the implementations of the built-in models and of "
+                "subclasses of Llama, and any other model has only one. Remove the model's settings."
             )
         batch_tokens = NUM_SEQUENCES * model.context_length
         budget = [f"training.batch_tokens={batch_tokens}", f"training.micro_batch_size={NUM_SEQUENCES}"]
@@ -138,6 +142,9 @@ class _CaseTracer:
         defaults = ["data=markov", "lr_schedule=constant", "lr_schedule.warmup_steps=1", "runtime.precision=float32"]
         self._common = [*budget, *defaults, *user_overrides]
         self._cached_reference = cache(lambda base, worker: trace_losses(self._compose(*base), worker=worker))
+        if self.is_subclass:
+            config = self._compose()
+            check_custom_model(config, build_runtime(config.runtime))
         self._cached_reference((), 0)  # a failure here is a user error, not a failed case
 
     def list_full_size_overrides(self) -> list[str]:
@@ -165,6 +172,8 @@ class _CaseTracer:
 
     def trace_reference(self, case: ParityCase) -> Trace:
         """Train the reference configuration of a case, once per worker, and concatenate the traces."""
+        if case.kind == "subclass":
+            return trace_losses(self._compose(*case.shared_overrides), build=_build_plain_engine)
         workers = range(NUM_WORKERS if case.kind == "workers" else 1)
         traces = [self._cached_reference(case.shared_overrides, worker) for worker in workers]
         losses = torch.cat([trace.losses for trace in traces], dim=1)
@@ -177,12 +186,18 @@ class _CaseTracer:
 
     def trace_variant(self, case: ParityCase) -> Trace:
         """Train the implementation under test. Raises `ConfigError` if this machine does not support it."""
+        if self.is_subclass and case.kind in ("workers", "transformers"):
+            raise ConfigError("it needs a built-in model")
         if case.kind == "workers":
             return trace_losses(
                 self._compose("topology=identity", f"topology.num_workers={NUM_WORKERS}", *case.overrides)
             )
         config = self._compose(*case.shared_overrides, *case.overrides)
-        return trace_losses(config, build=build_transformers_engine if case.kind == "transformers" else build_engine)
+        if case.kind == "transformers":
+            return trace_losses(config, build=build_transformers_engine)
+        if case.kind == "subclass":
+            return trace_losses(config, build=_build_checked_engine)
+        return trace_losses(config)
 
     def _compose(self, *overrides: str) -> RunConfig:
         """Compose a config. If a key is overridden several times, the last override wins."""
@@ -227,7 +242,29 @@ class Trace:
         return float(losses), float(gradient), float(max_tensor_error), float(weight_change)
 
 
-def trace_losses(config: RunConfig, *, worker: int = 0, build: Build = build_engine) -> Trace:
+def _build_checked_engine(config: RunConfig, runtime: Runtime, plan: TrainingPlan) -> Engine:
+    """Build the engine as a run does, and log the shortcuts that a subclass of Llama cannot use."""
+    checked = check_shortcuts(config, runtime)
+    for note in checked.notes[len(runtime.notes) :]:
+        log_once(logger.info, note)
+    return build_engine(config, checked, plan)
+
+
+def _build_plain_engine(config: RunConfig, runtime: Runtime, plan: TrainingPlan) -> Engine:
+    """Build the engine around the plain modules of a subclass. It keeps the run's cast, which it may need."""
+    disabled = check_shortcuts(config, runtime).disabled_shortcuts | (ALL_SHORTCUTS - {"cast"})
+    return build_engine(config, replace(runtime, disabled_shortcuts=disabled), plan)
+
+
+def _build_deterministic_engine(config: RunConfig, runtime: Runtime, plan: TrainingPlan) -> Engine:
+    """Put a subclass in eval mode, because dropout and running statistics depend on the kernel and the micro-batch."""
+    engine = _build_checked_engine(config, runtime, plan)
+    if isinstance(config.model, LlamaSubclassConfig):
+        engine.evaluation_model().eval()
+    return engine
+
+
+def trace_losses(config: RunConfig, *, worker: int = 0, build: Build = _build_deterministic_engine) -> Trace:
     """Train a configuration for all its updates and return the trace. The first update ignores every eighth target.
 
     Args:
@@ -269,7 +306,11 @@ def _get_gradients(engine: Engine) -> list[Tensors]:
     if isinstance(engine, PackedEngine):
         means = state["gradients"] / state["counts"].unsqueeze(1)
         return [engine.arena.layout.worker_views(means, i) for i in range(engine.num_workers)]
-    return [{name: gradient / state["num_targets"] for name, gradient in state["gradients"].items()}]
+    (weights,) = _get_weights(engine)
+    gradients = {name: torch.zeros_like(weight) for name, weight in weights.items()}  # for frozen and unused weights
+    for name, gradient in state["gradients"].items():
+        gradients[name] = gradient / state["num_targets"]
+    return [gradients]
 
 
 def _get_weights(engine: Engine) -> list[Tensors]:

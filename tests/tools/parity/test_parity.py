@@ -35,6 +35,26 @@ def test_all_implementations_agree(precision: str, capsys: pytest.CaptureFixture
     assert verdict_by_case["precision=bfloat16"] == "checked"  # "not checked"
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["AttentionDropout", "FrozenEmbedding"])
+def test_subclass_agrees_with_its_modules(name: str, capsys: pytest.CaptureFixture[str]) -> None:
+    skip_args = [f"--skip={group}" for group in ("compiled", "attention", "optimizer", "float32", "bfloat16")]
+    assert main(["parity", *SMALL, f"model._target_=tests.llama_variants.{name}", *skip_args]) == 0
+    verdict_by_case = verdicts(capsys.readouterr().out)
+    assert {verdict_by_case[label] for label in ("subclass", "subclass, recompute", "3 micro-steps")} == {"yes"}
+
+
+@pytest.mark.slow
+def test_wrong_shortcut_of_a_subclass_fails(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(runner, "check_shortcuts", lambda config, runtime: runtime)
+    monkeypatch.setattr("llama_c4.model.fused_llama.is_builtin_attention", lambda attend: True)
+    skip_args = [f"--skip={group}" for group in CASE_GROUPS if group != "subclass"]
+    assert main(["parity", *SMALL, "model._target_=tests.llama_variants.DifferentialAttention", *skip_args]) == 1
+    assert verdicts(capsys.readouterr().out)["subclass"] == "NO"
+
+
 @pytest.mark.parametrize("factor", [1.001, float("nan")])
 def test_wrong_kernel_fails_only_its_own_cases(
     factor: float, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -87,7 +107,9 @@ def test_a_broken_compiler_fails_with_its_reason(
     monkeypatch.setattr(torch, "compile", lambda function, **_: fail)
     assert main(["parity", *SMALL, *ONLY_COMPILED]) == 1
     output = capsys.readouterr().out
-    assert output.count("no-such-compiler") == 3 and f"0 passed, 3 failed, {len(CASES) - 3} skipped" in output
+    num_cases = sum(case.kind != "subclass" for case in CASES)
+    assert output.count("no-such-compiler") == 3
+    assert f"0 passed, 3 failed, {num_cases - 3} skipped" in output
 
 
 def test_a_small_wrong_tensor_is_not_hidden_by_the_others() -> None:
