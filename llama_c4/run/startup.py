@@ -27,6 +27,7 @@ from llama_c4.run.hydra.job import find_active_job, scratch_job
 from llama_c4.run.memory_fit import check_memory
 from llama_c4.run.model_checks import check_custom_model
 from llama_c4.run.probes import SharedContext
+from llama_c4.run.reuse_warnings import warn_about_legacy_weights
 from llama_c4.run.sources.read import SourceRun
 from llama_c4.run.sources.start import Start, open_start
 from llama_c4.run.state import RunState
@@ -89,7 +90,12 @@ def check_start(
     if warning := find_batch_limit(state.config, inputs.plan):
         log_once(logger.warning, warning)
     if not state.resumes:
-        return open_start(state.config, inputs, state.folder, source) if get_source(state.config.training) else None
+        if not get_source(state.config.training):
+            return None
+        start = open_start(state.config, inputs, state.folder, source)
+        if start.source.config.model == state.config.model:  # the class of any other source is not ours to import
+            warn_about_legacy_weights(state.config, start.source.weights.path)
+        return start
     position, status = check_latest_checkpoint(state.config, state.folder, inputs, precision), read_status(state.folder)
     if position.update >= status.get("update", 0):
         return None

@@ -28,6 +28,7 @@ from llama_c4.run.code_changes import (
     take_run_snapshots,
 )
 from llama_c4.run.estimate import build_run_plan
+from llama_c4.run.reuse_warnings import warn_about_reuse
 from llama_c4.runtime.atomic_io import move_aside, read_json
 from llama_c4.runtime.folder_lock import FolderLock
 from llama_c4.runtime.outcome import JobState
@@ -223,6 +224,8 @@ def raise_if_refused(*states: RunState, restart_hint: str | None = None) -> None
 def prepare_folder(state: RunState) -> None:
     """Rename the folder of a run that restarts, or record its accepted edits, so that any later job finds it ready.
 
+    Warn if a stored result or checkpoint will be used although it may come from other code.
+
     Raises:
         CheckpointError: The run is refused, or another process is using the folder to be renamed.
     """
@@ -241,6 +244,8 @@ def prepare_folder(state: RunState) -> None:
                 _rename_folder(state)
     elif state.code_changes:
         accept_changes(state.folder, take_run_snapshots(state.config), state.code_changes)
+    if state.has_ended or state.resumes:
+        warn_about_reuse(state.config, state.folder, has_ended=state.has_ended)
 
 
 def _rename_folder(state: RunState) -> None:

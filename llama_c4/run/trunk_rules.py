@@ -34,7 +34,7 @@ from llama_c4.optim.lr_schedule import max_tokens_for_extension
 from llama_c4.run.code_changes import get_digests, take_run_snapshots
 from llama_c4.run.estimate import build_run_plan
 from llama_c4.runtime.atomic_io import read_json
-from llama_c4.runtime.code_version import compute_source_sha256
+from llama_c4.runtime.code_version import hash_package
 from llama_c4.storage.checkpoint.run_folder import OLD_LABEL
 from llama_c4.training_plan import select_checkpoint_epochs
 
@@ -124,12 +124,6 @@ def describe_trunk(config: RunConfig) -> Trunk | None:
         },
         code={"llama_c4": hash_package(), **get_digests(take_run_snapshots(config))},
     )
-
-
-@cache
-def hash_package() -> str:
-    """Hash the package's modules. The settings in conf/ are left out, because the recipe covers them."""
-    return compute_source_sha256(include_conf=False)[:12]
 
 
 def keeps_trunk(config: RunConfig) -> bool:

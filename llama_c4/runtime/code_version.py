@@ -5,8 +5,11 @@ from __future__ import annotations
 import base64
 import hashlib
 import json
+import re
 import subprocess
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from importlib import metadata
 from pathlib import Path
 from typing import Any
@@ -14,6 +17,8 @@ from typing import Any
 from llama_c4.config.conf_files import conf_dir
 
 PACKAGE_DIR = Path(__file__).resolve().parents[1]
+MODULES_HASH_KEY = "modules_hash"
+"""The key of `hash_package` in environment.json."""
 
 
 def compute_source_sha256(*, include_conf: bool = True) -> str:
@@ -30,6 +35,27 @@ def compute_source_sha256(*, include_conf: bool = True) -> str:
         content = files[name].read_bytes()
         digest.update(f"{name}\0{len(content)}\0".encode() + content)
     return digest.hexdigest()
+
+
+@cache
+def hash_package() -> str:
+    """Hash the package's modules. The settings in conf/ are left out, because the recipe covers them."""
+    return compute_source_sha256(include_conf=False)[:12]
+
+
+def predates_shortcut_checks(lineage: Sequence[Mapping[str, Any]]) -> bool:
+    """Check whether a version before 0.10, which trained some subclasses of Llama wrongly, trained a part of a run.
+
+    Args:
+        lineage: The lines of the run's lineage.jsonl.
+    """
+    attempts = [line for line in lineage if "code_version" in line]
+    for attempt in reversed(attempts):
+        if re.match(r"0\.\d\.", str(attempt["code_version"])):
+            return True
+        if attempt.get("resumed_from") is None:  # it started from the beginning, so earlier attempts left nothing
+            break
+    return False
 
 
 def read_git_state(folder: Path) -> dict[str, Any] | None:

@@ -12,7 +12,13 @@ from typing import Any
 
 import torch
 
-from llama_c4.runtime.code_version import PACKAGE_DIR, compute_source_sha256, read_git_state
+from llama_c4.runtime.code_version import (
+    MODULES_HASH_KEY,
+    PACKAGE_DIR,
+    compute_source_sha256,
+    hash_package,
+    read_git_state,
+)
 from llama_c4.runtime.device_and_precision import Runtime, count_usable_threads, read_slurm_ids
 from llama_c4.runtime.hardware.nvidia_driver import read_driver_version
 
@@ -54,6 +60,7 @@ def _describe_software() -> dict[str, Any]:
         "versions": _read_versions(),
         "git": read_git_state(PACKAGE_DIR.parent),
         "source_sha256": compute_source_sha256(),
+        MODULES_HASH_KEY: hash_package(),
     }
 
 

@@ -201,8 +201,9 @@ class Search:
         edited = [state for state in states if state.code_changes]
         hint = "or choose another hydra.sweeper.study_name and run.output_dir (the study has the old losses)"
         raise_if_refused(*edited, restart_hint=hint)
-        for state in edited:
-            prepare_folder(state)
+        for state in states:
+            if state.code_changes or state.has_ended:
+                prepare_folder(state)
         if stale := [state for state in states if not state.has_ended]:
             logger.warning(
                 f"study {sweeper.study_name} keeps the losses of {format_count(len(stale), 'trial')} whose runs are "

@@ -17,7 +17,7 @@ from llama_c4.config.identity import select_settings
 from llama_c4.config.schema import RunConfig
 from llama_c4.run.code_changes import collect_code, list_training_digests
 from llama_c4.run.data_checks import RunInputs
-from llama_c4.run.trunk_rules import hash_package
+from llama_c4.runtime.code_version import hash_package
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed.ranks import Ranks
 

@@ -26,6 +26,8 @@ from llama_c4.run.loading.model_tokenizer import find_tokenizer
 from llama_c4.run.loading.pretrained import ForeignWeights, read_pretrained
 from llama_c4.run.loading.stored_model import resolve_stored_model
 from llama_c4.run.published.import_run import resolve_weights_path
+from llama_c4.run.reuse_warnings import warn_about_legacy_weights
+from llama_c4.run.shortcut_checks import check_shortcuts
 from llama_c4.runtime.device_and_precision import Runtime, build_runtime
 from llama_c4.runtime.process_state import restore_process_state
 from llama_c4.storage.checkpoint.huggingface import LazyWeights, read_weights_file
@@ -317,7 +319,8 @@ def open_run(
             f"{weights.path}: the model is built without {', '.join(names)}. Changes to weights and buffers are in the "
             "checkpoint, but hooks and replaced modules are not."
         )
-    runtime = build_runtime(local_config.runtime)
+    runtime = check_shortcuts(local_config, build_runtime(local_config.runtime))
+    warn_about_legacy_weights(local_config, weights.path)
     return LoadedRun(weights, config, runtime, build_run_model(local_config, runtime, initialize=False))
 
 

@@ -1,0 +1,106 @@
+"""Warn if a stored result or checkpoint may come from other code than a new run would train.
+
+`run.state` refuses the edits that a run's record reveals. These warnings cover what the record cannot show. torch is
+imported only for a custom model that a version before 0.10 trained.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from llama_c4.config.pretrained.causal_lm import get_causal_lm_fields
+from llama_c4.config.schema import CustomModelConfig, RunConfig
+from llama_c4.log import get_logger
+from llama_c4.run.code_changes import take_run_snapshots
+from llama_c4.runtime.code_version import MODULES_HASH_KEY, hash_package, predates_shortcut_checks
+from llama_c4.runtime.process_state import undo_after_call
+from llama_c4.runtime.user_code.main_module import MAIN
+from llama_c4.runtime.user_code.record import read_versions
+from llama_c4.runtime.user_code.snapshot import list_targets
+from llama_c4.storage.checkpoint.paths import CONFIG_FILE, ENVIRONMENT_FILE, LINEAGE_FILE, find_run_folder
+from llama_c4.storage.metrics.records import read_json, read_lines, read_settings
+
+logger = get_logger(__name__)
+
+# Both last for one command or one call of the Python API, because a notebook may edit a class between its calls.
+_logged_warnings: set[str] = set()
+_affected_models: dict[tuple[str, bool], bool | None] = {}
+
+
+def warn_about_reuse(config: RunConfig, folder: Path, *, has_ended: bool) -> None:
+    """Log the doubts about a run that is skipped or resumed. The runs of a sweep share equal warnings."""
+    action = "reusing a stored result" if has_ended else "resuming from a checkpoint"
+    fix = "choose another run.output_dir"
+    if has_ended:
+        fix = f"add run.on_finished=restart or {fix}"
+
+    for key, doubt in _list_doubts(config, folder):
+        is_data = key.partition(".")[0] == "data"
+        advice = f"prepare a new data.cache_dir, and {fix}" if is_data else fix
+        _warn_once(f"{action}, but {doubt}. If an edit affects the results, {advice}.")
+    if problem := _describe_legacy_training(config, folder):
+        _warn_once(f"{folder}: {action}, but {problem}. To train it again, {fix}.")
+
+
+def warn_about_legacy_weights(config: RunConfig, path: Path) -> None:
+    """Warn if the checkpoint at `path` holds weights of `config.model` that an earlier version trained wrongly."""
+    folder = find_run_folder(path)
+    if folder is not None and (problem := _describe_legacy_training(config, folder)):
+        _warn_once(f"{folder}: {problem}. The weights may not suit the class; train the run again.")
+
+
+def _warn_once(warning: str) -> None:
+    if warning not in _logged_warnings:
+        _logged_warnings.add(warning)
+        undo_after_call(_logged_warnings.discard, warning)
+        logger.warning(warning)
+
+
+def _list_doubts(config: RunConfig, folder: Path) -> Iterator[tuple[str, str]]:
+    """Yield each target's key, or "" for llama_c4, with the reason why its code may differ from the run's."""
+    snapshots = take_run_snapshots(config)
+    recorded = read_versions(folder) if snapshots else {}
+    for key, target, affects_training in list_targets(config):
+        if not affects_training:
+            continue
+        subject = f"{key}._target_={target}"
+        snapshot = snapshots.get(key)
+        if target.startswith(f"{MAIN}."):
+            yield key, f"{subject} is defined in a script or notebook, where not every edit can be detected"
+        elif snapshot is None:
+            yield key, f"the source of {subject} was not found, so edits cannot be detected"
+        elif snapshot.digest and key not in recorded:
+            yield key, f"the run did not record the code of {subject}, so edits cannot be detected"
+        elif snapshot.unbounded_importers:
+            yield key, f"{subject} imports modules by a computed name, so not every edit can be detected"
+
+    environment = read_json(folder / ENVIRONMENT_FILE, [])
+    if environment.get(MODULES_HASH_KEY) not in (None, hash_package()):
+        yield "", "llama_c4 itself has been edited or upgraded since that run was trained"
+
+
+def _describe_legacy_training(config: RunConfig, folder: Path) -> str | None:
+    """Describe the problem of a run whose model an earlier version trained wrongly, or return None."""
+    model = config.model
+    if not isinstance(model, CustomModelConfig) or get_causal_lm_fields(model) is not None:
+        return None
+    lineage = read_lines(folder / LINEAGE_FILE, [])
+    if not predates_shortcut_checks(lineage):
+        return None
+    saved = read_settings(folder / CONFIG_FILE, [])
+    has_switched = any("runtime.recompute" in str(attempt.get("machine_changes")) for attempt in lineage)
+    recompute = has_switched or bool(saved.get("runtime.recompute"))
+
+    key = (repr(model), recompute)
+    if key not in _affected_models:
+        from llama_c4.run.legacy_shortcuts import is_affected
+
+        _affected_models[key] = is_affected(model, recompute=recompute)
+        undo_after_call(_affected_models.pop, key)
+    subject = f"model._target_={saved.get('model.class_path')}"
+    if _affected_models[key] is None:
+        return f"a version before 0.10 may not have trained {subject} as written, and a test cannot rule that out"
+    if _affected_models[key]:
+        return f"a version before 0.10 did not train {subject} as written (see the changelog), so its losses are wrong"
+    return None

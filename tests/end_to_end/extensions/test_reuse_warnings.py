@@ -1,0 +1,92 @@
+"""A stored run that may come from other code is not reused, resumed, loaded or pooled without a warning."""
+
+import shutil
+import sys
+
+import pytest
+import torch
+
+import llama_c4
+from llama_c4.commands.main import main
+from llama_c4.run import checkpointing, reuse_warnings
+from llama_c4.run.train import run_training
+from tests.custom_models import TOY
+from tests.end_to_end.conftest import SHAPE
+from tests.end_to_end.runs import StopAt
+
+pytestmark = pytest.mark.slow
+WRONG = "its losses are wrong"
+
+
+@pytest.fixture
+def compose(micro_cache, tmp_path):
+    paths = [f"data.cache_dir={micro_cache}", f"run.output_dir={tmp_path}"]
+    return lambda *overrides: llama_c4.compose(*SHAPE, *TOY, *paths, "run.on_finished=skip", *overrides)
+
+
+def select(name):
+    return f"model._target_=tests.llama_variants.{name}"
+
+
+def train_as_earlier_version(config, stop=None):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(checkpointing, "__version__", "0.9.0")
+        run_training(config, stop=stop)
+
+
+@pytest.mark.parametrize(
+    ("name", "recompute", "is_affected"),
+    [
+        ("Unchanged", True, False),
+        ("AttentionDropout", False, False),
+        ("AttentionDropout", True, True),
+        ("DifferentialAttention", False, True),
+        ("RunningMean", True, True),
+        ("LayerDrop", True, True),
+    ],
+)
+def test_earlier_run_warns_only_if_it_is_affected(name, recompute, is_affected, compose, caplog):
+    train_as_earlier_version(compose(select(name), f"runtime.recompute={recompute}"))
+    llama_c4.train(compose(select(name)))
+    assert (WRONG in caplog.text) == is_affected
+
+
+def test_affected_run_warns_in_every_use_until_it_is_trained_again(compose, caplog, capsys, tmp_path):
+    options = [select("NoPositions"), "run.name=old"]
+    folder = tmp_path / "old"
+    train_as_earlier_version(compose(*options), StopAt(5))
+    llama_c4.train(compose(*options))  # resumes
+    llama_c4.train(compose(*options))  # skips
+    llama_c4.load(folder)
+    assert caplog.text.count(WRONG) == 3
+
+    llama_c4.train(compose(select("NoPositions"), "runtime.seed=1"))
+    capsys.readouterr()
+    assert main(["report", str(tmp_path)]) == 0
+    assert "before 0.10" in "".join(capsys.readouterr())
+
+    llama_c4.train(compose(select("NoPositions"), f"training.init_from={folder}"))
+    assert caplog.text.count(WRONG) == 4
+    llama_c4.train(compose(*options, "run.on_finished=restart"))
+    llama_c4.train(compose(*options))
+    assert caplog.text.count(WRONG) == 4
+
+
+def test_each_reuse_of_a_class_in_main_warns(compose, caplog, monkeypatch):
+    monkeypatch.setattr(sys.modules["__main__"], "Mine", torch.optim.SGD, raising=False)
+    config = compose("optim._target_=__main__.Mine")
+    for num_reuses in range(3):
+        llama_c4.train(config)
+        assert caplog.text.count("script or notebook") == num_reuses
+
+
+def test_reuse_warns_without_a_code_record_and_after_an_edit_of_the_package(compose, caplog, monkeypatch):
+    config = compose(select("Unchanged"))
+    folder = llama_c4.train(config)
+    llama_c4.train(config)
+    assert "reusing" not in caplog.text
+    shutil.rmtree(folder / "code")
+    monkeypatch.setattr(reuse_warnings, "hash_package", lambda: "edited")
+    llama_c4.train(config)
+    assert "did not record" in caplog.text
+    assert "llama_c4 itself" in caplog.text
