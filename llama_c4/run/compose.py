@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Literal
 
+from omegaconf import DictConfig
+
 from llama_c4.config.composition.command import CommandDraft
-from llama_c4.config.composition.draft import Draft, Inherited, finish
+from llama_c4.config.composition.dict_config import convert_dict_config
+from llama_c4.config.composition.draft import Draft, Inherit, Inherited, finish
 from llama_c4.config.dotted_keys import apply_settings, flatten_keys, get_dotted
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import to_hydra_value
@@ -36,8 +40,15 @@ def compose_config(
         ConfigError: An override, a config file or a resulting setting is invalid. The message lists every error.
     """
     draft = CommandDraft(overrides, job_num)
-    inherit, saved = inherit_from_source if runs_user_code else None, draft.saved
-    config = finish(draft, inherit, follows_cache=follows_cache and saved is None)
+    saved = draft.saved
+    follows_cache = follows_cache and saved is None
+    if runs_user_code:
+        config = _keep_started_run(
+            partial(finish, draft, follows_cache=follows_cache),
+            partial(compose_legacy_config, overrides, follows_cache=follows_cache, job_num=job_num),
+        )
+    else:
+        config = finish(draft, None, follows_cache=follows_cache)
     if saved is not None and runs_user_code and (file := read_overrides(overrides).saved_config):
         from llama_c4.run.code_changes import warn_about_edits
 
@@ -48,11 +59,52 @@ def compose_config(
     return config
 
 
-def inherit_from_source(draft: Draft, kind: Literal["init", "branch"], name: str) -> Inherited:
+def convert_config(config: DictConfig) -> RunConfig:
+    """Convert and validate the config of a user's Hydra application. Raises ConfigError."""
+    convert = partial(convert_dict_config, config)
+    return _keep_started_run(convert, lambda: convert(partial(inherit_from_source, is_legacy=True)))
+
+
+def compose_legacy_config(
+    overrides: Sequence[str], *, follows_cache: bool = True, job_num: int | None = None
+) -> RunConfig:
+    """Compose a run that has a source as versions up to 0.9.0 did. See `compose_config` for the arguments."""
+    inherit = partial(inherit_from_source, is_legacy=True)
+    return finish(CommandDraft(overrides, job_num), inherit, follows_cache=follows_cache)
+
+
+def _keep_started_run(compose: Callable[[Inherit], RunConfig], compose_legacy: Callable[[], RunConfig]) -> RunConfig:
+    """Compose a config, unless an earlier version has started the command with fewer of its source's settings."""
+    has_source = False
+
+    def inherit(draft: Draft, kind: Literal["init", "branch"], name: str) -> Inherited:
+        nonlocal has_source
+        has_source = True
+        return inherit_from_source(draft, kind, name)
+
+    def find_legacy(config: RunConfig | None) -> RunConfig | None:
+        if not has_source:
+            return None
+        from llama_c4.run.sources.legacy import find_legacy_config
+
+        return find_legacy_config(config, compose_legacy)
+
+    try:
+        config = compose(inherit)
+    except ConfigError:
+        if (legacy := find_legacy(None)) is None:
+            raise
+        return legacy
+    return find_legacy(config) or config
+
+
+def inherit_from_source(
+    draft: Draft, kind: Literal["init", "branch"], name: str, *, is_legacy: bool = False
+) -> Inherited:
     """Copy a source's settings into a draft. Only a run that has a source waits for the import of torch."""
     from llama_c4.run.hydra.source_settings import inherit_settings
 
-    return inherit_settings(draft, kind, name)
+    return inherit_settings(draft, kind, name, is_legacy=is_legacy)
 
 
 def list_cache_overrides(overrides: Sequence[str]) -> list[str]:

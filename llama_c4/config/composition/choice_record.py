@@ -33,7 +33,7 @@ def record_choices(
         group_files = [file for file in files if file.group == group.partition("@")[0].partition("/")[0]]
         is_built_in = group_files and all(file.is_built_in for file in group_files)
         if not is_built_in or _still_applies(tree, group, str(choice), group_files, is_overridden=group in overridden):
-            entries.append(f"{group}={choice}#{_hash_files(group_files)}")
+            entries.append(f"{group}={choice}#{hash_files(group_files)}")
     return {"choices": entries, "overrides": select_recipe_keys(overridden)}
 
 
@@ -48,7 +48,7 @@ def _still_applies(tree: Tree, group: str, choice: str, files: Sequence[LoadedFi
     return not names or get_dotted(tree, f"{group}.name") in names
 
 
-def _hash_files(files: Sequence[LoadedFile]) -> str:
+def hash_files(files: Sequence[LoadedFile]) -> str:
     """Hash the recipe settings and the choices of a group's files; empty if they have none."""
     if not files:
         return "unknown"

@@ -58,7 +58,8 @@ class CommandDraft(Draft):
         skipped_groups = [*composition.missing_groups, *(group for group, o in request.choices.items() if o.is_sweep)]
         prefixes = tuple(prefix for group in skipped_groups for prefix in _GROUP_PREFIXES.get(group, (f"{group}.",)))
         group_keys = {key for key in (*leaves(), *get_nullable_sections()) if key.startswith(prefixes)}
-        super().__init__(composition.config, origins, applied, errors, skipped_keys | group_keys)
+        invalid_keys = skipped_keys | group_keys
+        super().__init__(composition.config, origins, applied, errors, invalid_keys, composition.defaults.choices)
 
     def resolving(self) -> AbstractContextManager[None]:
         return use_as_hydra_config(self.config)
@@ -79,7 +80,7 @@ class CommandDraft(Draft):
         return CommandDraft([*self._overrides, f"data={corpus}"], self._job_num)
 
     def get_choices(self, tree: Tree) -> Mapping[str, str]:
-        return self._composition.defaults.choices
+        return self.choices
 
     def record_choices(self, tree: Tree) -> Mapping[str, list[str]]:
         request, defaults = self._composition.request, self._composition.defaults

@@ -94,7 +94,7 @@ class _ApplicationDraft(Draft):
             explicit.add("data")
         origins = [ValueOrigin(SetBy.OVERRIDE, explicit), ValueOrigin(SetBy.DIFFERENCE, differences)]
         self._overridden, self._files = overridden, selected.defaults.files
-        super().__init__(config, origins + list_file_origins(selected))
+        super().__init__(config, origins + list_file_origins(selected), choices=selected.defaults.choices)
         self._given = self._derived = flatten_keys(resolve_settings(config, sections)[0])
 
     @property

@@ -51,6 +51,7 @@ class Draft(ABC):
         applied: Dotted key → unparsed value of the overrides, for messages.
         errors: The error messages so far. All are reported together.
         invalid_keys: The keys that these errors concern, which validation does not report again.
+        choices: Config group → selected file, for the files in `origins`.
     """
 
     config: DictConfig
@@ -58,6 +59,7 @@ class Draft(ABC):
     applied: Mapping[str, str] = field(default_factory=dict)
     errors: list[str] = field(default_factory=list)
     invalid_keys: set[str] = field(default_factory=set)
+    choices: Mapping[str, str] = field(default_factory=dict)
 
     def resolving(self) -> AbstractContextManager[None]:
         """Return the context in which the config's interpolations can be resolved."""
@@ -99,11 +101,13 @@ class Inherited:
         keys: The settings that neither the token cache nor a preset may replace.
         sections: Group → the source's section, for groups whose variant may differ from the selected file's.
         check: Raises ConfigError if the validated config does not fit the source.
+        is_quiet: Do not warn of the replaced values, because the config serves to look for an existing run.
     """
 
     keys: Collection[str] = ()
     sections: Mapping[str, Any] = field(default_factory=dict)
     check: Callable[[RunConfig], None] = lambda config: None
+    is_quiet: bool = False
 
 
 Inherit = Callable[[Draft, Literal["init", "branch"], str], Inherited]
@@ -161,7 +165,8 @@ def finish(draft: Draft, inherit: Inherit | None, *, follows_cache: bool = True)
         with reraise_errors(enabled=run.run.debug):
             run = with_parameter_counts(run)
     inherited.check(run)
-    draft.warn_of_replaced_values()
+    if not inherited.is_quiet:
+        draft.warn_of_replaced_values()
     return run
 
 

@@ -91,17 +91,18 @@ def list_written_keys(origins: Sequence[ValueOrigin]) -> set[str]:
 
 def list_kept_from_source(origins: Sequence[ValueOrigin]) -> set[str]:
     """List what a source must not replace: all that the user has set, and the reasons to select a built-in file."""
-    selected_files = (file for set_by, _, file in origins if file and set_by is SetBy.SELECTED_FILE)
-    reasons = {
-        key
-        for file in selected_files
-        for key, value in file.settings.items()
-        if value is not None
-        and "${preset." not in str(value)
-        and not key.startswith(_GENERIC_KEYS)
-        and (file.group != "model" or key in _MODEL_SIZE_KEYS)
-    }
-    return list_user_keys(origins) | reasons
+    kept = list_user_keys(origins)
+    for set_by, keys, file in origins:
+        if file and set_by is SetBy.SELECTED_FILE:
+            kept.update(key for key in keys if _is_reason_to_select(file, key))
+    return kept
+
+
+def _is_reason_to_select(file: LoadedFile, key: str) -> bool:
+    value = file.settings[key]
+    if value is None or "${preset." in str(value) or key.startswith(_GENERIC_KEYS):
+        return False
+    return file.group != "model" or key in _MODEL_SIZE_KEYS
 
 
 def list_kept_from_tokenizer(origins: Sequence[ValueOrigin], tokenizer: object) -> set[str]:

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.identity import list_recipe_differences, recipe_identity
+from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import load_config
 from llama_c4.config.yaml_io import write_tree
 from llama_c4.launch.campaign.candidates import CandidateRun, describe_candidates
@@ -30,7 +31,9 @@ from llama_c4.launch.paths import array_folder
 from llama_c4.launch.settings.resources import read_resources
 from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.stored_jobs import store_jobs
+from llama_c4.run.compose import compose_legacy_config
 from llama_c4.run.legacy_presets import CORRECTED_OVERRIDES, recompose_with_defaults
+from llama_c4.run.sources.legacy import warn_of_reset_settings
 from llama_c4.runtime.atomic_io import make_folder, read_json, write_json, write_text
 from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock
 from llama_c4.studies.question import QUESTION_FILE as QUESTION
@@ -212,6 +215,14 @@ def _check_same_campaign(
         )
 
 
+def _has_reset_source_settings(stored: RunConfig, candidate: CandidateRun) -> bool:
+    """Check whether a stored run differs from its candidate only because an earlier version inherited less."""
+    try:
+        return recipe_identity(compose_legacy_config(candidate.overrides)) == recipe_identity(stored)
+    except ConfigError:
+        return False
+
+
 def _list_config_changes(folder: Path, stage: str, runs: Sequence[CandidateRun]) -> list[str]:
     """List the run settings that changed since the campaign was set up, through edits to YAML files or the code."""
     lines: dict[str, None] = {}
@@ -220,7 +231,11 @@ def _list_config_changes(folder: Path, stage: str, runs: Sequence[CandidateRun])
         # Jobs read the stored configs, so a campaign that started before a default was corrected keeps the old value.
         with_old_defaults = recompose_with_defaults(candidate.config, candidate.overrides, CORRECTED_OVERRIDES)
         if stored_run.recipe_identity not in map(recipe_identity, (candidate.config, with_old_defaults)):
-            differences = list_recipe_differences(load_config(folder / stored_run.config), candidate.config)
+            stored = load_config(folder / stored_run.config)
+            if _has_reset_source_settings(stored, candidate):
+                warn_of_reset_settings(folder, stored, candidate.config, "give the campaign another name or --folder")
+                continue
+            differences = list_recipe_differences(stored, candidate.config)
             lines |= dict.fromkeys(f"stages.{stage}: {line}" for line in differences)
     if len(stored_runs) != len(runs):  # other values of a search are valid
         lines[f"stages.{stage}: {len(stored_runs)} → {len(runs)} candidate runs"] = None

@@ -29,8 +29,11 @@ from llama_c4.config.pretrained.config_json import IGNORE_KEY
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import restore_config
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
+from llama_c4.run.sources.arguments import Selection, inherit_arguments
 from llama_c4.run.sources.read import read_source
+from llama_c4.run.sources.repeated_files import separate_repeated_files
 from llama_c4.run.sources.rules import check_source_fits
+from llama_c4.runtime.distributed.torchrun_env import warn_once
 from llama_c4.storage.checkpoint.json_records import ORIGIN_FILE, Origin, SourceKind, find_runs_from
 from llama_c4.storage.checkpoint.paths import list_checkpoints
 
@@ -41,17 +44,20 @@ _BRANCH_GROUPS = (
 _TOKENIZER_KEYS = ("data.tokenizer", "data.tokenizer_revision", "data.eos_token")
 
 
-def inherit_settings(draft: Draft, kind: SourceKind, name: str) -> Inherited:
+def inherit_settings(draft: Draft, kind: SourceKind, name: str, *, is_legacy: bool = False) -> Inherited:
     """Fill in the source's digest, and its value of each setting that the user has not chosen.
+
+    Args:
+        is_legacy: Inherit no class's arguments, and let every selected file take precedence; see `sources.legacy`.
 
     Raises:
         UserError: The source is unusable.
     """
-    config, chosen = draft.config, list_kept_from_source(draft.origins)
+    config = draft.config
     source_error, ignored = None, OmegaConf.select(config, IGNORE_KEY, throw_on_resolution_failure=False)
     ignored_fields = tuple(map(str, ignored)) if OmegaConf.is_list(ignored) else ()  # validated later
     try:
-        origin = _describe_source(kind, name, ignored_fields, Path.cwd(), _stat_files(Path(name)))
+        origin = describe_source(kind, name, ignored_fields)
     except CheckpointError as error:  # a run that has already started does not need its source
         origin, source_error = _find_recorded_origin(kind, name, draft.resolve_run(), error), error
     parent = restore_config(dict(origin.config))
@@ -60,9 +66,12 @@ def inherit_settings(draft: Draft, kind: SourceKind, name: str) -> Inherited:
     values = flatten_keys(origin.config)
     if any("${" in str(value) for value in (*values.values(), *origin.tokenizer.values())):
         raise ConfigError(f"training.{kind}_from={name}: its config contains ${{…}}, which cannot be inherited.")
+    selection = Selection(list_kept_from_source(draft.origins)) if is_legacy else separate_repeated_files(draft, origin)
+    chosen = selection.chosen
     is_model_selected = "model" in chosen or config.model.get("name") in CUSTOM_VARIANTS
     takes_target = get_causal_lm_fields(parent.model) is not None and not is_model_selected
-    _require_own_code(parent, origin, {*chosen, "model"} if takes_target else chosen)
+    named = chosen | selection.repeated
+    _require_own_code(parent, origin, {*named, "model"} if takes_target else named)
     skipped = {key for keys in EXCLUSIVE_KEYS.values() if not set(keys).isdisjoint(chosen) for key in keys}
     if kind == "init":  # only optimizer state depends on the source's rules
         skipped.add(ROLES_VERSION_KEY)
@@ -84,7 +93,9 @@ def inherit_settings(draft: Draft, kind: SourceKind, name: str) -> Inherited:
     keys, sections = set[str](), {}
     for group in groups:
         section = origin.config[group]
-        is_selected = group in chosen or config[group].get("name") in CUSTOM_VARIANTS
+        # A repeated file may select a class that the source has replaced by a built-in variant.
+        is_superseded = group != "model" and f"{group}._target_" in selection.repeated and "class_path" not in section
+        is_selected = group in chosen or (config[group].get("name") in CUSTOM_VARIANTS and not is_superseded)
         is_same_variant = not is_selected or section.get("name") == config[group].get("name")
         if "name" in section and not is_selected:  # the source's variant, which may have other keys
             sections[group] = _drop_code(section)
@@ -99,6 +110,7 @@ def inherit_settings(draft: Draft, kind: SourceKind, name: str) -> Inherited:
     if takes_target:
         target = {name: origin.config["model"][name] for name in ("class_path", "init_args")}
         config.model = OmegaConf.merge(target, config.model)
+    lost_classes = [] if is_legacy else inherit_arguments(config, origin, selection)
     keys = {key for key in keys if not key.startswith("data.") and (kind == "branch" or key != "model.context_length")}
     if not is_same_data:
         keys |= _inherit_tokenizer(config, origin, chosen)
@@ -110,15 +122,24 @@ def inherit_settings(draft: Draft, kind: SourceKind, name: str) -> Inherited:
         if source_error is not None and not any(folder.parent.glob(f"{glob.escape(folder.name)}*/{ORIGIN_FILE}")):
             raise ConfigError(str(source_error))
         check_source_fits(run, origin, parent)
+        if lost_classes:
+            warn_once(
+                f"training.{kind}_from={name}: the source was trained with {', '.join(lost_classes)}, but this run is "
+                "not. A stored config never runs code, so repeat the override to keep the class."
+            )
 
-    return Inherited(keys, sections, check)
+    return Inherited(keys, sections, check, is_quiet=is_legacy)
+
+
+def describe_source(kind: SourceKind, name: str, ignored_fields: tuple[str, ...]) -> Origin:
+    """Read a source once for all jobs of a sweep, and again if its files change. Raises CheckpointError."""
+    return _describe_source(kind, name, ignored_fields, Path.cwd(), _stat_files(Path(name)))
 
 
 @lru_cache(maxsize=64)
 def _describe_source(
     kind: SourceKind, name: str, ignored_fields: tuple[str, ...], _cwd: Path, _files: object
 ) -> Origin:
-    """Read a source once for all jobs of a sweep, and again if its files change."""
     return read_source(kind, name, ignored_fields).origin
 
 
@@ -184,7 +205,7 @@ def _require_own_code(parent: RunConfig, origin: Origin, chosen: Collection[str]
     if missing:
         raise ConfigError(
             f"training.{origin.kind}_from={origin.source}: the source was trained with {', '.join(missing)}. A stored "
-            "config never runs code, so repeat the overrides that selected it, with its arguments. To drop it, select "
+            "config never runs code, so repeat the overrides that selected it. To drop it, select "
             "another choice, such as callbacks=none."
         )
 

@@ -41,6 +41,7 @@ logger = get_logger(__name__)
 
 _DATA_KEYS = ("data.", "runtime.seed", "runtime.data_seed")
 _GRADIENT_SCALE_KEYS = (*_DATA_KEYS, "training.batch_tokens", "training.micro_batch_size", "trainer.")
+_MODEL_CLASS_KEYS = ("model.class_path", "model.init_args.")
 _MIN_JUMP = 1.05
 """The smallest ratio of two consecutive learning rates that is reported."""
 
@@ -91,6 +92,8 @@ class Start:
         origin, changes = self.source.origin, list_changes(self.config, self.source.config)
         if origin.kind == "init":
             yield f"initial weights from {self.source.weights.path} (digest {origin.digest[:12]})"
+            if arguments := [change for key, change in changes.items() if key.startswith(_MODEL_CLASS_KEYS)]:
+                yield f"changed settings: {'; '.join(arguments)}"
             return
         yield f"branching from {self.source.weights.path} after update {origin.update} (digest {origin.digest[:12]})"
         yield f"changed settings: {'; '.join(changes.values()) or 'none'}"

@@ -125,11 +125,11 @@ def test_custom_optimizer_keeps_its_state_but_takes_the_new_arguments(base: list
     assert records(changed)[-1]["loss"] != pytest.approx(records(PARENT)[-1]["loss"], abs=1e-4)
 
 
-def test_arguments_of_a_second_optimizer_are_not_inherited(base: list[str]) -> None:
+def test_arguments_of_a_second_optimizer_are_inherited(base: list[str]) -> None:
     target = "+optim.groups.norm._target_=torch.optim.SGD"
     fit(*base, target, "+optim.groups.norm.momentum=0.5", "+optim.groups.norm.lr_ratio=2", *KEEP_EPOCHS)
     group = compose_config([BRANCH, target]).optim.groups["norm"]
-    assert (group.init_args, group.lr_ratio) == ({}, 2)
+    assert (group.init_args, group.lr_ratio) == ({"momentum": 0.5}, 2)
 
 
 def test_custom_model_with_dropout_and_buffers(micro_cache: Path) -> None:
