@@ -1,4 +1,4 @@
-"""The startup checks of a run that need no device. Imports torch only to check the user's code.
+"""The startup checks of a run that need no device. Imports torch only to check the user's code or a source.
 
 Training, sweeps, campaigns and `preflight` all check a run with the same functions, before anything is written:
 
@@ -25,6 +25,7 @@ from llama_c4.run.estimate import build_run_plan, describe_workload
 from llama_c4.run.hydra.job import find_active_job, scratch_job
 from llama_c4.run.loggers import check_loggers
 from llama_c4.run.state import RunState, raise_if_refused
+from llama_c4.run.unused_settings import warn_of_unused_settings
 
 
 def check_config(config: RunConfig, folder: Path | None = None) -> None:
@@ -61,6 +62,8 @@ def check_config(config: RunConfig, folder: Path | None = None) -> None:
             warn_of_unset_decay(config)
     if config.dynamics.files_without and list_measured_dynamics(config.dynamics):
         _check_parameter_names(config)
+    if read_rank_info().rank == 0:
+        warn_of_unused_settings(config, folder or run_folder(config))
 
 
 def _check_parameter_names(config: RunConfig) -> None:

@@ -2,7 +2,6 @@
 
 import pytest
 
-from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import recipe_identity
 from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.stored import load_config, to_yaml
@@ -26,12 +25,6 @@ def test_another_optimizer_keeps_the_rates_of_the_embedding_and_the_head(optimiz
     config = compose_config(["recipe=modern", f"optim={optimizer}", "lr_schedule=wsd"])
     assert (config.optim.name, config.lr_schedule.name) == (optimizer, "wsd")
     assert config.optim.groups == compose_config(["recipe=modern"]).optim.groups
-
-
-def test_a_ratio_that_the_groups_replace_is_rejected():
-    with pytest.raises(ConfigError, match=r"lr_ratio=3.0 has no effect with optim\.groups\.embedding\.lr and"):
-        compose_config(["recipe=modern", "optim.embedding.lr_ratio=3"])
-    assert compose_config(["recipe=modern", "optim.embedding.lr_ratio=3", "optim.groups.head=null"])
 
 
 def test_a_saved_run_with_a_replaced_ratio_still_opens(tmp_path):

@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, get_args
 
-from llama_c4.config.composition.custom_sections import list_built_in_values
 from llama_c4.config.formatting import format_value
 from llama_c4.config.instantiate import list_nested_targets
 from llama_c4.config.param_groups import TRANSPOSED_MATRIX, list_roles
 from llama_c4.config.schema import (
     CustomModelConfig,
     CustomOptimConfig,
-    LlamaConfig,
     OptimConfig,
     ParamGroupConfig,
     Role,
     RunConfig,
-    WithAdamWConfig,
 )
 from llama_c4.config.workers import broadcast_to_workers
 
@@ -77,28 +74,6 @@ def check_assigned_roles(config: RunConfig) -> Iterator[str]:
                 f"model.param_roles.{role}={format_value(patterns)}: unknown role. Set model.param_roles.ROLE=GLOB "
                 f"with one of {', '.join(roles)}."
             )
-
-
-def check_embedding_ratio(config: RunConfig, overridden: Collection[str]) -> Iterator[str]:
-    """Reject an override of `optim.embedding.lr_ratio` if groups set the rates of all the tensors that it applies to.
-
-    A saved config is not checked, so that its run still opens. Built-in values pass, because `to_overrides` lists them.
-    """
-    optim, model, key = config.optim, config.model, "optim.embedding.lr_ratio"
-    if not isinstance(optim, WithAdamWConfig) or not isinstance(model, LlamaConfig):
-        return
-    if key not in overridden or any(group.pattern is not None for group in optim.groups.values()):
-        return
-    rate_keys = {
-        role: f"optim.groups.{name}.{'lr_ratio' if group.lr is None else 'lr'}"
-        for name, group in optim.groups.items()
-        for role in list_roles(name, group)
-        if (group.lr, group.lr_ratio) != (None, None)
-    }
-    roles, value = ["embedding"] if model.tie_embeddings else ["embedding", "head"], optim.embedding.lr_ratio
-    if rate_keys.keys() >= set(roles) and (key, format_value(value)) not in list_built_in_values("optim"):
-        replacements = " and ".join(dict.fromkeys(rate_keys[role] for role in roles))
-        yield f"{key}={format_value(value)} has no effect with {replacements}. Remove it, and set the rate there."
 
 
 def _check_options(key: str, group: ParamGroupConfig, optim: OptimConfig) -> Iterator[str]:

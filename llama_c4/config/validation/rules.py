@@ -1,8 +1,9 @@
 """Validation rules that involve several keys.
 
 Each function covers one subject and yields a message per violated rule. A message must name every key that its rule
-depends on, with its value, and end with a fix. A setting that would have no effect is an error. The value `auto` is
-always accepted, because it resolves to a value that the other settings allow.
+depends on, with its value, and end with a fix. A setting that would have no effect is an error; `run.unused_settings`
+warns about those that parameter groups, a source or the data order replace. The value `auto` is always accepted,
+because it resolves to a value that the other settings allow.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from llama_c4.config.schema import (
 )
 from llama_c4.config.validation.dependent_keys import check_dependent_keys
 from llama_c4.config.validation.exclusive_keys import check_exactly_one, is_on_hub
-from llama_c4.config.validation.group_rules import check_assigned_roles, check_embedding_ratio, check_param_groups
+from llama_c4.config.validation.group_rules import check_assigned_roles, check_param_groups
 from llama_c4.config.validation.worker_rules import (
     check_batch_size,
     check_mixing,
@@ -59,9 +60,8 @@ def check_rules(
         overridden: Keys given on the command line, which determine the suggested fix.
         invalid_keys: Keys whose invalid values were replaced by defaults. A rule that reads one stops reporting.
     """
-    first, last = (partial(rule, overridden=overridden) for rule in (check_exactly_one, check_embedding_ratio))
     messages = []
-    for rule in (first, *RULES, last):
+    for rule in (partial(check_exactly_one, overridden=overridden), *RULES):
         read_keys = set[str]()
         for message in rule(cast("RunConfig", _ReadRecorder(config, "", read_keys)) if invalid_keys else config):
             # A key also stands for the keys below it.

@@ -1,0 +1,73 @@
+"""Find the optimizer settings that `optim.groups` replaces for all the parameters that they apply to."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from torch import nn
+
+from llama_c4.config.dotted_keys import apply_settings
+from llama_c4.config.schema import MatrixConfig, OptimConfig
+from llama_c4.optim.build import RULES
+from llama_c4.optim.optimizer import UpdateRule
+from llama_c4.optim.param_groups import Group, split_groups
+from llama_c4.optim.roles import ParameterInfo, describe_parameters
+
+
+def find_replaced_settings(optim: OptimConfig, model: nn.Module, settings: Mapping[str, Any]) -> dict[str, list[str]]:
+    """Map each replaced setting to the keys in `optim.groups` that replace it.
+
+    Args:
+        optim: The hyperparameters of one worker.
+        model: It may be on the meta device.
+        settings: The dotted keys to examine, such as `optim.embedding.beta2`, with their values.
+    """
+    parameters = describe_parameters(model)
+    groups = _build_groups(optim, parameters, model)
+    replaced = {}
+    for key, value in settings.items():
+        path = key.removeprefix("optim.")
+        name = path.rpartition(".")[2]
+        if path in ("name", "class_path", "grad_clip") or path.startswith("groups"):
+            continue
+        if path.startswith("init_args."):
+            name = path.split(".")[1]
+            affected = groups
+        elif "." in path or path in ("weight_decay", "down_lr_ratio"):
+            # The rule decides which groups get such a setting, so observe where another value arrives.
+            other = apply_settings(optim, {path: 0.25 if value == 0.5 else 0.5})
+            pairs = zip(groups, _build_groups(other, parameters, model), strict=True)
+            affected = [group for group, changed in pairs if repr(group.options) != repr(changed.options)]
+        elif isinstance(optim, MatrixConfig) and path != "lr":
+            affected = [group for group in groups if group.options["role"] == "matrix"]
+        else:
+            affected = groups
+        replacements = [_find_replacement(group, name) for group in affected]
+        if replacements and None not in replacements:
+            replaced[key] = sorted(set(filter(None, replacements)))
+    return replaced
+
+
+def _build_groups(optim: OptimConfig, parameters: Sequence[ParameterInfo], model: nn.Module) -> list[Group]:
+    rule = RULES.get(optim.name, UpdateRule)
+    return split_groups(rule.build_groups(optim, parameters, model), optim.groups)
+
+
+def _find_replacement(group: Group, name: str) -> str | None:
+    """Return the key of a group's entry that takes the place of the optimizer's setting of this name, if any."""
+    entry = group.config
+    values = entry.init_args | {
+        "lr": entry.lr,
+        "lr_ratio": entry.lr_ratio,
+        "weight_decay": entry.weight_decay,
+        "_target_": entry.class_path,
+    }
+    candidates = [name]
+    if name == "lr_ratio":
+        candidates.append("lr")
+    if name in ("beta1", "beta2"):
+        candidates.append("betas")
+    if name not in ("lr", "weight_decay"):  # a second optimizer takes over only these two
+        candidates.append("_target_")
+    return next((f"{group.key}.{candidate}" for candidate in candidates if values.get(candidate) is not None), None)

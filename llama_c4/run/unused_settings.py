@@ -1,0 +1,147 @@
+"""Warn about the user's settings that change a run's identity but not its result, so that their sweep would be flat."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Any
+
+from llama_c4.config.composition.custom_sections import list_built_in_values
+from llama_c4.config.composition.hydra_compose import compose_defaults
+from llama_c4.config.conf_files import group_choices
+from llama_c4.config.dotted_keys import flatten_keys, get_dotted
+from llama_c4.config.errors import CheckpointError
+from llama_c4.config.fields import has_tag
+from llama_c4.config.formatting import format_value
+from llama_c4.config.identity import parse_choices, select_settings
+from llama_c4.config.schema import CustomScheduleConfig, RunConfig
+from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
+from llama_c4.config.workers import select_worker
+from llama_c4.optim.lr_schedule import build_lr_function
+from llama_c4.run.estimate import build_plan_without_schedule_checks
+from llama_c4.run.hydra.job import find_active_job, scratch_job
+from llama_c4.run.sources.rules import find_branch_update
+from llama_c4.runtime.distributed.torchrun_env import warn_once
+from llama_c4.storage.checkpoint.json_records import Origin, get_source, read_origin
+
+_NUM_SCHEDULE_SAMPLES = 100
+_PARAMETRIZATION_KEYS = ("model.parametrization", "model.base_width", "model.base_depth")
+"""Settings of the initial weights that also scale the optimizer."""
+
+Reasons = Iterator[tuple[str, str]]
+"""Pairs of a dotted key and the reason why it has no effect."""
+
+
+def warn_of_unused_settings(config: RunConfig, folder: Path) -> None:
+    """Warn about each of the user's settings that parameter groups, the source or an unshuffled order replace."""
+    source = get_source(config.training)
+    reasons = dict(_explain_data_order(config))
+    if not (reasons or config.optim.groups or source):
+        return
+    settings = _select_user_settings(config)
+    reasons.update(_explain_groups(config, settings, folder))
+    if source is not None and (origin := _find_origin(config, folder)) is not None:
+        reasons.update(_explain_source(config, settings, origin))
+        # Repeating the source's overrides is the usual way to write the command.
+        settings = {key: value for key, value in settings.items() if value != (origin.recipe or {}).get(key)}
+    for key, reason in reasons.items():
+        if key in settings:
+            assignment = f"{key.replace('.init_args', '')}={format_value(settings[key])}"
+            warn_once(f"{assignment} has no effect, because {reason}. Remove it.")
+
+
+def _select_user_settings(config: RunConfig) -> dict[str, Any]:
+    """Select the recipe settings that are overridden, or to which the user's files have given their values."""
+    choices = {group: name for group, (name, _) in parse_choices(config.run.choices).items()}
+    built_in = {group: name for group, name in choices.items() if name in group_choices().get(group, ())}
+    defaults = None
+    if not choices or built_in != choices:
+        built_in.setdefault("optim", config.optim.name)
+        defaults = flatten_keys(compose_defaults([f"{group}={name}" for group, name in built_in.items()]))
+    settings = {}
+    for key, value in select_settings(config, "recipe").items():
+        written_key = key.replace(".init_args", "")
+        is_overridden = any(_overlap(written_key, other.replace(".init_args", "")) for other in config.run.overrides)
+        is_from_file = defaults is not None and defaults.get(written_key) != value
+        if is_from_file and not choices:  # a DictConfig may not record its files
+            is_from_file = (written_key, format_value(value)) not in list_built_in_values()
+        if value is not None and (is_overridden or is_from_file):
+            settings[key] = value
+    return settings
+
+
+def _overlap(key: str, overridden: str) -> bool:
+    """Check whether an override sets a key, a mapping that contains it or one of its elements."""
+    is_group = "." not in overridden
+    return not is_group and (f"{key}.".startswith(f"{overridden}.") or overridden.startswith(f"{key}."))
+
+
+def _explain_data_order(config: RunConfig) -> Reasons:
+    if config.trainer.is_full_batch:
+        for key in "runtime.data_seed", "data.shuffle_blocks":
+            yield key, "trainer=full_batch reads the whole fixed set in cache order"
+    elif not config.data.shuffle_blocks:
+        yield "runtime.data_seed", "data.shuffle_blocks=false reads the sequences in cache order"
+
+
+def _explain_groups(config: RunConfig, settings: Mapping[str, Any], folder: Path) -> Reasons:
+    candidates = {key: value for key, value in settings.items() if key.startswith("optim.")}
+    if isinstance(config.optim.lr, tuple) or isinstance(config.lr_schedule, CustomScheduleConfig):
+        candidates.pop("optim.lr", None)  # the workers' ratios, and a scheduler's absolute rates, still depend on it
+    if not config.optim.groups or not candidates:
+        return
+    from llama_c4.optim.replaced_settings import find_replaced_settings
+    from llama_c4.run.optimizer_checks import build_model_without_storage
+
+    with scratch_job(find_active_job(folder)):
+        model = build_model_without_storage(config)
+    for key, replacements in find_replaced_settings(select_worker(config.optim, 0), model, candidates).items():
+        if not _spells_out_recipe(config, key):
+            yield key, f"all its parameters use {' or '.join(replacements)} instead"
+
+
+def _spells_out_recipe(config: RunConfig, key: str) -> bool:
+    """Check whether a setting's whole section is that of a built-in recipe, as in the commands that reports print."""
+    section_key = key.rpartition(".")[0]
+    section = get_dotted(asdict(config), section_key)
+    recipes = (compose_defaults([f"recipe={name}"]) for name in group_choices()["recipe"])
+    return any(get_dotted(recipe, section_key) == section for recipe in recipes)
+
+
+def _find_origin(config: RunConfig, folder: Path) -> Origin | None:
+    """Describe the run's source. Return None if it is unreadable or has changed, which starting the run reports."""
+    from llama_c4.run.hydra.source_settings import describe_source
+
+    digest = config.training.source_digest
+    try:
+        origin = read_origin(folder)
+        if (origin is None or origin.digest != digest) and (source := get_source(config.training)):
+            origin = describe_source(*source, config.runtime.ignore_hf_fields)
+    except CheckpointError:
+        return None
+    return origin if origin is not None and origin.digest == digest else None
+
+
+def _explain_source(config: RunConfig, settings: Mapping[str, Any], origin: Origin) -> Reasons:
+    subject = f"training.{origin.kind}_from={origin.source}"
+    for key in settings:
+        if has_tag(key, "initial_weights") and key not in _PARAMETRIZATION_KEYS:
+            yield key, f"{subject} provides the weights"
+        elif key in EXCLUSIVE_KEYS["the warm-up"] and origin.kind == "branch" and _is_warmup_unused(config, origin):
+            yield key, f"{subject} starts after the warm-up"
+
+
+def _is_warmup_unused(config: RunConfig, origin: Origin) -> bool:
+    """Check whether the parent's warm-up gives a branch the same rates. A finished warm-up still shifts a cosine."""
+    schedule = config.lr_schedule
+    parent = origin.config.get("lr_schedule", {})
+    if isinstance(schedule, CustomScheduleConfig) or "warmup_steps" not in parent:
+        return False
+    inherited = replace(schedule, warmup_steps=parent["warmup_steps"], warmup_fraction=parent["warmup_fraction"])
+    plan = build_plan_without_schedule_checks(config)
+    get_lr = build_lr_function(config.optim, schedule, plan)
+    get_inherited_lr = build_lr_function(config.optim, inherited, plan)
+    remaining = range(find_branch_update(plan, origin), plan.num_updates)
+    updates = map(plan.update, remaining[:: max(1, len(remaining) // _NUM_SCHEDULE_SAMPLES)])
+    return all(get_lr(update) == get_inherited_lr(update) for update in updates)

@@ -1,0 +1,236 @@
+"""A run keeps its source's values if it names the same classes or files, and warns of settings without effect."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+import hydra
+import pytest
+import torch
+
+from llama_c4.api import to_run_config
+from llama_c4.config.composition.hydra_files import get_version_base_kwargs
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.identity import run_folder, select_settings
+from llama_c4.config.schema import RunConfig
+from llama_c4.log import log_once
+from llama_c4.model.llama import Llama
+from llama_c4.run.checks import check_config
+from llama_c4.run.compose import compose_config, compose_legacy_config
+from llama_c4.run.hydra import source_settings
+from llama_c4.run.sources.rules import list_changes
+from llama_c4.run.sweep import plan_sweep
+from llama_c4.run.train import run_training
+from llama_c4.storage.checkpoint.json_records import Origin
+from tests.end_to_end.runs import StopAt
+from tests.end_to_end.sources.conftest import EPOCH_1, KEEP_EPOCHS, PARENT, assert_continues, fit
+
+pytestmark = pytest.mark.slow
+
+BRANCH = f"training.branch_from={EPOCH_1}"
+INIT = f"training.init_from={EPOCH_1}"
+ADAM = "optim._target_=torch.optim.Adam"
+SCALED = f"model._target_={__name__}.Scaled"
+TUNED = "optim.weight_decay=0.5 optim.betas=[0.8,0.9]"
+FILES = {
+    "optim/mine": "{_target_: a.B, lr: '${preset.lr}', betas: [0.1, 0.2], groups: {norm: {rank: 1}}}",
+    "optim/other": "{_target_: a.B, betas: [0.3, 0.4]}",
+    "optim/wrapper": "{_target_: a.B, inner: {_target_: a.C, k: 1}}",
+    "lr_schedule/mine": "{_target_: a.f, steps: '${training.total_updates}'}",
+    "optim/scheduled": "defaults: [adamw, {override /lr_schedule@_global_.lr_schedule: mine}]",
+    "callbacks/single": "{_target_: a.B, k: 1}",
+    "model/mine": f"{{defaults: [tiny, _self_], _target_: {__name__}.Scaled, scale: 2}}",
+}
+
+SetSource = Callable[[str], RunConfig]
+
+
+class Scaled(Llama):
+    def __init__(self, config: Any, scale: float = 1.0, **kwargs: Any) -> None:
+        super().__init__(config, **kwargs)
+        self.scale = scale
+
+    def hidden(self, *args: Any, **kwargs: Any) -> torch.Tensor:
+        return self.scale * super().hidden(*args, **kwargs)
+
+
+def compose(command: str) -> RunConfig:
+    has_own_file = any(name.replace("/", "=") in command for name in FILES)
+    folders = [f"--config-dir={Path('files').absolute()}"] if has_own_file else []
+    return compose_config([*folders, *command.split()])
+
+
+@pytest.fixture
+def set_source(monkeypatch: pytest.MonkeyPatch) -> SetSource:
+    """Make a command the source, after update 400, without training it or importing its optimizer."""
+    log_once.cache_clear()
+    for name, text in FILES.items():
+        file = Path(f"files/{name}.yaml")
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(text)
+
+    def set_command(command: str) -> RunConfig:
+        parent = compose(command)
+        earlier = source_settings.describe_source("branch", EPOCH_1, ()) if BRANCH in command else None
+        fields = {"path": None, "digest": "0" * 64, "run_id": None, "origin": earlier}
+        fields |= {"update": 400, "targets": 400 * parent.training.batch_tokens}
+        fields |= {"recipe": select_settings(parent, "recipe"), "config": asdict(parent)}
+        monkeypatch.setattr(
+            source_settings, "describe_source", lambda kind, name, _: Origin(kind=kind, source=name, **fields)
+        )
+        return parent
+
+    return lambda command: set_command(f"training.total_updates=1000 training.epoch_updates=100 {command}")
+
+
+@pytest.mark.parametrize(
+    ("repeated", "tuned"),
+    [
+        ("optim=soap", TUNED),
+        ("optim=soap", "~optim.precondition_frequency"),
+        ("optim=schedule_free", "lr_schedule=wsd lr_schedule.decay_fraction=0.5"),
+        ("recipe=modern", "optim.momentum=0.5 optim.groups.embedding.lr=0.1 optim.groups.head=null lr_schedule=wsd"),
+        ("experiment=demo", "model.num_layers=1 training.batch_tokens=2048 lr_schedule.warmup_fraction=0.1"),
+        (f"optim=custom {ADAM}", TUNED),
+        ("optim=mine", f"{TUNED} optim.lr=0.3 optim.groups.norm.rank=2"),
+        ("optim=scheduled", "lr_schedule=wsd"),
+        ("optim=wrapper", "optim.inner.k=2"),
+        (f"{ADAM} optim.inner={{_target_:a.C}}", "optim.inner.k=2 optim.table.a=1"),
+        ("lr_schedule._target_=a.f", "lr_schedule.power=2"),
+        ("data._target_=a.B", "data.language=de"),
+        ("aux_losses.z._target_=a.f", "aux_losses.z.weight=2"),
+        ("callbacks=single", "callbacks.k=2 callbacks.affects_training=true"),
+    ],
+)
+def test_repeating_a_class_or_file_changes_nothing(set_source: SetSource, repeated: str, tuned: str) -> None:
+    parent = set_source(f"{repeated} {tuned}")
+    assert list_changes(compose(f"{BRANCH} {repeated}"), parent) == {}
+    assert list_changes(compose(f"{BRANCH} {repeated} {tuned}"), parent) == {}
+
+
+def test_built_in_file_only_names_the_class(set_source: SetSource) -> None:
+    parent = set_source(f"optim._target_=heavyball.SOAP {TUNED}")
+    assert compose(f"{BRANCH} optim=soap").optim == parent.optim
+
+
+def test_branch_of_a_branch_knows_the_inherited_files(set_source: SetSource) -> None:
+    set_source("recipe=modern optim.momentum=0.5")
+    parent = set_source(BRANCH)
+    assert compose(f"{BRANCH} recipe=modern").optim == parent.optim
+
+
+def test_dict_config_keeps_the_values_and_the_schedule(set_source: SetSource) -> None:
+    parent = set_source(f"optim=schedule_free lr_schedule=wsd {TUNED}")
+    with hydra.initialize_config_module("llama_c4.conf", **get_version_base_kwargs()):
+        config = hydra.compose("train", [BRANCH, "optim=schedule_free"], return_hydra_config=True)
+    assert list_changes(to_run_config("train", config), parent) == {}
+
+
+def test_overrides_and_other_files_take_precedence(set_source: SetSource) -> None:
+    set_source(f"optim=mine {TUNED} optim.k=1")
+    expected = {
+        "optim=mine optim.betas=[0.1,0.2]": {"betas": [0.1, 0.2], "k": 1},
+        "optim=mine optim.betas.1=0.5": {"betas": [0.8, 0.5], "k": 1},
+        "optim=mine optim.init_args.k=2": {"betas": [0.8, 0.9], "k": 2},
+        "optim=mine optim.init_args.betas=[0,0]": {"betas": [0, 0], "k": 1},
+        "optim=mine ~optim.betas": {"k": 1},
+        "optim=other": {"betas": [0.3, 0.4], "k": 1},
+        "optim._target_=a.B optim.betas.1=0.5": {"betas": [0.8, 0.5], "k": 1},
+        "optim._target_=a.B optim.init_args={}": {},
+    }
+    assert {command: compose(f"{BRANCH} {command}").optim.init_args for command in expected} == expected
+    Path("files/optim/mine.yaml").write_text(FILES["optim/other"])
+    assert compose(f"{BRANCH} optim=mine").optim.init_args == expected["optim=other"]
+
+
+def test_interpolation_follows_the_branch_and_another_class_inherits_nothing(set_source: SetSource) -> None:
+    set_source("lr_schedule=mine")
+    assert compose(f"{BRANCH} lr_schedule=mine training.total_updates=2000").lr_schedule.init_args == {"steps": 2000}
+    assert compose(f"{BRANCH} lr_schedule._target_=a.g").lr_schedule.init_args == {}
+
+
+@pytest.mark.parametrize(
+    "argument", ["k={_target_:a.C}", "k=[{_target_:a.C}]", "k={a:{_target_:a.C}}", "trust_remote_code=true"]
+)
+def test_argument_that_selects_code_must_be_repeated(set_source: SetSource, argument: str) -> None:
+    parent = set_source(f"{ADAM} optim.{argument}")
+    with pytest.raises(ConfigError, match=f"optim.{argument.partition('=')[0]}="):
+        compose(f"{BRANCH} {ADAM}")
+    assert compose(f"{BRANCH} {ADAM} optim.{argument}").optim.init_args == parent.optim.init_args
+
+
+def test_repeated_file_does_not_reset_a_nested_class(set_source: SetSource) -> None:
+    set_source("optim=wrapper optim.inner._target_=a.D optim.inner.k=2")
+    with pytest.raises(ConfigError, match=r"optim\.inner=.*a\.D"):
+        compose(f"{BRANCH} optim=wrapper")
+
+
+def test_init_from_keeps_only_the_arguments_of_the_model(set_source: SetSource) -> None:
+    set_source(f"model=mine model.scale=3 {ADAM} {TUNED}")
+    assert compose(f"{INIT} model=mine").model.init_args == {"scale": 3}
+    config = compose(f"{INIT} {SCALED} {ADAM}")
+    assert config.model.init_args == {"scale": 3}
+    assert config.optim.init_args == {}
+
+
+def test_repeated_size_without_the_class_warns(set_source: SetSource, caplog: pytest.LogCaptureFixture) -> None:
+    set_source(f"model=tiny {SCALED}")
+    assert compose(f"{INIT} model=tiny").model.name == "llama"
+    assert SCALED in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("command", "unused"),
+    [
+        (f"{INIT} model.init_std=0.02", "model.init_std"),
+        (f"{INIT} model.embedding_init_std=1", "model.embedding_init_std"),
+        (f"{INIT} model.scale_residual_init=false", "model.scale_residual_init"),
+        (f"{BRANCH} model.init_std=0.3", "model.init_std"),
+        (f"{BRANCH} lr_schedule.warmup_steps=20", "lr_schedule.warmup_steps"),
+        (f"{BRANCH} lr_schedule.warmup_fraction=0.1", "lr_schedule.warmup_fraction"),
+        (f"{BRANCH} lr_schedule.warmup_steps=402", None),
+        (f"{BRANCH} lr_schedule.warmup_steps=20 lr_schedule=cosine", None),
+        (f"{BRANCH} lr_schedule.warmup_steps=10 model.init_std=0.1", None),
+        (f"{INIT} lr_schedule.warmup_steps=20 model.parametrization=mup model.base_width=64", None),
+    ],
+)
+def test_setting_that_the_source_replaces_warns(
+    set_source: SetSource, caplog: pytest.LogCaptureFixture, command: str, unused: str | None
+) -> None:
+    set_source("lr_schedule=wsd lr_schedule.warmup_steps=10 model.init_std=0.1")
+    check_config(compose(command))
+    keys = [message.partition("=")[0] for message in caplog.messages if "no effect" in message]
+    assert keys == ([unused] if unused else [])
+
+
+def test_branch_that_names_the_classes_equals_its_parent(base: list[str]) -> None:
+    fit(*base, SCALED, "model.scale=3", ADAM, *TUNED.split(), *KEEP_EPOCHS)
+    assert_continues(fit(BRANCH, SCALED, ADAM), PARENT, 5)
+
+
+def test_run_that_reset_its_arguments_stays_until_it_is_restarted(
+    base: list[str], caplog: pytest.LogCaptureFixture
+) -> None:
+    parent = compose_config([*base, ADAM, *TUNED.split(), *KEEP_EPOCHS])
+    run_training(parent)
+    command = [BRANCH, ADAM, "runtime.threads=1"]
+    legacy = compose_legacy_config(command)
+    assert legacy.optim.init_args == {}
+
+    fit(*command, "optim.init_args={}", "run.output_dir=deliberate", stop_at=0)
+    assert compose_config([*command, "run.output_dir=deliberate"]).optim == parent.optim
+
+    run_training(legacy, stop=StopAt(1))
+    assert fit(*command) == run_folder(legacy)
+    log_once.cache_clear()
+    caplog.clear()
+    assert plan_sweep(command)[0].config.optim == legacy.optim
+    assert "optim.init_args.betas: absent" in caplog.text
+
+    corrected = fit(*command, "run.on_finished=restart")
+    assert_continues(corrected, PARENT, 5)
+    assert run_folder(compose_config(command)) == corrected
+    assert (run_folder(legacy) / "result.json").is_file()
