@@ -19,7 +19,8 @@ from torch import Tensor, nn
 
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.instantiate import translate_user_errors
-from llama_c4.config.pretrained.causal_lm import list_unsafe_fields
+from llama_c4.config.pretrained.causal_lm import NESTED_CONFIGS, list_unsafe_fields
+from llama_c4.model.transformers_versions import check_fields_are_used
 
 _OLD_BUFFER = re.compile(r"\.((attn|attention)\.(masked_)?bias|rotary_emb\.inv_freq)$")  # constants in old checkpoints
 
@@ -28,7 +29,8 @@ def causal_lm(config: dict[str, Any]) -> nn.Module:
     """Build a model with random weights from the fields of its config.json. Runs store this function's import path.
 
     Raises:
-        ConfigError: transformers is not installed, has no such text-only model, or a field may load code.
+        ConfigError: transformers is not installed, has no such text-only model or would misread a field, or a field may
+            load code.
     """
     model_class, hf_config = _resolve(config)
     return model_class(hf_config)
@@ -53,10 +55,14 @@ def _resolve(fields: Mapping[str, Any]) -> tuple[Any, Any]:
             f"{subject}: transformers {transformers.__version__} has no causal language model of this type, and a "
             "repository's own code is never run. If the architecture is new, upgrade transformers."
         )
-    if parts := sorted(config_class.sub_configs.keys() - {"attn_config", "ffn_config"}):  # may be any other model
+    if parts := sorted(config_class.sub_configs.keys() - NESTED_CONFIGS):
         raise ConfigError(f"{subject}: consists of several models ({', '.join(parts)}). Use a text-only model.")
     arguments = {name: value for name, value in copy.deepcopy(dict(fields)).items() if name != "model_type"}
-    hf_config = config_class(**arguments | {"use_cache": False})
+    arguments["use_cache"] = False
+    if fields.get("attn_logit_softcapping"):  # version 4 defaults to SDPA, which ignores the cap
+        arguments["attn_implementation"] = "eager"
+    hf_config = config_class(**arguments)
+    check_fields_are_used(fields, hf_config, transformers.__version__)
     return transformers.MODEL_FOR_CAUSAL_LM_MAPPING[config_class], hf_config
 
 

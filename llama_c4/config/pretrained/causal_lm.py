@@ -17,6 +17,10 @@ from llama_c4.config.schema import CustomModelConfig, ModelConfig
 CAUSAL_LM_TARGET = "llama_c4.model.transformers_lm.causal_lm"
 DEFAULT_MAX_LENGTH = 2048
 """The longest sequence for a model whose config.json states no limit, such as BLOOM or Mamba."""
+FINITE_INFINITY = 1e38
+"""Settings must be finite. Mamba-2 has an infinite upper bound, which float32 cannot distinguish from this one."""
+NESTED_CONFIGS = frozenset({"attn_config", "ffn_config"})
+"""The nested configs that describe a part of a layer. Any other may select a further model."""
 _LENGTH_FIELDS = ("max_position_embeddings", "n_positions", "max_seq_len")
 _DROPPED = re.compile(
     r"_.*|transformers.*|name_or_path|(torch_)?dtype|use_cache|\w+_implementation|gradient_checkpointing|return_dict"
@@ -33,9 +37,8 @@ def describe_causal_lm(
     fields: Mapping[str, Any], generation: Mapping[str, Any], *, source: str, ignored: Collection[str] = ()
 ) -> ModelDescription:
     """Describe a model without importing transformers. The arguments and errors are those of `translate_config`."""
-    kept = {name: value for name, value in fields.items() if not _DROPPED.fullmatch(name) and name not in ignored}
-    # Settings must be finite. Mamba-2 has an infinite upper bound, which float32 cannot distinguish from this one.
-    kept = json.loads(re.sub(r'\{"__float__": "Infinity"\}|\bInfinity\b', "1e38", json.dumps(kept)))
+    kept = _drop_unused_fields(fields, ignored)
+    kept = json.loads(re.sub(r'\{"__float__": "Infinity"\}|\bInfinity\b', str(FINITE_INFINITY), json.dumps(kept)))
     errors: list[str] = []
     reader = FieldReader(fields, errors)
     if fields.get("quantization_config"):
@@ -58,6 +61,18 @@ def describe_causal_lm(
         bos_id=bos_id,
         eos_ids=eos_ids,
     )
+
+
+def _drop_unused_fields(fields: Mapping[str, Any], ignored: Collection[str] = ()) -> dict[str, Any]:
+    """Drop the ignored fields, and fields that do not change the logits."""
+    kept = {name: value for name, value in fields.items() if not _DROPPED.fullmatch(name) and name not in ignored}
+    # The remaining fields are part of a run's identity, so change only those that would be rejected.
+    for name in list(list_unsafe_fields(kept)):
+        if name == "prefix":  # a prompt for transformers' pipelines; OPT's "</s>" looks like a path
+            del kept[name]
+        elif name in NESTED_CONFIGS and isinstance(kept[name], Mapping):
+            kept[name] = _drop_unused_fields(kept[name])
+    return kept
 
 
 def list_unsafe_fields(fields: Mapping[str, Any]) -> Iterator[str]:

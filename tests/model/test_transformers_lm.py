@@ -1,0 +1,117 @@
+"""A config.json builds the model that was saved, or is rejected, whichever major version of transformers wrote it.
+
+`.ci/installed` also runs this file with the oldest supported transformers, so it uses no other test module.
+"""
+
+from __future__ import annotations
+
+from importlib import metadata
+from typing import Any
+
+import pytest
+import torch
+
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.pretrained.causal_lm import describe_causal_lm
+from llama_c4.model.transformers_lm import causal_lm
+
+pytestmark = pytest.mark.slow  # importing transformers takes seconds
+
+SHAPE = {
+    "vocab_size": 8,
+    "hidden_size": 16,
+    "intermediate_size": 8,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 1,
+    "num_key_value_heads": 1,
+    "head_dim": 16,
+    "eos_token_id": 2,
+}
+TWO_LAYER_TYPES = {"layer_types": ["sliding_attention", "full_attention"]}
+LINEAR = {"rope_type": "linear", "factor": 4.0}
+
+
+@pytest.fixture(autouse=True)
+def major_version() -> int:
+    pytest.importorskip("transformers")
+    return int(metadata.version("transformers").partition(".")[0])
+
+
+def compute_logits(model_type: str, fields: dict[str, Any]) -> torch.Tensor:
+    description = describe_causal_lm({"model_type": model_type, **SHAPE, **fields}, {}, source="toy")
+    model = causal_lm(**description.settings["init_args"]).eval()
+    generator = torch.Generator().manual_seed(0)
+    with torch.no_grad():
+        for parameter in model.parameters():
+            parameter.normal_(std=0.4, generator=generator)
+        return model(torch.arange(8)[None]).logits
+
+
+def rope(base: float, **parameters: Any) -> dict[str, Any]:
+    return {"rope_parameters": {"rope_type": "default", "rope_theta": base, **parameters}}
+
+
+def rope_by_layer_type(*, full: float, sliding: float) -> dict[str, Any]:
+    parameters = {
+        "full_attention": {"rope_type": "default", "rope_theta": full},
+        "sliding_attention": {"rope_type": "default", "rope_theta": sliding},
+    }
+    return {"rope_parameters": parameters, **TWO_LAYER_TYPES}
+
+
+@pytest.mark.parametrize(
+    ("model_type", "fields", "defaults", "key"),
+    [
+        ("qwen2", rope(77.0), {}, "rope_parameters.rope_theta=77.0"),
+        ("qwen2", rope(1e4, **LINEAR), {}, "rope_parameters.rope_type"),
+        ("gpt_neox", rope(1e4, partial_rotary_factor=0.5), {}, "partial_rotary_factor=0.5"),
+        ("gemma3_text", rope_by_layer_type(full=1e6, sliding=1e6), TWO_LAYER_TYPES, "sliding_attention.rope_theta"),
+        ("qwen2", {"is_causal": False}, {}, "is_causal=false"),
+    ],
+)
+def test_field_of_version_5_takes_effect_or_is_rejected(
+    model_type: str, fields: dict[str, Any], defaults: dict[str, Any], key: str, major_version: int
+) -> None:
+    if major_version == 4:
+        with pytest.raises(ConfigError, match=f"{key}.*transformers>=5"):
+            compute_logits(model_type, fields)
+    else:
+        assert not torch.allclose(compute_logits(model_type, fields), compute_logits(model_type, defaults))
+
+
+@pytest.mark.parametrize(
+    ("model_type", "fields_of_4", "fields_of_5"),
+    [
+        ("gpt_neox", {}, rope(1e4, partial_rotary_factor=0.25)),
+        ("gemma3_text", TWO_LAYER_TYPES, rope_by_layer_type(full=1e6, sliding=1e4)),
+        ("olmo3", {"rope_theta": 5e5, **TWO_LAYER_TYPES}, rope_by_layer_type(full=5e5, sliding=5e5)),
+        ("qwen2", {"rope_theta": 77.0, "rope_scaling": LINEAR}, rope(77.0, **LINEAR)),
+    ],
+)
+def test_config_that_both_versions_read_alike_is_accepted(
+    model_type: str, fields_of_4: dict[str, Any], fields_of_5: dict[str, Any]
+) -> None:
+    assert torch.equal(compute_logits(model_type, fields_of_4 | fields_of_5), compute_logits(model_type, fields_of_4))
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"model_type": "olmo3", "rope_theta": 77.0, **SHAPE, **TWO_LAYER_TYPES},
+        {"model_type": "dbrx", "attn_config": {"rope_theta": 77.0}, "d_model": 16, "n_heads": 1, "n_layers": 1},
+    ],
+    ids=lambda fields: fields["model_type"],
+)
+def test_rope_base_of_version_4_reaches_all_layers_or_is_rejected(fields: dict[str, Any], major_version: int) -> None:
+    if major_version > 4:
+        with pytest.raises(ConfigError, match=r"rope_theta=77\.0.*<5"):
+            causal_lm(fields)
+        return
+    frequencies = [buffer for name, buffer in causal_lm(fields).named_buffers() if name.endswith("inv_freq")]
+    assert torch.allclose(torch.stack(frequencies), 77.0 ** -(torch.arange(8) / 8))
+
+
+def test_attention_logits_are_soft_capped() -> None:
+    capped = compute_logits("gemma2", {"attn_logit_softcapping": 0.1})
+    uncapped = compute_logits("gemma2", {"attn_logit_softcapping": None})
+    assert not torch.allclose(capped, uncapped, atol=0.01)
