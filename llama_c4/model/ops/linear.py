@@ -146,7 +146,8 @@ class _EmulatedBFloat16Linear(torch.autograd.Function):
         x_bf16 = x.bfloat16()
         ctx.save_for_backward(x_bf16, weight)
         ctx.input_dtype = x.dtype
-        return _matmul(x_bf16.float(), weight.bfloat16().float()).bfloat16()
+        with torch.autocast("cpu", enabled=False):  # autocast would cast the operands back to bfloat16
+            return _matmul(x_bf16.float(), weight.bfloat16().float()).bfloat16()
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, Tensor | None]:
@@ -154,8 +155,9 @@ class _EmulatedBFloat16Linear(torch.autograd.Function):
         x_bf16, weight = ctx.saved_tensors
         grad_fp32 = grad.float()
         grad_x = grad_weight = None
-        if ctx.needs_input_grad[0]:
-            grad_x = _matmul(grad_fp32, weight.bfloat16().float().mT).to(ctx.input_dtype)
-        if ctx.needs_input_grad[1]:
-            grad_weight = _compute_weight_gradient(grad_fp32, x_bf16.float(), weight)
+        with torch.autocast("cpu", enabled=False):
+            if ctx.needs_input_grad[0]:
+                grad_x = _matmul(grad_fp32, weight.bfloat16().float().mT).to(ctx.input_dtype)
+            if ctx.needs_input_grad[1]:
+                grad_weight = _compute_weight_gradient(grad_fp32, x_bf16.float(), weight)
         return grad_x, grad_weight

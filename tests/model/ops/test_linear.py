@@ -6,6 +6,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from torch import Tensor
+from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import FlopCounterMode
 
 from llama_c4.model.ops import linear as products
@@ -64,6 +65,25 @@ def test_emulated_matmul_saves_its_input_in_bfloat16() -> None:
     with torch.autograd.graph.saved_tensors_hooks(lambda t: (saved.append(t), t)[1], lambda t: t), autocast():
         linear(x, weight)
     assert sorted(t.dtype for t in saved if t.shape != weight.shape) == [torch.bfloat16]
+
+
+@pytest.mark.parametrize("has_worker_axis", [False, True])
+def test_emulation_runs_only_float32_kernels(has_worker_axis: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(products, "cpu_supports_bfloat16", lambda: False)
+    x, weight, upstream = operands()
+    if has_worker_axis:
+        weight = torch.stack((weight, -weight))
+    dtypes = []
+
+    class RecordMatmuls(TorchDispatchMode):
+        def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
+            if operator in (torch.ops.aten.mm.default, torch.ops.aten.bmm.default):
+                dtypes.append(args[0].dtype)
+            return operator(*args, **(kwargs or {}))
+
+    with autocast(), RecordMatmuls():
+        linear(x, weight).backward(upstream)
+    assert dtypes == [torch.float32] * 3  # the output and both gradients
 
 
 def test_linear_matches_torch_without_autocast() -> None:
