@@ -26,6 +26,29 @@ def test_error_keeps_old_file_and_removes_temporary_file(tmp_path: Path) -> None
     assert {p.name: p.read_bytes() for p in tmp_path.iterdir()} == {"a.bin": b"old"}
 
 
+@pytest.mark.parametrize("is_group", [False, True])
+def test_file_is_synced_before_the_rename_and_its_folder_after(
+    is_group: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = tmp_path / "a.bin"
+    path.write_bytes(b"old")
+    syncs = []
+
+    def record_sync(descriptor: int) -> None:
+        status = os.fstat(descriptor)
+        is_folder = os.path.samestat(status, tmp_path.stat())
+        synced = "folder" if is_folder else f"{status.st_size} bytes"
+        syncs.append((synced, path.read_bytes()))
+
+    monkeypatch.setattr(os, "fsync", record_sync)
+    if is_group:
+        atomic_io.atomic_write_files({path: b"newer"})
+    else:
+        with atomic_io.atomic_write(path) as file:
+            file.write(b"newer")
+    assert syncs == [("5 bytes", b"old"), ("folder", b"newer")]
+
+
 def test_error_leaves_no_partial_folder(tmp_path: Path) -> None:
     with pytest.raises(RuntimeError), atomic_io.atomic_folder(tmp_path / "export") as temp_folder:
         (temp_folder / "half").write_bytes(b"x")

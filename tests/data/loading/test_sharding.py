@@ -1,7 +1,8 @@
-"""Distribution of the training stream to packed workers, across shuffle groups and epochs."""
+"""Distribution of the training stream to packed workers and ranks, across shuffle groups and epochs."""
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -11,7 +12,7 @@ from torch import Tensor
 from llama_c4.config.errors import CheckpointError
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.loading.loader import SequenceStream, build_stream
-from llama_c4.data.loading.sharding import SeparateStreams, SharedStream, SplitStream
+from llama_c4.data.loading.sharding import RankStream, SeparateStreams, SharedStream, SplitStream
 from llama_c4.training_plan import TrainingPlan
 from tests.data.small_cache import CONTEXT_LENGTH, markov, reader_threads, write_cache
 
@@ -121,3 +122,18 @@ def test_closing_ends_every_background_reader(cache: TokenCache) -> None:
         with pytest.raises(ValueError, match="closed"):
             stream.batch(0, 8)
     assert len(reader_threads()) == before
+
+
+@pytest.mark.parametrize("share_sizes", [(3, 3, 3), (3, 3, 1), (3, 0, 0), (2, 0, 0)])
+def test_shares_of_the_ranks_partition_the_batch(share_sizes: tuple[int, ...], cache: TokenCache) -> None:
+    first = 5
+    count = sum(share_sizes)
+    with closing(plain(cache)) as stream:
+        whole = stream.batch(first, count)
+    shares = []
+    for rank in range(len(share_sizes)):
+        with closing(RankStream(plain(cache), rank=rank, micro_batch_size=3, context_length=CONTEXT_LENGTH)) as stream:
+            shares.append(stream.batch(first, count))
+    assert tuple(len(share.tokens) for share in shares) == share_sizes
+    assert torch.equal(torch.cat([share.tokens for share in shares]), whole.tokens)
+    assert torch.equal(torch.cat([share.targets for share in shares]), whole.targets)

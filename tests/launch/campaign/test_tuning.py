@@ -11,7 +11,7 @@ import yaml
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import recipe_identity
 from llama_c4.config.stored import load_config
-from llama_c4.launch.campaign.arms import list_starts
+from llama_c4.launch.campaign.arms import compose_arms, list_starts
 from llama_c4.launch.campaign.definition import parse_definition
 from llama_c4.launch.campaign.driver import set_up_campaign
 from llama_c4.launch.campaign.plans import read_plan
@@ -215,6 +215,21 @@ def test_combined_run_is_the_run_that_its_overrides_compose(tmp_path):
     assert [group.lr for group in config.optim.groups.values()] == [0.15, 0.002]
     assert (config.training.batch_tokens, config.training.tokens_per_parameter) == (176, 40)
     assert Path(config.run.output_dir) == (tmp_path / run.run).parent == tmp_path / "long" / "size-1"
+
+
+def test_only_the_baseline_has_a_long_run_and_it_has_twice_the_tokens(tmp_path):
+    definition, others = define(*BASE, "optim=adamw,sgd", search=["optim.lr=0.007:0.01"], seeds=[1, 2])
+    definition = replace(definition, overrides=(*others, "training.total_tokens=1280"))
+    candidates = compose_arms(definition, tmp_path)["size-1"]
+    budgets = {(run.recipe["arm"], "long" in run.recipe, run.config.training.total_tokens) for run in candidates}
+    assert budgets == {("adamw", False, 1280), ("adamw", True, 2560), ("sgd", False, 1280)}
+
+
+@pytest.mark.parametrize(("losses", "difference"), [({1: 2.74, 2: 2.78}, -0.25), ({1: 3.49, 2: 3.53}, 0.5)])
+def test_difference_is_the_loss_of_the_arm_minus_the_loss_of_the_baseline(losses, difference):
+    study = Study.from_losses({"adamw": {1: 3.0, 2: 3.02}, "muon": losses})
+    _, contrast = compare_arms(study, {"baseline": ["adamw"], "arm": ["muon"]})["arm"]
+    assert contrast.difference.mean == pytest.approx(difference)
 
 
 def test_speedup_takes_its_seed_error_from_the_difference():
