@@ -1,4 +1,4 @@
-"""Record a training pass and an evaluation pass of a disposable model, to compare two ways of running its class.
+"""Record training and evaluation passes of a disposable model, to compare two ways of running its class.
 
 Notation: B batch size, T sequence length.
 """
@@ -19,6 +19,8 @@ from llama_c4.runtime.seeding import fork_global_generators, make_generator
 from llama_c4.runtime.torch_modes import default_torch_modes, full_precision
 
 BATCH_SIZE = 2
+NUM_MICRO_BATCHES = 2
+"""The second training pass shows the state that the first has left in attributes, and gets other random numbers."""
 LOSS_TOLERANCE = 1e-4
 TENSOR_TOLERANCE = 1e-3
 BFLOAT16_TOLERANCE = 0.1
@@ -80,20 +82,22 @@ class ProbePass:
         original_buffers = _get_buffers(model)
         initial_values = {name: buffer.clone() for name, buffer in original_buffers.items()}
 
-        with self._autocast(model):
-            loss = model.train().loss_sum(tokens, targets)
-        if averages_loss:
-            (loss / targets.numel()).backward()
-        else:
-            loss.backward()
+        num_tokens = NUM_MICRO_BATCHES * targets.numel()
+        training_losses = []
+        for _ in range(NUM_MICRO_BATCHES):
+            with self._autocast(model):
+                loss = model.train().loss_sum(tokens, targets)
+            objective = loss / num_tokens if averages_loss else loss
+            objective.backward()
+            training_losses.append(loss.detach())
         gradients = {name: p.grad.to_dense() for name, p in model.named_parameters() if p.grad is not None}
         if not averages_loss:
             for gradient in gradients.values():
-                gradient.div_(targets.numel())
+                gradient.div_(num_tokens)
 
         with self._autocast(model), torch.no_grad():
             token_losses = model.eval().token_losses(tokens, targets)
-        losses = {"training loss": loss.detach(), "validation loss": token_losses}
+        losses = {"training loss": torch.stack(training_losses), "validation loss": token_losses}
         updated_buffer = _find_different_tensor(original_buffers, initial_values, tolerance=0.0)
         next_draws = (
             random.random(),
