@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import reprlib
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 from omegaconf import DictConfig
 
 from llama_c4.config.composition.command import check_single_run
+from llama_c4.config.composition.dict_config import convert_dict_config
 from llama_c4.config.composition.hydra_compose import merge_defaults
 from llama_c4.config.composition.hydra_node import RUN_DIRS, reject_hydra_overrides
 from llama_c4.config.conf_files import join_config_dir_args
@@ -26,7 +28,7 @@ from llama_c4.config.stored import load_config
 from llama_c4.config.world import read_rank_info
 from llama_c4.launch.job import import_run_training
 from llama_c4.log import get_logger
-from llama_c4.run.compose import compose_config, convert_config
+from llama_c4.run.compose import compose_config, inherit_from_source, keep_started_run
 from llama_c4.run.legacy_presets import apply_legacy_presets
 from llama_c4.run.sweep import check_first_job
 from llama_c4.runtime.distributed.torchrun_env import report_errors_on_rank_zero, share_startup_errors
@@ -206,7 +208,9 @@ def compose(*words: str) -> RunConfig:
 def to_run_config(caller: str, config: object) -> RunConfig:
     """Convert the argument of the API function named `caller` to a `RunConfig`."""
     if isinstance(config, DictConfig):
-        return convert_config(config)
+        convert = partial(convert_dict_config, config)
+        legacy_inherit = partial(inherit_from_source, is_legacy=True)
+        return keep_started_run(convert, partial(convert, legacy_inherit))
     if not isinstance(config, RunConfig):
         example = f"{caller}(compose('experiment=demo'))"
         raise ConfigError(f"{caller}({reprlib.repr(config)}): expected a DictConfig or a RunConfig, as in {example}")

@@ -8,10 +8,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Literal
 
-from omegaconf import DictConfig
-
 from llama_c4.config.composition.command import CommandDraft
-from llama_c4.config.composition.dict_config import convert_dict_config
 from llama_c4.config.composition.draft import Draft, Inherit, Inherited, finish
 from llama_c4.config.dotted_keys import apply_settings, flatten_keys, get_dotted
 from llama_c4.config.errors import ConfigError
@@ -43,7 +40,7 @@ def compose_config(
     saved = draft.saved
     follows_cache = follows_cache and saved is None
     if runs_user_code:
-        config = _keep_started_run(
+        config = keep_started_run(
             partial(finish, draft, follows_cache=follows_cache),
             partial(compose_legacy_config, overrides, follows_cache=follows_cache, job_num=job_num),
         )
@@ -59,12 +56,6 @@ def compose_config(
     return config
 
 
-def convert_config(config: DictConfig) -> RunConfig:
-    """Convert and validate the config of a user's Hydra application. Raises ConfigError."""
-    convert = partial(convert_dict_config, config)
-    return _keep_started_run(convert, lambda: convert(partial(inherit_from_source, is_legacy=True)))
-
-
 def compose_legacy_config(
     overrides: Sequence[str], *, follows_cache: bool = True, job_num: int | None = None
 ) -> RunConfig:
@@ -73,7 +64,7 @@ def compose_legacy_config(
     return finish(CommandDraft(overrides, job_num), inherit, follows_cache=follows_cache)
 
 
-def _keep_started_run(compose: Callable[[Inherit], RunConfig], compose_legacy: Callable[[], RunConfig]) -> RunConfig:
+def keep_started_run(compose: Callable[[Inherit], RunConfig], compose_legacy: Callable[[], RunConfig]) -> RunConfig:
     """Compose a config, unless an earlier version has started the command with fewer of its source's settings."""
     has_source = False
 

@@ -5,7 +5,6 @@ Every command and launcher asks `inspect_run`. A job's record describes only its
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
@@ -33,9 +32,9 @@ from llama_c4.runtime.atomic_io import move_aside, read_json
 from llama_c4.runtime.folder_lock import FolderLock
 from llama_c4.runtime.outcome import JobState
 from llama_c4.storage.checkpoint.header import EXTENDABLE_KEYS
-from llama_c4.storage.checkpoint.paths import CONFIG_FILE, RESULT_FILE, STATUS_FILE, TRUNK_FILE, list_checkpoints
+from llama_c4.storage.checkpoint.paths import CONFIG_FILE, RESULT_FILE, TRUNK_FILE, list_checkpoints
 from llama_c4.storage.checkpoint.run_folder import OLD_LABEL, RunFolder, check_usable, read_status
-from llama_c4.storage.metrics.records import STOPPED_EARLY, from_strict
+from llama_c4.storage.metrics.records import STOPPED_EARLY
 
 logger = get_logger(__name__)
 
@@ -291,14 +290,3 @@ def skip_run(state: RunState) -> int:
     extended = "" if state.result_name == RESULT_FILE else " and then extended"
     logger.info(f"{state.folder}: already {outcome} ({result}){extended}; nothing to do")
     return 0
-
-
-def read_loss(folder: Path, result_name: str = RESULT_FILE) -> float | None:
-    """Read a run's final validation loss in nats: inf if it diverged or was stopped early, None if it has none."""
-    if not (folder / result_name).is_file():
-        return math.inf if (folder / STATUS_FILE).is_file() and read_status(folder)["state"] == "diverged" else None
-    result = from_strict(read_json(folder / result_name))
-    loss = math.inf if result.get("status") == STOPPED_EARLY else result.get("loss")
-    if loss is None:
-        return None
-    return float(loss) if math.isfinite(loss) else math.inf

@@ -12,7 +12,8 @@ import pytest
 
 from llama_c4.config.errors import CheckpointError, DivergedError
 from llama_c4.run.compose import compose_config
-from llama_c4.run.state import claim_run_folder, inspect_run, prepare_folder, read_loss, skip_run
+from llama_c4.run.final_loss import read_loss
+from llama_c4.run.state import claim_run_folder, inspect_run, prepare_folder, skip_run
 from llama_c4.storage.checkpoint.run_folder import read_status
 from tests.end_to_end.conftest import BUDGET, DATA, SHAPE
 from tests.launch.campaign.slots import write_run

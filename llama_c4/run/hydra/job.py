@@ -31,6 +31,7 @@ from llama_c4.config.errors import ConfigError, DivergedError, StoppedError, Tra
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.world import read_rank_info
 from llama_c4.log import get_logger
+from llama_c4.run.final_loss import read_loss
 from llama_c4.run.hydra.description import HydraJob, build_full_config, build_run_nodes, describe_job
 from llama_c4.run.hydra.job_logging import JobLog, configure_logging
 from llama_c4.run.hydra.output_dir import select_task_config, warn_about_dropped_settings, write_output
@@ -41,7 +42,6 @@ from llama_c4.run.hydra.settings import (
     read_job_settings,
     read_logging,
 )
-from llama_c4.run.state import read_loss
 from llama_c4.runtime.distributed.torchrun_env import share_startup_errors
 from llama_c4.runtime.process_state import override_environment
 from llama_c4.storage.checkpoint.run_folder import read_status

@@ -15,7 +15,7 @@ import pytest
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.stored import load_config
 from llama_c4.log import log_once
-from llama_c4.run.state import read_loss
+from llama_c4.run.final_loss import read_loss
 from tests.end_to_end.extensions.lab import Lab, open_lab
 
 pytestmark = pytest.mark.slow

@@ -12,7 +12,8 @@ import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.launch.campaign.plans import build_outcome
 from llama_c4.run.compose import compose_config
-from llama_c4.run.state import inspect_run, read_loss
+from llama_c4.run.final_loss import read_loss
+from llama_c4.run.state import inspect_run
 from llama_c4.run.train import run_training
 from llama_c4.studies.results.final_losses import group_by_recipe
 from llama_c4.studies.results.run_summary import read_run

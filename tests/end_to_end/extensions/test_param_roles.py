@@ -12,7 +12,7 @@ from llama_c4.config.identity import recipe_identity
 from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.stored import load_config
 from llama_c4.run.compose import compose_config
-from llama_c4.run.state import read_loss
+from llama_c4.run.final_loss import read_loss
 from llama_c4.run.train import run_training
 from llama_c4.studies.results.run_summary import read_run
 from tests.end_to_end.extensions.lab import Lab, open_lab

@@ -21,8 +21,8 @@ from llama_c4.launch.entry import train_slot
 from llama_c4.launch.stored_jobs import load_job
 from llama_c4.launch.sweeps.cluster_sweep import write_plan
 from llama_c4.run.compose import compose_config
+from llama_c4.run.final_loss import read_loss
 from llama_c4.run.hydra import description
-from llama_c4.run.state import read_loss
 from llama_c4.run.sweep import plan_sweep
 from llama_c4.runtime.folder_lock import FolderLock
 from llama_c4.studies.results.run_summary import find_run_folders

@@ -15,7 +15,7 @@ from llama_c4.config.dotted_keys import get_dotted
 from llama_c4.config.fields import CUSTOM_GROUPS, get_fields, select_recipe_keys
 from llama_c4.config.identity import CHOICES_KEY, OVERRIDES_KEY, parse_choices
 from llama_c4.config.schema import RunConfig
-from llama_c4.run.sources.arguments import Selection, read_class_path
+from llama_c4.run.hydra.source_arguments import Selection, read_class_path
 from llama_c4.storage.checkpoint.json_records import Origin
 
 
