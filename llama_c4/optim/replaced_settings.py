@@ -8,6 +8,7 @@ from typing import Any
 from torch import nn
 
 from llama_c4.config.dotted_keys import apply_settings
+from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import MatrixConfig, OptimConfig
 from llama_c4.optim.build import RULES
 from llama_c4.optim.optimizer import UpdateRule
@@ -43,7 +44,7 @@ def find_replaced_settings(optim: OptimConfig, model: nn.Module, settings: Mappi
             affected = [group for group in groups if group.options["role"] == "matrix"]
         else:
             affected = groups
-        replacements = [_find_replacement(group, name) for group in affected]
+        replacements = [_find_replacement(group, name, value) for group in affected]
         if replacements and None not in replacements:
             replaced[key] = sorted(set(filter(None, replacements)))
     return replaced
@@ -54,7 +55,7 @@ def _build_groups(optim: OptimConfig, parameters: Sequence[ParameterInfo], model
     return split_groups(rule.build_groups(optim, parameters, model), optim.groups)
 
 
-def _find_replacement(group: Group, name: str) -> str | None:
+def _find_replacement(group: Group, name: str, value: Any) -> str | None:
     """Return the key of a group's entry that takes the place of the optimizer's setting of this name, if any."""
     entry = group.config
     values = entry.init_args | {
@@ -63,6 +64,10 @@ def _find_replacement(group: Group, name: str) -> str | None:
         "weight_decay": entry.weight_decay,
         "_target_": entry.class_path,
     }
+    betas = values.get("betas")
+    named_betas = dict(zip(("beta1", "beta2"), betas, strict=False)) if isinstance(betas, list | tuple) else {}
+    if format_value((named_betas | values).get(name)) == format_value(value):  # the entry may interpolate the setting
+        return None
     candidates = [name]
     if name == "lr_ratio":
         candidates.append("lr")

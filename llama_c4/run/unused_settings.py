@@ -48,7 +48,10 @@ def warn_of_unused_settings(config: RunConfig, folder: Path) -> None:
     for key, reason in reasons.items():
         if key in settings:
             assignment = f"{key.replace('.init_args', '')}={format_value(settings[key])}"
-            warn_once(f"{assignment} has no effect, because {reason}. Remove it.")
+            warn_once(
+                f"{assignment} has no effect of its own, because {reason}. Remove it, unless another setting is "
+                "computed from it."
+            )
 
 
 def _select_user_settings(config: RunConfig) -> dict[str, Any]:

@@ -37,6 +37,8 @@ def list_unused(caplog):
         ("optim=muon optim.weight_decay=0.5 optim.groups.matrix.weight_decay=0", "optim.weight_decay=0.5"),
         ("optim.weight_decay=0.5 optim.groups.matrix.weight_decay=0", ""),
         (f"optim.lr=0.1,0.2 runtime.seed=1,2 {ALL}.lr=0.3", "optim.lr=0.1 optim.lr=0.2"),
+        (f"optim.lr=0.1 {ALL}.lr=${{optim.lr}}", ""),
+        (f"optim.beta2=0.9 {ALL}.betas=[0.5,0.9]", ""),
         (f"optim.lr=0.1 {ALL}.lr_ratio=2", ""),
         (f"optim._target_=torch.optim.Adam optim.eps=0.1 {ALL}.eps=0.2", "optim.eps=0.1"),
         ("recipe=modern optim.embedding.lr_ratio=3", "optim.embedding.lr_ratio=3.0"),
