@@ -1,10 +1,16 @@
-"""Find the config files that a run selects as its source did. Selecting them again resets none of its settings."""
+"""Compare the config files of a run with those of its source.
+
+A *repeated* file is one that the user must select again to name a class of the source, or one that such a file selects.
+It resets none of the source's settings. Any other file takes precedence over the source.
+"""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+
+from omegaconf import OmegaConf
 
 from llama_c4.config.composition.choice_record import hash_files
 from llama_c4.config.composition.draft import Draft
@@ -13,9 +19,11 @@ from llama_c4.config.composition.hydra_files import LoadedFile, list_selected_gr
 from llama_c4.config.composition.origins import SetBy, list_kept_from_source, list_keys
 from llama_c4.config.dotted_keys import get_dotted
 from llama_c4.config.fields import CUSTOM_GROUPS, get_fields, select_recipe_keys
-from llama_c4.config.identity import CHOICES_KEY, OVERRIDES_KEY, parse_choices
+from llama_c4.config.formatting import format_value
+from llama_c4.config.identity import CHOICES_KEY, OVERRIDES_KEY, parse_choices, select_settings
 from llama_c4.config.schema import RunConfig
-from llama_c4.run.hydra.source_arguments import Selection, read_class_path
+from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
+from llama_c4.run.hydra.source_arguments import Selection, list_sections
 from llama_c4.storage.checkpoint.json_records import Origin
 
 
@@ -31,6 +39,10 @@ class _SourceCommand:
     choices: Mapping[str, tuple[str, str]]
     overridden: set[str]
 
+    def get_name(self, group: str) -> str | None:
+        """Return the name of a group's file, if one is recorded."""
+        return self.choices[group][0] if group in self.choices else None
+
 
 def separate_repeated_files(draft: Draft, origin: Origin) -> Selection:
     """Separate what the user has chosen for this run from what only repeats the source's selection."""
@@ -39,9 +51,19 @@ def separate_repeated_files(draft: Draft, origin: Origin) -> Selection:
     command = _read_command(origin)
     files = [place.file for place in draft.origins if place.file]
     overridden = list_keys(draft.origins, SetBy.OVERRIDE)
-    groups = {group for group in draft.choices if _is_repeated(group, draft, files, origin, command)}
-    superseded = _list_superseded_groups(draft, files, groups, command) - overridden
-    groups |= superseded
+    selectors = _find_selectors(draft)
+    class_groups = _list_class_groups(draft, files, origin)
+    unedited = {group for group in draft.choices if _is_unedited(group, draft, files, command, class_groups)}
+    for _ in selectors:  # each pass follows the defaults lists one level up
+        for group in class_groups & selectors.keys():
+            class_groups |= selectors[group]
+    groups = class_groups & unedited
+    # The source had another file for these, as for `lr_schedule` in `optim=schedule_free lr_schedule=wsd`.
+    superseded = set[str]()
+    for _ in selectors:  # and one level down
+        selected = {group for group in selectors.keys() - groups if selectors[group] <= groups}
+        superseded |= {group for group in selected if command.get_name(group) != draft.choices[group]}
+        groups |= superseded | (selected & unedited)
 
     repeated = set[str]()
     origins = []
@@ -58,7 +80,58 @@ def separate_repeated_files(draft: Draft, origin: Origin) -> Selection:
     chosen = list_kept_from_source(origins)
     if origin.kind == "branch":
         chosen -= superseded
-    return Selection(chosen, repeated - chosen)
+    return Selection(chosen, repeated - chosen, list_keys(origins, SetBy.USER_FILE))
+
+
+def describe_lost_overrides(
+    draft: Draft, origin: Origin, chosen: Collection[str], parent: RunConfig, run: RunConfig
+) -> Iterator[str]:
+    """Describe each override of the source's command that a file with the same name as the source's has replaced."""
+    command = _read_command(origin)
+    overridden = list_keys(draft.origins, SetBy.OVERRIDE).union(run.run.overrides)  # only these have `_target_=null`
+    old_values = _list_written_settings(parent) | {group: command.get_name(group) for group in command.choices}
+    new_values = _list_written_settings(run) | dict(draft.choices)
+    for key, old in old_values.items():
+        new = new_values.get(key)
+        is_inherited = origin.kind == "branch" or key.startswith("model.")
+        if old == new or not is_inherited or not _sets(command.overridden, key) or _sets(overridden, key):
+            continue
+        for group in _list_deciding_groups(draft, chosen, key):
+            if group in draft.choices and draft.choices[group] == command.get_name(group):
+                yield (
+                    f"{group}={draft.choices[group]} changes {key} from {format_value(old)}, which the source's "
+                    f"command set, to {format_value(new)}. To keep it, add {key}={format_value(old)}."
+                )
+                break
+
+
+def _list_written_settings(config: RunConfig) -> dict[str, object]:
+    return {_to_written_key(key): value for key, value in select_settings(config, "recipe").items()}
+
+
+def _to_written_key(key: str) -> str:
+    return key.replace(".init_args.", ".").replace(".class_path", "._target_")
+
+
+def _sets(keys: Collection[str], key: str) -> bool:
+    """Check whether some keys include a setting, an alternative to it, an element of it or a mapping that has it."""
+    alternatives = next((exclusive for exclusive in EXCLUSIVE_KEYS.values() if key in exclusive), (key,))
+    for other in map(_to_written_key, keys):
+        is_nested = key.startswith(f"{other}.") or other.startswith(f"{key}.")
+        if other in alternatives or (is_nested and "." in key and "." in other):
+            return True
+    return False
+
+
+def _list_deciding_groups(draft: Draft, chosen: Collection[str], key: str) -> list[str]:
+    """List the groups whose files have given a setting its value, or have replaced a group's file or class."""
+    group = key.partition(".")[0]
+    for place in reversed(draft.origins):
+        if place.file and _sets(list_kept_from_source([place]).intersection(chosen), key):
+            return [place.file.group]
+    if group in chosen and (key == group or key.endswith("._target_")):
+        return [*sorted(_find_selectors(draft).get(group, ())), group]
+    return []
 
 
 def _read_command(origin: Origin) -> _SourceCommand:
@@ -76,44 +149,39 @@ def _read_command(origin: Origin) -> _SourceCommand:
     return _SourceCommand(merged, earlier.overridden | overridden)
 
 
-def _is_repeated(
-    group: str, draft: Draft, files: Sequence[LoadedFile], origin: Origin, command: _SourceCommand
+def _list_class_groups(draft: Draft, files: Sequence[LoadedFile], origin: Origin) -> set[str]:
+    """List the groups with a file that contains the `_target_` of one of the source's classes."""
+    classes = [section["class_path"] for _, section in list_sections(origin) if section["class_path"]]
+    groups = set()
+    for file in files:
+        keys = [key for key in file.settings if key.endswith(("._target_", ".class_path"))]
+        if any(OmegaConf.select(draft.config, key, throw_on_resolution_failure=False) in classes for key in keys):
+            groups.add(file.group)
+    return groups
+
+
+def _is_unedited(
+    group: str, draft: Draft, files: Sequence[LoadedFile], command: _SourceCommand, class_groups: Collection[str]
 ) -> bool:
     """Check whether a group has the source's file, unedited, or a built-in file that serves to name its class."""
     choice = draft.choices[group]
     group_files = [file for file in files if file.group == group]
-    name, file_hash = command.choices.get(group, (None, None))
-    if not all(file.is_built_in for file in group_files):
-        return name == choice and file_hash == hash_files(group_files)
-    if name == choice:
-        return True
-    is_size = group == "model" and choice != "custom"
-    if group not in CUSTOM_GROUPS or is_size:
-        return False
-    class_path = origin.config[group].get("class_path")
-    return class_path is not None and class_path == read_class_path(draft.config[group])
+    if all(file.is_built_in for file in group_files):
+        return command.get_name(group) == choice or (group in class_groups and group in CUSTOM_GROUPS)
+    return command.choices.get(group) == (choice, hash_files(group_files))
 
 
-def _list_superseded_groups(
-    draft: Draft, files: Sequence[LoadedFile], repeated: Collection[str], command: _SourceCommand
-) -> set[str]:
-    """List the groups for which only a repeated file selects a file, and for which the source had another one.
-
-    An example is `lr_schedule` in a branch of `optim=schedule_free lr_schedule=wsd` that selects `optim=schedule_free`.
-    """
+def _find_selectors(draft: Draft) -> dict[str, set[str]]:
+    """Map each group that the command line leaves to other files to the groups of the files that select it."""
+    overridden = list_keys(draft.origins, SetBy.OVERRIDE)
     selectors: dict[str, set[str]] = {}
-    for file in files:
+    for file in (place.file for place in draft.origins if place.file and place.file.group):
         for entry in file.defaults or ():
             for selected in list_selected_groups([entry]):
                 group = selected.partition("@")[0]
-                if file.group and draft.choices.get(group) in entry.values():
+                if group in draft.choices.keys() - overridden and draft.choices[group] in entry.values():
                     selectors.setdefault(group, set()).add(file.group)
-    source_names = {group: name for group, (name, _) in command.choices.items()}
-    differing = [group for group in selectors if source_names.get(group) != draft.choices.get(group)]
-    superseded = set[str]()
-    for _ in differing:  # a superseded file may select further files
-        superseded = {group for group in differing if selectors[group] <= {*repeated, *superseded}}
-    return superseded
+    return selectors
 
 
 def _list_repeated_keys(file: LoadedFile, overridden: Collection[str], command: _SourceCommand) -> set[str]:

@@ -12,11 +12,14 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from llama_c4.config.dotted_keys import get_dotted
+from llama_c4.config.dotted_keys import flatten_keys, get_dotted
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import CUSTOM_GROUPS, ENTRY_SCHEMAS
+from llama_c4.config.fields import CUSTOM_GROUPS, ENTRY_SCHEMAS, has_tag
 from llama_c4.config.formatting import format_value
+from llama_c4.config.identity import select_settings
 from llama_c4.config.instantiate import TARGET_KEY
+from llama_c4.config.schema import CustomScheduleConfig, RunConfig
+from llama_c4.run.estimate import build_plan_without_schedule_checks
 from llama_c4.storage.checkpoint.json_records import Origin
 
 _CODE_ARGUMENT = re.compile(r"_target_|class_path|remote_code|auto_map|_implementation")
@@ -30,14 +33,16 @@ class Selection:
 
     Attributes:
         chosen: The keys and groups that the source must not replace.
-        repeated: The keys that are set only by files that the source selected too.
+        repeated: The keys that are set only by repeated files; see `repeated_files`.
+        in_files: The chosen keys that the user's files set.
     """
 
     chosen: set[str]
     repeated: set[str] = field(default_factory=set)
+    in_files: set[str] = field(default_factory=set)
 
 
-def read_class_path(section: object) -> object:
+def _read_class_path(section: object) -> object:
     """Return the class that a section of an unvalidated config names, or None."""
     if not isinstance(section, DictConfig):
         return None
@@ -45,11 +50,11 @@ def read_class_path(section: object) -> object:
     return target or OmegaConf.select(section, "class_path", throw_on_resolution_failure=False)
 
 
-def inherit_arguments(config: DictConfig, origin: Origin, selection: Selection) -> list[str]:
+def inherit_arguments(config: DictConfig, origin: Origin, parent: RunConfig, selection: Selection) -> list[str]:
     """Copy the arguments of each of the source's classes that the config names too, in place.
 
     Returns:
-        The override for each class of the source that the run lacks only because of a repeated file.
+        A warning for each class whose new or edited file omits arguments, perhaps to get their defaults.
 
     Raises:
         ConfigError: An argument selects code, and the user has neither repeated nor replaced it.
@@ -57,26 +62,60 @@ def inherit_arguments(config: DictConfig, origin: Origin, selection: Selection) 
     if origin.kind == "branch":
         _remove_disabled_entries(config, origin, selection)
     merger = _ArgumentMerger(selection)
-    lost_classes = []
-    for stored_key, stored in _list_sections(origin):
+    warnings = []
+    for stored_key, stored in list_sections(origin):
         key = _find_written_key(config, stored_key)
         section = OmegaConf.select(config, key, throw_on_resolution_failure=False)
-        if isinstance(section, DictConfig) and read_class_path(section) == stored["class_path"]:
-            written: Any = OmegaConf.to_container(section)
-            OmegaConf.update(config, key, merger.merge_section(key, written, stored), merge=False)
-        elif stored["class_path"] and selection.chosen.isdisjoint([f"{key}.{TARGET_KEY}", f"{key}.name"]):
-            is_disabled = key not in CUSTOM_GROUPS and key in selection.chosen
-            if not is_disabled and _has_key_below(key.partition(".")[0], selection.repeated):
-                lost_classes.append(f"{key}.{TARGET_KEY}={stored['class_path']}")
+        if not isinstance(section, DictConfig) or _read_class_path(section) != stored["class_path"]:
+            continue
+        arguments = stored["init_args"]
+        if key == "lr_schedule":
+            arguments = _drop_old_horizon(arguments, config, parent)
+        written: Any = OmegaConf.to_container(section)
+        merger.added.clear()
+        merged = merger.merge_section(key, written, {**stored, "init_args": arguments})
+        OmegaConf.update(config, key, merged, merge=False)
+        if merger.added and selection.in_files & {f"{key}.{TARGET_KEY}", f"{key}.class_path"}:
+            warnings.append(
+                f"this run inherits {', '.join(merger.added)}, which your file for {stored['class_path']} omits. "
+                f"To use the class's defaults instead, add '{key}.init_args={{}}'."
+            )
     if merger.missing:
         raise ConfigError(
             f"training.{origin.kind}_from={origin.source}: the source was trained with {', '.join(merger.missing)}. A "
             "stored config never runs code, so repeat these arguments, or set them to other values such as null."
         )
-    return lost_classes
+    return warnings
 
 
-def _list_sections(origin: Origin) -> Iterator[tuple[str, Mapping[str, Any]]]:
+def _drop_old_horizon(arguments: Mapping[str, Any], config: DictConfig, parent: RunConfig) -> Mapping[str, Any]:
+    """Drop the parent's number of updates if the branch's may differ, so that the trainer provides that instead."""
+    recipe = select_settings(parent, "recipe")
+    keys = [key for key in recipe if key.startswith("training.") and not has_tag(key, "not_inherited")]
+    if all(OmegaConf.select(config, key, throw_on_resolution_failure=False) == recipe[key] for key in keys):
+        return arguments
+    from llama_c4.optim.custom.schedule import LENGTH_ARGUMENTS  # imports torch
+
+    num_updates = build_plan_without_schedule_checks(parent).num_updates
+    return {name: value for name, value in arguments.items() if name not in LENGTH_ARGUMENTS or value != num_updates}
+
+
+def describe_old_horizons(parent: RunConfig, run: RunConfig, chosen: Collection[str]) -> Iterator[str]:
+    """Describe a branch's inherited schedule arguments that may be a horizon, but that the trainer cannot provide."""
+    if run.training.branch_from is None or not isinstance(run.lr_schedule, CustomScheduleConfig):
+        return
+    old_count = build_plan_without_schedule_checks(parent).num_updates
+    new_count = build_plan_without_schedule_checks(run).num_updates
+    for name, value in flatten_keys(run.lr_schedule.init_args).items():
+        is_chosen = f"lr_schedule.{name}" in chosen or f"lr_schedule.init_args.{name}" in chosen
+        if value == old_count and value != new_count and not is_chosen:
+            yield (
+                f"this run inherits lr_schedule.{name}={value}, the parent's number of updates. If that is the "
+                f"schedule's length, add lr_schedule.{name}={new_count}."
+            )
+
+
+def list_sections(origin: Origin) -> Iterator[tuple[str, Mapping[str, Any]]]:
     """Yield the key and the stored settings of each inherited section or entry that has arguments."""
     for group in CUSTOM_GROUPS if origin.kind == "branch" else ("model",):
         if "class_path" in origin.config[group]:
@@ -92,7 +131,7 @@ def _find_written_key(config: DictConfig, key: str) -> str:
     parent_key, _, name = key.rpartition(".")
     if parent_key not in ENTRY_SCHEMAS:
         return key
-    class_path = read_class_path(OmegaConf.select(config, parent_key, throw_on_resolution_failure=False))
+    class_path = _read_class_path(OmegaConf.select(config, parent_key, throw_on_resolution_failure=False))
     return parent_key if class_path and str(class_path).rpartition(".")[2].lower() == name else key
 
 
@@ -100,7 +139,7 @@ def _remove_disabled_entries(config: DictConfig, origin: Origin, selection: Sele
     """Remove the entries of repeated files that the source has turned off, as with `optim.groups.head=null`."""
     for key in ENTRY_SCHEMAS:
         entries = OmegaConf.select(config, key, throw_on_resolution_failure=False)
-        if not isinstance(entries, DictConfig) or read_class_path(entries):
+        if not isinstance(entries, DictConfig) or _read_class_path(entries):
             continue
         for name in set(map(str, entries)) - get_dotted(origin.config, key).keys():
             entry_key = f"{key}.{name}"
@@ -127,15 +166,19 @@ class _ArgumentMerger:
 
     Attributes:
         missing: The stored arguments that select code, and that the command does not provide.
+        added: The stored arguments that were copied because the command omits them.
     """
 
     selection: Selection
     missing: list[str] = field(default_factory=list)
+    added: list[str] = field(default_factory=list)
 
     def merge_section(self, key: str, written: dict[str, Any], stored: Mapping[str, Any]) -> dict[str, Any]:
         """Merge a section, whose arguments may be written next to its settings or in `init_args`."""
         if key in self.selection.chosen and stored["class_path"] is None:  # a parameter group that is replaced whole
             return written
+        if f"{key}.init_args" in self.selection.chosen:
+            return {name: stored[name] for name in stored.keys() & {"affects_training"}} | written
         settings = {*stored, TARGET_KEY, "_partial_", "_convert_"} - {"affects_training"}
         direct = {name: value for name, value in written.items() if name not in settings}
         stored_direct = {}
@@ -151,7 +194,7 @@ class _ArgumentMerger:
         merged = {name: value for name, value in written.items() if name in settings}
         merged |= self._merge_items(key, direct, stored_direct)
         nested = written.get("init_args") or {}
-        if isinstance(nested, dict) and f"{key}.init_args" not in self.selection.chosen:
+        if isinstance(nested, dict):
             merged["init_args"] = self._merge_items(f"{key}.init_args", nested, stored_nested)
         return merged
 
@@ -173,10 +216,16 @@ class _ArgumentMerger:
             return self._merge_elements(key, written, stored)
         if written is not _ABSENT and not self._is_repeated(key):
             return written
-        if stored is _ABSENT or not _selects_code(key.rpartition(".")[2], stored):
+        if stored is _ABSENT:
+            return stored
+        name = key.rpartition(".")[2]
+        assignment = f"{key.replace('.init_args', '', 1)}={format_value(stored)}"
+        if not _selects_code(name, stored):
+            if written is _ABSENT and name != "affects_training":
+                self.added.append(assignment)
             return stored
         if "${" not in str(written):  # the user's interpolation may select the same code
-            self.missing.append(f"{key.replace('.init_args', '', 1)}={format_value(stored)}")
+            self.missing.append(assignment)
         return written
 
     def _are_mergeable(self, key: str, written: Any, stored: Any) -> bool:

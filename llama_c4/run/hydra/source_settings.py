@@ -29,8 +29,8 @@ from llama_c4.config.pretrained.config_json import IGNORE_KEY
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import restore_config
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
-from llama_c4.run.hydra.repeated_files import separate_repeated_files
-from llama_c4.run.hydra.source_arguments import Selection, inherit_arguments
+from llama_c4.run.hydra.repeated_files import describe_lost_overrides, separate_repeated_files
+from llama_c4.run.hydra.source_arguments import Selection, describe_old_horizons, inherit_arguments
 from llama_c4.run.sources.read import read_source
 from llama_c4.run.sources.rules import check_source_fits
 from llama_c4.runtime.distributed.torchrun_env import warn_once
@@ -110,7 +110,7 @@ def inherit_settings(draft: Draft, kind: SourceKind, name: str, *, is_legacy: bo
     if takes_target:
         target = {name: origin.config["model"][name] for name in ("class_path", "init_args")}
         config.model = OmegaConf.merge(target, config.model)
-    lost_classes = [] if is_legacy else inherit_arguments(config, origin, selection)
+    omitted_arguments = [] if is_legacy else inherit_arguments(config, origin, parent, selection)
     keys = {key for key in keys if not key.startswith("data.") and (kind == "branch" or key != "model.context_length")}
     if not is_same_data:
         keys |= _inherit_tokenizer(config, origin, chosen)
@@ -122,11 +122,11 @@ def inherit_settings(draft: Draft, kind: SourceKind, name: str, *, is_legacy: bo
         if source_error is not None and not any(folder.parent.glob(f"{glob.escape(folder.name)}*/{ORIGIN_FILE}")):
             raise ConfigError(str(source_error))
         check_source_fits(run, origin, parent)
-        if lost_classes:
-            warn_once(
-                f"training.{kind}_from={name}: the source was trained with {', '.join(lost_classes)}, but this run is "
-                "not. A stored config never runs code, so repeat the override to keep the class."
-            )
+        if is_legacy:
+            return
+        lost_overrides = describe_lost_overrides(draft, origin, chosen, parent, run)
+        for warning in (*omitted_arguments, *lost_overrides, *describe_old_horizons(parent, run, chosen)):
+            warn_once(f"training.{kind}_from={name}: {warning}")
 
     return Inherited(keys, sections, check, is_quiet=is_legacy)
 

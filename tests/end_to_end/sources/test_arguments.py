@@ -1,4 +1,4 @@
-"""A run keeps its source's values if it names the same classes or files, and warns of settings without effect."""
+"""A run keeps its source's values if it names the same classes, and warns of settings without effect."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from llama_c4.config.identity import run_folder, select_settings
 from llama_c4.config.schema import RunConfig
 from llama_c4.log import log_once
 from llama_c4.model.llama import Llama
+from llama_c4.optim.custom.schedule import tabulate_schedule
 from llama_c4.run.checks import check_config
 from llama_c4.run.compose import compose_config, compose_legacy_config
 from llama_c4.run.hydra import source_settings
@@ -40,7 +41,10 @@ FILES = {
     "optim/other": "{_target_: a.B, betas: [0.3, 0.4]}",
     "optim/wrapper": "{_target_: a.B, inner: {_target_: a.C, k: 1}}",
     "lr_schedule/mine": "{_target_: a.f, steps: '${training.total_updates}'}",
-    "optim/scheduled": "defaults: [adamw, {override /lr_schedule@_global_.lr_schedule: mine}]",
+    "optim/scheduled": "{defaults: [{override /lr_schedule@_global_.lr_schedule: mine}], _target_: a.B}",
+    "experiment/mine": (
+        "# @package _global_\ndefaults: [{override /optim: mine}, {override /lr_schedule: wsd}]\noptim: {lr: 0.1}\n"
+    ),
     "callbacks/single": "{_target_: a.B, k: 1}",
     "model/mine": f"{{defaults: [tiny, _self_], _target_: {__name__}.Scaled, scale: 2}}",
 }
@@ -92,8 +96,7 @@ def set_source(monkeypatch: pytest.MonkeyPatch) -> SetSource:
         ("optim=soap", TUNED),
         ("optim=soap", "~optim.precondition_frequency"),
         ("optim=schedule_free", "lr_schedule=wsd lr_schedule.decay_fraction=0.5"),
-        ("recipe=modern", "optim.momentum=0.5 optim.groups.embedding.lr=0.1 optim.groups.head=null lr_schedule=wsd"),
-        ("experiment=demo", "model.num_layers=1 training.batch_tokens=2048 lr_schedule.warmup_fraction=0.1"),
+        ("experiment=mine", f"{TUNED} optim.lr=0.3 optim.groups.norm=null lr_schedule.decay_fraction=0.5"),
         (f"optim=custom {ADAM}", TUNED),
         ("optim=mine", f"{TUNED} optim.lr=0.3 optim.groups.norm.rank=2"),
         ("optim=scheduled", "lr_schedule=wsd"),
@@ -105,10 +108,63 @@ def set_source(monkeypatch: pytest.MonkeyPatch) -> SetSource:
         ("callbacks=single", "callbacks.k=2 callbacks.affects_training=true"),
     ],
 )
-def test_repeating_a_class_or_file_changes_nothing(set_source: SetSource, repeated: str, tuned: str) -> None:
+def test_naming_a_class_changes_nothing(
+    set_source: SetSource, caplog: pytest.LogCaptureFixture, repeated: str, tuned: str
+) -> None:
     parent = set_source(f"{repeated} {tuned}")
     assert list_changes(compose(f"{BRANCH} {repeated}"), parent) == {}
     assert list_changes(compose(f"{BRANCH} {repeated} {tuned}"), parent) == {}
+    assert BRANCH not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("file", "override"),
+    [
+        ("recipe=modern", "lr_schedule=constant"),
+        ("optim=adamw_b2_099", "optim.beta2=0.9"),
+        ("lr_schedule=cosine", "lr_schedule.min_lr_ratio=1.0"),
+        ("optim=soap lr_schedule=wsd", "lr_schedule.decay_fraction=0.0"),
+    ],
+)
+def test_file_without_a_class_takes_precedence_and_warns(
+    set_source: SetSource, caplog: pytest.LogCaptureFixture, file: str, override: str
+) -> None:
+    parent = set_source(f"{file} {override}")
+    assert list_changes(compose(f"{BRANCH} {file} {override}"), parent) == {}
+    assert BRANCH not in caplog.text
+    changes = list_changes(compose(f"{BRANCH} {file}"), parent)
+    assert any(key.startswith(override.partition("=")[0]) for key in changes)
+    assert override in caplog.text
+
+
+def test_edited_file_warns_of_a_lost_override(set_source: SetSource, caplog: pytest.LogCaptureFixture) -> None:
+    set_source("experiment=mine optim.lr=0.3")
+    Path("files/experiment/mine.yaml").write_text(FILES["experiment/mine"] + "lr_schedule: {decay_fraction: 0.5}")
+    assert compose(f"{BRANCH} experiment=mine").optim.lr == 0.1
+    assert "optim.lr=0.3" in caplog.text
+
+
+def test_other_file_warns_of_the_arguments_it_omits(set_source: SetSource, caplog: pytest.LogCaptureFixture) -> None:
+    set_source("optim=mine optim.k=1")
+    assert compose(f"{BRANCH} optim=other optim.init_args={{}}").optim.init_args == {"betas": [0.3, 0.4]}
+    assert BRANCH not in caplog.text
+    compose(f"{BRANCH} optim=other")
+    assert "optim.k=1" in caplog.text
+
+
+def test_horizon_follows_the_budget(set_source: SetSource, caplog: pytest.LogCaptureFixture) -> None:
+    cosine = "lr_schedule._target_=torch.optim.lr_scheduler.CosineAnnealingLR"
+    longer = f"{BRANCH} {cosine} training.total_updates=2000"
+    parent = set_source(f"{cosine} lr_schedule.T_max=${{training.total_updates}}")
+    assert list_changes(compose(f"{BRANCH} {cosine}"), parent) == {}
+    rates = tabulate_schedule(compose(longer).lr_schedule, peak_lr=1.0, num_updates=2000)
+    assert rates[1000] == pytest.approx(0.5)
+    assert compose(f"{longer} lr_schedule.T_max=1000").lr_schedule.init_args == {"T_max": 1000}
+    assert BRANCH not in caplog.text
+
+    set_source(f"{cosine} lr_schedule.T_max=500 lr_schedule.steps=1000")
+    assert compose(longer).lr_schedule.init_args == {"T_max": 500, "steps": 1000}
+    assert "lr_schedule.steps=2000" in caplog.text
 
 
 def test_built_in_file_only_names_the_class(set_source: SetSource) -> None:
@@ -117,9 +173,9 @@ def test_built_in_file_only_names_the_class(set_source: SetSource) -> None:
 
 
 def test_branch_of_a_branch_knows_the_inherited_files(set_source: SetSource) -> None:
-    set_source("recipe=modern optim.momentum=0.5")
-    parent = set_source(BRANCH)
-    assert compose(f"{BRANCH} recipe=modern").optim == parent.optim
+    set_source("experiment=mine optim.lr=0.3")
+    parent = set_source(f"{BRANCH} optim._target_=a.B")
+    assert compose(f"{BRANCH} experiment=mine").optim == parent.optim
 
 
 def test_dict_config_keeps_the_values_and_the_schedule(set_source: SetSource) -> None:
@@ -137,6 +193,7 @@ def test_overrides_and_other_files_take_precedence(set_source: SetSource) -> Non
         "optim=mine optim.init_args.k=2": {"betas": [0.8, 0.9], "k": 2},
         "optim=mine optim.init_args.betas=[0,0]": {"betas": [0, 0], "k": 1},
         "optim=mine ~optim.betas": {"k": 1},
+        "optim=mine optim.init_args={}": {"betas": [0.1, 0.2]},
         "optim=other": {"betas": [0.3, 0.4], "k": 1},
         "optim._target_=a.B optim.betas.1=0.5": {"betas": [0.8, 0.5], "k": 1},
         "optim._target_=a.B optim.init_args={}": {},
@@ -177,7 +234,9 @@ def test_init_from_keeps_only_the_arguments_of_the_model(set_source: SetSource) 
 
 
 def test_repeated_size_without_the_class_warns(set_source: SetSource, caplog: pytest.LogCaptureFixture) -> None:
-    set_source(f"model=tiny {SCALED}")
+    set_source(f"model=tiny {SCALED} model.scale=3")
+    assert compose(f"{INIT} model=tiny model._target_=null").model.name == "llama"
+    assert INIT not in caplog.text
     assert compose(f"{INIT} model=tiny").model.name == "llama"
     assert SCALED in caplog.text
 
