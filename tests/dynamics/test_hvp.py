@@ -9,6 +9,7 @@ from torch import Tensor, nn
 from llama_c4.dynamics.hvp import DoubleBackward
 from llama_c4.dynamics.linear_operators import random_direction
 from llama_c4.dynamics.objective import Objective
+from llama_c4.dynamics.twice_differentiable import twice_differentiable
 from tests.dynamics.cases import Quadratic, dense_hessian, ragged_set, relative_error, to_dense, trained_llama
 
 EXACT = [DoubleBackward]
@@ -22,6 +23,17 @@ def test_products_match_dense_hessian(form: type, dtype: torch.dtype, tolerance:
     for product, vector in zip(map(operator, vectors), vectors, strict=True):
         assert product.dtype == dtype
         assert relative_error(product, dense_hessian() @ vector.double()) < tolerance
+
+
+def test_products_match_dense_hessian_with_activation_checkpointing() -> None:
+    model = trained_llama()
+    model.recompute = True
+    with twice_differentiable(model):
+        operator = DoubleBackward(Objective(model, ragged_set()))
+        vector = random_direction(operator, 0)
+        assert model.can_use_fast_path()
+        product = operator(vector)
+    assert relative_error(product, dense_hessian() @ vector) < 1e-10
 
 
 def test_cached_graphs_give_bit_identical_products() -> None:

@@ -9,7 +9,7 @@ linear function of the parameters, so other weights, such as parametrized ones, 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any
 
@@ -52,7 +52,20 @@ def _only_rearranges(node: Any) -> bool:
 
 def build_checkpoint_contexts() -> tuple[AbstractContextManager[None], AbstractContextManager[None]]:
     """Return the `context_fn` contexts that make activation checkpointing rebuild the same autograd graph."""
-    return nullcontext(), graph_only_gradients() if _GRAPH_ONLY.get() else nullcontext()
+    return nullcontext(), _ReusableGraphOnlyContext() if _GRAPH_ONLY.get() else nullcontext()
+
+
+class _ReusableGraphOnlyContext(AbstractContextManager[None]):
+    """`graph_only_gradients` for a checkpoint, which enters its context again in each backward pass."""
+
+    def __init__(self) -> None:
+        self._stack = ExitStack()
+
+    def __enter__(self) -> None:
+        self._stack.enter_context(graph_only_gradients())
+
+    def __exit__(self, *error: object) -> None:
+        self._stack.close()
 
 
 def nan_placeholder(weight: Tensor) -> Tensor:
