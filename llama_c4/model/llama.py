@@ -16,6 +16,7 @@ V vocabulary size.
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -64,9 +65,8 @@ class RotaryTable(nn.Module):
     """Cosines and sines of the rotary position embedding (RoPE), shared by all layers.
 
     At position m, feature pair i is rotated by m · theta^(-2i/K), unless `scaling` lowers that frequency. The table is
-    float32, or float64 in a float64 model, and is not in the state dict. It follows changes of the dtype and of the
-    constructor's arguments, unless it was edited. For a sequence beyond `MAX_ROPE_POSITIONS`, it is computed in each
-    call.
+    float32, or float64 in a float64 model, and is not in the state dict. It follows changes of the dtype and settings
+    such as `theta`, unless it was edited. For a sequence beyond `MAX_ROPE_POSITIONS`, it is computed in each call.
     """
 
     table: Tensor
@@ -101,11 +101,16 @@ class RotaryTable(nn.Module):
         return torch.stack((angles.cos(), angles.sin()), dim=-1).to(like.device)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        is_argument = name in ("length", "head_size", "theta", "scaling")
-        is_outdated = is_argument and hasattr(self, "table") and not self._is_edited()
+        is_setting = name != "training" and not isinstance(value, Tensor | nn.Module)
+        if not (is_setting and hasattr(self, name) and hasattr(self, "table")):
+            super().__setattr__(name, value)
+            return
+        is_edited = self._is_edited()
         super().__setattr__(name, value)
-        if is_outdated:
+        if not is_edited:
             self.reset_table()
+        elif name in ("theta", "scaling"):
+            warnings.warn(f"rotary.{name} has no effect on an edited table. Set it before the edit.", stacklevel=2)
 
     def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> RotaryTable:
         # Module.to, .half, .cuda, .to_empty etc. all call _apply. They must not round or discard the table's values.

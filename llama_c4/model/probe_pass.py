@@ -5,6 +5,7 @@ Notation: B batch size, T sequence length.
 
 from __future__ import annotations
 
+import pickle
 import random
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
@@ -41,6 +42,8 @@ class PassResult:
         updated_buffer: The name of a buffer that the passes have changed in place, if there is one.
         next_draws: The next number of each global generator. They reveal a rare random event, such as a dropped layer,
             that is drawn a second time even if it did not occur.
+        attributes: The modules' counters and own generators that the passes have advanced. These may affect the loss
+            only later.
     """
 
     losses: Mapping[str, Tensor]
@@ -48,6 +51,7 @@ class PassResult:
     buffers: Mapping[str, Tensor]
     updated_buffer: str | None
     next_draws: tuple[float, ...]
+    attributes: Mapping[str, object]
 
 
 @dataclass(frozen=True)
@@ -79,6 +83,7 @@ class ProbePass:
         tokens, targets = token_ids.to(model.device)
         if model.config.document_end is not None:
             tokens[0, self.length // 2] = model.config.document_end
+        initial_attributes = _read_attributes(model)
         original_buffers = _get_buffers(model)
         initial_values = {name: buffer.clone() for name, buffer in original_buffers.items()}
 
@@ -105,7 +110,8 @@ class ProbePass:
             torch.rand(()).item(),
             torch.rand((), device=model.device).item(),
         )
-        return PassResult(losses, gradients, _get_buffers(model), updated_buffer, next_draws)
+        attributes = dict(_read_attributes(model).items() - initial_attributes.items())
+        return PassResult(losses, gradients, _get_buffers(model), updated_buffer, next_draws, attributes)
 
     def _autocast(self, model: LanguageModel) -> AbstractContextManager[object]:
         return torch.autocast(model.device.type, dtype=torch.bfloat16) if self.uses_autocast else nullcontext()
@@ -124,6 +130,8 @@ class ProbePass:
             return f"the buffer {name}"
         if actual.next_draws != expected.next_draws:
             return "the random numbers"
+        if differing := actual.attributes.items() ^ expected.attributes.items():
+            return f"the attribute {min(name for name, _ in differing)}"
         return None
 
 
@@ -136,6 +144,21 @@ def randomize_constant_parameters(model: nn.Module) -> None:
         if parameter.min() == parameter.max():
             noise = torch.randn(parameter.shape, generator=make_generator(0, f"noise of {name}"))
             parameter.add_(noise.to(parameter), alpha=0.02)
+
+
+def _read_attributes(model: nn.Module) -> dict[str, object]:
+    """Read the modules' integers and the states of their random number generators, as hashable values."""
+    attributes: dict[str, object] = {}
+    for module_name, module in model.named_modules():
+        for name, value in vars(module).items():
+            key = f"{module_name}.{name}".removeprefix(".")
+            if type(value) is int:
+                attributes[key] = value
+            elif isinstance(value, torch.Generator):
+                attributes[key] = value.get_state().numpy().tobytes()
+            elif type(value) in (random.Random, np.random.Generator, np.random.RandomState):
+                attributes[key] = pickle.dumps(value)
+    return attributes
 
 
 def _get_buffers(model: nn.Module) -> dict[str, Tensor]:

@@ -123,7 +123,7 @@ def _find_wrong_shortcuts(build: Build, reference: Reference) -> tuple[frozenset
     for shortcut, description in SHORTCUTS.items():
         candidate = disabled - {shortcut}
         if difference := reference.compare(partial(build, candidate)):
-            problems.append(f"{description} is turned off, because compared with the plain modules it {difference}.")
+            problems.append(f"{description} is turned off, so that the class trains as written: it {difference}.")
         else:
             disabled = candidate
     return disabled, problems

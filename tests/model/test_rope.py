@@ -112,14 +112,22 @@ def test_cast_keeps_an_edited_table(dtype, wrap) -> None:
     rotary = RotaryTable(T, K, 100.0)
     edited = rotary.table / 3
     rotary.table = wrap(edited.clone())
-    rotary.theta = 5.0
+    with pytest.warns(UserWarning, match="rotary.theta"):
+        rotary.theta = 5.0
     assert torch.equal(rotary.to(dtype)(T).float(), edited)
 
 
-def test_table_follows_a_changed_base() -> None:
-    rotary = RotaryTable(T, K, 100.0)
+def test_table_follows_changed_settings() -> None:
+    class ScaledTable(RotaryTable):
+        scale = 1
+
+        def _compute(self, like, length):
+            return self.scale * super()._compute(like, length)
+
+    rotary = ScaledTable(T, K, 100.0)
+    rotary.scale = 2
     rotary.theta = 5.0
-    assert torch.equal(rotary(T), RotaryTable(T, K, 5.0)(T))
+    assert torch.equal(rotary(T), 2 * RotaryTable(T, K, 5.0)(T))
 
 
 def test_to_empty_materializes_a_meta_table() -> None:

@@ -61,6 +61,18 @@ class CountsCalls(Llama):
         self.calls += self.training
 
 
+class OwnsGenerator(Llama):
+    """Drops a layer so rarely that no loss of the check shows it."""
+
+    def __init__(self, config, **kwargs):
+        super().__init__(config, **kwargs)
+        self.generator = torch.Generator().manual_seed(0)
+        self.layers[0].ffn.register_forward_pre_hook(self.drop)
+
+    def drop(self, module, inputs):
+        return inputs[0] * (torch.rand((), generator=self.generator) > 1e-6)
+
+
 class NeedsCastAndFullLength(Llama):
     def __init__(self, config, **kwargs):
         super().__init__(config, **kwargs)
@@ -124,6 +136,7 @@ def test_unchanged_subclass_keeps_every_shortcut(overrides):
         (PatchesCall, "fast_path", "fast path"),
         (ChangesOnlyLosses, "fused_head", "runtime.loss"),
         (ResetsInCast, "cast", "cast"),
+        (OwnsGenerator, "recompute", "attribute generator"),
         (CountsCalls, "recompute", "buffer calls"),
         (llama_variants.ValueResidual, "recompute", "runtime.recompute=true"),
     ],

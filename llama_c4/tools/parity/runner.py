@@ -188,6 +188,8 @@ class _CaseTracer:
         """Train the implementation under test. Raises `ConfigError` if this machine does not support it."""
         if self.is_subclass and case.kind in ("workers", "transformers"):
             raise ConfigError("it needs a built-in model")
+        if self.is_subclass and case.group == "float32":
+            raise ConfigError("a subclass may draw other initial weights in float64")
         if case.kind == "workers":
             return trace_losses(
                 self._compose("topology=identity", f"topology.num_workers={NUM_WORKERS}", *case.overrides)
