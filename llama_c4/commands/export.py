@@ -115,6 +115,8 @@ def _export_weights(args: Namespace) -> int:
         from llama_c4.storage.checkpoint.paths import CONFIG_FILE, TOKENIZER_FILE
         from llama_c4.storage.checkpoint.rebuild_weights import rebuild_weights
         from llama_c4.storage.checkpoint.weights import load_weights
+        from llama_c4.studies.results.pooling import list_legacy_subclass_warnings
+        from llama_c4.studies.results.run_summary import read_run
 
     if has_only_weights(path):
         if update is not None:
@@ -149,6 +151,9 @@ def _export_weights(args: Namespace) -> int:
         if (conventions := checkpoint.find_conventions()) is not None:
             files[CONVENTIONS_FILE] = conventions.serialize().encode()
         export_safetensors(weights, destination, files=files)
+        if checkpoint.run_folder is not None:  # the export does not record which version trained it
+            for warning in list_legacy_subclass_warnings([read_run(checkpoint.run_folder)]):
+                logger.warning(warning)
     elif (conventions := checkpoint.find_conventions()) is not None:
         if tokenizer and TOKENIZER_FILE not in conventions.files:
             raise DataError(f"--tokenizer: {path} was exported without its tokenizer. Export the run instead.")

@@ -31,7 +31,7 @@ _affected_models: dict[tuple[str, bool], bool | None] = {}
 def warn_about_reuse(config: RunConfig, folder: Path, *, has_ended: bool) -> None:
     """Log the doubts about a run that is skipped or resumed. The runs of a sweep share equal warnings."""
     action = "reusing a stored result" if has_ended else "resuming from a checkpoint"
-    fix = "choose another run.output_dir"
+    fix = "choose another run.output_dir (a campaign or study needs another --folder instead)"
     if has_ended:
         fix = f"add run.on_finished=restart or {fix}"
 
@@ -40,21 +40,21 @@ def warn_about_reuse(config: RunConfig, folder: Path, *, has_ended: bool) -> Non
         advice = f"prepare a new data.cache_dir, and {fix}" if is_data else fix
         _warn_once(f"{action}, but {doubt}. If an edit affects the results, {advice}.")
     if problem := _describe_legacy_training(config, folder):
-        _warn_once(f"{folder}: {action}, but {problem}. To train it again, {fix}.")
+        _warn_once(f"{action}, but {problem}. To train again, {fix}.", example=folder)
 
 
 def warn_about_legacy_weights(config: RunConfig, path: Path) -> None:
     """Warn if the checkpoint at `path` holds weights of `config.model` that an earlier version trained wrongly."""
     folder = find_run_folder(path)
     if folder is not None and (problem := _describe_legacy_training(config, folder)):
-        _warn_once(f"{folder}: {problem}. The weights may not suit the class; train the run again.")
+        _warn_once(f"{problem}. The weights may not suit the class, so train again.", example=folder)
 
 
-def _warn_once(warning: str) -> None:
+def _warn_once(warning: str, *, example: Path | None = None) -> None:
     if warning not in _logged_warnings:
         _logged_warnings.add(warning)
         undo_after_call(_logged_warnings.discard, warning)
-        logger.warning(warning)
+        logger.warning(warning if example is None else f"{warning} This applies to every such run, first to {example}.")
 
 
 def _list_doubts(config: RunConfig, folder: Path) -> Iterator[tuple[str, str]]:

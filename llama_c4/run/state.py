@@ -27,7 +27,7 @@ from llama_c4.run.code_changes import (
     take_run_snapshots,
 )
 from llama_c4.run.estimate import build_run_plan
-from llama_c4.run.reuse_warnings import warn_about_reuse
+from llama_c4.run.reuse_warnings import warn_about_legacy_weights, warn_about_reuse
 from llama_c4.runtime.atomic_io import move_aside, read_json
 from llama_c4.runtime.folder_lock import FolderLock
 from llama_c4.runtime.outcome import JobState
@@ -139,6 +139,7 @@ def _choose_action(config: RunConfig, folder: Path, *, in_sweep: bool) -> RunSta
         return RunState(config, folder, "refuse" if is_refused else "restart", code_changes=edits)
     if is_finished and not changes:
         if config.run.on_finished == "refuse" and not edits:
+            warn_about_legacy_weights(config, folder)
             raise CheckpointError(
                 f"{folder} holds the same run, already finished; set run.on_finished=skip to accept its result, "
                 "run.on_finished=restart to run it again (the old folder is kept), or choose another run.name"

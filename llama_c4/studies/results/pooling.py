@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 
-from llama_c4.config.fields import LLAMA_SUBCLASS
 from llama_c4.config.formatting import escape_control_characters, format_count
 from llama_c4.config.param_groups import ROLES_VERSION_KEY
-from llama_c4.runtime.code_version import predates_shortcut_checks
 from llama_c4.studies.results.run_summary import CODE_SUFFIX, LABEL_DIGITS, RunSummary, distinguish_code, get_seeds
 
 
@@ -76,22 +74,21 @@ def list_version_warnings(runs: Sequence[RunSummary]) -> list[str]:
         warnings.append(
             f"the runs were trained with different versions of llama_c4 ({listed}), which can affect losses"
         )
-    warnings += _list_legacy_subclass_warnings(runs)
-    return [escape_control_characters(warning) for warning in warnings]
+    return [*map(escape_control_characters, warnings), *list_legacy_subclass_warnings(runs)]
 
 
-def _list_legacy_subclass_warnings(runs: Sequence[RunSummary]) -> list[str]:
+def list_legacy_subclass_warnings(runs: Sequence[RunSummary]) -> list[str]:
     """Warn about earlier runs of subclasses of Llama. Whether a class is affected is unknown without running it."""
     names_by_class: dict[str, list[str]] = {}
     for run in runs:
-        if run.settings.get("model.name") == LLAMA_SUBCLASS and predates_shortcut_checks(run.lineage):
+        if run.is_legacy_subclass:
             names_by_class.setdefault(str(run.settings.get("model.class_path")), []).append(run.name)
-    return [
+    warnings = [
         f"a version before 0.10 trained {format_count(len(names), 'run')} of {class_path}, such as {names[0]}, and it "
-        "did not train every subclass of Llama as written. Before you pool or compare such a run, repeat its command, "
-        "which warns if it is affected"
+        "did not train every subclass of Llama as written. `llama-c4 evaluate RUN` warns if a run is affected"
         for class_path, names in names_by_class.items()
     ]
+    return [escape_control_characters(warning) for warning in warnings]
 
 
 def _list_branch_warnings(runs: Sequence[RunSummary]) -> list[str]:

@@ -23,11 +23,12 @@ from statistics import median
 from typing import Any
 
 from llama_c4.config.errors import CheckpointError
-from llama_c4.config.fields import get_legacy_defaults, has_tag, leaves, to_schema_key
+from llama_c4.config.fields import LLAMA_SUBCLASS, get_legacy_defaults, has_tag, leaves, to_schema_key
 from llama_c4.config.formatting import escape_control_characters
 from llama_c4.config.identity import CHOICES_KEY, OVERRIDES_KEY, parse_choices
 from llama_c4.config.param_groups import ROLES_VERSION_KEY
-from llama_c4.log import get_logger
+from llama_c4.log import get_logger, log_once
+from llama_c4.runtime.code_version import predates_shortcut_checks
 from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
 from llama_c4.runtime.user_code.record import Versions, read_versions
 from llama_c4.storage.checkpoint.json_records import Origin, read_origin
@@ -307,6 +308,11 @@ class RunSummary:
         return self._root_seeds if self.is_branch else get_seeds(self.settings)
 
     @property
+    def is_legacy_subclass(self) -> bool:
+        """Whether a version that did not check its shortcuts has trained this run's subclass of Llama."""
+        return self.settings.get("model.name") == LLAMA_SUBCLASS and predates_shortcut_checks(self.lineage)
+
+    @property
     def is_branch(self) -> bool:
         return self._root_seeds is not None
 
@@ -505,12 +511,27 @@ def merge_runs(runs: Iterable[RunSummary], *, pool_code: bool = False) -> list[R
     Seeds of one recipe that were started with different overrides all get the names of the shortest command.
     """
     runs = _relate_runs(distinguish_code(list({run.path: run for run in runs}.values()), pool_code=pool_code))
+    _warn_about_legacy_seeds(runs)
     names: dict[str, dict[str, Any]] = {}
     for run in sorted(runs, key=lambda run: (sum("." in key for key in get_overrides(run.settings)), run.path)):
         if run.choices:
             names.setdefault(run.recipe, {key: run.settings.get(key) for key in (CHOICES_KEY, OVERRIDES_KEY)})
     renamed = ((run, {**run.settings, **names.get(run.recipe, {})}) for run in runs)
     return [run if settings == run.settings else replace(run, settings=settings) for run, settings in renamed]
+
+
+def _warn_about_legacy_seeds(runs: Sequence[RunSummary]) -> None:
+    """Warn about each recipe whose seeds may have trained different models. Every reader of runs passes here."""
+    legacy_recipes = {run.recipe for run in runs if run.is_legacy_subclass}
+    if not legacy_recipes:
+        return
+    for run in runs:
+        if run.recipe in legacy_recipes and not run.is_legacy_subclass:
+            warning = (
+                f"seeds of {run.settings.get('model.class_path')} from before and since version 0.10 are pooled, but "
+                "may have trained different models. `llama-c4 evaluate RUN` warns if an earlier run is affected."
+            )
+            log_once(logger.warning, escape_control_characters(warning))
 
 
 def _warn_about_foreign_runs(runs: Sequence[RunSummary]) -> None:

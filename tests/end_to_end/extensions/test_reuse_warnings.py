@@ -8,6 +8,7 @@ import torch
 
 import llama_c4
 from llama_c4.commands.main import main
+from llama_c4.config.errors import CheckpointError
 from llama_c4.run import checkpointing, reuse_warnings
 from llama_c4.run.train import run_training
 from tests.custom_models import TOY
@@ -47,7 +48,8 @@ def train_as_earlier_version(config, stop=None):
 )
 def test_earlier_run_warns_only_if_it_is_affected(name, recompute, is_affected, compose, caplog):
     train_as_earlier_version(compose(select(name), f"runtime.recompute={recompute}"))
-    llama_c4.train(compose(select(name)))
+    with pytest.raises(CheckpointError, match="already finished"):
+        llama_c4.train(compose(select(name), "run.on_finished=refuse"))
     assert (WRONG in caplog.text) == is_affected
 
 
@@ -59,8 +61,12 @@ def test_affected_run_warns_in_every_use_until_it_is_trained_again(compose, capl
     llama_c4.train(compose(*options))  # skips
     llama_c4.load(folder)
     assert caplog.text.count(WRONG) == 3
+    assert main(["export", str(folder), "--to", str(tmp_path / "export")]) == 0
+    assert "every subclass" in caplog.text
 
     llama_c4.train(compose(select("NoPositions"), "runtime.seed=1"))
+    llama_c4.curves(tmp_path)
+    assert "are pooled" in caplog.text
     capsys.readouterr()
     assert main(["report", str(tmp_path)]) == 0
     assert "before 0.10" in "".join(capsys.readouterr())
