@@ -2,6 +2,8 @@
 PYTHON ?= python3
 BIN := .venv/bin
 WORKERS ?= 2
+# Selects the runs of `make test-pairs`.
+SEED ?= 0
 # The demo's run name and extra overrides, such as DEMO="training.total_tokens=131072".
 DEMO_NAME ?= demo
 DEMO ?=
@@ -12,7 +14,7 @@ PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest -n $(WORKERS)
 # Container images often disable bytecode caching, which would make every process recompile its imports.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help setup demo compare full-batch test test-slow test-all test-fast null-device lint docs clean
+.PHONY: help setup demo compare full-batch test test-slow test-all test-pairs test-fast null-device lint docs clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
@@ -62,6 +64,9 @@ test-slow: $(SETUP)  ## run the slow tests: end-to-end runs, torch.compile, SLUR
 	$(PYTEST) --dist loadfile --no-loadscope-reorder -m slow --durations=0 --durations-min=1
 
 test-all: test test-slow  ## run all tests
+
+test-pairs: $(SETUP)  ## test all pairs of features, of which the slow tests run a selection; SEED=N picks other runs
+	$(PYTEST) --dist worksteal tests/combinations --all-pairs $(SEED)
 
 test-fast: test
 

@@ -43,6 +43,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--update-golden", action="store_true", help="regenerate the golden values; explain why in the commit"
     )
+    parser.addoption(
+        "--all-pairs",
+        type=int,
+        metavar="SEED",
+        help="test all pairs of features in tests/combinations, not a selection",
+    )
 
 
 def pytest_configure() -> None:

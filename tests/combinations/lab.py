@@ -1,0 +1,74 @@
+"""A user's model, optimizer, callbacks, auxiliary loss and schedule."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+
+class Bigram(nn.Module):
+    """Has an argument that changes its output but not the shapes of its weights."""
+
+    def __init__(self, vocab_size: int, scale: float = 1.0) -> None:
+        super().__init__()
+        self.scale = scale
+        self.embedding = nn.Embedding(vocab_size, 16)
+        self.mlp = nn.Sequential(nn.LayerNorm(16), nn.Linear(16, 24), nn.Tanh())
+        self.head = nn.Linear(24, vocab_size)
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        hidden = self.mlp(self.embedding(tokens))
+        return self.scale * self.head(hidden)
+
+
+class NoisyAdamW(torch.optim.AdamW):
+    """Adds noise to the gradients."""
+
+    def step(self, closure: None = None) -> None:
+        for group in self.param_groups:
+            for parameter in group["params"]:
+                parameter.grad.add_(1e-3 * torch.randn_like(parameter))
+        super().step()
+
+
+class Shrink:
+    """Adds noise to a gradient, and shrinks the weights by a factor that depends on earlier random numbers."""
+
+    def __init__(self) -> None:
+        self.rate = 0.0
+
+    def on_before_optimizer_step(self, run: Any) -> None:
+        parameter = next(run.model.parameters())
+        parameter.grad.add_(1e-3 * torch.randn_like(parameter))
+
+    def on_update_end(self, run: Any) -> None:
+        self.rate += 0.005 * torch.rand(()).item()
+        parameter = next(run.model.parameters())
+        parameter.data.mul_(1 - self.rate)
+
+    def state_dict(self) -> dict[str, float]:
+        return {"rate": self.rate}
+
+    def load_state_dict(self, state: dict[str, float]) -> None:
+        self.rate = state["rate"]
+
+
+class Watch:
+    """Draws a random number and calls the model, neither of which may affect training."""
+
+    def on_validation_end(self, run: Any) -> None:
+        run.log({"draw": torch.rand(())})
+        run.model.eval()
+        run.model(torch.zeros(1, 4, dtype=torch.long))
+        run.model.train()
+
+
+def penalize_weights(model: nn.Module) -> Tensor:
+    """Compute an auxiliary loss that is a scalar, not a value per token."""
+    return 0.1 * next(model.parameters()).square().mean()
+
+
+def inverse_sqrt(step: int) -> float:
+    return (1 + step) ** -0.5
