@@ -208,6 +208,7 @@ def compose(*words: str) -> RunConfig:
 def to_run_config(caller: str, config: object) -> RunConfig:
     """Convert the argument of the API function named `caller` to a `RunConfig`."""
     if isinstance(config, DictConfig):
+        # A run that an earlier version has started from a source keeps the settings that it inherited then.
         convert = partial(convert_dict_config, config)
         legacy_inherit = partial(inherit_from_source, is_legacy=True)
         return keep_started_run(convert, partial(convert, legacy_inherit))

@@ -102,7 +102,7 @@ class RotaryTable(nn.Module):
 
     def __setattr__(self, name: str, value: Any) -> None:
         is_setting = name != "training" and not isinstance(value, Tensor | nn.Module)
-        if not (is_setting and hasattr(self, name) and hasattr(self, "table")):
+        if not (is_setting and hasattr(self, "table")):
             super().__setattr__(name, value)
             return
         is_edited = self._is_edited()

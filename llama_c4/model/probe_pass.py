@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pickle
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 
@@ -127,11 +127,11 @@ class ProbePass:
         if name := _find_different_tensor(actual.gradients, expected.gradients, tolerance, min_norm):
             return f"the gradient of {name}"
         if name := _find_different_tensor(actual.buffers, expected.buffers, tolerance):
-            return f"the buffer {name}"
+            return f"the value of {name}"
         if actual.next_draws != expected.next_draws:
             return "the random numbers"
         if differing := actual.attributes.items() ^ expected.attributes.items():
-            return f"the attribute {min(name for name, _ in differing)}"
+            return f"the value of {min(name for name, _ in differing)}"
         return None
 
 
@@ -149,20 +149,29 @@ def randomize_constant_parameters(model: nn.Module) -> None:
 def _read_attributes(model: nn.Module) -> dict[str, object]:
     """Read the modules' integers and the states of their random number generators, as hashable values."""
     attributes: dict[str, object] = {}
-    for module_name, module in model.named_modules():
-        for name, value in vars(module).items():
-            key = f"{module_name}.{name}".removeprefix(".")
-            if type(value) is int:
-                attributes[key] = value
-            elif isinstance(value, torch.Generator):
-                attributes[key] = value.get_state().numpy().tobytes()
-            elif type(value) in (random.Random, np.random.Generator, np.random.RandomState):
-                attributes[key] = pickle.dumps(value)
+    for name, value in _list_attributes(model):
+        if type(value) is int:
+            attributes[name] = value
+        elif isinstance(value, torch.Generator):
+            attributes[name] = value.get_state().numpy().tobytes()
+        elif type(value) in (random.Random, np.random.Generator, np.random.RandomState):
+            attributes[name] = pickle.dumps(value)
     return attributes
 
 
+def _list_attributes(model: nn.Module) -> Iterator[tuple[str, object]]:
+    for module_name, module in model.named_modules():
+        for name, value in vars(module).items():
+            yield f"{module_name}.{name}".removeprefix("."), value
+
+
 def _get_buffers(model: nn.Module) -> dict[str, Tensor]:
-    return {name: buffer.detach().to_dense() for name, buffer in model.named_buffers()}
+    """Collect the buffers, and the scalars that the modules keep in attributes instead."""
+    buffers = {name: buffer.detach().to_dense() for name, buffer in model.named_buffers()}
+    for name, value in _list_attributes(model):
+        if isinstance(value, float) or (isinstance(value, Tensor) and value.numel() == 1):
+            buffers[name] = torch.as_tensor(value).detach()
+    return buffers
 
 
 def _find_different_tensor(

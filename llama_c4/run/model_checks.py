@@ -52,12 +52,24 @@ def check_custom_model(config: RunConfig, runtime: Runtime) -> Runtime:
     Raises:
         ConfigError: The model fails, returns no logits, sees future tokens, or lacks what a setting needs.
     """
+    if config.run.debug:  # a breakpoint must first stop at a real batch
+        return _avoid_unchecked_recomputation(config, runtime)
     runtime = check_shortcuts(config, runtime)
     _check_memory_without_shortcuts(config, runtime)
     with fork_global_generators(0, "model check", device=runtime.device):
         check = _ModelCheck(config, runtime)
         warnings = [f"warning: {check.subject}: {problem}" for problem in check.run()]
     return replace(runtime, notes=(*runtime.notes, *warnings))
+
+
+def _avoid_unchecked_recomputation(config: RunConfig, runtime: Runtime) -> Runtime:
+    """Turn off activation checkpointing, the only shortcut that does not look for changes of the model itself."""
+    if not config.runtime.recompute:
+        return runtime
+    warning = "warning: run.debug=true turns off runtime.recompute, because it skips the check of your model's class"
+    runtime = replace(runtime, disabled_shortcuts=frozenset({"recompute"}), notes=(*runtime.notes, warning))
+    _check_memory_without_shortcuts(config, runtime)
+    return runtime
 
 
 def _check_memory_without_shortcuts(config: RunConfig, runtime: Runtime) -> None:
@@ -76,7 +88,7 @@ def _check_memory_without_shortcuts(config: RunConfig, runtime: Runtime) -> None
         check_memory(apply_settings(config, replacements), runtime)
     except ConfigError as error:
         raise ConfigError(
-            f"{' and '.join(unusable)}: would change the results of your model's class. With its plain modules, {error}"
+            f"{' and '.join(unusable)}: may change the results of your model's class. With its plain modules, {error}"
         ) from None
 
 

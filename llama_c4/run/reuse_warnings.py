@@ -54,7 +54,7 @@ def _warn_once(warning: str, *, example: Path | None = None) -> None:
     if warning not in _logged_warnings:
         _logged_warnings.add(warning)
         undo_after_call(_logged_warnings.discard, warning)
-        logger.warning(warning if example is None else f"{warning} This applies to every such run, first to {example}.")
+        logger.warning(warning if example is None else f"{warning} First such run: {example}")
 
 
 def _list_doubts(config: RunConfig, folder: Path) -> Iterator[tuple[str, str]]:

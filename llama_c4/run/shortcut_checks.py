@@ -100,8 +100,12 @@ def run_plain_modules(build: Build, context_length: int, *, allows_autocast: boo
 
 def _find_wrong_shortcuts(build: Build, reference: Reference) -> tuple[frozenset[str], list[str]]:
     """Return the shortcuts to turn off, and a sentence about each problem."""
-    if reference.compare(partial(build, frozenset())) is None:
+    difference = reference.compare(partial(build, frozenset()))
+    if difference is None:
         return frozenset(), []
+    usual_cause = frozenset({"recompute"})
+    if reference.compare(partial(build, usual_cause)) is None:
+        return usual_cause, [_describe_wrong_shortcut("recompute", difference)]
 
     problems = []
     disabled = reference.disabled
@@ -120,10 +124,14 @@ def _find_wrong_shortcuts(build: Build, reference: Reference) -> tuple[frozenset
             "+aux_losses.NAME._target_=FUNCTION."
         )
 
-    for shortcut, description in SHORTCUTS.items():
+    for shortcut in SHORTCUTS:
         candidate = disabled - {shortcut}
         if difference := reference.compare(partial(build, candidate)):
-            problems.append(f"{description} is turned off, so that the class trains as written: it {difference}.")
+            problems.append(_describe_wrong_shortcut(shortcut, difference))
         else:
             disabled = candidate
     return disabled, problems
+
+
+def _describe_wrong_shortcut(shortcut: str, difference: str) -> str:
+    return f"{SHORTCUTS[shortcut]} is turned off, because it {difference}. The class trains as written."

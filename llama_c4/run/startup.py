@@ -64,7 +64,7 @@ def set_up_device(
         lambda: None if config.run.debug else get_family(config.model).check_code(),
     ):
         raise ConfigError(*errors)
-    if isinstance(config.model, CustomModelConfig) and not config.run.debug:
+    if isinstance(config.model, CustomModelConfig):
         with scratch_job(find_active_job(state.folder)):
             runtime = check_custom_model(config, runtime)
     return config, runtime

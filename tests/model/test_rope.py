@@ -119,10 +119,8 @@ def test_cast_keeps_an_edited_table(dtype, wrap) -> None:
 
 def test_table_follows_changed_settings() -> None:
     class ScaledTable(RotaryTable):
-        scale = 1
-
         def _compute(self, like, length):
-            return self.scale * super()._compute(like, length)
+            return getattr(self, "scale", 1) * super()._compute(like, length)
 
     rotary = ScaledTable(T, K, 100.0)
     rotary.scale = 2

@@ -61,6 +61,13 @@ class CountsCalls(Llama):
         self.calls += self.training
 
 
+class CountsInFloat(CountsCalls):
+    def __init__(self, config, **kwargs):
+        super().__init__(config, **kwargs)
+        del self.calls
+        self.calls = 0.0
+
+
 class OwnsGenerator(Llama):
     """Drops a layer so rarely that no loss of the check shows it."""
 
@@ -136,8 +143,9 @@ def test_unchanged_subclass_keeps_every_shortcut(overrides):
         (PatchesCall, "fast_path", "fast path"),
         (ChangesOnlyLosses, "fused_head", "runtime.loss"),
         (ResetsInCast, "cast", "cast"),
-        (OwnsGenerator, "recompute", "attribute generator"),
-        (CountsCalls, "recompute", "buffer calls"),
+        (OwnsGenerator, "recompute", "value of generator"),
+        (CountsCalls, "recompute", "value of calls"),
+        (CountsInFloat, "recompute", "value of calls"),
         (llama_variants.ValueResidual, "recompute", "runtime.recompute=true"),
     ],
 )
@@ -154,6 +162,29 @@ def test_compiled_run_does_not_recompute_with_updated_buffers(cls, expected):
     config = compose(cls, "runtime.recompute=true")
     runtime = replace(build_runtime(config.runtime), compile_mode="default")
     assert check_custom_model(config, runtime).disabled_shortcuts == expected
+
+
+@pytest.mark.cuda
+@pytest.mark.parametrize(
+    ("cls", "expected"),
+    [
+        (llama_variants.PartialRoPE, set()),
+        (llama_variants.RunningMean, set()),
+        (llama_variants.GatedAttention, set()),
+        (ResetsInCast, {"cast"}),
+    ],
+)
+def test_gpu_run_keeps_the_correct_shortcuts(cls, expected):
+    gpu = ["runtime.device=cuda", "runtime.precision=bfloat16", "runtime.compile=false"]
+    runtime, _ = check(compose(cls, *gpu, "runtime.recompute=true"))
+    assert runtime.disabled_shortcuts == expected
+
+
+def test_debug_run_does_not_use_unchecked_activation_checkpointing():
+    config = compose(llama_variants.ValueResidual, "runtime.recompute=true", "run.debug=true")
+    runtime, (warning,) = check(config)
+    assert "run.debug=true" in warning
+    assert not build_run_model(config, runtime).module.recompute
 
 
 def test_model_that_needs_the_cast_and_its_full_length_passes():
