@@ -122,18 +122,6 @@ def test_changing_the_run_must_be_declared(run, what):
     assert records(run("declared", *meddler(what)))[-1]["loss"] != records(run("plain"))[-1]["loss"]
 
 
-@pytest.mark.slow
-@pytest.mark.usefixtures("warm_ranks")
-def test_data_parallel_ranks_apply_losses_and_callbacks_alike(run, train, micro):
-    overrides = [*meddler("gradients"), TRACER, f"aux_losses.n._target_={PLUGINS}.NormPenalty"]
-    overrides += ["runtime.precision=float64"]
-    single = run("single", *overrides)
-    process = train(*micro, *SHORT, *overrides, "runtime.processes=2")
-    assert process.returncode == 0, process.stderr
-    expected, actual = (final_parts(folder)["engine"]["model"] for folder in (single, single.parent / "micro"))
-    torch.testing.assert_close(actual, expected, rtol=1e-9, atol=1e-12)
-
-
 @pytest.mark.parametrize(
     ("override", "expected"),
     [

@@ -27,7 +27,6 @@ pytestmark = pytest.mark.slow
 
 SCHEDULE_FREE = ["optim=schedule_free", "lr_schedule=constant"]
 EVERY_EPOCH = ["training.checkpoint_policy=interval", "training.checkpoint_every_epochs=1"]
-FULL_BATCH = ["trainer=full_batch", "data.fixed_tokens=128", "training.total_tokens=768", "training.epoch_tokens=256"]
 
 
 def average_weights(engine: dict[str, Any]) -> dict[str, torch.Tensor]:
@@ -37,16 +36,8 @@ def average_weights(engine: dict[str, Any]) -> dict[str, torch.Tensor]:
     return {names[i]: (engine["model"][names[i]] - 0.1 * state["z"]) / 0.9 for i, state in saved["state"].items()}
 
 
-@pytest.mark.parametrize(
-    "overrides",
-    [
-        [*SCHEDULE_FREE, *EVERY_EPOCH],
-        [*SCHEDULE_FREE, *FULL_BATCH],
-        ["optim=soap", "optim.groups.embedding._target_=schedulefree.AdamWScheduleFree"],
-    ],
-    ids=["schedule_free", "full_batch", "two optimizers"],
-)
-def test_stopped_run_resumes_bitwise(overrides: list[str], micro: list[str], tmp_path: Path) -> None:
+def test_run_with_two_optimizers_resumes_bitwise(micro: list[str], tmp_path: Path) -> None:
+    overrides = ["optim=soap", "optim.groups.embedding._target_=schedulefree.AdamWScheduleFree"]
     assert train_main([*micro, *overrides, "run.name=reference"]) == 0
     config, num_stops = compose_config([*micro, *overrides]), 0
     while run_training(config, stop=StopAt(13 + 6 * num_stops)):
@@ -55,7 +46,7 @@ def test_stopped_run_resumes_bitwise(overrides: list[str], micro: list[str], tmp
     assert num_stops >= 2 and records(folder) == records(reference)
     for weights in ("model", "evaluation_model"):
         assert_same(final_parts(folder)["engine"][weights], final_parts(reference)["engine"][weights])
-    assert ("lr_schedule=constant" in (folder / "run.log").read_text()) is ("optim=soap" in overrides)  # the warning
+    assert "lr_schedule=constant" in (folder / "run.log").read_text()  # the warning
 
 
 def test_schedule_free_reports_its_average_and_trains_independently_of_evaluations(
@@ -68,6 +59,7 @@ def test_schedule_free_reports_its_average_and_trains_independently_of_evaluatio
     recovery = torch.load(max((folder / "rescue").glob("*.pt")), weights_only=True)["parts"]["engine"]
     torch.testing.assert_close(dict(llama_c4.load(folder).model.state_dict()), average_weights(recovery))
     assert train_main(often) == 0
+    assert "lr_schedule=constant" not in (folder / "run.log").read_text()  # no warning about the schedule
 
     engine = final_parts(folder)["engine"]
     assert_same(engine, final_parts(tmp_path / "runs/rare")["engine"])

@@ -13,7 +13,7 @@ from llama_c4.storage.checkpoint.weights import load_optimizer, load_weights
 from tests.end_to_end.packed import test_pack as packs
 from tests.end_to_end.packed.runs import GOSSIP, IDENTITY, result, run
 from tests.end_to_end.packed.test_packed_ranks import assert_close, assert_same_run, build_overrides, train_each
-from tests.end_to_end.runs import StopAt, assert_same, final_parts, records, train_pack
+from tests.end_to_end.runs import StopAt, final_parts, train_pack
 from tests.warm_start import WarmStart
 
 pytestmark = pytest.mark.slow
@@ -45,14 +45,6 @@ def test_a_pack_shares_the_momentum_schedule() -> None:
 
     assert compute_key() == compute_key("optim.lr=0.01", "optim.momentum=0.9") is not None
     assert compute_key() != compute_key("optim.momentum_start=0.8")
-
-
-def test_a_stopped_diloco_run_resumes_bitwise(micro_cache: Path, tmp_path: Path) -> None:
-    overrides = build_overrides(micro_cache, tmp_path, "stopped", [*DILOCO, *ANVIL])
-    assert run([*overrides, "run.name=whole"])[0] == 0
-    assert [run(overrides, stop_at=polls)[0] for polls in (0, 5, None)] == [75, 75, 0]
-    assert records(tmp_path / "stopped") == records(tmp_path / "whole")
-    assert_same(final_parts(tmp_path / "stopped"), final_parts(tmp_path / "whole"))
 
 
 def test_a_worker_has_the_optimizer_state_of_an_ordinary_run(micro_cache: Path, tmp_path: Path) -> None:

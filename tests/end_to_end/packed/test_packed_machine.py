@@ -19,7 +19,6 @@ from llama_c4.storage.metrics.records import from_line
 from llama_c4.training_plan import TrainingPlan
 from tests.compiler import needs_compiler
 from tests.end_to_end.packed.runs import GOSSIP, IDENTITY, SEPARATE, packed_overrides, result, rows, run
-from tests.end_to_end.runs import assert_same, final_parts, records
 from tests.storage.metrics.wandb.files import whole_piece
 
 SEPARATE_4 = [*IDENTITY, "topology.num_workers=4", "topology.streams=separate", "runtime.seed=[42,5,42,7]"]
@@ -43,17 +42,6 @@ def test_compiled_run_matches_eager_run(topology: list[str], micro_cache: Path, 
     assert run([*overrides, "run.name=both", "runtime.compile=true"], stop_at=9)[0] == 75
     assert run([*overrides, "run.name=both"])[0] == 0  # a compiled run can resume in eager mode
     assert result(tmp_path / "runs" / "both")["loss"] == pytest.approx(result(eager)["loss"], rel=1e-4)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("topology", [GOSSIP, ["topology=packed4_atc", "optim=accum_adamw"], [*IDENTITY]])
-def test_deterministic_run_is_reproducible(topology: list[str], micro_cache: Path, tmp_path: Path) -> None:
-    overrides = [*packed_overrides(micro_cache, tmp_path / "runs", topology, epochs=2), "runtime.deterministic=true"]
-    for name in ("first", "second"):
-        assert run([*overrides, f"run.name={name}"])[0] == 0
-    first, second = (tmp_path / "runs" / name for name in ("first", "second"))
-    assert records(first) == records(second)
-    assert_same(final_parts(first), final_parts(second))
 
 
 MACHINES = {

@@ -17,7 +17,7 @@ import torch
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from tests.end_to_end.conftest import Start
-from tests.end_to_end.packed.runs import ADAPTIVE, GOSSIP, IDENTITY, SEPARATE, packed_overrides, rows, run
+from tests.end_to_end.packed.runs import ADAPTIVE, GOSSIP, SEPARATE, packed_overrides, run
 from tests.end_to_end.resume.test_kills import ForkServer
 from tests.end_to_end.runs import assert_same, final_parts, records
 from tests.processes import has_ended
@@ -28,18 +28,9 @@ DETERMINISTIC = ["runtime.deterministic=true"]
 ACCUMULATED = ["training.batch_tokens=64", "training.micro_batch_size=3"]
 
 VARIANTS = {
-    "awc": GOSSIP,
-    "atc": ATC,
     "awc, adaptive consensus": [*GOSSIP, *ADAPTIVE],
-    "atc, adaptive consensus": [*ATC, *ADAPTIVE],
-    "awc, offsets 1, 2, 4": [*GOSSIP, "topology.num_workers=5"],
     "atc, offsets 1, 2, 4": [*ATC, "topology.num_workers=5"],
-    "random matchings": [*GOSSIP, "topology.name=random_matching", "topology.matching_seed=3"],
-    "accum_adamw": [*GOSSIP, "optim=accum_adamw"],
-    "loader v1": [*GOSSIP, "loader=v1"],
-    "identity, shared": [*IDENTITY, *ACCUMULATED],
     "identity, separate": [*SEPARATE, *ACCUMULATED],
-    "identity, separate, loader v1": [*SEPARATE, *ACCUMULATED, "loader=v1"],
 }
 
 
@@ -58,19 +49,6 @@ def assert_equal_runs(a: Path, b: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("variant", VARIANTS)
-def test_repeatedly_stopped_run_resumes_bitwise(variant: str, micro_cache: Path, tmp_path: Path) -> None:
-    overrides = [*variant_overrides(VARIANTS[variant], micro_cache, tmp_path / "runs"), *DETERMINISTIC]
-    assert run([*overrides, "run.name=whole"])[0] == 0
-    attempts = 1
-    while run(overrides, stop_at=5)[0] == 75:  # an odd count, so that stops fall in different phases of the topology
-        attempts += 1
-        assert attempts < 20
-    assert attempts >= 4
-    assert_equal_runs(tmp_path / "runs" / "micro", tmp_path / "runs" / "whole")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("variant", ["awc, adaptive consensus", "atc, offsets 1, 2, 4", "identity, separate"])
 def test_run_stopped_at_every_poll_resumes_bitwise(variant: str, micro_cache: Path, tmp_path: Path) -> None:
     """Stop every attempt at its first poll. Evaluations restart, so allow one more poll until they complete.
 
@@ -112,7 +90,7 @@ def longer_overrides(topology: list[str], cache: Path, runs: Path) -> list[str]:
 
 @pytest.mark.slow
 def test_kills_at_random_moments_lose_nothing(micro_cache: Path, tmp_path: Path) -> None:
-    """One topology is enough: the stop tests above show that checkpoints are complete for the others."""
+    """One topology is enough: `tests/combinations` shows that checkpoints are complete for the others."""
     folder = tmp_path / "runs" / "micro"
     overrides = [*longer_overrides([*GOSSIP, *ADAPTIVE], micro_cache, tmp_path / "runs"), *DETERMINISTIC]
     assert run([*overrides, "run.name=whole"])[0] == 0
@@ -212,14 +190,9 @@ def read_files(folder: Path) -> dict[str, bytes]:
 
 
 @pytest.mark.slow
-def test_resume_flag_resumes_a_packed_run_and_rejects_another_topology(
-    micro_cache: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def test_resume_flag_rejects_another_topology(
+    stopped_run: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    overrides, folder = packed_overrides(micro_cache, tmp_path / "runs", GOSSIP), tmp_path / "runs" / "micro"
-    assert run([*overrides, "run.name=whole"])[0] == 0
-    assert run(overrides, stop_at=9)[0] == 75
+    folder = shutil.copytree(stopped_run, tmp_path / "micro")
     assert main(["train", "--resume", str(folder), "topology.scheme=atc"]) == 2
     assert "topology.scheme: awc → atc" in capsys.readouterr().err
-    assert main(["train", "--resume", str(folder)]) == 0
-    assert_equal_runs(folder, tmp_path / "runs" / "whole")
-    assert rows(folder, "train")[-1]["update"] == 20

@@ -112,15 +112,6 @@ def test_the_result_repeats_the_final_validation(name: str, finished: dict[str, 
         assert summary["loss"] < rows(finished[name], "validation")[0]["loss"]
 
 
-@pytest.mark.slow
-def test_same_command_reproduces_the_run(finished: dict[str, Path], micro_cache: Path, tmp_path: Path) -> None:
-    assert train_main(packed_overrides(micro_cache, tmp_path / "runs", TOPOLOGIES["atc"])) == 0
-    again = tmp_path / "runs" / "micro"
-    assert [row["loss"] for row in rows(again, "train")] == [row["loss"] for row in rows(finished["atc"], "train")]
-    first, second = (load_weights(run).weights for run in (finished["atc"], again))
-    assert all(torch.equal(first[name], second[name]) for name in first)
-
-
 @pytest.mark.parametrize("name", TOPOLOGIES)
 def test_every_recorded_field_is_documented(name: str, finished: dict[str, Path]) -> None:
     documented = set(re.findall(r"`([^`\s]+)`", (ROOT / "docs/appendix/formats.md").read_text(encoding="utf-8")))

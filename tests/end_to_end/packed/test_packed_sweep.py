@@ -1,4 +1,4 @@
-"""`-m hydra/launcher=packed`: a grid trained in one process matches the same grid trained sequentially."""
+"""`-m hydra/launcher=packed`: diverging runs and signals. `tests/combinations` compares its results."""
 
 from __future__ import annotations
 
@@ -11,28 +11,12 @@ import pytest
 from tests.end_to_end.conftest import Command, Start, micro_overrides
 from tests.end_to_end.runs import records
 
-GRID = ["optim.lr=1e-3,4e-3", "optim.weight_decay=0,0.1", "runtime.seed=1,2"]
 FIFTY_UPDATES = ["training.total_tokens=6400", "training.epoch_tokens=3200", "training.micro_batch_size=8"]
 PACKED = ["-m", "hydra/launcher=packed"]
 
 
 def sweep(cache: Path, runs: Path, *extra: str) -> list[str]:
     return [*(o for o in micro_overrides(cache, runs) if not o.startswith("run.name=")), *FIFTY_UPDATES, *extra]
-
-
-@pytest.mark.slow
-def test_packed_sweep_matches_sequential_sweep(micro_cache: Path, tmp_path: Path, train: Command) -> None:
-    together = train(*PACKED, *sweep(micro_cache, tmp_path / "packed", *GRID))
-    one_by_one = train("-m", *sweep(micro_cache, tmp_path / "alone", *GRID))
-    assert together.returncode == one_by_one.returncode == 0, together.stderr + one_by_one.stderr
-    assert "8 runs in 1 pack of 8" in together.stdout
-    names = sorted(run.name for run in (tmp_path / "alone").iterdir())
-    assert names == sorted(run.name for run in (tmp_path / "packed").iterdir()) and len(names) == 8
-    for name in names:
-        actual, expected = records(tmp_path / "packed" / name), records(tmp_path / "alone" / name)
-        assert [row["kind"] for row in actual] == [row["kind"] for row in expected]
-        assert [row["update"] for row in actual] == [row["update"] for row in expected]
-        assert [row["loss"] for row in actual] == pytest.approx([row["loss"] for row in expected], abs=1e-4)
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""End-to-end training with every topology, checked against its definition."""
+"""Whole runs with a complete graph, a single worker and a matrix file. `tests/combinations` trains every graph."""
 
 from __future__ import annotations
 
@@ -8,54 +8,20 @@ from pathlib import Path
 import pytest
 import torch
 
-from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.storage.checkpoint.weights import load_weights
-from tests.end_to_end.packed.runs import GOSSIP, packed_overrides, result, rows, run
-from tests.end_to_end.runs import assert_same, final_parts, records
+from tests.end_to_end.packed.runs import GOSSIP, packed_overrides, rows, run
 
-NUM_WORKERS = {
-    "complete": 4,
-    "one_peer_ring": 5,
-    "one_peer_exponential": 6,
-    "reciprocal_ring": 6,
-    "reciprocal_exponential": 4,
-    "static_ring": 5,
-    "static_exponential": 5,
-    "random_matching": 5,
-    "matrix": 3,
-    "identity": 4,
-}
 HALF = [[0.5, 0.5, 0.0], [0.0, 0.5, 0.5], [0.5, 0.0, 0.5]]
 
 
 def topology_overrides(name: str, workers: int, cache: Path, folder: Path, *extra: str) -> list[str]:
     inputs = []
-    if name == "random_matching":
-        inputs = ["topology.matching_seed=7"]
-    elif name == "matrix":
+    if name == "matrix":
         (folder / "w.json").write_text(json.dumps(HALF))
         inputs = [f"topology.matrix_file={folder / 'w.json'}"]
     topology = [*GOSSIP, f"topology.name={name}", *inputs, *extra]
     return packed_overrides(cache, folder / "runs", topology, workers=workers, epochs=2)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("scheme", ["awc", "atc"])
-@pytest.mark.parametrize("name", NUM_WORKERS)
-def test_every_topology_lowers_the_loss_and_resumes_bitwise(
-    name: str, scheme: str, micro_cache: Path, tmp_path: Path
-) -> None:
-    overrides = topology_overrides(name, NUM_WORKERS[name], micro_cache, tmp_path, f"topology.scheme={scheme}")
-    assert run([*overrides, "run.name=whole"])[0] == 0
-    assert run(overrides, stop_at=14)[0] == 75  # after update 7, inside the cycle of a time-varying topology
-    assert run(overrides)[0] == 0
-    whole, ours = tmp_path / "runs" / "whole", tmp_path / "runs" / "micro"
-    assert records(ours) == records(whole)
-    assert_same(final_parts(ours), final_parts(whole))
-    trained = rows(whole, "train")
-    assert trained[-1]["loss"] < trained[0]["loss"]
-    assert result(whole)["loss"] < rows(whole, "validation")[0]["loss"]
 
 
 @pytest.mark.slow
@@ -97,16 +63,3 @@ def test_resuming_with_a_changed_matrix_file_is_rejected(
     assert "topology.matrix_file" in stderr and "Traceback" not in stderr
     (tmp_path / "w.json").write_text(json.dumps(HALF))
     assert train_main(overrides) == 0
-
-
-@pytest.mark.slow
-def test_extended_constant_lr_run_matches_the_longer_run(micro_cache: Path, tmp_path: Path) -> None:
-    flat = ["lr_schedule=constant", "lr_schedule.warmup_steps=2"]
-    overrides = [*packed_overrides(micro_cache, tmp_path / "runs", GOSSIP, epochs=2), *flat]
-    longer = [*overrides, "training.total_tokens=1728"]
-    assert run([*longer, "run.name=long"])[0] == 0
-    assert run(overrides)[0] == 0
-    assert run([*longer, "training.extend=true"])[0] == 0
-    ours, theirs = (final_parts(tmp_path / "runs" / name)["engine"] for name in ("micro", "long"))
-    assert_same(ours, theirs)
-    assert main(["evaluate", str(tmp_path / "runs" / "micro")]) == 0

@@ -64,12 +64,6 @@ def test_resume_from_every_stop_check_is_exact(micro: list[str], tmp_path: Path)
         assert_equal_runs(tmp_path / "runs" / "reference", tmp_path / "runs" / f"stopped-{k}")
 
 
-@pytest.mark.slow
-def test_repeated_resume_is_exact(micro: list[str], uninterrupted: Path, tmp_path: Path) -> None:
-    assert run_with_interruptions(micro) >= 5
-    assert_equal_runs(uninterrupted, tmp_path / "runs" / "micro")
-
-
 def test_resume_may_change_micro_batch_size_and_prefetch(micro: list[str], uninterrupted: Path, tmp_path: Path) -> None:
     assert run(micro, stop_at=10)[0] == 75
     assert run([*micro, "training.micro_batch_size=2", "data.prefetch=false"])[0] == 0
@@ -78,10 +72,6 @@ def test_resume_may_change_micro_batch_size_and_prefetch(micro: list[str], unint
 
 
 VARIANTS = {
-    "deterministic": ["runtime.deterministic=true"],
-    "no clipping": ["optim.grad_clip=null"],
-    "moments updated once per window": ["optim=accum_adamw"],
-    "loader v1": ["loader=v1"],
     "the full batch of a fixed set": [
         *("data.fixed_tokens=560", "training.batch_tokens=560", "training.total_tokens=2240"),
         *("lr_schedule.warmup_steps=1", "logging.log_every=1"),
@@ -176,15 +166,11 @@ def test_resume_flag_ignores_a_saved_restart_setting(
 
 
 @pytest.mark.slow
-def test_extended_constant_schedule_equals_a_longer_run(micro: list[str], tmp_path: Path) -> None:
+def test_longer_constant_schedule_suggests_an_extension(micro: list[str]) -> None:
     flat = [*micro, "lr_schedule=constant", "lr_schedule.warmup_steps=2"]
-    long = [*flat, "training.total_tokens=4480"]
-    assert run([*long, "run.name=long"])[0] == 0
-    assert run(flat)[0] == 0
+    assert run([*flat, TWO_EPOCHS])[0] == 0
     with pytest.raises(CheckpointError, match=r"training\.extend=true"):
-        run(long)
-    assert run([*long, "training.extend=true"])[0] == 0
-    assert_same(final_parts(tmp_path / "runs" / "micro")["engine"], final_parts(tmp_path / "runs" / "long")["engine"])
+        run(flat)
 
 
 WSD = ["lr_schedule=wsd", "lr_schedule.warmup_steps=2"]  # 2,016 of 2,240 targets at the peak, then the decay

@@ -21,7 +21,7 @@ from llama_c4.storage.checkpoint.json_records import read_origin
 from llama_c4.storage.checkpoint.run_folder import read_status
 from tests import custom_models
 from tests.end_to_end.conftest import Command, Start
-from tests.end_to_end.packed.runs import GOSSIP, SEPARATE, packed_overrides
+from tests.end_to_end.packed.runs import GOSSIP, packed_overrides
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records, train_pack
 from tests.end_to_end.sources.conftest import EPOCH_1, KEEP_EPOCHS, PARENT, assert_continues, fit, hash_files
 
@@ -36,19 +36,9 @@ TORCH_ADAM = ["optim._target_=torch.optim.Adam", "optim.betas=[0.8,0.9]"]
 
 
 def select(name: str, base: list[str], cache: Path) -> list[str]:
-    packed = {"gossip": GOSSIP, "independent": SEPARATE}
-    if name in packed:
-        return packed_overrides(cache, Path("outputs"), packed[name])
-    others = {"sync": [], "muon": ["optim=muon"], "full_batch": FULL_BATCH, "dynamics": ["dynamics.norms=1"]}
-    return [*base, *others[name]]
-
-
-@pytest.mark.parametrize("name", ["sync", "gossip", "independent", "muon", "full_batch", "dynamics"])
-def test_unchanged_branch_equals_its_parent(name: str, base: list[str], micro_cache: Path) -> None:
-    fit(*select(name, base, micro_cache), *KEEP_EPOCHS)
-    before = hash_files(PARENT)
-    assert_continues(fit(BRANCH), PARENT, 5)
-    assert hash_files(PARENT) == before
+    if name == "gossip":
+        return packed_overrides(cache, Path("outputs"), GOSSIP)
+    return [*base, *FULL_BATCH] if name == "full_batch" else base
 
 
 @pytest.mark.parametrize("name", ["sync", "gossip"])

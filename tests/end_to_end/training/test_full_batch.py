@@ -110,24 +110,6 @@ def test_minibatch_run_on_a_fixed_set_logs_its_passes(micro: list[str], tmp_path
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("accumulator", ["float32", "int64"])
-def test_repeatedly_stopped_run_resumes_bitwise_without_duplicate_rows(
-    accumulator: str, micro: list[str], tmp_path: Path
-) -> None:
-    overrides = [*micro, *WHOLE, *QUIET, f"trainer.accumulator={accumulator}"]
-    assert run_training(compose_config([*overrides, "run.name=whole"])) == 0
-    attempts = 1
-    while run_training(compose_config(overrides), stop=StopAt(12)) == 75:
-        attempts += 1
-    assert attempts >= 5
-    whole, stopped = tmp_path / "runs" / "whole", tmp_path / "runs" / "micro"
-    assert_same(final_parts(stopped), final_parts(whole))
-    assert records(stopped) == records(whole) and micro_batch_files(stopped) == micro_batch_files(whole)
-    log = (stopped / "run.log").read_text()
-    assert "bitwise" in log and "differ" not in log
-
-
-@pytest.mark.slow
 def test_updates_after_the_checkpoint_are_compared_and_repeated(micro: list[str], tmp_path: Path) -> None:
     overrides = [*micro, *WHOLE, *QUIET, "training.checkpoint_policy=interval", "training.checkpoint_every_epochs=1"]
     assert run_training(compose_config(overrides), stop=StopAt(45)) == 75

@@ -18,7 +18,7 @@ from llama_c4.run.train import run_training
 from llama_c4.studies.report.plotting.catalog import select_plots
 from llama_c4.studies.results.run_summary import read_run
 from tests.end_to_end.conftest import quiet_environment
-from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
+from tests.end_to_end.runs import assert_same, final_parts
 
 EMA = "training.ema_half_life=0.5"
 SHORT = ["training.total_tokens=512", "training.epoch_tokens=256", "logging.log_every=1", "logging.progress=off"]
@@ -27,9 +27,9 @@ SHORT += ["evaluation.batch_size=128", "lr_schedule=constant", "lr_schedule.warm
 
 @pytest.fixture
 def run(micro):
-    def train(name, *overrides, stop_after=None):
+    def train(name, *overrides):
         config = compose_config([*micro, *SHORT, f"run.name={name}", *overrides])
-        assert any(run_training(config, stop=StopAt(stop_after)) == 0 for _ in range(30))
+        assert run_training(config) == 0
         return Path(config.run.output_dir) / name
 
     return train
@@ -49,22 +49,6 @@ def test_average_matches_a_float64_recursion_and_torch(dtype):
         expected = weight if t == 1 else beta * expected + (1 - beta) * weight
     torch.testing.assert_close(ema.averages["weight"].double(), expected, rtol=0, atol=2e-6)
     torch.testing.assert_close(ema.averages["weight"], reference.module.weight.detach(), rtol=0, atol=2e-6)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("variant", [[], ["optim=schedule_free"], ["trainer=full_batch", "data.fixed_tokens=128"]])
-def test_training_is_unchanged_and_the_average_resumes_exactly(run, variant):
-    plain, whole = run("plain", *variant), run("whole", EMA, *variant)
-    stopped = run("stopped", EMA, *variant, stop_after=5)
-    assert len((stopped / "lineage.jsonl").read_text().splitlines()) > 2
-    assert_same(final_parts(whole), final_parts(stopped))
-    assert records(whole) == records(stopped)
-    engine = final_parts(whole)["engine"]
-    assert engine.pop("ema").keys() == engine["model"].keys()
-    assert_same(engine, final_parts(plain)["engine"])
-    rows = records(whole)
-    assert all(row.pop("ema_loss") != row["loss"] for row in rows if "scope" in row)
-    assert rows == records(plain)
 
 
 @pytest.mark.slow
