@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 sys.meta_path.insert(0, MovedModuleFinder)
 
-__version__ = "0.12.0"
+__version__ = "0.13.0"
 __all__ = [
     "Callback",
     "TrainingContext",
