@@ -19,6 +19,7 @@ from omegaconf.errors import OmegaConfBaseException
 
 from llama_c4.config.composition.hydra_compose import compose_hydra, use_as_hydra_config
 from llama_c4.config.composition.hydra_files import initialize_hydra
+from llama_c4.config.composition.name_clashes import prefer_user_choice
 from llama_c4.config.composition.sweep_axes import prepend_sweep_axes
 from llama_c4.config.composition.user_variables import list_extra_nodes
 from llama_c4.config.dotted_keys import get_dotted
@@ -141,7 +142,7 @@ def _open_hydra(overrides: Sequence[str]) -> Iterator[tuple[Any, list[str]]]:
         if override.is_sweep:
             continue
         if override.is_group or override.prefix == "~":
-            arguments.append(override.for_hydra)
+            arguments.append(prefer_user_choice(override, request.folders).for_hydra)
         else:
             arguments.append("++" + override.for_hydra.lstrip("+"))
 

@@ -114,7 +114,7 @@ def test_file_path_as_choice_suggests_the_choice_name(folder: Path) -> None:
         compose_config(["--config-dir=my conf", "experiment=my conf/experiment/mine.yaml"])
 
 
-def test_file_shadowed_by_a_built_in_file_is_rejected(folder: Path) -> None:
+def test_file_with_a_reserved_name_is_rejected(folder: Path) -> None:
     (folder / "model" / "50m.yaml").write_bytes((ROOT / "conf/model/50m.yaml").read_bytes())
     assert compose_config(["--config-dir=my conf", "experiment=mine"])
     (folder / "model" / "50m.yaml").write_text("# @package _global_\nmodel:\n  num_layers: 3\n")

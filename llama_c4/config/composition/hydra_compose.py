@@ -37,6 +37,7 @@ from llama_c4.config.composition.interpolation import (
     register_resolver,
     resolve_settings,
 )
+from llama_c4.config.composition.name_clashes import USER_SUFFIX, prefer_user_choice
 from llama_c4.config.conf_files import SHAPE_FIELDS, WIDEN_KEY, conf_dir, group_choices
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
@@ -292,9 +293,10 @@ def _merge(folders: Sequence[Path], custom_groups: Sequence[str], choices: Seque
         return _merge_cache[cache_key]
 
     register_resolver()
+    preferred = [prefer_user_choice(choice, folders).for_hydra for choice in choices]
     with initialize_hydra(folders) as file_log:
         try:
-            config = compose("train", overrides=overrides, return_hydra_config=True)
+            config = compose("train", overrides=preferred, return_hydra_config=True)
         except ConfigError:
             raise
         except Exception as error:  # for malformed input Hydra also raises TypeError, KeyError and AssertionError
@@ -305,6 +307,7 @@ def _merge(folders: Sequence[Path], custom_groups: Sequence[str], choices: Seque
                 hints = [_explain_failure(overrides_text, error)]
             raise ConfigError(*hints) from error
     _check_merged(config, file_log, overrides)
+    _restore_choice_names(config)
 
     _reapply_plugin_files(config, file_log)
     for name in get_fields(RunConfig).keys() - config.keys():  # deselected with ~callbacks
@@ -334,6 +337,14 @@ def _merge(folders: Sequence[Path], custom_groups: Sequence[str], choices: Seque
 
     _merge_cache[cache_key] = MergedDefaults(config, file_log)
     return _merge_cache[cache_key]
+
+
+def _restore_choice_names(config: DictConfig) -> None:
+    """Record each choice as the user wrote it, in place. Run names and labels may contain it."""
+    choices = config.hydra.runtime.choices
+    for group, choice in choices.items():
+        if USER_SUFFIX in str(choice):
+            choices[group] = choice.replace(USER_SUFFIX, "")
 
 
 def _explain_defaults_lists(files: Sequence[LoadedFile], folders: Sequence[Path]) -> list[str]:
@@ -408,6 +419,7 @@ def _explain_failure(overrides_text: str, error: Exception) -> str:
 def _summarize(error: Exception) -> str:
     """Format Hydra's message on one line, without the search path."""
     full_message = str(error) or str(error.__cause__)
+    full_message = full_message.replace(USER_SUFFIX, "")
     message = re.split(r"\n\s*(Config search path|reference_type=|object_type=)", full_message)[0]
     return " ".join(message.replace("\n\n", ". ").split())
 

@@ -1,4 +1,4 @@
-"""Hydra plugins that find and read config files: the built-in YAML files first, then the user's."""
+"""Hydra plugins that find and read the built-in and the user's config files."""
 
 from __future__ import annotations
 
@@ -24,6 +24,13 @@ from omegaconf.errors import OmegaConfBaseException
 from yaml import YAMLError
 
 from llama_c4.config.composition.hydra_internals import suspend_application
+from llama_c4.config.composition.name_clashes import (
+    USER_SUFFIX,
+    find_clashing_file,
+    find_user_file,
+    is_reserved,
+    prefer_user_defaults,
+)
 from llama_c4.config.conf_files import (
     LAUNCH_KEY,
     conf_dir,
@@ -39,6 +46,9 @@ from llama_c4.config.fields import get_sections
 from llama_c4.config.overrides.group_choices import explain_sections
 from llama_c4.config.validation.exclusive_keys import list_keys_to_unset
 from llama_c4.config.yaml_io import explain_yaml_error, read_text
+from llama_c4.log import get_logger, log_once
+
+logger = get_logger(__name__)
 
 GLOBAL_GROUPS = ("experiment", "sweep")
 """Groups whose files default to `# @package _global_`."""
@@ -108,7 +118,7 @@ class YamlFolder(ConfigSource):
 
     def is_config(self, config_path: str) -> bool:
         if log := _log.get():
-            log.requested.add(config_path.removesuffix(".yaml"))
+            log.requested.add(_read_name(config_path))
         return self._find(config_path).is_file()
 
     def list(self, config_path: str, results_filter: ObjectType | None) -> Names:
@@ -130,7 +140,8 @@ class YamlFolder(ConfigSource):
             ConfigError: The file is invalid. The message names it.
         """
         path = self._find(config_path)
-        self._check_shadowing(path, config_path)
+        name = _read_name(config_path)
+        self._report_name_clash(path, name)
         subfolder = config_path.rpartition("/")[0]
         group = subfolder.partition("/")[0]
         try:
@@ -172,6 +183,8 @@ class YamlFolder(ConfigSource):
         if log := _log.get():
             settings = flatten_keys({key: value for key, value in tree.items() if key != "defaults"}, prefix)
             log.loaded.append(LoadedFile(path, group, package, defaults, settings))
+        if "defaults" in tree and isinstance(defaults, list) and not is_built_in(path):
+            tree["defaults"] = prefer_user_defaults(defaults, name, self.folders)
         if tree != OmegaConf.to_container(config, resolve=False):
             config = OmegaConf.create(tree)
         result_class = _SchemaFreeResult if config_path.startswith("hydra/launcher/submitit_") else ConfigResult
@@ -179,6 +192,8 @@ class YamlFolder(ConfigSource):
 
     def _find(self, config_path: str) -> Path:
         name = config_path.removesuffix(".yaml")
+        if USER_SUFFIX in name and (chosen_file := find_user_file(_read_name(name), self.folders)):
+            return chosen_file
         # A user's launcher file, such as an existing hydra/launcher/slurm.yaml, replaces a built-in file of that name.
         if name.startswith("hydra/launcher/"):
             for folder in self.folders:
@@ -187,16 +202,25 @@ class YamlFolder(ConfigSource):
                     return user_file
         return find_choice_file(Path(self.path), name)
 
-    def _check_shadowing(self, path: Path, config_path: str) -> None:
-        """Reject a user's file that is shadowed by a built-in file of the same name, unless the two are identical."""
-        group = config_path.rpartition("/")[0].split("/")[0]
-        if Path(self.path) in self.folders or group not in group_choices():
+    def _report_name_clash(self, path: Path, name: str) -> None:
+        """Log which file is read if the user has one with a built-in name. Raises ConfigError if that is reserved."""
+        user_file = find_clashing_file(name, self.folders)
+        if user_file is None:
             return
-        name = config_path.removesuffix(".yaml")
-        for folder in self.folders:
-            user_file = folder / f"{name}.yaml"
-            if user_file.is_file() and user_file.read_bytes() != path.read_bytes():
-                raise ConfigError(f"{user_file} would never be read, because a built-in file has that name. Rename it.")
+        if is_reserved(name):
+            raise ConfigError(f"{user_file} would never be read, because a built-in file has that name. Rename it.")
+        if path == user_file:
+            log_once(logger.warning, f"using {user_file} instead of the built-in {name}.yaml")
+            return
+        log = _log.get()
+        extends_built_in = log is not None and any(file.path == user_file for file in log.loaded)
+        if not extends_built_in:
+            log_once(logger.warning, f"not using {user_file}: built-in files include the built-in {name}.yaml")
+
+
+def _read_name(config_path: str) -> str:
+    """Return the name of the file that Hydra asks for, such as `optim/soap`."""
+    return config_path.removesuffix(".yaml").replace(USER_SUFFIX, "")
 
 
 @lru_cache(maxsize=256)  # a sweep over config groups reads most files once per combination
