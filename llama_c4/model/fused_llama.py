@@ -12,7 +12,7 @@ Weights and activations may have a leading worker axis.
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, cast
@@ -98,15 +98,27 @@ class FusedLlama:
 
     def hidden(self, model: Any, tokens: Tensor) -> Tensor:
         """Compute the final hidden states after the last norm: [..., T] → [..., T, C]."""
-        backend = self.get_backend(tokens.device)
         rope = model.rotary(tokens.shape[-1])  # [T, K/2, 2]
         masks = model.build_masks(tokens)
+        return self.apply_layers(model, tokens, rope, masks)
 
+    def apply_layers(
+        self, model: Any, tokens: Tensor, rope: Tensor, masks: Sequence[Mask], caches: Sequence[KVCache] = ()
+    ) -> Tensor:
+        """Apply the embedding, the blocks and the final norm, for training and generation: [..., T] → [..., T, C].
+
+        Args:
+            rope: The rotations of these tokens' positions, [T, K/2, 2].
+            masks: Layer i uses `masks[i % len(masks)]`.
+            caches: Each layer's KV cache of the preceding positions, if there are any. They are extended.
+        """
+        backend = self.get_backend(tokens.device)
         x = model.embedding(tokens)  # [..., T, C]
         for i, block in enumerate(model.layers):
             # Read the weights now: `functional_call` may have swapped them back when checkpointing recomputes a block.
             weights = BlockWeights.read(block)
-            apply = partial(apply_block, block, weights, backend)
+            cache = caches[i] if caches else None
+            apply = partial(apply_block, block, weights, backend, cache=cache)
             mask = masks[i % len(masks)]
             x = model.maybe_checkpoint(apply, x, rope, mask, is_pure=True)
         return backend.normalize_final(x, model.norm.weight, model.norm.eps)

@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.nn.attention import sdpa_kernel
 
 from llama_c4.config.errors import DivergedError
-from llama_c4.model.fused_llama import BlockWeights, FusedLlama, KVCache, apply_block
+from llama_c4.model.fused_llama import FusedLlama, KVCache
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.llama import Llama
 from llama_c4.model.ops.attention import BACKENDS_WITHOUT_CUDNN, build_layer_masks
@@ -36,7 +36,7 @@ class CachedDecoder:
         self._model = cast("Llama", model)  # no other model has a fast path
         self._caches = [KVCache(capacity or model.config.context_length) for _ in self._model.layers]
         self._tokens: Tensor | None = None
-        self._backend = cast("FusedLlama", self._model.fast_path).get_backend(model.device)
+        self._fast_path = cast("FusedLlama", self._model.fast_path)
 
     @property
     def num_tokens(self) -> int:
@@ -61,11 +61,8 @@ class CachedDecoder:
         self._tokens = tokens if self._tokens is None else torch.cat((self._tokens, tokens), dim=-1)
         masks = build_layer_masks(self._tokens, model.config, first_query=start)
 
-        x = model.embedding(tokens)
-        for i, (block, cache) in enumerate(zip(model.layers, self._caches, strict=True)):
-            mask = masks[i % len(masks)]
-            x = apply_block(block, BlockWeights.read(block), self._backend, x, rope, mask, cache)
-        last_hidden = model.norm(x[..., -1:, :])  # only the last position
+        hidden = self._fast_path.apply_layers(model, tokens, rope, masks, self._caches)  # [..., k, C]
+        last_hidden = hidden[..., -1:, :]
         return model.logits(last_hidden).squeeze(-2)
 
 
@@ -88,7 +85,8 @@ class UncachedDecoder:
         return logits[: self._model.config.vocab_size]  # a custom model may pad its vocabulary
 
 
-def _build_decoder(model: LanguageModel, capacity: int) -> CachedDecoder | UncachedDecoder:
+def build_decoder(model: LanguageModel, capacity: int) -> CachedDecoder | UncachedDecoder:
+    """Build the fastest decoder that supports the model, for at most `capacity` tokens."""
     return CachedDecoder(model, capacity) if model.can_use_fast_path() else UncachedDecoder(model)
 
 
@@ -111,7 +109,7 @@ def generate_tokens(
     rng = make_generator(sampling.seed, "text")
     eos_ids = eos_id if isinstance(eos_id, Collection) else (eos_id,)
     capacity = min(context_length, len(tokens) + sampling.tokens)  # a pretrained model's context can be very long
-    decoder = _build_decoder(model, capacity)
+    decoder = build_decoder(model, capacity)
 
     sequence = list(tokens)
     pending = list(tokens)  # the tokens that the decoder has not seen yet
@@ -120,7 +118,7 @@ def generate_tokens(
         if num_in_context > context_length:
             num_kept = max(1, context_length // 2)
             pending = sequence[-num_kept:]
-            decoder = _build_decoder(model, capacity)
+            decoder = build_decoder(model, capacity)
         elif isinstance(decoder, CachedDecoder) and not model.can_use_fast_path():  # the caller changed the model
             pending = sequence[-num_in_context:]
             decoder = UncachedDecoder(model)

@@ -11,9 +11,11 @@ from typing import Any
 from unittest import mock
 
 import pytest
+import torch
 from torch import nn
 
 import llama_c4
+from llama_c4.model.generation import build_decoder
 from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from llama_c4.run.trunk_rules import find_obstacle
@@ -45,6 +47,8 @@ from tests.end_to_end.sources.runs import hash_files
 from tests.warm_start import WarmStart, estimate_in_process
 
 EPOCH_UPDATES = 4
+GENERATED_TOKENS = [62, 1, 3, 7, 8, 12, 3, 5, 9, 10, 14, 16]  # 3 ends a document
+PROMPT_LENGTH = 5
 
 
 class Baseline:
@@ -244,6 +248,19 @@ def check_load(baseline: Baseline) -> None:
         assert loss == pytest.approx(expected, abs=baseline.tolerance)
 
 
+def check_generate(baseline: Baseline) -> None:
+    """Generation, which reads a prompt and then single tokens, has the logits of one pass through the modules."""
+    loaded = llama_c4.load(baseline.folder)
+    tokens = torch.tensor(GENERATED_TOKENS)
+    decoder = build_decoder(loaded.language_model, capacity=len(tokens))
+    pieces = [tokens[:PROMPT_LENGTH], *tokens[PROMPT_LENGTH:].split(1)]
+    with torch.no_grad():
+        decoded_logits = torch.stack([decoder.feed(piece) for piece in pieces])
+        output = loaded.model(tokens.unsqueeze(0))
+    logits = getattr(output, "logits", output)[0, PROMPT_LENGTH - 1 :]
+    torch.testing.assert_close(decoded_logits, logits, rtol=0, atol=baseline.tolerance)
+
+
 def check_export(baseline: Baseline) -> None:
     tolerance = max(baseline.tolerance, 1e-6)  # transformers computes norms and rotations in float32
     for source, expected in baseline.final_losses.items():
@@ -274,6 +291,7 @@ CHECKS = {
     "learning": Check(check_learning),
     "resume": Check(check_resume),
     "load": Check(check_load, unless=Trait.INDEPENDENT),
+    "generate": Check(check_generate, unless=Trait.INDEPENDENT),
     "resume_flag": Check(check_resume_flag, "engine:diloco"),
     "branch": Check(
         check_branch, "optim:muon optim:soap callback engine:full_batch engine:awc engine:rule engine:separate_streams"
