@@ -1,4 +1,4 @@
-"""Add this checkout's names and run folders to the released ones. Nothing is removed or replaced.
+"""Add this checkout's version, names and run folders to the released ones. Nothing is removed or replaced.
 
 Usage: `python -m tests.compatibility.record ['OVERRIDES OF A RUN' ...]`
 """
@@ -34,6 +34,9 @@ def merge(released: dict[str, list[str]], current: dict[str, set[str]]) -> None:
 
 
 def add_current_names(released: dict[str, Any]) -> None:
+    if llama_c4.__version__ not in released["versions"]:
+        released["versions"].append(llama_c4.__version__)
+
     merge(released["commands"], list_flags())
     merge(released["config_files"], list_config_files())
     merge(released["config_keys"], list_config_keys())

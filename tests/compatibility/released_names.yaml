@@ -52,7 +52,7 @@ commands:
     -p]
   trial: [--confirm, --format, --freedom, --help, --json, --noise, --pool-code, --runs, -h]
   tune: [--arm, --budget, --config-dir, --dry-run, --folder, --help, --multirun, --no-speedup,
-    --on, --predict, --rate, --search, --skip-failed, -cd, -h, -m]
+    --on, --predict, --rate, --search, --skip-failed, --speedup, -cd, -h, -m]
   wandb: [--help, --offline, --online, -h]
   wandb-sync: [--help, --offline, --online, -h]
   wandb-workspace: [--help, --offline, --online, -h]
@@ -83,7 +83,7 @@ config_files:
     soap, speedrun]
   conf/recipe: [modern, published]
   conf/runtime: [auto, cpu, deterministic, fast, gpu]
-  conf/topology: [adaptive_consensus, diloco, identity, packed4_atc, packed4_awc, packed4_awc_reciprocal,
+  conf/topology: [adaptive_consensus, custom, diloco, identity, packed4_atc, packed4_awc, packed4_awc_reciprocal,
     packed4_identity, packed8_awc, sync]
   conf/trainer: [full_batch, stochastic]
   conf/training: [default]
@@ -150,6 +150,7 @@ config_keys:
   topology: [local_steps, matching_seed, matrix_file, name, num_workers, scheme, streams]
   topology.adaptive_consensus: [p, start_frac]
   topology.outer: [lr, momentum]
+  topology.rule: [class_path, init_args]
   trainer: [accumulator, name, rechecked_micro_batches]
   training: [batch_tokens, branch_from, checkpoint_epochs, checkpoint_every_epochs, checkpoint_policy,
     ema_half_life, epoch_boundary, epoch_tokens, epoch_tokens_per_parameter, epoch_updates,
@@ -171,10 +172,13 @@ imports:
   llama_c4.dynamics.probe_sets:spread_set: [batch_size, context_length, device, num_blocks,
     split, wanted]
   llama_c4.dynamics.twice_differentiable:twice_differentiable: [model]
+  llama_c4.launch.campaign.jobs:train_and_select: [folder, index, round_name]
   llama_c4.launch.campaign.select:select_slot: [folder, slot, stage]
   llama_c4.launch.campaign.tuning_report:report_slot: [folder, slot, stage]
   llama_c4.launch.entry:slurm_job: [call, folder, slot, stage]
   llama_c4.launch.entry:train_slot: [folder, slot, stage]
+  llama_c4.launch.tune.jobs:report_slot: [folder, slot, stage]
+  llama_c4.launch.tune.jobs:train_and_advance: [folder, index, round_name]
   llama_c4.launch.work:do_units: [folder, slot, stage]
   llama_c4.model.llama:Attention: [attend, config]
   llama_c4.model.llama:Block: [attend, config]
@@ -195,16 +199,21 @@ imports:
     rank, should_stop, step, targets, tokens, total_steps]
   llama_c4:TrainingError: []
   llama_c4:UserError: []
+  llama_c4:Workers: [bytes_sent, ends_round, grads, local_step, lrs, metrics, moments, params,
+    state, step]
   llama_c4:compose: [words]
   llama_c4:curves: [folders, pool_code]
   llama_c4:load: [cache_dir, device, ignore_hf_fields, path, revision, trust_code, worker]
   llama_c4:load_harness_model: [batch_size, context_length, model]
+  llama_c4:plot: [column, folders, hue, label, out, pool_code, style, x, y, ylim]
   llama_c4:prepare: [config]
   llama_c4:recipes: [folder, pool_code]
   llama_c4:search_ladder: [bounds, budget, confirm, multiples, objective, parameters, slopes,
     start, tokens]
   llama_c4:train: [config]
   llama_c4:trial: [baseline, change, confirm, freedom, noise, pool_code, runs]
+  llama_c4:tune: [arm, budget, config_dir, dry_run, folder, overrides, predict, rate, search,
+    skip_failed, speedup]
 runnable_modules: [llama_c4, llama_c4.benchmark.clipping, llama_c4.benchmark.curvature, llama_c4.benchmark.data_parallel,
   llama_c4.benchmark.full_batch, llama_c4.benchmark.gossip, llama_c4.benchmark.gpu_suite, llama_c4.benchmark.loading,
   llama_c4.benchmark.muon, llama_c4.benchmark.output_head, llama_c4.benchmark.peers, llama_c4.benchmark.preparation,
@@ -216,3 +225,4 @@ runnable_modules: [llama_c4, llama_c4.benchmark.clipping, llama_c4.benchmark.cur
   llama_c4.tools.benchmark.peers, llama_c4.tools.benchmark.preparation, llama_c4.tools.benchmark.rescue,
   llama_c4.tools.benchmark.traffic, llama_c4.tools.benchmark.two_ranks, llama_c4.tools.physics.crossed_seeds,
   llama_c4.tools.physics.figures, llama_c4.tools.physics.full_batch_budget, llama_c4.tools.physics.generalization]
+versions: [0.1.0, 0.8.0, 0.9.0, 0.12.0, 0.13.0]

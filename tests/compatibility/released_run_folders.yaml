@@ -70,3 +70,7 @@ parametrization=mup model.base_width=64: outputs/20m-mup-adamw-lr0.0056-b2_0.98-
 runtime=fast: outputs/20m-adamw-lr0.0056-b2_0.98-wd0.1-s42-11d20734
 runtime=fast optim.lr=0.002 training.ema_half_life=0.05: outputs/20m-adamw-lr0.002-b2_0.98-wd0.1-s42-5e095d23
 training.ema_half_life=0.05: outputs/20m-adamw-lr0.0056-b2_0.98-wd0.1-s42-ac73458a
+
+# Recorded with 0.12.0
+topology=custom topology.rule._target_=torch.mean: outputs/20m-packed4-mean-complete-adamw-lr0.0056-b2_0.99-wd0.1-s42-63e513b6
+topology=custom topology.rule._target_=torch.mean topology.rule.dim=0 topology.num_workers=8 optim=muon: outputs/20m-packed8-mean-complete-muon-lr0.0056-m0.95-wd0.1-s42-bcc9643a

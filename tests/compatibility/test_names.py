@@ -6,6 +6,7 @@ from importlib.util import find_spec
 import pytest
 import yaml
 
+import llama_c4
 from tests.compatibility.names import NAMES_FILE, list_config_files, list_config_keys, list_flags, list_parameters
 from tests.compatibility.record import add_current_names
 
@@ -20,6 +21,11 @@ def find_missing(released: dict[str, list[str]], current: dict[str, set[str]]) -
         current_names = current.get(owner, set())
         missing += [f"{owner}: {name}" for name in names if name not in current_names]
     return missing
+
+
+def test_the_current_version_is_recorded() -> None:
+    hint = "Run python -m tests.compatibility.record; see Releases in CONTRIBUTING.md."
+    assert llama_c4.__version__ in RELEASED["versions"], hint
 
 
 def test_commands_keep_their_flags() -> None:
@@ -48,9 +54,11 @@ def test_recording_adds_new_names_and_does_not_hide_a_removed_name() -> None:
     names = copy.deepcopy(RELEASED)
     names["commands"]["export"] = ["--removed"]
     del names["imports"]["llama_c4:load"]
+    names["versions"] = ["0.1.0"]
 
     add_current_names(names)
 
+    assert names["versions"] == ["0.1.0", llama_c4.__version__]
     assert "--to" in names["commands"]["export"]
     assert "cache_dir" in names["imports"]["llama_c4:load"]
     assert "export: --removed" in find_missing(names["commands"], list_flags())

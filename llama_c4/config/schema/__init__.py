@@ -16,8 +16,6 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from pydantic import AfterValidator as AfterValidator  # for tools that resolve the fields' annotations in this module
-
 from llama_c4.config.schema.base import (
     IMPORT_PATH,
     STRICT_VALIDATION,
