@@ -16,7 +16,7 @@ from llama_c4.config.fields import (
 )
 from llama_c4.config.identity import select_settings
 from llama_c4.config.overrides.group_choices import STARTING_CHOICES, format_variant_overrides
-from llama_c4.config.schema import RunConfig
+from llama_c4.config.schema import LlamaConfig, RunConfig
 from llama_c4.run.compose import compose_config
 
 VARIANTS = [(group, tag) for group, info in get_fields(RunConfig).items() for tag in list_selectable_variants(info)]
@@ -113,9 +113,8 @@ def test_schema_has_no_default_values() -> None:
     # Users' files and programs may omit these.
     counted = {"num_parameters", "num_embedding_parameters"}
     optional -= {"ema_half_life", "share_trunk", "init_from", "branch_from", "source_digest"}
-    optional -= {"num_kv_heads", "head_dim", "tie_embeddings", "qk_norm", "rope_scaling"}
-    optional -= {"scale_residual_init", "embedding_init_std", "head_init_std", "zero_based", "padded_rows"}
-    optional -= {"parametrization", "base_width", "base_depth"}
+    optional -= {"zero_based", "padded_rows"}
+    optional -= get_fields(LlamaConfig).keys()  # `build_llama_config` reads no YAML; a test compares their defaults
     optional -= {"local_steps", "outer", "rule", "timeout_minutes", "sync_every", "ignore_hf_fields"}
     optional -= {"param_roles", "param_roles_version", "is_decay_unset", "debug", "choices", "overrides"}
     assert optional == {"tensorboard", "code_change", "groups", "aux_losses", "callbacks", *counted}
