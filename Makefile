@@ -14,7 +14,7 @@ PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest -n $(WORKERS)
 # Container images often disable bytecode caching, which would make every process recompile its imports.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help setup demo compare full-batch test test-slow test-all test-pairs test-fast null-device lint docs clean
+.PHONY: help setup demo compare full-batch test test-slow test-release test-all test-pairs test-fast null-device lint docs clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
@@ -61,9 +61,12 @@ test: $(SETUP)  ## run the fast tests: every package, every command, and a kill 
 
 # The tests of a file share expensive fixtures (clusters, caches, finished runs), so each file runs in one worker.
 test-slow: $(SETUP)  ## run the slow tests: end-to-end runs, torch.compile, SLURM, a browser, documented commands, external data
-	$(PYTEST) --dist loadfile --no-loadscope-reorder -m 'slow or external_data' --durations=0 --durations-min=1
+	$(PYTEST) --dist loadfile --no-loadscope-reorder -m '(slow or external_data) and not release' --durations=0 --durations-min=1
 
-test-all: test test-slow  ## run all tests
+test-release: $(SETUP)  ## run the release tier: expensive variants of the slow tests
+	$(PYTEST) --dist loadfile --no-loadscope-reorder -m release --durations=0 --durations-min=1
+
+test-all: test test-slow test-release  ## run all tests
 
 test-pairs: $(SETUP)  ## test all pairs of features, of which the slow tests run a selection; SEED=N picks other runs
 	$(PYTEST) --dist worksteal tests/combinations --all-pairs $(SEED)

@@ -18,6 +18,7 @@ from types import SimpleNamespace
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.built_wheel import wheel
 from tests.checkout import ROOT
 from tests.emulated_gpu.machine import EmulatedGpus
 from tests.fake_runs import outputs
@@ -33,12 +34,12 @@ from tests.shared_merges import share_merges
 from tests.storage.metrics.wandb.server import WandbServer
 from tests.warm_start import GC_THRESHOLD, WarmStart
 
-__all__ = ["outputs", "slurm", "slurm_daemons", "slurm_daemons_without_accounts", "slurm_without_accounts"]  # fixtures
+# Fixtures that other modules define.
+__all__ = ["outputs", "slurm", "slurm_daemons", "slurm_daemons_without_accounts", "slurm_without_accounts", "wheel"]
 
 
 # pytest shows the values of a failed assertion only in test modules, conftest files and the modules listed here.
 pytest.register_assert_rewrite(
-    "tests.built_wheel",
     "tests.end_to_end.packed.on_ranks",
     "tests.end_to_end.resume.fork_server",
     "tests.end_to_end.sources.runs",
@@ -66,16 +67,21 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure() -> None:
-    """Restore SIGINT, which shells ignore in background jobs, clear the W&B variables, and collect garbage rarely."""
+    """Restore SIGINT, which shells ignore in background jobs, set the environment, and collect garbage rarely."""
     gc.set_threshold(GC_THRESHOLD)
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     for name in [name for name in os.environ if name.startswith("WANDB_")]:
         del os.environ[name]  # a developer's WANDB_MODE would upload every test run
+    # Otherwise each process that compiles starts further interpreters: a pool of workers, and a check per vector ISA.
+    os.environ.setdefault("TORCHINDUCTOR_COMPILE_THREADS", "1")
+    os.environ.setdefault("TORCHINDUCTOR_VEC_ISA_OK", "1")
 
 
 def pytest_itemcollected(item: pytest.Function) -> None:
-    """Mark the tests that use the `shared` fixture, directly or through another fixture."""
+    """Mark the tests that use the `shared` fixture, directly or through another fixture, and the release tier."""
+    if item.get_closest_marker("release"):
+        item.add_marker(pytest.mark.slow)
     if "shared" in item.fixturenames:
         item.add_marker(pytest.mark.external_data)
 
@@ -159,7 +165,11 @@ def warm_python(warm: WarmStart) -> Path:
 
 @pytest.fixture
 def warm_jobs(warm_python: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Run the local and SLURM jobs that this process submits in the fork server. They cannot be stopped by a signal."""
+    """Run jobs in the fork server: those of this process, and the local jobs of commands that run in the server.
+
+    They cannot be stopped by a signal.
+    """
+    monkeypatch.setenv("WARM_JOBS_PYTHON", str(warm_python))
     for module in ("local", "slurm.submitit_adapter"):
         monkeypatch.setattr(f"llama_c4.launch.{module}.sys", SimpleNamespace(executable=str(warm_python)))
 

@@ -38,7 +38,7 @@ import torch._dynamo, torch._inductor.config
 import llama_c4.storage.checkpoint.huggingface, llama_c4.storage.checkpoint.rebuild_weights
 import llama_c4.data.preparation.prepare, llama_c4.data.fixed_set_files
 import llama_c4.run.preparation, llama_c4.api, llama_c4.launch.sweeps.in_process, llama_c4.run.train
-import llama_c4.launch.entry, llama_c4.launch.sweeps.sweep, llama_c4.launch.sweeps.ranking
+import llama_c4.launch.local, llama_c4.launch.entry, llama_c4.launch.sweeps.sweep, llama_c4.launch.sweeps.ranking
 import scipy.sparse.csgraph, scipy.special
 from llama_c4.storage.checkpoint.store import AsyncWriter
 from llama_c4.commands.main import main
@@ -102,6 +102,8 @@ def run_command(request):
     os.environ.update(request["environment"])
     if python := os.environ.get("WARM_PYTHON"):  # see the fixture `warm_ranks`
         spawn.sys = SimpleNamespace(executable=python)
+    if python := os.environ.get("WARM_JOBS_PYTHON"):  # see the fixture `warm_jobs`
+        llama_c4.launch.local.sys = SimpleNamespace(executable=python)
     os.chdir(request["folder"])
     for number, name in enumerate(("/dev/null", request["stdout"], request["stderr"])):
         os.dup2(os.open(name, os.O_RDWR), number)

@@ -4,14 +4,15 @@ on:
   push:
     branches: [main]
   pull_request:
+  workflow_dispatch:
   schedule:
-    - cron: "17 4 * * 1"  # weekly, to notice a new release of torch
+    - cron: "17 4 * * 1"  # weekly, for the release tier, all pairs of features and a new release of torch
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: true
 
 jobs:
@@ -35,6 +36,32 @@ jobs:
           python -m venv .venv
           .venv/bin/pip install --no-deps -c constraints.txt --index-url https://download.pytorch.org/whl/cpu torch
       - run: make ${{ matrix.target }}
+
+  weekly:
+    name: make ${{ matrix.target }}
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    container:  # root on Debian, so that the SLURM tests run too
+      image: debian:12
+      options: --init --privileged
+    env:
+      REQUIRE_SLURM: "1"
+      REQUIRE_HUB: "1"
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [null-device test-release, test-pairs]
+    steps:
+      - run: apt-get update && apt-get install --yes ca-certificates g++ git make procps
+      - uses: actions/checkout@v4
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: .ci/packages
+      - name: Install the CPU build of PyTorch
+        run: |
+          python3 -m venv .venv
+          .venv/bin/pip install --no-deps -c constraints.txt --index-url https://download.pytorch.org/whl/cpu torch
+      - run: make ${{ matrix.target }} WORKERS=4 SEED=${{ github.run_number }}
 
   torch:
     name: make test with the ${{ matrix.name }} torch

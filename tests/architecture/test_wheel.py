@@ -13,10 +13,8 @@ import hydra
 import pytest
 
 from llama_c4.runtime.code_version import compute_source_sha256, read_git_state
-from tests.built_wheel import DATA_FOLDERS, SOURCES, wheel
+from tests.built_wheel import DATA_FOLDERS, SOURCES
 from tests.checkout import ROOT
-
-__all__ = ["wheel"]  # a fixture
 
 
 @pytest.mark.slow

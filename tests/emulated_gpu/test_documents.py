@@ -12,7 +12,7 @@ OVERRIDES = f"{SMALL_HEADS} model.document_end=2 model.window_blocks=[1,2] runti
 
 
 @pytest.mark.emulated_gpu
-@pytest.mark.slow
+@pytest.mark.release
 def test_block_masks_cause_no_host_sync_and_compile_once(trained: Callable[..., dict[str, Any]]) -> None:
     result = trained(3, OVERRIDES)
     first, *others = result["updates"]

@@ -13,6 +13,7 @@ from llama_c4.data.batch import Batch
 from llama_c4.trainer.cuda_graphs import WARMUP_RUNS, GraphRunner, capture_cuda_graph
 from tests.emulated_gpu.machine import EmulatedGpus
 from tests.emulated_gpu.operators import stop_computing
+from tests.release_tier import mark_release
 
 pytestmark = [pytest.mark.emulated_gpu, pytest.mark.slow]
 
@@ -29,7 +30,7 @@ RUNS = {
 """Name → (overrides, graph replays, maximum launches outside graphs, host syncs), each per update."""
 
 
-@pytest.mark.parametrize("run", RUNS)
+@pytest.mark.parametrize("run", mark_release(RUNS, "gossip of 8, compiled"))
 def test_cuda_graph_leaves_few_launches_and_host_syncs(trained: Callable[..., dict[str, Any]], run: str) -> None:
     overrides, replays, launches, waits = RUNS[run]
     *updates, last = trained(8, f"{overrides} runtime.cuda_graph=true")["updates"]

@@ -67,6 +67,7 @@ def measure_a_20m_update() -> tuple[str, int, list[float]]:
     return output.getvalue(), torch.cuda.max_memory_allocated(), instructions_per_logit
 
 
+@pytest.mark.release
 def test_a_20m_update_stays_within_its_traffic_memory_and_instructions(emulated: EmulatedGpus) -> None:
     output, peak_bytes, instructions_per_logit = emulated.call(measure_a_20m_update)
     *_, totals, _ = output.splitlines()

@@ -101,7 +101,10 @@ def test_losses_match_the_cpu(
 # SOAP's first eigenbases come from singular matrices, so rounding errors change them, on a CPU too.
 @pytest.mark.parametrize(
     ("optim", "package", "size", "tolerance"),
-    [("schedule_free", "schedulefree", 2, TOLERANCES["float32"]), ("soap", "heavyball", 1, 5e-3)],
+    [
+        ("schedule_free", "schedulefree", 2, TOLERANCES["float32"]),
+        pytest.param("soap", "heavyball", 1, 5e-3, marks=pytest.mark.release),
+    ],
 )
 def test_losses_of_library_optimizers_match_the_cpu(
     optim: str,

@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+from tests.release_tier import mark_release
+
 pytestmark = [pytest.mark.emulated_gpu, pytest.mark.slow]
 
 Trained = Callable[..., dict[str, Any]]
@@ -30,6 +32,7 @@ UPDATES = {
 
 Lower a count when it improves. An increase needs a reason.
 """
+COMPILED_VARIANTS = ("compiled, chunked loss", "gossip, compiled")
 
 SIZES = {
     "tiny": f"model=tiny {EAGER}",
@@ -40,7 +43,7 @@ SIZES = {
 }
 
 
-@pytest.mark.parametrize("run", UPDATES)
+@pytest.mark.parametrize("run", mark_release(UPDATES, *COMPILED_VARIANTS, "compiled, activation checkpointing"))
 def test_update_stays_within_its_launch_and_sync_counts_without_recompiling(trained: Trained, run: str) -> None:
     overrides, launches, waits = UPDATES[run]
     result = trained(4, overrides)
@@ -50,7 +53,7 @@ def test_update_stays_within_its_launch_and_sync_counts_without_recompiling(trai
     assert {update["graphs"] for update in others} == {first["graphs"]} and result["graph_breaks"] == 0
 
 
-@pytest.mark.parametrize("run", [*SIZES, "compiled", "compiled, chunked loss", "gossip, compiled"])
+@pytest.mark.parametrize("run", mark_release([*SIZES, "compiled", *COMPILED_VARIANTS], *COMPILED_VARIANTS))
 def test_memory_estimate_is_within_a_sixth_of_the_peak_allocation(trained: Trained, run: str) -> None:
     result = trained(4, UPDATES[run][0] if run in UPDATES else SIZES[run])
     assert 5 / 6 < result["estimated_bytes"] / result["peak_bytes"] < 7 / 6

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
-import os
 import subprocess
 from pathlib import Path
 
@@ -12,6 +10,7 @@ import pytest
 from tests.checkout import ROOT
 from tests.command_line import Command, Start, quiet_environment
 from tests.micro_run import micro_overrides, text_overrides
+from tests.session_folder import lock_session_folder
 from tests.warm_start import Started, WarmStart, estimate_in_process
 
 
@@ -62,12 +61,7 @@ def llama_c4(warm: WarmStart) -> Command:
 @pytest.fixture(scope="session")
 def demo_cache(warm: WarmStart, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The demo's token cache. Preparing it is slow, so all xdist workers share one copy."""
-    is_xdist_worker = "PYTEST_XDIST_WORKER" in os.environ
-    base = tmp_path_factory.getbasetemp()
-    folder = (base.parent if is_xdist_worker else base) / "demo"
-    folder.mkdir(exist_ok=True)
-    with (folder / "lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+    with lock_session_folder(tmp_path_factory, "demo") as folder:
         if not (folder / "cache").exists():
             args = ["llama-c4", "prepare", "experiment=demo", f"data.cache_dir={folder / 'cache'}"]
             done = warm.start(args, cwd=folder, environment=quiet_environment()).completed()

@@ -44,7 +44,7 @@ def digests_of_gradients(overrides: list[str], folder: Path) -> list[str]:
 @pytest.mark.parametrize(
     ("device", "micro_batch_size"),
     [
-        ("cpu", 4),
+        pytest.param("cpu", 4, marks=pytest.mark.release),
         pytest.param("cuda", 32, marks=pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")),
     ],
 )

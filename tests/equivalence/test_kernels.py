@@ -79,7 +79,10 @@ def test_deterministic_gradients_are_bitwise_equal_over_5_repeats() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("loss", "mode", "precision", "tolerance"),
-    [("plain", "default", "float64", 1e-10), ("chunked", "reduce-overhead", "bfloat16", 0.03)],
+    [
+        ("plain", "default", "float64", 1e-10),
+        pytest.param("chunked", "reduce-overhead", "bfloat16", 0.03, marks=pytest.mark.release),
+    ],
 )
 def test_compiled_training_matches_eager_training(loss: Any, mode: str, precision: str, tolerance: float) -> None:
     torch._dynamo.reset()

@@ -67,7 +67,7 @@ def _gradient(model: Any, counts: list[int]) -> Tensor:
     return torch.cat([gradients[name].double().flatten() for name in sorted(gradients)])
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_1000_micro_batches_in_float32_agree_with_the_float64_sum() -> None:
     exact = _gradient(tiny_llama(dtype=torch.float64), [1] * 1_000)
     singly = _gradient(tiny_llama(dtype=torch.float32), [1] * 1_000)

@@ -177,7 +177,7 @@ def test_a_copy_is_independent_and_equal() -> None:
 
 
 @needs_compiler
-@pytest.mark.slow
+@pytest.mark.release
 def test_compiled_loss_matches_eager_and_keeps_state_dict_keys() -> None:
     """Covers the chunked loss. tests/equivalence/test_kernels.py covers the plain loss in float64."""
     model = tiny_llama(loss="chunked", attention="auto", dtype=torch.float32)

@@ -61,7 +61,7 @@ def get_root(folder: Path) -> Path:
     return folder / f"{compile_cache.ROOT_PREFIX}{os.getuid()}"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @needs_compiler
 def test_later_process_reuses_compiled_kernels(tmp_path: Path) -> None:
     compiler, log = tmp_path / "c++", tmp_path / "calls"

@@ -120,6 +120,7 @@ def test_smollm2_matches_the_hf_back_end(smollm, harness, evaluate, tmp_path):
     assert scores["real_pairs", "acc"]["value"] == scores["real_quiz", "acc"]["value"] == 1
 
 
+@pytest.mark.release
 def test_smollm2_gives_the_golden_items(smollm, shared, evaluate, tmp_path, monkeypatch):
     monkeypatch.chdir(shared / "data" / "tasks")
     golden = list(map(json.loads, Path("golden_smollm2_135m.jsonl").read_text().splitlines()))

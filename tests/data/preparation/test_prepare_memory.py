@@ -44,7 +44,7 @@ def corpus(folder: Path, files: int) -> C4FilesConfig:
     return replace(data, shard_tokens=1_000_000, shuffle_documents=1000)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_four_times_the_corpus_takes_the_same_memory(tmp_path: Path) -> None:
     small, large = peak_megabytes(corpus(tmp_path / "1", 2)), peak_megabytes(corpus(tmp_path / "4", 8))
     assert large[0] < 1.1 * small[0]

@@ -4,7 +4,6 @@ import hashlib
 import json
 import os
 import subprocess
-import sys
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import unquote, urlsplit
@@ -62,7 +61,7 @@ sys.exit(main(["prepare", "model=tiny", "model.vocab_size=270", "data.prepare_pr
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", LAYOUTS)
-def test_a_remote_dataset_gets_the_splits_of_its_local_copy(name, tmp_path):
+def test_a_remote_dataset_gets_the_splits_of_its_local_copy(name, tmp_path, warm_python):
     with ThreadingHTTPServer(("127.0.0.1", 0), Hub) as server:
         server.repository = tmp_path / "repository"
         LAYOUTS[name](server.repository)
@@ -75,7 +74,7 @@ def test_a_remote_dataset_gets_the_splits_of_its_local_copy(name, tmp_path):
             "HF_DATASETS_OFFLINE": "0",
             "HF_HUB_DISABLE_TELEMETRY": "1",
         }
-        command = [sys.executable, "-c", PREPARE, f"data={name}", f"data.cache_dir={tmp_path / 'cache'}"]
+        command = [warm_python, "-c", PREPARE, f"data={name}", f"data.cache_dir={tmp_path / 'cache'}"]
         result = subprocess.run(command, env=environment, capture_output=True, text=True)
         server.shutdown()
     assert result.returncode == 0, result.stderr

@@ -40,7 +40,7 @@ def test_demo_beats_a_unigram_model_after_a_tenth_of_its_budget(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("topology", ["packed4_awc", "packed4_atc"])
+@pytest.mark.parametrize("topology", ["packed4_awc", pytest.param("packed4_atc", marks=pytest.mark.release)])
 def test_mean_of_packed_workers_beats_the_average_worker(
     topology: str, tmp_path: Path, demo_cache: Path, train: Command
 ) -> None:

@@ -38,7 +38,7 @@ def run_page(folder: Path, warm_python: Path) -> str:
     return process.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_every_snippet_does_its_task(tmp_path: Path, warm_python: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     output = run_page(tmp_path, warm_python)
     monkeypatch.chdir(tmp_path)

@@ -17,6 +17,7 @@ import pytest
 from tests.checkout import ROOT
 from tests.command_line import quiet_environment
 from tests.end_to_end.docs.pages import CHECKOUT_PAGES, DOCUMENTS
+from tests.release_tier import mark_release
 from tests.warm_start import WarmStart
 
 DATA = (
@@ -86,7 +87,9 @@ def inputs(warm: WarmStart, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize(
+    "page", mark_release(PAGES, ROOT / "docs/decentralized.md", ROOT / "docs/full_batch.md"), ids=lambda page: page.name
+)
 def test_blocks_of_each_page_run_in_order(page: Path, inputs: Path, warm_python: Path, tmp_path: Path) -> None:
     shutil.copytree(inputs, tmp_path, dirs_exist_ok=True)
     python = f"{shlex.quote(str(warm_python))} -u"

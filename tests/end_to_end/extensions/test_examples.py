@@ -2,6 +2,7 @@
 
 import ast
 import json
+import os
 import shlex
 import shutil
 import subprocess
@@ -12,12 +13,10 @@ import pytest
 import torch
 
 from llama_c4.model.llama import Llama, build_llama_config
-from tests.built_wheel import wheel
 from tests.checkout import ROOT
 from tests.command_line import quiet_environment
 from tests.end_to_end.runs import records
-
-__all__ = ["wheel"]  # a fixture
+from tests.warm_start import WarmStart
 
 EXAMPLES = ROOT / "examples"
 YAML_FILES = {"lion": "conf/optim/lion.yaml", "app": "app.yaml"}
@@ -41,9 +40,16 @@ def installed(wheel, tmp_path_factory):
     return folder
 
 
+@pytest.fixture(scope="module")
+def warm_installed(installed):
+    """A fork server that imports the wheel and, like a console script, has no working directory in `sys.path`."""
+    with WarmStart({"PYTHONPATH": f"{installed}{os.pathsep}{ROOT}", "PYTHONSAFEPATH": "1"}) as warm:
+        yield warm
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(path.stem for path in EXAMPLES.glob("*.py")))
-def test_example_runs_as_documented(name, installed, demo_cache, tmp_path):
+def test_example_runs_as_documented(name, installed, warm_installed, demo_cache, tmp_path):
     for file in filter(None, (f"{name}.py", YAML_FILES.get(name))):
         (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(EXAMPLES / file, tmp_path / file)
@@ -52,17 +58,16 @@ def test_example_runs_as_documented(name, installed, demo_cache, tmp_path):
     line = next(line for line in docstring.splitlines() if "llama-c4 train" in line or "python " in line)
     command = line[line.index("llama-c4 train" if "llama-c4" in line else "python") :]
     program, *arguments = shlex.split(command)
-    script = ["-P", "-m", "llama_c4"] if program == "llama-c4" else []  # -P: like a console script, no cwd in sys.path
     extra = EXTRA_OVERRIDES.get(name, [])
     if "-m" in extra:  # Hydra's parser needs flags before or after all overrides
         arguments, extra = [arguments[0], "-m", *arguments[1:]], extra[1:]
-    process = subprocess.run(
-        [sys.executable, *script, *arguments, *SHORT, *extra],
-        cwd=tmp_path,
-        env=quiet_environment() | {"PYTHONPATH": str(installed)},
-        capture_output=True,
-        text=True,
-    )
+    arguments += [*SHORT, *extra]
+    environment = quiet_environment() | {"PYTHONPATH": str(installed)}
+    if program == "llama-c4":
+        process = warm_installed.start([program, *arguments], cwd=tmp_path, environment=environment).completed()
+    else:
+        command = [sys.executable, *arguments]
+        process = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
     assert process.returncode == 0, process.stdout + process.stderr
 
     folders = [path.parent for path in tmp_path.glob("outputs/*/result.json")]

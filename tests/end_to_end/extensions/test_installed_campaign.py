@@ -10,20 +10,17 @@ import pytest
 import yaml
 
 from llama_c4.launch.paths import JobPaths
-from tests.built_wheel import wheel
 from tests.checkout import ROOT
 from tests.command_line import quiet_environment
 from tests.end_to_end.extensions.lab import read_loss
 from tests.launch.job_arrays import wait_until
 from tests.micro_run import SHAPE
 
-__all__ = ["wheel"]  # a fixture
-
 WIDTHS = {"small": 8, "middle": 16, "large": 24}
 IDEA = ["model._target_=squared_relu.SquaredReLU", "optim._target_=lion.Lion", "optim.weight_decay=0.1"]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_campaign_trains_the_submitted_idea_at_every_size(wheel, lab, tmp_path):
     shutil.unpack_archive(wheel, tmp_path / "site", "zip")
     for file in lab.path.iterdir():
@@ -98,7 +95,7 @@ for arguments in json.loads(sys.argv[1]):
 """Runs several commands in one process, which imports torch only once."""
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_study_grows_by_a_size_an_arm_seeds_and_tokens_and_restarts_an_edited_arm(wheel, lab, tmp_path):
     shutil.unpack_archive(wheel, tmp_path / "site", "zip")
     shutil.copy(ROOT / "examples" / "lion.py", "lion.py")

@@ -157,6 +157,7 @@ class Pause:
 """
 
 
+@pytest.mark.release
 @pytest.mark.slurm
 def test_a_requeued_slurm_job_resumes_with_the_submitted_code(slurm, lab):
     lab.write("lab_pause.py", PAUSE)

@@ -55,6 +55,7 @@ def run_wandb(folder: Path, *arguments: str) -> str:
     return result.stderr
 
 
+@pytest.mark.release
 def test_agent_runs_a_diverging_a_new_and_a_repeated_point(micro, tmp_path, wandb_server):
     pytest.importorskip("tensorboard")
     sweep = yaml.safe_load(SWEEP_FILE.read_text())
@@ -138,6 +139,7 @@ def test_workspace_uses_the_project_of_the_environment(wandb_server, monkeypatch
     assert [(view["entityName"], view["projectName"]) for view in wandb_server.views] == [("lab", "mine")]
 
 
+@pytest.mark.release
 def test_submitted_jobs_inherit_variables_and_get_distinct_ids(micro, tmp_path, wandb_server, monkeypatch):
     set_variables(monkeypatch, mode="online", run_id="mine", project="p")
     assert train_main(["-m", "hydra/launcher=local", *micro, "run.name=null", "optim.lr=1e-3,2e-3"]) == 0

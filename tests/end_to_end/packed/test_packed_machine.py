@@ -25,7 +25,7 @@ SEPARATE_4 = [*IDENTITY, "topology.num_workers=4", "topology.streams=separate", 
 
 
 @needs_compiler
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("topology", [GOSSIP, SEPARATE_4])  # four workers each: the kernels are compiled once
 def test_compiled_run_matches_eager_run(topology: list[str], micro_cache: Path, tmp_path: Path) -> None:
     torch._dynamo.reset()

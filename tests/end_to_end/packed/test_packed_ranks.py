@@ -32,6 +32,7 @@ from tests.end_to_end.packed.on_ranks import (
     train_each,
 )
 from tests.end_to_end.packed.runs import ADAPTIVE, GOSSIP, IDENTITY, result, rows, run
+from tests.release_tier import mark_release
 from tests.warm_start import WarmStart
 
 ACCUMULATE = "training.micro_batch_size=1"
@@ -45,7 +46,7 @@ SEPARATE = [*IDENTITY, "topology.streams=separate", "runtime.seed=[42,5,42,7]"]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", FIFTY_UPDATES)
+@pytest.mark.parametrize("name", mark_release(FIFTY_UPDATES, "atc", "diloco"))
 def test_one_two_and_four_processes_agree_after_fifty_updates(
     name: str, micro_cache: Path, tmp_path: Path, warm: WarmStart
 ) -> None:

@@ -88,7 +88,7 @@ def longer_overrides(topology: list[str], cache: Path, runs: Path) -> list[str]:
     return [*packed_overrides(cache, runs, topology), *LONGER, "training.total_tokens=7680"]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_kills_at_random_moments_lose_nothing(micro_cache: Path, tmp_path: Path) -> None:
     """One topology is enough: `tests/combinations` shows that checkpoints are complete for the others."""
     folder = tmp_path / "runs" / "micro"

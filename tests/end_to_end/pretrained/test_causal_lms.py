@@ -113,6 +113,7 @@ def test_a_toy_has_the_loss_of_transformers_and_is_fine_tuned_resumed_and_export
     assert not exported.is_foreign and exported.loss(TEXT) == llama_c4.load("outputs/tuned").loss(TEXT)
 
 
+@pytest.mark.release
 def test_distilgpt2_has_the_loss_of_transformers_and_is_fine_tuned_and_resumed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

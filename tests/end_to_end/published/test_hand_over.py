@@ -8,7 +8,6 @@ import re
 import shlex
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -38,7 +37,7 @@ def read_commands(study: Path) -> str:
 
 
 @pytest.mark.slow
-def test_card_repeats_a_run_with_custom_code_in_another_folder(tmp_path: Path) -> None:
+def test_card_repeats_a_run_with_custom_code_in_another_folder(tmp_path: Path, warm_python: Path) -> None:
     author, reader = tmp_path / "author", tmp_path / "reader"
     with open_project(author) as project:
         project.write("idea/__init__.py", "")
@@ -57,7 +56,7 @@ def test_card_repeats_a_run_with_custom_code_in_another_folder(tmp_path: Path) -
     shutil.rmtree(author)
     assert not [file for file in reader.rglob("*") if file.is_file() and str(author).encode() in file.read_bytes()]
 
-    program = f'llama-c4() {{ {shlex.quote(sys.executable)} -m llama_c4 "$@"; }}\n'
+    program = f'llama-c4() {{ {shlex.quote(str(warm_python))} -u -m llama_c4 "$@"; }}\n'
     variables = {"DATA_FILES": str(reader / "my texts"), "PYTHONPATH": str(ROOT), "PATH": os.environ["PATH"]}
     script = program + read_commands(reader / "study")
     subprocess.run(["bash", "-ec", script], cwd=reader / "study", env=quiet_environment() | variables, check=True)

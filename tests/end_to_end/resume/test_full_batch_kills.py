@@ -24,7 +24,7 @@ RUN = [
 ]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_run_killed_106_times_is_bit_identical_and_repeats_no_record(
     micro: list[str], tmp_path: Path, warm_python: Path
 ) -> None:

@@ -48,7 +48,7 @@ def test_repeatedly_killed_run_resumes_from_its_latest_checkpoint(
     assert first is None and [path[: len(checkpoints[0])] for path in resumed] == checkpoints
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_kills_at_random_moments_lose_nothing(micro: list[str], tmp_path: Path, start: Start) -> None:
     """A fork server avoids the import time, so the kills hit the run itself."""
     rng = random.Random(42)

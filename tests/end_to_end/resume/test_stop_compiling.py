@@ -49,7 +49,13 @@ INTERRUPTIONS = [
 ]
 
 
-def test_run_interrupted_during_compilation_resumes(micro: list[str], tmp_path: Path) -> None:
+@pytest.mark.release
+def test_run_interrupted_during_compilation_resumes(
+    micro: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The signals must find the compilers that a user's run starts.
+    monkeypatch.delenv("TORCHINDUCTOR_COMPILE_THREADS")
+    monkeypatch.delenv("TORCHINDUCTOR_VEC_ISA_OK")
     folder = tmp_path / "runs" / "micro"
     args = [sys.executable, str(ROOT / "train.py"), *micro, "runtime.compile=true", "logging.progress=off"]
     checkpoints = []

@@ -93,7 +93,7 @@ def test_a_single_run_applies_everything_and_restores_the_process(lab, capsys):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("launcher", ["basic", "debug", pytest.param("local", marks=pytest.mark.slow)])
-def test_the_jobs_of_a_sweep_apply_everything(lab, launcher):
+def test_the_jobs_of_a_sweep_apply_everything(lab, launcher, warm_jobs):
     assert main(["train", "-m", *write_experiment(EVERYTHING), f"hydra/launcher={launcher}", *lab, *GRID]) == 0
     runs = list(find_run_folders(Path("runs")))
     assert len(runs) == 2
@@ -105,7 +105,7 @@ def test_the_jobs_of_a_sweep_apply_everything(lab, launcher):
     assert second["jobs"] == (1 if launcher == "local" else 2)  # one process, one callback instance
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.slurm
 def test_a_slurm_job_applies_everything(slurm, lab):
     job_id = ["+note=${hydra:job.id} ${oc.env:SLURM_JOB_ID}"]

@@ -81,7 +81,7 @@ def test_a_detached_search_submits_each_batch_once(micro, tmp_path, monkeypatch)
     assert [script["partition"] for script in slurm.scripts()] == ["gpu", "gpu"]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.slurm
 @pytest.mark.usefixtures("warm_jobs")
 def test_a_search_runs_on_a_real_slurm(slurm, micro, tmp_path, monkeypatch):
@@ -115,7 +115,10 @@ def test_a_grid_reports_failures_and_fires_each_callback_once(launcher, micro, t
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("send", "number", "code"), [(os.kill, signal.SIGTERM, 75), (os.killpg, signal.SIGINT, 130)])
+@pytest.mark.parametrize(
+    ("send", "number", "code"),
+    [(os.kill, signal.SIGTERM, 75), pytest.param(os.killpg, signal.SIGINT, 130, marks=pytest.mark.release)],
+)
 def test_a_signal_lets_joblib_workers_save_and_starts_no_further_job(send, number, code, micro):
     endless = ["data.fixed_tokens=560", "training.total_tokens=56000000", "training.epoch_tokens=56000000"]
     grid = ["run.name=null", "optim.lr=1e-3,2e-3,3e-3", "hydra/launcher=joblib", "hydra.launcher.n_jobs=2"]

@@ -101,7 +101,9 @@ def launch(request, micro_cache, tmp_path, monkeypatch):
     return launch
 
 
-EVERY_LAUNCHER = [pytest.param(name, marks=[pytest.mark.slurm] if name == "slurm" else []) for name in LAUNCHERS]
+EVERY_LAUNCHER = [
+    pytest.param(name, marks=[pytest.mark.slurm, pytest.mark.release] if name == "slurm" else []) for name in LAUNCHERS
+]
 
 
 @pytest.mark.slow

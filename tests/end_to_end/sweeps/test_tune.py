@@ -138,6 +138,7 @@ def test_dry_run_rejects_a_folder_that_holds_something_else(study, micro_cache, 
     assert f"would be rejected: {study.parent} is not empty" in capsys.readouterr().out
 
 
+@pytest.mark.release
 def test_killed_search_resumes_with_the_same_runs(study, micro_cache, warm, tmp_path):
     folder, args = tmp_path / "killed", ["llama-c4", "tune", *list_overrides(micro_cache), *STUDY]
     pause = folder / "runs" / "size-2" / "*muon*"
@@ -178,6 +179,7 @@ def test_failed_run_holds_the_search_and_diverged_runs_lower_the_rate(micro_cach
     assert results["finished"] and results["results"][0]["remarks"][-1] == "no run of its search had a finite loss"
 
 
+@pytest.mark.release
 def test_setting_that_the_optimizer_ignores_has_no_optimum(micro_cache, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     Path("ignoring_optim.py").write_text(IGNORING)
@@ -191,6 +193,7 @@ def test_setting_that_the_optimizer_ignores_has_no_optimum(micro_cache, tmp_path
     assert list(row["optimum"]) == ["optim.lr"]
 
 
+@pytest.mark.release
 def test_distant_starts_end_near_the_best_of_a_grid(micro_cache, tmp_path):
     budget, center = ["training.total_tokens=8064", "training.epoch_tokens=8064"], 0.04
     overrides = [*list_overrides(micro_cache), *budget, f"run.output_dir={tmp_path / 'grid'}", "runtime.seed=42"]

@@ -87,6 +87,7 @@ def torchrun(*overrides: str, processes: int = 2) -> subprocess.CompletedProcess
     return subprocess.run([*command, *overrides], cwd=ROOT, env=quiet_environment(), capture_output=True, text=True)
 
 
+@pytest.mark.release
 def test_four_torchrun_ranks_match_a_single_process_for_fifty_updates(micro: list[str], tmp_path: Path) -> None:
     """Ten epochs, each of which ends with a shortened update."""
     fifty = [*micro, "training.total_tokens=5600", "logging.log_every=1"]

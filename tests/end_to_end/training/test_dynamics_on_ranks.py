@@ -54,7 +54,7 @@ def train(ranks: Ranks, arguments: list[str], stop_in: int | str | None = None) 
         return run_training(compose_config(arguments), stop=stop)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_published_full_batch_experiment_on_four_ranks_matches_one_process(
     overrides: list[str],
     warm: WarmStart,

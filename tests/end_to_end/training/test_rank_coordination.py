@@ -297,6 +297,7 @@ def test_waiting_rank_looks_up_the_address_once(warm: WarmStart, tmp_path: Path)
     assert_success(start_on_two_ranks(warm, count_address_lookups, tmp_path / "waited"))
 
 
+@pytest.mark.release
 def test_two_torchrun_agents_restart_a_sweep_after_a_rank_is_killed(
     short: list[str], warm: WarmStart, tmp_path: Path
 ) -> None:

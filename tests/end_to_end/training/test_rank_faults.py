@@ -118,6 +118,7 @@ def collect_floats(value: Any) -> list[torch.Tensor]:
     return [value] if isinstance(value, torch.Tensor) and value.is_floating_point() else []
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("topology", "seed", "sizes"),
     [([], 0, (2, 2, 3)), (["topology=packed4_awc", "runtime.sync_every=2"], 1, (2, 2, 4))],

@@ -36,6 +36,7 @@ from llama_c4.training_plan import Progress
 from tests.emulated_gpu import controls
 from tests.end_to_end.runs import records
 from tests.end_to_end.training.two_ranks import assert_success, start_on_two_ranks
+from tests.release_tier import mark_release
 from tests.warm_start import WarmStart
 
 pytestmark = pytest.mark.slow
@@ -227,6 +228,7 @@ def suspend_for_longer_than_the_timeout() -> int:
     return 0
 
 
+@pytest.mark.release
 def test_suspended_job_continues(warm: WarmStart) -> None:
     ranks = start_on_two_ranks(warm, suspend_for_longer_than_the_timeout)
     while not all(supervisor._is_suspended(process.pid) for process in ranks):
@@ -287,7 +289,7 @@ STALLS = {
 
 
 @pytest.mark.emulated_gpu
-@pytest.mark.parametrize("name", STALLS)
+@pytest.mark.parametrize("name", mark_release(STALLS, "dynamics", "packed checkpoint", "packed record"))
 def test_stuck_collective_raises_and_nothing_is_written_after_the_abort(
     name: str, on_gpu: list[str], emulated: WarmStart, tmp_path: Path
 ) -> None:

@@ -60,7 +60,7 @@ def test_commands_read_a_published_run_without_modifying_it(
     assert contents(published) == before  # results are written elsewhere
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_run_killed_20_times_resumes_bitwise(overrides: list[str], warm_python: Path) -> None:
     command = [warm_python, "-u", "-m", "tests.end_to_end.killed_runs", str(KILLS), *overrides]
     subprocess.run(command, cwd=ROOT, env=quiet_environment(), check=True)

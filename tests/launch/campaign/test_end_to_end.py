@@ -48,7 +48,7 @@ def outcomes(folder: Path) -> dict[str, tuple[float | None, list[dict[str, Any]]
     return {f"{run.path.parent.name}/{run.name}": (run.final_loss, records(run.path)) for run in scan(folder / "runs")}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_campaign_of_real_runs_promotes_the_best_and_is_the_same_after_kills(
     micro_tree: dict[str, Any], tmp_path: Path, warm: WarmStart
 ) -> None:
@@ -69,7 +69,7 @@ def test_a_campaign_of_real_runs_promotes_the_best_and_is_the_same_after_kills(
     assert outcomes(killed.folder) == outcomes(reference.folder)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_local_jobs_outlive_the_command_and_are_found_again(
     micro_tree: dict[str, Any], tmp_path: Path, warm: WarmStart
 ) -> None:

@@ -64,6 +64,7 @@ def run_with_killed_selections(
     return campaign
 
 
+@pytest.mark.release
 def test_a_race_continues_unattended_if_the_jobs_that_select_are_killed(
     tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -82,6 +83,7 @@ def test_a_race_continues_unattended_if_the_jobs_that_select_are_killed(
     assert main(["resume", str(folder)]) == 0
 
 
+@pytest.mark.release
 @pytest.mark.slurm
 def test_killed_selection_jobs_give_the_same_decisions_on_slurm(
     slurm: TestCluster, tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -84,6 +84,7 @@ def test_a_campaign_runs_to_its_report_despite_failed_runs(
     assert [len(stage["runs"]) for stage in comparison["stages"]] == [4, 2, 1]
 
 
+@pytest.mark.release
 def test_later_rounds_wait_for_a_job_that_was_submitted_again(slurm, tree, tmp_path):
     file = tmp_path / "micro.yaml"
     folder = tmp_path / "campaign"
@@ -105,6 +106,7 @@ def test_later_rounds_wait_for_a_job_that_was_submitted_again(slurm, tree, tmp_p
         assert f"afterany:{first.job}" in row
 
 
+@pytest.mark.release
 def test_resume_replaces_cancelled_jobs_that_are_still_exiting(slurm, tree, tmp_path):
     file = tmp_path / "micro.yaml"
     folder = tmp_path / "campaign"

@@ -61,6 +61,7 @@ def sweep(cache: Path, runs: Path, *extra: str) -> subprocess.CompletedProcess[s
     return subprocess.run(command, capture_output=True, text=True, timeout=600)
 
 
+@pytest.mark.release
 def test_a_throttled_sweep_reports_a_diverged_run_and_runs_nothing_twice(
     slurm: TestCluster, micro_cache: Path, tmp_path: Path
 ) -> None:
@@ -83,6 +84,7 @@ def test_a_throttled_sweep_reports_a_diverged_run_and_runs_nothing_twice(
     assert again.returncode == 1 and "1 of 3 jobs failed" in again.stderr and len(read_manifest(folder)) == 1
 
 
+@pytest.mark.release
 def test_interrupted_runs_resume_without_missing_or_duplicate_rows(
     slurm: TestCluster, cluster: SlurmCluster, micro_cache: Path, tmp_path: Path
 ) -> None:

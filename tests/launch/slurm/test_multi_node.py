@@ -30,6 +30,7 @@ def read_exits(slurm: TestCluster, folder: Path) -> list[str]:
     return sorted(map("|".join, re.findall(r"JobState=(\w+) .* ExitCode=(\S+)", details)))
 
 
+@pytest.mark.release
 def test_a_preempted_two_node_job_ends_like_an_uninterrupted_srun(
     slurm: TestCluster, cluster: SlurmCluster, micro_cache: Path, tmp_path: Path
 ) -> None:

@@ -15,6 +15,7 @@ from tests.launch.slurm.cluster import TestCluster
 pytestmark = [pytest.mark.slow, pytest.mark.slurm, pytest.mark.timeout(900), pytest.mark.usefixtures("warm_jobs")]
 
 
+@pytest.mark.release
 def test_longer_runs_wait_without_an_allocation_and_outlive_a_cancelled_shorter_run(
     slurm: TestCluster, cluster: SlurmCluster, micro_cache: Path, tmp_path: Path
 ) -> None:

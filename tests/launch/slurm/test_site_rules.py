@@ -63,6 +63,7 @@ def test_the_sweep_and_the_campaign_finish(slurm, readme):
     assert measure_queue_use(folder).num_waits == 3
 
 
+@pytest.mark.release
 def test_the_study_finishes_and_grows_without_an_idle_job(slurm, readme):
     search = ["runtime.seed=1,2", "optim.lr=0.01", "--search", "optim.lr=0.01:0.02", "--no-speedup"]
     with slurm.limited(SUBMIT_LIMIT):

@@ -15,7 +15,7 @@ __all__ = ["lab"]
 pytestmark = [pytest.mark.slow, pytest.mark.slurm, pytest.mark.timeout(600)]
 
 
-@pytest.mark.parametrize("use_srun", [True, False])
+@pytest.mark.parametrize("use_srun", [True, pytest.param(False, marks=pytest.mark.release)])
 def test_jobs_get_the_resources_of_a_lab_file_and_only_timeouts_count(
     use_srun, slurm, cluster: SlurmCluster, lab, tmp_path
 ):

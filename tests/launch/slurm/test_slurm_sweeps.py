@@ -26,6 +26,7 @@ def tasks(slurm: TestCluster, array: str) -> dict[int, tuple[str, int]]:
     return {int(task): (number, int(restarts)) for number, task, restarts in matches}
 
 
+@pytest.mark.release
 def test_24_jobs_interrupted_twice_end_independently(slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path) -> None:
     """All jobs are interrupted twice by a signal, except two whose first interruption is the time limit.
 
@@ -71,7 +72,7 @@ def test_24_jobs_interrupted_twice_end_independently(slurm: TestCluster, cluster
     assert {restarts for _, restarts in tasks(slurm, job).values()} == {2} and len(read_manifest(tmp_path)) == 1
 
 
-@pytest.mark.parametrize("site", ["slurm", "slurm_without_accounts"])
+@pytest.mark.parametrize("site", ["slurm", pytest.param("slurm_without_accounts", marks=pytest.mark.release)])
 def test_preempted_sweeps_resume_in_every_preemption_mode(
     site: str,
     cluster: SlurmCluster,

@@ -51,6 +51,7 @@ def test_a_sweep_of_12_runs_finishes(
     assert [len((run.path / "lineage.jsonl").read_text().splitlines()) for run in scan(outputs)] == [1] * 12
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("warm_jobs")
 def test_a_campaign_finishes(
     five: TestCluster, real_text: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]

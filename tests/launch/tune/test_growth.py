@@ -13,6 +13,7 @@ import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.config.identity import recipe_identity
 from tests.launch.tune.study_folder import list_runs, read_rows
+from tests.release_tier import mark_release
 
 pytestmark = pytest.mark.slow
 
@@ -54,7 +55,10 @@ def list_losses(folder):
     return [(row["stage"], row["settings"], row["loss"], row["tuning_error"]) for row in read_rows(folder)]
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("GROWTH_SEEDS", "2"))))
+GROWTH_SEEDS = range(int(os.environ.get("GROWTH_SEEDS", "2")))
+
+
+@pytest.mark.parametrize("seed", mark_release(GROWTH_SEEDS, *GROWTH_SEEDS[1:]))
 def test_grown_killed_and_resumed_study_ends_with_the_runs_of_a_fresh_one(lab, seed):
     """Set GROWTH_SEEDS to try more orders."""
     rng = random.Random(seed)

@@ -35,6 +35,7 @@ def list_queue(slurm):
     return sorted(slurm.run("squeue", "--noheader", "--array", "--format=%j").stdout.split())
 
 
+@pytest.mark.release
 def test_cancelled_study_on_slurm_resumes_and_grows_to_the_same_losses(slurm, micro_cache, tmp_path):
     folder = tmp_path / "slurm"
     with hold_jobs(slurm):
@@ -56,6 +57,7 @@ def test_cancelled_study_on_slurm_resumes_and_grows_to_the_same_losses(slurm, mi
     assert sum(status.attempts for status in statuses) == len(losses)  # no job has started without a run
 
 
+@pytest.mark.release
 def test_resume_replaces_a_cancelled_job_that_is_still_exiting(slurm, micro_cache, tmp_path):
     folder = tmp_path / "study"
     marker = tmp_path / "started"
@@ -86,6 +88,7 @@ def test_failed_jobs_with_two_ranks_can_be_skipped(slurm, micro_cache, tmp_path)
     assert len(advance(read_study(folder)).next_runs) == 2
 
 
+@pytest.mark.release
 def test_growth_replaces_the_report_job(slurm, micro_cache, tmp_path):
     folder = tmp_path / "study"
     file = tmp_path / "study.yaml"

@@ -55,7 +55,7 @@ llama_c4.train(config)
 
 
 @pytest.mark.slow
-def test_script_at_warning_level_prepares_and_trains_silently(tmp_path):
+def test_script_at_warning_level_prepares_and_trains_silently(tmp_path, warm_python):
     (tmp_path / "texts").mkdir()
     for number in range(40):
         (tmp_path / f"texts/{number}.txt").write_text(" ".join(str(number * word * 7919 % 9973) for word in range(60)))
@@ -65,7 +65,7 @@ def test_script_at_warning_level_prepares_and_trains_silently(tmp_path):
         *("training.total_tokens=2048", "training.epoch_tokens=1024", "training.batch_tokens=256"),
         *("logging.progress=plain", "logging.log_every=1"),
     ]
-    result = subprocess.run([sys.executable, "-c", SCRIPT, *overrides], cwd=tmp_path, capture_output=True, text=True)
+    result = subprocess.run([warm_python, "-c", SCRIPT, *overrides], cwd=tmp_path, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
     assert result.stdout == ""
     assert all(line.startswith("warning: ") for line in result.stderr.splitlines())

@@ -12,6 +12,7 @@ from llama_c4.studies.stats.legacy_sequential_test import (
     find_final_threshold,
 )
 from llama_c4.studies.stats.seed_variance import SeedVariance
+from tests.release_tier import mark_release
 
 NOISE = 0.0035
 GAINS = (0.005, 0.0075, 0.010, 0.0125)
@@ -69,7 +70,7 @@ def test_a_simulated_row_of_the_table():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("row", PUBLISHED)
+@pytest.mark.parametrize("row", mark_release(PUBLISHED, *PUBLISHED[1:]))
 def test_the_simulated_table(row):
     check_table(row, np.random.default_rng(2), streams=10_000, alone=40_000)
 

@@ -487,7 +487,7 @@ def test_model_detached_from_its_arena_is_rejected() -> None:
 
 @pytest.mark.slow
 @needs_compiler
-@pytest.mark.parametrize("batch_workers", [True, False])
+@pytest.mark.parametrize("batch_workers", [True, pytest.param(False, marks=pytest.mark.release)])
 def test_compiled_matches_eager_and_compiles_once(
     batch_workers: bool,
 ) -> None:
