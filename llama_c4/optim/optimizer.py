@@ -7,6 +7,7 @@ rule `AdamW` describes it. The other rules are in `elementwise` and `muon`.
 
 from __future__ import annotations
 
+import inspect
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
@@ -380,6 +381,18 @@ def get_rule(optimizer: torch.optim.Optimizer) -> UpdateRule | None:
     if isinstance(optimizer, RuleOptimizer):
         return optimizer.rule
     return ADAMW if type(optimizer) is torch.optim.AdamW else None
+
+
+def needs_closure(optimizer: torch.optim.Optimizer) -> bool:
+    """Check whether `step` has a parameter `closure` without a default; for a combined optimizer, that of any member.
+
+    An optional closure is not passed, because most classes would only compute the same gradient again with it.
+    """
+    for member in list_members(optimizer):
+        closure = inspect.signature(member.step).parameters.get("closure")
+        if closure is not None and closure.default is closure.empty:
+            return True
+    return False
 
 
 def step_optimizer(optimizer: torch.optim.Optimizer, ranks: Ranks) -> None:
