@@ -383,6 +383,11 @@ def get_rule(optimizer: torch.optim.Optimizer) -> UpdateRule | None:
     return ADAMW if type(optimizer) is torch.optim.AdamW else None
 
 
+def has_custom_member(optimizer: torch.optim.Optimizer) -> bool:
+    """Check whether an optimizer, or any member of a combined optimizer, is not built in."""
+    return any(get_rule(member) is None for member in list_members(optimizer))
+
+
 def needs_closure(optimizer: torch.optim.Optimizer) -> bool:
     """Check whether `step` has a parameter `closure` without a default; for a combined optimizer, that of any member.
 

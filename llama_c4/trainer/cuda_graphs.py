@@ -39,6 +39,7 @@ WARMUP_RUNS = 3
 """Eager runs before capture. They select and compile kernels and allocate optimizer state and cached tensors."""
 Capture = Callable[[Callable[[], None], Any], Callable[[], None]]
 """Maps (function, memory pool shared between graphs) to a replay function. Capturing does not run the kernels."""
+_FALLBACK = "continuing without a graph"
 
 
 def capture_cuda_graph(fn: Callable[[], None], pool: Any) -> Callable[[], None]:
@@ -65,13 +66,14 @@ class GraphRunner:
     """Captures a function on batches of one shape and replays it. The caller runs all other batches eagerly.
 
     Attributes:
-        has_failed: True after a failed capture.
+        has_failed: True after a failed capture, or once the captured parameters have changed. Nothing is then replayed.
     """
 
     def __init__(self, device: torch.device, capture_fn: Capture) -> None:
         self._capture = capture_fn
         self.has_failed = False
         self._fingerprint: tuple[object, ...] = ()
+        self._parameters: list[tuple[int, bool]] = []  # (address, requires_grad), both of which a graph fixes
         self._side_stream = _get_side_stream(device) if device.type == "cuda" else None
         self.reset()
 
@@ -85,12 +87,24 @@ class GraphRunner:
         self._warmup_calls: defaultdict[tuple[torch.Size, ...], list[int | None]] = defaultdict(list)
         self._replays: dict[int | None, Callable[[], None]] = {}
 
-    def can_replay(self, model: nn.Module) -> bool:
-        """Check that the model has no hook. If a module was replaced since the last call, drop the graphs."""
+    def can_replay(self, model: nn.Module, log: Callable[[str], None] | None = None) -> bool:
+        """Check that the model has no hook. If a module was replaced since the last call, drop the graphs.
+
+        An optimizer that assigns to `p.data` or freezes parameters would need a new capture each time, so it ends the
+        use of graphs, with a warning to `log`.
+        """
         fingerprint = module_fingerprint(model)
         if fingerprint != self._fingerprint:
             self._fingerprint = fingerprint
             self.reset()
+
+        parameters = [(p.data_ptr(), p.requires_grad) for p in model.parameters()]
+        if self._replays and parameters != self._parameters:
+            self.has_failed = True
+            self.reset()
+            if log is not None:
+                log(f"warning: runtime.cuda_graph: a parameter's memory or requires_grad has changed; {_FALLBACK}")
+        self._parameters = parameters
         return not has_hooks(model, parameters=True)
 
     def replay(
@@ -141,7 +155,7 @@ class GraphRunner:
                 message = f"runtime.cuda_graph: cannot capture the update in a CUDA graph ({_format_root_cause(error)})"
                 if log is None:
                     raise ConfigError(f"{message}. Set runtime.cuda_graph=false.") from error
-                log(f"warning: {message}; continuing without a graph")
+                log(f"warning: {message}; {_FALLBACK}")
                 self.has_failed = True
                 self.reset()
                 return None
@@ -303,8 +317,12 @@ class GraphedEngine(Engine):
 class GraphedSyncEngine(GraphedEngine, SyncEngine):
     """Synchronous engine that replays updates from a CUDA graph."""
 
+    @property
+    def _reuses_gradient_buffers(self) -> bool:
+        return not self.graph_runner.has_failed  # the graph's outputs
+
     def _can_replay(self) -> bool:
-        return self._step_hook is None and self.graph_runner.can_replay(self.model)
+        return self._step_hook is None and self.graph_runner.can_replay(self.model, self._log)
 
 
 class GraphedPackedEngine(GraphedEngine, PackedEngine):
@@ -330,7 +348,7 @@ class GraphedFullBatchEngine(FullBatchEngine):
         """Compute the loss sum and the gradients, by graph replay if possible."""
         compute_eagerly = super().compute_gradients
         results: tuple[Tensor, Sequence[Tensor | None]] | None = None
-        if self.graph_runner.can_replay(self.model):
+        if self.graph_runner.can_replay(self.model, self._log):
             results = self.graph_runner.replay([batch], lambda batches: compute_eagerly(*batches), log=self._log)
         if results is None:
             with self.graph_runner.use_side_stream():

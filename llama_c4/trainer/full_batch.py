@@ -78,6 +78,10 @@ class FullBatchEngine(SingleModelEngine):
             # A batched matmul may round differently for another number of matrices, and so for another world size.
             self._step_ranks = SINGLE_PROCESS
 
+    @property
+    def _reuses_gradient_buffers(self) -> bool:
+        return True  # the accumulator's sums
+
     def compute_gradients(self, batch: Batch) -> tuple[Tensor, Sequence[Tensor | None]]:
         """Return a micro-batch's loss sum and gradients (None for unused parameters), valid until the next call.
 

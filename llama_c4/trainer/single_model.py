@@ -22,7 +22,7 @@ from llama_c4.model.language_model import is_black_box
 from llama_c4.optim.clipping import compute_clip_scale, gradient_norm, step_with_scaled_gradients, was_clipped
 from llama_c4.optim.custom.evaluation_weights import EvaluationWeights
 from llama_c4.optim.named_state import build_named_optimizer_state, load_optimizer_state
-from llama_c4.optim.optimizer import get_rule, set_lr
+from llama_c4.optim.optimizer import get_rule, has_custom_member, set_lr
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed.communication import CommunicationCounter
 from llama_c4.runtime.distributed.ranks import Ranks
@@ -89,6 +89,19 @@ class SingleModelEngine(Engine):
     def _gradients(self) -> list[Tensor]:
         return [p.grad for p in self._model.parameters() if p.grad is not None]
 
+    @property
+    def _reuses_gradient_buffers(self) -> bool:
+        """True if a later pass may overwrite the tensors that are in `p.grad` when the step begins."""
+        raise NotImplementedError
+
+    def _hand_over_gradients(self) -> None:
+        """Copy the gradients out of reused buffers if the user's optimizer or callback gets them, and may keep them."""
+        has_callback = self._hooks is not None and self._hooks.modifies_gradients
+        if self._reuses_gradient_buffers and (has_callback or has_custom_member(self._optimizer)):
+            for p in self._model.parameters():
+                if p.grad is not None:
+                    p.grad = p.grad.clone()
+
     def _optimizer_step(
         self, loss_sum: Tensor, num_targets: int, lrs: Sequence[float | Tensor], update: Update
     ) -> StepOutcome:
@@ -105,6 +118,7 @@ class SingleModelEngine(Engine):
         if num_targets == 0:
             raise TrainingError(f"update {update.number} has no tokens to train on: every label is ignored")
         self.use_training_weights()
+        self._hand_over_gradients()
 
         # The gradients are sums over tokens. Unless a callback modifies them, the division is left to the step.
         divisor = num_targets

@@ -58,6 +58,10 @@ class SyncEngine(SingleModelEngine):
         return BufferBroadcast(self._model, self.runtime.ranks)
 
     @property
+    def _reuses_gradient_buffers(self) -> bool:
+        return self._reducer is not None  # the reduced gradients are views of DDP's buckets
+
+    @property
     def _num_dispatched(self) -> int:
         """The number of micro-batches that this update has given to all ranks together."""
         return self._num_restored + (self._micro_steps or 0) * self.runtime.ranks.size

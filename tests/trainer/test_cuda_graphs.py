@@ -316,8 +316,8 @@ def test_user_code_added_after_capture_is_not_skipped(change: str) -> None:
     [
         ([], False),
         (["optim=custom", "optim._target_=torch.optim.NAdam", "optim.lr=0.1"], False),
-        (["optim=soap"], True),
-        (["optim.groups.norm._target_=my_code.Lion"], True),
+        (["optim=soap"], False),
+        (["optim.groups.norm._target_=my_code.Lion"], False),
         (["+callbacks.norms._target_=my_code.Norms"], True),
         (["+aux_losses.z._target_=my_code.ZLoss"], True),
     ],

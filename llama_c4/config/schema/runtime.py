@@ -32,8 +32,7 @@ class RuntimeConfig:
     """The `mode` argument of torch.compile."""
     cuda_graph: bool | Literal["auto"] = machine(before=False, tags={"not_inherited"})
     """Capture updates as CUDA graphs and replay them. auto does so when kernel launches on the host would be the
-    bottleneck: up to 16,384 tokens per forward pass, and not with a custom optimizer from outside torch.optim. Not yet
-    tested on a GPU.
+    bottleneck: up to 16,384 tokens per forward pass. Not yet tested on a GPU.
     """
     attention: Literal["auto", "flash", "cudnn", "efficient", "flex", "math", "reference"] = machine(
         tags={"same_on_ranks"}
