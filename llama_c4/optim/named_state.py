@@ -10,7 +10,8 @@ optimizers, with the group options added.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -20,7 +21,7 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.config.instantiate import describe_exception
 from llama_c4.log import get_logger, log_once
 from llama_c4.optim.custom.state import UnsupportedState, build_codec, build_custom_state, load_custom_state
-from llama_c4.optim.optimizer import ADAMW, LR_FACTOR, RULE_KEYS, CombinedOptimizer, get_rule
+from llama_c4.optim.optimizer import ADAMW, LR_FACTOR, RULE_KEYS, CombinedOptimizer, get_rule, list_members
 
 logger = get_logger(__name__)
 
@@ -155,3 +156,66 @@ def _load_by_name(optimizer: torch.optim.Optimizer, model: nn.Module, saved: dic
 def _clone_tensors(state: dict[str, Any]) -> dict[str, Any]:
     """Clone all tensors. torch keeps references to loaded tensors, and these may be backed by a memory-mapped file."""
     return {key: value.clone() if isinstance(value, Tensor) else value for key, value in state.items()}
+
+
+@contextmanager
+def keep_changed_settings(optimizers: Sequence[torch.optim.Optimizer], changes: Mapping[str, str]) -> Iterator[None]:
+    """Keep the present values of a branch's changed settings while the enclosed code loads its parent's state.
+
+    Args:
+        changes: Dotted key → description of its change.
+
+    Raises:
+        CheckpointError: See `_list_changed_options`.
+    """
+    options = list(_list_changed_options(optimizers, changes))
+    yield
+    for optimizer, index, name, value in options:
+        if index is None:
+            vars(optimizer)[name] = value
+        else:
+            optimizer.param_groups[index][name] = value
+
+
+def _list_changed_options(
+    optimizers: Sequence[torch.optim.Optimizer], changes: Mapping[str, str]
+) -> Iterator[tuple[torch.optim.Optimizer, int | None, str, Any]]:
+    """Yield (optimizer, group index or None for an attribute, name, value) for each changed optimizer setting.
+
+    Only a custom optimizer needs this: its `load_state_dict` restores the parent's hyperparameters.
+
+    Raises:
+        CheckpointError: An argument of a custom optimizer has changed, but it is unknown where the class keeps it.
+    """
+    members: list[torch.optim.Optimizer] = []
+    for combined in optimizers:
+        members += list_members(combined)
+    if not members:
+        return
+
+    for key in changes:
+        if not key.startswith("optim."):
+            continue
+        # optim.init_args.betas gives the name `betas`, and optim.weight_decay gives `weight_decay`.
+        is_argument = ".init_args." in key
+        if is_argument:
+            argument = key.partition(".init_args.")[2]
+            name = argument.partition(".")[0]
+        else:
+            name = key.rpartition(".")[2]
+
+        is_found = False
+        for optimizer in members:
+            for index, group in enumerate(optimizer.param_groups):
+                yield optimizer, index, LR_FACTOR, group.get(LR_FACTOR, 1.0)
+                if name in group:
+                    is_found = True
+                    yield optimizer, index, name, group[name]
+            if name in vars(optimizer):
+                is_found = True
+                yield optimizer, None, name, vars(optimizer)[name]
+        if is_argument and not is_found:
+            raise CheckpointError(
+                f"{changes[key]}: the optimizer has no group option or attribute {name}, so loading its state might "
+                "undo the change. Revert it, or use training.init_from to take only the weights."
+            )

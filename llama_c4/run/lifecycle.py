@@ -12,6 +12,7 @@ from typing import Any, cast, final
 import numpy as np
 
 from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError, UserError
+from llama_c4.config.formatting import format_bytes
 from llama_c4.config.schema import RunConfig
 from llama_c4.data.loading.loader import SequenceStream
 from llama_c4.dynamics.recording.recorder import DynamicsRecorder
@@ -43,7 +44,6 @@ from llama_c4.runtime.environment_record import describe_environment
 from llama_c4.runtime.progress_counter import count_progress
 from llama_c4.runtime.stop_signals import Stopped
 from llama_c4.storage.checkpoint.components import OBSERVER_PREFIX, Components, Stateful
-from llama_c4.storage.checkpoint.format import read_checkpoint
 from llama_c4.storage.checkpoint.json_records import CONVENTIONS_FILE, get_source, write_origin
 from llama_c4.storage.checkpoint.paths import LOG_FILE, METRICS_FILE, list_checkpoints
 from llama_c4.storage.checkpoint.resume import index_checkpoints
@@ -211,11 +211,8 @@ class Run(Replica):
         with self.ranks.rank_zero_work():
             if (trunk := self.trunk.load()) is not None:
                 self.trunk.adopt(trunk)
-            if (path := self.start_from_source()) is None:
+            if self.start_from_source() is None:
                 self.checkpoint_loader.load_latest()
-            elif self.ranks.size > 1 and not self.config.topology.is_packed:
-                # A branch changes optimizer options after loading the source, and only on this rank.
-                self.engine.load_state_dict(read_checkpoint(path).parts["engine"])
             self.begin()
 
     def start_from_source(self) -> Path | None:
@@ -311,7 +308,8 @@ class Run(Replica):
             if ema_model is not None:
                 self.store.save_ema(ema_model.state_dict())
         self._log_dynamics_time()
-        self.folder.write_result(to_strict(self._build_result(record)))
+        result = self._build_result(record) | self._measure_optimizer_state()
+        self.folder.write_result(to_strict(result))
 
         message = ""
         if self.stopped_by:
@@ -324,6 +322,15 @@ class Run(Replica):
         self.store.finish()
         with self.ranks.rank_zero_work():
             self._write_samples()  # last, so that a kill during sampling does not lose the evaluation
+
+    def _measure_optimizer_state(self) -> dict[str, int]:
+        """Log the size of the optimizer's state and return it as a field of the result, unless it is unknown."""
+        with self.ranks.rank_zero_work():
+            num_bytes = self.engine.count_optimizer_state_bytes()
+        if num_bytes is None:
+            return {}
+        self._log.message(f"optimizer_state_bytes: {num_bytes} ({format_bytes(num_bytes)})")
+        return {"optimizer_state_bytes": num_bytes}
 
     def _write_samples(self) -> None:
         """Generate text samples. They are optional, so an error is only logged."""

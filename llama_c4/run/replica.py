@@ -154,8 +154,9 @@ class Replica:
         self.stream.load_state_dict(stream_state)  # keeps the length of a pass if the cache was extended
         if self.callbacks is not None:
             self.callbacks.load_state_dict(cast("Any", callback_state))
-        cuda_states = rng_state["cuda"] * torch.cuda.device_count()  # the state of rank 0's GPU, for every device
-        restore_rng_state(rng_state | {"cuda": cuda_states})
+        if not self.engine.has_loaded_rng_state:
+            cuda_states = rng_state["cuda"] * torch.cuda.device_count()  # the state of rank 0's GPU, for every device
+            restore_rng_state(rng_state | {"cuda": cuda_states})
 
     def _train(self) -> bool:
         """Run the training loop, and return False if it was stopped."""

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import gc
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache
 from typing import Any
@@ -303,13 +303,13 @@ class GraphedEngine(Engine):
         self.flush_pending()
         return super().state_dict()
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
+    def load_state_dict(self, state: dict[str, Any], changes: Mapping[str, str] | None = None) -> None:
         """Load the engine's state, which may have been saved with or without graphs.
 
         Raises:
             CheckpointError: The state does not match the engine.
         """
-        super().load_state_dict(state)
+        super().load_state_dict(state, changes)
         self._pending = []
         self.graph_runner.reset()  # loading may have reallocated the optimizer state
 

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from llama_c4.storage.metrics.window import StepOutcome
 from llama_c4.trainer.decentralized.packed import PackedEngine
 from llama_c4.trainer.engine import Engine, check_tensors
+from llama_c4.trainer.optimizer_state import count_state_bytes
 
 
 class Lane(Engine):
@@ -29,6 +30,9 @@ class Lane(Engine):
     def evaluation_model(self) -> nn.Module:
         """Return a model with this lane's weights, valid until another lane requests its model."""
         return self._engine.load_worker_model(self.worker)
+
+    def count_optimizer_state_bytes(self) -> int | None:
+        return count_state_bytes(self._collect_state()["optimizer"])
 
     def select_outcome(self, outcome: StepOutcome) -> StepOutcome:
         """Select this lane's entries from the packed engine's outcome."""

@@ -21,14 +21,14 @@ from llama_c4.model.compiled import compile_loss
 from llama_c4.model.language_model import is_black_box
 from llama_c4.optim.clipping import compute_clip_scale, gradient_norm, step_with_scaled_gradients, was_clipped
 from llama_c4.optim.custom.evaluation_weights import EvaluationWeights
-from llama_c4.optim.named_state import build_named_optimizer_state, load_optimizer_state
 from llama_c4.optim.optimizer import get_rule, has_custom_member, set_lr
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed.communication import CommunicationCounter
 from llama_c4.runtime.distributed.ranks import Ranks
-from llama_c4.runtime.seeding import fork_global_generators
+from llama_c4.runtime.seeding import fork_global_generators, get_rng_state, restore_rng_state
 from llama_c4.storage.metrics.window import StepOutcome
-from llama_c4.trainer.engine import DivergenceCheck, Engine
+from llama_c4.trainer.engine import RANK_RNG_STATES, DivergenceCheck, Engine, collective
+from llama_c4.trainer.optimizer_state import OTHER_RANKS, OptimizerState, count_state_bytes
 from llama_c4.training_plan import Update
 
 WEIGHT_TOLERANCE = 1e-4
@@ -62,6 +62,7 @@ class SingleModelEngine(Engine):
         super().__init__(runtime)
         self._model = model
         self._optimizer = optimizer
+        self._optimizer_state = OptimizerState(optimizer, model, runtime.ranks)
         self._evaluation_weights = EvaluationWeights(optimizer)
         self._has_stepped = False
         self._max_norm = math.inf if grad_clip is None else grad_clip
@@ -235,6 +236,16 @@ class SingleModelEngine(Engine):
         """Return the model with its training weights, and the optimizer."""
         return self.model, self._optimizer
 
+    def count_optimizer_state_bytes(self) -> int | None:
+        # A built-in optimizer has the same state on all ranks, so the others need not take part.
+        is_custom = has_custom_member(self._optimizer)
+        return count_state_bytes(self._collect_custom_state() if is_custom else self._optimizer_state.collect())
+
+    @collective
+    def _collect_custom_state(self) -> dict[str, Any]:
+        self.use_training_weights()
+        return self._optimizer_state.collect()
+
     @torch.no_grad()
     def compare_replicas(self) -> None:
         """Compare the ranks' weights by each parameter's sum and norm. Raises RankError on all ranks if they differ."""
@@ -262,22 +273,25 @@ class SingleModelEngine(Engine):
                 )
 
     def _build_state_dict(self, accumulated: dict[str, Any] | None) -> dict[str, Any]:
-        evaluation_state = {}
+        evaluation_state: dict[str, Any] = {}
         if self._has_stepped and self._evaluation_weights.are_separate:
             evaluation_state["evaluation_model"] = self.evaluation_model().state_dict()
         if self.ema is not None:
             evaluation_state["ema"] = dict(self.ema.averages)
-        return evaluation_state | {
+        state = evaluation_state | {
             "model": self.model.state_dict(),
-            "optimizer": build_named_optimizer_state(self._optimizer, self._model),
+            "optimizer": self._optimizer_state.collect(),
             "accumulated": accumulated,
         }
+        if OTHER_RANKS in state["optimizer"]:  # each rank may have drawn random numbers for its own part
+            state[RANK_RNG_STATES] = self.runtime.ranks.gather_state(get_rng_state())
+        return state
 
     def _load_model_and_optimizer(self, state: dict[str, Any]) -> None:
         """Load model and optimizer from a validated state, and clear the accumulated gradient and loss."""
         self.use_training_weights()
         with self._limit_compilation():
-            load_optimizer_state(self._optimizer, self._model, state["optimizer"])
+            self._optimizer_state.load(state["optimizer"])
         self._model.load_state_dict(state["model"], strict=True)
         if self.ema is not None:
             self.ema.load(state.get("ema", {}))  # a branch may add the EMA
@@ -285,6 +299,11 @@ class SingleModelEngine(Engine):
         self._has_stepped = "evaluation_model" in state or bool(state["optimizer"].get("parameters"))
         self.divergence_check.reset()
         self.clear()
+
+        ranks = self.runtime.ranks
+        self.has_loaded_rng_state = RANK_RNG_STATES in state and not ranks.is_rank_zero  # the run restores rank 0's
+        if self.has_loaded_rng_state:
+            restore_rng_state(state[RANK_RNG_STATES][ranks.rank])
 
 
 def seed_micro_batch(model: nn.Module, update: Update, index: int) -> AbstractContextManager[object]:

@@ -65,6 +65,12 @@ def build_custom_state(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
     }
 
 
+def list_number_attributes(optimizer: torch.optim.Optimizer) -> dict[str, bool | int | float]:
+    """List the saved attributes that are Python numbers, by name."""
+    numbers = {name: value for name, value in vars(optimizer).items() if type(value) in (bool, int, float)}
+    return {name: value for name, value in numbers.items() if _is_saved_attribute(name, value)}
+
+
 def _is_saved_attribute(name: str, value: Any) -> bool:
     """Check for a number or random generator. Many classes keep these, such as `self.step_count`, outside `state`."""
     is_number = type(value) in (bool, int, float) or (type(value) is Tensor and value.dim() == 0)
@@ -159,7 +165,10 @@ class StateCodec:
         if is_plain_dict:
             return {key: self.encode(item, f"{path}.{key}") for key, item in value.items()}
         name, *contents = self._split(value, path)
-        return {KIND: name, "contents": [self.encode(item, path) for item in contents]}
+        encoded = [self.encode(item, path) for item in contents]
+        if kind in (set, frozenset):  # their order differs between processes, whose states are compared
+            encoded[0].sort(key=repr)
+        return {KIND: name, "contents": encoded}
 
     def _encode_tensor(self, tensor: Tensor, path: str) -> Any:
         if id(tensor) in self._indices:

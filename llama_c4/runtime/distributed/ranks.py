@@ -24,6 +24,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
 import torch
@@ -307,11 +308,35 @@ class Ranks:
         return state
 
     def _broadcast_bytes(self, tensor: Tensor) -> None:
+        self._transfer_bytes(tensor, partial(dist.broadcast, src=0))
+
+    def _transfer_bytes(self, tensor: Tensor, transfer: Callable[..., object]) -> None:
+        """Call an operation of the control group on each chunk of a contiguous CPU tensor."""
         # A tensor with one element counts as contiguous with any stride, but only stride 1 can be viewed as bytes.
         flat = tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
         for start in range(0, len(flat), BROADCAST_CHUNK_BYTES):
             with self.translate_errors():
-                dist.broadcast(flat[start : start + BROADCAST_CHUNK_BYTES], src=0, group=self._groups.control)
+                transfer(flat[start : start + BROADCAST_CHUNK_BYTES], group=self._groups.control)
+
+    def gather_state(self, state: T) -> list[T]:
+        """Send every rank's picklable value with large tensors to rank 0's CPU. The other ranks get an empty list."""
+        if self.size == 1:
+            return [state]
+        pickler = _TensorPickler(state)
+        own_layouts = [(tensor.shape, tensor.dtype) for tensor in pickler.tensors]
+        descriptions = self.gather((pickler.skeleton.getvalue(), own_layouts))
+        if not self.is_rank_zero:
+            for tensor in pickler.tensors:
+                self._transfer_bytes(tensor.detach().cpu().contiguous(), partial(dist.send, dst=0))
+            return []
+
+        states = [state]
+        for rank, (skeleton, layouts) in enumerate(descriptions[1:], start=1):
+            received = [torch.empty(shape, dtype=dtype, device="cpu") for shape, dtype in layouts]
+            for tensor in received:
+                self._transfer_bytes(tensor, partial(dist.recv, src=rank))
+            states.append(_TensorUnpickler(skeleton, received).load())
+        return states
 
     def count_collectives(self) -> int:
         """Return the number of collectives that the default group has started, or 0 if its backend does not count."""
