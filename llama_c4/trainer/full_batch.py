@@ -94,8 +94,14 @@ class FullBatchEngine(SingleModelEngine):
                 "fire. Use register_hook, or a callback's on_before_optimizer_step."
             )
         loss_sum = self.compute_loss(batch)
-        gradients = torch.autograd.grad(loss_sum, self._parameters, allow_unused=True)
+        trainable = [p for p in self._parameters if p.requires_grad]  # a callback may have frozen some
+        computed = iter(torch.autograd.grad(loss_sum, trainable, allow_unused=True))
+        gradients = [next(computed) if p.requires_grad else None for p in self._parameters]
         return loss_sum.detach(), gradients
+
+    def _is_left_out(self, p: nn.Parameter) -> bool:
+        # The accumulator has no sum for such a parameter, so only a callback can have given it a gradient.
+        return p.requires_grad if p.grad is None else super()._is_left_out(p)
 
     def densify(self, gradients: Sequence[Tensor | None]) -> list[Tensor]:
         """Replace missing gradients by zeros, and sparse gradients by dense gradients."""

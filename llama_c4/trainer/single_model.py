@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from llama_c4.config.errors import RankError, TrainingError
 from llama_c4.data.batch import Batch
 from llama_c4.model.compiled import compile_loss
+from llama_c4.model.custom import unwrap_model
 from llama_c4.model.language_model import is_black_box
 from llama_c4.optim.clipping import compute_clip_scale, gradient_norm, step_with_scaled_gradients, was_clipped
 from llama_c4.optim.custom.evaluation_weights import EvaluationWeights
@@ -65,6 +66,7 @@ class SingleModelEngine(Engine):
         self._optimizer_state = OptimizerState(optimizer, model, runtime.ranks)
         self._evaluation_weights = EvaluationWeights(optimizer)
         self._has_stepped = False
+        self._initially_trainable = {p for p in model.parameters() if p.requires_grad}
         self._max_norm = math.inf if grad_clip is None else grad_clip
         self.divergence_check = DivergenceCheck(runtime, optimizer, is_replicated=True)
         self._step_ranks = runtime.ranks  # the ranks that share the orthogonalization of Muon-style optimizers
@@ -108,7 +110,8 @@ class SingleModelEngine(Engine):
     ) -> StepOutcome:
         """Average the accumulated gradient, check for divergence, clip, step the optimizer and clear the gradient.
 
-        For the mean gradient g, the optimizer receives g · min(1, grad_clip / (|g| + 1e-6)).
+        For the mean gradient g, the optimizer receives g · min(1, grad_clip / (|g| + 1e-6)). If a callback has removed
+        every gradient, the update is skipped.
 
         Args:
             loss_sum: Loss summed over the update's tokens, a float64 scalar.
@@ -127,11 +130,15 @@ class SingleModelEngine(Engine):
         if hook is not None:
             set_lr(self._optimizer, lr)  # only here, so that the hook can change it
             divisor = self._call_hook(hook, update, num_targets)
+        self._reject_untrained_parameters(update)
+
+        gradients = self._gradients()
+        loss = loss_sum / num_targets
+        if not gradients:
+            return replace(self._skip_step(update, loss, lr), num_targets=num_targets)
 
         # Check the mean loss and the norm of the mean gradient before any weight changes.
         observer = self._get_active_observer(update)
-        gradients = self._gradients()
-        loss = loss_sum / num_targets
         norm = gradient_norm(gradients) / divisor
         self.divergence_check.check(update, loss, norm, lrs)
         if observer is not None:
@@ -156,6 +163,36 @@ class SingleModelEngine(Engine):
         outcome = self.build_outcome(update, loss, norm, clipped)
         return replace(outcome, num_targets=num_targets)
 
+    def _skip_step(self, update: Update, loss: Tensor, lr: float | Tensor) -> StepOutcome:
+        """End an update without calling the optimizer. Its loss need not be finite, since that may be the reason."""
+        observer = self._get_active_observer(update)
+        if observer is not None:
+            self.divergence_check.raise_if_diverged()
+            observer.before_step(update, [], float(lr), float(loss))
+        self.clear()
+        if observer is not None:
+            observer.after_step(update)
+        norm = torch.zeros_like(loss)
+        return self.build_outcome(update, loss, norm, was_clipped(norm, math.inf))
+
+    def _reject_untrained_parameters(self, update: Update) -> None:
+        """Raise TrainingError if the user's code has unfrozen or added a parameter that this step would not train."""
+        if self._hooks is None and not is_black_box(self._model):
+            return
+        for name, p in unwrap_model(self._model).named_parameters():
+            if p not in self._initially_trainable and self._is_left_out(p):
+                raise TrainingError(
+                    f"update {update.number}: the parameter {name} would never be trained, because it was frozen or "
+                    "missing when the optimizer was built. Construct it with requires_grad=True, and freeze it from a "
+                    "callback's on_update_start until it should train."
+                )
+
+    def _is_left_out(self, p: nn.Parameter) -> bool:
+        """Check whether a parameter should train but will not. A callback may have added it to the optimizer."""
+        if p.grad is None:
+            return False
+        return all(p is not member for group in self._optimizer.param_groups for member in group["params"])
+
     def _limit_compilation(self) -> AbstractContextManager[Any]:
         """Keep a custom optimizer eager if the run is not compiled. heavyball would compile for minutes on a CPU."""
         if self.runtime.compile_mode is not None or get_rule(self._optimizer) is not None:
@@ -166,13 +203,12 @@ class SingleModelEngine(Engine):
         """Call the hook with mean gradients. Return the number by which the gradients still have to be divided."""
         parameters = list(self._model.parameters())
         if self._hooks is not None and self._hooks.modifies_gradients:
-            torch._foreach_div_(self._gradients(), num_targets)
+            if gradients := self._gradients():
+                torch._foreach_div_(gradients, num_targets)
             hook(update)
             for p in parameters:
                 if p.grad is not None:
                     p.grad = p.grad.contiguous()  # the hook may have assigned a view
-            if not self._gradients():
-                raise TrainingError(f"update {update.number}: a callback removed every gradient. Zero them instead.")
             return 1
 
         # A hook that only observes gets copies, because dividing the sums now would change the update's rounding.

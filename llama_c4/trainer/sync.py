@@ -152,7 +152,7 @@ class SyncEngine(SingleModelEngine):
         check_tensors("model", state["model"], self._model.state_dict())
         parameters = dict(self._model.named_parameters())
         if accumulated is not None:
-            if is_black_box(self._model):  # frozen and unused parameters have no gradient
+            if is_black_box(self._model) or self._hooks is not None:  # frozen and unused parameters have no gradient
                 parameters = {name: p for name, p in parameters.items() if name in accumulated["gradients"]}
             check_tensors("accumulated gradient", accumulated["gradients"], parameters)
 

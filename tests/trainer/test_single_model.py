@@ -1,13 +1,17 @@
-"""The hook before the optimizer step."""
+"""The hook before the optimizer step, and user code that decides which parameters take a step."""
 
 from __future__ import annotations
 
+import math
+from copy import deepcopy
 from typing import Any
 
 import pytest
 import torch
 
 from llama_c4.config.errors import TrainingError
+from llama_c4.trainer.full_batch import FullBatchEngine
+from llama_c4.trainer.gradient_accumulators import PlainSum
 from tests.tiny_llama import llama_engine, run_plan, tiny_llama
 from tests.tiny_training import TinyStream, adamw, bitwise_equal, tiny_plan, weights
 from tests.trainer.recorders import step_hooks
@@ -49,6 +53,62 @@ def test_norm_clipping_and_step_use_modified_gradients() -> None:
     outcome = run_plan(engine, PLAN)[0]
     assert float(outcome.grad_norm) == pytest.approx(8**0.5) and outcome.clipped
     assert [name for name, p in weights(engine.model).items() if not torch.equal(p, before[name])] == ["norm.weight"]
+
+
+@pytest.mark.parametrize("removed_by_hook", [True, False])
+def test_update_without_gradients_is_skipped_even_if_its_loss_is_not_finite(removed_by_hook: bool) -> None:
+    engine = llama_engine(tiny_llama(), adamw())
+    run_plan(engine, PLAN)
+    before = deepcopy(engine.state_dict())
+
     engine.attach(hooks=step_hooks(lambda update: engine.model.zero_grad(), modifies_gradients=True))
-    with pytest.raises(TrainingError, match="every gradient"):
-        run_plan(engine, PLAN)
+    loss_function = engine.loss_function
+    engine.loss_function = lambda tokens, targets: math.nan * loss_function(tokens, targets)
+    engine.accumulate(TinyStream().batch(0, 2), PLAN.update(0))
+    if not removed_by_hook:  # as in on_micro_batch_end
+        engine.model.zero_grad()
+    outcome = engine.apply(0.01, PLAN.update(0))
+
+    assert bitwise_equal(engine.state_dict(), before)
+    assert outcome.loss.isnan() and outcome.grad_norm == 0 and not outcome.clipped
+
+
+def build_full_batch_engine(model: Any, *args: Any, **kwargs: Any) -> Any:
+    accumulator = PlainSum([p for p in model.parameters() if p.requires_grad])
+    return FullBatchEngine(model, *args, accumulator=accumulator, num_micro_batches=1, **kwargs)
+
+
+def train_update(engine: Any, index: int) -> None:
+    engine.accumulate(TinyStream().batch(0, 2), PLAN.update(index))
+    engine.apply(0.01, PLAN.update(index))
+
+
+@pytest.mark.parametrize("options", [{}, {"kind": build_full_batch_engine}], ids=["sync", "full_batch"])
+def test_unfrozen_parameter_trains_or_is_named(options: dict[str, Any]) -> None:
+    model = tiny_llama()
+    model.norm.requires_grad_(False)
+    engine = llama_engine(model, adamw(), **options)
+    engine.attach(hooks=step_hooks(lambda update: None))
+
+    # The optimizer has the embedding, so it can be frozen for a while.
+    initial = model.embedding.weight.clone()
+    for index, is_trainable in enumerate((False, True)):
+        model.embedding.requires_grad_(is_trainable)
+        train_update(engine, index)
+        assert torch.equal(model.embedding.weight, initial) != is_trainable
+
+    model.norm.requires_grad_(True)
+    with pytest.raises(TrainingError, match=r"update 3: the parameter norm\.weight"):
+        train_update(engine, 2)
+
+
+def test_update_with_a_frozen_parameter_resumes_between_micro_batches() -> None:
+    first, second = (llama_engine(tiny_llama(), adamw()) for _ in range(2))
+    for engine in (first, second):
+        engine.attach(hooks=step_hooks(lambda update: None))
+    first.model.norm.requires_grad_(False)
+    first.accumulate(TinyStream().batch(0, 2), PLAN.update(0))
+    second.load_state_dict(deepcopy(first.state_dict()))
+    for engine in (first, second):
+        engine.apply(0.01, PLAN.update(0))
+    assert bitwise_equal(second.state_dict(), first.state_dict())
