@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from llama_c4.optim.optimizer import step_optimizer
+from llama_c4.optim.optimizer import Closure, step_optimizer
 from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
 from llama_c4.runtime.torch_internals import SkipIfMissing
 
@@ -95,6 +95,7 @@ def step_with_scaled_gradients(
     *,
     skip: Tensor | None = None,
     ranks: Ranks = SINGLE_PROCESS,
+    closure: Closure | None = None,
 ) -> None:
     """Step the optimizer as if every gradient had been multiplied by `scale`.
 
@@ -106,6 +107,7 @@ def step_with_scaled_gradients(
         scale: A positive scalar on the same device. It causes no host synchronization.
         skip: A float32 scalar on the same device; 1 skips the step. Supported only by torch's fused AdamW.
         ranks: The ranks that take this step together; see `step_optimizer`.
+        closure: For an optimizer that needs one. The scale does not apply to its gradients.
     """
     is_fused = is_fused_adamw(optimizer)
     grad_scale = None
@@ -115,7 +117,7 @@ def step_with_scaled_gradients(
         torch._foreach_mul_(gradients, scale.to(gradients[0].dtype))
 
     if not is_fused:
-        step_optimizer(optimizer, ranks)
+        step_optimizer(optimizer, ranks, closure)
         return
 
     # These are the attributes that torch's GradScaler sets. The kernel divides the gradients by grad_scale.

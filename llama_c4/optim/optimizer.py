@@ -10,14 +10,14 @@ from __future__ import annotations
 import inspect
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
-from typing import Any, ClassVar, Literal
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, ClassVar, Literal, cast
 
 import torch
 from torch import Tensor, nn
 from torch.optim.adamw import adamw
 
-from llama_c4.config.errors import CheckpointError
+from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.parametrization import MuonScaling
 from llama_c4.config.workers import require_scalar
 from llama_c4.optim.param_groups import Group, build_decay_groups
@@ -32,6 +32,8 @@ ActiveGroup = tuple[ParamGroup, list[Tensor], list[State]]
 """A group, its parameters that have a gradient in this step, and their states."""
 Moments = dict[str, list[Tensor]]
 """The state tensors of several parameters, by state key."""
+Closure = Callable[..., Tensor]
+"""Replaces every `p.grad` by the gradient at the current weights, and returns the loss. It may take another loss."""
 
 LR_FACTOR = "schedule_factor"
 """Group option: the group's peak learning rate divided by the run's. Groups without it have the factor 1."""
@@ -351,10 +353,23 @@ class CombinedOptimizer(torch.optim.Optimizer):
             states.update(member.state.items())
         return states
 
-    def step(self, closure: None = None, ranks: Ranks = SINGLE_PROCESS) -> None:  # type: ignore[override]
-        """Apply one update with each member."""
+    def step(self, closure: Closure | None = None, ranks: Ranks = SINGLE_PROCESS) -> None:  # type: ignore[override]
+        """Apply one update with each member. Every member finds the usual gradient in `p.grad`.
+
+        Members that need the closure come first, so that it sees the other members' weights from before the update.
+        """
+        closure_members = []
+        if closure is not None:
+            closure_members = [member for member in self.members if needs_closure(member)]
+            gradients = {p: p.grad for group in self.param_groups for p in group["params"]}
+            for member in closure_members:
+                step_optimizer(member, ranks, closure)
+                for p, gradient in gradients.items():
+                    p.grad = gradient
+
         for member in self.members:
-            step_optimizer(member, ranks)
+            if member not in closure_members:
+                step_optimizer(member, ranks)
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Reset the gradients of all members."""
@@ -400,12 +415,28 @@ def needs_closure(optimizer: torch.optim.Optimizer) -> bool:
     return False
 
 
-def step_optimizer(optimizer: torch.optim.Optimizer, ranks: Ranks) -> None:
+def reject_closure(subject: str, optimizer: torch.optim.Optimizer, setting: str) -> None:
+    """Raise ConfigError if an optimizer needs a closure, which the engine that `setting` selects does not provide."""
+    if needs_closure(optimizer):
+        raise ConfigError(
+            f"{subject}: its step() needs a closure, which {setting} does not provide. Select trainer=stochastic and "
+            "topology=sync, or choose another optimizer."
+        )
+
+
+def step_optimizer(optimizer: torch.optim.Optimizer, ranks: Ranks, closure: Closure | None = None) -> None:
     """Apply one update. A Muon-style rule splits its orthogonalization across the ranks.
 
     With several ranks this is a collective: all of them must call it with the same gradients.
+
+    Args:
+        closure: Given exactly if the optimizer `needs_closure`.
     """
-    if ranks.size > 1 and isinstance(optimizer, RuleOptimizer | CombinedOptimizer):
+    if closure is not None and isinstance(optimizer, CombinedOptimizer):
+        optimizer.step(closure, ranks)
+    elif closure is not None:
+        optimizer.step(closure=cast("Any", closure))  # torch declares that it returns a float
+    elif ranks.size > 1 and isinstance(optimizer, RuleOptimizer | CombinedOptimizer):
         optimizer.step(ranks=ranks)
     else:
         optimizer.step()

@@ -419,6 +419,7 @@ class Run(Replica):
             "update": self.progress.update,
             "targets": self._targets,
             **self.logger.count_unpadded(self._targets),
+            **self.logger.count_extra_passes(),
             "total_targets": self.plan.total_targets,
             "training_seconds": self.logger.training_seconds,
             "elapsed_seconds": self.logger.elapsed_seconds,

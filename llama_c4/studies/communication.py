@@ -81,7 +81,7 @@ def _count_bytes(run: RunSummary, record: Record, num_workers: int) -> float | N
         return None
     bytes_per_value = 8 if run.settings.get("runtime.precision") == "float64" else 4
     bytes_per_update = count_all_reduce_bytes(run.num_parameters * bytes_per_value, num_workers)
-    return round(num_updates * bytes_per_update)
+    return round(num_updates * run.passes_per_update * bytes_per_update)
 
 
 def _describe_baseline(worker_counts: set[int]) -> str:

@@ -25,6 +25,7 @@ from torch import Tensor, nn
 
 from llama_c4.config.errors import TrainingError
 from llama_c4.data.batch import Batch
+from llama_c4.optim.optimizer import reject_closure
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS
 from llama_c4.runtime.distributed.traffic import count_all_reduce_bytes
@@ -67,6 +68,7 @@ class FullBatchEngine(SingleModelEngine):
             accumulator: Sums the micro-batch gradients of the trainable parameters.
             num_micro_batches: Number of micro-batches per update.
         """
+        reject_closure(type(optimizer).__name__, optimizer, "trainer=full_batch")
         self._accumulator = accumulator
         trainable = {name: p for name, p in model.named_parameters() if p.requires_grad}
         self._names = list(trainable)

@@ -22,7 +22,7 @@ from llama_c4.model.custom import unwrap_model
 from llama_c4.model.language_model import is_black_box
 from llama_c4.optim.clipping import compute_clip_scale, gradient_norm, step_with_scaled_gradients, was_clipped
 from llama_c4.optim.custom.evaluation_weights import EvaluationWeights
-from llama_c4.optim.optimizer import get_rule, has_custom_member, set_lr
+from llama_c4.optim.optimizer import Closure, get_rule, has_custom_member, set_lr
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed.communication import CommunicationCounter
 from llama_c4.runtime.distributed.ranks import Ranks
@@ -106,7 +106,12 @@ class SingleModelEngine(Engine):
                     p.grad = p.grad.clone()
 
     def _optimizer_step(
-        self, loss_sum: Tensor, num_targets: int, lrs: Sequence[float | Tensor], update: Update
+        self,
+        loss_sum: Tensor,
+        num_targets: int,
+        lrs: Sequence[float | Tensor],
+        update: Update,
+        closure: Closure | None = None,
     ) -> StepOutcome:
         """Average the accumulated gradient, check for divergence, clip, step the optimizer and clear the gradient.
 
@@ -117,6 +122,7 @@ class SingleModelEngine(Engine):
             loss_sum: Loss summed over the update's tokens, a float64 scalar.
             num_targets: Number of tokens with non-ignored labels in the update.
             lrs: The learning rate, as a sequence of length 1 (see `step_scalars`).
+            closure: For an optimizer that needs one.
         """
         (lr,) = lrs
         if num_targets == 0:
@@ -149,9 +155,10 @@ class SingleModelEngine(Engine):
         if hook is None:
             set_lr(self._optimizer, lr)
         scale = compute_clip_scale(norm, self._max_norm) / divisor
+        skip = self.divergence_check.skip
         with self._limit_compilation():
             step_with_scaled_gradients(
-                self._optimizer, gradients, scale, skip=self.divergence_check.skip, ranks=self._step_ranks
+                self._optimizer, gradients, scale, skip=skip, ranks=self._step_ranks, closure=closure
             )
         self._has_stepped = True
         clipped = was_clipped(norm, self._max_norm)

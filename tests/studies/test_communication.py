@@ -9,6 +9,7 @@ import pytest
 from llama_c4.studies.communication import count_arm_bytes
 from llama_c4.studies.report.plotting.chart import build_chart
 from llama_c4.studies.report.plotting.encoding import format_level
+from llama_c4.studies.report.plotting.flops import count_flops
 from llama_c4.studies.report.plotting.selection import build_plot
 from llama_c4.studies.results.run_summary import Metrics, RunSummary, read_run
 from tests.fake_runs import ENVIRONMENT, UPDATES, write_run
@@ -54,6 +55,14 @@ def test_baseline_on_real_ranks_counts_with_the_fewest_workers(sync: RunSummary)
     on_ranks = replace(sync, result={**sync.result, "bytes_sent": 7})
     counted = count_arm_bytes({"sync": [on_ranks], "a": [decentralize(sync, 8, 1)], "b": [decentralize(sync, 2, 1)]})
     assert counted.bytes_sent["sync"] == MODEL_BYTES * UPDATES
+
+
+def test_extra_gradient_passes_count_in_bytes_and_flops(sync: RunSummary) -> None:
+    records = [{**record, "extra_gradient_passes": record["update"]} for record in sync.records]
+    sam = replace(sync, metrics=Metrics.from_records(records))
+    counted = count_arm_bytes({"sam": [sam], "gossip": [decentralize(sync, 2, 1)]})
+    assert counted.bytes_sent["sam"] == 2 * MODEL_BYTES * UPDATES
+    assert count_flops(sam).per_token == 2 * count_flops(sync).per_token
 
 
 def test_study_without_mixing_has_no_bytes(sync: RunSummary) -> None:

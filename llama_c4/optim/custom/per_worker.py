@@ -17,7 +17,7 @@ from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.optim.clipping import step_with_scaled_gradients
 from llama_c4.optim.custom.evaluation_weights import has_modes
 from llama_c4.optim.named_state import build_named_optimizer_state, check_header, load_optimizer_state
-from llama_c4.optim.optimizer import list_members
+from llama_c4.optim.optimizer import list_members, reject_closure
 from llama_c4.optim.packed_optimizer import SplitRow, WorkerOptimizers
 
 
@@ -61,7 +61,9 @@ class CustomWorkerOptimizers(WorkerOptimizers):
                 p.grad = None
             self._optimizers.append(build(worker, model))
             self._copy_to_arena(worker)  # a constructor may change the weights
-        reject_evaluation_weights(type(self.first_optimizer).__name__, self.first_optimizer)
+        name = type(self.first_optimizer).__name__
+        reject_evaluation_weights(name, self.first_optimizer)
+        reject_closure(name, self.first_optimizer, "a packed topology")
 
     def list_custom(self) -> Sequence[torch.optim.Optimizer]:
         return self._optimizers

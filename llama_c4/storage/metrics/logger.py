@@ -9,6 +9,7 @@ from typing import Any
 
 from llama_c4.runtime.distributed.communication import Communication
 from llama_c4.storage.metrics.records import (
+    EXTRA_PASSES,
     VALIDATION_KINDS,
     Record,
     build_worker_fields,
@@ -74,6 +75,7 @@ class RunLogger:
         self._last_elapsed_seconds = 0.0
         self._rows = 0
         self._num_padding = 0
+        self._num_extra_passes = 0
         self._phases: list[str] = []
         self._has_begun = False
 
@@ -129,6 +131,7 @@ class RunLogger:
         """Add a finished update to the window, and write a training record if one is due."""
         num_targets = outcome.num_targets or update.targets
         self._num_padding += update.targets - num_targets
+        self._num_extra_passes += outcome.extra_passes
         self._window.add(outcome, targets=num_targets)
         self.communication.add(outcome.communication)
         for display in self._displays:
@@ -144,6 +147,10 @@ class RunLogger:
     def count_unpadded(self, targets: int) -> dict[str, int]:
         """Return the field `unpadded_targets` for the run's current `targets`; empty if there was no padding."""
         return {"unpadded_targets": targets - self._num_padding} if self._num_padding else {}
+
+    def count_extra_passes(self) -> dict[str, int]:
+        """Return the field `extra_gradient_passes`; empty if the optimizer has not called a closure."""
+        return {EXTRA_PASSES: self._num_extra_passes} if self._num_extra_passes else {}
 
     def _is_record_due(self, progress: Progress) -> bool:
         return progress.update % self._log_every == 0 or progress.update == self._num_updates
@@ -166,6 +173,7 @@ class RunLogger:
             "epoch": update.epoch,
             "targets": update.end_targets,
             **self.count_unpadded(update.end_targets),
+            **self.count_extra_passes(),
             "loss": window_totals.loss,
             "lr": lr,
             "grad_norm": window_totals.grad_norm,
@@ -255,13 +263,14 @@ class RunLogger:
         }
         if self._num_padding:
             state["padding"] = self._num_padding
-        return state
+        return state | self.count_extra_passes()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the output of `state_dict`. Call before `begin`."""
         self._rows = state["rows"]
         self._window.load_state_dict(state["window"])
         self._num_padding = state.get("padding", 0)
+        self._num_extra_passes = state.get(EXTRA_PASSES, 0)
         self._clock.load_state_dict(state["clock"])
         self._last_training_seconds = state["last_training_seconds"]
         self._last_elapsed_seconds = state["last_elapsed_seconds"]
@@ -269,10 +278,11 @@ class RunLogger:
         self.communication.load_state_dict(state.get("communication"))
 
     def continue_window(self, state: dict[str, Any]) -> None:
-        """Take only the unfinished window, the padding count and the bytes sent from a `state_dict`, for a branch."""
+        """Take only the unfinished window and the counts of padding, passes and bytes from a state, for a branch."""
         self.communication.load_state_dict(state.get("communication"), with_time=False)
         self._window.load_state_dict(state["window"])
         self._num_padding = state.get("padding", 0)
+        self._num_extra_passes = state.get(EXTRA_PASSES, 0)
         # A branch's clock starts at zero, so the window began at a negative time.
         self._last_training_seconds = state["last_training_seconds"] - state["clock"]["training_seconds"]
         self._last_elapsed_seconds = state["last_elapsed_seconds"] - state["clock"]["elapsed_seconds"]

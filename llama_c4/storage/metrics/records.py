@@ -57,6 +57,8 @@ VALIDATION_KINDS = ("validation", "final_validation", "training_sample")
 """Record kinds that have the validation fields."""
 EMA_LOSS = "ema_loss"
 """The field of such records with the loss of the weight EMA. Their other fields never describe the EMA."""
+EXTRA_PASSES = "extra_gradient_passes"
+"""The field of training records and results with the calls of the optimizer's closure so far. It is absent if 0."""
 FIELDS_BY_KIND = {"train": TRAIN_FIELDS, **dict.fromkeys(VALIDATION_KINDS, VALIDATION_FIELDS)}
 """Kind → required fields. Additional fields and kinds are allowed."""
 STOPPED_EARLY = "stopped_early"
@@ -99,6 +101,7 @@ _NUMERIC_FIELDS = {
     "bytes_sent",
     "wait_seconds",
     EMA_LOSS,
+    EXTRA_PASSES,
 }
 _MAX_ERRORS_PER_FILE = 5
 

@@ -39,6 +39,8 @@ class StepOutcome:
     """Training and elapsed time at the end of the update, if it is logged later; see `RunLogger.read_clock`."""
     num_targets: int | None = None
     """Targets of the update without padding, over all ranks; None if the engine does not report them."""
+    extra_passes: int = 0
+    """Further forward and backward passes over the update's data, which the optimizer's closure has run."""
 
 
 @dataclass(frozen=True, kw_only=True)

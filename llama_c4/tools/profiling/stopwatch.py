@@ -56,6 +56,7 @@ class Stopwatch:
         losses: Loss in nats per token after the first update, the warm-up and each window, averaged over workers.
         recompilations: Number of graphs compiled after the warm-up.
         host_syncs: Host-device synchronizations per update; None if not measured, as on a CPU.
+        extra_passes: Calls of the optimizer's closure in the windows.
     """
 
     def __init__(
@@ -96,6 +97,7 @@ class Stopwatch:
         self.phase_seconds: list[dict[str, float]] = []
         self.losses: list[float] = []
         self.host_syncs: float | None = None
+        self.extra_passes = 0
 
     def log_update(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> None:
         """Record the time if this update ends the warm-up or a window."""
@@ -109,6 +111,8 @@ class Stopwatch:
             return
 
         timed_updates = updates_done - self._warmup
+        if timed_updates > 0:
+            self.extra_passes += outcome.extra_passes
         is_window_boundary = timed_updates >= 0 and timed_updates % self._updates == 0
         if updates_done != 1 and not is_window_boundary:
             return

@@ -208,7 +208,9 @@ def _build_result(
 
     # Workers that do not split the batch each process a full batch.
     batch_copies = (num_workers(config.topology) or 1) // config.topology.num_data_shards
-    achieved_flops = batch_copies * batch_tokens / update_seconds * get_family(config.model).flops_per_token
+    passes_per_update = 1 + stopwatch.extra_passes / (len(stopwatch.windows) * updates)
+    tokens_per_update = batch_copies * passes_per_update * batch_tokens
+    achieved_flops = tokens_per_update / update_seconds * get_family(config.model).flops_per_token
     first_update_seconds = stopwatch.first_update - built_time
     return {
         "targets_per_second": batch_tokens / update_seconds,

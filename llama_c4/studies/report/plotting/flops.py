@@ -11,7 +11,7 @@ from llama_c4.studies.results.run_summary import RunSummary
 
 
 class FlopCount(NamedTuple):
-    """The FLOPs of the forward and backward pass. `is_exact` is False for the rule of thumb of a custom model."""
+    """The FLOPs of all forward and backward passes. `is_exact` is False for the rule of thumb of a custom model."""
 
     per_token: int
     is_exact: bool
@@ -21,6 +21,6 @@ def count_flops(run: RunSummary) -> FlopCount | None:
     """Count a run's FLOPs per token. Return None if it has no valid config, as another program's run."""
     try:
         family = get_family(load_config(run.path).model)
-        return FlopCount(family.flops_per_token, family.has_exact_costs)
+        return FlopCount(round(family.flops_per_token * run.passes_per_update), family.has_exact_costs)
     except ConfigError:
         return None

@@ -35,11 +35,16 @@ def explain_missing_curve(run: RunSummary, x: str) -> str:
 def describe_flops(runs_by_name: Iterable[tuple[str, RunSummary]]) -> list[str]:
     """State what the FLOPs include, and for which lines they are an estimate."""
     estimated: dict[str, None] = {}
+    with_closure: dict[str, None] = {}
     for name, run in runs_by_name:
         count = count_flops(run)
         if count is not None and not count.is_exact:
             estimated[name] = None
+        if run.passes_per_update > 1:
+            with_closure[name] = None
     notes = ["FLOPs count the forward and backward passes, without the optimizer."]
+    if with_closure:
+        notes.append(f"They include the extra gradient passes of {format_list(list(with_closure))}.")
     if estimated:
         notes.append(f"Custom models count as 6 × parameters per token: {format_list(list(estimated))}.")
     return notes

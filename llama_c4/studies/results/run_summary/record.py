@@ -17,7 +17,7 @@ from llama_c4.runtime.code_version import predates_shortcut_checks
 from llama_c4.runtime.user_code.record import Versions
 from llama_c4.storage.checkpoint.json_records import Origin
 from llama_c4.storage.checkpoint.paths import is_tuning_run
-from llama_c4.storage.metrics.records import STOPPED_EARLY, Record
+from llama_c4.storage.metrics.records import EXTRA_PASSES, STOPPED_EARLY, Record
 from llama_c4.studies.results.study_roles import StudyRole
 
 SEED_KEY = "runtime.seed"
@@ -388,6 +388,14 @@ class RunSummary:
     def get_records(self, kind: str) -> list[Record]:
         """Return the records of one kind, such as `train` or `validation`."""
         return self.metrics.by_kind.get(kind, [])
+
+    @property
+    def passes_per_update(self) -> float:
+        """The mean number of forward and backward passes over an update's data: 1, plus the calls of a closure."""
+        latest = self.metrics.latest.get("train", {})
+        extra_passes: int | None = latest.get(EXTRA_PASSES)
+        num_updates: int | None = latest.get("update")
+        return 1 + extra_passes / num_updates if extra_passes and num_updates else 1.0
 
     def _get_latest(self, kind: str, field: str) -> Any:
         return self.metrics.latest.get(kind, {}).get(field)
