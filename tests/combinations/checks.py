@@ -211,12 +211,26 @@ def check_new_process(baseline: Baseline) -> None:
     baseline.assert_identical(folder)
 
 
-def check_ranks(baseline: Baseline) -> None:
+def train_on_two_ranks(overrides: list[str], warm: WarmStart) -> Path:
     folder = reserve_folder()
-    command = ["train.py", *baseline.overrides, *locate(folder)]
-    for rank in baseline.warm.start_ranks(command, 2, cwd=Path.cwd(), environment=quiet_environment()):
+    command = ["train.py", *overrides, *locate(folder)]
+    for rank in warm.start_ranks(command, 2, cwd=Path.cwd(), environment=quiet_environment()):
         assert rank.wait() == 0, rank.output()
-    baseline.assert_close(folder)
+    return folder
+
+
+def check_ranks(baseline: Baseline) -> None:
+    baseline.assert_close(train_on_two_ranks(baseline.overrides, baseline.warm))
+
+
+def check_branch_on_ranks(baseline: Baseline) -> None:
+    """Each of two ranks gets its own state back. The state's size does not depend on the number of ranks."""
+    parent = train_on_two_ranks([*baseline.overrides, "training.checkpoint_policy=interval"], baseline.warm)
+    source = f"training.branch_from={parent}/checkpoints/epoch-0001"
+    branch = train_on_two_ranks([source, *list_code_overrides(baseline.row), *QUIET.split()], baseline.warm)
+    assert_same(read_state(branch), read_state(parent))
+    sizes = [read_json(folder / "result.json")["optimizer_state_bytes"] for folder in (parent, baseline.folder)]
+    assert sizes[0] == sizes[1]
 
 
 def check_micro_batch(baseline: Baseline) -> None:
@@ -275,14 +289,17 @@ class Check:
     Attributes:
         selection: The fixed selection checks one row with each of these levels. By default, it checks every row.
         unless: The check does not apply to a row with any of these traits.
+        needs: The check applies only to a row with all of these traits.
     """
 
     run: Callable[[Baseline], None]
     selection: str = ""
     unless: Trait = Trait.NONE
+    needs: Trait = Trait.NONE
 
     def applies_to(self, row: Row) -> bool:
-        return not self.unless & collect_traits(row)
+        traits = collect_traits(row)
+        return self.needs in traits and not self.unless & traits
 
 
 DEPENDS_ON_SPLIT = Trait.DROPOUT | Trait.STATEFUL | Trait.AMPLIFIES_ROUNDING
@@ -309,4 +326,5 @@ CHECKS = {
     "new_process": Check(check_new_process, "engine:awc"),
     "micro_batch": Check(check_micro_batch, "aux_loss", unless=DEPENDS_ON_SPLIT),
     "ranks": Check(check_ranks, "callback", unless=DEPENDS_ON_SPLIT | Trait.ONE_RANK),
+    "branch_on_ranks": Check(check_branch_on_ranks, "optim:sharded", unless=Trait.WORKERS, needs=Trait.OPTIMIZER_CLASS),
 }

@@ -22,6 +22,7 @@ class Trait(Flag):
     ONE_RANK = auto()  # two ranks cannot share the workers
     ONE_MODEL = auto()  # needs an ordinary model
     OPTIMIZER_CLASS = auto()
+    CLOSURE = auto()  # the optimizer computes a second gradient
     FULL_BATCH = auto()
     PACK = auto()  # trains the runs of a sweep together
     NOT_LLAMA = auto()
@@ -29,7 +30,7 @@ class Trait(Flag):
     SCALED = auto()  # muP or CompleteP
     SGD = auto()
     STATEFUL = auto()  # a training pass changes the output of the next
-    DROPOUT = auto()  # draws masks per micro-batch
+    DROPOUT = auto()  # draws masks or labels per micro-batch
     AMPLIFIES_ROUNDING = auto()
     CODE = auto()  # its first override selects code, which a run never inherits from its source
     NO_EXPORT = auto()  # transformers has no such model
@@ -48,6 +49,7 @@ REJECTED = [
     Trait.WORKERS | Trait.ONE_MODEL,
     Trait.NOT_LLAMA | Trait.LLAMA_OPTION,
     Trait.FULL_BATCH | Trait.STATEFUL,
+    Trait.FULL_BATCH | Trait.CLOSURE,
     Trait.SCALED | Trait.SGD,
 ]
 """The documented limits: a run with both traits is an error."""
@@ -72,6 +74,7 @@ WARMUP = "lr_schedule.warmup_steps=2"
 LAB = "tests.combinations.lab"
 USER_CLASS = Trait.CODE | Trait.ONE_MODEL
 USER_OPTIMIZER = Trait.CODE | Trait.OPTIMIZER_CLASS
+CLOSURE = USER_OPTIMIZER | Trait.ONE_MODEL | Trait.CLOSURE
 SCALED = Trait.LLAMA_OPTION | Trait.SCALED
 INDEPENDENT = Trait.WORKERS | Trait.INDEPENDENT
 
@@ -147,6 +150,13 @@ FACTORS: dict[str, dict[str, Level]] = {
         "schedule_free": Level("optim=schedule_free optim.weight_decay=0.3", USER_CLASS),
         "soap": Level("optim=soap optim.precondition_frequency=3", USER_OPTIMIZER | Trait.AMPLIFIES_ROUNDING),
         "custom": Level(f"optim._target_={LAB}.NoisyAdamW optim.weight_decay=0.3", USER_OPTIMIZER),
+        "kept_gradient": Level(f"optim._target_={LAB}.KeepsGradient optim.weight_decay=0", USER_OPTIMIZER),
+        "sharded": Level(f"optim._target_={LAB}.Sharded optim.weight_decay=0", USER_OPTIMIZER | Trait.VARIANT),
+        "sam": Level("optim._target_=sam.SAM optim.weight_decay=0.3", CLOSURE),
+        "sophia": Level(
+            "optim._target_=sophia.Sophia optim.weight_decay=0.3 optim.batch_tokens=64 optim.interval=3",
+            CLOSURE | Trait.DROPOUT | Trait.VARIANT,
+        ),
         "unclipped": Level("optim=adamw optim.grad_clip=null", Trait.VARIANT),
         "accum_adamw": Level("optim=accum_adamw optim.window=3", Trait.VARIANT),
         "anvil": Level("optim=anvil optim.rescaled_from=1194", Trait.FIXED_BUDGET | Trait.VARIANT),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 
 
@@ -31,6 +32,54 @@ class NoisyAdamW(torch.optim.AdamW):
             for parameter in group["params"]:
                 parameter.grad.add_(1e-3 * torch.randn_like(parameter))
         super().step()
+
+
+def normalize(direction: Tensor, state: dict[str, Any]) -> Tensor:
+    """Divide by the root of a running mean of squares."""
+    state["square"] = 0.9 * state.get("square", 1e-4) + 0.1 * direction.square()
+    return direction / state["square"].sqrt()
+
+
+class KeepsGradient(torch.optim.Optimizer):
+    """Extrapolates from the previous gradient, which it keeps without a copy, as MARS does."""
+
+    def __init__(self, params: Any, lr: float) -> None:
+        super().__init__(params, {"lr": lr})
+
+    @torch.no_grad()
+    def step(self, closure: None = None) -> None:
+        for group in self.param_groups:
+            for parameter in group["params"]:
+                state = self.state[parameter]
+                change = parameter.grad - state.get("previous", parameter.grad)
+                parameter.sub_(normalize(parameter.grad + 0.5 * change, state), alpha=group["lr"])
+                state["previous"] = parameter.grad
+
+
+class Sharded(torch.optim.Optimizer):
+    """Each rank updates some of the matrices and keeps their state, as in a distributed Muon. All update the vectors.
+
+    A rank also draws random numbers for its matrices, so the ranks' generators differ.
+    """
+
+    def __init__(self, params: Any, lr: float) -> None:
+        super().__init__(params, {"lr": lr})
+        self.rank = dist.get_rank() if dist.is_initialized() else 0
+        self.world_size = dist.get_world_size() if dist.is_initialized() else 1
+
+    @torch.no_grad()
+    def step(self, closure: None = None) -> None:
+        for group in self.param_groups:
+            for index, parameter in enumerate(group["params"]):
+                is_shared = parameter.dim() < 2
+                owner = self.rank if is_shared else index % self.world_size
+                if owner == self.rank:
+                    state = self.state[parameter]
+                    parameter.sub_(normalize(parameter.grad, state), alpha=group["lr"])
+                    if not is_shared:
+                        state["draw"] = torch.rand(1 + index)
+                if not is_shared and self.world_size > 1:
+                    dist.broadcast(parameter, owner)
 
 
 class Shrink:

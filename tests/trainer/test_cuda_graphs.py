@@ -36,6 +36,7 @@ from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
 from llama_c4.trainer.lanes import Lane
 from llama_c4.trainer.sync import SyncEngine
 from llama_c4.training_plan import Progress, Update
+from tests.combinations.lab import KeepsGradient
 from tests.end_to_end.runs import assert_same
 from tests.tiny_llama import llama_engine, tiny_llama
 from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at
@@ -309,6 +310,46 @@ def test_user_code_added_after_capture_is_not_skipped(change: str) -> None:
     else:
         engine.model.norm = copy(engine.model.norm)
     assert count_replays(range(10, 10 + WARMUP_RUNS + 1)) == (change == "replaced module")  # only after a new capture
+
+
+def custom_engine(optimizer_class: Any, engine_class: Any = SyncEngine) -> Any:
+    model = tiny_llama()
+    optimizer = optimizer_class(model.parameters(), lr=0.01)
+    return engine_class(model, optimizer, tiny_runtime(), grad_clip=None, micro_batch_shape=(3, T))
+
+
+def test_custom_optimizer_may_keep_the_gradients_of_a_replay() -> None:
+    outputs: list[Tensor] = []
+
+    def capture_with_static_outputs(work: Callable[[], None], pool: Any) -> Callable[[], None]:
+        def replay() -> None:
+            work()
+            gradients = graphed.graph_runner._results[None][0]
+            if not outputs:
+                outputs.extend(gradients)
+            gradients[:] = [output.copy_(gradient) for output, gradient in zip(outputs, gradients, strict=True)]
+
+        return replay
+
+    eager = custom_engine(KeepsGradient)
+    graphed = custom_engine(KeepsGradient, partial(GraphedSyncEngine, record=capture_with_static_outputs))
+    for engine in (eager, graphed):
+        train(engine, limit=6)
+    assert outputs and bitwise_equal(weights(graphed.model), weights(eager.model))
+
+
+class AssignsData(torch.optim.SGD):
+    def step(self, closure: None = None) -> None:
+        for p in self.param_groups[0]["params"]:
+            p.data = p.data - 0.01 * p.grad
+
+
+def test_optimizer_that_moves_the_parameters_ends_the_replays() -> None:
+    capture, messages = FakeCapture(), list[str]()
+    engine = custom_engine(AssignsData, partial(GraphedSyncEngine, record=capture))
+    engine.attach(log=messages.append)
+    train(engine, limit=6)
+    assert capture.count == 1 and len(messages) == 1 and "runtime.cuda_graph" in messages[0]
 
 
 @pytest.mark.parametrize(

@@ -24,6 +24,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
+from llama_c4.config.errors import CheckpointError
 from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.data.loading.sharding import RankStream
 from llama_c4.run.build import build_engine
@@ -129,6 +130,11 @@ def callback(name: str, *, affects_training: bool = True) -> list[str]:
     return [f"+callbacks.test._target_={__name__}.{name}", f"+callbacks.test.affects_training={affects_training}"]
 
 
+def optimizer(class_path: str, *arguments: str) -> list[str]:
+    return [f"optim._target_={class_path}", "optim.weight_decay=0", *arguments]
+
+
+SHARDED = [*LLAMA, *optimizer("tests.combinations.lab.Sharded")]
 CASES = {
     "adamw": [*LLAMA, "runtime.loss=chunked"],
     "muon": [*LLAMA, "optim=muon"],
@@ -141,12 +147,15 @@ CASES = {
     "auxiliary loss": [*IRREGULAR, f"+aux_losses.penalty._target_={__name__}.penalty"],
     "freezing callback": [*IRREGULAR, *callback("Meddler")],
     "gradient callback": [*IRREGULAR, *callback("DropGradient")],
+    "kept gradient": [*LLAMA, *optimizer("tests.combinations.lab.KeepsGradient")],
+    "closure": [*IRREGULAR, *optimizer("examples.sam.SAM")],
+    "other loss": [*IRREGULAR, *optimizer("examples.sophia.Sophia", "optim.batch_tokens=5000", "optim.interval=2")],
 }
 
 
 @cache
 def compose(case: str) -> Any:
-    return compose_config([*CASES[case], *COMMON])
+    return compose_config([*(SHARDED if case == "sharded" else CASES[case]), *COMMON])
 
 
 class RandomStream:
@@ -186,6 +195,7 @@ def run(
 ) -> Outcome:
     """Train with buckets so small that even a toy model has several."""
     runtime, outcome, progress = tiny_runtime(ranks=ranks, compile_mode=compile_mode), Outcome(), Progress()
+    torch.manual_seed(0)
     small_buckets = partial(DistributedDataParallel, bucket_cap_mb=0.002)
     with patch.object(gradient_reducer, "DistributedDataParallel", small_buckets):
         engine = build_engine(config, runtime, plan)
@@ -303,6 +313,32 @@ def run_cases(ranks: Ranks, configs: dict[str, Any], checkpoints: list[Checkpoin
     return results
 
 
+def run_custom_optimizers(ranks: Ranks, configs: dict[str, Any], starts: dict[str, Checkpoint]) -> dict[str, Any]:
+    """Train with checkpoints, then resume from one of them and from a single process's checkpoint."""
+    results = {}
+    for case, config in configs.items():
+        saving = run(ranks, config, saves=True)
+        own_start = ranks.broadcast_state(saving.checkpoints[4])  # within the second update
+        results[case] = saving, run(ranks, config, start=own_start), run(ranks, config, start=starts[case])
+    return results
+
+
+def test_custom_optimizers_resume_on_the_same_and_on_other_ranks(warm: WarmStart) -> None:
+    configs = {case: compose(case) for case in ("closure", "sharded")}
+    single = {case: run(SINGLE_PROCESS, config, saves=True) for case, config in configs.items()}
+    starts = {case: outcome.checkpoints[6] for case, outcome in single.items()}
+    results = warm.call_on_ranks(2, run_custom_optimizers, configs, starts)[0]
+    for case, (saving, resumed, from_single) in results.items():
+        assert_close(saving, single[case])
+        assert_close(from_single, single[case])
+        assert_same(resumed.state["model"], saving.state["model"])
+
+    # Only the state that differs between the ranks needs their number.
+    assert_close(run(SINGLE_PROCESS, configs["closure"], start=results["closure"][0].checkpoints[3]), single["closure"])
+    with pytest.raises(CheckpointError, match=r"runtime\.processes=2"):
+        run(SINGLE_PROCESS, configs["sharded"], start=results["sharded"][0].checkpoints[3])
+
+
 @pytest.fixture(scope="module")
 def worlds(warm: WarmStart) -> dict[int, list[dict[str, Any]]]:
     """World size → each rank's results."""
@@ -401,3 +437,8 @@ def test_engine_is_built_without_communication_and_can_be_freed(worlds: Worlds) 
 def test_bytes_are_those_of_a_ring_all_reduce(worlds: Worlds, size: int, factor: float) -> None:
     outcome = worlds[size][0]["adamw"]
     assert outcome.bytes_sent == [factor * sum(weight.nbytes for weight in outcome.state["model"].values())] * 50
+
+
+def test_a_closure_sends_the_gradients_again(worlds: Worlds) -> None:
+    usual = worlds[2][0]["irregular"].bytes_sent
+    assert worlds[2][0]["closure"].bytes_sent == [2 * num_bytes for num_bytes in usual]
