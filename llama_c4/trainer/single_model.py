@@ -191,7 +191,7 @@ class SingleModelEngine(Engine):
                 raise TrainingError(
                     f"update {update.number}: the parameter {name} would never be trained, because it was frozen or "
                     "missing when the optimizer was built. Construct it with requires_grad=True, and freeze it from a "
-                    "callback's on_update_start until it should train."
+                    "callback's on_micro_batch_start until it should train."
                 )
 
     def _is_left_out(self, p: nn.Parameter) -> bool:
