@@ -71,6 +71,8 @@ ON_ONE = {
     ],
     "graph": [*LLAMA, *GRAPH],
     "graph, muon": [*LLAMA, *GRAPH, "optim=muon"],
+    "graph, kept gradient": [*LLAMA, *GRAPH, "optim._target_=tests.combinations.lab.KeepsGradient"],
+    "graph, closure": [*LLAMA, *GRAPH, "optim._target_=examples.sam.SAM"],
     "graph, packed": [
         *PACKED,
         *GRAPH,
