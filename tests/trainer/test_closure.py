@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 import torch
 import torch.nn.functional as F
-from examples.sam import SAM
-from examples.sophia import Sophia
 from torch import Tensor, nn
 
+from examples.sam import SAM
+from examples.sophia import Sophia
 from llama_c4.config.errors import TrainingError
 from llama_c4.optim.optimizer import CombinedOptimizer
 from llama_c4.runtime.stop_signals import Stopped

@@ -131,7 +131,7 @@ def callback(name: str, *, affects_training: bool = True) -> list[str]:
 
 
 def optimizer(class_path: str, *arguments: str) -> list[str]:
-    return [f"optim._target_={class_path}", "optim.weight_decay=0", *arguments]
+    return [f"optim._target_={class_path}", "optim.weight_decay=0", "run.debug=true", *arguments]  # without a trial
 
 
 SHARDED = [*LLAMA, *optimizer("tests.combinations.lab.Sharded")]
