@@ -319,7 +319,8 @@ def run_custom_optimizers(ranks: Ranks, configs: dict[str, Any], starts: dict[st
     for case, config in configs.items():
         saving = run(ranks, config, saves=True)
         own_start = ranks.broadcast_state(saving.checkpoints[4])  # within the second update
-        results[case] = saving, run(ranks, config, start=own_start), run(ranks, config, start=starts[case])
+        resumed = run(ranks, config, start=own_start, saves=True)  # saving changes the order of summation
+        results[case] = saving, resumed, run(ranks, config, start=starts[case])
     return results
 
 
