@@ -31,6 +31,7 @@ class Outcome:
     communication: Communication | None = None
     seconds: tuple[float, float] | None = None
     num_targets: int | None = None
+    extra_passes: int = 0
 
 
 def outcome(loss: float, grad_norm: float = 1.0, *, clipped: bool = False) -> Outcome:
