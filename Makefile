@@ -1,4 +1,4 @@
-# `make demo` and `make test` create .venv and install what they need. PYTHON selects the interpreter (3.11 or newer).
+# `make demo` and `make test` create .venv and install what they need. PYTHON selects its interpreter (3.11 to 3.14).
 PYTHON ?= python3
 BIN := .venv/bin
 WORKERS ?= 2
@@ -23,12 +23,14 @@ setup: $(SETUP)  ## create .venv and install the project with its development to
 
 # Runtime dependencies. A pinned torch is installed first, because an unpinned one may download gigabytes. --no-compile
 # saves a minute: the demo imports only a small part of these packages.
-$(INSTALLED): pyproject.toml constraints.txt
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "llama_c4 needs Python 3.11 or newer; set PYTHON=python3.12")'
-	test -x $(BIN)/python || $(PYTHON) -m venv .venv
+$(INSTALLED): pyproject.toml constraints.txt $(if $(realpath $(BIN)/python),,missing-python)
+	@sh scripts/create_venv.sh $(PYTHON)
 	$(PIP) --no-compile torch
 	$(PIP) --no-compile -e .
 	@touch $@
+
+# Repeats the installation if the interpreter that .venv links to was removed, as by an upgrade of the system.
+.PHONY: missing-python
 
 # Compiling skips a third of the sources, which are rarely imported, and may fail on templates that are not valid Python.
 $(SETUP): $(INSTALLED)
