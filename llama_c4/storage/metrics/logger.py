@@ -10,6 +10,7 @@ from typing import Any
 from llama_c4.runtime.distributed.communication import Communication
 from llama_c4.storage.metrics.records import (
     EXTRA_PASSES,
+    LOST_RECORD,
     VALIDATION_KINDS,
     Record,
     build_worker_fields,
@@ -100,16 +101,30 @@ class RunLogger:
         Args:
             update: The update count at which training resumes, for the displays.
             targets: The token count at which training resumes, for the displays.
-        Raises:
-            CheckpointError: The journal has fewer records than the checkpoint expects.
         """
         self._journal.rewind(self._rows)
+        self._mark_lost_records(update)
         self._on_best(self.best)
         if not self._phases:
             self._memory.resume()
         self._has_begun = True
         for display in self._displays:
             display.advance(update, targets)
+
+    def _mark_lost_records(self, update: int) -> None:
+        """Write a placeholder for each record that the checkpoint counts but the journal lacks.
+
+        Checkpoints and W&B's steps refer to records by their number, so later records must keep theirs.
+        """
+        num_lost = self._rows - self._journal.rows
+        if num_lost == 0:
+            return
+        self.message(
+            f"warning: {self._journal.path} lacks {num_lost} of the {self._rows} records up to update {update}. "
+            "Training is not affected, but the curves have a gap."
+        )
+        for _ in range(num_lost):
+            self._journal.write({"kind": LOST_RECORD, "update": update})
 
     def read_records(self) -> str:
         """Return the text of the journal."""

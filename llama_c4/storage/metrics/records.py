@@ -63,9 +63,12 @@ FIELDS_BY_KIND = {"train": TRAIN_FIELDS, **dict.fromkeys(VALIDATION_KINDS, VALID
 """Kind → required fields. Additional fields and kinds are allowed."""
 STOPPED_EARLY = "stopped_early"
 """For a run that a callback has ended: the status in result.json, and the kind that replaces `final_validation`."""
+LOST_RECORD = "lost_record"
+"""The kind that takes the place of a record that was missing from metrics.jsonl when the run resumed."""
 BUILT_IN_KINDS = (
     *FIELDS_BY_KIND,
     STOPPED_EARLY,
+    LOST_RECORD,
     "aux_losses",
     "consensus",
     "curvature",

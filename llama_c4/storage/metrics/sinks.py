@@ -98,16 +98,7 @@ class JsonlSink:
         os.ftruncate(self._descriptor, self._ends[-1] if self._ends else 0)
 
     def rewind(self, rows: int) -> None:
-        """Truncate the file to its first `rows` rows.
-
-        Raises:
-            CheckpointError: The file has fewer rows.
-        """
-        if rows > self.rows:
-            raise CheckpointError(
-                f"{self.path} has {self.rows} records, but the checkpoint was saved after {rows}. "
-                "Restore the file, or start again with another run.name."
-            )
+        """Truncate the file to at most `rows` rows."""
         self._truncate(rows)
 
     def write(self, record: Record) -> None:
@@ -138,8 +129,8 @@ class JsonlSink:
             raise TrainingError(f"{self.path} cannot be written ({error.strerror})") from error
         if not is_same_file:
             raise TrainingError(
-                f"{self.path} was removed or replaced while the run was writing it. Restore it and run the same "
-                "command to resume from the latest checkpoint, or start again with another run.name."
+                f"{self.path} was removed or replaced while the run was writing it. Restore it if you can, and run "
+                "the same command to resume from the latest checkpoint."
             )
 
     def close(self, exit_code: int) -> None:

@@ -1,14 +1,16 @@
-"""A run whose checkpoints are gone loses none of its records."""
+"""A run whose checkpoints are gone loses none of its records, and one whose records are gone still resumes."""
 
 from __future__ import annotations
 
 import json
 import shutil
 
+import pytest
+
 from llama_c4.commands.main import main
 from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
-from tests.end_to_end.runs import StopAt, records
+from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
 
 SHORT = ["training.total_tokens=1120", "logging.progress=off"]
 
@@ -55,3 +57,25 @@ def test_missing_result_is_written_again_from_the_final_checkpoint(micro, tmp_pa
     loss = json.loads(result.read_text())["loss"]
     result.unlink()
     assert main(["train", *micro, *SHORT]) == 0 and json.loads(result.read_text())["loss"] == loss
+
+
+@pytest.mark.slow
+def test_run_whose_records_lag_or_are_missing_resumes_to_the_same_result(micro, tmp_path):
+    runs = tmp_path / "runs"
+    assert main(["train", *micro, *SHORT]) == 0
+    whole = (runs / "micro").rename(tmp_path / "whole")
+    for num_kept in (1, 0):
+        assert run_training(compose_config([*micro, *SHORT]), stop=StopAt(24)) == 75
+        metrics = runs / "micro" / "metrics.jsonl"
+        lines = metrics.read_text().splitlines(keepends=True)
+        metrics.unlink()
+        if num_kept:
+            metrics.write_text(lines[0] + lines[1][:10])
+        assert main(["train", *micro, *SHORT]) == 0
+        warning = f"lacks {len(lines) - num_kept} of the {len(lines)} records"
+        assert warning in metrics.with_name("run.log").read_text()
+
+        resumed = (runs / "micro").rename(runs / f"kept-{num_kept}")
+        assert records(resumed)[len(lines) :] == records(whole)[len(lines) :]
+        assert_same(final_parts(resumed), final_parts(whole))
+    assert main(["report", str(runs), "--out", str(tmp_path / "report.html")]) == 0

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 import torch
 
-from llama_c4.config.errors import CheckpointError
 from llama_c4.storage.checkpoint.format import read_checkpoint, write_checkpoint
 from llama_c4.storage.metrics.throughput import PeakMemory
 
@@ -232,15 +231,22 @@ def test_records_of_an_attempt_without_a_checkpoint_are_discarded(path: Path) ->
     assert [record["update"] for record in rows(path)] == [5]
 
 
-def test_journal_shorter_than_the_checkpoint_is_rejected(path: Path) -> None:
+def test_records_after_a_gap_keep_their_numbers_in_every_attempt(path: Path, tmp_path: Path) -> None:
     first = MiniLogger(path)
     drive(first, 0, 12)
-    state = first.logger.state_dict()
-    path.unlink()
-    second = MiniLogger(path, begin=False)
-    second.logger.load_state_dict(state)
-    with pytest.raises(CheckpointError, match=r"0 records.* 3"):
-        second.logger.begin()
+    state = round_trip(first.logger.state_dict(), tmp_path)
+    drive(first, 12, 23)
+    expected = without_times(rows(path))
+    expected[1:3] = [{"kind": "lost_record", "update": 12}] * 2
+    path.write_text(path.read_text().splitlines(keepends=True)[0])
+
+    for _ in range(2):  # the first attempt is killed before its next checkpoint
+        resumed = MiniLogger(path, begin=False)
+        resumed.logger.load_state_dict(state)
+        resumed.logger.begin(update=12)
+        resumed.progress.update = 12
+        drive(resumed, 12, 23)
+        assert without_times(rows(path)) == expected
 
 
 def test_changed_log_every_continues_the_open_window(path: Path) -> None:

@@ -60,17 +60,12 @@ def test_corrupt_line_is_reported_and_the_file_is_unchanged(path: Path, line: by
     assert path.read_bytes() == b"".join(lines)
 
 
-@pytest.mark.parametrize("kept", [0, 1, 3])
+@pytest.mark.parametrize("kept", [0, 1, 3, 4])
 def test_rewind_removes_rows_after_the_checkpoint(path: Path, kept: int) -> None:
     sink = JsonlSink(path)
     sink.rewind(kept)
     sink.write({"kind": "train", "update": 100})
     assert [row["update"] for row in rows(path)] == [*[20, 40, 60][:kept], 100]
-
-
-def test_rewind_beyond_the_file_is_rejected(path: Path) -> None:
-    with pytest.raises(CheckpointError, match=r"3 records.* 4"):
-        JsonlSink(path).rewind(4)
 
 
 def test_sync_detects_a_removed_or_replaced_file(path: Path) -> None:
