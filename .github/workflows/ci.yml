@@ -90,3 +90,27 @@ jobs:
           sed -i '/^torch==/d' constraints.txt
           .venv/bin/pip list --format=freeze | grep '^torch==' >> constraints.txt
       - run: make test
+
+  system:
+    name: make test on ${{ matrix.name }}
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        # docs/troubleshooting.md calls both systems untested. Change that once their jobs have passed.
+        include:
+          - name: macOS
+            runner: macos-latest
+          - name: Linux on Arm
+            runner: ubuntu-24.04-arm
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - name: Install the CPU build of PyTorch
+        run: |
+          python -m venv .venv
+          .venv/bin/pip install --no-deps -c constraints.txt --index-url https://download.pytorch.org/whl/cpu torch
+      - run: make test

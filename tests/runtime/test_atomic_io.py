@@ -14,6 +14,7 @@ import pytest
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.runtime import atomic_io
 from tests.checkout import ROOT
+from tests.linux import needs_linux
 
 
 def test_error_keeps_old_file_and_removes_temporary_file(tmp_path: Path) -> None:
@@ -88,6 +89,7 @@ atomic_io.write_json(Path({str(path)!r}), {{"n": {kill_at}}})
     assert exit_codes[-1] == 0 and (exit_codes[0] == -signal.SIGKILL or call != "os.fsync")
 
 
+@needs_linux
 def test_file_group_is_replaced_completely_or_not_at_all(tmp_path: Path) -> None:
     page, figure = tmp_path / "page", tmp_path / "figures" / "one"
     atomic_io.atomic_write_files({figure: b"1", page: b"2"})
@@ -106,6 +108,7 @@ def test_append_truncates_an_incomplete_last_line(tmp_path: Path) -> None:
     assert [json.loads(line) for line in path.read_text().splitlines()] == [{"n": 1}, {"n": 3}]
 
 
+@needs_linux
 def test_write_error_reports_path_and_free_space(tmp_path: Path) -> None:
     with pytest.raises(TrainingError, match=r"none/a\.json .*written.*\(No such file or directory\)$"):
         atomic_io.write_json(tmp_path / "none" / "a.json", {})

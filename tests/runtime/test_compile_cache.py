@@ -12,6 +12,7 @@ import pytest
 from llama_c4.runtime import compile_cache
 from llama_c4.runtime.compile_cache import INDUCTOR_CACHE_VARIABLE
 from tests.compiler import needs_compiler
+from tests.linux import needs_linux
 
 STUB_TORCH = """
 import sys, types
@@ -63,6 +64,7 @@ def get_root(folder: Path) -> Path:
 
 @pytest.mark.release
 @needs_compiler
+@needs_linux
 def test_later_process_reuses_compiled_kernels(tmp_path: Path) -> None:
     compiler, log = tmp_path / "c++", tmp_path / "calls"
     compiler.write_text(f'#!/bin/sh\necho "$@" >> {log}\nexec g++ "$@"\n')
@@ -80,6 +82,7 @@ def test_later_process_reuses_compiled_kernels(tmp_path: Path) -> None:
     assert ".main.cpp" not in log.read_text()
 
 
+@needs_linux
 def test_only_complete_and_portable_files_are_shared(tmp_path: Path) -> None:
     write = """
 import _ctypes

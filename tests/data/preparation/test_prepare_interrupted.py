@@ -31,6 +31,7 @@ from tests.checkout import ROOT
 from tests.data.preparation.setups import SCRIPT
 from tests.data.small_corpus import VOCAB_SIZE, run, shard_bytes, text, write_corpus, write_rows
 from tests.data.tokenization.encoder_workers import children, wait_for_the_end_of
+from tests.linux import needs_linux
 
 
 @pytest.fixture
@@ -212,6 +213,7 @@ def test_a_full_disk_is_a_clear_error_and_the_file_is_closed(
     assert shard_bytes(run(data)) == expected
 
 
+@needs_linux
 def test_a_really_full_device_is_a_clear_error(tmp_path: Path) -> None:
     (tmp_path / "train-00000.writing").symlink_to("/dev/full")
     writer = SplitWriter(
@@ -299,6 +301,7 @@ def large(tmp_path_factory: pytest.TempPathFactory) -> tuple[C4FilesConfig, dict
         (signal.SIGKILL, 0, -signal.SIGKILL),
     ],
 )
+@needs_linux
 def test_signal_stops_all_workers_and_preparation_resumes_identically(
     large: tuple[C4FilesConfig, dict[str, bytes]], tmp_path: Path, number: int, after_shards: int, status: int
 ) -> None:
@@ -335,6 +338,7 @@ def test_sigterm_handler_is_restored(data: C4FilesConfig) -> None:
 
 
 @pytest.mark.slow
+@needs_linux
 def test_an_error_in_the_middle_leaves_no_process(data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch) -> None:
     stop_before_shard(2, monkeypatch, KeyboardInterrupt())
     with pytest.raises(KeyboardInterrupt):

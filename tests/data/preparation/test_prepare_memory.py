@@ -14,6 +14,7 @@ from llama_c4.config.schema import C4FilesConfig
 from tests.checkout import ROOT
 from tests.data.preparation.setups import SCRIPT
 from tests.data.small_corpus import text, write_corpus, write_rows
+from tests.linux import needs_linux
 
 PEAK = (
     SCRIPT
@@ -45,6 +46,7 @@ def corpus(folder: Path, files: int) -> C4FilesConfig:
 
 
 @pytest.mark.release
+@needs_linux
 def test_four_times_the_corpus_takes_the_same_memory(tmp_path: Path) -> None:
     small, large = peak_megabytes(corpus(tmp_path / "1", 2)), peak_megabytes(corpus(tmp_path / "4", 8))
     assert large[0] < 1.1 * small[0]
@@ -52,6 +54,7 @@ def test_four_times_the_corpus_takes_the_same_memory(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@needs_linux
 def test_a_document_of_forty_megabytes_takes_a_bounded_multiple_of_its_size(tmp_path: Path) -> None:
     data = write_corpus(tmp_path)
     usual = peak_megabytes(data)

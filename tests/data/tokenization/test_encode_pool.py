@@ -23,6 +23,7 @@ from llama_c4.data.tokenization.encode_pool import (
 )
 from tests.data.small_corpus import text, tokenizer
 from tests.data.tokenization.encoder_workers import batch, children, wait_for_the_end_of
+from tests.linux import needs_linux
 
 
 @pytest.mark.slow
@@ -37,6 +38,7 @@ def test_batches_keep_their_order_when_a_later_batch_finishes_first() -> None:
 
 
 @pytest.mark.slow
+@needs_linux
 def test_in_flight_batches_are_bounded_and_early_stop_leaves_no_worker() -> None:
     drawn = 0
 
@@ -66,6 +68,7 @@ def test_worker_crash_reaches_the_caller_and_stops_the_pool() -> None:
     assert children() == []
 
 
+@needs_linux
 def test_a_killed_process_is_a_clear_error() -> None:
     with (
         pytest.raises(DataError, match=r"status -9 .*fewer data.prepare_processes"),
@@ -78,6 +81,7 @@ def test_a_killed_process_is_a_clear_error() -> None:
 
 
 @pytest.mark.slow
+@needs_linux
 def test_parent_exception_kills_stuck_workers() -> None:
     with pytest.raises(KeyboardInterrupt), EncoderPool(tokenizer(), processes=2) as pool:
         next(pool.encode_in_order(iter([batch("a"), batch("b")] * 2)))
@@ -88,6 +92,7 @@ def test_parent_exception_kills_stuck_workers() -> None:
 
 
 @pytest.mark.slow
+@needs_linux
 def test_no_process_outlives_a_killed_parent() -> None:
     code = (
         "import sys, time; from tests.data.small_corpus import tokenizer;"

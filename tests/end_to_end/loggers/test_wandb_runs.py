@@ -19,6 +19,7 @@ from llama_c4.storage.metrics.wandb import process as wandb_process
 from llama_c4.storage.metrics.wandb.sink import WandbSink, rebuild_wandb
 from tests.end_to_end.runs import StopAt, records
 from tests.launch.job_arrays import wait_until
+from tests.linux import needs_linux
 from tests.micro_run import micro_overrides
 from tests.processes import children, command
 from tests.storage.metrics.wandb.files import pieces
@@ -106,6 +107,7 @@ class KillsWandb(StopAt):
 
 
 @pytest.mark.slow
+@needs_linux
 def test_training_survives_a_killed_wandb_process(micro_cache: Path, tmp_path: Path) -> None:
     with_wandb = compose_config(build_overrides(micro_cache, tmp_path / "with", "logging.wandb.mode=offline"))
     assert run_training(with_wandb, stop=KillsWandb(20)) == 0
@@ -116,6 +118,7 @@ def test_training_survives_a_killed_wandb_process(micro_cache: Path, tmp_path: P
 
 @pytest.mark.slow
 @pytest.mark.parametrize("overrides", [[], ["logging.wandb.system_metrics=false"]])
+@needs_linux
 def test_system_metrics_describe_the_training_process_unless_turned_off(
     micro_cache: Path, tmp_path: Path, wandb_server: WandbServer, monkeypatch: pytest.MonkeyPatch, overrides: list[str]
 ) -> None:

@@ -20,6 +20,7 @@ from tests.command_line import Start
 from tests.end_to_end.packed.runs import ADAPTIVE, GOSSIP, SEPARATE, packed_overrides, run
 from tests.end_to_end.resume.fork_server import ForkServer
 from tests.end_to_end.runs import assert_same, final_parts, records
+from tests.linux import needs_linux
 from tests.processes import has_ended
 
 ATC = ["topology=packed4_atc"]
@@ -89,6 +90,7 @@ def longer_overrides(topology: list[str], cache: Path, runs: Path) -> list[str]:
 
 
 @pytest.mark.release
+@needs_linux
 def test_kills_at_random_moments_lose_nothing(micro_cache: Path, tmp_path: Path) -> None:
     """One topology is enough: `tests/combinations` shows that checkpoints are complete for the others."""
     folder = tmp_path / "runs" / "micro"

@@ -17,6 +17,7 @@ from tests.checkout import ROOT
 from tests.command_line import quiet_environment
 from tests.compiler import needs_compiler
 from tests.end_to_end.runs import records
+from tests.linux import needs_linux
 from tests.processes import children, command
 
 pytestmark = [pytest.mark.slow, needs_compiler]
@@ -50,6 +51,7 @@ INTERRUPTIONS = [
 
 
 @pytest.mark.release
+@needs_linux
 def test_run_interrupted_during_compilation_resumes(
     micro: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -26,6 +26,7 @@ from llama_c4.trainer import single_model
 from tests.checkout import ROOT
 from tests.command_line import Command, Start, quiet_environment
 from tests.end_to_end.runs import final_parts, records
+from tests.linux import needs_linux
 from tests.micro_run import text_overrides
 from tests.processes import children, has_ended
 from tests.warm_start import Started, WarmStart
@@ -127,6 +128,7 @@ def find_child_rank(process: Started) -> int:
     return pids[0]
 
 
+@needs_linux
 def test_ctrl_z_suspends_all_ranks(micro: list[str], single: Path, tmp_path: Path, start: Start) -> None:
     folder = tmp_path / "runs" / "micro"
     process = start(*micro, "runtime.processes=2", "training.rescue.every_minutes=0", pauses_at=folder / "rescue")
@@ -142,6 +144,7 @@ def test_ctrl_z_suspends_all_ranks(micro: list[str], single: Path, tmp_path: Pat
 
 
 @pytest.mark.parametrize("victim", ["rank 1", "rank 0"])
+@needs_linux
 def test_killed_rank_ends_the_run_which_resumes_with_another_world_size(
     victim: str, micro: list[str], single: Path, tmp_path: Path, start: Start
 ) -> None:
@@ -149,7 +152,7 @@ def test_killed_rank_ends_the_run_which_resumes_with_another_world_size(
     process = start(*micro, "runtime.processes=2", "training.rescue.every_minutes=0", pauses_at=folder / "rescue")
     other = find_child_rank(process)
     process.wait_until_paused()
-    if victim == "rank 0" and sys.platform == "linux":
+    if victim == "rank 0":
         os.kill(other, signal.SIGSTOP)  # even a frozen child ends with rank 0
     os.kill(other if victim == "rank 1" else process.pid, signal.SIGKILL)
     if victim == "rank 1":

@@ -35,6 +35,7 @@ from llama_c4.storage.metrics.console import (
 from llama_c4.storage.metrics.pack_console import PackDisplay
 from llama_c4.storage.metrics.sinks import FINAL_EVALUATION_PHASE
 from tests.checkout import ROOT
+from tests.linux import needs_linux
 from tests.processes import shown_on
 from tests.storage.metrics.runs import PLAN, train
 
@@ -343,7 +344,7 @@ print("survived", file=sys.stderr)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["bar", "plain"])
-@pytest.mark.parametrize("output", ["pipe that closes", "full device", "closed"])
+@pytest.mark.parametrize("output", ["pipe that closes", pytest.param("full device", marks=needs_linux), "closed"])
 def test_broken_stdout_does_not_change_the_exit_code(mode: str, output: str) -> None:
     redirect = {"pipe that closes": "| head -c 100 >/dev/null", "full device": ">/dev/full", "closed": ">&-"}[output]
     script = f"set -o pipefail; {sys.executable} -c '{CHATTY}' {mode} {redirect}"

@@ -9,12 +9,14 @@ import pytest
 from llama_c4.model.llama import build_llama_config, build_model
 from llama_c4.storage.checkpoint.huggingface import export_hugging_face
 from llama_c4.tools.benchmark import peers
+from tests.linux import needs_linux
 from tests.tools.benchmark.commands import Compare
 
 SMALLEST = "--model tiny --context-length 16 --micro-batch-size 2 --rounds 1"
 
 
 @pytest.mark.slow
+@needs_linux
 def test_every_peer_does_the_same_updates_and_is_recorded(compare: Compare) -> None:
     pytest.importorskip("transformers", reason="the peers are those of transformers")
     pytest.importorskip("accelerate", reason="transformers' Trainer needs accelerate")

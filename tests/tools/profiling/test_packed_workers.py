@@ -18,6 +18,7 @@ from llama_c4.tools.profiling.packed_workers import (
     run_packed_benchmark,
 )
 from llama_c4.tools.profiling.protocol import TimingProtocol
+from tests.linux import needs_linux
 from tests.micro_run import DATA, SHAPE
 
 SMALLEST = [*SHAPE, *DATA, "topology=packed4_awc", "training.batch_tokens=192", "training.micro_batch_size=3"]
@@ -25,6 +26,7 @@ SMALLEST += ["optim.lr=0.05", "lr_schedule.warmup_steps=1", "runtime.device=cpu"
 
 
 @pytest.mark.slow
+@needs_linux
 def test_packed_and_sequential_workers_match_and_are_recorded(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

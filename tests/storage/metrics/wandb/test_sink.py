@@ -122,6 +122,7 @@ import os, signal, sys
 from pathlib import Path
 from llama_c4.storage.metrics.wandb.run_identity import WandbRun
 from llama_c4.storage.metrics.wandb.sink import WandbSink
+from tests.linux import needs_linux
 run = WandbRun(id="a", mode="offline")
 sink = WandbSink(Path(sys.argv[1]), run, config={}, count_records=lambda: update, message=print)
 for update in range(1, 51):
@@ -183,6 +184,7 @@ def descendants(name: str) -> list[int]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["wandb-core", "python"])
+@needs_linux
 def test_killed_wandb_process_causes_one_warning(tmp_path: Path, name: str) -> None:
     run, before = Sink(tmp_path / "run"), set(descendants(name))
     run.sink.write(train(1))

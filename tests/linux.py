@@ -1,0 +1,9 @@
+"""The mark for tests that need Linux."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+
+needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux, for /proc or /dev/full")
