@@ -88,7 +88,7 @@ def _find_runs(paths: Sequence[str]) -> list[RunSummary]:
 
 
 def _save_workspace(args: Namespace) -> int:
-    from llama_c4.storage.metrics.wandb.run_identity import DEFAULT_PROJECT, read_run, read_variable
+    from llama_c4.storage.metrics.wandb.run_identity import DEFAULT_PROJECT, find_current_id, read_variable
 
     if args.online or args.offline:
         flag = "--online" if args.online else "--offline"
@@ -109,11 +109,15 @@ def _save_workspace(args: Namespace) -> int:
     runs = _find_runs(paths) if paths else []
     folder_names = [resolve_run_path(arg).resolve().name for arg in paths]
     name = " ".join([WORKSPACE_NAME, *folder_names])
-    run_names = []
+    run_ids = []
     for summary in runs:
-        wandb_run = read_run(summary.path)
-        run_names.append(wandb_run.name if wandb_run and wandb_run.name else summary.name)
-    url = save_workspace(entity, project, name=name, runs=run_names, **select_workspace_settings(runs))
+        if summary.run_id is None:
+            logger.warning(f"{summary.display_path}: left out of the workspace, because its status.json has no run_id")
+        else:
+            run_ids.append(find_current_id(summary.path, run_id=summary.run_id, project=project))
+    if runs and not run_ids:
+        raise CheckpointError(f"{', '.join(paths)}: no run has an id. Pass runs that llama_c4 has trained.")
+    url = save_workspace(entity, project, name=name, run_ids=run_ids, **select_workspace_settings(runs))
     print(f"saved {url}")
     return 0
 

@@ -27,10 +27,14 @@ from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.identity import CHOICES_KEY, parse_choices
 from llama_c4.config.schema import WandbConfig
 from llama_c4.config.stored import load_config
-from llama_c4.runtime.atomic_io import read_json, write_json
+from llama_c4.runtime.atomic_io import explain_write_errors, read_json, write_json
 
 DEFAULT_PROJECT = "llama-c4"
 WANDB_FILE = "wandb.json"
+REBUILT_SUFFIX = "-rebuilt"
+"""Distinguishes the id of the W&B run that `llama-c4 wandb sync` uploads from the id that training logs to."""
+REBUILT_FILE = Path("wandb", "rebuilt.json")
+"""Has the project and id of that upload, until the run trains again."""
 STUDY_SECTION = "study"
 """The section of the logged config that has `WandbRun.study`."""
 WANDB_ENV_VARS = {
@@ -211,8 +215,37 @@ def load_run(run_dir: Path, *, run_id: str) -> WandbRun | None:
 
 
 def save_run(run_dir: Path, run: WandbRun) -> None:
-    """Write wandb.json. Raises TrainingError if it cannot be written."""
+    """Write wandb.json for a new attempt, which outdates any upload. Raises TrainingError if it cannot be written."""
     write_json(run_dir / WANDB_FILE, asdict(run))
+    with suppress(FileNotFoundError, NotADirectoryError):
+        (run_dir / REBUILT_FILE).unlink()
+
+
+def save_rebuilt_run(run_dir: Path, run: WandbRun) -> None:
+    """Record the W&B run that `llama-c4 wandb sync` has uploaded. Raises TrainingError if that cannot be written."""
+    path = run_dir / REBUILT_FILE
+    with explain_write_errors(path):
+        path.parent.mkdir(exist_ok=True)
+    write_json(path, {"project": run.project, "id": run.id})
+
+
+def find_current_id(run_dir: Path, *, run_id: str, project: str) -> str:
+    """Return the id of the one W&B run that represents a run folder in a project.
+
+    That is the upload of `llama-c4 wandb sync`, which has every record, or else the run that training has logged to.
+    For a folder that has neither, it is the id that an upload will get.
+
+    Raises:
+        CheckpointError: A file is corrupt.
+    """
+    if (run_dir / REBUILT_FILE).exists():
+        rebuilt = read_json(run_dir / REBUILT_FILE)
+        if rebuilt["project"] == project:
+            return str(rebuilt["id"])
+    logged = load_run(run_dir, run_id=run_id)
+    if logged is None:
+        return run_id + REBUILT_SUFFIX
+    return logged.id
 
 
 def build_init_arguments(run_dir: Path, run: WandbRun, config: Mapping[str, Any]) -> dict[str, Any]:

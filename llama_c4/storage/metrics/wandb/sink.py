@@ -12,6 +12,7 @@ its original step. Each offline attempt writes a separate `offline-run-*` folder
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import json
 import math
 import os
@@ -23,6 +24,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
@@ -35,6 +37,7 @@ from llama_c4.storage.metrics.wandb import process as wandb_process
 from llama_c4.storage.metrics.wandb.process import SHUTDOWN_SECONDS
 from llama_c4.storage.metrics.wandb.run_identity import (
     DEFAULT_PROJECT,
+    REBUILT_SUFFIX,
     WandbRun,
     apply_settings,
     build_init_arguments,
@@ -42,6 +45,7 @@ from llama_c4.storage.metrics.wandb.run_identity import (
     read_mode,
     read_run,
     read_variable,
+    save_rebuilt_run,
 )
 
 logger = get_logger(__name__)
@@ -52,6 +56,12 @@ WARNING_SECONDS = 90.0
 """Time after which a run or an upload warns that it is still waiting for W&B."""
 REBUILD_SECONDS = 600.0
 """Time that an upload waits for W&B, including any outage."""
+FIRST_START_SECONDS = 15.0
+"""Time that an upload first allows for the W&B run to start. wandb retries the id of a deleted run until that time is
+up, and only then reports the server's answer.
+"""
+_DELETED_ANSWER = "was previously created and deleted"  # https://github.com/wandb/wandb/issues/10669
+_MAX_REBUILT_IDS = 20
 _MAX_PENDING_BYTES = 64 << 20
 _READ_BYTES = 65_536
 
@@ -272,8 +282,9 @@ def rebuild_wandb(
 ) -> str:
     """Upload a run folder's records as one complete W&B run, regardless of what was logged during training.
 
-    The id gets the suffix "-rebuilt", because W&B rejects steps that a run already has. The new run belongs to no
-    sweep. Settings that the run's config leaves unset come from the environment, then from wandb.json.
+    The id gets the suffix "-rebuilt", because W&B rejects steps that a run already has, or "-rebuilt-2" and so on if
+    that run was deleted in W&B. The new run belongs to no sweep. Settings that the run's config leaves unset come from
+    the environment, then from wandb.json.
 
     Args:
         run_dir: The run folder.
@@ -296,12 +307,33 @@ def rebuild_wandb(
         settings = dataclasses.replace(settings, project=None)
     run = read_run(run_dir) or WandbRun(id=_read_run_id(run_dir), mode=mode)
     run = apply_settings(run, settings)
-    run = dataclasses.replace(run, id=f"{run.id}-rebuilt", mode=mode, sweep_id=None, parameters={})
+    first_id = run.id + REBUILT_SUFFIX
+    run = dataclasses.replace(run, id=first_id, mode=mode, sweep_id=None, parameters={})
     if role is not None:
         run = dataclasses.replace(run, study=dict(role))
     if study is not None:
         records.append(study)
-    upload_records(run_dir, run, records, seconds=seconds, summary=summary)
+
+    upload = partial(upload_records, run_dir, records=records, seconds=seconds, summary=summary)
+    for next_number in itertools.count(2):
+        try:
+            upload(run, start_seconds=FIRST_START_SECONDS)
+        except UploadTimeoutError:
+            raise
+        except TrainingError as error:
+            if _DELETED_ANSWER in str(error) and next_number <= _MAX_REBUILT_IDS:
+                logger.info(f"{run_dir}: {run.id} was deleted in W&B, so the upload gets a new id")
+                run = dataclasses.replace(run, id=f"{first_id}-{next_number}")
+                continue
+            if _DELETED_ANSWER in str(error):
+                raise
+            upload(run)  # waits for a slow or unavailable server; any other error occurs again
+        break
+
+    try:
+        save_rebuilt_run(run_dir, run)
+    except TrainingError as error:
+        logger.warning(f"{error}. The run is uploaded, but a workspace of this folder may not show it.")
     return run.id
 
 
@@ -312,11 +344,13 @@ def upload_records(
     *,
     seconds: float = REBUILD_SECONDS,
     summary: Mapping[str, float | None] | None = None,
+    start_seconds: float = wandb_process.INIT_SECONDS,
 ) -> None:
     """Log a run folder's config and the given records to a W&B run, and wait until W&B has finished.
 
     Args:
         summary: Values to add to the summary. Without records, the W&B run keeps its state, such as `failed`.
+        start_seconds: The timeout of `wandb.init`, after which the upload fails with wandb's error.
     Raises:
         TrainingError: W&B is not installed, or failed. An `UploadTimeoutError` if it took more than `seconds`.
     """
@@ -325,8 +359,9 @@ def upload_records(
         raise TrainingError(f"{run_dir} is not writable, but offline W&B files go there. Set WANDB_DIR or log online.")
     config = dataclasses.asdict(load_config(run_dir))
     arguments = build_init_arguments(run_dir, run, config)
+    arguments["settings"] = {"init_timeout": start_seconds}
     if summary and not records:
-        arguments["settings"] = {"x_update_finish_state": False}
+        arguments["settings"]["x_update_finish_state"] = False
 
     pipe = WandbPipe(arguments)
     for number, record in enumerate(records, start=1):
@@ -350,7 +385,7 @@ def upload_records(
         pipe.abandon()
         raise UploadTimeoutError(
             f"{run_dir}: the W&B upload timed out after {seconds:g} seconds. Check that this machine can reach the "
-            "W&B server, and repeat the command."
+            "W&B server and that the run was not deleted there, and repeat the command."
         )
 
 

@@ -88,7 +88,7 @@ def save_workspace(
     project: str,
     *,
     name: str = WORKSPACE_NAME,
-    runs: Sequence[str] = (),
+    run_ids: Sequence[str] = (),
     settings: Sequence[str] = (),
     swept: Mapping[str, Sequence[float]] | None = None,
     group_by: Sequence[str] = (),
@@ -99,7 +99,7 @@ def save_workspace(
         entity: The W&B user or team.
         project: The W&B project.
         name: Name of the view.
-        runs: Names of the runs to show; empty shows all runs in the project.
+        run_ids: Ids of the runs to show; empty shows all runs in the project. Names would also match replaced runs.
         settings: Dotted keys to compare the runs by; empty uses commonly swept hyperparameters.
         swept: Numeric setting → its values, for plots of the final loss. Without `settings`, the learning rate is used.
         group_by: The settings that distinguish recipes. Curves then show the mean and the range of each recipe's seeds.
@@ -132,7 +132,7 @@ def save_workspace(
         sections=sections,
         settings=library.WorkspaceSettings(x_axis="global_step", max_runs=50),
         runset_settings=library.RunsetSettings(
-            filters=expr.And(expr.Metric("Name").isin(list(runs))) if runs else "",
+            filters=expr.And(expr.Metric("ID").isin(list(run_ids))) if run_ids else "",
             pinned_columns=columns,
             groupby=[expr.Config(key) for key in group_by],
         ),

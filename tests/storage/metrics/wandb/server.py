@@ -16,7 +16,8 @@ class WandbServer(ThreadingHTTPServer):
     """A mock server that records what clients upload.
 
     It keeps the rows, summary, settings and exit code of each run, the saved views, the sweep's YAML, and the sweep
-    points that no agent has taken yet. It answers the next requests with the HTTP statuses in `failures`.
+    points that no agent has taken yet. It answers the next requests with the HTTP statuses in `failures`, and rejects
+    the run ids in `deleted` as in https://github.com/wandb/wandb/issues/10669.
     """
 
     def __init__(self) -> None:
@@ -27,6 +28,7 @@ class WandbServer(ThreadingHTTPServer):
         self.runs: dict[str, dict[str, Any]] = defaultdict(dict)
         self.exit_codes: dict[str, int] = {}
         self.failures: list[int] = []
+        self.deleted: set[str] = set()
         self.system_metrics: dict[str, list[dict[str, Any]]] = defaultdict(list)
         self.sweep = ""
         self.points: list[dict[str, Any]] = []
@@ -118,7 +120,12 @@ class _Handler(BaseHTTPRequestHandler):
             request = json.loads(content)
             operation = re.match(r"\s*(?:query|mutation)\s+(\w+)", request["query"])
             name = operation[1] if operation and "upsertView" not in request["query"] else request["query"]
-            answer = {"data": self.server.answer(name, request.get("variables") or {})}
+            variables = request.get("variables") or {}
+            if name == "UpsertBucket" and variables.get("name") in self.server.deleted:
+                message = f"run {variables['name']} was previously created and deleted; try a new run id"
+                self._respond({"errors": [{"message": message}]}, 409)
+                return
+            answer = {"data": self.server.answer(name, variables)}
         elif stream := re.fullmatch(r"/files/[^/]+/[^/]+/([^/]+)/file_stream", self.path):
             self.server.take(stream[1], json.loads(content).get("files") or {})
             if (code := json.loads(content).get("exitcode")) is not None:

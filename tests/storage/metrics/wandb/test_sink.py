@@ -28,10 +28,17 @@ from llama_c4.run.compose import compose_config
 from llama_c4.storage.metrics.sinks import JsonlSink
 from llama_c4.storage.metrics.wandb import process as wandb_process
 from llama_c4.storage.metrics.wandb import sink as wandb_sink
-from llama_c4.storage.metrics.wandb.run_identity import WandbRun, build_init_arguments
+from llama_c4.storage.metrics.wandb.run_identity import (
+    WandbRun,
+    build_init_arguments,
+    find_current_id,
+    save_rebuilt_run,
+    save_run,
+)
 from llama_c4.storage.metrics.wandb.sink import WandbPipe, WandbSink, build_log_item, rebuild_wandb
 from llama_c4.storage.metrics.wandb.workspace import CURVES
 from tests.checkout import ROOT
+from tests.linux import needs_linux
 from tests.storage.metrics.wandb.files import pieces, whole_piece
 from tests.storage.metrics.wandb.server import WandbServer
 
@@ -122,7 +129,6 @@ import os, signal, sys
 from pathlib import Path
 from llama_c4.storage.metrics.wandb.run_identity import WandbRun
 from llama_c4.storage.metrics.wandb.sink import WandbSink
-from tests.linux import needs_linux
 run = WandbRun(id="a", mode="offline")
 sink = WandbSink(Path(sys.argv[1]), run, config={}, count_records=lambda: update, message=print)
 for update in range(1, 51):
@@ -386,6 +392,10 @@ def test_sweep_workspace_compares_runs_by_the_swept_settings(tmp_path: Path, wan
         (tmp_path / "sweep" / name).mkdir(parents=True)
         config = compose_config(["experiment=demo", f"optim.weight_decay={decay}", f"run.name={name}"])
         (tmp_path / "sweep" / name / "config.yaml").write_text(to_yaml(config))
+        (tmp_path / "sweep" / name / "status.json").write_text(json.dumps({"run_id": f"id-{name}"}))
+    save_run(tmp_path / "sweep" / "a", WandbRun(id="live", mode="online", project="mine"))
+    replaced = shutil.copytree(tmp_path / "sweep" / "a", tmp_path / "sweep" / "a.old-1")
+    save_run(replaced, WandbRun(id="replaced", mode="online", project="mine"))
     assert main(["wandb-workspace", "lab/mine", str(tmp_path / "sweep")]) == 0
     (view,) = wandb_server.views
     section = json.loads(view["spec"])["section"]
@@ -399,7 +409,18 @@ def test_sweep_workspace_compares_runs_by_the_swept_settings(tmp_path: Path, wan
         "summary:final_validation/loss",
         "config:optim.value.weight_decay",
     ]
-    assert '["a", "b"]' in json.dumps(runs["filters"])
+    # W&B calls a run's id its `name`, and its name `displayName`.
+    (selection,) = runs["filters"]["filters"]
+    assert (selection["key"]["name"], selection["value"]) == ("name", ["live", "id-b-rebuilt"])
+
+
+def test_upload_represents_its_folder_in_its_project_until_the_run_trains_again(tmp_path: Path) -> None:
+    save_run(tmp_path, ONLINE)
+    save_rebuilt_run(tmp_path, dataclasses.replace(ONLINE, id="abc123-rebuilt"))
+    assert find_current_id(tmp_path, run_id="abc123", project="tests") == "abc123-rebuilt"
+    assert find_current_id(tmp_path, run_id="abc123", project="other") == "abc123"
+    save_run(tmp_path, ONLINE)
+    assert find_current_id(tmp_path, run_id="abc123", project="tests") == "abc123"
 
 
 @pytest.mark.slow
@@ -416,6 +437,7 @@ def test_workspace_groups_seeds_by_the_logged_names(tmp_path: Path, wandb_server
         config = compose_config([f"{key}={value}" for key, value in zip(axes, values, strict=True)])
         (folder := tmp_path / "sweep" / str(number)).mkdir(parents=True)
         (folder / "config.yaml").write_text(to_yaml(config))
+        (folder / "status.json").write_text(json.dumps({"run_id": f"id-{number}"}))
     assert (
         build_init_arguments(folder, OFFLINE, dataclasses.asdict(config))["config"]["choices"]["optim"]
         == "adamw_b2_095"
@@ -472,10 +494,26 @@ def test_wandb_sync_outlasts_the_shutdown_timer_in_an_outage(
     assert "SHUTDOWN_SECONDS = 60" in source
     script(finished, monkeypatch, source.replace("SHUTDOWN_SECONDS = 60", "SHUTDOWN_SECONDS = 0"))
     monkeypatch.setattr(wandb_sink, "WARNING_SECONDS", 0)
+    monkeypatch.setattr(wandb_sink, "FIRST_START_SECONDS", 0.001)
+    monkeypatch.delenv("WANDB_SERVICE", raising=False)
     wandb_server.failures += [429] * 50
     assert main(["wandb", "sync", "--online", str(finished)]) == 0
     assert [row["_step"] for row in wandb_server.rows["abc123-rebuilt"]][:4] == [21, 42, 63, 64]
     assert "600 seconds" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_wandb_sync_gives_a_deleted_run_a_new_id_and_uploads_the_others(
+    finished: Path, wandb_server: WandbServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(wandb_sink, "FIRST_START_SECONDS", 2)
+    monkeypatch.delenv("WANDB_SERVICE", raising=False)  # of an earlier workspace, as a command has none
+    second = shutil.copytree(finished, finished.parent / "second")
+    (second / "status.json").write_text('{"state": "finished", "run_id": "other"}')
+    wandb_server.deleted.add("abc123-rebuilt")
+    assert main(["wandb", "sync", "--online", str(finished.parent)]) == 0
+    assert {run for run, rows in wandb_server.rows.items() if rows} == {"abc123-rebuilt-2", "other-rebuilt"}
+    assert find_current_id(finished, run_id="abc123", project="mine") == "abc123-rebuilt-2"
 
 
 def test_wandb_sync_names_its_timeout_and_does_not_wait_again_for_each_run(
