@@ -18,6 +18,8 @@ from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.run.build import resolve_micro_batch_size
 from llama_c4.run.checks.estimate import build_run_plan
 from llama_c4.run.probes import SharedContext
+from llama_c4.runtime.compilation import LossFunction
+from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.seeding import fork_global_generators
 from llama_c4.storage.metrics.records import BUILT_IN_KINDS, Record
 from llama_c4.trainer.aux_losses import AuxLosses, build_aux_loss
@@ -73,18 +75,7 @@ def build_callback_runner(
     callbacks = []
     objective = None
     if config.aux_losses:
-        with fork_global_generators(seed, "auxiliary losses", device=runtime.device):
-            losses = {name: build_aux_loss(name, entry) for name, entry in sorted(config.aux_losses.items())}
-        for loss in losses.values():
-            if isinstance(loss.function, nn.Module):
-                loss.function.to(runtime.device)
-        objective = AuxLosses(
-            losses,
-            engine.model,
-            cross_entropy=engine.loss_function,
-            micro_batch_shape=(resolve_micro_batch_size(config, runtime.ranks), config.model.context_length),
-            compile_mode=runtime.compile_mode,
-        )
+        objective = build_aux_losses(config, runtime, engine.model, engine.loss_function)
         callbacks.append(NamedCallback("aux_losses", "aux_losses", objective, affects_training=True))
 
     # The recipe identity ignores the order of keys, so the order of the calls must not depend on it.
@@ -96,6 +87,23 @@ def build_callback_runner(
     context = TrainingContext(config, folder, model, engine.optimizer, shared.plan.num_updates, runtime.ranks.rank)
     return CallbackRunner(
         callbacks, context, engine, progress, seed=seed, log_record=log_record, log=log, loss_function=objective
+    )
+
+
+def build_aux_losses(config: RunConfig, runtime: Runtime, model: nn.Module, cross_entropy: LossFunction) -> AuxLosses:
+    """Build the training objective of a model from its summed cross-entropy and the run's auxiliary losses."""
+    seed = broadcast_to_workers(config.runtime.seed, 1)[0]
+    with fork_global_generators(seed, "auxiliary losses", device=runtime.device):
+        losses = {name: build_aux_loss(name, entry) for name, entry in sorted(config.aux_losses.items())}
+    for loss in losses.values():
+        if isinstance(loss.function, nn.Module):
+            loss.function.to(runtime.device)
+    return AuxLosses(
+        losses,
+        model,
+        cross_entropy=cross_entropy,
+        micro_batch_shape=(resolve_micro_batch_size(config, runtime.ranks), config.model.context_length),
+        compile_mode=runtime.compile_mode,
     )
 
 

@@ -34,6 +34,17 @@ class CompilationError(ConfigError):
     """This machine cannot compile, or the compiler was killed."""
 
 
+class TracingError(CompilationError):
+    """Dynamo cannot convert the function's Python code to a graph. With `fullgraph`, none of that code has run."""
+
+
+def count_compiled_graphs() -> int:
+    """Count the graphs that this process has compiled; always 0 if this version of torch does not report them."""
+    with SkipIfMissing():
+        return int(torch._dynamo.utils.counters["stats"]["unique_graphs"])
+    return 0
+
+
 def is_compiler_error(error: BaseException) -> bool:
     """Check whether an error comes from torch.compile, either wrapped by `compile_for_shape` or raised in backward."""
     with SkipIfMissing():
@@ -161,6 +172,11 @@ def _call_with_error_handling(compiled: Callable[..., Tensor], *operands: Tensor
         inner = getattr(error, "inner_exception", None)
         if isinstance(inner, torch.OutOfMemoryError):  # autotuning ran out of memory; not a compiler error
             raise inner from None
+        if inner is None:  # the code generator has not run, so its tools and its cache are not to blame
+            raise TracingError(
+                f"runtime.compile: torch.compile failed ({_describe_failure(error)}). To use eager mode, set "
+                "runtime.compile=false."
+            ) from error
         user_cache = clear_shared_cache()
         cache_hint = ""
         if user_cache:

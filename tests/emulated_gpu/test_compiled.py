@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -37,14 +38,14 @@ def emulated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EmulatedGpus]
         yield emulated
 
 
-def train_compiled(config: RunConfig) -> int:
+def train_compiled(config: RunConfig, min_graphs: int = 2) -> int:
     if os.environ.get("TRITON_INTERPRET") == "1":
         from tests.emulated_gpu.interpreter import interpret_triton
 
         interpret_triton()
     CHUNK_ROWS["cuda"] = SOFTMAX_ROWS["cuda"] = 64  # only full chunks take the compiled softmax
     code = train(config)
-    assert counters["stats"]["unique_graphs"] > 1
+    assert counters["stats"]["unique_graphs"] >= min_graphs
     return code
 
 
@@ -57,3 +58,16 @@ def test_losses_match_the_cpu(
     overrides = [*toy, *OVERRIDES, "runtime.compile=true", f"runtime.cuda_graph={has_graph}"]
     assert_exit(train_on_gpus(gpus(size), size, overrides, function=train_compiled))
     assert measure_difference(tmp_path / "run", reference(*OVERRIDES)) <= TOLERANCES["bfloat16"]
+
+
+@pytest.mark.release
+def test_losses_with_a_compiled_auxiliary_loss_match_the_cpu(
+    gpus: Gpus, toy: list[str], reference: Callable[..., Path], tmp_path: Path
+) -> None:
+    overrides = [override for override in OVERRIDES if override != "runtime.loss=chunked"]
+    overrides += ["+aux_losses.z._target_=tests.end_to_end.extensions.plugins.z_loss", "+aux_losses.z.weight=0.1"]
+    train_one_graph = partial(train_compiled, min_graphs=1)
+    ranks = train_on_gpus(gpus(2), 2, [*toy, *overrides, "runtime.compile=true"], function=train_one_graph)
+    assert_exit(ranks)
+    assert "eager mode" not in "".join(ranks[0].output())
+    assert measure_difference(tmp_path / "run", reference(*overrides)) <= TOLERANCES["bfloat16"]

@@ -2,28 +2,16 @@
 
 import os
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
-import torch
 
-from llama_c4.commands.main import main
+from tests.emulated_gpu.counting import train_without_values
 from tests.emulated_gpu.machine import EmulatedGpus
-from tests.emulated_gpu.operators import stop_computing
 
 pytestmark = [pytest.mark.emulated_gpu, pytest.mark.slow]
 
 SHORT_RUN = """data=markov data.train_tokens=300000 data.validation_tokens=200000 data.shard_tokens=65536
 training.total_updates=2 training.epoch_updates=2"""
-
-
-def train_without_values(overrides: list[str]) -> int:
-    def make_up_validation_sums(_: object, sums: list[torch.Tensor]) -> None:
-        sums[0].copy_(torch.tensor([[20.0], [1.0]]).expand_as(sums[0]))
-
-    stop_computing()
-    with patch("llama_c4.runtime.distributed.ranks.Ranks.all_reduce", make_up_validation_sums):
-        return main(["prepare", *overrides]) or main(["train", *overrides])
 
 
 def start(emulated: EmulatedGpus, folder: Path, model: str, **variables: str) -> dict:

@@ -11,6 +11,7 @@ import torch
 from torch._inductor import config
 
 from llama_c4.tools.benchmark.traffic import Speeds, Traffic, _record_generated_kernels, main
+from tests.emulated_gpu.counting import skip_autotuning
 from tests.emulated_gpu.instructions import count_instructions
 from tests.emulated_gpu.machine import EmulatedGpus
 from tests.emulated_gpu.operators import stop_computing
@@ -76,3 +77,23 @@ def test_a_20m_update_stays_within_its_traffic_memory_and_instructions(emulated:
     print("instructions per logit:", instructions_per_logit)
     # An H200 can issue 32 instructions in the time that it reads and writes a bfloat16 logit.
     assert 10 < min(instructions_per_logit) <= 32 and max(instructions_per_logit) <= 42
+
+
+def format_20m_traffic(overrides: list[str]) -> str:
+    stop_computing()
+    skip_autotuning()
+    with redirect_stdout(io.StringIO()) as output:
+        main(["model=20m", "data=markov", "runtime=gpu", *overrides])
+    return output.getvalue()
+
+
+@pytest.mark.release
+def test_z_loss_adds_at_most_15_percent_to_a_20m_update(emulated: EmulatedGpus) -> None:
+    gigabytes, milliseconds = {}, {}
+    for name, overrides in {"built-in": [], "z-loss": ["+aux_losses.z._target_=examples.z_loss.ZLoss"]}.items():
+        table = emulated.call(format_20m_traffic, overrides)
+        print(table)
+        totals = table.splitlines()[-2].split()
+        gigabytes[name], milliseconds[name] = float(totals[0]), float(totals[2])
+    assert gigabytes["built-in"] < gigabytes["z-loss"] <= 1.15 * gigabytes["built-in"]
+    assert milliseconds["z-loss"] <= 1.15 * milliseconds["built-in"]

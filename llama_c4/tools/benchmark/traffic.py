@@ -7,7 +7,7 @@ operand sizes. Each operand counts once, with the number of elements that the ke
 mutates it. No cache reuse between kernels is assumed. A kernel's minimum time is the larger of its memory time and its
 matmul time, at the speed for its dtype. Other instructions are not counted, so the time is too low for kernels that are
 bound by them, such as the backward passes of RoPE and SwiGLU (see docs/appendix/results.md). Kernels inside a CUDA
-graph are not counted.
+graph are not counted. The update includes auxiliary losses, but not callbacks.
 """
 
 from __future__ import annotations

@@ -31,6 +31,7 @@ from llama_c4.run.checks.data import open_run_cache
 from llama_c4.run.checks.estimate import build_plan_without_schedule_checks, estimate_run_memory
 from llama_c4.run.checks.memory_fit import resolve_auto
 from llama_c4.run.checks.shortcuts import check_shortcuts
+from llama_c4.run.extensions import build_aux_losses
 from llama_c4.run.replica import NoCheckpoints
 from llama_c4.runtime.device_and_precision import Runtime, count_usable_threads
 from llama_c4.runtime.environment_record import describe_environment
@@ -46,6 +47,7 @@ from llama_c4.tools.profiling.workload import random_batch
 from llama_c4.trainer.engine import Engine
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.loop import Logger, Stream, train
+from llama_c4.trainer.single_model import SingleModelEngine
 from llama_c4.training_plan import Progress, TrainingPlan, Update
 
 
@@ -149,11 +151,14 @@ def train_briefly(config: RunConfig, runtime: Runtime, updates: int, on_update: 
 
 
 def _build_calibrated_engine(config: RunConfig, runtime: Runtime, plan: TrainingPlan, stream: Stream) -> Engine:
-    """Build the run's engine.
+    """Build the run's engine, with its auxiliary losses but without its callbacks.
 
     A full-batch engine is calibrated on one gradient, because fixed-point accumulation needs the gradients' scale.
     """
     engine = build_engine(config, runtime, plan)
+    if config.aux_losses:
+        assert isinstance(engine, SingleModelEngine)  # guaranteed by config validation
+        engine.loss_function = build_aux_losses(config, runtime, engine.model, engine.loss_function)
     if isinstance(engine, FullBatchEngine):
         num_sequences = min(count_micro_step_sequences(config), plan.batch_sequences)
         gradients = engine.compute_gradients(stream.batch(0, num_sequences))[1]

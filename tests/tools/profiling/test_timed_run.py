@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from llama_c4.config.errors import TrainingError
 from llama_c4.run.compose import compose_config
 from llama_c4.runtime.device_and_precision import build_runtime
 from llama_c4.tools.profiling.timed_run import train_briefly
@@ -19,3 +20,10 @@ def test_full_batch_trains_with_every_accumulator(accumulator: str) -> None:
     done: list[Update] = []
     train_briefly(config, build_runtime(config.runtime), 2, done.append)
     assert [update.number for update in done] == [1, 2]
+
+
+def test_auxiliary_losses_are_part_of_the_measured_update() -> None:
+    unusable_loss = "+aux_losses.a._target_=tests.end_to_end.extensions.plugins.detached"
+    config = compose_config([*SHAPE, *DATA, unusable_loss, "runtime=cpu", "runtime.threads=1"])
+    with pytest.raises(TrainingError, match=r"aux_losses\.a"):
+        train_briefly(config, build_runtime(config.runtime), 1, lambda update: None)
