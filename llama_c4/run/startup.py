@@ -22,8 +22,9 @@ from llama_c4.run.checkpointing import check_latest_checkpoint
 from llama_c4.run.checks.config_and_inputs import collect_errors
 from llama_c4.run.checks.data import RunInputs
 from llama_c4.run.checks.estimate import find_batch_limit, resolve_loss_backend
-from llama_c4.run.checks.memory_fit import check_memory
-from llama_c4.run.checks.model import check_custom_model
+from llama_c4.run.checks.memory_fit import check_memory, should_measure_memory
+from llama_c4.run.checks.memory_probe import fit_to_measured_memory
+from llama_c4.run.checks.model import check_model_passes, select_shortcuts
 from llama_c4.run.checks.orthogonalization_cost import warn_of_float32_orthogonalization
 from llama_c4.run.data_parallel.consistency import compare_runtimes
 from llama_c4.run.hydra.job import find_active_job, scratch_job
@@ -75,9 +76,16 @@ def set_up_device(
     )
     if errors:
         raise ConfigError(*errors)
-    if isinstance(config.model, CustomModelConfig):
-        with scratch_job(find_active_job(state.folder)):
-            runtime = check_custom_model(config, runtime)
+
+    is_custom_model = isinstance(config.model, CustomModelConfig)
+    measures_memory = should_measure_memory(config, runtime)
+    with scratch_job(find_active_job(state.folder)) if is_custom_model or measures_memory else nullcontext():
+        if is_custom_model:
+            runtime = select_shortcuts(config, runtime)
+        if measures_memory:
+            config, runtime = fit_to_measured_memory(state.config, runtime, resumed=resumed_folder)
+        if is_custom_model:
+            runtime = check_model_passes(config, runtime)
     warn_of_float32_orthogonalization(state.config, runtime, state.folder)
     return config, runtime
 

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from dataclasses import dataclass
 from functools import cache
+from itertools import pairwise
 from typing import Literal
 
 from llama_c4.config.errors import ConfigError
@@ -66,6 +69,12 @@ def build_plan_without_schedule_checks(config: RunConfig) -> TrainingPlan:
             f"{fixed_tokens}."
         )
     return plan
+
+
+def list_update_sizes(plan: TrainingPlan) -> list[int]:
+    """List the numbers of sequences in the plan's updates. The last update of an epoch may be smaller."""
+    remainders = {(end - start) % plan.batch_sequences for start, end in pairwise((0, *plan.boundaries))}
+    return [plan.batch_sequences, *sorted(remainders - {0})]
 
 
 def find_batch_limit(config: RunConfig, plan: TrainingPlan) -> str | None:
@@ -142,14 +151,11 @@ def estimate_run_memory(config: RunConfig, device_type: str) -> int:
     """
     precision = _assume_precision(config, device_type)
     measurements = list_measured_dynamics(config.dynamics)
-    batch_sequences = max(1, config.model_batch_sequences)
-    if config.has_divisible_batch:
-        batch_sequences = -(-batch_sequences // world_size(config.runtime))  # a rank's share
     training_bytes = estimate_memory_bytes(
         config.model,
-        micro_batch_size=min(batch_sequences, config.training.micro_batch_size),
+        micro_batch_size=count_micro_batch_sequences(config),
         precision=precision,
-        loss=_assume_loss(config, device_type),
+        loss=assume_loss(config, device_type),
         device_type=device_type,
         compiled=should_compile(config.runtime, device_type),
         num_workers=_count_rank_workers(config),
@@ -174,10 +180,70 @@ def estimate_validation_memory(config: RunConfig, device_type: str, *, batch_siz
         batch_size=batch_size,
         context_length=config.evaluation.context_length or config.model.context_length,
         precision=precision,
-        loss=_assume_loss(config, device_type),
+        loss=assume_loss(config, device_type),
         device_type=device_type,
         num_workers=_count_rank_workers(config),
     )
+
+
+@dataclass(frozen=True)
+class MeasuredMemory:
+    """The peak bytes of eager passes on a GPU, with the weights and their gradients; see `memory_probe`.
+
+    Attributes:
+        training: Loss implementation → number of sequences → bytes. Empty if the measurement has failed.
+        validation: The same for validation.
+    """
+
+    training: Mapping[str, Mapping[int, int]]
+    validation: Mapping[str, Mapping[int, int]]
+
+    def estimate_training(self, config: RunConfig, num_sequences: int) -> int:
+        """Estimate the run's peak during an eager micro-step on this many sequences."""
+        return _add_training_state(config, self.training, num_sequences)
+
+    def estimate_validation(self, config: RunConfig, num_sequences: int) -> int:
+        """Estimate the run's peak during an eager validation batch of this many sequences."""
+        return _add_training_state(config, self.validation, num_sequences)
+
+
+def _add_training_state(config: RunConfig, peaks_by_loss: Mapping[str, Mapping[int, int]], num_sequences: int) -> int:
+    """Add what a run keeps besides the model to the peak of a pass. Return 0 if nothing was measured."""
+    if not peaks_by_loss:
+        return 0
+    precision = _assume_precision(config, "cuda")
+    measurements = list_measured_dynamics(config.dynamics)
+    state_bytes = 2 * _count_parameter_bytes(config)  # the optimizer's moments
+    state_bytes += estimate_additional_memory_bytes(config.model, config.trainer, measurements, precision=precision)
+    state_bytes += _estimate_bucket_bytes(config) + estimate_ema_bytes(config)
+    return state_bytes + interpolate_peak(peaks_by_loss[assume_loss(config, "cuda")], num_sequences)
+
+
+def interpolate_peak(peaks: Mapping[int, int], num_sequences: int) -> int:
+    """Evaluate the piecewise linear function through (0, 0) and the peaks. Its last piece continues without a limit."""
+    points = [(0, 0), *sorted(peaks.items())]
+    pieces = list(pairwise(points))
+    enclosing = (piece for piece in pieces if num_sequences <= piece[1][0])
+    (small_size, small_bytes), (large_size, large_bytes) = next(enclosing, pieces[-1])
+    bytes_per_sequence = max(0, large_bytes - small_bytes) / (large_size - small_size)
+    return round(large_bytes + bytes_per_sequence * (num_sequences - large_size))
+
+
+def count_micro_batch_sequences(config: RunConfig) -> int:
+    """Count the sequences of a rank's largest forward pass in training."""
+    batch_sequences = max(1, config.model_batch_sequences)
+    if config.has_divisible_batch:
+        batch_sequences = -(-batch_sequences // world_size(config.runtime))  # a rank's share
+    return min(batch_sequences, config.training.micro_batch_size)
+
+
+def count_eager_sequences(config: RunConfig) -> int:
+    """Count the sequences of the largest micro-batch that is certain to run eagerly on a GPU; 0 if there is none."""
+    full_size = count_micro_batch_sequences(config)
+    if not should_compile(config.runtime, "cuda"):
+        return full_size
+    update_sizes = list_update_sizes(build_plan_without_schedule_checks(config))
+    return max(size % full_size for size in update_sizes)  # only the full size is compiled
 
 
 def _estimate_worker_copy_bytes(config: RunConfig) -> int:
@@ -219,7 +285,8 @@ def _count_exchange_rows(config: RunConfig) -> int:
     return min(total_workers - rank_workers, rank_workers * peers_per_worker)
 
 
-def _assume_loss(config: RunConfig, device_type: str) -> Literal["plain", "chunked"]:
+def assume_loss(config: RunConfig, device_type: str) -> Literal["plain", "chunked"]:
+    """Return the cross-entropy implementation that the model is expected to use."""
     return resolve_loss_backend(config, device_type) if get_family(config.model).can_fuse_head else "plain"
 
 

@@ -10,7 +10,6 @@ import pickle
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
-from itertools import pairwise
 from typing import Any, cast
 
 import torch
@@ -29,8 +28,8 @@ from llama_c4.model.language_model import LinearHeadModel
 from llama_c4.model.ops.attention import WINDOW_UNIT
 from llama_c4.model.probe_pass import randomize_constant_parameters
 from llama_c4.run.build import build_run_model, resolve_micro_batch_size
-from llama_c4.run.checks.estimate import build_run_plan
-from llama_c4.run.checks.memory_fit import check_memory
+from llama_c4.run.checks.estimate import build_run_plan, list_update_sizes
+from llama_c4.run.checks.memory_fit import check_memory, should_measure_memory
 from llama_c4.run.checks.shortcuts import SHORT_LENGTH, check_shortcuts
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.seeding import fork_global_generators, make_generator
@@ -54,10 +53,23 @@ def check_custom_model(config: RunConfig, runtime: Runtime) -> Runtime:
     Raises:
         ConfigError: The model fails, returns no logits, sees future tokens, or lacks what a setting needs.
     """
+    return check_model_passes(config, select_shortcuts(config, runtime))
+
+
+def select_shortcuts(config: RunConfig, runtime: Runtime) -> Runtime:
+    """Take the first step of `check_custom_model`: turn off the shortcuts that the model cannot use."""
     if config.run.debug:  # a breakpoint must first stop at a real batch
         return _avoid_unchecked_recomputation(config, runtime)
     runtime = check_shortcuts(config, runtime)
-    _check_memory_without_shortcuts(config, runtime)
+    if not should_measure_memory(config, runtime):
+        _check_memory_without_shortcuts(config, runtime)
+    return runtime
+
+
+def check_model_passes(config: RunConfig, runtime: Runtime) -> Runtime:
+    """Take the second step of `check_custom_model`, which needs the run's final micro-batch size."""
+    if config.run.debug:
+        return runtime
     with fork_global_generators(0, "model check", device=runtime.device):
         check = _ModelCheck(config, runtime)
         warnings = [f"warning: {check.subject}: {problem}" for problem in check.run()]
@@ -128,11 +140,8 @@ class _ModelCheck:
         plan = build_run_plan(self._config)
         rank_rows = resolve_micro_batch_size(self._config, ranks)
         step_rows = rank_rows * ranks.size
-        # The last update of an epoch may be smaller than the others.
-        last_sizes = {(end - start) % plan.batch_sequences for start, end in pairwise((0, *plan.boundaries))}
-        update_sizes = [plan.batch_sequences, *sorted(last_sizes)]
         # With these sizes, the last micro-step has no sequence left for the last rank.
-        uneven = [size for size in update_sizes if 0 < size % step_rows <= step_rows - rank_rows]
+        uneven = [size for size in list_update_sizes(plan) if 0 < size % step_rows <= step_rows - rank_rows]
 
         problem = "it calls torch.distributed, but a rank without data skips the model"
         if uneven:
@@ -239,6 +248,8 @@ class _ModelCheck:
                 yield "the output looks like probabilities, but is used as logits. Remove the final softmax."
 
     def _check_chunked_loss(self) -> Iterator[str]:
+        if should_measure_memory(self._config, self._runtime):
+            return
         model = self._model
         if model.config.name != "custom" and model.loss_impl == "chunked" and model.find_fused_head_model() is None:
             yield (
