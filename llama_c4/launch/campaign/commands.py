@@ -21,6 +21,7 @@ from llama_c4.launch.campaign.driver import list_folder_errors, open_campaign, s
 from llama_c4.launch.campaign.jobs import prepare_submission
 from llama_c4.launch.campaign.paths import DEFINITION_FILE, REPORT_FILE
 from llama_c4.launch.campaign.plans import read_candidates, read_plan
+from llama_c4.launch.campaign.promotion import format_min_ok_hint
 from llama_c4.launch.campaign.queued_jobs import lock_campaign, wait_for_cancelled_jobs
 from llama_c4.launch.campaign.race import format_race_forecast
 from llama_c4.launch.campaign.resources import configure_campaign
@@ -181,7 +182,16 @@ class CampaignFolder(JobFolder):
         return [(None, array_folder(self.folder, stage) / "configs" / "000.yaml")] * array.num_jobs
 
     def describe(self) -> str:
-        return format_status_table(self.statuses, read_results(self._campaign))
+        results = read_results(self._campaign)
+        failed_rounds = {status.array_name for status in self.statuses if status.state == "failed"}
+        parts = [format_status_table(self.statuses, results)]
+        for stage in results:
+            rule = self._campaign.definition.stages[stage.name].promote
+            needs_every_run = rule is not None and rule.min_ok is None and stage.selection is None
+            if needs_every_run and not failed_rounds.isdisjoint(stage.rounds):
+                hint = format_min_ok_hint(stage.name)
+                parts.append(f"{stage.name}: the promotion waits for the failed runs. If one always fails, {hint}.")
+        return "\n\n".join(parts)
 
     def resume(self, *, accept: bool, trust_code: bool) -> int:
         """Resubmit the jobs whose runs have not ended, and return an exit code as `run_campaign` does."""

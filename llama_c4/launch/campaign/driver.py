@@ -23,7 +23,7 @@ from llama_c4.config.yaml_io import write_tree
 from llama_c4.data.cache import read_manifest as read_cache_manifest
 from llama_c4.launch.campaign.candidates import CandidateRun, adapt_to_campaign, describe_candidates
 from llama_c4.launch.campaign.definition import diff_definitions, load_definition
-from llama_c4.launch.campaign.paths import CLUSTER_FILE, DEFINITION_FILE
+from llama_c4.launch.campaign.paths import CLUSTER_FILE, DEFINITION_FILE, selection_file
 from llama_c4.launch.campaign.plans import (
     read_candidates,
     read_summary,
@@ -208,7 +208,8 @@ def _check_same_campaign(
 ) -> None:
     """Reject the command if the stored campaign has another design, other recipes or another launcher's jobs."""
     stored = open_campaign(folder)
-    differences = diff_definitions(stored.definition, definition)
+    undecided_stages = [stage for stage in stored.definition.stages if not selection_file(folder, stage).exists()]
+    differences = diff_definitions(stored.definition, definition, undecided_stages=undecided_stages)
     if not differences:
         for stage, runs in candidates.items():
             differences += _list_config_changes(folder, stage, runs)

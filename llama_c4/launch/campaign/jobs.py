@@ -40,7 +40,7 @@ def train_and_select(folder: Path, round_name: str, index: int) -> int:
         return train_slot(folder, round_name, index)
     try:
         exit_code = train_slot(folder, round_name, index)
-    except Exception as error:  # the other runs may suffice for a promotion; the error then fails this job
+    except Exception as error:  # this job may be the last of its round; the error then fails it
         if isinstance(error, DivergedError) or not may_restart(job):
             _advance_at_end(job)
         raise
@@ -92,22 +92,8 @@ def _select_at_start(job: JobPaths) -> None:
         while not job.plan.exists():
             current = _find_current_round(campaign)
             with _cancel_later_rounds_on_error(campaign, current, job):
-                _check_no_run_is_interrupted(campaign, current)
                 select_runs(campaign.definition, job.folder, current.name)
         withdraw_surplus(job.folder)
-
-
-def _check_no_run_is_interrupted(campaign: Campaign, round_: JobArray) -> None:
-    """Raise TrainingError if a final promotion would omit a run that was cancelled, or that has got a new job."""
-    stage, _ = campaign.definition.locate_round(round_.name)
-    rule = campaign.definition.stages[stage].promote
-    allows_missing_runs = rule is not None and rule.min_ok is not None
-    # The state of a killed job is unknown where jobs cannot reach the scheduler.
-    if not allows_missing_runs and not _has_ended(campaign, round_, (*DONE_STATES, "failed", "unknown")):
-        raise TrainingError(
-            f"stages.{stage}: nothing is promoted, because a run of {round_.name} was cancelled or has not ended. "
-            f"Continue with `llama-c4 resume {quote_path(campaign.folder)}`."
-        )
 
 
 def _advance_at_end(job: JobPaths) -> None:

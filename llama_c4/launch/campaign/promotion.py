@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from llama_c4.config.errors import TrainingError
 from llama_c4.config.formatting import format_value
 
 Hyperparameters = Mapping[str, Any]
@@ -119,7 +120,26 @@ def format_too_few_error(stage: str, ranking: Sequence[RankedRecipe], min_comple
         f"stages.{stage}: {num_complete} recipes have a loss for every seed, but promote.min_ok is {min_complete}, so "
         f"nothing is promoted. Runs without a loss:{listing}\n"
         "`llama-c4 resume` on the campaign's folder reruns those that failed or were stopped. Runs that diverged need "
-        "other settings, in another --folder."
+        f"other settings, in another --folder. To promote from fewer recipes, {format_min_ok_hint(stage)}."
+    )
+
+
+def require_final_outcomes(stage: str, outcomes: Sequence[Outcome]) -> None:
+    """Raise TrainingError unless every run has a final outcome, so that no machine failure affects a decision."""
+    unfinished = [f"\n  {outcome.label}: {outcome.reason}" for outcome in outcomes if not outcome.is_final]
+    if unfinished:
+        raise TrainingError(
+            f"stages.{stage}: nothing is promoted until these runs finish or diverge:{''.join(unfinished)}\n"
+            "Rerun them with `llama-c4 resume` on the campaign's folder. To continue without a run that always fails, "
+            f"{format_min_ok_hint(stage)}."
+        )
+
+
+def format_min_ok_hint(stage: str) -> str:
+    """Format the instruction that lets a started campaign promote without some of a stage's recipes."""
+    return (
+        f"set stages.{stage}.promote.min_ok to the number of complete recipes that suffices, in the campaign's file "
+        "or in a copy of a built-in one, and repeat the command with that file"
     )
 
 

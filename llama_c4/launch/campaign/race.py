@@ -22,6 +22,7 @@ from llama_c4.launch.campaign.promotion import (
     RankedRecipe,
     format_too_few_error,
     rank_by_loss,
+    require_final_outcomes,
     serialize_recipe,
 )
 from llama_c4.launch.campaign.schema import CampaignDefinition, Promotion
@@ -86,12 +87,8 @@ def analyse_round(definition: CampaignDefinition, folder: Path, stage: str, roun
     if analyses:
         survivors = [serialize_recipe(recipe) for recipe in list_survivors(analyses[-1])]
         outcomes = [outcome for outcome in outcomes if serialize_recipe(outcome.recipe) in survivors]
-    unfinished = [f"\n  {outcome.label}: {outcome.reason}" for outcome in outcomes if not outcome.is_final]
-    if unfinished and rule.min_ok is None:  # `min_ok`, if set, allows incomplete recipes
-        raise TrainingError(
-            f"stages.{stage}: cannot compare the recipes until these runs finish (a race does not replace the seed of "
-            f"a failed run):{''.join(unfinished)}\nRerun them with `llama-c4 resume` on the campaign's folder."
-        )
+    if rule.min_ok is None:
+        require_final_outcomes(stage, outcomes)
     ranking = rank_by_loss(outcomes, ties=rule.ties)
     num_complete = sum(ranked.rank is not None for ranked in ranking)
     min_complete = 1 if analyses else rule.min_complete

@@ -43,8 +43,8 @@ class Promotion:
             settings count once, with their best loss.
         ties: Tie-breaker keys. On equal losses, the recipe with the lower value of the first differing key wins.
             If no key differs, the recipe listed first in the file wins.
-        min_ok: Minimum number of complete recipes; with fewer, nothing is promoted. Null means `top`, and in a
-            race it also requires every run to have finished or diverged.
+        min_ok: Minimum number of complete recipes; with fewer, nothing is promoted. Null means `top`, and also
+            requires every run to have finished or diverged. It can change until the stage has promoted its recipes.
         seeds: If set, the stage is a race, and these are the cumulative numbers of seeds per recipe at its
             interim analyses. Null ranks the recipes once, on all seeds.
         tie: Race only: the loss difference, in nats per token, below which recipes count as equivalent. Null

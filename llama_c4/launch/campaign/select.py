@@ -1,8 +1,8 @@
 """The selection between two rounds of a campaign, which promotes the best recipes.
 
-The runs may have ended in any state, so it checks whether enough recipes have a loss for every seed. It writes
-selection.json once and never changes it, then derives the next stage's plan from that file. A selection that is killed
-between the two writes, or is repeated, therefore produces the same plan.
+Every run must have a final outcome unless the stage sets `min_ok`, and enough recipes must have a loss for every seed.
+The selection writes selection.json once and never changes it, then derives the next stage's plan from that file. A
+selection that is killed between the two writes, or is repeated, therefore produces the same plan.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from llama_c4.launch.campaign.definition import load_definition
 from llama_c4.launch.campaign.forecast import record_prediction
 from llama_c4.launch.campaign.paths import DEFINITION_FILE, selection_file
 from llama_c4.launch.campaign.plans import read_outcomes, select_candidates, write_plan
-from llama_c4.launch.campaign.promotion import format_too_few_error, promote, rank_by_loss
+from llama_c4.launch.campaign.promotion import format_too_few_error, promote, rank_by_loss, require_final_outcomes
 from llama_c4.launch.campaign.queued_jobs import lock_campaign, withdraw_surplus
 from llama_c4.launch.campaign.race import analyse_round, list_survivors, read_analyses
 from llama_c4.launch.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition
@@ -53,7 +53,7 @@ def select_runs(definition: CampaignDefinition, folder: Path, round_name: str) -
     The caller holds the campaign's lock.
 
     Raises:
-        TrainingError: Too few recipes have a loss for every seed. Nothing was decided.
+        TrainingError: A run has no final outcome, or too few recipes have a loss for every seed. Nothing was decided.
         CheckpointError: The campaign folder is corrupt.
     """
     source_stage, round_index = definition.locate_round(round_name)
@@ -84,13 +84,15 @@ def _build_selection(definition: CampaignDefinition, folder: Path, stage: str) -
     """Build the contents of selection.json from a stage's current results.
 
     Raises:
-        TrainingError: Too few recipes have a loss for every seed.
+        TrainingError: A run has no final outcome, or too few recipes have a loss for every seed.
         CheckpointError: The stage has no plan.
     """
     rule = definition.stages[stage].promote
     assert rule is not None
     analyses = read_analyses(folder, stage, rule)
     outcomes = read_outcomes(definition, folder, stage, rounds=max(1, len(analyses)))
+    if not analyses and rule.min_ok is None:  # a race has checked its runs at each interim analysis
+        require_final_outcomes(stage, outcomes)
     ranking = rank_by_loss(outcomes, ties=rule.ties)
     complete = [entry for entry in ranking if entry.rank is not None]
     if not analyses and len(complete) < rule.min_complete:

@@ -42,9 +42,9 @@ def trained(tmp_path, monkeypatch):
     return configs
 
 
-def run(*overrides, race_seeds=None, in_file=()):
+def run(*overrides, race_seeds=None, in_file=(), min_ok=None):
     stages = {
-        "first": {"axes": {"optim.lr": [0.1, 0.2]}, "promote": {"top": 1, "min_ok": 2, "seeds": race_seeds}},
+        "first": {"axes": {"optim.lr": [0.1, 0.2]}, "promote": {"top": 1, "min_ok": min_ok, "seeds": race_seeds}},
         "second": {"overrides": ["model.num_layers=2"], "promote": {"top": 1}},
         "third": {"overrides": ["model.num_layers=3"]},
     }
@@ -101,6 +101,19 @@ def test_jobs_that_wait_for_a_failed_run_have_not_started(capsys):
     assert read_progress(FOLDER).format_counts() == "1 done, 2 not started, 1 failed"
     assert main(["resume", str(FOLDER), SMALL]) == 2
     assert f"original command with {SMALL}" in capsys.readouterr().err
+
+
+def test_min_ok_can_be_set_for_a_run_that_always_fails_until_the_stage_has_promoted(trained, capsys):
+    assert run() == 1
+    assert "stages.first.promote.min_ok" in capsys.readouterr().err
+    assert "stages.first.promote.min_ok" in read_progress(FOLDER).format()
+    assert run(min_ok=1) == 1  # the run fails again
+    assert [config.optim.lr for config in trained] == [0.1] * 3
+    assert "min_ok" not in read_progress(FOLDER).format()
+
+    capsys.readouterr()
+    assert run(min_ok=2) == 2
+    assert "stages.first.promote.min_ok: 1 → 2" in capsys.readouterr().err
 
 
 def test_launcher_changes_only_without_active_jobs_and_keeps_finished_jobs(monkeypatch, capsys):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import math
+import shutil
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -84,8 +85,12 @@ def test_repeating_the_command_trains_nothing_twice(
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["failed", "absent", "diverged", "killed", math.nan])
 def test_a_run_without_a_loss_is_not_promoted_and_its_reason_is_stored(
-    end: Any, definition: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    end: Any, tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    if end in ("failed", "absent", "killed"):  # only a divergence is final
+        tree["stages"]["first"]["promote"]["min_ok"] = 2
+    definition = parse_definition(tree, source=Path("test.yaml"))
+
     def fate(config: RunConfig, stage: str, starts: int) -> float | str:
         is_best = stage == "first" and config.optim.lr == 0.001 and config.optim.weight_decay == 0
         return end if is_best else by_lr(config, stage, starts)
@@ -110,9 +115,39 @@ def test_a_run_without_a_loss_is_not_promoted_and_its_reason_is_stored(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("end", "num_runs"), [("killed", 1), ("failed", 3), ("absent", 4)], ids=["kill", "quota", "unusable GPU"]
+)
+def test_a_machine_failure_holds_up_the_promotion_and_one_resume_promotes_the_best(
+    end, num_runs, definition, tmp_path, monkeypatch
+):
+    first_stage_attempts = []
+
+    def fate(config, stage, starts):
+        if stage == "first":
+            first_stage_attempts.append(config)
+        is_hit = len(first_stage_attempts) <= num_runs  # the best runs start first
+        return end if is_hit else by_lr(config, stage, starts)
+
+    pretend(monkeypatch, fate)
+    campaign = run_through(definition, tmp_path / "c")
+    assert read_selection(campaign.folder, "first") is None
+    assert not (campaign.folder / "runs" / "second").exists()
+
+    assert main(["resume", str(campaign.folder)]) == 0
+    selection = read_selection(campaign.folder, "first")
+    assert selection["promoted"] == [{"optim.lr": 0.001, "optim.weight_decay": decay} for decay in (0, 0.1)]
+    assert len(first_stage_attempts) == 6 + num_runs
+    assert states(campaign)["third"] == ["succeeded"] * 2
+
+
+@pytest.mark.slow
 def test_too_few_results_stop_the_campaign_until_it_is_resumed(
-    definition: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    tree["stages"]["first"]["promote"]["min_ok"] = 2
+    definition = parse_definition(tree, source=Path("test.yaml"))
+
     def fate(config: RunConfig, stage: str, starts: int) -> float | str:
         return "failed" if starts == 0 and (config.optim.lr, config.optim.weight_decay) != (0.001, 0) else 3.0
 
@@ -146,8 +181,11 @@ def test_unneeded_jobs_are_skipped(tree: dict[str, Any], tmp_path: Path, monkeyp
 
 @pytest.mark.slow
 def test_late_results_do_not_change_a_selection(
-    definition: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    tree["stages"]["first"]["promote"]["min_ok"] = 2
+    definition = parse_definition(tree, source=Path("test.yaml"))
+
     def fate(config: RunConfig, stage: str, starts: int) -> float | str:
         is_late = stage == "first" and config.optim.lr == 0.004 and config.optim.weight_decay == 0
         return "failed" if is_late and starts == 0 else 1.0 if is_late else by_lr(config, stage, starts)
@@ -168,6 +206,7 @@ def test_a_selection_that_died_before_writing_the_plan_writes_the_same_plan(
     plan = campaign.folder / "stages" / "second" / "plan.json"
     before = plan.read_bytes()
     plan.unlink()
+    shutil.rmtree(campaign.folder / read_plan(campaign.folder, "first")[0].run)  # a stored selection needs no run
     select_slot(campaign.folder, "select-first", 0)
     assert plan.read_bytes() == before
 
@@ -322,7 +361,7 @@ def test_a_campaign_does_not_depend_on_the_working_directory(
 @pytest.mark.slow
 def test_a_selection_without_results_lists_the_missing_runs(definition: CampaignDefinition, tmp_path: Path) -> None:
     set_up(definition, tmp_path / "c", launcher="debug")
-    with pytest.raises(TrainingError, match=r"0 recipes .*promote\.min_ok is 2") as caught:
+    with pytest.raises(TrainingError, match=r"stages\.first\.promote\.min_ok") as caught:
         select_slot(tmp_path / "c", "select-first", 0)
     assert str(caught.value).count("never started") == 6
     with pytest.raises(CheckpointError, match="has no plan"):

@@ -161,7 +161,7 @@ def test_a_failed_run_is_rerun_and_a_diverged_run_eliminates_its_recipe(
     pretend(monkeypatch, with_failures)
     campaign = run(racing, tmp_path / "c")
     assert set(states(campaign)["first@4"]) == {"cancelled"} and looks(campaign.folder) == {}
-    assert re.search(r"race .*not replace", capsys.readouterr().err)
+    assert "stages.first.promote.min_ok" in capsys.readouterr().err
     campaign = run(racing, tmp_path / "c")
     first = read_results(campaign)[0]
     assert {"optim.lr": 0.001, "optim.weight_decay": 0.1} in first.promoted

@@ -41,9 +41,10 @@ def fate(config: RunConfig, stage: str, starts: int) -> float | str:
 
 
 @pytest.fixture
-def campaign(definition: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Campaign:
+def campaign(tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Campaign:
+    tree["stages"]["first"]["promote"]["min_ok"] = 2
     pretend(monkeypatch, fate)
-    return run_through(definition, tmp_path / "c")
+    return run_through(parse_definition(tree, source=Path("test.yaml")), tmp_path / "c")
 
 
 def test_the_comparison_has_every_run_the_ranking_and_the_cost(campaign: Campaign) -> None:

@@ -42,7 +42,7 @@ def tree(real_text: list[str]) -> dict[str, Any]:
     }
 
 
-def test_a_campaign_runs_to_its_report_despite_failed_runs(
+def test_a_failed_run_holds_up_a_campaign_and_one_resume_runs_it_to_its_report(
     slurm: TestCluster, tree: dict[str, Any], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file, folder = tmp_path / "micro.yaml", tmp_path / "campaign"
@@ -64,22 +64,23 @@ def test_a_campaign_runs_to_its_report_despite_failed_runs(
     cluster = SlurmCluster()
     stages = read_job_arrays(campaign.definition, on="slurm")
     cluster.wait(folder, stages)
-    expected = {"second": ["succeeded"] * 2, "third": ["succeeded"]}
-    assert states(campaign) == expected | {"first": ["failed", *["succeeded"] * 2, "diverged"]}
-    selection: Any = read_selection(folder, "first")
-    assert [len(selection[part]) for part in ("promoted", "ranks", "missing")] == [1, 2, 2]
+    assert states(campaign)["first"] == ["failed", *["succeeded"] * 2, "diverged"]
+    assert read_selection(folder, "first") is None
+    assert poll(60, lambda: not slurm.run("squeue", "--noheader").stdout)
 
     blocked.unlink()
     assert main(["resume", str(folder)]) == 0
     cluster.wait(folder, stages)
-    assert states(campaign) == expected | {"first": [*["succeeded"] * 3, "diverged"]}
-    assert read_selection(folder, "first") == selection and len(read_manifest(folder)) == 4
+    expected = {"first": [*["succeeded"] * 3, "diverged"], "second": ["succeeded"] * 2, "third": ["succeeded"]}
+    assert states(campaign) == expected
+    selection: Any = read_selection(folder, "first")
+    assert [len(selection[part]) for part in ("promoted", "ranks", "missing")] == [1, 3, 1]
     runs = scan(folder / "runs")
     assert [len((run.path / "lineage.jsonl").read_text().splitlines()) for run in runs] == [1] * 7
 
     assert main(["report", str(folder), "--out", str(tmp_path / "page.html")]) == 0
     page = (tmp_path / "page.html").read_text()
-    assert all(f"Stage {name}" in page for name in tree["stages"]) and "after the selection" in page
+    assert all(f"Stage {name}" in page for name in tree["stages"])
     comparison = json.loads((folder / "comparison.json").read_text())
     assert [len(stage["runs"]) for stage in comparison["stages"]] == [4, 2, 1]
 
