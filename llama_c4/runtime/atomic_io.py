@@ -8,7 +8,6 @@ token caches and reports.
 from __future__ import annotations
 
 import errno
-import fcntl
 import json
 import os
 import shutil
@@ -19,6 +18,7 @@ from typing import IO, Any, BinaryIO
 
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.config.formatting import format_bytes
+from llama_c4.runtime.file_lock import lock_file
 
 TEMP_SUFFIX = ".partial"
 DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
@@ -217,7 +217,7 @@ def append_json_line(path: Path, line: Mapping[str, Any]) -> None:
     try:
         with path.open("ab+") as file:
             with suppress(OSError):
-                fcntl.flock(file, fcntl.LOCK_EX)  # closing the file releases it
+                lock_file(file.fileno(), wait=True)
             file.seek(0)
             complete_bytes = file.read().rfind(b"\n") + 1
             file.truncate(complete_bytes)

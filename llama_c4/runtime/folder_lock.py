@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import json
 import os
 import signal
@@ -16,8 +15,11 @@ from typing import Any
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import current_timestamp
+from llama_c4.runtime.file_lock import lock_file
 
 LOCK_FILE = ".lock"
+_UNSUPPORTED_ERRNOS = (errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOSYS, 524)
+"""The errors of a file system without locks. 524 is Linux's internal ENOTSUPP, which some drivers return."""
 
 
 class FolderBusyError(CheckpointError):
@@ -41,7 +43,7 @@ STOP_SECONDS = 60.0
 
 
 class FolderLock:
-    """A context manager that holds an exclusive `flock` on a file in a folder (`.lock` by default).
+    """A context manager that holds an exclusive lock on a file in a folder (`.lock` by default).
 
     The kernel releases the lock when its last descriptor is closed: on `release`, or when the process exits for any
     reason. The file records the holder for error messages. Forked children close their copy of the descriptor, so an
@@ -100,8 +102,8 @@ def _acquire(path: Path, timeout_seconds: float) -> int:
             raise CheckpointError(_describe_lock_error(path, error)) from error
 
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            # If the folder was renamed between open and flock, this descriptor locks a different path.
+            lock_file(descriptor)
+            # If the folder was renamed before it was locked, this descriptor locks a different path.
             if os.path.samestat(os.fstat(descriptor), path.stat()):
                 return descriptor
         except BlockingIOError:
@@ -124,10 +126,10 @@ def _describe_holder(holder: dict[str, Any]) -> str:
 
 
 def _describe_lock_error(path: Path, error: OSError) -> str:
-    if error.errno in (errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOSYS):
+    if error.errno in _UNSUPPORTED_ERRNOS:
         return (
             f"{path}: the file system does not support locks ({error.strerror}). Set run.output_dir "
-            "(or data.cache_dir for a cache) to a folder on a file system that does."
+            "(--folder for a study or campaign, data.cache_dir for a cache) to a folder on a file system that does."
         )
     return f"{path} cannot be locked ({error.strerror}). Make the folder writable or choose another folder."
 
@@ -153,7 +155,7 @@ def is_locked(lock: Path) -> bool | None:
         return False
     with file:
         try:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            lock_file(file.fileno(), shared=True)
         except BlockingIOError:
             return True
         except OSError:

@@ -23,6 +23,7 @@ from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.paths import JobPaths, count_planned_jobs, read_record
 from tests.checkout import ROOT
 from tests.control_groups import show_groups
+from tests.file_systems import use_node_local_flock
 from tests.launch.job_arrays import kinds, make_array, run, states, wait_until
 from tests.launch.slots import GO, HALF, STEPS, rows
 
@@ -62,7 +63,12 @@ def test_every_job_runs_once_even_if_the_command_is_repeated(cluster: type[Clust
     assert len(read_manifest(folder)) == 1
 
 
-def test_a_job_in_this_process_is_reported_as_running(folder: Path) -> None:
+@pytest.mark.parametrize("is_on_another_node", [False, True])
+def test_a_job_in_this_process_is_reported_as_running(
+    is_on_another_node: bool, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if is_on_another_node:
+        use_node_local_flock(monkeypatch)
     assert run(DebugCluster(), folder, [make_array("a", 1, "reads_status")]) == {"a": ["succeeded"]}
     assert rows(folder, "a", 0) == ["running"]
 

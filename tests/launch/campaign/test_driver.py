@@ -20,12 +20,14 @@ from llama_c4.launch.campaign.definition import parse_definition
 from llama_c4.launch.campaign.driver import open_campaign, read_job_arrays
 from llama_c4.launch.campaign.jobs import train_and_select, write_report
 from llama_c4.launch.campaign.plans import read_plan
+from llama_c4.launch.campaign.queued_jobs import lock_campaign
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.campaign.select import read_selection, select_slot
 from llama_c4.launch.debug import DebugCluster
 from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.paths import JobPaths, read_record
 from llama_c4.run.compose import compose_config
+from tests.file_systems import use_node_local_flock
 from tests.launch.campaign.published import LOSSES, TO_50M, TO_90M
 from tests.launch.campaign.slots import SIZES, pretend
 from tests.launch.campaign.small_campaign import run_through, set_up, states
@@ -226,6 +228,28 @@ def test_a_cancelled_run_delays_the_promotion(definition, tmp_path, monkeypatch)
     assert states(campaign)["second"] + states(campaign)["third"] == ["cancelled"] * 6
     train_and_select(campaign.folder, "first", 0)
     assert read_plan(campaign.folder, "second")
+
+
+@pytest.mark.slow
+def test_a_last_job_waits_for_one_that_ends_with_it_on_another_node(definition, tmp_path, monkeypatch):
+    use_node_local_flock(monkeypatch)
+    pretend(monkeypatch, by_lr)
+    campaign = set_up(definition, tmp_path / "c", launcher="debug")
+    DebugCluster().submit(campaign.folder, campaign.arrays)
+    for index in range(5):
+        train_and_select(campaign.folder, "first", index)
+    other_job = lock_campaign(campaign.folder)
+    selections_while_waiting = []
+
+    def let_the_other_job_finish(seconds):
+        selections_while_waiting.append(read_selection(campaign.folder, "first"))
+        other_job.release()
+
+    monkeypatch.setattr("llama_c4.runtime.folder_lock.time.sleep", let_the_other_job_finish)
+    train_and_select(campaign.folder, "first", 5)
+    assert selections_while_waiting == [None]
+    assert states(campaign)["second"] == ["pending"] * 4
+    assert len(read_plan(campaign.folder, "second")) == 4
 
 
 @pytest.mark.slow
