@@ -71,6 +71,7 @@ class JobStatus:
     Attributes:
         state: The state according to the files and the scheduler.
         job: The scheduler's job id, such as `123_7`; None before submission.
+        queue_reason: The scheduler's reason why the job waits, such as `Priority`; empty if it gives none.
         fix: The cause and the fix if the scheduler has queued the job but will never start it; otherwise empty.
     """
 
@@ -80,6 +81,7 @@ class JobStatus:
     job: str | None = None
     attempts: int = 0
     reason: str = ""
+    queue_reason: str = ""
     fix: str = ""
 
     @property

@@ -30,6 +30,7 @@ from llama_c4.launch.job_folder import JobFolder, find_job_folders
 from llama_c4.launch.monitor import describe_stuck_jobs
 from llama_c4.launch.paths import JOB_MANIFEST_FILE
 from llama_c4.launch.slurm.cluster import LAST_POLL_SECONDS
+from llama_c4.launch.slurm.job_states import NO_RESPONSE
 from llama_c4.launch.sweeps.sweep import resume_sweep
 from llama_c4.launch.sweeps.sweep_record import RECORD_PATTERN, RecordedSweep
 from llama_c4.launch.tasks import ACTIVE_STATES, ENDED_STATES, STATES, Schedule, Task
@@ -102,8 +103,8 @@ class Progress:
         return ", ".join(parts)
 
     def format_summary(self) -> str:
-        """Format the number of tasks in each state, the time left, and the best mean final loss on each corpus."""
-        parts = [self.format_counts()]
+        """Format the number of tasks in each state, why jobs wait, the time left, and the best loss on each corpus."""
+        parts = [self.format_counts(), *self._describe_queue()]
         if active := [task for task in self.tasks if task.state in ACTIVE_STATES]:
             seconds = self.estimate_seconds_left()
             # A campaign may skip a job whose run is not chosen yet. A study lists only the runs that it will need.
@@ -112,6 +113,17 @@ class Progress:
             parts.append("time left unknown" if seconds is None else f"{bound}about {format_duration(seconds)} left")
         parts += self._describe_best() if self.study is None else self.study.describe_best()
         return escape_control_characters("; ".join(parts))
+
+    def _describe_queue(self) -> list[str]:
+        """Describe SLURM's reasons for the jobs that wait, earlier jobs first, or that SLURM does not respond."""
+        statuses = []
+        for schedule, _ in self.schedules:
+            if isinstance(schedule, JobFolder):
+                statuses += schedule.statuses
+        if any(status.reason == NO_RESPONSE for status in statuses):
+            return [f"{NO_RESPONSE}, so jobs may still be queued or running"]
+        reasons = dict.fromkeys(status.queue_reason for status in statuses if status.queue_reason)
+        return [f"SLURM's reason for waiting: {', '.join(reasons)}"] if reasons else []
 
     def _describe_best(self) -> list[str]:
         """Describe the recipe with the lowest mean loss on each corpus. Tuning runs compete only with each other."""

@@ -70,8 +70,8 @@ class LaunchConfig:
     gpus: Gpus | None = setting(sbatch="gpus-per-node", alias="gpus_per_node", requests="gpus", expected=_GPU_FORMAT)
     """GPUs per node, as COUNT or TYPE:COUNT. A training job has one rank per GPU."""
     cpus: int | None = setting(sbatch="cpus-per-task", alias="cpus_per_task", requests="cpus", gt=0)
-    """CPU cores per task; null requests the share of a node's cores that matches the task's GPUs. In a local job, it
-    limits each rank's threads.
+    """CPU cores per task; null requests the share of a node's physical cores that matches the task's GPUs, within
+    the site's limits. In a local job, it limits each rank's threads.
     """
     mem: str | None = setting(sbatch="mem", alias="mem_gb", **_MEMORY)
     """Memory per node; null requests the share of a node's memory that matches the job's GPUs. A number without a unit
@@ -89,7 +89,7 @@ class LaunchConfig:
     signal_seconds: int | None = setting(alias="signal_delay_s", gt=0)
     """Seconds before the time limit at which a job is signalled to save a checkpoint and requeue itself."""
     restarts: int | None = setting(ge=0)
-    """Maximum number of requeues after a preemption or at the time limit."""
+    """Maximum number of requeues after a preemption or at the time limit. 0 also omits sbatch's --requeue."""
     parallel: int | None = setting(alias="array_parallelism", gt=0)
     """Maximum number of concurrent jobs of a sweep or of a campaign's stage."""
     max_array_size: int | None = setting(gt=0)

@@ -33,6 +33,8 @@ from llama_c4.runtime.outcome import JobState
 
 TOP_UP_LOCK = "top-up.lock"
 """A command holds this lock while it waits to submit deferred jobs, so that other commands can rely on them."""
+NO_RESPONSE = "squeue did not respond"
+"""The reason of an `unknown` job that may well be queued or running."""
 
 
 @dataclass(frozen=True)
@@ -175,34 +177,44 @@ def _resolve_status(
     # Rank 0 records a failure if it loses another rank, but SLURM requeues the job if a node failure was the cause.
     may_restart = is_live and submission.resources.num_tasks > 1
     final_states = DONE_STATES if may_restart else TERMINAL_STATES
-    # Only squeue can show whether a preempted job was requeued.
-    may_be_requeued = queue is None and sacct_states.get(job) == PREEMPTED
+    # Only squeue can show whether a preempted job was requeued, and whether accounting lags behind.
+    may_be_queued = queue is None and sacct_states.get(job) in (PREEMPTED, *PENDING_STATES, *RUNNING_STATES)
 
     # The record takes precedence, then squeue, then sacct.
+    queue_reason = ""
     fix = ""
     if current_record is not None and current_record.state in final_states:
         state, reason = current_record.state, current_record.reason
     elif row is not None:
         state, reason = _translate_slurm_state(row.state, current_record)
-        fix = explain_stuck_job(row.reason, submission.array.call) if row.state in PENDING_STATES else ""
-        if fix or (state == "pending" and row.reason != "None"):
-            reason = row.reason
-    elif job in sacct_states and not may_be_requeued:
+        if row.state in PENDING_STATES and row.reason != "None":
+            queue_reason = row.reason
+            fix = explain_stuck_job(queue_reason, submission.array.call)
+        if fix or state == "pending":
+            reason = queue_reason
+    elif job in sacct_states and not may_be_queued:
         state, reason = _translate_slurm_state(sacct_states[job], current_record)
         if state in ("pending", "running"):
-            # Either accounting lags behind the queue, which no longer lists the job, or squeue did not respond.
+            # Accounting lags behind the queue, which no longer lists the job.
             state = "stopped" if current_record else "unknown"
             reason = "no longer in the queue; sacct is not up to date"
     elif index in submission.cancelled:
         state, reason = "cancelled", "cancelled"
     elif queue is None:
-        state, reason = "unknown", "squeue did not respond"
+        state, reason = "unknown", NO_RESPONSE
     elif current_record is not None and current_record.state == "stopped":
         state, reason = "stopped", f"{current_record.reason}; no longer in the queue"
     else:
         state, reason = "unknown", "neither squeue nor sacct lists the job"
     status = JobStatus(
-        array_name=array_name, index=index, state=state, job=job, attempts=num_attempts, reason=reason, fix=fix
+        array_name=array_name,
+        index=index,
+        state=state,
+        job=job,
+        attempts=num_attempts,
+        reason=reason,
+        queue_reason=queue_reason,
+        fix=fix,
     )
     return Observation(status, is_live)
 

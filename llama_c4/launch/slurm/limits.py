@@ -105,6 +105,8 @@ def _check_resources(array_names: str, array: JobArray) -> Iterator[str]:
         if len(fitting) < (requested.nodes or 1):
             if is_node_error:
                 hint = _explain_node_error(requested, len(fitting))
+            elif requested.restarts and "requeu" in rejection.lower():
+                hint = f"; set {LAUNCHER_PREFIX}restarts=0 to omit --requeue"
             else:
                 hint = _explain_name_error(requested, rejection)
             yield f"sbatch would reject this job: {rejection}{hint}{_describe_defaults(resources, requested)}"

@@ -1,7 +1,7 @@
 """Complete a job's request with the cores, memory and time limit that the user has left open.
 
-A job gets the share of a node's cores and memory that goes with its GPUs, and its array's default time limit. Memory
-and time stay within the limits that the site publishes. Rules that it does not publish, such as those of a job_submit
+A job gets the share of a node's cores and memory that goes with its GPUs, and its array's default time limit. All
+three stay within the limits that the site publishes. Rules that it does not publish, such as those of a job_submit
 plugin, are found with `sbatch --test-only`.
 """
 
@@ -79,7 +79,7 @@ def _describe(request: LaunchConfig) -> str:
 
 
 def choose_cpus(site: Site) -> int | None:
-    """Return the cores per task, in proportion to the requested GPUs.
+    """Return the physical cores per task, in proportion to the requested GPUs and within the site's limits.
 
     The number of cores per GPU is the minimum over the partition's nodes, so that one job per GPU always fits. The
     setting is kept if the user, `SBATCH_CPUS_PER_GPU` or the cluster's `DefCpuPerGPU` already determines the cores.
@@ -89,13 +89,33 @@ def choose_cpus(site: Site) -> int | None:
         return resources.cpus
     if not site.gpu_nodes or site.find_job_default("DefCpuPerGPU") is not None:
         return None
-    cores_per_gpu = []
+    num_tasks = resources.tasks_per_node or 1
+    gpus_per_task = max(1, resources.gpus_per_node // num_tasks)
+    max_threads = min(_find_limit_per_node(site, resources, partition, "cpu") for partition in site.partitions)
+    choices = []
     for node, partition in site.gpu_nodes:
-        threads = int(node.get("ThreadsPerCore", 1))  # a core's threads cannot be split between jobs
-        share = count_node_cores(node, partition) // count_gpus(node)
-        cores_per_gpu.append(max(1, share // threads * threads))
-    gpus_per_task = max(1, resources.gpus_per_node // (resources.tasks_per_node or 1))
-    return gpus_per_task * min(cores_per_gpu)
+        # SLURM counts threads. With --hint=nomultithread, each requested CPU takes and is billed as a whole core.
+        threads_per_core = int(node.get("ThreadsPerCore", 1))
+        cores_per_gpu = count_node_cores(node, partition) // threads_per_core // count_gpus(node)
+        max_cores_per_task = max_threads / threads_per_core / num_tasks
+        choices.append(min(gpus_per_task * max(1, cores_per_gpu), max_cores_per_task))
+    return max(1, math.floor(min(choices)))
+
+
+def _find_limit_per_node(site: Site, resources: LaunchConfig, partition: Fields, resource: str) -> float:
+    """Return how much of `cpu` or `mem` (in MiB) a job should request per node at most, by its QOS and association."""
+    num_nodes = resources.nodes or 1
+    limits = [
+        site.find_tres_limit(partition, "MaxTRESPerNode", resource),
+        site.find_tres_limit(partition, "MaxTRES", resource) / num_nodes,
+    ]
+    for name in ("MaxTRESPU", "MaxTRESPA", "GrpTRES"):  # these limit all running jobs together
+        total = site.find_tres_limit(partition, name, resource)
+        total_gpus = site.find_tres_limit(partition, name, "gres/gpu")
+        limits.append(total / num_nodes)
+        if 0 < total_gpus < math.inf:  # leave enough to use all of them
+            limits.append(total / total_gpus * resources.gpus_per_node)
+    return min(limits)
 
 
 def _count_cpus_per_node(site: Site, resources: LaunchConfig) -> int:
@@ -135,19 +155,8 @@ def _list_memory_choices(site: Site, resources: LaunchConfig) -> list[str | None
 
 def _find_memory_limit(site: Site, resources: LaunchConfig, partition: Fields) -> float:
     """Return the most MiB per node that a job should request in a partition."""
-    num_nodes = resources.nodes or 1
-    limits = [
-        site.find_max_memory(partition, _count_cpus_per_node(site, resources)),  # above it, SLURM would add cores
-        site.find_tres_limit(partition, "MaxTRESPerNode", "mem"),
-        site.find_tres_limit(partition, "MaxTRES", "mem") / num_nodes,
-    ]
-    for name in ("MaxTRESPU", "MaxTRESPA", "GrpTRES"):  # these limit all running jobs together
-        total_mib = site.find_tres_limit(partition, name, "mem")
-        total_gpus = site.find_tres_limit(partition, name, "gres/gpu")
-        limits.append(total_mib / num_nodes)
-        if 0 < total_gpus < math.inf:  # leave enough memory to use all of them
-            limits.append(total_mib / total_gpus * resources.gpus_per_node)
-    return min(limits)
+    max_mib = site.find_max_memory(partition, _count_cpus_per_node(site, resources))  # above it, SLURM would add cores
+    return min(max_mib, _find_limit_per_node(site, resources, partition, "mem"))
 
 
 # --- time -------------------------------------------------------------------------------------------------------------

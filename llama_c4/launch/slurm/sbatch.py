@@ -69,6 +69,8 @@ def build_options(resources: LaunchConfig) -> dict[str, Any]:
     for option, field in SBATCH_OPTIONS.items():
         if value := getattr(resources, field):
             options[option] = value
+    if resources.restarts:  # some sites reject the option; `additional_parameters` may choose a mode, such as expedite
+        options["requeue"] = True
     for option, value in (resources.additional_parameters or {}).items():
         if value is not False:
             options[option] = True if value == "" else value

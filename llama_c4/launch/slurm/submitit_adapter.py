@@ -84,7 +84,6 @@ def _build_parameters(
     """Build the executor's parameters. None omits an option, even one for which submitit has a default."""
     signal = "USR2" if resources.use_srun else "B:USR2"  # B: signals the batch shell instead of srun's tasks
     options = {
-        "requeue": True,  # the user may choose a mode, such as expedite
         **build_options(resources),
         "signal": f"{signal}@{resources.signal_seconds}",
         "kill-on-invalid-dep": "yes",

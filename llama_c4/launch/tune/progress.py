@@ -16,6 +16,7 @@ from llama_c4.config.formatting import (
 )
 from llama_c4.launch.job_arrays import TERMINAL_STATES, JobStatus
 from llama_c4.launch.paths import JobPaths
+from llama_c4.launch.slurm.job_states import NO_RESPONSE
 from llama_c4.launch.tasks import Task
 from llama_c4.launch.time_left import estimate_seconds_left
 from llama_c4.launch.tune.ledger import derive_plan, read_ledger
@@ -114,7 +115,7 @@ class StudyProgress:
         reasons = {name: outcome.reason for name, outcome in self.ended.items() if outcome.state == "failed"}
         other_failures: dict[str, str] = {}
         for status in statuses:
-            if status.state not in ("failed", "unknown"):
+            if status.state not in ("failed", "unknown") or status.reason == NO_RESPONSE:
                 continue
             job = JobPaths(self.study.folder, status.array_name, status.index)
             reason = status.reason.partition("\n")[0] or "reason unknown"

@@ -158,7 +158,7 @@ def test_both_spellings_of_one_setting_must_agree():
 
 def test_the_older_launcher_keeps_its_defaults_and_its_manifests(fake):
     resources = read(launcher="slurm")
-    assert build_arguments(resources) == ["--nodes=1", "--ntasks-per-node=1"]
+    assert build_arguments(resources) == ["--nodes=1", "--ntasks-per-node=1", "--requeue"]
     assert (resources.parallel, resources.restarts, resources.name) == (None, 100, None)
     SlurmCluster().submit(Path("sweep"), [build_array(resources)])
     manifest = Path("sweep/manifest.jsonl")

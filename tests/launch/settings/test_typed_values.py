@@ -25,6 +25,7 @@ SETTINGS = (
     "exclusive: yes, contiguous: off, partition: 1e3}}"
 )
 EXPECTED = {
+    "requeue": "True",
     "account": "0123",
     "qos": "1.10",
     "comment": "no",

@@ -48,7 +48,8 @@ def assign(settings, *overrides, backend="slurm"):
     ],
 )
 def test_each_gpu_or_cpu_task_becomes_a_rank(settings, tasks, options):
-    assert build_options(assign(settings)) == {"nodes": settings.get("nodes", 1), "ntasks-per-node": tasks, **options}
+    expected = {"nodes": settings.get("nodes", 1), "ntasks-per-node": tasks, "requeue": True, **options}
+    assert build_options(assign(settings)) == expected
 
 
 @pytest.mark.parametrize(("name", "value"), [("GRES", "gpu:4"), ("GPUS_PER_NODE", "a100:4"), ("GPUS", "4")])

@@ -76,6 +76,17 @@ def test_defaults_yield_to_rules_that_only_sbatch_knows(fake: FakeSlurm) -> None
     assert choose(build_array()) == ("100000M", "360")
 
 
+def test_a_site_that_rejects_requeueing_is_found_before_submitting_and_accepts_no_restarts(fake, tmp_path):
+    fake.fails("test-only", "sbatch: error: --requeue is not supported")
+    (error,) = check_arrays([make_array("a", 1, "note")])
+    assert "--requeue" in fake.calls("test-only")[0].split()
+    assert "hydra.launcher.restarts=0" in error
+
+    SlurmCluster().submit(tmp_path, [make_array("a", 1, "note", restarts=0)])
+    assert "requeue" not in fake.calls("test-only")[-1]
+    assert "requeue" not in fake.scripts()[0]
+
+
 def test_the_manifest_keeps_the_default_and_older_manifests_have_none(fake: FakeSlurm, tmp_path: Path) -> None:
     SlurmCluster().submit(tmp_path, [build_array()])
     assert fake.scripts()[0]["time"] == "360"
@@ -90,7 +101,7 @@ def test_the_manifest_keeps_the_default_and_older_manifests_have_none(fake: Fake
 @pytest.mark.slurm
 @pytest.mark.slow
 def test_a_job_starts_under_limits_that_sbatch_does_not_report(slurm: TestCluster, tmp_path: Path) -> None:
-    limits = ("MaxWall=3:00:00", "MaxTRESPerJob=mem=1G")
+    limits = ("MaxWall=3:00:00", "MaxTRESPerJob=mem=1G", "MaxTRESPerUser=cpu=4")
     assert slurm.run("sacctmgr", "-i", "modify", "qos", "normal", "set", *limits).returncode == 0
     try:
         assert poll(60, lambda: "MaxWallPJ=180" in slurm.run("scontrol", "show", "assoc_mgr", "flags=qos").stdout)
@@ -99,6 +110,7 @@ def test_a_job_starts_under_limits_that_sbatch_does_not_report(slurm: TestCluste
         assert "MaxWall" in check_arrays([build_array(partition="strict", time="181")])[0]
         assert run(SlurmCluster(), tmp_path, [array]) == {"a": ["succeeded"]}
         requested = read_manifest(tmp_path)[0].resources
-        assert (requested.mem, requested.time) == ("1024M", "180")
+        assert (requested.cpus, requested.mem, requested.time) == (4, "1024M", "180")
     finally:
-        slurm.run("sacctmgr", "-i", "modify", "qos", "normal", "set", "MaxWall=-1", "MaxTRESPerJob=mem=-1")
+        no_limits = ("MaxWall=-1", "MaxTRESPerJob=mem=-1", "MaxTRESPerUser=cpu=-1")
+        slurm.run("sacctmgr", "-i", "modify", "qos", "normal", "set", *no_limits)

@@ -11,7 +11,9 @@ import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.config.errors import StoppedError
 from llama_c4.launch.debug import DebugCluster
+from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.paths import jobs_folder
+from llama_c4.launch.progress import read_progress
 from llama_c4.runtime.folder_lock import try_lock
 from llama_c4.storage.metrics.console import build_display
 from tests.launch.tune.micro_study import read_arrays
@@ -69,6 +71,26 @@ def test_stopped_study_raises_and_watching_it_lists_the_remaining_runs(lab, monk
     assert [number for number, _, _ in list_run_lines(output)] == ["2", "3", "4", "5"]
     (row,) = read_rows()
     assert output.splitlines()[-1].startswith(f"5 of 5 runs done; best at size-1: {row['loss']:.4f} (baseline")
+
+
+def test_status_gives_the_reason_of_slurm_and_calls_no_job_failed_while_squeue_is_silent(lab, fake, capsys):
+    assert lab.start("hydra/launcher=submitit_slurm", "--no-speedup") == 0
+    rows = []
+    for number, submission in enumerate(read_manifest(Path("study"))):
+        reason = "Dependency" if number else "QOSGrpGRESMinutes"
+        rows += [f"{submission.format_job_id(i)}|PENDING|{reason}|{submission.name}\n" for i in submission.indices]
+    fake.set_output("squeue", "".join(rows))
+    for folder in ("study", "."):
+        assert "QOSGrpGRESMinutes, Dependency" in read_progress(Path(folder)).format()
+
+    for accounting in ("", "1_0|RUNNING\n1_1|PENDING\n"):
+        fake.fails("squeue", *["Socket timed out"] * 9)
+        fake.set_output("sacct", accounting)
+        capsys.readouterr()
+        assert main(["status", "study"]) == 0
+        output = capsys.readouterr().out
+        assert "3 unknown; squeue" in output
+        assert "failed" not in output
 
 
 def test_warnings_name_their_run_and_those_before_training_appear_once_per_arm(lab, monkeypatch, capsys):
