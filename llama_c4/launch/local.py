@@ -13,9 +13,10 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
-from collections.abc import Collection, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from llama_c4.config.errors import ConfigError
@@ -42,10 +43,14 @@ from llama_c4.launch.manifest import find_latest_submission, list_submitted_arra
 from llama_c4.launch.monitor import StatusLogger
 from llama_c4.launch.paths import JobPaths, jobs_folder, locate_submitit_folder, make_submitit_folder, read_record
 from llama_c4.launch.queue_watch import POLL_SECONDS, QueueWatch
+from llama_c4.log import get_logger
 from llama_c4.runtime.folder_lock import LOCK_FILE, STOP_SECONDS, FolderLock, is_held_by, is_locked, try_lock
 from llama_c4.runtime.hardware.cgroup import count_usable_cores
 from llama_c4.runtime.hardware.gpu_reservation import LOCAL_GPUS_VARIABLE
 from llama_c4.runtime.outcome import JobOutcome
+from llama_c4.runtime.stop_signals import exit_on_stop_signal
+
+logger = get_logger(__name__)
 
 
 class LocalCluster:
@@ -133,27 +138,49 @@ class LocalCluster:
         If several processes wait on the same folder, only the one that holds its lock starts jobs. The others monitor
         them, and take over if that process dies. A job that was stopped by a signal is not restarted until the user
         runs the command again.
+
+        Raises:
+            SystemExit: This process is in a SLURM job and got SIGTERM or SIGUSR2. Its jobs have saved their work.
         """
         queue = _Queue(folder, arrays)
         observer = observer or StatusLogger("local: ").update
         driver_lock = jobs_folder(folder) / LOCK_FILE
         lock: FolderLock | None = None
         try:
-            while True:
-                if lock is None and not is_locked(driver_lock):
-                    lock = try_lock(jobs_folder(folder))
-                watch = QueueWatch(queue.list_awaited_arrays())
-                job_statuses = self.read_statuses(folder, arrays) if lock is None else queue.start_ready_jobs()
-                observer(job_statuses)
-                if not queue.is_busy(job_statuses) and not _can_progress(arrays, job_statuses):
-                    return
-                held_locks = [JobPaths(folder, s.array_name, s.index).lock for s in _select_running(job_statuses)]
-                if lock is None:
-                    held_locks.append(driver_lock)
-                watch.sleep(held_locks, queue.has_exited_child)
+            with _stop_jobs_with_allocation(queue):
+                while True:
+                    if lock is None and not is_locked(driver_lock):
+                        lock = try_lock(jobs_folder(folder))
+                    watch = QueueWatch(queue.list_awaited_arrays())
+                    job_statuses = self.read_statuses(folder, arrays) if lock is None else queue.start_ready_jobs()
+                    observer(job_statuses)
+                    if not queue.is_busy(job_statuses) and not _can_progress(arrays, job_statuses):
+                        return
+                    held_locks = [JobPaths(folder, s.array_name, s.index).lock for s in _select_running(job_statuses)]
+                    if lock is None:
+                        held_locks.append(driver_lock)
+                    watch.sleep(held_locks, queue.has_exited_child)
         finally:
             if lock is not None:
                 lock.release()
+
+
+@contextmanager
+def _stop_jobs_with_allocation(queue: _Queue) -> Iterator[None]:
+    """In a SLURM job, pass a stop signal on to the jobs, and exit only after them.
+
+    SLURM kills all processes of a job as soon as its script ends, so they could not save a checkpoint otherwise.
+    """
+    if "SLURM_JOB_ID" not in os.environ or threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    with exit_on_stop_signal():
+        try:
+            yield
+        except SystemExit:
+            logger.info("stopping the running jobs at a checkpoint; the same command resumes them")
+            queue.stop_children()
+            raise
 
 
 class _Queue:
@@ -184,6 +211,13 @@ class _Queue:
 
     def has_exited_child(self) -> bool:
         return any(process.poll() is not None for process, _ in self._children.values())
+
+    def stop_children(self) -> None:
+        """Ask the jobs that this driver started to save a checkpoint, and wait until they have exited."""
+        for process, _ in self._children.values():
+            process.terminate()
+        for process, _ in self._children.values():
+            process.wait()
 
     def list_awaited_arrays(self) -> set[tuple[Path, str]]:
         """List the folder and name of each array, and of the other folders' arrays that its jobs wait for."""

@@ -262,7 +262,8 @@ def format_race_forecast(
         stage_hours = []
         for forecast in stage_forecasts:
             if forecast.hours_per_run is not None:
-                stage_hours.append(num_runs[forecast.stage] * forecast.hours_per_run * max(1, gpus[forecast.stage]))
+                held_gpus = max(1, gpus[forecast.stage], forecast.whole_node_gpus)
+                stage_hours.append(num_runs[forecast.stage] * forecast.hours_per_run * held_gpus)
         cost = format_count(sum(num_runs.values()), "run")
         if len(stage_hours) == len(stage_forecasts):
             cost += f", {sum(stage_hours):.3g} {unit}"

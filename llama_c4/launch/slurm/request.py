@@ -17,6 +17,7 @@ from llama_c4.launch.slurm import scheduler
 from llama_c4.launch.slurm.sbatch import (
     REPLACED_VARIABLES,
     build_arguments,
+    build_options,
     build_sbatch_environment,
     read_target_cluster,
 )
@@ -64,6 +65,18 @@ def has_no_gpus(resources: LaunchConfig) -> bool:
     cluster = read_target_cluster(os.environ)
     site = Site(resources, build_sbatch_environment(os.environ, resources, cluster), cluster)
     return bool(site.nodes) and not site.gpu_nodes
+
+
+def count_whole_node_gpus(resources: LaunchConfig) -> int:
+    """Count the GPUs that a job holds if it gets whole nodes, at most. Return 0 if it shares its nodes."""
+    cluster = read_target_cluster(os.environ)
+    site = Site(resources, build_sbatch_environment(os.environ, resources, cluster), cluster)
+    requests_whole_nodes = build_options(resources).get("exclusive") is True
+    counts = []
+    for node, partition in site.gpu_nodes:
+        if requests_whole_nodes or site.allocates_whole_nodes(partition):
+            counts.append(count_gpus(node))
+    return (resources.nodes or 1) * max(counts, default=0)
 
 
 def _find_rejection(site: Site, request: LaunchConfig) -> str:

@@ -72,6 +72,10 @@ class Site:
         qos = self.environ.get("SBATCH_QOS", self.resources.qos)
         return qos is not None and scheduler.qos_overrides_time_limit(qos)
 
+    def allocates_whole_nodes(self, partition: Fields) -> bool:
+        """Check whether a partition gives every job all cores and GPUs of its nodes."""
+        return partition.get("OverSubscribe") == "EXCLUSIVE" or self.config.get("SelectType") == "select/linear"
+
     def find_job_default(self, name: str) -> int | None:
         """Return an entry of the partitions' or else the cluster's `JobDefaults`, such as `DefMemPerGPU`."""
         for record in (*self.partitions, self.config):

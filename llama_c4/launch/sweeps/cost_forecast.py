@@ -84,6 +84,7 @@ class Forecast:
         num_ranks: Ranks per run.
         omits_full_validation: True if the work omits a full validation, because its size is not known yet.
         request: The resources that each job would request from SLURM; None with other launchers.
+        whole_node_gpus: The GPUs that each job would hold because SLURM gives it whole nodes; otherwise 0.
         purpose: Distinguishes several forecasts of one stage in messages.
     """
 
@@ -106,6 +107,7 @@ class Forecast:
     num_ranks: int = 1
     omits_full_validation: bool = False
     request: LaunchConfig | None = None
+    whole_node_gpus: int = 0
     purpose: str = ""
 
     @property
@@ -128,10 +130,10 @@ class Forecast:
 
     @property
     def device_hours(self) -> float | None:
-        """Total GPU-hours or, on a CPU, `hours`."""
+        """Total GPU-hours, including the idle GPUs of whole nodes, or `hours` on a CPU."""
         if self.hours is None or self.device == "cpu":
             return self.hours
-        return self.hours * self.num_ranks
+        return self.hours * max(self.num_ranks, self.whole_node_gpus)
 
     @property
     def default_minutes(self) -> int:
@@ -331,13 +333,14 @@ def format_forecast(forecasts: Sequence[Forecast], *, first_columns: tuple[str, 
         f"disk: size of the finished runs; a run needs up to {working_disk} more while it trains. memory: training "
         f"tensors on {forecasts[0].device}, {accuracy}.",
         *_describe_requests(forecasts),
+        *_describe_whole_nodes(forecasts),
     ]
 
     for forecast in forecasts:
         if forecast.num_ranks > 1:
             ranks = f"{forecast.num_ranks} ranks per run"
             if forecast.device == "cuda" and forecast.hours is not None:
-                ranks += f", {forecast.num_ranks * forecast.hours:.3g} GPU-hours in total"
+                ranks += f", {forecast.device_hours:.3g} GPU-hours in total"
             lines.append(f"{forecast.label}: {ranks}. Throughput is per run, memory per rank.")
         if forecast.trunks is not None:
             lines += forecast.trunks.describe()
@@ -407,6 +410,20 @@ def _describe_requests(forecasts: Sequence[Forecast]) -> list[str]:
     if requeued_stages:
         lines.append(f"{', '.join(requeued_stages)}: a run outlasts its time limit, and must queue again to finish.")
     return lines
+
+
+def _describe_whole_nodes(forecasts: Sequence[Forecast]) -> list[str]:
+    """Format a warning if jobs would hold GPUs that their runs do not use."""
+    wasteful = [f for f in forecasts if f.device == "cuda" and f.whole_node_gpus > f.num_ranks]
+    if not wasteful:
+        return []
+    worst = max(wasteful, key=lambda forecast: forecast.whole_node_gpus / forecast.num_ranks)
+    return [
+        f"warning: SLURM allocates whole nodes here, so a job holds {worst.whole_node_gpus} GPUs and uses "
+        f"{worst.num_ranks}. That multiplies the cost by {worst.whole_node_gpus / worst.num_ranks:.3g}, which the "
+        "GPU-hours include. To use every GPU, run this command inside one job with hydra/launcher=submitit_local; see "
+        '"Whole nodes" in docs/sweeps.md.'
+    ]
 
 
 def _format_row(forecast: Forecast) -> tuple[str, ...]:

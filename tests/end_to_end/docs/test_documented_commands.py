@@ -139,7 +139,7 @@ def check(command: str, run: Path) -> None:
     while re.match(r"[A-Z_]+=", words[0]):  # skip environment assignments
         words.pop(0)
     if words[0] == "sbatch":
-        words = shlex.split(words[words.index("--wrap") + 1])
+        words = shlex.split(words[words.index("--wrap") + 1].removeprefix("exec "))
     if words[0] in ("torchrun", "srun"):  # check only the program that it starts
         words = ["llama-c4", *words[words.index("train") :]]
     if words[:3] == ["python", "-m", "pdb"]:

@@ -10,6 +10,7 @@ advertises twelve cores and two GPUs. Only processes that were started here are 
 | `lowhard` | are killed immediately and requeued |
 | `cancel` | get their stop signal and a minute of grace, and are cancelled |
 | `cancelhard` | are cancelled immediately |
+| `whole` | are never preempted, and get whole nodes |
 
 With accounting, two more partitions have common site rules. `strict` rejects a job that does not request a GPU, a time
 limit and memory. `gpuonly` accepts a job without a GPU, but never starts it.

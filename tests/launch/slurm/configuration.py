@@ -73,6 +73,7 @@ PartitionName=low PreemptMode=REQUEUE GraceTime={grace}
 PartitionName=lowhard PreemptMode=REQUEUE GraceTime=0
 PartitionName=cancel PreemptMode=CANCEL GraceTime={grace}
 PartitionName=cancelhard PreemptMode=CANCEL GraceTime=0
+PartitionName=whole PreemptMode=OFF OverSubscribe=EXCLUSIVE
 """  # noqa: E501
 ACCOUNTING = """\
 AccountingStorageType=accounting_storage/slurmdbd

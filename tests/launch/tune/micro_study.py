@@ -8,10 +8,14 @@ from tests.micro_run import BUDGET, DATA, SHAPE
 
 
 def tune(cache, folder, *args):
+    return main(list_arguments(cache, folder, *args))
+
+
+def list_arguments(cache, folder, *args):
     machine = ["runtime=cpu", "runtime.threads=1", "logging.progress=off", f"data.cache_dir={cache}"]
     overrides = [*SHAPE, *DATA, *BUDGET, "training.epoch_tokens=2240", *machine]
     overrides += ["model.hidden_size=8", "runtime.seed=1,2", "optim.lr=0.04"]
-    return main(["tune", *overrides, *args, "--folder", str(folder)])
+    return ["tune", *overrides, *args, "--folder", str(folder)]
 
 
 def read_losses(folder):
