@@ -313,6 +313,17 @@ def run_cases(ranks: Ranks, configs: dict[str, Any], checkpoints: list[Checkpoin
     return results
 
 
+def load_with_other_betas(ranks: Ranks, config: Any, state: dict[str, Any]) -> Any:
+    """Load a state through rank 0, as a branch that changes `betas` does, and return this rank's value."""
+    engine: Any = build_engine(config, tiny_runtime(ranks=ranks), SHORT_PLAN)
+    engine.optimizer.param_groups[0]["betas"] = (0.5, 0.5)
+    if ranks.is_rank_zero:
+        with ranks.rank_zero_work():
+            engine.load_state_dict(state, {"optim.init_args.betas": "changed"})
+    ranks.agree()
+    return engine.optimizer.param_groups[0]["betas"]
+
+
 def run_custom_optimizers(ranks: Ranks, configs: dict[str, Any], starts: dict[str, Checkpoint]) -> dict[str, Any]:
     """Train with checkpoints, then resume from one of them and from a single process's checkpoint."""
     results = {}
@@ -321,6 +332,7 @@ def run_custom_optimizers(ranks: Ranks, configs: dict[str, Any], starts: dict[st
         own_start = ranks.broadcast_state(saving.checkpoints[4])  # within the second update
         resumed = run(ranks, config, start=own_start, saves=True)  # saving changes the order of summation
         results[case] = saving, resumed, run(ranks, config, start=starts[case])
+    assert load_with_other_betas(ranks, configs["closure"], starts["closure"][0]) == (0.5, 0.5)
     return results
 
 
