@@ -34,8 +34,8 @@ def build_optimizer(
         optim: Hyperparameters. The groups start with the peak learning rate, until `set_lr` is called.
         model: Its parameters must be float32 or float64. In bfloat16, updates below half an ulp would be lost.
         kernel: `auto` (the fastest available), `foreach`, `plain`, or `fused` (AdamW only).
-        num_updates: Length of the run. If `optim.rescaled_from` is set, the momentum schedule is rescaled to this
-            length. None disables rescaling.
+        num_updates: Length of the run, for a custom optimizer that requires `total_steps`. If `optim.rescaled_from` is
+            set, the momentum schedule is rescaled to this length. None disables rescaling.
 
     Raises:
         ConfigError: A parameter is not float32 or float64, or a parameter group or custom class is invalid.
@@ -66,7 +66,7 @@ def plan_optimizers(
     main_groups = tuple(group for group in groups if group.config.class_path is None)
     plans: list[BuiltInPlan | CustomPlan] = []
     if isinstance(optim, CustomOptimConfig):
-        plans += plan_main_optimizer(optim, main_groups)
+        plans += plan_main_optimizer(optim, main_groups, num_updates)
     else:
         plans.append(BuiltInPlan(optim, main_groups))
     if not plans[0].groups:
@@ -79,7 +79,7 @@ def plan_optimizers(
     for name in sorted(optim.groups):
         if optim.groups[name].class_path is not None:
             entry_groups = [group for group in groups if group.name == name]
-            plans.append(plan_group_optimizer(optim, entry_groups))
+            plans.append(plan_group_optimizer(optim, entry_groups, num_updates))
 
     model_config: Any = getattr(model, "config", None)
     if is_scaled(model_config):  # muP or CompleteP

@@ -1,10 +1,12 @@
-"""Decide which WSD runs can share a trunk, and list the trunks in an output directory. Does not import torch.
+"""Decide which WSD runs can share a trunk, and list the trunks in an output directory.
 
 The *trunk* of a warmup-stable-decay run is its updates before the decay. They do not depend on the token budget, so a
 run of the same recipe with a larger budget can start from their result.
 
     trunk.json   the `Trunk` that the run trains, written when it starts
     trunk.pt     the checkpoint at the end of the trunk, with the metric records up to it
+
+torch is imported only to read the signature of a custom optimizer.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from pydantic import TypeAdapter, ValidationError
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.fields import has_tag
 from llama_c4.config.identity import diff_settings, select_settings
-from llama_c4.config.param_groups import ROLES_VERSION_KEY
+from llama_c4.config.param_groups import ROLES_VERSION_KEY, list_optimizer_classes
 from llama_c4.config.schema import RunConfig, WsdConfig
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
 from llama_c4.config.validation.rules import list_budget_dependencies, list_measured_dynamics
@@ -78,6 +80,18 @@ def shares_trunks(config: RunConfig) -> bool:
 
 def find_obstacle(config: RunConfig) -> str | None:
     """Return the reason why a WSD run can neither keep a trunk nor start from one, or None."""
+    if obstacle := _find_obstacle_in_settings(config):
+        return obstacle
+    if not list_optimizer_classes(config.optim):
+        return None
+    from llama_c4.optim.custom.plan import find_total_steps_section
+
+    if key := find_total_steps_section(config.optim):
+        return f"the optimizer's total_steps depends on the budget; set {key}.total_steps=NUMBER"
+    return None
+
+
+def _find_obstacle_in_settings(config: RunConfig) -> str | None:
     for key, reason, fix in list_budget_dependencies(config):
         # Adaptive consensus only ends the trunk early, and a fixed set has its own data order.
         if key != "topology.adaptive_consensus" and (key != "data.loader" or config.data.fixed_tokens is None):
@@ -137,8 +151,9 @@ def describe_trunk(config: RunConfig) -> Trunk | None:
 
 
 def keeps_trunk(config: RunConfig) -> bool:
-    """Check whether a run saves trunk.pt."""
-    return shares_trunks(config) and config.training.checkpoint_policy != "none" and not find_obstacle(config)
+    """Check whether a run saves trunk.pt if it has a trunk; see `describe_trunk`. Imports no user code."""
+    saves_checkpoints = config.training.checkpoint_policy != "none"
+    return shares_trunks(config) and saves_checkpoints and not _find_obstacle_in_settings(config)
 
 
 def find_mismatch(source: Trunk, own: Trunk, config: RunConfig) -> str | None:

@@ -157,6 +157,11 @@ FACTORS: dict[str, dict[str, Level]] = {
             "optim._target_=sophia.Sophia optim.weight_decay=0.3 optim.batch_tokens=64 optim.interval=3",
             CLOSURE | Trait.DROPOUT | Trait.VARIANT,
         ),
+        "function": Level(f"optim._target_={LAB}.rebuild_groups optim.weight_decay=0.3", USER_OPTIMIZER | Trait.VARIANT),
+        "total_steps": Level(
+            f"optim._target_={LAB}.AnnealedAdamW optim.weight_decay=0.3",
+            USER_OPTIMIZER | Trait.FIXED_BUDGET | Trait.VARIANT,
+        ),
         "unclipped": Level("optim=adamw optim.grad_clip=null", Trait.VARIANT),
         "accum_adamw": Level("optim=accum_adamw optim.window=3", Trait.VARIANT),
         "anvil": Level("optim=anvil optim.rescaled_from=1194", Trait.FIXED_BUDGET | Trait.VARIANT),

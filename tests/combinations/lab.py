@@ -82,6 +82,31 @@ class Sharded(torch.optim.Optimizer):
                     dist.broadcast(parameter, owner)
 
 
+class AnnealedAdamW(torch.optim.AdamW):
+    """Reads its rate from the groups, and raises its momentum over the length of the run."""
+
+    def __init__(self, param_groups: Any, total_steps: int) -> None:
+        super().__init__(param_groups)
+        self.total_steps = total_steps
+        self.num_steps = 0
+
+    def step(self, closure: None = None) -> None:
+        self.num_steps += 1
+        for group in self.param_groups:
+            group["betas"] = (0.9 * self.num_steps / self.total_steps, 0.99)
+        super().step()
+
+
+def rebuild_groups(params: Any, lr: float, weight_decay: float) -> torch.optim.Optimizer:
+    """Build a group per tensor, with the decay that the constructor gets, as the adapter of a published class would."""
+    groups = []
+    for group in params:
+        for parameter in group["params"]:
+            decay = weight_decay if parameter.dim() > 1 else 0.0
+            groups.append({"params": [parameter], "lr": group.get("lr", lr), "weight_decay": decay})
+    return torch.optim.NAdam(groups, lr, decoupled_weight_decay=True)
+
+
 class Shrink:
     """Adds noise to a gradient, and shrinks the weights by a factor that depends on earlier random numbers."""
 

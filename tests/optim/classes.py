@@ -148,6 +148,90 @@ class UpdatesHessian(NeedsHessian):
         return p.grad
 
 
+class TakesSecondGradient(NeedsHessian):
+    """Requires a closure, has the two-step interface of SAM, and updates its Hessian only late."""
+
+    def second_step(self) -> None:
+        super().step()
+
+    def step(self, closure: Any) -> None:  # type: ignore[override]
+        assert closure(lambda logits, targets: logits.sum()) == closure()
+        self.second_step()
+
+
+class NeedsOptionalClosure(Base):
+    def step(self, closure: Any = None) -> None:
+        assert closure is not None, "requires a closure"
+
+
+class FailsForTwoReasons(NeedsLargeTensors):
+    def step(self, closure: None = None) -> None:  # type: ignore[override]
+        super().step()
+        raise ValueError("the real mistake")
+
+
+class NeedsRanks(Base):
+    def direction(self, p: torch.Tensor, group: dict[str, Any]) -> Any:
+        torch.distributed.all_reduce(p.grad)
+        return p.grad
+
+
+class RatesInGroups(torch.optim.SGD):
+    def __init__(self, param_groups: Any) -> None:
+        super().__init__(param_groups)
+
+
+class MuonWithOwnAdam(torch.optim.SGD):
+    """Has the interface of the reference MuonWithAuxAdam: only groups, each with a fixed set of options."""
+
+    def __init__(self, param_groups: Any) -> None:
+        for group in param_groups:
+            group.setdefault("lr", 0.02 if group["use_muon"] else 3e-4)
+            assert group.keys() == {"params", "lr", "weight_decay", "use_muon"}
+        super().__init__(param_groups)
+
+
+class DecaysEverything(Base):
+    def __init__(self, params: Any, lr: float, weight_decay: float = 0.7) -> None:
+        super().__init__(params, lr)
+        self.decay = weight_decay
+
+    def direction(self, p: torch.Tensor, group: dict[str, Any]) -> Any:
+        return p.grad + self.decay * p
+
+
+def flatten(params: Any, lr: float, weight_decay: float) -> torch.optim.Optimizer:
+    return torch.optim.SGD([p for group in params for p in group["params"]], lr, weight_decay=weight_decay)
+
+
+def flatten_without_decay(params: Any, lr: float) -> torch.optim.Optimizer:
+    return flatten(params, lr, 0.0)
+
+
+def flatten_with_fixed_lr(params: Any, weight_decay: float) -> torch.optim.Optimizer:
+    return flatten(params, 0.1, weight_decay)
+
+
+def copy_groups(params: Any, lr: float, weight_decay: float) -> torch.optim.Optimizer:
+    return torch.optim.SGD([{**group} for group in params], lr, weight_decay=weight_decay)
+
+
+class RequiresLength(Base):
+    """Cannot step beyond its length."""
+
+    def __init__(self, params: Any, lr: float, total_steps: int) -> None:
+        super().__init__(params, lr)
+        self.scales = [1 - step / total_steps for step in range(total_steps)]
+
+    def direction(self, p: torch.Tensor, group: dict[str, Any]) -> Any:
+        return p.grad * self.scales[self.count - 1]
+
+
+class HasDefaultLength(RequiresLength):
+    def __init__(self, params: Any, lr: float, total_steps: int = 99) -> None:
+        super().__init__(params, lr, total_steps)
+
+
 class AdaptsLr(Base):
     def direction(self, p: torch.Tensor, group: dict[str, Any]) -> Any:
         group["lr"] *= 0.9

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -18,7 +18,7 @@ from llama_c4.config.parametrization import UNSCALED, MuonScaling
 from llama_c4.config.schema import CustomClass, CustomOptimConfig, OptimConfig
 from llama_c4.config.workers import require_scalar
 from llama_c4.optim.custom.evaluation_weights import has_modes
-from llama_c4.optim.optimizer import LR_FACTOR
+from llama_c4.optim.optimizer import LR_FACTOR, needs_closure
 from llama_c4.optim.param_groups import Group
 from llama_c4.optim.roles import summarize_names
 from llama_c4.runtime.distributed.torchrun_env import warn_once
@@ -30,8 +30,13 @@ MUON_ADAMW = CustomClass(class_path="torch.optim.AdamW", init_args={"betas": [0.
 """The optimizer for the parameters that torch's Muon cannot or should not update."""
 MUON_ADAMW_LR_RATIO = 0.35
 """Its learning rate relative to Muon's, as in modded-nanogpt (0.008 / 0.023), unless Muon matches AdamW's RMS."""
-CLOSURE_HINT = "Optimizers that evaluate the loss again within a step, such as SAM and L-BFGS, are not supported."
-GROUPS_HINT = "The constructor gets only a list of parameter groups: dicts with `params` and `param_names`."
+TOTAL_STEPS = "total_steps"
+"""The constructor argument that receives the run's number of updates, if it is required and unset."""
+CLOSURE_HINT = "To get a closure, define step(self, closure) in a subclass, without a default."
+GROUPS_HINT = (
+    "The constructor gets only a list of parameter groups: dicts with `params` and `param_names`. To convert them, "
+    "make a function that returns the optimizer the target."
+)
 
 
 class RecordingGroup(dict[str, Any]):
@@ -72,6 +77,7 @@ class CustomPlan:
         target: The imported class.
         optim: The run's optimizer settings.
         lr: The learning rate that the constructor gets.
+        num_updates: The length of the run, if it is known.
     """
 
     key: str
@@ -80,11 +86,24 @@ class CustomPlan:
     groups: tuple[Group, ...]
     optim: OptimConfig
     lr: float
+    num_updates: int | None = None
 
     @property
     def subject(self) -> str:
         """The setting that selects the class, for messages."""
         return self.target.subject
+
+    @property
+    def accepts_lr(self) -> bool:
+        """Whether the constructor has a parameter `lr`, or `**kwargs`."""
+        parameters = _read_parameters(self.key, self.config.class_path)
+        return "lr" in parameters or _takes_kwargs(parameters)
+
+    @property
+    def weight_decay(self) -> float:
+        """The weight decay that the constructor gets: the value of all groups if they agree, and else the run's."""
+        decays = {group.weight_decay for group in self.groups}
+        return decays.pop() if len(decays) == 1 else require_scalar(self.optim.weight_decay)
 
     def list_options(self, group: Group) -> dict[str, Any]:
         """Return the options that `optim.groups` passes in a group's dict instead of to the constructor."""
@@ -127,15 +146,7 @@ class CustomPlan:
             ConfigError: The class gives a group a learning rate although the run's is 0, or merges scaled groups.
         """
         names = {info.parameter: info.name for group in self.groups for info in group.members}
-        try:
-            groups = self.build_groups(kernel)
-            for group in groups:
-                group["param_names"] = [names[p] for p in group["params"]]
-            optimizer = _construct(self.target, [group_type(group) for group in groups], self.lr)
-        except Exception:  # some classes reject unknown group options, or add groups without names
-            unnamed_groups = [group_type(group) for group in self.build_groups(kernel)]
-            optimizer = _construct(self.target, unnamed_groups, self.lr)
-
+        optimizer = self._construct_with_accepted_options(kernel, names, group_type)
         has_names = all(p in names for group in optimizer.param_groups for p in group["params"])
         for group in optimizer.param_groups:
             group[LR_FACTOR] = self._compute_lr_factor(group.get("lr"))
@@ -146,6 +157,52 @@ class CustomPlan:
             self._apply_factors(optimizer)
         if has_modes(optimizer):
             optimizer.train()  # type: ignore[attr-defined]
+        return optimizer
+
+    def _construct_with_accepted_options(
+        self, kernel: str, names: Mapping[Any, str], group_type: Callable[..., dict[str, Any]]
+    ) -> torch.optim.Optimizer:
+        """Construct the optimizer. If that fails, leave the names out of the groups, and then also the kernel.
+
+        Some classes reject unknown group options, or add groups without names.
+        """
+        named_groups = self.build_groups(kernel)
+        for group in named_groups:
+            group["param_names"] = [names[p] for p in group["params"]]
+        attempts = [named_groups, self.build_groups(kernel)]
+        if kernel != "auto":
+            attempts.append(self.build_groups("auto"))
+
+        for groups in attempts[:-1]:
+            with suppress(Exception):
+                return self.construct([group_type(group) for group in groups])
+        return self.construct([group_type(group) for group in attempts[-1]])
+
+    def construct(self, groups: list[dict[str, Any]]) -> torch.optim.Optimizer:
+        """Call the constructor with the groups, and with those of the run's values that it takes."""
+        target = self.target
+        arguments: dict[str, Any] = {}
+        if self.accepts_lr:
+            arguments["lr"] = self.lr
+        else:
+            for group in groups:
+                is_adam_part = not dict.get(group, MUON_FLAG, True)  # a RecordingGroup must not count this read
+                if not is_adam_part:  # Muon classes have their own default for that part
+                    group.setdefault("lr", self.lr)
+        if "weight_decay" in target.parameters:
+            arguments["weight_decay"] = self.weight_decay
+        if self.num_updates is not None and needs_total_steps(self.key, self.config):
+            arguments[TOTAL_STEPS] = self.num_updates
+
+        # heavyball keeps its state in float32 by default, and then fails for float64 parameters.
+        has_default_storage = "storage_dtype" in target.parameters and "storage_dtype" not in target.arguments
+        if has_default_storage and groups[0]["params"][0].dtype == torch.float64:
+            arguments["storage_dtype"] = "float64"
+
+        first_argument = next(iter(target.parameters), None)
+        is_wrapper = first_argument in target.arguments  # its first argument is an optimizer class
+        optimizer: torch.optim.Optimizer
+        optimizer = target(params=groups, **arguments) if is_wrapper else target(groups, **arguments)
         return optimizer
 
     def _apply_factors(self, optimizer: torch.optim.Optimizer) -> None:
@@ -179,23 +236,21 @@ class CustomPlan:
         return lr / reference_lr if reference_lr else 1.0
 
 
-def _construct(target: BoundTarget, groups: list[dict[str, Any]], lr: float) -> torch.optim.Optimizer:
-    """Call an optimizer's constructor with the groups, the learning rate and the further arguments that it needs."""
-    arguments: dict[str, Any] = {"lr": lr}
+def needs_total_steps(key: str, config: CustomClass) -> bool:
+    """Check whether a constructor requires `total_steps`, and the config leaves it unset."""
+    parameter = _read_parameters(key, config.class_path).get(TOTAL_STEPS)
+    return parameter is not None and parameter.default is parameter.empty and TOTAL_STEPS not in config.init_args
 
-    # heavyball keeps its state in float32 by default, and then fails for float64 parameters.
-    has_default_storage = "storage_dtype" in target.parameters and "storage_dtype" not in target.arguments
-    if has_default_storage and groups[0]["params"][0].dtype == torch.float64:
-        arguments["storage_dtype"] = "float64"
 
-    decay = target.parameters.get("weight_decay")
-    if decay is not None and decay.default is decay.empty:
-        arguments["weight_decay"] = 0.0  # required, but every group has its own value
-
-    first_argument = next(iter(target.parameters), None)
-    if first_argument in target.arguments:  # a wrapper, whose first argument is an optimizer class
-        return target(params=groups, **arguments)
-    return target(groups, **arguments)
+def find_total_steps_section(optim: OptimConfig) -> str | None:
+    """Return the key of a section whose optimizer receives the run's length, or None. Imports the classes."""
+    sections: dict[str, CustomClass] = {}
+    if isinstance(optim, CustomOptimConfig):
+        sections["optim"] = optim
+    for name, entry in optim.groups.items():
+        if entry.class_path is not None:
+            sections[f"optim.groups.{name}"] = CustomClass(class_path=entry.class_path, init_args=entry.init_args)
+    return next((key for key, config in sections.items() if needs_total_steps(key, config)), None)
 
 
 def bind_optimizer(key: str, config: CustomClass) -> BoundTarget:
@@ -210,7 +265,7 @@ def bind_optimizer(key: str, config: CustomClass) -> BoundTarget:
 
     subject = f"{key}._target_={config.class_path}"
     optimizer_class = import_target(key, config.class_path, base=torch.optim.Optimizer)
-    if hasattr(optimizer_class, "second_step"):
+    if hasattr(optimizer_class, "second_step") and not needs_closure(cast("torch.optim.Optimizer", optimizer_class)):
         raise ConfigError(f"{subject}: this class has a first_step() and a second_step(). {CLOSURE_HINT}")
     if "model" in parameters and parameters["model"].default is inspect.Parameter.empty:
         raise ConfigError(f"{subject}: its constructor needs the model. {GROUPS_HINT}")
@@ -222,6 +277,8 @@ def bind_optimizer(key: str, config: CustomClass) -> BoundTarget:
 
     if first_argument not in config.init_args:
         reserved[first_argument] = "the model"
+    if needs_total_steps(key, config):
+        reserved[TOTAL_STEPS] = "the token budget"
     return bind_target(key, config, base=torch.optim.Optimizer, reserved=reserved)
 
 
@@ -232,14 +289,18 @@ def _read_parameters(key: str, class_path: str) -> Mapping[str, inspect.Paramete
     return {"params": inspect.Parameter("params", inspect.Parameter.VAR_KEYWORD)}
 
 
+def _takes_kwargs(parameters: Mapping[str, inspect.Parameter]) -> bool:
+    return any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
+
+
 def _is_torch_muon(target: BoundTarget) -> bool:
     return isinstance(target.factory, type) and issubclass(target.factory, torch.optim.Muon)
 
 
-def plan_main_optimizer(optim: CustomOptimConfig, groups: Sequence[Group]) -> list[CustomPlan]:
+def plan_main_optimizer(optim: CustomOptimConfig, groups: Sequence[Group], num_updates: int | None) -> list[CustomPlan]:
     """Plan `optim._target_`. A Muon class gets only the hidden matrices, and AdamW gets the other parameters."""
     target = bind_optimizer("optim", optim)
-    plan = CustomPlan("optim", optim, target, tuple(groups), optim, optim.lr)
+    plan = CustomPlan("optim", optim, target, tuple(groups), optim, optim.lr, num_updates)
     if not _is_torch_muon(target):
         return [_add_muon_flags(plan)]
 
@@ -252,13 +313,13 @@ def plan_main_optimizer(optim: CustomOptimConfig, groups: Sequence[Group]) -> li
     return plans
 
 
-def plan_group_optimizer(optim: OptimConfig, groups: Sequence[Group]) -> CustomPlan:
+def plan_group_optimizer(optim: OptimConfig, groups: Sequence[Group], num_updates: int | None) -> CustomPlan:
     """Plan the optimizer of one entry of `optim.groups`. Arguments that its constructor lacks become group options."""
     key = groups[0].key
     entry = groups[0].config
     assert entry.class_path is not None
     parameters = _read_parameters(key, entry.class_path)
-    takes_kwargs = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
+    takes_kwargs = _takes_kwargs(parameters)
     arguments: dict[str, Any] = {}
     for name, value in entry.init_args.items():
         if takes_kwargs or name in parameters or name.startswith("_"):
@@ -272,7 +333,7 @@ def plan_group_optimizer(optim: OptimConfig, groups: Sequence[Group]) -> CustomP
 
     # Of the main optimizer's group options, only the weight decay carries over.
     groups = tuple(replace(group, options={"weight_decay": group.options["weight_decay"]}) for group in groups)
-    plan = CustomPlan(key, config, bind_optimizer(key, config), groups, optim, lr)
+    plan = CustomPlan(key, config, bind_optimizer(key, config), groups, optim, lr, num_updates)
     return _add_muon_flags(plan)
 
 
@@ -312,7 +373,7 @@ def _add_muon_flags(plan: CustomPlan) -> CustomPlan:
     """
     probe = RecordingGroup(params=[torch.zeros(2, 2, requires_grad=True)])
     with suppress(Exception), preserve_rng_state(torch.device("cpu")):  # other failures are reported later
-        _construct(plan.target, [probe], plan.lr)
+        plan.construct([probe])
         return plan
 
     if MUON_FLAG not in probe.read_keys:

@@ -3,27 +3,34 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 
 import torch
+import torch.distributed as dist
 from torch import nn
 
 from llama_c4.config.composition.hydra_compose import compose_defaults
+from llama_c4.config.errors import ConfigError
 from llama_c4.config.instantiate import import_target, translate_user_errors
-from llama_c4.config.param_groups import get_reference_lr, uses_roles
+from llama_c4.config.param_groups import get_reference_lr, list_optimizer_classes, uses_roles
 from llama_c4.config.parametrization import is_scaled
 from llama_c4.config.schema import CustomModelConfig, CustomOptimConfig, LlamaConfig, RunConfig
 from llama_c4.config.workers import select_worker
+from llama_c4.config.world import world_size
 from llama_c4.model.family import LlamaFamily, get_family
 from llama_c4.optim.build import BuiltInPlan, plan_optimizers
 from llama_c4.optim.custom.evaluation_weights import has_modes
-from llama_c4.optim.custom.plan import MUON_FLAG, CustomPlan, bind_optimizer
+from llama_c4.optim.custom.plan import MUON_FLAG, CustomPlan, bind_optimizer, find_total_steps_section
 from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.optim.optimizer import LR_FACTOR, CombinedOptimizer, RuleOptimizer, get_rule, has_single_lr, list_members
 from llama_c4.optim.roles import describe_parameters, list_role_warnings, summarize_names
-from llama_c4.run.checks.optimizer_trial import run_trial
+from llama_c4.run.checks.estimate import build_run_plan
+from llama_c4.run.checks.optimizer_trial import RANKS_HINT, run_trial
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed.torchrun_env import warn_once
+from llama_c4.runtime.process_state import override_environment
 from llama_c4.trainer.engine import Engine
 from llama_c4.training_plan import TrainingPlan
 
@@ -38,9 +45,45 @@ def check_optimizer(config: RunConfig) -> None:
     Raises:
         ConfigError: A group or class is invalid, or a class would not resume exactly or would undo the mixing.
     """
-    for plan in plan_optimizers(select_worker(config.optim, 0), build_model_without_storage(config)):
+    if config.training.extend and (key := find_total_steps_section(config.optim)):
+        raise ConfigError(
+            "training.extend=true changes the budget, but the optimizer's total_steps depends on the budget. Start a "
+            f"new run, with {key}.total_steps=NUMBER if you want to extend it later."
+        )
+
+    try:
+        _run_trials(config)
+    except ConfigError as error:
+        # A sweep or study checks its runs before they have ranks, and its launcher may add ranks that no config shows.
+        has_ranks = world_size(config.runtime) > 1
+        if dist.is_initialized() or not (has_ranks or RANKS_HINT in str(error)):
+            raise
+        with _single_rank_group():
+            _run_trials(config)
+        if not has_ranks:
+            class_paths = " with ".join(list_optimizer_classes(config.optim))
+            warn_once(f"{class_paths} will fail in a single process. {RANKS_HINT}")
+
+
+def _run_trials(config: RunConfig) -> None:
+    optim = select_worker(config.optim, 0)
+    model = build_model_without_storage(config)
+    for plan in plan_optimizers(optim, model, num_updates=build_run_plan(config).num_updates):
         if isinstance(plan, CustomPlan) and not config.run.debug:
             run_trial(plan, config.runtime.optimizer_kernel, config.topology)
+
+
+@contextmanager
+def _single_rank_group() -> Iterator[None]:
+    """Make this process the only rank of a default process group, as `torchrun --nproc-per-node=1` would."""
+    excepthook = sys.excepthook
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    sys.excepthook = excepthook  # torch has replaced it
+    try:
+        with override_environment({"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1"}):
+            yield
+    finally:
+        dist.destroy_process_group()
 
 
 def warn_of_unset_decay(config: RunConfig) -> None:

@@ -12,11 +12,13 @@ import re
 import warnings
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError, did_you_mean
 from llama_c4.config.formatting import format_value
 from llama_c4.config.instantiate import describe_exception, translate_user_errors
@@ -34,7 +36,8 @@ from llama_c4.optim.custom.plan import (
     select_matrices,
 )
 from llama_c4.optim.custom.state import UnsupportedState, build_custom_state, load_custom_state
-from llama_c4.optim.optimizer import set_lr
+from llama_c4.optim.optimizer import needs_closure, set_lr
+from llama_c4.optim.roles import summarize_names
 from llama_c4.runtime.seeding import preserve_rng_state
 from llama_c4.storage.checkpoint.format import to_plain
 
@@ -58,8 +61,13 @@ SHIFT_LR = 1e-6
 MIN_SHIFT_DIMENSION = 64
 """A class that centers and normalizes rows of n weights removes 2/n of a change, without keeping a copy."""
 MIN_KEPT_FRACTION = 0.9
+RANKS_HINT = (
+    "It needs a process group, so train on several ranks, with runtime.processes or a launcher, or choose a variant "
+    "for one device."
+)
 _STEP_HINTS = {
-    r"closure|LBFGS": CLOSURE_HINT,
+    r"process group has not been initialized|KeyError: '(RANK|LOCAL_RANK|WORLD_SIZE)'": RANKS_HINT,
+    r"closure": CLOSURE_HINT,
     r"grad_fn|create_graph": "Training keeps no autograd graph, so optimizers that need one are not supported.",
     r"'(dict|list)' object has no attribute": GROUPS_HINT,
 }
@@ -88,13 +96,13 @@ def run_trial(plan: CustomPlan, kernel: str, topology: TopologyConfig | None = N
 
     # Compiling for the stand-ins' shapes would take far longer than the trial.
     with preserve_rng_state(device), warnings.catch_warnings(action="ignore"), torch.compiler.set_stance("force_eager"):
-        if (error := trial.find_step_error()) is not None:
-            # The small shapes may be the cause, so report the error only if larger shapes fail too.
-            small_trial = trial
+        if trial.find_step_error() is not None:
+            # The small shapes may be the cause, so only the error with larger shapes counts.
             trial = _Trial(plan, kernel, device, lambda size: min(size, LARGE_SIZE))
-            if trial.find_step_error() is not None:
-                raise ConfigError(_describe_step_error(small_trial, error)) from error
-        messages = trial.check_options()
+            if (error := trial.find_step_error()) is not None:
+                raise ConfigError(_describe_step_error(trial, error)) from error
+        trial.check_options()
+        messages = [*trial.list_lr_warnings(), *trial.list_decay_warnings()]
         trial.check_resume()
         if topology is not None and topology.is_packed:
             trial.check_workers(topology)
@@ -105,7 +113,8 @@ class _Trial:
     """Runs of one optimizer on stand-in parameters, with the same random weights and gradients each time."""
 
     def __init__(self, plan: CustomPlan, kernel: str, device: torch.device, resize: Callable[[int], int]) -> None:
-        self.plan = plan
+        # A schedule inside the class need not be defined beyond its `total_steps`.
+        self.plan = plan if plan.num_updates is None else replace(plan, num_updates=max(plan.num_updates, NUM_UPDATES))
         self.kernel = kernel
         self.device = device
         self.resize = resize
@@ -124,6 +133,7 @@ class _Trial:
             with preserve_rng_state(self.device):
                 self._optimizer, self._expected = self._build(record)
                 self._initial = [p.detach().clone() for p in self._expected]
+                self._initial_decays = _read_decays(self._optimizer)
                 self._groups = self._groups[-len(self.plan.groups) :]
                 for group in self._groups:
                     group.read_keys.discard("lr")  # only reads during a step matter
@@ -167,33 +177,37 @@ class _Trial:
         return stand_in_plan.build(self.kernel, group_type), parameters
 
     def _step(self, optimizer: torch.optim.Optimizer, parameters: list[Tensor], update: int) -> None:
-        generator = torch.Generator().manual_seed(1 + update)
-        for p in parameters:
-            noise = torch.randn(p.shape, generator=generator, dtype=p.dtype).to(p.device)
-            p.grad = 0.1 * (noise + p.detach())
+        _compute_gradients(parameters, update)
         set_lr(optimizer, get_reference_lr(self.plan.optim) * (1 + update) / NUM_UPDATES)
 
         # With dict.get, a RecordingGroup does not attribute these reads to the optimizer.
         lrs_before = [dict.get(group, "lr") for group in optimizer.param_groups]
-        optimizer.step()
+        _call_step(optimizer, parameters, update)
         lrs_after = [dict.get(group, "lr") for group in optimizer.param_groups]
         if lrs_before != lrs_after:
             self._changes_lr = True
         optimizer.zero_grad(set_to_none=True)
 
-    def check_options(self) -> list[str]:
-        """Reject settings that the uninterrupted run ignored, and return warnings about its learning rate."""
+    def _list_used_options(self, group: RecordingGroup) -> set[str]:
+        """List the options that the optimizer has read from a group, or declares in `defaults`."""
+        return {*group.read_keys, *getattr(self._optimizer, "defaults", ())} - {"params", "param_names"}
+
+    def check_options(self) -> None:
+        """Reject settings that the uninterrupted run ignored."""
         class_path = self.plan.config.class_path
-        if hasattr(self._optimizer, "update_hessian") and not self._calls_update_hessian:
+        # A class with a closure may wait longer for its first estimate than the trial lasts.
+        estimates_hessian = self._calls_update_hessian or needs_closure(self._optimizer)
+        if hasattr(self._optimizer, "update_hessian") and not estimates_hessian:
             raise ConfigError(
                 f"{self.plan.subject}: its Hessian estimate would stay zero, which makes it another algorithm, because "
-                "training does not call update_hessian(). Call it from step() in a subclass, or choose another class."
+                f"training does not call update_hessian(). That needs the gradient of another loss. {CLOSURE_HINT} "
+                "`llama-c4 examples` copies sophia.py, which shows how."
             )
 
         for group, recorded in zip(self.plan.groups, self._groups, strict=True):
-            # An option counts as used if the optimizer has read it from the group, or declares it in `defaults`.
-            used = {*recorded.read_keys, *getattr(self._optimizer, "defaults", ())} - {"params", "param_names"}
-            if group.weight_decay and "weight_decay" not in used:
+            used = self._list_used_options(recorded)
+            takes_decay = "weight_decay" in used or "weight_decay" in self.plan.target.parameters
+            if group.weight_decay and not takes_decay:
                 key = self.plan.key if group.config.weight_decay is None else group.key
                 raise ConfigError(
                     f"{key}.weight_decay={group.weight_decay:g}: {class_path} does not support weight decay. "
@@ -213,6 +227,8 @@ class _Trial:
             arguments = {name: value for name, value in options.items() if name in self.plan.target.parameters}
             self._check_values(group.key, arguments)
 
+    def list_lr_warnings(self) -> list[str]:
+        """Warn if the schedule or `optim.lr` does not determine the rates."""
         if self._changes_lr:
             return [f"{self.plan.subject} adapts its own learning rate, but the schedule resets it before every update"]
         is_recorded = all(isinstance(group, RecordingGroup) for group in self._optimizer.param_groups)
@@ -220,7 +236,50 @@ class _Trial:
             return [
                 f"{self.plan.subject} did not read the `lr` of its groups in a test, so the schedule may have no effect"
             ]
+        if not self.plan.accepts_lr and self._ignores_peak_lr():
+            return [
+                f"{self.plan.subject} has no argument `lr`, and its rates do not follow optim.lr. Add that argument, "
+                "unless optim.groups sets the rates"
+            ]
         return []
+
+    def _ignores_peak_lr(self) -> bool:
+        """Check whether the constructor gives all groups the same rates as before if `optim.lr` is halved."""
+        plan = self.plan
+        if plan.key != "optim" or not plan.lr:
+            return False
+        halved = replace(plan, lr=plan.lr / 2, optim=apply_settings(plan.optim, {"lr": plan.lr / 2}))
+        rates = []
+        with preserve_rng_state(self.device), translate_user_errors(plan.subject, "the constructor"):
+            for variant in (plan, halved):
+                optimizer, _ = self._build(plan=variant)
+                rates.append([group.get("lr") for group in optimizer.param_groups])
+        return None not in rates[0] and rates[0] == rates[1]
+
+    def list_decay_warnings(self) -> list[str]:
+        """Warn if the target gives some parameters another weight decay than their groups have."""
+        plan = self.plan
+        stand_ins = iter(self._expected)
+        differing: dict[tuple[float, float], list[Any]] = {}  # (actual, expected) → the parameters
+        for group, recorded in zip(plan.groups, self._groups, strict=True):
+            reads_group = "weight_decay" in self._list_used_options(recorded)
+            for info in group.members:
+                actual = self._initial_decays.get(next(stand_ins))
+                is_unread = actual is None or (actual == group.weight_decay and not reads_group)
+                if is_unread and "weight_decay" in plan.target.parameters:
+                    actual = plan.weight_decay
+                if actual is not None and actual != group.weight_decay:
+                    differing.setdefault((actual, group.weight_decay), []).append(info)
+        if not differing:
+            return []
+
+        descriptions = []
+        for (actual, expected), infos in differing.items():
+            descriptions.append(f"{summarize_names(infos, limit=4)} get {actual:g} instead of {expected:g}")
+        return [
+            f"{plan.subject} does not keep the weight decay of its parameter groups: {'; '.join(descriptions)}. Use "
+            "each group's `weight_decay`, or set optim.groups.NAME.weight_decay to the value that you intend"
+        ]
 
     def _check_values(self, key: str, options: dict[str, Any]) -> None:
         """Pass a group's options to the constructor, because optimizers validate only their arguments."""
@@ -281,7 +340,8 @@ class _Trial:
         """Measure how much of an outside change remains, in the tensor that keeps the least of it."""
         # One tensor per group keeps the many steps cheap.
         groups = tuple(replace(group, members=group.members[-1:]) for group in self.plan.groups)
-        plan = replace(self.plan, groups=groups)
+        num_updates = self.plan.num_updates and max(self.plan.num_updates, NUM_SHIFT_UPDATES)
+        plan = replace(self.plan, groups=groups, num_updates=num_updates)
         trial = _Trial(plan, self.kernel, self.device, lambda size: max(self.resize(size), MIN_SHIFT_DIMENSION))
         with preserve_rng_state(self.device):
             unshifted = trial._train_with_shift(0.0)
@@ -303,7 +363,7 @@ class _Trial:
                     p.data.add_(direction, alpha=size)
                 p.grad = 0.1 * torch.randn(p.shape, generator=generator).to(p)
             set_lr(optimizer, SHIFT_LR)
-            optimizer.step()
+            _call_step(optimizer, parameters, update)
         return [(p.data * direction).mean() for p, direction in zip(parameters, directions, strict=True)]
 
     def _train_with_resumes(self) -> list[Tensor]:
@@ -325,6 +385,35 @@ class _Trial:
                     load_custom_state(optimizer, torch.load(file, map_location="cpu", weights_only=True))
             self._step(optimizer, parameters, update)
         return parameters
+
+
+def _compute_gradients(parameters: list[Tensor], update: int, loss: object = None) -> Tensor:
+    """Set the gradients of 0.05 |x + noise|², and return its value. As a closure, it ignores `loss`."""
+    generator = torch.Generator().manual_seed(1 + update)
+    terms = []
+    for p in parameters:
+        noise = torch.randn(p.shape, generator=generator, dtype=p.dtype).to(p.device)
+        residual = noise + p.detach()
+        p.grad = 0.1 * residual
+        terms.append(0.05 * residual.square().sum())
+    return torch.stack(terms).sum()
+
+
+def _call_step(optimizer: torch.optim.Optimizer, parameters: list[Tensor], update: int) -> None:
+    if needs_closure(optimizer):
+        optimizer.step(closure=partial(_compute_gradients, parameters, update))
+    else:
+        optimizer.step()
+
+
+def _read_decays(optimizer: torch.optim.Optimizer) -> dict[Tensor, float]:
+    """Map each parameter to the weight decay of its group in the optimizer, if that is a number."""
+    decays = {}
+    for group in optimizer.param_groups:
+        decay = dict.get(group, "weight_decay")  # a RecordingGroup must not count this read
+        if isinstance(decay, int | float):
+            decays |= dict.fromkeys(group["params"], float(decay))
+    return decays
 
 
 def _describe_step_error(trial: _Trial, error: Exception) -> str:

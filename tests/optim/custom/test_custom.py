@@ -77,7 +77,9 @@ NADAM = "torch.optim.NAdam"
         (f"{CLASSES}.HidesMomentum", [], ["HidesMomentum", "resumed run would differ"]),
         (f"{CLASSES}.EvalChangesState", [], ["eval()"]),
         (f"{CLASSES}.KeepsIterator", [], ["state_dict().state.0.iterator is a builtins.range_iterator"]),
-        (f"{CLASSES}.NeedsHessian", [], ["update_hessian()"]),
+        (f"{CLASSES}.NeedsHessian", [], ["update_hessian()", "step(self, closure)"]),
+        (f"{CLASSES}.NeedsOptionalClosure", [], ["step(self, closure)"]),
+        (f"{CLASSES}.NeedsRanks", [], ["runtime.processes"]),
         (f"{CLASSES}.NeedsMatrices", [], ["+optim.groups.rest._target_=torch.optim.AdamW"]),
         (f"{CLASSES}.FixesSecondGroup", ["optim.lr=0"], ["optim.lr=0", "0.003"]),
         (f"{CLASSES}.ReadsScale", ["optim.groups.norm.scael=2"], ["optim.groups.norm.scael=2", "norm.scale?"]),
@@ -142,7 +144,18 @@ def test_class_that_needs_large_tensors_is_tested_on_them() -> None:
     assert check(custom(f"{CLASSES}.NeedsLargeTensors"), Llama(llama_config(hidden_size=64), device="meta")) == []
 
 
-@pytest.mark.parametrize(("name", "fragment"), [("AdaptsLr", "resets"), ("IgnoresLr", "no effect")])
+def test_error_with_large_tensors_is_reported() -> None:
+    with pytest.raises(ConfigError, match="the real mistake"):
+        check(custom(f"{CLASSES}.FailsForTwoReasons"), Llama(llama_config(hidden_size=64), device="meta"))
+
+
+def test_trial_passes_a_required_closure() -> None:
+    assert check(custom(f"{CLASSES}.TakesSecondGradient")) == []
+
+
+@pytest.mark.parametrize(
+    ("name", "fragment"), [("AdaptsLr", "resets"), ("IgnoresLr", "no effect"), ("flatten_with_fixed_lr", "optim.lr")]
+)
 def test_class_that_does_not_follow_the_schedule_gets_a_warning(name: str, fragment: str) -> None:
     (warning,) = check(custom(f"{CLASSES}.{name}"))
     assert name in warning and fragment in warning
