@@ -50,6 +50,8 @@ def curves(folders: str | Path | Sequence[str | Path], *, pool_code: bool = Fals
         optim, model, …      the name that was chosen in each config group
         optim.lr, …          every setting; lists become tuples
         optim.betas.1, …     each element of a list that a custom class takes
+        optimizer_state_bytes
+                             the size of the optimizer's state at the end of the run
 
     Args:
         pool_code: Treat runs that differ only in the code of a `_target_` as one recipe.
@@ -76,6 +78,8 @@ def curves(folders: str | Path | Sequence[str | Path], *, pool_code: bool = Fals
 
     # The columns that describe a run, repeated for each of its records.
     descriptions = {run.path: {"label": labels[run.path], **_build_columns(run)} for run in runs}
+    for run in runs:
+        descriptions[run.path]["optimizer_state_bytes"] = run.optimizer_state_bytes
     for run in _find_losing_ties(runs):
         descriptions[run.path]["role"] = "near-tie"
     rows = pandas.DataFrame(list(descriptions.values()))

@@ -41,6 +41,8 @@ def recipes(folder: str | Path, *, pool_code: bool = False) -> list[dict[str, An
         seeds                number of runs with a finite final loss
         diverged             number of diverged runs; a recipe with a diverged run has no mean
         runs                 the run folders
+        optimizer_state_bytes
+                             the size of the optimizer's state at the end of a run; the largest among the seeds
         arm, size, role      for the runs of a study of `tune`, as in `curves`
         optim.lr, …          every setting, and every element of a list, in which the recipes differ
         model._code_, …      the hash of a `_target_`'s code, if the runs differ in it
@@ -151,6 +153,8 @@ def build_recipe_rows(runs: Sequence[RunSummary]) -> list[dict[str, Any]]:
             row["seeds"] = sum(math.isfinite(loss) for loss in recipe.losses.values())
             row["diverged"] = sum(run.is_diverged for run in recipe.runs)
             row["runs"] = [str(run.display_path) for run in recipe.runs]
+            state_sizes = [run.optimizer_state_bytes for run in recipe.runs if run.optimizer_state_bytes is not None]
+            row["optimizer_state_bytes"] = max(state_sizes, default=None)
             row |= _describe_role(recipe)
             row |= {spell_key(key): recipe_settings.get(key) for key in keys}
             rows.append(row)

@@ -66,7 +66,7 @@ def build_results_table(results: TuningResults, names: Names) -> Table:
         ("speedup in tokens", "number"),
         ("speedup in time", "number"),
     ]
-    notes = _list_notes(results, names[tuning.baseline])
+    notes = [*_list_notes(results, names[tuning.baseline]), *_describe_optimizer_states(results, names)]
     size_note = "Size: parameters"
     if not has_budgets:
         tokens = ", ".join(format_compact(stage.tokens) for stage in tuning.stages.values())
@@ -149,6 +149,9 @@ def _list_remarks(results: TuningResults, row: ArmResult) -> list[str]:
     seed_counts = {len(other.runs) for other in results.rows if other.runs}
     if row.runs and len(seed_counts) > 1:
         remarks.insert(0, format_count(len(row.runs), "seed"))
+    if passes := row.extra_passes_per_update:
+        noun = "pass" if passes == 1 else "passes"
+        remarks.append(f"{passes:.3g} extra gradient {noun} per update, counted in the time but not in the tokens")
     if row.timings and describe_hardware(row.timings) != _find_usual_hardware(results):
         remarks.append(f"trained on {describe_hardware(row.timings)}")
     if any(timing.num_hosts > 1 for timing in row.timings):
@@ -202,6 +205,23 @@ def _list_notes(results: TuningResults, baseline: str) -> list[str]:
     return notes
 
 
+def _describe_optimizer_states(results: TuningResults, names: Names) -> list[str]:
+    """List each arm's optimizer state by size in one note, as in `adamw 91 KiB, 151 KiB; lion 45 KiB, 75 KiB`."""
+    if all(row.optimizer_state_bytes is None for row in results.rows):
+        return []
+    stages = list(results.tuning.stages)
+    sizes_by_arm: dict[str, dict[str, int | None]] = {}
+    for row in results.rows:
+        sizes_by_arm.setdefault(row.arm, dict.fromkeys(stages))[row.stage] = row.optimizer_state_bytes
+
+    descriptions = []
+    for arm, sizes in sizes_by_arm.items():
+        listed = ", ".join(map(format_memory, sizes.values()))
+        descriptions.append(f"{names[arm]} {listed}")
+    heading = "Optimizer state, in the order of the rows" if len(stages) > 1 else "Optimizer state"
+    return [f"{heading}: {'; '.join(descriptions)}."]
+
+
 def build_csv_table(results: TuningResults, names: Names) -> Table:
     """Build the table for programs, with a column for each setting and for each end of an interval."""
     tuning = results.tuning
@@ -218,10 +238,11 @@ def build_csv_table(results: TuningResults, names: Names) -> Table:
         cells.append("; ".join(_list_remarks(results, row)))
         cells.append(Number(row.training_seconds))
         cells += _split_speedup(row.time_speedup or Speedup())
+        cells.append("" if row.optimizer_state_bytes is None else str(row.optimizer_state_bytes))
         rows.append(cells)
     header = ["size", "arm", "parameters", "tokens", *tuning.search.keys, "loss", "difference", "CI low", "CI high"]
     header += ["speedup", "speedup low", "speedup high", "bytes sent", "remarks"]
-    header += ["training seconds", "time speedup", "time speedup low", "time speedup high"]
+    header += ["training seconds", "time speedup", "time speedup low", "time speedup high", "optimizer state bytes"]
     return drop_redundant_columns(Table(header, rows, _list_notes(results, names[tuning.baseline])))
 
 

@@ -44,7 +44,7 @@ class ArmResult:
         runs: The runs that give that loss.
         contrast: The test of that loss minus the baseline's, including the tuning error.
         speedup: The speedup in tokens.
-        timings: The training time of each of `runs`; empty unless all are known.
+        timings: The training time and other costs of each of `runs`; empty unless all are known.
         time_speedup: The speedup in training time, if that in tokens has an estimate or a bound.
         bytes_sent: The bytes that a worker sends in one run, if some arm of the stage is decentralized.
         remarks: The limits of the result, or the reason why there is none.
@@ -69,6 +69,17 @@ class ArmResult:
     def training_seconds(self) -> float | None:
         """The mean training time of `runs`."""
         return fmean(timing.seconds for timing in self.timings) if self.timings else None
+
+    @property
+    def optimizer_state_bytes(self) -> int | None:
+        """The largest optimizer state among those of `runs` that have recorded it."""
+        sizes = [timing.optimizer_state_bytes for timing in self.timings if timing.optimizer_state_bytes is not None]
+        return max(sizes, default=None)
+
+    @property
+    def extra_passes_per_update(self) -> float | None:
+        """The mean number of gradient passes that the optimizer adds to an update of `runs`."""
+        return fmean(timing.extra_passes_per_update for timing in self.timings) if self.timings else None
 
     def add_remarks(self, *remarks: str) -> ArmResult:
         return replace(self, remarks=[*self.remarks, *remarks])
@@ -313,6 +324,8 @@ def results_to_json(results: TuningResults) -> dict[str, Any]:
                 "tuning_error": row.search.tuning_error if row.search and row.search.best else None,
                 "tuning_runs": row.search and len(row.search.losses),
                 "bytes_sent": row.bytes_sent,
+                "optimizer_state_bytes": row.optimizer_state_bytes,
+                "extra_passes_per_update": row.extra_passes_per_update,
                 "remarks": row.remarks,
             }
         )

@@ -1,4 +1,4 @@
-"""The training time of a study's runs, and the hardware on which it was measured."""
+"""The training time and other costs of a study's runs, and the hardware on which they were measured."""
 
 from __future__ import annotations
 
@@ -16,22 +16,27 @@ _HARDWARE_CHANGES = ("runtime.device:", "runtime.threads:", "runtime.processes:"
 
 @dataclass(frozen=True)
 class Timing:
-    """The time of a finished run. The field names are keys of losses.json.
+    """The time and other costs of a finished run. The field names are keys of losses.json.
 
     Attributes:
         seconds: The training time of all attempts, without evaluation and checkpointing.
         hardware: The devices' model and number; None if that is unknown or has changed during the run.
         num_hosts: The number of hosts of its attempts. Only the last attempt records its hardware.
+        optimizer_state_bytes: None for a run from before version 0.13.
+        extra_passes_per_update: The mean number of calls of the optimizer's closure.
     """
 
     seconds: float
     hardware: str | None
     num_hosts: int
+    optimizer_state_bytes: int | None = None
+    extra_passes_per_update: float = 0.0
 
 
 def read_timing(run_dir: Path) -> Timing | None:
     """Read the time of a finished run; None if it has recorded none."""
-    seconds = read_json(run_dir / RESULT_FILE, []).get("training_seconds")
+    result = read_json(run_dir / RESULT_FILE, [])
+    seconds = result.get("training_seconds")
     if not seconds:
         return None
     attempts = read_lines(run_dir / "lineage.jsonl", [])
@@ -40,7 +45,9 @@ def read_timing(run_dir: Path) -> Timing | None:
         if any(change.startswith(_HARDWARE_CHANGES) for change in attempt.get("machine_changes") or ()):
             hardware = None
     hosts = {attempt["host"] for attempt in attempts if "host" in attempt}
-    return Timing(seconds, hardware, len(hosts))
+    extra_passes = result.get("extra_gradient_passes")
+    passes_per_update = extra_passes / result["update"] if extra_passes else 0.0
+    return Timing(seconds, hardware, len(hosts), result.get("optimizer_state_bytes"), passes_per_update)
 
 
 def describe_hardware(timings: Sequence[Timing]) -> str:

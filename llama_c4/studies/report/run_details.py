@@ -71,6 +71,8 @@ def build_key_metrics(run: RunSummary) -> Facts:
         ("peak memory", format_memory(run.peak_memory_bytes), "during training"),
         ("time", format_duration(training_seconds), f"training; {format_duration(elapsed_seconds)} in total"),
     ]
+    if run.optimizer_state_bytes is not None:
+        items.insert(-1, ("optimizer state", format_memory(run.optimizer_state_bytes), "at the end of the run"))
     if losses := run.worker_losses:
         loss_range = f"packed; losses from {format_loss(min(losses))} to {format_loss(max(losses))}"
         items.insert(3, ("workers", format_integer(run.settings.get("topology.num_workers")), loss_range))

@@ -9,12 +9,15 @@ from pathlib import Path
 import pytest
 from markdown_it import MarkdownIt
 
+import llama_c4
 from llama_c4.commands.main import main
+from llama_c4.config.formatting import format_memory
 from llama_c4.config.identity import run_folder
 from tests.launch.tune.study_folder import read_rows
 
 SECONDS = {"adamw": 100, "sgd": 80, "muon": 125}
 GPUS = {"adamw": "H100", "sgd": "A100", "muon": "H100"}
+STATE_BYTES = {"adamw": 8192, "sgd": 0, "muon": 5120}
 
 
 @pytest.fixture
@@ -25,6 +28,9 @@ def timed_lab(lab, monkeypatch):
         run_dir = run_folder(config)
         result = json.loads((run_dir / "result.json").read_text())
         result["training_seconds"] = SECONDS[config.optim.name] * (1 + 0.01 * (-1) ** config.runtime.seed)
+        result["optimizer_state_bytes"] = STATE_BYTES[config.optim.name]
+        if config.optim.name == "muon":
+            result |= {"update": 8, "extra_gradient_passes": 2}
         (run_dir / "result.json").write_text(json.dumps(result))
         (run_dir / "environment.json").write_text(json.dumps({"hardware": {"gpu": {"name": GPUS[config.optim.name]}}}))
         return exit_code
@@ -58,10 +64,16 @@ def test_table_has_eight_columns_and_outlives_the_runs(timed_lab, capsys):
     assert page.count("</th>") == 8
     assert "&lt;b&gt;a|very_long&amp;awkward_name&lt;/b&gt;" in page
     assert "no speedup in time: it trained on A100, the baseline on H100" in page
+    assert f"adamw {format_memory(8192)}; sgd {format_memory(0)};" in page
+    assert page.count("extra gradient") == page.count("0.25 extra gradient passes per update") == 1
+    assert (muon["optimizer_state_bytes"], muon["extra_passes_per_update"]) == (5120, 0.25)
+    sizes = {(row["arm"], row["optimizer_state_bytes"]) for row in llama_c4.recipes("study")}
+    assert sizes == set(STATE_BYTES.items())
     table = run("report", "study", label).split("\n\n")[1]
     assert max(map(len, table.splitlines())) <= 110
     *_, row = csv.DictReader(run("report", "study", "--format=csv").splitlines())
     assert (float(row["CI low"]), float(row["time speedup"])) == (muon["interval"][0], muon["time_speedup"]["ratio"])
+    assert row["optimizer state bytes"] == "5120"
 
     for name in ("runs", "confirm", "long"):
         shutil.rmtree(Path("study", name))

@@ -381,6 +381,11 @@ class RunSummary:
     def peak_memory_bytes(self) -> int | None:
         return self.metrics.peak_memory_bytes
 
+    @property
+    def optimizer_state_bytes(self) -> int | None:
+        """The size of the optimizer's state at the end of the run; None until then, and for versions before 0.13."""
+        return self.result.get("optimizer_state_bytes")
+
     def seconds(self, field: str) -> float | None:
         """Return `training_seconds` or `elapsed_seconds` from the result, or else from the latest logging window."""
         return _first_not_none(self.result.get(field), self._get_latest("train", field))
