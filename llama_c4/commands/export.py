@@ -122,7 +122,7 @@ def _export_weights(args: Namespace) -> int:
         from llama_c4.storage.checkpoint.paths import CONFIG_FILE
         from llama_c4.storage.checkpoint.rebuild_weights import rebuild_weights
         from llama_c4.storage.checkpoint.weights import load_weights
-        from llama_c4.studies.results.pooling import list_legacy_subclass_warnings
+        from llama_c4.studies.results.pooling import list_legacy_warnings
         from llama_c4.studies.results.run_summary import read_run
 
     if has_only_weights(path):
@@ -166,7 +166,7 @@ def _export_weights(args: Namespace) -> int:
             files[CONVENTIONS_FILE] = conventions.serialize().encode()
         export_safetensors(weights, destination, files=files)
         if checkpoint.run_folder is not None:  # the export does not record which version trained it
-            for warning in list_legacy_subclass_warnings([read_run(checkpoint.run_folder)]):
+            for warning in list_legacy_warnings([read_run(checkpoint.run_folder)]):
                 logger.warning(warning)
     else:
         _export_for_transformers(args, path, checkpoint, weights, config, run_config)

@@ -14,6 +14,7 @@ from llama_c4.config.schema import CustomModelConfig, RunConfig
 from llama_c4.log import get_logger
 from llama_c4.run.code_changes import take_run_snapshots
 from llama_c4.runtime.code_version import MODULES_HASH_KEY, hash_package, predates_shortcut_checks
+from llama_c4.runtime.legacy_runs import list_legacy_doubts
 from llama_c4.runtime.process_state import undo_after_call
 from llama_c4.runtime.user_code.main_module import MAIN
 from llama_c4.runtime.user_code.record import read_versions
@@ -39,15 +40,24 @@ def warn_about_reuse(config: RunConfig, folder: Path, *, has_ended: bool) -> Non
         is_data = key.partition(".")[0] == "data"
         advice = f"prepare a new data.cache_dir, and {fix}" if is_data else fix
         _warn_once(f"{action}, but {doubt}. If an edit affects the results, {advice}.")
-    if problem := _describe_legacy_training(config, folder):
-        _warn_once(f"{action}, but {problem}. To train again, {fix}.", example=folder)
+    for problem in (_describe_legacy_training(config, folder), *_read_legacy_doubts(folder)):
+        if problem:
+            _warn_once(f"{action}, but {problem}. To train again, {fix}.", example=folder)
 
 
 def warn_about_legacy_weights(config: RunConfig, path: Path) -> None:
-    """Warn if the checkpoint at `path` holds weights of `config.model` that an earlier version trained wrongly."""
+    """Warn if an earlier version may have trained the checkpoint at `path` wrongly. Its model is `config.model`."""
     folder = find_run_folder(path)
-    if folder is not None and (problem := _describe_legacy_training(config, folder)):
+    if folder is None:
+        return
+    if problem := _describe_legacy_training(config, folder):
         _warn_once(f"{problem}. The weights may not suit the class, so train again.", example=folder)
+    for doubt in _read_legacy_doubts(folder):
+        _warn_once(f"{doubt}. If so, train again.", example=folder)
+
+
+def _read_legacy_doubts(folder: Path) -> list[str]:
+    return list_legacy_doubts(read_settings(folder / CONFIG_FILE, []), read_lines(folder / LINEAGE_FILE, []))
 
 
 def _warn_once(warning: str, *, example: Path | None = None) -> None:

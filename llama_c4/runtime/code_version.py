@@ -76,14 +76,20 @@ def hash_package() -> str:
 
 
 def predates_shortcut_checks(lineage: Sequence[Mapping[str, Any]]) -> bool:
-    """Check whether a version before 0.10, which trained some subclasses of Llama wrongly, trained a part of a run.
+    """Check whether a version before 0.10, which trained some subclasses of Llama wrongly, trained a part of a run."""
+    return predates_version(lineage, (0, 10))
+
+
+def predates_version(lineage: Sequence[Mapping[str, Any]], version: tuple[int, int]) -> bool:
+    """Check whether an earlier version than (major, minor) trained a part of a run.
 
     Args:
         lineage: The lines of the run's lineage.jsonl.
     """
     attempts = [line for line in lineage if "code_version" in line]
     for attempt in reversed(attempts):
-        if re.match(r"0\.\d\.", str(attempt["code_version"])):
+        numbers = re.match(r"(\d+)\.(\d+)\.", str(attempt["code_version"]))
+        if numbers and (int(numbers[1]), int(numbers[2])) < version:
             return True
         if attempt.get("resumed_from") is None:  # it started from the beginning, so earlier attempts left nothing
             break

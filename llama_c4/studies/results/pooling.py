@@ -116,13 +116,16 @@ def list_version_warnings(runs: Sequence[RunSummary]) -> list[str]:
         warnings.append(
             f"the runs were trained with different versions of llama_c4 ({listed}), which can affect losses"
         )
-    return [*map(escape_control_characters, warnings), *list_legacy_subclass_warnings(runs)]
+    return [*map(escape_control_characters, warnings), *list_legacy_warnings(runs)]
 
 
-def list_legacy_subclass_warnings(runs: Sequence[RunSummary]) -> list[str]:
-    """Warn about earlier runs of subclasses of Llama. Whether a class is affected is unknown without running it."""
+def list_legacy_warnings(runs: Sequence[RunSummary]) -> list[str]:
+    """Warn about user code that an earlier version may have trained wrongly, which is unknown without running it."""
     names_by_class: dict[str, list[str]] = {}
+    names_by_doubt: dict[str, list[str]] = {}
     for run in runs:
+        for doubt in run.legacy_doubts:
+            names_by_doubt.setdefault(doubt, []).append(run.name)
         if run.is_legacy_subclass:
             names_by_class.setdefault(str(run.settings.get("model.class_path")), []).append(run.name)
     warnings = [
@@ -130,6 +133,8 @@ def list_legacy_subclass_warnings(runs: Sequence[RunSummary]) -> list[str]:
         "did not train every subclass of Llama as written. `llama-c4 evaluate RUN` warns if a run is affected"
         for class_path, names in names_by_class.items()
     ]
+    for doubt, names in names_by_doubt.items():
+        warnings.append(f"{doubt}. This concerns {format_count(len(names), 'run')}, such as {names[0]}")
     return [escape_control_characters(warning) for warning in warnings]
 
 

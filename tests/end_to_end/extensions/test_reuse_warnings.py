@@ -29,9 +29,9 @@ def select(name):
     return f"model._target_=tests.llama_variants.{name}"
 
 
-def train_as_earlier_version(config, stop=None):
+def train_as_earlier_version(config, stop=None, version="0.9.0"):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(checkpointing, "__version__", "0.9.0")
+        patch.setattr(checkpointing, "__version__", version)
         run_training(config, stop=stop)
 
 
@@ -76,6 +76,26 @@ def test_affected_run_warns_in_every_use_until_it_is_trained_again(compose, capl
     llama_c4.train(compose(*options, "run.on_finished=restart"))
     llama_c4.train(compose(*options))
     assert caplog.text.count(WRONG) == 4
+
+
+def test_custom_optimizer_from_before_0_13_resumes_and_warns_in_every_use(compose, caplog, capsys, tmp_path):
+    optimizer = ["optim._target_=tests.optim.classes.Base", "optim.weight_decay=0"]
+    config = compose(*optimizer, "run.name=old")
+    doubt = "before 0.13 trained tests.optim.classes.Base"
+    train_as_earlier_version(config, StopAt(5), version="0.12.0")
+    folder = llama_c4.train(config)  # resumes
+    llama_c4.train(config)  # skips
+    llama_c4.load(folder)
+    assert caplog.text.count(doubt) == 3
+
+    for _ in range(2):
+        current = llama_c4.train(compose(*optimizer, "runtime.seed=1"))
+    llama_c4.recipes(current)
+    assert caplog.text.count(doubt) == 3
+    llama_c4.curves(tmp_path)
+    assert "since version 0.13 are pooled" in caplog.text
+    llama_c4.recipes(folder)
+    assert "1 run, such as old" in caplog.text
 
 
 def test_each_reuse_of_a_class_in_main_warns(compose, caplog, monkeypatch):

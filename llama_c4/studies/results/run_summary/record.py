@@ -14,6 +14,7 @@ from typing import Any
 from llama_c4.config.fields import LLAMA_SUBCLASS, get_legacy_defaults, has_tag, leaves, to_schema_key
 from llama_c4.config.identity import CHOICES_KEY, OVERRIDES_KEY, parse_choices
 from llama_c4.runtime.code_version import predates_shortcut_checks
+from llama_c4.runtime.legacy_runs import list_legacy_doubts
 from llama_c4.runtime.user_code.record import Versions
 from llama_c4.storage.checkpoint.json_records import Origin
 from llama_c4.storage.checkpoint.paths import is_tuning_run
@@ -335,6 +336,11 @@ class RunSummary:
     def is_legacy_subclass(self) -> bool:
         """Whether a version that did not check its shortcuts has trained this run's subclass of Llama."""
         return self.settings.get("model.name") == LLAMA_SUBCLASS and predates_shortcut_checks(self.lineage)
+
+    @cached_property
+    def legacy_doubts(self) -> list[str]:
+        """The ways in which a version before 0.13 may have trained this run wrongly."""
+        return list_legacy_doubts(self.settings, self.lineage)
 
     @property
     def is_branch(self) -> bool:
