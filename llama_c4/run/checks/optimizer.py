@@ -70,7 +70,7 @@ def _run_trials(config: RunConfig) -> None:
     model = build_model_without_storage(config)
     for plan in plan_optimizers(optim, model, num_updates=build_run_plan(config).num_updates):
         if isinstance(plan, CustomPlan) and not config.run.debug:
-            run_trial(plan, config.runtime.optimizer_kernel, config.topology)
+            run_trial(plan, config.runtime.optimizer_kernel, config)
 
 
 @contextmanager
@@ -121,7 +121,7 @@ def build_checked_optimizer(
             members.append(plan.build(kernel))
             continue
         if not config.run.debug:
-            for warning in run_trial(plan, kernel, config.topology):
+            for warning in run_trial(plan, kernel, config):
                 warn_once(warning)  # a run builds its optimizer twice
         with translate_user_errors(plan.subject, "the constructor"):
             members.append(plan.build(kernel))

@@ -23,7 +23,7 @@ from llama_c4.config.errors import ConfigError, did_you_mean
 from llama_c4.config.formatting import format_value
 from llama_c4.config.instantiate import describe_exception, translate_user_errors
 from llama_c4.config.param_groups import get_reference_lr
-from llama_c4.config.schema import TopologyConfig
+from llama_c4.config.schema import RunConfig, TopologyConfig
 from llama_c4.optim.custom.evaluation_weights import EvaluationWeights
 from llama_c4.optim.custom.per_worker import reject_evaluation_weights
 from llama_c4.optim.custom.plan import (
@@ -36,8 +36,9 @@ from llama_c4.optim.custom.plan import (
     select_matrices,
 )
 from llama_c4.optim.custom.state import UnsupportedState, build_custom_state, load_custom_state
-from llama_c4.optim.optimizer import needs_closure, set_lr
+from llama_c4.optim.optimizer import needs_closure, reject_closure, set_lr, step_optimizer
 from llama_c4.optim.roles import summarize_names
+from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS
 from llama_c4.runtime.seeding import preserve_rng_state
 from llama_c4.storage.checkpoint.format import to_plain
 
@@ -73,8 +74,11 @@ _STEP_HINTS = {
 }
 
 
-def run_trial(plan: CustomPlan, kernel: str, topology: TopologyConfig | None = None) -> list[str]:
+def run_trial(plan: CustomPlan, kernel: str, config: RunConfig | None = None) -> list[str]:
     """Check that a custom optimizer steps, uses its options and resumes. The global generators are left unchanged.
+
+    Args:
+        config: If given, also check that this run's engine supports the class.
 
     Returns:
         Warnings for the user.
@@ -104,8 +108,8 @@ def run_trial(plan: CustomPlan, kernel: str, topology: TopologyConfig | None = N
         trial.check_options()
         messages = [*trial.list_lr_warnings(), *trial.list_decay_warnings()]
         trial.check_resume()
-        if topology is not None and topology.is_packed:
-            trial.check_workers(topology)
+        if config is not None:
+            trial.check_engine(config)
     return messages
 
 
@@ -182,7 +186,8 @@ class _Trial:
 
         # With dict.get, a RecordingGroup does not attribute these reads to the optimizer.
         lrs_before = [dict.get(group, "lr") for group in optimizer.param_groups]
-        _call_step(optimizer, parameters, update)
+        closure = partial(_compute_gradients, parameters, update) if needs_closure(optimizer) else None
+        step_optimizer(optimizer, SINGLE_PROCESS, closure)
         lrs_after = [dict.get(group, "lr") for group in optimizer.param_groups]
         if lrs_before != lrs_after:
             self._changes_lr = True
@@ -321,7 +326,15 @@ class _Trial:
                     "the class, or choose another one."
                 )
 
-    def check_workers(self, topology: TopologyConfig) -> None:
+    def check_engine(self, config: RunConfig) -> None:
+        """Reject a class that only the synchronous engine supports, if the run has another engine."""
+        if config.trainer.is_full_batch:
+            reject_closure(self.plan.subject, self._optimizer, "trainer=full_batch")
+        if config.topology.is_packed:
+            reject_closure(self.plan.subject, self._optimizer, f"topology.name={config.topology.name}")
+            self._check_workers(config.topology)
+
+    def _check_workers(self, topology: TopologyConfig) -> None:
         """Reject a class that needs to be the only owner of its weights."""
         reject_evaluation_weights(self.plan.subject, self._optimizer)
         if not topology.is_mixing and not topology.has_outer_optimizer:
@@ -363,7 +376,7 @@ class _Trial:
                     p.data.add_(direction, alpha=size)
                 p.grad = 0.1 * torch.randn(p.shape, generator=generator).to(p)
             set_lr(optimizer, SHIFT_LR)
-            _call_step(optimizer, parameters, update)
+            optimizer.step()
         return [(p.data * direction).mean() for p, direction in zip(parameters, directions, strict=True)]
 
     def _train_with_resumes(self) -> list[Tensor]:
@@ -397,13 +410,6 @@ def _compute_gradients(parameters: list[Tensor], update: int, loss: object = Non
         p.grad = 0.1 * residual
         terms.append(0.05 * residual.square().sum())
     return torch.stack(terms).sum()
-
-
-def _call_step(optimizer: torch.optim.Optimizer, parameters: list[Tensor], update: int) -> None:
-    if needs_closure(optimizer):
-        optimizer.step(closure=partial(_compute_gradients, parameters, update))
-    else:
-        optimizer.step()
 
 
 def _read_decays(optimizer: torch.optim.Optimizer) -> dict[Tensor, float]:

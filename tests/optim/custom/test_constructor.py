@@ -100,6 +100,14 @@ def test_run_that_passes_its_length_neither_shares_a_trunk_nor_extends(key: str)
         check_config(compose("RequiresLength", "lr_schedule=constant", "training.extend=true", key=key))
 
 
+@pytest.mark.parametrize(
+    "overrides", [["trainer=full_batch", "data.fixed_tokens=32"], ["topology=packed4_awc", "training.micro_batch_size=1"]]
+)
+def test_common_check_rejects_a_closure_outside_the_synchronous_engine(overrides: list[str]) -> None:
+    with pytest.raises(ConfigError, match=r"TakesSecondGradient.*closure"):
+        check_config(compose("TakesSecondGradient", *overrides))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 def test_class_that_needs_ranks_is_tested_before_they_exist(processes: int, caplog: pytest.LogCaptureFixture) -> None:
