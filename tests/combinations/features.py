@@ -157,7 +157,9 @@ FACTORS: dict[str, dict[str, Level]] = {
             "optim._target_=sophia.Sophia optim.weight_decay=0.3 optim.batch_tokens=64 optim.interval=3",
             CLOSURE | Trait.DROPOUT | Trait.VARIANT,
         ),
-        "function": Level(f"optim._target_={LAB}.rebuild_groups optim.weight_decay=0.3", USER_OPTIMIZER | Trait.VARIANT),
+        "function": Level(
+            f"optim._target_={LAB}.rebuild_groups optim.weight_decay=0.3", USER_OPTIMIZER | Trait.VARIANT
+        ),
         "total_steps": Level(
             f"optim._target_={LAB}.AnnealedAdamW optim.weight_decay=0.3",
             USER_OPTIMIZER | Trait.FIXED_BUDGET | Trait.VARIANT,

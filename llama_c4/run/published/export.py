@@ -303,6 +303,8 @@ def _build_run_row(name: str, run: RunSummary, keys: list[str]) -> dict[str, Any
         "training_seconds": run.seconds("training_seconds"),
         "elapsed_seconds": run.seconds("elapsed_seconds"),
         "peak_memory_bytes": run.peak_memory_bytes,
-        **{key: run.result[key] for key in ("bytes_sent", "wait_seconds", "optimizer_state_bytes") if key in run.result},
+        **{
+            key: run.result[key] for key in ("bytes_sent", "wait_seconds", "optimizer_state_bytes") if key in run.result
+        },
         **{key: run.settings.get(key) for key in keys},
     }

@@ -25,6 +25,8 @@ NUM_UPDATES = 8
 
 def compose(name: str, *overrides: str, key: str = "optim", decay: float = 0.0) -> RunConfig:
     common = [f"{key}._target_={CLASSES}.{name}", "optim.lr=0.01", f"optim.weight_decay={decay}"]
+    if key != "optim":
+        common.append("optim=sgd")
     return compose_toy([*common, *overrides], NUM_UPDATES)
 
 
@@ -84,7 +86,11 @@ def test_target_that_discards_the_decays_of_its_groups_gets_a_warning(name: str,
 
 @pytest.mark.parametrize(
     ("name", "overrides", "expected"),
-    [("RequiresLength", [], NUM_UPDATES), ("RequiresLength", ["optim.total_steps=50"], 50), ("HasDefaultLength", [], 99)],
+    [
+        ("RequiresLength", [], NUM_UPDATES),
+        ("RequiresLength", ["optim.total_steps=50"], 50),
+        ("HasDefaultLength", [], 99),
+    ],
 )
 def test_total_steps_is_passed_only_if_it_is_required_and_unset(name: str, overrides: list[str], expected: int) -> None:
     config = compose(name, *overrides, "lr_schedule=wsd")
@@ -101,7 +107,8 @@ def test_run_that_passes_its_length_neither_shares_a_trunk_nor_extends(key: str)
 
 
 @pytest.mark.parametrize(
-    "overrides", [["trainer=full_batch", "data.fixed_tokens=32"], ["topology=packed4_awc", "training.micro_batch_size=1"]]
+    "overrides",
+    [["trainer=full_batch", "data.fixed_tokens=32"], ["topology=packed4_awc", "training.micro_batch_size=1"]],
 )
 def test_common_check_rejects_a_closure_outside_the_synchronous_engine(overrides: list[str]) -> None:
     with pytest.raises(ConfigError, match=r"TakesSecondGradient.*closure"):
