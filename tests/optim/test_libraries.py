@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from llama_c4.config.errors import CheckpointError
+from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.run.build import build_engine, build_run_model
 from llama_c4.run.checks.estimate import build_run_plan
@@ -124,6 +125,15 @@ def test_resumed_run_matches_a_plain_loop(name: str) -> None:
 def test_class_resumes_exactly_or_is_rejected(class_path: str, outcome: str) -> None:
     result = classify(class_path, num_updates=10, resume_after=(7,))
     assert result.startswith(outcome), result
+
+
+def test_wrapper_does_not_add_a_decay_to_that_of_its_inner_optimizer() -> None:
+    inner = "optim.optimizer={_target_:torch.optim.AdamW,_partial_:true}"
+    target = "optim._target_=pytorch_optimizer.ScheduleFreeWrapper"
+    config = compose_toy([target, inner, f"optim.lr={LR}", f"optim.weight_decay={DECAY}"], NUM_UPDATES)
+    wrapper: Any = build_optimizer(config.optim, build_run_model(config, tiny_runtime()), kernel="auto")
+    assert wrapper.weight_decay == 0
+    assert [group["weight_decay"] for group in wrapper.optimizer.param_groups] == [DECAY, 0]
 
 
 def test_checkpoint_cannot_make_heavyball_unpickle_code() -> None:

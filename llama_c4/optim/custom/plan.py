@@ -100,6 +100,17 @@ class CustomPlan:
         return "lr" in parameters or _takes_kwargs(parameters)
 
     @property
+    def is_wrapper(self) -> bool:
+        """Whether the config sets the constructor's first argument, which then is an inner optimizer's class."""
+        return next(iter(self.target.parameters), None) in self.target.arguments
+
+    @property
+    def receives_decay(self) -> bool:
+        """Whether the constructor gets `weight_decay`. A wrapper's optional decay would add to the inner decay."""
+        parameter = self.target.parameters.get("weight_decay")
+        return parameter is not None and (parameter.default is parameter.empty or not self.is_wrapper)
+
+    @property
     def weight_decay(self) -> float:
         """The weight decay that the constructor gets: the value of all groups if they agree, and else the run's."""
         decays = {group.weight_decay for group in self.groups}
@@ -189,7 +200,7 @@ class CustomPlan:
                 is_adam_part = not dict.get(group, MUON_FLAG, True)  # a RecordingGroup must not count this read
                 if not is_adam_part:  # Muon classes have their own default for that part
                     group.setdefault("lr", self.lr)
-        if "weight_decay" in target.parameters:
+        if self.receives_decay:
             arguments["weight_decay"] = self.weight_decay
         if self.num_updates is not None and needs_total_steps(self.key, self.config):
             arguments[TOTAL_STEPS] = self.num_updates
@@ -199,10 +210,8 @@ class CustomPlan:
         if has_default_storage and groups[0]["params"][0].dtype == torch.float64:
             arguments["storage_dtype"] = "float64"
 
-        first_argument = next(iter(target.parameters), None)
-        is_wrapper = first_argument in target.arguments  # its first argument is an optimizer class
         optimizer: torch.optim.Optimizer
-        optimizer = target(params=groups, **arguments) if is_wrapper else target(groups, **arguments)
+        optimizer = target(params=groups, **arguments) if self.is_wrapper else target(groups, **arguments)
         return optimizer
 
     def _apply_factors(self, optimizer: torch.optim.Optimizer) -> None:

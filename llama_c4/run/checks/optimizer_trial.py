@@ -211,7 +211,7 @@ class _Trial:
 
         for group, recorded in zip(self.plan.groups, self._groups, strict=True):
             used = self._list_used_options(recorded)
-            takes_decay = "weight_decay" in used or "weight_decay" in self.plan.target.parameters
+            takes_decay = "weight_decay" in used or self.plan.receives_decay
             if group.weight_decay and not takes_decay:
                 key = self.plan.key if group.config.weight_decay is None else group.key
                 raise ConfigError(
@@ -271,7 +271,7 @@ class _Trial:
             for info in group.members:
                 actual = self._initial_decays.get(next(stand_ins))
                 is_unread = actual is None or (actual == group.weight_decay and not reads_group)
-                if is_unread and "weight_decay" in plan.target.parameters:
+                if is_unread and plan.receives_decay:
                     actual = plan.weight_decay
                 if actual is not None and actual != group.weight_decay:
                     differing.setdefault((actual, group.weight_decay), []).append(info)
