@@ -414,7 +414,7 @@ def _compute_gradients(parameters: list[Tensor], update: int, loss: object = Non
 
 def _read_decays(optimizer: torch.optim.Optimizer) -> dict[Tensor, float]:
     """Map each parameter to the weight decay of its group in the optimizer, if that is a number."""
-    decays = {}
+    decays: dict[Tensor, float] = {}
     for group in optimizer.param_groups:
         decay = dict.get(group, "weight_decay")  # a RecordingGroup must not count this read
         if isinstance(decay, int | float):
