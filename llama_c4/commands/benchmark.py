@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from argparse import ArgumentParser, Namespace
 from functools import partial
 from pathlib import Path
@@ -14,6 +15,7 @@ if TYPE_CHECKING:
     from llama_c4.tools.profiling.protocol import TimingProtocol
 
 DEFAULT_BUDGET_MINUTES = 20.0
+DEFAULT_UPDATES = 100
 _OPTIONS = {"settings": ("tune", "budget_minutes", "profile"), "packed": ("num_workers", "profile"), "throughput": ()}
 """Benchmark → the options that it takes in addition to the timing options."""
 
@@ -39,7 +41,11 @@ def add_arguments(parser: ArgumentParser, *, kind: str = "settings") -> None:
     parser.add_argument("--warmup", type=int, default=20, metavar="N", help="untimed warm-up updates; default: 20")
     help_text = "number of timed windows, of which the median is reported; default: 3"
     parser.add_argument("--windows", type=int, default=3, metavar="N", help=help_text)
-    parser.add_argument("--updates", type=int, default=100, metavar="N", help="updates per timed window; default: 100")
+    help_text = (
+        f"updates per timed window; default: {DEFAULT_UPDATES}, but the warm-up and each window then end after about "
+        "ten seconds"
+    )
+    parser.add_argument("--updates", type=int, metavar="N", help=help_text)
     help_text = "write a profiler trace and an operator table of the fastest candidate (--packed: of each) to FOLDER"
     parser.add_argument("--profile", type=Path, metavar="FOLDER", help=help_text)
 
@@ -92,15 +98,16 @@ def _build_protocol(args: Namespace) -> TimingProtocol:
     if errors:
         raise ConfigError(*errors)
     from llama_c4.config.composition.hydra_node import reject_hydra_overrides
-    from llama_c4.tools.profiling.protocol import TimingProtocol
+    from llama_c4.tools.profiling.protocol import WINDOW_SECONDS, TimingProtocol
 
     reject_hydra_overrides(args.rest, "benchmarks")
     return TimingProtocol(
         warmup=args.warmup,
         windows=args.windows,
-        updates=args.updates,
+        updates=args.updates or DEFAULT_UPDATES,
         use_real_data=args.real,
         limit_seconds=60 * args.limit_minutes,
+        window_seconds=WINDOW_SECONDS if args.updates is None else math.inf,
     )
 
 

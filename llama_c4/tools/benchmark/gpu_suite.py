@@ -11,11 +11,15 @@ Markdown summary for the docs is updated at the same time.
 
 `--trial` is a smoke test with a tiny model on the CPU. It skips tuning, and its numbers are meaningless.
 
-Exit codes: 0 on success, 1 if a step failed or has no result, 2 if there is no GPU, 130 after Ctrl-C.
+A step that runs out of time or GPU memory is listed as unfinished, and is no failure. Speed and memory goals are judged
+only on the GPU that they were set for.
+
+Exit codes: 0 on success, 1 if a step failed, 2 if there is no GPU, 130 after Ctrl-C.
 """
 
 from __future__ import annotations
 
+import math
 import subprocess
 import sys
 import time
@@ -32,16 +36,19 @@ from llama_c4.config.errors import TrainingError
 from llama_c4.log import get_logger
 from llama_c4.run.compose import compose_config
 from llama_c4.runtime.atomic_io import append_json_line, write_text
+from llama_c4.runtime.hardware.matmul import has_fast_bfloat16
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
 from llama_c4.tools.profiling.cli import build_benchmark_parser
 from llama_c4.tools.profiling.interleave import Result
 from llama_c4.tools.profiling.measure import measure_runs
-from llama_c4.tools.profiling.protocol import MeasuredRun, TimingProtocol
+from llama_c4.tools.profiling.protocol import WINDOW_SECONDS, MeasuredRun, TimingProtocol
 from llama_c4.tools.profiling.records import BENCHMARKS_FILE, check_output_writable
 
 logger = get_logger(__name__)
 
-FULL_PROTOCOL = TimingProtocol(warmup=20, windows=3, updates=50, use_real_data=False, limit_seconds=180)
+FULL_PROTOCOL = TimingProtocol(
+    warmup=20, windows=3, updates=50, use_real_data=False, limit_seconds=180, window_seconds=WINDOW_SECONDS
+)
 TRIAL_PROTOCOL = TimingProtocol(warmup=2, windows=1, updates=1, use_real_data=False, limit_seconds=180)
 ACCUMULATION_OVERRIDES = {
     "model.context_length": 512,
@@ -58,12 +65,13 @@ RUN_OVERRIDES: Mapping[str, Mapping[str, str | int]] = {
     "packed-8": {**PACKED_OVERRIDES, "topology.num_workers": 8, "training.micro_batch_size": 16},
 }
 """Overrides of each run, on top of the defaults in `build_run_overrides`. The most important runs come first."""
+COMPARED_RUNS = ("accumulation-graph", "accumulation")
+"""Runs whose losses are compared, so they must train for the same number of updates."""
 COMMANDS = {
     "parity": "llama_c4 parity --skip transformers",
     "two-ranks": "llama_c4.tools.benchmark.two_ranks",
     "output-head": "llama_c4.tools.benchmark.output_head",
-    "tuner": "llama_c4 benchmark model=20m runtime=gpu training.micro_batch_size=128 runtime.compile=true --tune "
-    "--warmup 10 --updates 20 --budget-minutes {minutes:.1f}",
+    "tuner": "llama_c4 benchmark model=20m runtime.compile=true --tune --budget-minutes {minutes:.3g}",
 }
 """Module and arguments of each step that is a separate command."""
 TRIAL_ARGS = {
@@ -72,6 +80,10 @@ TRIAL_ARGS = {
     "output-head": "--device cpu --rows 64 --vocabulary 256 --rounds 1",
 }
 SUITE_STEPS = ("parity", *RUN_OVERRIDES, "two-ranks", "output-head", "tuner")
+UNFINISHED_STATUSES = ("time_out", "device_memory")
+"""Outcomes that a slow or small GPU has even if it works correctly."""
+GOAL_GPU = "H200"
+"""Part of the name of the GPUs that the speed and memory goals apply to, including the GH200."""
 Results = Mapping[str, Result]
 
 
@@ -86,7 +98,8 @@ class Goal:
         bound: Threshold to meet.
         is_lower_bound: True if the value must be at least `bound`, False if at most.
         format_spec: Format of the value.
-        published: Best value published for the reference system (WangZesen/tiny-llm), on a GH200.
+        published: Best value published for the reference system (WangZesen/tiny-llm), on a GH200. None for a goal
+            that applies to every GPU.
     """
 
     label: str
@@ -96,7 +109,7 @@ class Goal:
     format_spec: str = ",.0f"
     published: float | None = None
 
-    def format_row(self, measured: Results, *, is_trial: bool) -> str:
+    def format_row(self, measured: Results, *, is_trial: bool, is_other_gpu: bool) -> str:
         """Format a Markdown row: label, value, goal, verdict and the published value."""
         value = None
         with suppress(KeyError):
@@ -111,6 +124,8 @@ class Goal:
             verdict = "reached" if is_reached else "missed"
             if is_trial:
                 verdict = "trial"
+            elif is_other_gpu and self.published is not None:
+                verdict = "other GPU"
 
         relation = "≥" if self.is_lower_bound else "≤"
         goal_text = f"{relation} {self.bound:{self.format_spec}}"
@@ -174,6 +189,7 @@ def build_run_overrides(run: str, *, is_trial: bool) -> list[str]:
     With `is_trial`, the number of micro-batches stays the same, but each holds one short sequence.
     """
     settings = {"model": "20m", "runtime": "gpu", "model.context_length": 1024, **RUN_OVERRIDES[run]}
+    settings |= {"runtime.precision": "auto", "runtime.fit_micro_batch": "true"}  # for older and smaller GPUs
     if is_trial:
         micro_batch_tokens = int(settings["training.micro_batch_size"]) * int(settings["model.context_length"])
         num_micro_batches = int(settings["training.batch_tokens"]) // micro_batch_tokens
@@ -196,7 +212,8 @@ def run_suite(names: Sequence[str], *, records: Path, budget_minutes: float, is_
     Args:
         names: Steps to run, from `SUITE_STEPS`.
         records: File to append the results to. The Markdown summary is written to a new folder next to it.
-        budget_minutes: Total time limit. Steps that would start after it are recorded as timed out.
+        budget_minutes: Total time limit. A step may take a third of it, or the protocol's limit if that is longer.
+            Steps that would start after it are recorded as timed out.
         is_trial: Use a tiny model on the CPU.
 
     Returns:
@@ -214,12 +231,17 @@ def run_suite(names: Sequence[str], *, records: Path, budget_minutes: float, is_
     results: dict[str, Result] = {}
     for name in names:
         protocol = TRIAL_PROTOCOL if is_trial else FULL_PROTOCOL
+        if name in COMPARED_RUNS:
+            protocol = replace(protocol, window_seconds=math.inf)
         remaining_seconds = deadline - time.monotonic()
         if name != "tuner":  # the tuner uses all remaining time
-            remaining_seconds = min(protocol.limit_seconds, remaining_seconds)
+            step_seconds = max(protocol.limit_seconds, 60 * budget_minutes / 3)
+            remaining_seconds = min(step_seconds, remaining_seconds)
 
         if name == "two-ranks" and not is_trial and (num_gpus := torch.cuda.device_count()) < 2:
             results[name] = {"status": "skipped", "reason": f"needs two GPUs, but found {num_gpus}"}
+        elif name == "output-head" and not is_trial and not has_fast_bfloat16(torch.device("cuda")):
+            results[name] = {"status": "skipped", "reason": "needs a GPU with bfloat16"}
         elif remaining_seconds <= 0:
             results[name] = {"status": "time_out", "reason": f"the budget of {budget_minutes:g} minutes is used up"}
         elif name in COMMANDS:
@@ -228,7 +250,7 @@ def run_suite(names: Sequence[str], *, records: Path, budget_minutes: float, is_
             )
         else:
             overrides = build_run_overrides(name, is_trial=is_trial)
-            run = MeasuredRun(compose_config(overrides))
+            run = MeasuredRun(compose_config(overrides), fits_memory=True)
             result = measure_runs({name: run}, replace(protocol, limit_seconds=remaining_seconds))[name]
             append_json_line(records, {"benchmark": "gpu_suite", "run": name, "overrides": overrides, **result})
             results[name] = result
@@ -242,7 +264,8 @@ def run_suite(names: Sequence[str], *, records: Path, budget_minutes: float, is_
         write_text(output_dir / "page.md", format_page(results, is_trial=is_trial))
 
     print(f"\n{format_page(results, is_trial=is_trial)}")
-    has_failure = any(result["status"] not in ("measured", "skipped") for result in results.values())
+    accepted_statuses = ("measured", "skipped", *UNFINISHED_STATUSES)
+    has_failure = any(result["status"] not in accepted_statuses for result in results.values())
     return 1 if has_failure else 0
 
 
@@ -283,12 +306,20 @@ def format_page(results: Results, *, is_trial: bool) -> str:
         heading,
         f"The implementations {parity} (`llama-c4 parity`).",
         f"Two ranks {ranks_verdict} (`python -m llama_c4.tools.benchmark.two_ranks`).",
-        "",
-        "| | llama_c4 | goal on an H200 | verdict | tiny-llm, GH200 |",
-        "|---|---:|---:|---|---:|",
     ]
+    if late_steps := [name for name, result in results.items() if result["status"] == "time_out"]:
+        lines.append(
+            "Some steps ran out of time, as they may on a slow machine. Repeat them with "
+            f"`--runs {' '.join(late_steps)}` and a larger `--budget-minutes`."
+        )
+    if large_steps := [name for name, result in results.items() if result["status"] == "device_memory"]:
+        lines.append(f"The GPU has too little memory for {', '.join(large_steps)}.")
+
+    gpu = environments[0]["hardware"]["gpu"] if environments else None
+    is_other_gpu = gpu is not None and GOAL_GPU not in gpu["name"]
+    lines += ["", f"| | llama_c4 | goal on an {GOAL_GPU} | verdict | tiny-llm, GH200 |", "|---|---:|---:|---|---:|"]
     for goal in GOALS:
-        lines.append(goal.format_row(measured, is_trial=is_trial))
+        lines.append(goal.format_row(measured, is_trial=is_trial, is_other_gpu=is_other_gpu))
     return "\n".join(lines) + "\n"
 
 

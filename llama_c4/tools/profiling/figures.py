@@ -149,10 +149,16 @@ def _draw_phases(axes: Axes, results: Mapping[int, Mapping[str, Result]]) -> Non
             if result["status"] == "measured":
                 bars[f"{name}\n{count} workers"] = result
 
+    # A CUDA graph cannot be split into phases.
+    phase_seconds = []
+    for result in bars.values():
+        update_seconds = result["batch_tokens"] / result["targets_per_second"]
+        phase_seconds.append(result["part_seconds"] or {"whole update": update_seconds})
+    phases = dict.fromkeys(phase for seconds in phase_seconds for phase in seconds)
+
     heights = [0.0] * len(bars)
-    first_result = next(iter(bars.values()))
-    for index, phase in enumerate(first_result["part_seconds"]):
-        milliseconds = [1000 * result["part_seconds"][phase] for result in bars.values()]
+    for index, phase in enumerate(phases):
+        milliseconds = [1000 * seconds.get(phase, 0.0) for seconds in phase_seconds]
         name = phase.replace("_", " and ")  # forward_backward
         axes.bar(range(len(bars)), milliseconds, bottom=heights, width=0.7, color=LIGHT_COLORS[f"s{index}"], label=name)
         heights = [height + increment for height, increment in zip(heights, milliseconds, strict=True)]

@@ -151,7 +151,8 @@ def build_columns(results: Mapping[str, Result]) -> Columns:
     """Build the table columns: throughput, speedup of packing, time per phase, peak memory and loss."""
 
     def build_phase_formatter(phase: str) -> Callable[[Result], str]:
-        return lambda row: f"{1000 * row['part_seconds'][phase]:.2f}"
+        # A CUDA graph has no phases.
+        return lambda row: "–" if row["part_seconds"] is None else f"{1000 * row['part_seconds'][phase]:.2f}"
 
     def format_peak_memory(row: Result) -> str:
         peak_bytes = row["peak_memory_bytes"]
@@ -166,5 +167,9 @@ def build_columns(results: Mapping[str, Result]) -> Columns:
         heading = phase.replace("_", "-") + " ms"
         columns[heading] = build_phase_formatter(phase)
     columns["peak MiB"] = format_peak_memory
-    columns["last loss"] = lambda row: f"{row['losses'][-1]:.5f}"
+    lengths = {(row["warmup"], row["updates"]) for row in results.values() if row["status"] == "measured"}
+    if len(lengths) == 1:
+        columns["last loss"] = lambda row: f"{row['losses'][-1]:.5f}"
+    else:  # windows that are limited by time end at different updates
+        columns["first loss"] = lambda row: f"{row['losses'][0]:.5f}"
     return columns

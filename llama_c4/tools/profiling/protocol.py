@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from pathlib import Path
 from typing import final
@@ -16,6 +17,8 @@ FORWARD_BACKWARD, CLIP, MIX, OPTIMIZER, REST = PHASES = ("forward_backward", "cl
 """`clip` covers the norm, finiteness check and scaling. `rest` covers data, zeroing gradients and loop overhead."""
 FLOP_BUDGET_PER_CORE = 5e11
 """FLOPs per core allowed for an update, the warm-up or a timing window: five to ten seconds in float32."""
+WINDOW_SECONDS = 10.0
+"""The usual `TimingProtocol.window_seconds`."""
 
 
 @final
@@ -29,6 +32,7 @@ class TimingProtocol:
         updates: Updates per window.
         use_real_data: Load tokens from the prepared cache instead of using random tokens on the device.
         limit_seconds: Time limit per run, excluding the time that it waits while other runs are timed.
+        window_seconds: The warm-up and the windows get fewer updates if they would take longer than this.
     """
 
     warmup: int
@@ -36,6 +40,7 @@ class TimingProtocol:
     updates: int
     use_real_data: bool
     limit_seconds: float
+    window_seconds: float = math.inf
 
 
 @final
@@ -49,6 +54,7 @@ class MeasuredRun:
         profile: Folder for a profiler trace and an operator table of a few extra updates.
         use_cpu_budget: On a CPU, shrink the work to a few seconds per window; see `fit_to_cpu_budget`.
         max_memory_fraction: Reject the run up front if its estimated memory exceeds this fraction of the device's.
+        fits_memory: Fit the config to the device's memory as training does, instead of measuring it as it is.
     """
 
     config: RunConfig
@@ -56,6 +62,7 @@ class MeasuredRun:
     profile: Path | None = None
     use_cpu_budget: bool = False
     max_memory_fraction: float = 1.0
+    fits_memory: bool = False
 
     def __post_init__(self) -> None:
         """Reject data-parallel runs, whose throughput cannot be measured in a single process."""

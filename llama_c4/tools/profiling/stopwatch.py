@@ -10,11 +10,13 @@ last. On CUDA the marks are stream events, so they measure device time without s
 
 from __future__ import annotations
 
+import math
 import time
 import warnings
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, nullcontext
+from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, final
@@ -26,6 +28,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from llama_c4.config.errors import ConfigError
 from llama_c4.data.batch import Batch
 from llama_c4.runtime.device_and_precision import Runtime
+from llama_c4.runtime.stop_signals import Stopped
 from llama_c4.storage.metrics.records import Record
 from llama_c4.storage.metrics.window import StepOutcome
 from llama_c4.tools.profiling.interleave import Turns
@@ -39,10 +42,13 @@ from llama_c4.tools.profiling.protocol import (
     BenchmarkSize,
     TimingProtocol,
 )
+from llama_c4.trainer.cuda_graphs import WARMUP_RUNS
 from llama_c4.trainer.decentralized import packed
 from llama_c4.training_plan import Progress, Update
 
 PROFILED_UPDATES = 3
+MIN_WARMUP = WARMUP_RUNS + 2
+"""Updates before the time limit may end the warm-up. They include the capture of a CUDA graph."""
 
 
 @final
@@ -50,6 +56,7 @@ class Stopwatch:
     """Timer for windows of updates. Benchmarked configurations alternate, one window each.
 
     Attributes:
+        size: The numbers of updates, which the warm-up lowers to fit the protocol's `window_seconds`.
         first_update: Timestamp (`time.perf_counter`) at the end of the first update.
         windows: Duration of each window in seconds.
         phase_seconds: Seconds per phase (forward and backward, optimizer step and so on), for each window.
@@ -74,23 +81,21 @@ class Stopwatch:
         Args:
             runtime: The run's device and compilation mode.
             phase_timer: Measures the time per phase.
-            size: Number of warm-up updates (at least 1) and of updates per window.
-            protocol: Provides the number of windows and the time limit.
+            size: Maximum number of warm-up updates (at least 1) and of updates per window.
+            protocol: Provides the number of windows and the time limits.
             profile: Folder for a profiler trace of a few extra updates.
             turns: Blocks until this configuration may run its next window.
         """
         self._runtime = runtime
         self._phase_timer = phase_timer
         self._turns = turns
-        self._warmup = size.warmup
-        self._updates = size.updates
-        self._limit_seconds = protocol.limit_seconds
-        self._last_timed_update = size.warmup + protocol.windows * size.updates
+        self._protocol = protocol
         self._profile = None if profile is None else _Profile(profile)
         self._syncs = _HostSyncs() if runtime.device.type == "cuda" and size.warmup > 1 else None
         self._start = time.perf_counter()
         self._graphs_after_warmup = 0
 
+        self.size = size
         self.first_update = 0.0
         self.recompilations = 0
         self.windows: list[float] = []
@@ -99,21 +104,33 @@ class Stopwatch:
         self.host_syncs: float | None = None
         self.extra_passes = 0
 
+    @property
+    def _last_timed_update(self) -> int:
+        return self.size.warmup + self._protocol.windows * self.size.updates
+
     def log_update(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> None:
-        """Record the time if this update ends the warm-up or a window."""
+        """Record the time if this update ends the warm-up or a window.
+
+        Raises:
+            Stopped: Everything is measured. This ends the training loop, whose plan has the maximum number of updates.
+        """
         updates_done = progress.update
-        if updates_done == self._warmup and self._syncs is not None:
-            self.host_syncs = self._syncs.end() / (self._warmup - 1)  # counted from the second update on
+        may_end_warmup = MIN_WARMUP <= updates_done < self.size.warmup
+        if may_end_warmup and time.perf_counter() - self.first_update > self._protocol.window_seconds:
+            self.size = replace(self.size, warmup=updates_done)
+        if updates_done == self.size.warmup and self._syncs is not None:
+            self.host_syncs = self._syncs.end() / (updates_done - 1)  # counted from the second update on
         if updates_done > self._last_timed_update:
             if self._profile is not None and updates_done == self._last_timed_update + PROFILED_UPDATES:
                 self._runtime.synchronize()
                 self._profile.end()
+                raise Stopped
             return
 
-        timed_updates = updates_done - self._warmup
+        timed_updates = updates_done - self.size.warmup
         if timed_updates > 0:
             self.extra_passes += outcome.extra_passes
-        is_window_boundary = timed_updates >= 0 and timed_updates % self._updates == 0
+        is_window_boundary = timed_updates >= 0 and timed_updates % self.size.updates == 0
         if updates_done != 1 and not is_window_boundary:
             return
 
@@ -126,21 +143,34 @@ class Stopwatch:
             self._check_limit(now - self._start)
             if self._syncs is not None:
                 self._syncs.begin()
-        if updates_done > self._warmup:
+        if updates_done == self.size.warmup:
+            self._shorten_windows(now)
+        if updates_done > self.size.warmup:
             self.windows.append(now - self._start)
             self.phase_seconds.append(self._phase_timer.pop_seconds())
 
         if updates_done == self._last_timed_update:
             self.recompilations = counters["stats"]["unique_graphs"] - self._graphs_after_warmup
-            if self._profile is not None:
-                self._phase_timer.is_traced = True
-                self._profile.begin()
-        elif updates_done >= self._warmup:  # begin the next window
+            if self._profile is None:
+                raise Stopped
+            self._phase_timer.is_traced = True
+            self._profile.begin()
+        elif updates_done >= self.size.warmup:  # begin the next window
             self._turns.wait(self._runtime.device.type)
             if not self.windows:
                 self._graphs_after_warmup = counters["stats"]["unique_graphs"]
             self._phase_timer.pop_seconds()  # discards the time before this window
             self._start = time.perf_counter()
+
+    def _shorten_windows(self, now: float) -> None:
+        """Limit a window's updates by the speed of the warm-up, which has ended at the time `now`."""
+        if self.size.warmup == 1:
+            update_seconds = now - self._start
+        else:  # the first update includes compilation
+            update_seconds = (now - self.first_update) / (self.size.warmup - 1)
+        if self.size.updates * update_seconds > self._protocol.window_seconds:
+            num_updates = int(self._protocol.window_seconds / update_seconds)
+            self.size = replace(self.size, updates=max(1, num_updates))
 
     def _check_limit(self, update_seconds: float) -> None:
         """Fail early if the first update shows that the run cannot finish in time.
@@ -151,10 +181,14 @@ class Stopwatch:
         Raises:
             ConfigError: At this speed, all updates would take more than twice the time limit.
         """
-        if self._runtime.compile_mode is None and update_seconds * self._last_timed_update > 2 * self._limit_seconds:
+        num_updates = self._last_timed_update
+        if math.isfinite(self._protocol.window_seconds):
+            num_updates = min(self.size.warmup, MIN_WARMUP) + self._protocol.windows
+        limit_seconds = self._protocol.limit_seconds
+        if self._runtime.compile_mode is None and update_seconds * num_updates > 2 * limit_seconds:
             raise ConfigError(
-                f"an update takes {update_seconds:.2g} s, so {self._last_timed_update} updates exceed the limit of "
-                f"{self._limit_seconds / 60:.3g} "
+                f"an update takes {update_seconds:.2g} s, so {num_updates} updates exceed the limit of "
+                f"{limit_seconds / 60:.3g} "
                 "minutes per candidate. Reduce --warmup, --windows, --updates or training.batch_tokens."
             )
 

@@ -26,6 +26,7 @@ from llama_c4.run.build import (
     build_training_stream,
     count_micro_step_sequences,
     describe_tuning_setup,
+    set_up_run,
 )
 from llama_c4.run.checks.data import open_run_cache
 from llama_c4.run.checks.estimate import build_plan_without_schedule_checks, estimate_run_memory
@@ -41,6 +42,7 @@ from llama_c4.storage.metrics.records import Record
 from llama_c4.storage.metrics.window import StepOutcome
 from llama_c4.tools.profiling.interleave import Result, Turns
 from llama_c4.tools.profiling.protocol import BenchmarkSize, MeasuredRun, TimingProtocol, fit_to_cpu_budget
+from llama_c4.tools.profiling.records import get_machine_settings
 from llama_c4.tools.profiling.sequential_workers import SequentialWorkers
 from llama_c4.tools.profiling.stopwatch import PROFILED_UPDATES, PhaseTimer, Stopwatch, TimedEngine
 from llama_c4.tools.profiling.workload import random_batch
@@ -106,7 +108,11 @@ def measure(run: MeasuredRun, protocol: TimingProtocol, turns: Turns) -> Result:
     """
     start = time.perf_counter()
     config = run.config
-    runtime = check_shortcuts(config, build_exact_runtime(config))
+    if run.fits_memory:
+        config, runtime = set_up_run(config)
+    else:
+        runtime = build_exact_runtime(config)
+    runtime = check_shortcuts(config, runtime)
     tuning_key = describe_tuning_setup(config, runtime)
 
     size = BenchmarkSize(config.training.batch_tokens, protocol.warmup, protocol.updates)
@@ -137,8 +143,16 @@ def measure(run: MeasuredRun, protocol: TimingProtocol, turns: Turns) -> Result:
     built_time = time.perf_counter()
 
     _train(engine, stream, config, plan, stopwatch)
+    size = stopwatch.size
     result = _build_result(config, runtime, stopwatch, built_time=built_time, updates=size.updates)
     return {"start_seconds": built_time - start, "tuned_for": tuning_key, **dataclasses.asdict(size), **result}
+
+
+def resolve_settings(config: RunConfig) -> Result:
+    """Return the `device` type and the `machine_settings` that training would use, with `runtime.compile` resolved."""
+    config, runtime = set_up_run(config)
+    settings = get_machine_settings(config) | {"runtime.compile": runtime.compile_mode is not None}
+    return {"device": runtime.device.type, "machine_settings": settings}
 
 
 def train_briefly(config: RunConfig, runtime: Runtime, updates: int, on_update: Callable[[Update], None]) -> None:

@@ -88,7 +88,7 @@ def test_the_tuner_gets_all_the_time_that_is_left(monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setattr(gpu_suite, "_run_command", command)
     run_suite(["parity", "tuner"], records=tmp_path / "benchmarks.jsonl", budget_minutes=60, is_trial=False)
-    assert limits["parity"] <= 180 < 1800 < limits["tuner"]
+    assert limits["parity"] == 1200 and limits["tuner"] > 3000
 
 
 @pytest.mark.parametrize(
@@ -97,6 +97,7 @@ def test_the_tuner_gets_all_the_time_that_is_left(monkeypatch: pytest.MonkeyPatc
         (1, None, 0, "were not checked: needs two GPUs, but found 1"),
         (2, "measured", 0, "agree with one process"),
         (2, "error", 1, "failed or differ"),
+        (2, "time_out", 0, "were not checked"),
     ],
 )
 def test_two_ranks_are_checked_only_with_two_gpus(
@@ -160,3 +161,9 @@ def test_page_marks_goals_as_reached_missed_or_not_measured() -> None:
         "reached",
         "missed",
     ]
+    assert "--runs 90m" in text
+
+    environment["hardware"] = {"gpu": {"name": "Tesla T4", "driver": "580"}}
+    text = format_page({"20m": measured(5e4, 1)}, is_trial=False)
+    verdicts = [cells(row)[3] for row in text.splitlines() if row.startswith("| ")]
+    assert verdicts[1:3] == ["other GPU"] * 2 and verdicts[-2:] == ["reached", "missed"]

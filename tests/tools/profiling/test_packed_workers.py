@@ -10,6 +10,7 @@ import pytest
 from llama_c4.config.errors import ConfigError
 from llama_c4.run.compose import compose_config
 from llama_c4.tools.profiling.cli import format_table
+from llama_c4.tools.profiling.figures import render_packed_figure
 from llama_c4.tools.profiling.interleave import Result
 from llama_c4.tools.profiling.packed_workers import (
     build_candidates,
@@ -55,7 +56,7 @@ def test_table_shows_median_speedup_and_failures() -> None:
     def measured(rates: list[float], loss: float) -> Result:
         parts = dict.fromkeys(("forward_backward", "clip", "mix", "optimizer", "rest"), 0.001)
         fields = {"status": "measured", "targets_per_second": 50, "peak_memory_bytes": 2**20, "part_seconds": parts}
-        return fields | {"windows": rates, "losses": [loss]}
+        return fields | {"windows": rates, "losses": [9.0, loss], "warmup": 1, "updates": 1, "batch_tokens": 100}
 
     rows = {"packed": measured([100, 50, 25], 1.5), "sequential": measured([50, 50, 8], 1.25)}
     rows["synchronous"] = {"status": "device_memory", "reason": "too large"}
@@ -63,6 +64,11 @@ def test_table_shows_median_speedup_and_failures() -> None:
     assert packed == ["packed", "50", "1.00x", *["1.00"] * 5, "1", "1.50000"]
     assert sequential[:3] == ["sequential", "50", "2.00x"]
     assert " ".join(synchronous) == "synchronous device_memory: too large"
+
+    rows["packed"] |= {"part_seconds": None, "updates": 2}  # a CUDA graph, whose windows hold more updates
+    packed = format_table(build_columns(rows), rows).splitlines()[1].split()
+    assert packed == ["packed", "50", "1.00x", *["–"] * 5, "1", "9.00000"]
+    assert render_packed_figure({4: rows}).startswith(b"\x89PNG")
 
 
 def test_changing_worker_count_keeps_the_global_batch() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, ClassVar
@@ -17,6 +18,8 @@ from llama_c4.config import conf_files
 from llama_c4.config.errors import ConfigError, TrainingError
 from llama_c4.config.identity import recipe_identity
 from llama_c4.config.overrides.from_config import format_override
+from llama_c4.config.schema import RunConfig
+from llama_c4.config.workers import should_compile
 from llama_c4.run.build import check_tuning
 from llama_c4.run.compose import compose_config
 from llama_c4.runtime.device_and_precision import build_runtime
@@ -28,7 +31,7 @@ from llama_c4.tools.profiling.interleave import Result
 from llama_c4.tools.profiling.protocol import MeasuredRun, TimingProtocol
 from llama_c4.tools.profiling.records import CandidateResult, get_machine_settings
 from llama_c4.tools.profiling.timed_run import measure_matmul_flops
-from llama_c4.tools.profiling.tuner import run_benchmark, run_candidate, tune
+from llama_c4.tools.profiling.tuner import run_benchmark, run_candidate
 from tests.micro_run import BUDGET, DATA, SHAPE
 from tests.tools.profiling.timed_runs import SMALLEST, TUNABLE_BUDGET
 
@@ -41,6 +44,17 @@ def measured(
     memory = {"memory_share": memory_share, "allocation_retries": retries}
     fields = {"status": "measured", "targets_per_second": rate, "environment": {"device": "cpu"}}
     return CandidateResult(settings, fields | memory)
+
+
+def assume_defaults(config: RunConfig, protocol: TimingProtocol = PROTOCOL) -> Result:
+    """Stand in for `resolve_defaults`, which starts a process, on a machine that has enough memory."""
+    device = "cuda" if config.runtime.device == "cuda" else "cpu"
+    settings = get_machine_settings(config) | {"runtime.compile": should_compile(config.runtime, device)}
+    return {"device": device, "machine_settings": settings}
+
+
+def tune(overrides: list[str], protocol: TimingProtocol, **options: Any) -> CandidateResult:
+    return tuner.tune(overrides, protocol, defaults=assume_defaults(compose_config(overrides)), **options)
 
 
 def read_preset_overrides(conf: Path) -> list[str]:
@@ -180,7 +194,6 @@ def test_best_candidate_must_also_win_the_rerun(monkeypatch: pytest.MonkeyPatch)
 
     fastest, baseline = tried(4, True, 12.0), tried(8, False, 10.0)
     overrides = [*SMALLEST, "training.batch_tokens=128"]
-    assert tuner.find_baseline([fastest, tried(8, True, 11.0), baseline], compose_config(overrides)) is baseline
     for windows, expected in (([9.0, 11.0, 9.0], baseline), ([11.0, 11.0, 9.0], fastest)):
         again = {"best": {"windows": windows}, "baseline": {"windows": [10.0] * 3}}
         results = {name: {"status": "measured", **result} for name, result in again.items()}
@@ -203,6 +216,7 @@ def test_an_interrupted_search_keeps_the_best_so_far(monkeypatch: pytest.MonkeyP
     (tmp_path / "runtime").mkdir()
     monkeypatch.setattr(tuner, "list_tuned_paths", lambda: [tmp_path / "runtime" / "tuned.yaml"])
     monkeypatch.setattr(tuner, "run_candidate", candidate)
+    monkeypatch.setattr(tuner, "resolve_defaults", assume_defaults)
     options = {
         "tune_extra_settings": False,
         "budget_minutes": 1,
@@ -211,6 +225,41 @@ def test_an_interrupted_search_keeps_the_best_so_far(monkeypatch: pytest.MonkeyP
     }
     assert run_benchmark([*SMALLEST, "training.batch_tokens=512"], PROTOCOL, **options) == 130
     assert "micro_batch_size: 4" in (tmp_path / "runtime/tuned.yaml").read_text(), "the second one"
+
+
+@pytest.mark.parametrize(
+    ("baseline", "saved_size"),
+    [
+        (measured({}, 30.0).result, 8),
+        (measured({}, 30.0, memory_share=0.95).result, None),
+        ({"status": "time_out", "reason": "slow"}, None),
+        ({"status": "device_memory", "reason": "full"}, 16),
+    ],
+)
+def test_search_starts_with_the_settings_of_training_and_saves_nothing_slower(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, baseline: Result, saved_size: int | None
+) -> None:
+    tried: list[tuple[Any, ...]] = []
+    saved_sizes: list[int] = []
+
+    def candidate(overrides: list[str], settings: tuner.Settings, protocol: TimingProtocol) -> CandidateResult:
+        tried.append(tuple(settings.values()))
+        return CandidateResult(settings, baseline) if len(tried) == 1 else measured(settings, 10.0)
+
+    def save(best: CandidateResult, *_: object) -> None:
+        saved_sizes.append(best.settings["training.micro_batch_size"])
+
+    fitted = {"training.micro_batch_size": 8, "runtime.compile": True, "runtime.batch_workers": "auto"}
+    monkeypatch.setattr(tuner, "resolve_defaults", lambda *_: {"device": "cuda", "machine_settings": fitted})
+    monkeypatch.setattr(tuner, "run_candidate", candidate)
+    monkeypatch.setattr(tuner, "format_result", lambda tried: "")
+    monkeypatch.setattr(tuner, "_save_best", save)
+    overrides = [*SHAPE, *DATA, "training.batch_tokens=256"]
+    records = tmp_path / "benchmarks.jsonl"
+    with nullcontext() if saved_size else pytest.raises(TrainingError, match="micro_batch_size=8"):
+        run_benchmark(overrides, PROTOCOL, tune_extra_settings=False, budget_minutes=1, records=records, profile=None)
+    assert tried == [(8, True), (16, True), (4, True), (8, False), (16, False), (4, False)]
+    assert saved_sizes == ([saved_size] if saved_size else [])
 
 
 def test_exhausted_budget_is_reported() -> None:
@@ -236,6 +285,7 @@ def test_budget_reserves_time_for_rerun_and_reports_skipped_candidates(
 
     monkeypatch.setattr(tuner.time, "monotonic", lambda: now[0])
     monkeypatch.setattr(tuner, "measure_runs", fake_measure_runs)
+    monkeypatch.setattr(tuner, "resolve_defaults", assume_defaults)
     monkeypatch.setattr(tuner, "format_result", lambda tried: "")
     monkeypatch.setattr(tuner, "_save_best", lambda *_: None)
     options = {
