@@ -56,7 +56,11 @@ class SequentialWorkers:
             engine.accumulate(Batch(tokens, targets, tokens_per_worker), update)
 
     def apply(self, lr: float, update: Update) -> StepOutcome:
-        """Clip and step each worker, mixing before the steps for the `awc` scheme and after them otherwise."""
+        """Clip and step each worker, mixing before the steps for the `awc` scheme and after them otherwise.
+
+        A CUDA graph also runs a worker's backward pass here, and so after `awc`'s mixing. That takes the same time, but
+        the losses then differ slightly from those of packed workers.
+        """
         if self._mixes_first:
             self._mix(self._parameters, self._topology.round(update.index), 1.0)
         outcomes = [
