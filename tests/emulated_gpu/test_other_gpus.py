@@ -10,6 +10,7 @@ from llama_c4.tools.benchmark.gpu_suite import build_run_overrides
 from llama_c4.tools.profiling.timed_run import resolve_settings
 from tests.emulated_gpu.counting import train_without_values
 from tests.emulated_gpu.machine import EmulatedGpus
+from tests.emulated_gpu.operators import stop_computing
 
 pytestmark = [pytest.mark.emulated_gpu, pytest.mark.slow]
 
@@ -43,11 +44,16 @@ def test_a_gpu_without_kernels_in_this_torch_build_is_rejected(emulated: Emulate
     assert result["code"] == 2 and "runtime.device=auto" in result["output"] and "cu126" in result["output"]
 
 
+def resolve_without_values(overrides: list[str]) -> dict:
+    stop_computing()
+    return resolve_settings(compose_config(overrides))
+
+
 @pytest.mark.release
 def test_benchmarks_start_with_the_settings_that_training_fits_to_the_gpu(emulated: EmulatedGpus) -> None:
     small_gpu = {"EMULATED_GPU_SM": "75", "EMULATED_GPU_MIB": "7800"}
     for overrides in (["model=20m"], build_run_overrides("20m", is_trial=False)):
-        defaults = emulated.call(resolve_settings, compose_config(overrides), **small_gpu)
+        defaults = emulated.call(resolve_without_values, overrides, **small_gpu)
         settings = defaults["machine_settings"]
         assert defaults["device"] == "cuda" and settings["runtime.compile"] is True
         assert settings["training.micro_batch_size"] < 128

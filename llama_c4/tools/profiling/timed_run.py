@@ -30,7 +30,8 @@ from llama_c4.run.build import (
 )
 from llama_c4.run.checks.data import open_run_cache
 from llama_c4.run.checks.estimate import build_plan_without_schedule_checks, estimate_run_memory
-from llama_c4.run.checks.memory_fit import resolve_auto
+from llama_c4.run.checks.memory_fit import resolve_auto, should_measure_memory
+from llama_c4.run.checks.memory_probe import fit_to_measured_memory
 from llama_c4.run.checks.shortcuts import check_shortcuts
 from llama_c4.run.extensions import build_aux_losses
 from llama_c4.run.replica import NoCheckpoints
@@ -149,10 +150,18 @@ def measure(run: MeasuredRun, protocol: TimingProtocol, turns: Turns) -> Result:
 
 
 def resolve_settings(config: RunConfig) -> Result:
-    """Return the `device` type and the `machine_settings` that training would use, with `runtime.compile` resolved."""
-    config, runtime = set_up_run(config)
-    settings = get_machine_settings(config) | {"runtime.compile": runtime.compile_mode is not None}
-    return {"device": runtime.device.type, "machine_settings": settings}
+    """Resolve and fit the settings as training does.
+
+    Returns:
+        The `device` type, the `machine_settings` with `runtime.compile` resolved, and `is_memory_measured`, which is
+        True if the sizes were fitted to measurements of the user's code.
+    """
+    fitted, runtime = set_up_run(config)
+    is_memory_measured = should_measure_memory(fitted, runtime)
+    if is_memory_measured:
+        fitted, runtime = fit_to_measured_memory(config, check_shortcuts(fitted, runtime), resumed=None)
+    settings = get_machine_settings(fitted) | {"runtime.compile": runtime.compile_mode is not None}
+    return {"device": runtime.device.type, "machine_settings": settings, "is_memory_measured": is_memory_measured}
 
 
 def train_briefly(config: RunConfig, runtime: Runtime, updates: int, on_update: Callable[[Update], None]) -> None:

@@ -50,7 +50,7 @@ def assume_defaults(config: RunConfig, protocol: TimingProtocol = PROTOCOL) -> R
     """Stand in for `resolve_defaults`, which starts a process, on a machine that has enough memory."""
     device = "cuda" if config.runtime.device == "cuda" else "cpu"
     settings = get_machine_settings(config) | {"runtime.compile": should_compile(config.runtime, device)}
-    return {"device": device, "machine_settings": settings}
+    return {"device": device, "machine_settings": settings, "is_memory_measured": False}
 
 
 def tune(overrides: list[str], protocol: TimingProtocol, **options: Any) -> CandidateResult:
@@ -250,7 +250,8 @@ def test_search_starts_with_the_settings_of_training_and_saves_nothing_slower(
         saved_sizes.append(best.settings["training.micro_batch_size"])
 
     fitted = {"training.micro_batch_size": 8, "runtime.compile": True, "runtime.batch_workers": "auto"}
-    monkeypatch.setattr(tuner, "resolve_defaults", lambda *_: {"device": "cuda", "machine_settings": fitted})
+    defaults = {"device": "cuda", "machine_settings": fitted, "is_memory_measured": False}
+    monkeypatch.setattr(tuner, "resolve_defaults", lambda *_: defaults)
     monkeypatch.setattr(tuner, "run_candidate", candidate)
     monkeypatch.setattr(tuner, "format_result", lambda tried: "")
     monkeypatch.setattr(tuner, "_save_best", save)
@@ -260,6 +261,18 @@ def test_search_starts_with_the_settings_of_training_and_saves_nothing_slower(
         run_benchmark(overrides, PROTOCOL, tune_extra_settings=False, budget_minutes=1, records=records, profile=None)
     assert tried == [(8, True), (16, True), (4, True), (8, False), (16, False), (4, False)]
     assert saved_sizes == ([saved_size] if saved_size else [])
+
+
+def test_user_code_is_not_tried_above_its_measured_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tuner, "run_candidate", lambda overrides, settings, protocol: measured(settings, 1.0))
+    fitted = {"training.micro_batch_size": 8, "runtime.compile": False}
+    defaults = {"device": "cuda", "machine_settings": fitted, "is_memory_measured": True}
+    results: list[CandidateResult] = []
+    overrides = [*SMALLEST, "training.batch_tokens=512", "runtime.compile=false"]
+    tuner.tune(
+        overrides, PROTOCOL, defaults=defaults, tune_extra_settings=False, budget_minutes=1, on_result=results.append
+    )
+    assert [tried.settings["training.micro_batch_size"] for tried in results] == [8, 4]
 
 
 def test_exhausted_budget_is_reported() -> None:
