@@ -9,23 +9,35 @@ from __future__ import annotations
 import ast
 import hashlib
 import math
+import re
 import symtable
 import sys
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.runtime.user_code.running_source import describe_bytecode, has_same_functions, list_function_code
+from llama_c4.log import get_logger, log_once
+from llama_c4.runtime.user_code.running_source import (
+    describe_bytecode,
+    has_same_functions,
+    is_compiled_from,
+    list_function_code,
+)
 from llama_c4.runtime.user_code.syntax import is_main_guard, parse_source, walk_scope
+
+logger = get_logger(__name__)
 
 MAIN = "__main__"
 MAX_ITEMS = 10_000
 """Size limit of a container that is recorded by value. Larger ones are data, and are recorded by their statements."""
 _MUTATORS = {"append", "extend", "insert", "remove", "pop", "popitem", "clear", "update", "setdefault", "sort"}
 _DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
+_EXECUTING_MAGICS = ("time", "capture", "prun")
+"""IPython's magics that run their text in the notebook's namespace."""
 
 
 def extract_definition(name: str) -> bytes | None:
@@ -95,10 +107,19 @@ def _select_definitions(
             continue
         seen.add(current)
         value = namespace[current]
-        indices = bindings.get(current, [])
         if current not in state and _is_literal(value):
             constants[current] = value
-        elif not indices and (code := list(list_function_code([value]))):  # an interactive prompt keeps no source
+            continue
+
+        indices = bindings.get(current, [])
+        if indices and "_ih" in namespace and _is_outdated(current, value, statements, indices):
+            log_once(
+                logger.warning,
+                f"the notebook's history lacks the source of {current} as it is defined now, as happens under %%time, "
+                "so only its bytecode is recorded. To record its source, define it in a cell without a magic.",
+            )
+            indices = []
+        if not indices and (code := list(list_function_code([value]))):  # an interactive prompt keeps no source
             bytecode = describe_bytecode(tuple(code))
             constants[current] = hashlib.sha256(bytecode.encode()).hexdigest()
         else:
@@ -106,6 +127,40 @@ def _select_definitions(
             for index in indices:
                 pending += _list_global_names(statements[index])
     return [statements[index] for index in sorted(selected)], constants, seen
+
+
+def _is_outdated(name: str, value: Any, statements: Sequence[ast.stmt], indices: Sequence[int]) -> bool:
+    """Check whether a notebook's global name has another definition than the statements at `indices`.
+
+    IPython's history has the text of a magic only as a string, lacks what `%run` and `exec` define, and includes the
+    cells that failed.
+    """
+    if isinstance(value, ModuleType):
+        return False
+    first = indices[0]
+    redefinitions = []
+    for statement in statements[first + 1 :]:
+        redefinitions += [inner for inner in _parse_magic(statement) if (name, True) in _list_bindings(inner)]
+    if redefinitions:  # unlike bytecode, the text also shows an edit of a default, an attribute or a base class
+        return ast.unparse(redefinitions[-1]) != ast.unparse(statements[first])
+    return not is_compiled_from(value, name, [statements[index] for index in indices])
+
+
+def _parse_magic(statement: ast.stmt) -> Iterator[ast.stmt]:
+    """Yield the statements in the text of a magic, as in `get_ipython().run_cell_magic("time", "", TEXT)`."""
+    match statement:
+        case ast.Expr(ast.Call(ast.Attribute(attr="run_cell_magic" | "run_line_magic"), arguments)):
+            texts = [argument.value for argument in arguments if isinstance(argument, ast.Constant)]
+        case _:
+            return
+    if not texts or texts[0] not in _EXECUTING_MAGICS:
+        return
+
+    # The text may use IPython's syntax itself, as in `!nvidia-smi`.
+    source = re.sub(r"(?m)^(\s*)[!%][A-Za-z%].*$", r"\1pass", str(texts[-1]))
+    tree = parse_source(str(texts[-1])) or parse_source(source)
+    for inner in tree.body if tree else ():
+        yield from _split_import(inner)
 
 
 def _find_script(namespace: dict[str, Any]) -> Path | None:

@@ -1,7 +1,9 @@
 """Read the source that this process runs, which differs from the file if that was edited after its import."""
 
 from __future__ import annotations
+import __future__
 
+import ast
 import inspect
 import marshal
 import os
@@ -121,6 +123,23 @@ def has_same_functions(values: Iterable[Any], file: Path, source: bytes) -> bool
     return True
 
 
+def is_compiled_from(value: Any, name: str, statements: Iterable[ast.stmt]) -> bool:
+    """Check that the function or the methods called `name` in `__main__` come from some statements of a notebook."""
+    if not _is_defined_in(value, "__main__"):
+        return True
+    expected: set[str] = set()
+    for statement in statements:
+        # IPython compiles each statement separately, with the `__future__` imports of all earlier cells.
+        module = ast.fix_missing_locations(ast.Module([statement], type_ignores=[]))
+        for flags in (0, __future__.annotations.compiler_flag):
+            compiled = _compile(module, flags | ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+            if compiled is not None:
+                expected.update(map(describe_bytecode, _walk_code(compiled)))
+
+    own_code = [code for code in list_function_code([value]) if code.co_qualname.partition(".")[0] == name]
+    return all(describe_bytecode(code) in expected for code in own_code)
+
+
 def _has_other_bytecode(module: ModuleType, file: Path, source: bytes) -> bool:
     """Check whether the file's last import cached other code. This also detects edits of constants and defaults."""
     with suppress(OSError, ValueError, EOFError, TypeError):
@@ -131,10 +150,10 @@ def _has_other_bytecode(module: ModuleType, file: Path, source: bytes) -> bool:
     return False
 
 
-def _compile(source: bytes) -> CodeType | None:
+def _compile(source: bytes | ast.Module, flags: int = 0) -> CodeType | None:
     with warnings.catch_warnings(), suppress(SyntaxError, ValueError):
         warnings.simplefilter("ignore")
-        return compile(source, "<source>", "exec", dont_inherit=True)
+        return compile(source, "<source>", "exec", flags, dont_inherit=True)
     return None
 
 

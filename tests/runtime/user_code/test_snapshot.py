@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import importlib
 import json
 import os
@@ -215,6 +216,57 @@ def test_changes_between_two_runs_of_a_script_count_unless_training_makes_them(
 ) -> None:
     before, after = run_script(project, monkeypatch, f"{STATEFUL_SCRIPT}{statement}\ntrain()", is_notebook)
     assert (before != after) == is_edit
+
+
+CELL = """
+import math
+def scale(x):
+    return math.sqrt(x)
+class Model:
+    gain = 1
+    def forward(self, x, shift=2):
+        def double(y: float):
+            return y * 3
+        return scale(double(x)) + shift
+"""
+
+
+def run_cells(monkeypatch: pytest.MonkeyPatch, *cells: tuple[str, str]) -> Snapshot:
+    """Run (history entry, code) pairs statement by statement, as IPython does, and take the snapshot of `Model`."""
+    main = ModuleType("__main__")
+    vars(main)["_ih"] = [entry for entry, _ in cells]
+    for _, source in cells:
+        for statement in ast.parse(source).body:
+            exec(compile(ast.Module([statement], []), "<cell>", "exec"), vars(main))
+    monkeypatch.setitem(sys.modules, "__main__", main)
+    return snapshot("__main__.Model")
+
+
+def time_cell(source: str) -> tuple[str, str]:
+    text = f"!nvidia-smi\n{source}"
+    return f"get_ipython().run_cell_magic('time', '', {text!r})", source
+
+
+@pytest.mark.parametrize(("old", "new"), [("+ shift", "- shift"), ("sqrt", "exp"), ("=2", "=4"), ("= 1", "= 5")])
+def test_a_class_that_a_magic_redefines_is_not_recorded_with_its_earlier_source(
+    monkeypatch: pytest.MonkeyPatch, old: str, new: str
+) -> None:
+    original = run_cells(monkeypatch, (CELL, CELL))
+    assert old.encode() in original.sources["__main__.py"]
+    assert run_cells(monkeypatch, (CELL, CELL), time_cell(CELL)) == original
+
+    edited = CELL.replace(old, new)
+    timed = run_cells(monkeypatch, (CELL, CELL), time_cell(edited))
+    assert timed.digest != original.digest and old.encode() not in timed.sources["__main__.py"]
+    assert run_cells(monkeypatch, (CELL, CELL), time_cell(edited), (CELL, CELL)) == original
+
+
+def test_a_class_is_not_recorded_with_a_source_that_it_does_not_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    edited = CELL.replace("+ shift", "- shift")
+    from_file = run_cells(monkeypatch, (CELL, CELL), ("get_ipython().run_line_magic('run', 'model.py')", edited))
+    assert b"+ shift" not in from_file.sources["__main__.py"]
+    after_failed_cell = run_cells(monkeypatch, (edited, edited), (CELL, ""))
+    assert after_failed_cell == from_file
 
 
 def test_a_container_that_contains_itself_is_given_by_its_source(
