@@ -30,6 +30,7 @@ from tests.launch.slurm.fixtures import (
     slurm_without_accounts,
 )
 from tests.micro_run import BUDGET, DATA, SHAPE
+from tests.package_state import hide_uncommitted_edits
 from tests.shared_merges import share_merges
 from tests.storage.metrics.wandb.server import WandbServer
 from tests.warm_start import GC_THRESHOLD, WarmStart
@@ -217,6 +218,11 @@ def _fast_tests_stay_offline(request: pytest.FixtureRequest) -> Iterator[None]:
     """Fail a test that is not marked slow if it contacts the Hugging Face Hub from this process."""
     with nullcontext() if request.node.get_closest_marker("slow") else forbid_remote_requests():
         yield
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _clean_package() -> None:
+    hide_uncommitted_edits()
 
 
 @pytest.fixture(autouse=True, scope="module")

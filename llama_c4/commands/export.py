@@ -113,6 +113,7 @@ def _export_weights(args: Namespace) -> int:
         from llama_c4.config.stored import parse_config, to_yaml
         from llama_c4.config.workers import check_model_selection
         from llama_c4.model.family import get_family
+        from llama_c4.run.code_changes import warn_about_omitted_diff
         from llama_c4.run.loading.inference import read_model
         from llama_c4.run.loading.model_tokenizer import find_tokenizer, serialize_tokenizer
         from llama_c4.run.loading.pretrained import ForeignWeights, has_only_weights
@@ -149,7 +150,15 @@ def _export_weights(args: Namespace) -> int:
     weights = checkpoint.select(worker)
     model = config.model
     file_format = args.form
-    if not file_format:
+    if _needs_edited_llama(checkpoint, model):
+        if file_format == "transformers":
+            raise ConfigError(
+                f"--as transformers: {path} belongs to an edited llama_c4/model/llama.py, but transformers would "
+                "compute the original function. Use --as safetensors."
+            )
+        file_format = "safetensors"
+        logger.warning("exporting plain safetensors, which only the same edit of llama_c4/model/llama.py can run")
+    elif not file_format:
         file_format = "transformers" if get_causal_lm_fields(model) else get_family(model).export_format
 
     if isinstance(checkpoint, ForeignWeights):
@@ -171,6 +180,8 @@ def _export_weights(args: Namespace) -> int:
     else:
         _export_for_transformers(args, path, checkpoint, weights, config, run_config)
 
+    if checkpoint.run_folder is not None:
+        warn_about_omitted_diff([checkpoint.run_folder])
     if worker is not None:
         position += f", worker {worker}"
     elif checkpoint.workers:
@@ -184,6 +195,17 @@ def _export_weights(args: Namespace) -> int:
             "Pass it one document at a time."
         )
     return 0
+
+
+def _needs_edited_llama(checkpoint: Weights, model: ModelConfig) -> bool:
+    """Check whether an edited Llama has trained the weights. Without a record, assume that the current code did."""
+    from llama_c4.model.family import get_family
+    from llama_c4.run.checks.edited_llama import was_llama_edited
+
+    if checkpoint.pretrained is not None:
+        return False
+    was_edited = was_llama_edited(model, checkpoint.run_folder)
+    return get_family(model).has_edited_modules() if was_edited is None else was_edited
 
 
 def _export_for_transformers(

@@ -66,7 +66,8 @@ class ModelFamily(ABC, Generic[Config]):
 
         Args:
             initialize: False allows uninitialized weights, for a caller that loads weights next.
-            options: `device`, `dtype`, `attention`, `loss`, `products` and `recompute`; see `llama.Llama`.
+            options: `device`, `dtype`, `attention`, `loss`, `products` and `recompute`; see `llama.Llama`. Also
+                `disabled_shortcuts`; see `Runtime`.
 
         Raises:
             ConfigError: The attention kernel is not available, or a custom model cannot be constructed.
@@ -76,8 +77,9 @@ class ModelFamily(ABC, Generic[Config]):
     def build_without_storage(self, dtype: torch.dtype) -> LanguageModel:
         """Build the model on the meta device, for the names and shapes of its parameters."""
 
-    def check_code(self) -> None:
-        """Raise ConfigError if an edit of the model's source would not affect training. Needs no device."""
+    def has_edited_modules(self) -> bool:
+        """Check whether the package's modules of this model differ from their fast path. Needs no device."""
+        return False
 
     @property
     @abstractmethod
@@ -188,48 +190,23 @@ class LlamaFamily(_TransformerFamily[LlamaConfig]):
     def build(self, *, seed: int, initialize: bool = True, **options: Any) -> LanguageModel:
         from llama_c4.model.llama import build_model
 
-        return build_model(self.config, seed=seed, initialize=initialize, **options)
+        disabled_shortcuts = options.pop("disabled_shortcuts", ())
+        model = build_model(self.config, seed=seed, initialize=initialize, **options)
+        if "fast_path" in disabled_shortcuts:  # the modules are edited, and may have dropout or unused parameters
+            model.fast_path = None
+            model.is_black_box = True
+            model.seed = seed
+        return model
 
     def build_without_storage(self, dtype: torch.dtype) -> LanguageModel:
         from llama_c4.model.llama import Llama
 
         return Llama(self.config, attention="reference", loss="plain", device="meta", dtype=dtype)
 
-    def check_code(self) -> None:
-        """Compare the fast path with the modules, on a toy model with this model's options, such as GQA and QK-norm."""
-        import torch
+    def has_edited_modules(self) -> bool:
+        from llama_c4.model.edited_llama import matches_fast_path
 
-        from llama_c4.model import fused_llama, llama
-
-        config = dataclasses.replace(
-            self.config,
-            vocab_size=8,
-            context_length=8,
-            num_layers=2,
-            hidden_size=16,
-            num_heads=4,
-            intermediate_size=8,
-            init_std=1.0,
-            num_kv_heads=2 if self.config.num_kv_heads else None,
-            head_dim=6 if self.config.head_dim else None,
-            parametrization="standard",
-            base_width=None,
-            base_depth=None,
-        )
-        with torch.no_grad():
-            model = llama.build_model(config, seed=0, device="cpu", dtype=torch.float64)
-            for parameter in model.parameters():
-                if parameter.dim() == 1:  # ones would hide a missing or permuted norm scale
-                    parameter.copy_(torch.linspace(0.5, 1.5, len(parameter), device="cpu"))
-
-            tokens = torch.arange(8).view(1, 8)
-            fast_hidden = model.select_hidden(fast=True)
-            if model.can_use_fast_path() and not torch.allclose(fast_hidden(tokens), model.hidden(tokens)):
-                raise ConfigError(
-                    f"{llama.__file__} computes another function than {fused_llama.__file__}, which training uses. "
-                    "Make the same edit in both files, or put it in a model of your own and select that with "
-                    "model._target_ (docs/extending.md)."
-                )
+        return not matches_fast_path(self.config)
 
     @property
     def _block_shapes(self) -> Shapes:

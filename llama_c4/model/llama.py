@@ -6,8 +6,8 @@ These are ordinary PyTorch modules, so hooks, `torch.func`, casts and replaced s
 any leading batch dimensions.
 
 `build_model` also attaches a fast path, `fused_llama`, which computes the same function for losses and generation as
-long as the model has no hooks and none of its modules was replaced or patched. To change the architecture, subclass
-`Llama` or copy this file. An edit made here must be repeated in `fused_llama`; every run compares the two.
+long as the model has no hooks and none of its modules was replaced or patched. To change the architecture, edit this
+file or subclass `Llama`. Every run compares these modules with the fast path, and runs the modules if they differ.
 
 Notation: T sequence length, C hidden size, F intermediate size, H query heads, G key and value heads, K head size,
 V vocabulary size.

@@ -2,6 +2,8 @@
 
 The code does not affect a run's folder name, so the same command finds its run after an edit. `run.state` applies
 `run.code_change` to the edits, so that an old result or checkpoint is not used as if nothing had changed.
+
+An uncommitted edit of llama_c4 itself counts only under `run.code_change=restart`, because it may not concern the run.
 """
 
 from __future__ import annotations
@@ -14,6 +16,8 @@ from llama_c4.config.formatting import current_timestamp
 from llama_c4.config.schema import RunConfig
 from llama_c4.log import get_logger, log_once
 from llama_c4.runtime.atomic_io import append_json_line
+from llama_c4.runtime.code_version import MODULES_HASH_KEY, hash_package
+from llama_c4.runtime.package_diff import DIFF_FILE, list_differing_files, read_package_diff, read_recorded_diff
 from llama_c4.runtime.user_code.record import (
     CODE_FOLDER,
     add_versions,
@@ -23,13 +27,15 @@ from llama_c4.runtime.user_code.record import (
     read_versions,
 )
 from llama_c4.runtime.user_code.snapshot import Snapshot, list_section_targets, take_snapshots
-from llama_c4.storage.checkpoint.paths import LINEAGE_FILE
+from llama_c4.storage.checkpoint.paths import ENVIRONMENT_FILE, LINEAGE_FILE
 from llama_c4.storage.checkpoint.run_folder import ACCEPTED_KEY
+from llama_c4.storage.metrics.records import read_json
 
 logger = get_logger(__name__)
 
 ACCEPT_HINT = "add run.code_change=accept if the edit does not affect the results"
 RESTART_HINT = "add run.code_change=restart to train again (the old folder is kept), or choose another run.output_dir"
+_PACKAGE_CHANGE = "uncommitted edits of "
 _MAX_LISTED_RUNS = 3
 
 
@@ -48,6 +54,52 @@ def take_run_snapshots(config: RunConfig) -> dict[str, Snapshot]:
 
 def find_code_changes(config: RunConfig, folder: Path) -> list[str]:
     """List the differences between the current code and the code that a run has recorded."""
+    changes = _find_target_changes(config, folder)
+    if config.run.code_change == "restart" and (edited_files := list_package_edits(folder)):
+        changes.append(_PACKAGE_CHANGE + ", ".join(edited_files))
+    return changes
+
+
+def is_package_change(change: str) -> bool:
+    """Check whether an entry of `find_code_changes` concerns llama_c4 itself, instead of a target."""
+    return change.startswith(_PACKAGE_CHANGE)
+
+
+def has_other_package(folder: Path) -> bool:
+    """Check whether llama_c4 has been edited or upgraded since a run's latest attempt."""
+    environment = read_json(folder / ENVIRONMENT_FILE, [])
+    return environment.get(MODULES_HASH_KEY) not in (None, hash_package())
+
+
+def list_package_edits(folder: Path) -> list[str]:
+    """List the modules of llama_c4 whose uncommitted edits have changed since a run's latest attempt.
+
+    Committing an edit changes only the diff, and another commit or version changes only the hash. Neither counts.
+    """
+    if not has_other_package(folder):
+        return []
+    recorded = read_recorded_diff(folder)
+    if recorded is None:  # versions before 0.13 recorded only whether there were edits
+        git = read_json(folder / ENVIRONMENT_FILE, []).get("git")
+        if git and git.get("dirty") is not False:
+            return []
+        recorded = ""
+    current = read_package_diff()
+    return [] if current is None else list_differing_files(recorded, current)
+
+
+def warn_about_omitted_diff(folders: Iterable[Path]) -> None:
+    """Warn if an export lacks the uncommitted edits of llama_c4 with which one of its runs was trained."""
+    for folder in folders:
+        if edited_files := list_differing_files("", read_recorded_diff(folder) or ""):
+            logger.warning(
+                f"{folder} was trained with {_PACKAGE_CHANGE}{', '.join(edited_files)}, without which its model or "
+                f"its results may differ. The export omits them; read {folder / DIFF_FILE} before you share it."
+            )
+            return
+
+
+def _find_target_changes(config: RunConfig, folder: Path) -> list[str]:
     if not (snapshots := take_run_snapshots(config)):
         return []
     versions = read_versions(folder)
@@ -77,9 +129,10 @@ def describe_code_changes(changes: Mapping[Path, Sequence[str]], restart_hint: s
         names += f" and {len(folders) - _MAX_LISTED_RUNS} more"
     distinct_changes = dict.fromkeys(change for run_changes in changes.values() for change in run_changes)
     listed = "".join(f"\n  {change}" for change in distinct_changes)
+    record = DIFF_FILE if all(map(is_package_change, distinct_changes)) else CODE_FOLDER
     return (
         f"{names}: the code has changed since training started:{listed}\n"
-        f"Restore it (see {folders[0] / CODE_FOLDER}), {ACCEPT_HINT}, {restart_hint or RESTART_HINT}."
+        f"Restore it (see {folders[0] / record}), {ACCEPT_HINT}, {restart_hint or RESTART_HINT}."
     )
 
 

@@ -41,6 +41,7 @@ from llama_c4.run.sources.start import Start
 from llama_c4.run.startup import describe_run
 from llama_c4.runtime.atomic_io import write_text
 from llama_c4.runtime.environment_record import describe_environment
+from llama_c4.runtime.package_diff import record_package_diff
 from llama_c4.runtime.progress_counter import count_progress
 from llama_c4.runtime.stop_signals import Stopped
 from llama_c4.storage.checkpoint.components import OBSERVER_PREFIX, Components, Stateful
@@ -295,6 +296,7 @@ class Run(Replica):
             "non_embedding_parameters": get_family(self.config.model).num_non_embedding_parameters,
         }
         self.folder.write_environment(self.environment | run_fields)
+        record_package_diff(self.folder.path)
 
         summary = describe_run(self.config, self.shared, self.folder.path)
         for message in (*summary, *describe_optimizer(self.config, self.engine, self.plan)):

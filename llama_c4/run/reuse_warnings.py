@@ -12,15 +12,15 @@ from pathlib import Path
 from llama_c4.config.pretrained.causal_lm import get_causal_lm_fields
 from llama_c4.config.schema import CustomModelConfig, RunConfig
 from llama_c4.log import get_logger
-from llama_c4.run.code_changes import take_run_snapshots
-from llama_c4.runtime.code_version import MODULES_HASH_KEY, hash_package, predates_shortcut_checks
+from llama_c4.run.code_changes import has_other_package, list_package_edits, take_run_snapshots
+from llama_c4.runtime.code_version import predates_shortcut_checks
 from llama_c4.runtime.legacy_runs import list_legacy_doubts
 from llama_c4.runtime.process_state import undo_after_call
 from llama_c4.runtime.user_code.main_module import MAIN
 from llama_c4.runtime.user_code.record import read_versions
 from llama_c4.runtime.user_code.snapshot import list_targets
-from llama_c4.storage.checkpoint.paths import CONFIG_FILE, ENVIRONMENT_FILE, LINEAGE_FILE, find_run_folder
-from llama_c4.storage.metrics.records import read_json, read_lines, read_settings
+from llama_c4.storage.checkpoint.paths import CONFIG_FILE, LINEAGE_FILE, find_run_folder
+from llama_c4.storage.metrics.records import read_lines, read_settings
 
 logger = get_logger(__name__)
 
@@ -36,6 +36,12 @@ def warn_about_reuse(config: RunConfig, folder: Path, *, has_ended: bool) -> Non
     if has_ended:
         fix = f"add run.on_finished=restart or {fix}"
 
+    if edited_files := list_package_edits(folder):
+        _warn_once(
+            f"{action}, but you have since edited llama_c4 itself ({', '.join(edited_files)}). If that affects the "
+            "results, add run.code_change=restart (a study restarts the arms that you name; a campaign needs another "
+            "--folder instead)."
+        )
     for key, doubt in _list_doubts(config, folder):
         is_data = key.partition(".")[0] == "data"
         advice = f"prepare a new data.cache_dir, and {fix}" if is_data else fix
@@ -85,8 +91,7 @@ def _list_doubts(config: RunConfig, folder: Path) -> Iterator[tuple[str, str]]:
         elif snapshot.unbounded_importers:
             yield key, f"{subject} imports modules by a computed name, so not every edit can be detected"
 
-    environment = read_json(folder / ENVIRONMENT_FILE, [])
-    if environment.get(MODULES_HASH_KEY) not in (None, hash_package()):
+    if has_other_package(folder) and not list_package_edits(folder):
         yield "", "llama_c4 itself has been edited or upgraded since that run was trained"
 
 

@@ -21,6 +21,7 @@ from llama_c4.run.build import build_engine, build_training_stream, check_tuning
 from llama_c4.run.checkpointing import check_latest_checkpoint
 from llama_c4.run.checks.config_and_inputs import collect_errors
 from llama_c4.run.checks.data import RunInputs
+from llama_c4.run.checks.edited_llama import adapt_to_edited_llama, detect_edited_llama
 from llama_c4.run.checks.estimate import find_batch_limit, resolve_loss_backend
 from llama_c4.run.checks.memory_fit import check_memory, should_measure_memory
 from llama_c4.run.checks.memory_probe import fit_to_measured_memory
@@ -72,11 +73,11 @@ def set_up_device(
     errors = collect_errors(
         lambda: check_tuning(state.config, runtime),
         lambda: check_memory(config, runtime),
-        lambda: None if config.run.debug else get_family(config.model).check_code(),
     )
     if errors:
         raise ConfigError(*errors)
 
+    runtime = adapt_to_edited_llama(config, runtime)
     is_custom_model = isinstance(config.model, CustomModelConfig)
     measures_memory = should_measure_memory(config, runtime)
     with scratch_job(find_active_job(state.folder)) if is_custom_model or measures_memory else nullcontext():
@@ -210,7 +211,7 @@ def dry_run_startup(state: RunState, inputs: RunInputs | None, *, is_local: bool
 
     def start() -> None:
         if not is_local:
-            get_family(state.config.model).check_code()
+            detect_edited_llama(state.config.model)
             if inputs is not None:
                 check_start(state, inputs, None)
             return

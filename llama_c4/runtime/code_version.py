@@ -104,11 +104,11 @@ def read_git_state(folder: Path) -> dict[str, Any] | None:
     """
     if not (folder / ".git").exists():
         return _read_installed_commit(folder)
-    commit = _run_git(folder, "rev-parse", "HEAD")
-    git_status = _run_git(folder, "status", "--porcelain")
+    commit = run_git(folder, "rev-parse", "HEAD")
+    git_status = run_git(folder, "status", "--porcelain")
     if commit is None:
         return None
-    return {"commit": commit, "dirty": None if git_status is None else bool(git_status)}
+    return {"commit": commit.strip(), "dirty": None if git_status is None else bool(git_status)}
 
 
 def _read_installed_commit(folder: Path) -> dict[str, Any] | None:
@@ -130,15 +130,13 @@ def _is_modified(file: metadata.PackagePath) -> bool:
     return base64.urlsafe_b64encode(digest).decode().rstrip("=") != file.hash.value
 
 
-def _run_git(folder: Path, *arguments: str) -> str | None:
-    """Return the output of a git command, or None if git is missing, times out or fails.
+def run_git(folder: Path, *arguments: str) -> str | None:
+    """Return the exact output of a git command, or None if git is missing, times out or fails.
 
     For example, git refuses to read a checkout that belongs to another user.
     """
     try:
-        result = subprocess.run(
-            ["git", "-C", str(folder), *arguments], capture_output=True, text=True, timeout=10, errors="replace"
-        )
+        result = subprocess.run(["git", "-C", str(folder), *arguments], capture_output=True, timeout=10)
     except (OSError, subprocess.TimeoutExpired):
         return None
-    return result.stdout.strip() if result.returncode == 0 else None
+    return result.stdout.decode(errors="replace") if result.returncode == 0 else None

@@ -83,7 +83,7 @@ class Runtime:
     cuda_graph: bool = False
     """Replay updates as CUDA graphs. `run.build` resolves `auto`, which depends on the run."""
     disabled_shortcuts: frozenset[str] = frozenset()
-    """The keys of `model.custom.SHORTCUTS` that would change a custom model's results."""
+    """The keys of `model.custom.SHORTCUTS` that would change the results of a custom or edited model."""
     notes: tuple[str, ...] = ()
     """Explanations of automatic choices, for the run's log."""
 

@@ -13,7 +13,6 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.nn.attention import flex_attention
 
-from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import LlamaConfig, RopeScalingConfig
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
 from llama_c4.model import accounting, fused_llama
@@ -303,14 +302,13 @@ def test_losses_follow_edits_of_the_optional_modules(edit: Callable[[Llama], obj
 
 def test_fast_path_check_uses_the_options_of_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
     for options in OPTIONS.values():
-        get_family(configure(**options)).check_code()
+        assert not get_family(configure(**options)).has_edited_modules()
     interleave = fused_llama.interleave_halves
     monkeypatch.setattr(
         fused_llama, "interleave_halves", lambda w, size: w if w.shape[-1] == 1 else interleave(w, size)
     )
-    get_family(configure()).check_code()
-    with pytest.raises(ConfigError, match=r"fused_llama\.py"):  # the QK-norm scales are no longer permuted
-        get_family(configure(qk_norm=True)).check_code()
+    assert not get_family(configure()).has_edited_modules()
+    assert get_family(configure(qk_norm=True)).has_edited_modules()  # the QK-norm scales are no longer permuted
 
 
 def test_python_configs_take_a_dictionary_for_rope_scaling_and_are_checked() -> None:

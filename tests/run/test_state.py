@@ -17,6 +17,7 @@ from llama_c4.run.state import claim_run_folder, inspect_run, prepare_folder, sk
 from llama_c4.storage.checkpoint.run_folder import read_status
 from tests.launch.campaign.slots import write_run
 from tests.micro_run import BUDGET, DATA, SHAPE
+from tests.package_state import format_diff, set_package
 
 LARGER, OTHER = "training.total_tokens=4480", "optim.lr=0.003"
 UNFINISHED = ["starting", "training", "evaluating", "interrupted", "failed"]
@@ -85,6 +86,35 @@ def test_action_follows_from_the_folder_and_the_settings(folder, status, has_che
         keeps_divergence = status == "diverged" and action in ("start", "resume")
         assert inspect_run(config, in_sweep=True).action == ("diverged" if keeps_divergence else action)
     assert read_files(folder) == before
+
+
+EDIT = format_diff("edit")
+
+
+@pytest.mark.parametrize(
+    ("recorded_diff", "was_dirty", "modules_hash", "diff", "restarts"),
+    [
+        pytest.param("", False, "new", EDIT, True, id="edited"),
+        pytest.param(EDIT, True, "new", format_diff("another edit"), True, id="edited again"),
+        pytest.param(EDIT, True, "new", "", True, id="reverted"),
+        pytest.param(EDIT, True, "old", "", False, id="committed"),
+        pytest.param("", False, "new", "", False, id="another commit"),
+        pytest.param(EDIT, True, "new", format_diff("edit", 9), False, id="another commit below the edit"),
+        pytest.param(EDIT, True, "new", None, False, id="git fails"),
+        pytest.param(None, False, "new", EDIT, True, id="clean run of 0.12"),
+        pytest.param(None, True, "new", EDIT, False, id="edited run of 0.12"),
+    ],
+)
+def test_package_edit_restarts_only_on_request_and_if_diff_and_hash_changed(
+    folder, monkeypatch, recorded_diff, was_dirty, modules_hash, diff, restarts
+):
+    store(folder, "interrupted")
+    (folder / "environment.json").write_text(json.dumps({"modules_hash": "old", "git": {"dirty": was_dirty}}))
+    if recorded_diff is not None:
+        (folder / "package.diff").write_text(recorded_diff)
+    set_package(monkeypatch, modules_hash, diff)
+    actions = [inspect_run(compose(f"run.code_change={policy}")).action for policy in ("refuse", "accept", "restart")]
+    assert actions == ["resume", "resume", "restart" if restarts else "resume"]
 
 
 def test_missing_folder_starts_and_is_not_created(folder):

@@ -115,7 +115,7 @@ def run_study(
     preview = Preview(configured, code_change)
     workload = preview.describe_workload(outputs)
     forecasts = workload.forecast(rates, history={**read_throughputs(outputs), **read_throughputs(folder)})
-    errors = [*preview.list_errors(), *collect_errors(lambda: check_active_jobs(configured))]
+    errors = [*preview.list_errors(), *collect_errors(lambda: check_active_jobs(configured, preview.reuse))]
     if dry_run:  # the errors are printed after the plan
         errors += workload.rehearse()
     else:

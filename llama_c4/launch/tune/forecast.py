@@ -27,7 +27,7 @@ from llama_c4.launch.tune.rounds import REPORT_CALL, TRAIN_CALL, read_stage_reso
 from llama_c4.launch.tune.storage import ComposedStudy
 from llama_c4.launch.tune.templates import LONG_CHANGE, name_group
 from llama_c4.launch.workload import Workload
-from llama_c4.run.code_changes import collect_code
+from llama_c4.run.code_changes import collect_code, has_other_package
 from llama_c4.run.state import RunState
 from llama_c4.run.sweep import Job
 from llama_c4.runtime.user_code.main_module import MAIN
@@ -53,7 +53,7 @@ class Preview:
             old_plan = derive_plan(configured.stored, ledger, with_retried=True)
             counted = {ledger.names[key] for key in old_plan.runs if key not in old_plan.next_runs}
         derive_plan(study, ledger, with_retried=True)  # finds the folders that the user has copied into the study
-        self.reuse = plan_reuse(study, ledger, configured.arms, code_change)
+        self.reuse = plan_reuse(configured, ledger, code_change)
         self.reuse.apply(ledger)
 
         plan = derive_plan(study, ledger, with_retried=True)
@@ -128,7 +128,7 @@ class Preview:
         for arm in self.reuse.edited_arms:
             if arm not in self.reuse.arms:
                 warnings.append(f"the code of {arm} has changed. Its finished runs stay as they are.")
-        if self._code_change == "restart" and self._configured.stored and not self.reuse.outdated:
+        if self._has_nothing_to_restart():
             warnings.append(
                 "run.code_change=restart: found no edit in the recorded code of these arms. To train an arm again "
                 "anyway, delete its run folders."
@@ -139,6 +139,12 @@ class Preview:
                 "them. To free disk space without that, delete only the *.pt files."
             )
         return warnings
+
+    def _has_nothing_to_restart(self) -> bool:
+        """Check for a restart without effect. After a change of llama_c4, `warn_about_reuse` gives the advice."""
+        if self._code_change != "restart" or self._configured.stored is None or self.reuse.outdated:
+            return False
+        return not any(has_other_package(state.folder) for state in self.reuse.states)
 
     def format_table(self, forecasts: Sequence[Forecast]) -> str:
         """Format the forecasts of `describe_workload` by the size and the purpose of their runs."""
@@ -164,6 +170,13 @@ class Preview:
                     lines.append(
                         f"note: {name} gets more seeds after its result is known, so its CIs become {confidence:.0%}"
                     )
+        if self.reuse.restarted_arms:
+            lines.append(f"restarts: {', '.join(self.reuse.restarted_arms)}, whose code has changed")
+        if self.reuse.spared_arms:
+            lines.append(
+                f"keeps: {', '.join(self.reuse.spared_arms)}. After an edit of llama_c4 itself, only the arms that the "
+                "command names restart"
+            )
         if self._superseded:
             lines.append(f"supersedes: {format_count(len(self._superseded), 'run')}, whose folders are kept")
         if self.remaining:

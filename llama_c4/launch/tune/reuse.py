@@ -6,9 +6,9 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from llama_c4.config.dotted_keys import apply_settings
+from llama_c4.launch.tune.configure import ConfiguredStudy
 from llama_c4.launch.tune.ledger import Ledger
-from llama_c4.launch.tune.storage import ComposedStudy
-from llama_c4.run.code_changes import describe_code_changes
+from llama_c4.run.code_changes import describe_code_changes, is_package_change
 from llama_c4.run.state import RunState, inspect_run
 
 CODE_CHANGE_KEY = "run.code_change"
@@ -27,7 +27,9 @@ class Reuse:
         states: The state of each run folder of those arms.
         outdated: The runs whose outcomes come from code that the command replaces.
         retried: The other runs that had ended and will train again, because they failed or were deleted.
-        edited_arms: The arms whose code has changed, including those that the command leaves alone.
+        edited_arms: The arms whose own code has changed, including those that the command leaves alone.
+        restarted_arms: The arms that have outdated runs.
+        spared_arms: The arms that an edit of llama_c4 would restart, if the command named them.
     """
 
     arms: Collection[str]
@@ -35,6 +37,13 @@ class Reuse:
     outdated: Collection[str]
     retried: Collection[str]
     edited_arms: Sequence[str]
+    restarted_arms: Sequence[str]
+    spared_arms: Sequence[str]
+
+    @property
+    def needs_idle_study(self) -> bool:
+        """True if a running job could add a result of the replaced code, as a job keeps the llama_c4 it imported."""
+        return any(is_package_change(change) for state in self.states for change in state.code_changes)
 
     def list_errors(self) -> list[str]:
         refused = [state for state in self.states if state.action == "refuse"]
@@ -49,22 +58,32 @@ class Reuse:
         ledger.retried.update(name for name in self.retried if name in ledger.outcomes)
 
 
-def plan_reuse(study: ComposedStudy, ledger: Ledger, arms: Collection[str], code_change: str) -> Reuse:
+def plan_reuse(configured: ConfiguredStudy, ledger: Ledger, code_change: str) -> Reuse:
     """Inspect the folders of all runs, including superseded ones, which may count again. Writes nothing.
 
     Args:
-        arms: The arms that the command works on.
         code_change: The value of `run.code_change`.
     """
+    study = configured.study
     arm_by_name = {}
     states = {}
+    edited_arms: dict[str, None] = {}
+    spared_arms: dict[str, None] = {}
     for key, name in ledger.names.items():
         arm_by_name[name] = key.arm
-        if run_dir := ledger.find_folder(name):
-            config = apply_settings(study.build_config(key), {CODE_CHANGE_KEY: code_change})
-            states[name] = inspect_run(config, run_dir, in_sweep=True)
+        run_dir = ledger.find_folder(name)
+        if run_dir is None:
+            continue
+        config = study.build_config(key)
+        state = inspect_run(apply_settings(config, {CODE_CHANGE_KEY: code_change}), run_dir, in_sweep=True)
+        if not all(map(is_package_change, state.code_changes)):
+            edited_arms[key.arm] = None
+        elif state.code_changes and key.arm not in configured.named_arms:  # only the user knows which arms it affects
+            spared_arms[key.arm] = None
+            state = inspect_run(apply_settings(config, {CODE_CHANGE_KEY: "refuse"}), run_dir, in_sweep=True)
+        states[name] = state
 
-    edited_arms = list(dict.fromkeys(arm_by_name[name] for name, state in states.items() if state.code_changes))
+    arms = configured.arms
     if study.tuning.baseline in edited_arms:  # the code may be shared, and all arms are compared with the baseline
         arms = {*arms, *edited_arms}
     names = [name for name, arm in arm_by_name.items() if arm in arms]
@@ -78,5 +97,7 @@ def plan_reuse(study: ComposedStudy, ledger: Ledger, arms: Collection[str], code
         states=[states[name] for name in names if name in states],
         outdated=outdated,
         retried=(unended & ledger.outcomes.keys()) - outdated,
-        edited_arms=edited_arms,
+        edited_arms=list(edited_arms),
+        restarted_arms=[arm for arm in study.tuning.definition.arms if arm in restarted_arms],
+        spared_arms=list(spared_arms),
     )

@@ -62,7 +62,7 @@ def submit_study(
         if read_stored_definition(folder) != stored_definition:
             raise ConfigError(f"{folder}: another command has just changed this study. Repeat this command.")
         old_queue = read_queue(configured.stored) if configured.stored else queue
-        active_jobs = check_active_jobs(configured)
+        active_jobs = check_active_jobs(configured, reuse)
         if code and not accepts_code:
             for round_ in old_queue.rounds:
                 indices = [job.index for job in active_jobs if job.array_name == round_.name]
@@ -95,7 +95,7 @@ def submit_study(
         return arrays
 
 
-def check_active_jobs(configured: ConfiguredStudy) -> set[JobPaths]:
+def check_active_jobs(configured: ConfiguredStudy, reuse: Reuse) -> set[JobPaths]:
     """Return the stored study's jobs that are running or will start. Raises ConfigError if they preclude a command."""
     stored = configured.stored
     if stored is None:
@@ -116,6 +116,11 @@ def check_active_jobs(configured: ConfiguredStudy) -> set[JobPaths]:
         )
     if active_jobs and _has_removed_runs(stored, {job.array_name for job in active_jobs}):
         raise ConfigError(f"{folder}: runs were removed from campaign.yaml while jobs are active. Run {cancel} first.")
+    if active_jobs and reuse.needs_idle_study:
+        raise ConfigError(
+            f"run.code_change=restart: {folder} has active jobs, which may still run llama_c4 without your edit. Run "
+            f"{cancel} first."
+        )
     return active_jobs
 
 

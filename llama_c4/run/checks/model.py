@@ -81,7 +81,8 @@ def _avoid_unchecked_recomputation(config: RunConfig, runtime: Runtime) -> Runti
     if not config.runtime.recompute:
         return runtime
     warning = "warning: run.debug=true turns off runtime.recompute, because it skips the check of your model's class"
-    runtime = replace(runtime, disabled_shortcuts=frozenset({"recompute"}), notes=(*runtime.notes, warning))
+    disabled = runtime.disabled_shortcuts | {"recompute"}
+    runtime = replace(runtime, disabled_shortcuts=disabled, notes=(*runtime.notes, warning))
     _check_memory_without_shortcuts(config, runtime)
     return runtime
 

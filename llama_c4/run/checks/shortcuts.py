@@ -18,6 +18,7 @@ from llama_c4.model.custom import SHORTCUTS
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.probe_pass import PassResult, ProbePass
 from llama_c4.run.build import build_run_model
+from llama_c4.run.checks.edited_llama import adapt_to_edited_llama
 from llama_c4.runtime.device_and_precision import Runtime
 
 SHORT_LENGTH = 16
@@ -55,12 +56,13 @@ def check_shortcuts(config: RunConfig, runtime: Runtime) -> Runtime:
     Raises:
         ConfigError: The model cannot be constructed, or returns no logits.
     """
+    runtime = adapt_to_edited_llama(config, runtime)
     model = config.model
     if not isinstance(model, CustomModelConfig) or not extends_llama(import_target("model", model.class_path)):
         return runtime
 
     def build(disabled: frozenset[str]) -> LanguageModel:
-        return build_run_model(config, replace(runtime, disabled_shortcuts=disabled))
+        return build_run_model(config, replace(runtime, disabled_shortcuts=disabled | runtime.disabled_shortcuts))
 
     reference = run_plain_modules(build, model.context_length, allows_autocast=runtime.precision == "bfloat16")
     if reference is None:
@@ -77,6 +79,7 @@ def check_shortcuts(config: RunConfig, runtime: Runtime) -> Runtime:
                 f"buffer {buffer}. To keep it, set runtime.compile=false."
             )
     warnings = [f"warning: model._target_={model.class_path}: {problem}" for problem in problems]
+    disabled |= runtime.disabled_shortcuts
     return replace(runtime, disabled_shortcuts=disabled, notes=(*runtime.notes, *warnings))
 
 

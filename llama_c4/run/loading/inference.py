@@ -22,6 +22,7 @@ from llama_c4.model.custom import unwrap_model
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.sampling import Sampling
 from llama_c4.run.build import build_run_model, open_trained_cache
+from llama_c4.run.checks.edited_llama import warn_about_other_llama
 from llama_c4.run.checks.shortcuts import check_shortcuts
 from llama_c4.run.loading.model_tokenizer import find_tokenizer
 from llama_c4.run.loading.pretrained import ForeignWeights, read_pretrained
@@ -333,6 +334,7 @@ def open_run(
 
     runtime = check_shortcuts(local_config, build_runtime(local_config.runtime))
     warn_about_legacy_weights(local_config, weights.path)
+    warn_about_other_llama(local_config, runtime, weights.path)
     model = build_run_model(local_config, runtime, initialize=False)
     return LoadedRun(weights, config, runtime, model)
 

@@ -204,10 +204,13 @@ def read_weights_file(file: Path, config: ModelConfig) -> dict[str, Tensor]:
         state_dict = load_file(file)
     except (OSError, SafetensorError) as error:
         raise CheckpointError(f"{file} cannot be read as safetensors ({error})") from error
-    if get_family(config).parameter_shapes:  # otherwise only the model's code knows its tensors
+    family = get_family(config)
+    if family.parameter_shapes:  # otherwise only the model's code knows its tensors
         native_names = {hf_name: name for name, hf_name in map_to_hf_names(config).items()}
         state_dict = {native_names.get(name, name): tensor for name, tensor in state_dict.items()}
-        check_shapes(_list_shapes(state_dict), config, source=str(file))
+        shapes = _list_shapes(state_dict)
+        if shapes != family.parameter_shapes and not family.has_edited_modules():  # an edit may add parameters
+            check_shapes(shapes, config, source=str(file))
     return state_dict
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.runtime.code_version import PACKAGE_DIR
+from llama_c4.runtime.package_diff import DIFF_FILE
 from llama_c4.runtime.user_code.record import VERSIONS_FILE
 from llama_c4.storage.checkpoint.header import Position
 
@@ -54,6 +55,7 @@ RUN_NAMES = frozenset(
         RESULT_FILE,
         BEST_FILE,
         ENVIRONMENT_FILE,
+        DIFF_FILE,
         LINEAGE_FILE,
         LOG_FILE,
         *RECORD_NAMES,

@@ -10,6 +10,7 @@ from typing import Any
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.fields import CUSTOM_GROUPS, get_legacy_defaults, has_tag
 from llama_c4.config.formatting import MISSING_VALUE_TEXT, escape_control_characters, format_setting
+from llama_c4.runtime.package_diff import DIFF_FILE, list_differing_files, read_recorded_diff
 from llama_c4.runtime.user_code.record import read_copy
 from llama_c4.studies.results.final_losses import label_each_run
 from llama_c4.studies.results.labels import find_differing_keys, select_effective_groups, spell_key
@@ -73,8 +74,9 @@ def diff_runs(a: RunSummary, b: RunSummary) -> dict[str, Any]:
 
     Returns:
         JSON values. `recipe`, `settings` (seeds, machine and observation), `data` and `versions` map keys to their two
-        values. `code` maps each of the user's files to a unified diff. `notes` lists what could not be compared.
-        `labels` has the names that tables and legends give to the two runs.
+        values. `code` maps each of the user's files to a unified diff, and `a/package.diff` and `b/package.diff` to the
+        runs' uncommitted edits of llama_c4, if they differ. `notes` lists what could not be compared. `labels` has the
+        names that tables and legends give to the two runs.
     """
     runs = merge_runs([a, b], pool_code=True)  # only one, if both are the same folder
     labels = label_each_run(runs)
@@ -97,7 +99,7 @@ def diff_runs(a: RunSummary, b: RunSummary) -> dict[str, Any]:
         "labels": [labels[a.path], labels[b.path]],
         "recipe": recipe,
         "settings": {key: row for key, row in settings.items() if key not in recipe and not has_tag(key, "derived")},
-        "code": _diff_code(_read_sources(a, notes), _read_sources(b, notes)),
+        "code": _diff_code(_read_sources(a, notes), _read_sources(b, notes)) | _list_package_diffs(a, b),
         "data": _diff_values([_select_fields(run, _DATA_FIELDS) for run in runs]),
         "versions": _diff_values([_list_versions(run) for run in runs]),
         "notes": list(dict.fromkeys(notes)),
@@ -156,6 +158,18 @@ def _diff_code(a: Mapping[str, bytes | None], b: Mapping[str, bytes | None]) -> 
     return diffs
 
 
+def _list_package_diffs(a: RunSummary, b: RunSummary) -> dict[str, str]:
+    """List each run's uncommitted edits of llama_c4 under a heading, unless both runs have the same edits."""
+    diffs = {"a": read_recorded_diff(a.path) or "", "b": read_recorded_diff(b.path) or ""}
+    if not list_differing_files(diffs["a"], diffs["b"]):
+        return {}
+    texts = {}
+    for side, diff in diffs.items():
+        if diff:
+            texts[f"{side}/{DIFF_FILE}"] = f"uncommitted edits of llama_c4 in {side}:\n{diff.rstrip()}"
+    return texts
+
+
 def format_run_diff(diff: Mapping[str, Any]) -> str:
     """Format the result of `diff_runs` for a terminal. The code comes last, because it can be long."""
     lines = []
@@ -168,7 +182,8 @@ def format_run_diff(diff: Mapping[str, Any]) -> str:
     for text in diff["code"].values():
         lines += ["", *text.expandtabs(4).split("\n")]
 
-    titles = _SECTIONS | {"code": "code"}
+    has_other_package = "source_sha256" in diff["versions"]
+    titles = _SECTIONS | {"code": "code outside llama_c4" if has_other_package else "code"}
     equal_sections = [title for key, title in titles.items() if not diff[key]]
     if len(equal_sections) == len(titles):
         lines += ["", "no differences"]

@@ -9,11 +9,12 @@ import torch
 import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.config.errors import CheckpointError
-from llama_c4.run import checkpointing, reuse_warnings
+from llama_c4.run import checkpointing
 from llama_c4.run.train import run_training
 from tests.custom_models import TOY
 from tests.end_to_end.runs import StopAt
 from tests.micro_run import SHAPE
+from tests.package_state import EDITED_FILE, format_diff, set_package
 
 pytestmark = pytest.mark.slow
 WRONG = "its losses are wrong"
@@ -112,7 +113,29 @@ def test_reuse_warns_without_a_code_record_and_after_an_edit_of_the_package(comp
     llama_c4.train(config)
     assert "reusing" not in caplog.text
     shutil.rmtree(folder / "code")
-    monkeypatch.setattr(reuse_warnings, "hash_package", lambda: "edited")
+    set_package(monkeypatch, "upgraded", "")
     llama_c4.train(config)
     assert "did not record" in caplog.text
     assert "llama_c4 itself" in caplog.text
+
+
+def test_uncommitted_edit_restarts_on_request_and_is_shown_but_not_published(compose, caplog, capsys, tmp_path):
+    folder = llama_c4.train(compose())
+    with pytest.MonkeyPatch.context() as patch:
+        set_package(patch, "edited", format_diff("private idea"))
+        llama_c4.train(compose())
+        assert caplog.text.count("reusing") == 1 and "run.code_change=restart" in caplog.text
+        llama_c4.train(compose("run.code_change=restart"))
+    assert (folder / "package.diff").read_text() == format_diff("private idea")
+    capsys.readouterr()
+    assert main(["diff", f"{folder}.old-1", str(folder)]) == 0
+    assert "\n+private idea\n" in capsys.readouterr().out
+
+    public = tmp_path / ".public"
+    public.mkdir()
+    exports = [(folder, "transformers"), (folder, "safetensors"), (folder, "dataset"), (tmp_path, "dataset")]
+    for number, (source, form) in enumerate(exports):
+        assert main(["export", str(source), "--as", form, "--to", str(public / str(number))]) == 0
+        assert EDITED_FILE in capsys.readouterr().err
+    assert main(["report", str(folder), "--out", str(public / "report.html")]) == 0
+    assert not any(b"private idea" in file.read_bytes() for file in public.rglob("*") if file.is_file())

@@ -1,0 +1,68 @@
+"""After an edit of llama_c4 itself, a study restarts only the arms that the command names."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from llama_c4.config.identity import run_folder
+from llama_c4.launch.debug import DebugCluster
+from llama_c4.run import code_changes, reuse_warnings
+from llama_c4.runtime.package_diff import record_package_diff
+from tests.launch.tune.study_folder import read_rows
+from tests.package_state import format_diff, set_package
+
+pytestmark = pytest.mark.slow
+RESTART = "run.code_change=restart"
+
+
+@pytest.fixture
+def study(lab, monkeypatch):
+    """A finished study of AdamW and SGD, whose runs record the package."""
+
+    def train(*arguments):
+        exit_code = lab.train(*arguments)
+        folder = run_folder(lab.trained[-1])
+        (folder / "environment.json").write_text(json.dumps({"modules_hash": code_changes.hash_package()}))
+        record_package_diff(folder)
+        return exit_code
+
+    monkeypatch.setattr("llama_c4.launch.tune.jobs.train_slot", train)
+    monkeypatch.setattr(reuse_warnings, "_logged_warnings", set())
+    set_package(monkeypatch, "original", "")
+    assert lab.start("optim=adamw,sgd", "--no-speedup") == 0
+    return lab
+
+
+def test_named_arm_restarts_after_its_cost_is_printed(study, monkeypatch, capsys):
+    set_package(monkeypatch, "edited", format_diff("edit"))
+    study.best_rates["sgd"] = 0.005
+    assert study.grow("optim=adamw,sgd") == []
+    assert RESTART in capsys.readouterr().err
+    assert study.grow(RESTART) == []
+    assert "keeps: adamw, sgd" in capsys.readouterr().out
+    assert study.grow("optim=sgd", RESTART, "--dry-run") == []
+    assert not list(Path("study").glob("*/*/*.old-1"))
+
+    capsys.readouterr()
+    assert {config.optim.name for config in study.grow("optim=sgd", RESTART)} == {"sgd"}
+    output = capsys.readouterr().out
+    positions = [output.index(text) for text in ("restarts: sgd,", "keeps: adamw.", "cost: ", "moved the run")]
+    assert positions == sorted(positions)
+    assert [row["settings"]["optim.lr"] for row in read_rows()] == [0.01, 0.005]
+    assert {config.optim.name for config in study.grow("optim=adamw,sgd", RESTART)} == {"adamw"}
+
+
+def test_another_commit_restarts_nothing_and_gives_one_warning(study, monkeypatch, capsys):
+    set_package(monkeypatch, "upgraded", "")
+    capsys.readouterr()
+    assert study.grow("optim=adamw,sgd", RESTART) == []
+    (warning,) = capsys.readouterr().err.splitlines()
+    assert "llama_c4 itself" in warning
+
+
+def test_restart_is_rejected_while_jobs_are_active(study, monkeypatch, capsys):
+    set_package(monkeypatch, "edited", format_diff("edit"))
+    monkeypatch.setattr(DebugCluster, "find_active", lambda *_: [0])
+    assert study.tune("optim=sgd", RESTART) == 2
+    assert "llama-c4 cancel" in capsys.readouterr().err and not list(Path("study").glob("*/*/*.old-1"))

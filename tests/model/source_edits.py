@@ -1,0 +1,30 @@
+"""Edit `model/llama.py` for one test, without touching the file."""
+
+from __future__ import annotations
+
+import ast
+from pathlib import Path
+from types import CodeType
+
+import pytest
+
+from llama_c4.model import llama
+
+SQUARED_RELU = ("SwiGLU.forward", "F.silu(self.w_gate(x)) * self.w_up(x)", "self.w_up(x).relu().square()")
+DROPOUT = ("SwiGLU.forward", "self.w_down(gated)", "F.dropout(self.w_down(gated), 0.2, self.training)")
+BIAS = ("SwiGLU.__init__", "config.hidden_size, bias=False", "config.hidden_size, bias=True")
+NORM_EPSILON = ("RMSNorm.forward", "* torch.rsqrt(mean_square + self.eps)", "/ (mean_square.sqrt() + self.eps)")
+
+
+def edit_llama(monkeypatch: pytest.MonkeyPatch, method: str, old: str, new: str) -> None:
+    """Replace text in a method such as `Block.forward`. The function stays the same object, so this is not a patch."""
+    class_name, method_name = method.split(".")
+    source = Path(llama.__file__).read_text()
+    (definition,) = (node for node in ast.parse(source).body if getattr(node, "name", None) == class_name)
+    text = ast.unparse(definition)
+    assert old in text
+
+    code = compile(text.replace(old, new), llama.__file__, "exec")
+    for name in (class_name, method_name):
+        (code,) = (inner for inner in code.co_consts if isinstance(inner, CodeType) and inner.co_name == name)
+    monkeypatch.setattr(getattr(getattr(llama, class_name), method_name), "__code__", code)
