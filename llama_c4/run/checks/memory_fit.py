@@ -62,7 +62,8 @@ def resolve_auto(config: RunConfig, runtime: Runtime) -> RunConfig:
 
 def should_measure_memory(config: RunConfig, runtime: Runtime) -> bool:
     """Check whether a GPU runs the user's code in its passes. A breakpoint must first stop at a real batch."""
-    has_user_code = isinstance(config.model, CustomModelConfig) or bool(config.aux_losses)
+    is_edited_llama = "fast_path" in runtime.disabled_shortcuts and not config.topology.is_packed
+    has_user_code = isinstance(config.model, CustomModelConfig) or bool(config.aux_losses) or is_edited_llama
     return has_user_code and runtime.device.type == "cuda" and not config.run.debug
 
 

@@ -11,12 +11,13 @@ import pytest
 import yaml
 
 from llama_c4.commands.main import main
-from llama_c4.model import llama
+from llama_c4.log import log_once
 from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from llama_c4.runtime.folder_lock import FolderLock
 from tests.end_to_end.runs import StopAt
 from tests.micro_run import BUDGET, DATA, SHAPE, micro_overrides
+from tests.model.source_edits import SQUARED_RELU, edit_llama
 
 RUN = Path("runs", "micro")
 SHORT = ["training.total_tokens=560", "logging.progress=off"]
@@ -32,11 +33,6 @@ def finish(case, *overrides):
 
 def interrupt(case):
     assert run_training(compose_config(case.micro), stop=StopAt(5)) == 75
-
-
-def edit_model(case):
-    edited = (lambda self, x: self.w_down(self.w_gate(x).relu() * self.w_up(x))).__code__
-    case.monkeypatch.setattr(llama.SwiGLU.forward, "__code__", edited.replace(co_qualname="SwiGLU.forward"))
 
 
 def set_free_bytes(monkeypatch, num_bytes):
@@ -66,7 +62,6 @@ def prepare_nothing(case):
 
 # Name → the preparation, the overrides, and a fragment of the error.
 CASES = {
-    "edited model": (edit_model, [], "fused_llama.py"),
     "parameter name": (prepare_nothing, ["dynamics.gradients=1", "dynamics.files_without=[nope]"], "files_without"),
     "missing cache": (prepare_nothing, ["data.cache_dir=none"], "llama-c4 prepare"),
     "small cache": (prepare_nothing, ["training.total_tokens=22400"], "llama-c4 prepare"),
@@ -157,13 +152,15 @@ def test_setting_that_the_launcher_rejects_is_found_before_any_restart(case, cap
 @pytest.mark.slow
 @pytest.mark.parametrize("launcher", ["debug", "slurm"])
 def test_dry_run_reports_an_edited_model_for_any_launcher(launcher, case, capsys):
-    edit_model(case)
+    edit_llama(case.monkeypatch, *SQUARED_RELU)
+    log_once.cache_clear()
     settings = [text for text in case.micro if not text.startswith("run.")]
     stages = {"only": {"axes": {"optim.lr": [0.001, 0.002]}}}
     Path("c.yaml").write_text(yaml.safe_dump({"name": "c", "overrides": settings, "seeds": [1], "stages": stages}))
     case.monkeypatch.setattr("llama_c4.launch.slurm.cluster.SlurmCluster.check_arrays", lambda self, stages: [])
     assert main(["campaign", "c.yaml", "--on", launcher, "--dry-run"]) == 0
-    assert re.search(r"would be rejected: every run: .*fused_llama\.py", capsys.readouterr().out)
+    output, warnings = capsys.readouterr()
+    assert "would be rejected" not in output and warnings.count("fused_llama.py") == 1
 
 
 @pytest.mark.slow

@@ -12,10 +12,11 @@ import yaml
 
 from llama_c4.commands.main import main
 from llama_c4.config.stored import load_config
-from llama_c4.model import llama
+from llama_c4.log import log_once
 from llama_c4.run.train import run_training
 from tests.end_to_end.runs import StopAt
 from tests.micro_run import micro_overrides
+from tests.model.source_edits import SQUARED_RELU, edit_llama
 
 LAUNCHERS = {
     "basic": [],
@@ -146,13 +147,16 @@ def test_edited_code_is_refused_and_then_restarts(launch, capsys, monkeypatch):
         assert describe_change(folder, attempts) == "started, kept the old folder"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("launch", ["basic", "packed", "debug"], indirect=True)
-def test_edit_of_the_built_in_model_that_training_would_ignore_is_rejected(launch, monkeypatch, capsys):
-    edited = (lambda self, x: self.w_down(self.w_gate(x).relu().square() * self.w_up(x))).__code__
-    monkeypatch.setattr(llama.SwiGLU.forward, "__code__", edited.replace(co_qualname="SwiGLU.forward"))
+def test_edit_of_the_built_in_model_trains_with_one_warning(launch, monkeypatch, capsys):
+    edit_llama(monkeypatch, *SQUARED_RELU)
+    log_once.cache_clear()
     monkeypatch.setattr("llama_c4.launch.sweeps.in_process.plan_packs", lambda runs: [runs])  # no child process
-    assert launch([1e-3, 2e-3]) == 1
-    assert "fused_llama.py" in capsys.readouterr().err and not find_folders()
+    assert launch([1e-3, 2e-3]) == 0
+    assert capsys.readouterr().err.count("fused_llama.py") == 1
+    environments = [(folder / "environment.json").read_text() for folder in find_folders().values()]
+    assert [text.count("fast_path") for text in environments] == [1, 1]
 
 
 @pytest.mark.slow
