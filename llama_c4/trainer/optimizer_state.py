@@ -6,6 +6,9 @@ entry `other_ranks`, with one dict per rank:
 
     state     that rank's state, with an empty tensor in place of each tensor that rank 0 has too
     sources   for each tensor of that state, the index of the equal tensor in rank 0's state, or None
+
+A *constant* is a numeric attribute that has not changed since construction, such as `self.rank`. Constants do not make
+the ranks' states differ. The entry `constants` has them for each rank and each member of the optimizer.
 """
 
 from __future__ import annotations
@@ -26,16 +29,13 @@ from llama_c4.runtime.distributed.ranks import Ranks
 from llama_c4.storage.checkpoint.format import count_tensor_bytes, to_plain
 
 OTHER_RANKS = "other_ranks"
+CONSTANTS = "constants"
 State = dict[str, Any]
+Attributes = dict[str, Any]
 
 
 class OptimizerState:
-    """Collects and loads the state of an optimizer that has just been constructed.
-
-    Of a custom optimizer's numeric attributes that have not changed since then, only the names are saved, as
-    `constants`. Values such as `self.rank` or `self.world_size` thus neither make the ranks' states differ, nor replace
-    those of a run with another number of ranks.
-    """
+    """Collects and loads the state of an optimizer that has just been constructed."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module, ranks: Ranks) -> None:
         self._optimizer = optimizer
@@ -49,15 +49,23 @@ class OptimizerState:
         if not has_custom_member(self._optimizer):
             return state
 
+        constants = []
         for member_state, initial in zip(_list_member_states(state), self._initial_attributes, strict=True):
-            _omit_constants(member_state, initial)
-        return state if self._ranks.size == 1 else self._add_other_ranks(state)
+            constants.append(_select_constants(member_state, initial))
+        if self._ranks.size > 1:
+            state = self._add_other_ranks(state, constants)
+        constants_by_rank = self._ranks.gather(constants)
+        return state | {CONSTANTS: constants_by_rank} if any(constants) else state
 
-    def _add_other_ranks(self, state: State) -> State:
+    def _add_other_ranks(self, state: State, constants: list[Attributes]) -> State:
         """Compare the ranks' states by their digests. If any differ, send rank 0 the tensors that it lacks."""
         ranks = self._ranks
         digests = [_hash_tensor(tensor) for tensor in _list_tensors(state)]
-        structure = repr(_map_tensors(state, lambda tensor: None))  # as text, in which NaN equals NaN
+        skeleton = _map_tensors(state, lambda tensor: None)
+        for member_state, member_constants in zip(_list_member_states(skeleton), constants, strict=True):
+            for name in member_constants:
+                del member_state["attributes"][name]
+        structure = repr(skeleton)  # as text, in which NaN equals NaN
         summary = (hashlib.sha256(structure.encode()).digest(), digests)
         summaries = ranks.gather(summary)
         if all(other == summary for other in summaries):
@@ -79,11 +87,31 @@ class OptimizerState:
         """
         check_header(self._optimizer, saved)
         state = self._select(saved)
-        if has_custom_member(self._optimizer):
-            state = _map_tensors(state, lambda tensor: tensor)  # copies the containers
-            for member_state, initial in zip(_list_member_states(state), self._initial_attributes, strict=False):
-                _restore_constants(member_state, initial)
+        if CONSTANTS not in saved:
+            load_optimizer_state(self._optimizer, self._model, state)
+            return
+
+        state = _map_tensors(state, lambda tensor: tensor)  # copies the containers
+        constants = self._choose_constants(saved[CONSTANTS])
+        for member_state, member_constants in zip(_list_member_states(state), constants, strict=False):
+            member_state.get("attributes", {}).update(member_constants)
         load_optimizer_state(self._optimizer, self._model, state)
+        for initial, member_constants in zip(self._initial_attributes, constants, strict=False):
+            initial.update(member_constants)
+
+    def _choose_constants(self, constants_by_rank: list[list[Attributes]]) -> list[Attributes]:
+        """Return this rank's constants.
+
+        With another number of ranks, the integers and booleans come from this rank's constructor, because they may
+        describe the ranks. A float keeps rank 0's saved value, because it may describe the initial weights.
+        """
+        if len(constants_by_rank) == self._ranks.size:
+            return constants_by_rank[self._ranks.rank]
+        constants = []
+        for saved, initial in zip(constants_by_rank[0], self._initial_attributes, strict=False):
+            constructed = {name: value for name, value in initial.items() if name in saved and type(value) is not float}
+            constants.append(saved | constructed)
+        return constants
 
     def _select(self, saved: State) -> State:
         if OTHER_RANKS not in saved:
@@ -122,18 +150,13 @@ def _list_member_states(state: State) -> list[State]:
     return member_states
 
 
-def _omit_constants(state: State, initial: Mapping[str, Any]) -> None:
+def _select_constants(state: State, initial: Mapping[str, Any]) -> Attributes:
     attributes = state.get("attributes", {})
+    constants = {}
     for name, value in initial.items():
         if type(attributes.get(name)) is type(value) and attributes[name] == value:
-            del attributes[name]
-            state.setdefault("constants", []).append(name)
-
-
-def _restore_constants(state: State, initial: Mapping[str, Any]) -> None:
-    for name in state.pop("constants", ()):
-        if name in initial:  # an accepted edit of the class may have removed it
-            state["attributes"][name] = initial[name]
+            constants[name] = value
+    return constants
 
 
 def _map_tensors(state: State, convert: Callable[[Tensor], Any]) -> State:

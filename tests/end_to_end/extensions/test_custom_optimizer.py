@@ -36,6 +36,31 @@ def average_weights(engine: dict[str, Any]) -> dict[str, torch.Tensor]:
     return {names[i]: (engine["model"][names[i]] - 0.1 * state["z"]) / 0.9 for i, state in saved["state"].items()}
 
 
+class ScaledByInitialWeights(torch.optim.SGD):
+    """Scales the gradient by a constant of the weights that it was constructed with, as DoG does."""
+
+    def __init__(self, params: Any, lr: float) -> None:
+        super().__init__(params, lr=lr)
+        self.initial_norm = self.param_groups[0]["params"][0].norm().item()
+
+    def step(self, closure: None = None) -> None:
+        for group in self.param_groups:
+            for p in group["params"]:
+                p.grad.mul_(self.initial_norm)
+        super().step()
+
+
+def test_constant_of_the_initial_weights_survives_a_resume(micro: list[str], tmp_path: Path) -> None:
+    runs = tmp_path / "runs"
+    assert train_main([*micro, "run.name=source"]) == 0
+    overrides = [*micro, f"optim._target_={__name__}.ScaledByInitialWeights", f"training.init_from={runs}/source"]
+    assert train_main([*overrides, "run.name=whole"]) == 0
+    config = compose_config(overrides)
+    assert run_training(config, stop=StopAt(12)) == StopAt.exit_code
+    assert run_training(config) == 0
+    assert_same(final_parts(runs / "micro")["engine"], final_parts(runs / "whole")["engine"])
+
+
 def test_run_with_two_optimizers_resumes_bitwise(micro: list[str], tmp_path: Path) -> None:
     overrides = ["optim=soap", "optim.groups.embedding._target_=schedulefree.AdamWScheduleFree"]
     assert train_main([*micro, *overrides, "run.name=reference"]) == 0
