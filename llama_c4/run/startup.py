@@ -10,8 +10,10 @@ from pathlib import Path
 
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.formatting import format_count
+from llama_c4.config.param_groups import list_optimizer_classes
 from llama_c4.config.schema import CustomModelConfig, CustomScheduleConfig, RunConfig
 from llama_c4.config.workers import broadcast_to_workers, num_workers
+from llama_c4.config.world import world_size
 from llama_c4.data.cache import describe_cache
 from llama_c4.log import get_logger, log_once
 from llama_c4.model.accounting import num_parameters
@@ -218,7 +220,12 @@ def dry_run_startup(state: RunState, inputs: RunInputs | None, *, is_local: bool
         config, runtime = set_up_device(state, is_dry_run=True)
         for note in runtime.notes:
             log_once(logger.info, note)
-        if inputs is not None:
+        if inputs is None:
+            return
+        # This process is a single rank, but a custom optimizer and its saved state may need all of them.
+        if world_size(config.runtime) > 1 and list_optimizer_classes(config.optim):
+            check_start(replace(state, config=config), inputs, runtime.precision)
+        else:
             PreparedRun(state, config, inputs, runtime).close()
 
     errors = collect_errors(start)

@@ -28,6 +28,13 @@ def test_valid_run_prints_its_estimate_and_writes_nothing(
     assert "checks passed" in output and not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
+def test_an_optimizer_that_needs_ranks_passes_only_with_them(micro: list[str]) -> None:
+    overrides = [*micro, "optim._target_=tests.optim.classes.NeedsRanks", "optim.weight_decay=0"]
+    assert main(["preflight", *overrides, "runtime.processes=2", "training.micro_batch_size=1"]) == 0
+    assert main(["preflight", *overrides]) == 2
+
+
 def test_a_gpu_that_torch_cannot_use_does_not_give_its_time_to_the_cpu(
     micro: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
