@@ -12,7 +12,7 @@ from typing import Any
 from llama_c4.runtime.code_version import predates_version
 
 _OPTIMIZER_KEY = re.compile(r"optim\.(groups\.[^.]+\.)?class_path")
-_AFFECTS_TRAINING_KEY = re.compile(r"callbacks\.[^.]+\.affects_training")
+_AFFECTS_TRAINING_KEY = re.compile(r"callbacks\.([^.]+)\.affects_training")
 
 
 def list_legacy_doubts(settings: Mapping[str, Any], lineage: Sequence[Mapping[str, Any]]) -> list[str]:
@@ -32,14 +32,15 @@ def list_legacy_doubts(settings: Mapping[str, Any], lineage: Sequence[Mapping[st
         if not class_path.startswith("torch.optim."):
             doubts.append(
                 f"a version before 0.13 trained {class_path} wrongly if it takes the weight decay from its "
-                "constructor, keeps gradients on several ranks or in a CUDA graph, or resumed with a state per rank "
-                "(see the changelog)"
+                "constructor, keeps gradients (on several ranks, with a full batch or in a CUDA graph), assigns to "
+                "p.data in a CUDA graph, or resumed with a state per rank (see the changelog)"
             )
 
-    model = settings.get("model.class_path")  # the built-in models freeze nothing
-    has_callback = any(value and _AFFECTS_TRAINING_KEY.fullmatch(key) for key, value in settings.items())
-    if model and has_callback:
-        doubts.append(
-            f"a version before 0.13 trained {model} wrongly if a callback unfreezes its parameters (see the changelog)"
-        )
+    for key, affects_training in settings.items():
+        match = _AFFECTS_TRAINING_KEY.fullmatch(key)
+        if match and affects_training:
+            doubts.append(
+                f"a version before 0.13 trained wrongly if the callback {match[1]} unfreezes a parameter that was "
+                "constructed frozen, or keeps gradients on several ranks or with a full batch (see the changelog)"
+            )
     return doubts

@@ -13,9 +13,9 @@ MODEL = {"model.class_path": "staged.Frozen"}
     [
         (OPTIMIZER, "mars.MARS"),
         ({"optim.groups.matrix.class_path": "my_code.flat"}, "my_code.flat"),
-        (MODEL | {"callbacks.thaw.affects_training": True}, "staged.Frozen"),
+        (MODEL | {"callbacks.thaw.affects_training": True}, "thaw"),
         (MODEL | {"callbacks.watch.affects_training": False}, None),
-        ({"callbacks.thaw.affects_training": True}, None),
+        ({"callbacks.previous.affects_training": True}, "previous"),
         ({"optim.class_path": "torch.optim.NAdam", "optim.groups.matrix.class_path": None}, None),
     ],
 )
