@@ -22,7 +22,7 @@ describe() {
 }
 
 has_packages() {
-    ls .venv/lib/*/site-packages 2>/dev/null | grep '\.dist-info$' | grep -qvE '^(pip|setuptools|wheel)-'
+    find .venv/ -maxdepth 5 -name '*.dist-info' 2>/dev/null | grep -qvE '/(pip|setuptools|wheel)-[^/]*$'
 }
 
 require_ensurepip() {
