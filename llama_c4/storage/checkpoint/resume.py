@@ -168,7 +168,7 @@ class CheckpointLoader:
         this run's latest checkpoint. If they stayed, they would count toward the two recovery checkpoints that are
         kept, and the run would load them when resumed outside the pack.
 
-        Call this before truncating the metric records, because a checkpoint cannot be resumed without its records.
+        Call this before truncating the metric records, because a checkpoint without its records would leave a gap.
         """
         if self.loaded is None:
             return
