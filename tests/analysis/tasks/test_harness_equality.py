@@ -100,6 +100,7 @@ def smollm() -> Any:
     return f"{SMOLLM}@{COMMIT}"
 
 
+@pytest.mark.release
 def test_smollm2_matches_the_hf_back_end(smollm, harness, evaluate, tmp_path):
     rows = [
         {"good": "The cats sleep.", "bad": "The cats sleeps.", "question": "The capital of France is", "gold": 1},

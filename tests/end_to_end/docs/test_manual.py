@@ -71,6 +71,7 @@ def build_script(page: Path) -> str:
 
 
 PAGES = [page for page in DOCUMENTS if page not in CHECKOUT_PAGES and page.name != "how_to.md" and build_script(page)]
+LONG_PAGES = [ROOT / f"docs/{name}.md" for name in ("decentralized", "full_batch", "runs", "sweeps", "tutorial")]
 
 
 @pytest.fixture(scope="module")
@@ -87,9 +88,7 @@ def inputs(warm: WarmStart, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "page", mark_release(PAGES, ROOT / "docs/decentralized.md", ROOT / "docs/full_batch.md"), ids=lambda page: page.name
-)
+@pytest.mark.parametrize("page", mark_release(PAGES, *LONG_PAGES), ids=lambda page: page.name)
 def test_blocks_of_each_page_run_in_order(page: Path, inputs: Path, warm_python: Path, tmp_path: Path) -> None:
     shutil.copytree(inputs, tmp_path, dirs_exist_ok=True)
     python = f"{shlex.quote(str(warm_python))} -u"

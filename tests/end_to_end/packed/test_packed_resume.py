@@ -22,6 +22,7 @@ from tests.end_to_end.resume.fork_server import ForkServer
 from tests.end_to_end.runs import assert_same, final_parts, records
 from tests.linux import needs_linux
 from tests.processes import has_ended
+from tests.release_tier import mark_release
 
 ATC = ["topology=packed4_atc"]
 DETERMINISTIC = ["runtime.deterministic=true"]
@@ -49,7 +50,7 @@ def assert_equal_runs(a: Path, b: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("variant", VARIANTS)
+@pytest.mark.parametrize("variant", mark_release(VARIANTS, "identity, separate", "atc, offsets 1, 2, 4"))
 def test_run_stopped_at_every_poll_resumes_bitwise(variant: str, micro_cache: Path, tmp_path: Path) -> None:
     """Stop every attempt at its first poll. Evaluations restart, so allow one more poll until they complete.
 

@@ -158,6 +158,7 @@ def test_killed_search_resumes_with_the_same_runs(study, micro_cache, warm, tmp_
     assert resumed == expected
 
 
+@pytest.mark.release
 def test_failed_run_holds_the_search_and_diverged_runs_lower_the_rate(micro_cache, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     Path("unstable_optim.py").write_text(UNSTABLE)

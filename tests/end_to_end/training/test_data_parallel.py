@@ -197,7 +197,7 @@ def interrupt_compiler(patched: pytest.MonkeyPatch) -> None:
     exec(INTERRUPT_COMPILER, {})
 
 
-@pytest.mark.parametrize(("victim", "code"), [("rank 0", 130), ("rank 1", 75)])
+@pytest.mark.parametrize(("victim", "code"), [("rank 0", 130), pytest.param("rank 1", 75, marks=pytest.mark.release)])
 def test_stop_that_kills_one_ranks_compiler_counts_each_gradient_once(
     victim: str,
     code: int,

@@ -51,6 +51,7 @@ def count_runs(folder):
     return len(list(folder.glob("**/result.json")))
 
 
+@pytest.mark.release
 def test_the_sweep_and_the_campaign_finish(slurm, readme):
     with slurm.limited(SUBMIT_LIMIT):
         readme("train")

@@ -33,6 +33,7 @@ def count_submissions(folder: Path) -> Counter[tuple[str, int]]:
     return Counter((s.array.name, index) for s in read_manifest(folder) if s.step == "submitted" for index in s.indices)
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("warm_jobs")
 def test_a_sweep_of_12_runs_finishes(
     five: TestCluster, real_text: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]

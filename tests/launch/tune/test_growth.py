@@ -13,7 +13,6 @@ import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.config.identity import recipe_identity
 from tests.launch.tune.study_folder import list_runs, read_rows
-from tests.release_tier import mark_release
 
 pytestmark = pytest.mark.slow
 
@@ -55,10 +54,8 @@ def list_losses(folder):
     return [(row["stage"], row["settings"], row["loss"], row["tuning_error"]) for row in read_rows(folder)]
 
 
-GROWTH_SEEDS = range(int(os.environ.get("GROWTH_SEEDS", "2")))
-
-
-@pytest.mark.parametrize("seed", mark_release(GROWTH_SEEDS, *GROWTH_SEEDS[1:]))
+@pytest.mark.release
+@pytest.mark.parametrize("seed", range(int(os.environ.get("GROWTH_SEEDS", "2"))))
 def test_grown_killed_and_resumed_study_ends_with_the_runs_of_a_fresh_one(lab, seed):
     """Set GROWTH_SEEDS to try more orders."""
     rng = random.Random(seed)
