@@ -135,7 +135,7 @@ def _use_recorded_code(model: CustomModelConfig, folder: Path, versions: Version
         files: list[Path] = []
         for target in targets.values():
             files += [module.file for module in find_modules(target) if module.file]
-        is_same = all(key in current and current[key].digest == version.digest for key, version in recorded.items())
+        is_same = all(key in current and current[key].matches(version) for key, version in recorded.items())
         if is_same and not any(map(find_enclosing_run, files)):
             return model
 

@@ -21,13 +21,20 @@ from typing import Any
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.log import get_logger, log_once
+from llama_c4.runtime.user_code.literals import (
+    describe_attributes,
+    describe_defaults,
+    has_attributes_of,
+    has_defaults_of,
+)
 from llama_c4.runtime.user_code.running_source import (
     describe_bytecode,
     has_same_functions,
     is_compiled_from,
+    is_defined_in,
     list_function_code,
 )
-from llama_c4.runtime.user_code.syntax import is_main_guard, parse_source, walk_scope
+from llama_c4.runtime.user_code.syntax import hash_source, is_main_guard, parse_source, walk_scope
 
 logger = get_logger(__name__)
 
@@ -40,12 +47,14 @@ _EXECUTING_MAGICS = ("time", "capture", "prun")
 """IPython's magics that run their text in the notebook's namespace."""
 
 
-def extract_definition(name: str) -> bytes | None:
+def extract_definition(name: str, *, legacy: bool = False) -> bytes | None:
     """Return the source of a global name of `__main__` and of everything it uses; None if there is no such name.
 
     Numbers, strings and containers of them are given by their current values, since they may come from the command line
     or a loop. Those that training may modify are given by their statements instead.
 
+    Args:
+        legacy: Hash a definition without source by its bytecode alone, as versions before 0.13 did.
     Raises:
         ConfigError: The definitions were edited after the script started.
     """
@@ -57,7 +66,7 @@ def extract_definition(name: str) -> bytes | None:
     # A constant that turns out to be state is replaced by its statements, which may use further state.
     state: set[str] = set()
     while True:
-        nodes, constants, seen = _select_definitions(name, namespace, statements, state)
+        nodes, constants, seen = _select_definitions(name, namespace, statements, state, legacy=legacy)
         modified_constants = constants.keys() & set(_list_state(nodes, statements))
         new_state = modified_constants - state
         if not new_state:
@@ -83,7 +92,7 @@ def extract_definition(name: str) -> bytes | None:
 
 
 def _select_definitions(
-    name: str, namespace: Mapping[str, Any], statements: Sequence[ast.stmt], state: set[str]
+    name: str, namespace: Mapping[str, Any], statements: Sequence[ast.stmt], state: set[str], *, legacy: bool
 ) -> tuple[list[ast.stmt], dict[str, Any], set[str]]:
     """Return the statements and the constants that define a global name, and all global names that they involve.
 
@@ -112,14 +121,16 @@ def _select_definitions(
             continue
 
         indices = bindings.get(current, [])
-        if indices and "_ih" in namespace and _is_outdated(current, value, statements, indices):
+        if indices and "_ih" in namespace and _is_outdated(current, namespace, statements, indices):
             log_once(
                 logger.warning,
                 f"the notebook's history lacks the source of {current} as it is defined now, as happens under %%time, "
-                "so only its bytecode is recorded. To record its source, define it in a cell without a magic.",
+                "so only a hash of it is recorded. To record its source, define it in a cell without a magic.",
             )
             indices = []
-        if not indices and (code := list(list_function_code([value]))):  # an interactive prompt keeps no source
+        if not indices and not legacy and is_defined_in(value, MAIN):  # an interactive prompt keeps no source
+            constants[current] = _hash_definition(current, namespace, statements)
+        elif not indices and (code := list(list_function_code([value]))):
             bytecode = describe_bytecode(tuple(code))
             constants[current] = hashlib.sha256(bytecode.encode()).hexdigest()
         else:
@@ -129,21 +140,58 @@ def _select_definitions(
     return [statements[index] for index in sorted(selected)], constants, seen
 
 
-def _is_outdated(name: str, value: Any, statements: Sequence[ast.stmt], indices: Sequence[int]) -> bool:
+def _hash_definition(name: str, namespace: Mapping[str, Any], statements: Sequence[ast.stmt]) -> str:
+    """Hash a class or function by its bytecode and literals, and by its text if a magic has defined it."""
+    value = namespace[name]
+    bytecode = describe_bytecode(tuple(list_function_code([value])))
+    parts = [bytecode, describe_defaults(value), describe_attributes(value, namespace)]
+    in_magic = _find_definition_in_magic(name, statements)
+    if in_magic and is_compiled_from(value, name, [in_magic]) and has_defaults_of(value, name, [in_magic]):
+        parts.append(hash_source(ast.unparse(in_magic).encode()))
+    return hashlib.sha256(ascii(parts).encode()).hexdigest()
+
+
+def _is_outdated(
+    name: str, namespace: Mapping[str, Any], statements: Sequence[ast.stmt], indices: Sequence[int]
+) -> bool:
     """Check whether a notebook's global name has another definition than the statements at `indices`.
 
     IPython's history has the text of a magic only as a string, lacks what `%run` and `exec` define, and includes the
     cells that failed.
     """
+    value = namespace[name]
     if isinstance(value, ModuleType):
         return False
-    first = indices[0]
-    redefinitions = []
-    for statement in statements[first + 1 :]:
-        redefinitions += [inner for inner in _parse_magic(statement) if (name, True) in _list_bindings(inner)]
-    if redefinitions:  # unlike bytecode, the text also shows an edit of a default, an attribute or a base class
-        return ast.unparse(redefinitions[-1]) != ast.unparse(statements[first])
-    return not is_compiled_from(value, name, [statements[index] for index in indices])
+    recorded = [statements[index] for index in indices]
+    later = statements[indices[0] + 1 :]
+    in_magic = _find_definition_in_magic(name, later)
+    if in_magic and ast.unparse(in_magic) != ast.unparse(recorded[0]):  # the text also shows another base class
+        return True
+    if not is_defined_in(value, MAIN):
+        return False
+    if not is_compiled_from(value, name, recorded) or not has_defaults_of(value, name, recorded):
+        return True
+    # Any code may set an attribute, so another value suggests another definition only after a hidden statement.
+    return any(map(_runs_hidden_code, later)) and not has_attributes_of(value, recorded, namespace)
+
+
+def _runs_hidden_code(statement: ast.stmt) -> bool:
+    """Check whether a statement calls `%run` or `exec`, whose code the history lacks."""
+    for node in ast.walk(statement):
+        match node:
+            case ast.Call(ast.Name("exec")) | ast.Call(ast.Attribute(attr="run_line_magic"), [ast.Constant("run"), *_]):
+                return True
+            case ast.Constant(str(text)) if "%run " in text:  # under another magic, such as %%capture
+                return True
+    return any(map(_runs_hidden_code, _parse_magic(statement)))
+
+
+def _find_definition_in_magic(name: str, statements: Sequence[ast.stmt]) -> ast.stmt | None:
+    """Find the last statement that defines a global name within the text of a magic."""
+    definitions = []
+    for statement in statements:
+        definitions += [inner for inner in _parse_magic(statement) if (name, True) in _list_bindings(inner)]
+    return definitions[-1] if definitions else None
 
 
 def _parse_magic(statement: ast.stmt) -> Iterator[ast.stmt]:

@@ -81,7 +81,9 @@ def find_changes(versions: Versions, snapshots: Mapping[str, Snapshot]) -> list[
         if not snapshot.affects_training or key not in versions:
             continue
         latest = versions[key][-1]
-        if latest.target == snapshot.target and all(version.digest != snapshot.digest for version in versions[key]):
+        # A legacy digest says less, so it counts only until the run has recorded a newer one.
+        is_recorded = snapshot.matches(latest) or any(version.digest == snapshot.digest for version in versions[key])
+        if latest.target == snapshot.target and not is_recorded:
             listed = ", ".join(latest.list_changes(snapshot))
             changes.append(f"{key}._target_={snapshot.target}: {listed}")
     return changes

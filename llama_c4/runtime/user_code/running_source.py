@@ -55,7 +55,7 @@ def read_running_source(name: str, file: Path) -> bytes:
     if module is None:
         return source
 
-    definitions = [value for value in vars(module).values() if _is_defined_in(value, name)]
+    definitions = [value for value in vars(module).values() if is_defined_in(value, name)]
     code = list(list_function_code(definitions))
     if is_known and hash_source(source) == hash_source(known_source):
         _imported[file] = spec, source, code
@@ -81,7 +81,8 @@ def read_running_source(name: str, file: Path) -> bytes:
     return source
 
 
-def _is_defined_in(value: Any, module_name: str) -> bool:
+def is_defined_in(value: Any, module_name: str) -> bool:
+    """Check whether a value is a class or a function of a module."""
     return issubclass(type(value), type | FunctionType) and value.__module__ == module_name
 
 
@@ -113,7 +114,7 @@ def has_same_functions(values: Iterable[Any], file: Path, source: bytes) -> bool
     if compiled is None:
         return False
     expected: dict[str, set[str]] = {}
-    for code in _walk_code(compiled):
+    for code in walk_code(compiled):
         expected.setdefault(code.co_qualname, set()).add(describe_bytecode(code))
 
     for code in list_function_code(values):
@@ -125,7 +126,7 @@ def has_same_functions(values: Iterable[Any], file: Path, source: bytes) -> bool
 
 def is_compiled_from(value: Any, name: str, statements: Iterable[ast.stmt]) -> bool:
     """Check that the function or the methods called `name` in `__main__` come from some statements of a notebook."""
-    if not _is_defined_in(value, "__main__"):
+    if not is_defined_in(value, "__main__"):
         return True
     expected: set[str] = set()
     for statement in statements:
@@ -134,7 +135,7 @@ def is_compiled_from(value: Any, name: str, statements: Iterable[ast.stmt]) -> b
         for flags in (0, __future__.annotations.compiler_flag):
             compiled = _compile(module, flags | ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
             if compiled is not None:
-                expected.update(map(describe_bytecode, _walk_code(compiled)))
+                expected.update(map(describe_bytecode, walk_code(compiled)))
 
     own_code = [code for code in list_function_code([value]) if code.co_qualname.partition(".")[0] == name]
     return all(describe_bytecode(code) in expected for code in own_code)
@@ -157,11 +158,12 @@ def _compile(source: bytes | ast.Module, flags: int = 0) -> CodeType | None:
     return None
 
 
-def _walk_code(code: CodeType) -> Iterator[CodeType]:
+def walk_code(code: CodeType) -> Iterator[CodeType]:
+    """Yield a code object and those of the functions and classes inside it."""
     yield code
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _walk_code(constant)
+            yield from walk_code(constant)
 
 
 def describe_bytecode(value: Any) -> str:
@@ -177,7 +179,12 @@ def describe_bytecode(value: Any) -> str:
 
 
 def list_function_code(values: Iterable[Any]) -> Iterator[CodeType]:
-    """Yield the code of the functions among `values`, and of the methods of the classes among them."""
+    """Yield the code of `list_functions`."""
+    return (function.__code__ for function in list_functions(values))
+
+
+def list_functions(values: Iterable[Any]) -> Iterator[FunctionType]:
+    """Yield the functions among `values`, and the methods of the classes among them, without their decorators."""
     for value in list(values):
         is_class = issubclass(type(value), type)
         members = list(vars(value).values()) if is_class else [value]
@@ -185,4 +192,4 @@ def list_function_code(values: Iterable[Any]) -> Iterator[CodeType]:
             if type(member) in (FunctionType, staticmethod, classmethod):
                 function = inspect.unwrap(member)
                 if isinstance(function, FunctionType):
-                    yield function.__code__
+                    yield function

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import hashlib
 import importlib
 import json
 import os
@@ -18,8 +19,10 @@ import pytest
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.run.compose import compose_config
 from llama_c4.runtime.user_code import record
-from llama_c4.runtime.user_code.record import add_versions, read_code_files, read_versions
+from llama_c4.runtime.user_code.record import add_versions, find_changes, read_code_files, read_versions
+from llama_c4.runtime.user_code.running_source import describe_bytecode
 from llama_c4.runtime.user_code.snapshot import Snapshot, list_targets, take_snapshot
+from llama_c4.runtime.user_code.syntax import hash_source
 from tests.user_project import Project
 
 
@@ -267,6 +270,77 @@ def test_a_class_is_not_recorded_with_a_source_that_it_does_not_run(monkeypatch:
     assert b"+ shift" not in from_file.sources["__main__.py"]
     after_failed_cell = run_cells(monkeypatch, (edited, edited), (CELL, ""))
     assert after_failed_cell == from_file
+
+
+def run_file(source: str) -> tuple[str, str]:
+    return "get_ipython().run_line_magic('run', 'model.py')", source
+
+
+def capture_run_file(source: str) -> tuple[str, str]:
+    return "get_ipython().run_cell_magic('capture', '', '%run model.py')", source
+
+
+@pytest.mark.parametrize("redefine", [run_file, capture_run_file, time_cell])
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [("+ shift", "+ {} * shift"), ("=2", "={}"), ("=2", "=2, *, b=(0, {})"), ("= 1", "= {}"), ("gain = 1", "a = {}")],
+)
+def test_each_redefinition_has_its_own_digest(
+    monkeypatch: pytest.MonkeyPatch, redefine: Any, old: str, new: str
+) -> None:
+    history = [(CELL, CELL), time_cell(CELL)]
+    original = run_cells(monkeypatch, *history)
+    assert run_cells(monkeypatch, *history, redefine(CELL)) == original
+    first, second = (run_cells(monkeypatch, *history, redefine(CELL.replace(old, new.format(n)))) for n in (5, 6))
+    assert b"class Model" not in first.sources["__main__.py"]
+    assert find_changes({"model": [original]}, {"model": first}) and find_changes({"model": [first]}, {"model": second})
+
+
+def test_a_class_without_methods_is_hashed_by_its_text_under_a_magic(monkeypatch: pytest.MonkeyPatch) -> None:
+    first, second = (run_cells(monkeypatch, time_cell(f"class Model:\n    widths = [{n}]")) for n in (5, 6))
+    assert first.digest != second.digest
+
+
+COUNTING_CELL = """
+class Model:
+    calls, steps = 0, 0
+    total = 0
+    history = []
+    rate = 0.5
+    def forward(self, seen={}):
+        Model.calls += 1
+        type(self).total = self.calls
+        setattr(Model, "steps", self.calls)
+        self.history.append(1)
+        seen[self.calls] = self.rate = 1
+        self.rate *= 2
+"""
+
+
+@pytest.mark.parametrize("define", [lambda source: (source, source), run_file, time_cell])
+def test_a_class_that_modifies_its_attributes_is_not_edited(monkeypatch: pytest.MonkeyPatch, define: Any) -> None:
+    cells = [define(COUNTING_CELL), run_file("")]
+    before = run_cells(monkeypatch, *cells)
+    assert run_cells(monkeypatch, *cells, ("Model().forward()", "Model().forward()")) == before
+    assert run_cells(monkeypatch, *cells, run_file(COUNTING_CELL.replace("0.5", "0.7"))) != before
+
+
+def test_an_attribute_that_a_cell_sets_is_recorded_by_its_source(monkeypatch: pytest.MonkeyPatch) -> None:
+    recorded = run_cells(monkeypatch, (CELL, CELL), run_file(""), ("Model.gain = 3", "Model.gain = 3"))
+    assert b"Model.gain = 3" in recorded.sources["__main__.py"]
+
+
+def test_the_bytecode_hash_of_an_earlier_version_matches_until_the_run_resumes(monkeypatch: pytest.MonkeyPatch) -> None:
+    current = run_cells(monkeypatch, time_cell(CELL))
+    bytecode = describe_bytecode((sys.modules["__main__"].Model.forward.__code__,))
+    source = f"Model = '{hashlib.sha256(bytecode.encode()).hexdigest()}'"
+    stored = Snapshot(target=current.target, files={"__main__.py": hash_source(source.encode())}, libraries={})
+    assert not find_changes({"model": [stored]}, {"model": current})
+
+    other_body = run_cells(monkeypatch, time_cell(CELL.replace("+ shift", "- shift")))
+    assert find_changes({"model": [stored]}, {"model": other_body})
+    other_default = run_cells(monkeypatch, time_cell(CELL.replace("=2", "=4")))
+    assert find_changes({"model": [stored, current]}, {"model": other_default})
 
 
 def test_a_container_that_contains_itself_is_given_by_its_source(
