@@ -28,7 +28,8 @@ def detect_edited_llama(model: ModelConfig) -> bool:
     log_once(
         logger.warning,
         f"{PACKAGE_DIR.parent / LLAMA_FILE} computes another function than fused_llama.py, so the model runs its plain "
-        "modules, as you wrote them. They are slower, and estimates of size and cost assume the original model.",
+        "modules, and an edit of fused_llama.py alone has no effect. The modules are slower, and estimates of size and "
+        "cost assume the original model.",
     )
     return True
 

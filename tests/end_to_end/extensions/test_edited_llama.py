@@ -44,7 +44,7 @@ def test_edit_is_trained_and_loaded_with_one_warning(compose, caplog, capsys, tm
         greedy = Sampling(tokens=1, temperature=0)
         generated = generate_tokens(run.model, [0, 1, 2], greedy, eos_id=(), runtime=run.runtime)
         assert list(generated) == [logits[2].argmax()] and not run.model.can_use_fast_path()
-    assert caplog.text.count("fused_llama.py") == 1 and "another llama_c4" not in caplog.text
+    assert caplog.text.count("fused_llama.py alone has no effect") == 1 and "another llama_c4" not in caplog.text
 
     # The run remembers the edit after it is reverted.
     assert main(["export", str(folder), "--as", "transformers", "--to", str(tmp_path / "export")]) == 2
