@@ -7,6 +7,7 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from llama_c4._imported import observe_imports
 from llama_c4._moved import MovedModuleFinder
 
 if TYPE_CHECKING:
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from llama_c4.trainer.decentralized.workers import Workers
 
 sys.meta_path.insert(0, MovedModuleFinder)
+observe_imports()
 
 __version__ = "0.13.0"
 __all__ = [

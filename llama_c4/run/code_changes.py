@@ -16,7 +16,7 @@ from llama_c4.config.formatting import current_timestamp
 from llama_c4.config.schema import RunConfig
 from llama_c4.log import get_logger, log_once
 from llama_c4.runtime.atomic_io import append_json_line
-from llama_c4.runtime.code_version import MODULES_HASH_KEY, hash_package
+from llama_c4.runtime.code_version import MODULES_HASH_KEY, hash_package, warn_about_stale_modules
 from llama_c4.runtime.package_diff import DIFF_FILE, list_differing_files, read_package_diff, read_recorded_diff
 from llama_c4.runtime.user_code.record import (
     CODE_FOLDER,
@@ -147,6 +147,7 @@ def accept_changes(folder: Path, snapshots: Mapping[str, Snapshot], changes: Seq
 
 def record_run_code(config: RunConfig, folder: Path, *, is_resumed: bool) -> dict[str, str]:
     """Record the code of a run that is about to train in its claimed folder, and return `get_digests` of it."""
+    warn_about_stale_modules()
     snapshots = take_run_snapshots(config)
     if is_resumed:
         versions = read_versions(folder)

@@ -13,7 +13,7 @@ from llama_c4.config.pretrained.causal_lm import get_causal_lm_fields
 from llama_c4.config.schema import CustomModelConfig, RunConfig
 from llama_c4.log import get_logger
 from llama_c4.run.code_changes import has_other_package, list_package_edits, take_run_snapshots
-from llama_c4.runtime.code_version import predates_shortcut_checks
+from llama_c4.runtime.code_version import predates_shortcut_checks, warn_about_stale_modules
 from llama_c4.runtime.legacy_runs import list_legacy_doubts
 from llama_c4.runtime.process_state import undo_after_call
 from llama_c4.runtime.user_code.main_module import MAIN
@@ -36,6 +36,7 @@ def warn_about_reuse(config: RunConfig, folder: Path, *, has_ended: bool) -> Non
     if has_ended:
         fix = f"add run.on_finished=restart or {fix}"
 
+    warn_about_stale_modules()
     if edited_files := list_package_edits(folder):
         _warn_once(
             f"{action}, but you have since edited llama_c4 itself ({', '.join(edited_files)}). If that affects the "

@@ -15,7 +15,11 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from llama_c4._imported import find_stale_modules
 from llama_c4.config.conf_files import conf_dir
+from llama_c4.log import get_logger, log_once
+
+logger = get_logger(__name__)
 
 PACKAGE_DIR = Path(__file__).resolve().parents[1]
 MODULES_HASH_KEY = "modules_hash"
@@ -69,10 +73,28 @@ def _hash_files(files: tuple[_SourceFile, ...]) -> str:
     return digest.hexdigest()
 
 
+def hash_running_source(*, include_conf: bool = True) -> str:
+    """Return `compute_source_sha256`, or a hash that no checkout has if a module was edited after its import."""
+    source_hash = compute_source_sha256(include_conf=include_conf)
+    if stale := find_stale_modules():
+        return hashlib.sha256(json.dumps([source_hash, stale]).encode()).hexdigest()
+    return source_hash
+
+
+def warn_about_stale_modules() -> None:
+    """Warn once if this process does not run an edit of the package. A sweep or a job goes on with its code."""
+    if find_stale_modules():
+        log_once(
+            logger.warning,
+            f"{PACKAGE_DIR} was edited after this process imported it, so runs still train the earlier code. To train "
+            "the edit, restart Python or the notebook's kernel, and add run.code_change=restart.",
+        )
+
+
 @cache
 def hash_package() -> str:
     """Hash the package's modules. The settings in conf/ are left out, because the recipe covers them."""
-    return compute_source_sha256(include_conf=False)[:12]
+    return hash_running_source(include_conf=False)[:12]
 
 
 def predates_shortcut_checks(lineage: Sequence[Mapping[str, Any]]) -> bool:

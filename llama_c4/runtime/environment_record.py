@@ -14,8 +14,8 @@ import torch
 from llama_c4.runtime.code_version import (
     MODULES_HASH_KEY,
     PACKAGE_DIR,
-    compute_source_sha256,
     hash_package,
+    hash_running_source,
     read_git_state,
 )
 from llama_c4.runtime.device_and_precision import Runtime, count_usable_threads, read_slurm_ids
@@ -61,7 +61,7 @@ def _describe_software() -> dict[str, Any]:
     return {
         "versions": _read_versions(),
         "git": read_git_state(PACKAGE_DIR.parent),
-        "source_sha256": compute_source_sha256(),
+        "source_sha256": hash_running_source(),
         MODULES_HASH_KEY: hash_package(),
     }
 

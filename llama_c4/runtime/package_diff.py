@@ -6,9 +6,12 @@ exports, reports and loggers leave out.
 
 from __future__ import annotations
 
+import re
+from collections.abc import Collection
 from functools import cache
 from pathlib import Path
 
+from llama_c4._imported import find_stale_modules
 from llama_c4.runtime.atomic_io import move_aside, write_text
 from llama_c4.runtime.code_version import PACKAGE_DIR, run_git
 
@@ -16,12 +19,30 @@ DIFF_FILE = "package.diff"
 """The diff of a run's latest attempt. It is empty if there were no edits, and missing if that is unknown."""
 _MODULES = f"{PACKAGE_DIR.name}/*.py"  # in a git pathspec, * also matches slashes
 _FILE_HEADER = "diff --git "
+_UNKNOWN_HEADER = "# edited after its import, so the version that ran is unknown: "  # `git apply` skips such lines
 
 
 @cache  # like `hash_package`, because editing the files does not change the code that is already imported
 def read_package_diff() -> str | None:
-    """Return `read_uncommitted_diff` of the running package."""
-    return read_uncommitted_diff(PACKAGE_DIR.parent)
+    """Return `read_uncommitted_diff` of the running package, without the edits that it has not imported."""
+    diff = read_uncommitted_diff(PACKAGE_DIR.parent)
+    if diff is None or not (PACKAGE_DIR.parent / ".git").exists():
+        return diff
+    return _mark_as_unknown(diff, find_stale_modules())
+
+
+def _mark_as_unknown(diff: str, names: Collection[str]) -> str:
+    """Replace some files' parts of a diff by a line each, which differs from every edit and from none."""
+    parts = [f"{_UNKNOWN_HEADER}{name}\n" for name in names]
+    for part in re.split(f"(?m)^(?={_FILE_HEADER})", diff):
+        header = part.partition("\n")[0]
+        if _parse_file_name(header) not in names:
+            parts.append(part)
+    return "".join(parts)
+
+
+def _parse_file_name(header: str) -> str:
+    return header.rpartition(" b/")[2]
 
 
 def read_uncommitted_diff(folder: Path) -> str | None:
@@ -72,8 +93,9 @@ def _parse_edits(diff: str) -> dict[str, list[str]]:
     changed_lines: list[str] = []
     for line in diff.split("\n"):
         if line.startswith(_FILE_HEADER):
-            name = line.rpartition(" b/")[2]
-            changed_lines = edits.setdefault(name, [])
+            changed_lines = edits.setdefault(_parse_file_name(line), [])
+        elif line.startswith(_UNKNOWN_HEADER):
+            edits[line.removeprefix(_UNKNOWN_HEADER)] = [line]
         elif line.startswith(("+", "-")):
             changed_lines.append(line)
     return edits

@@ -12,7 +12,7 @@ def test_diagram_matches_the_import_layers() -> None:
     page = (ROOT / "docs/appendix/development.md").read_text()
     documented = re.findall(r"^│ (\w+(?: \| \w+)*)", page, flags=re.MULTILINE)
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
-    enforced = [layer.removesuffix(" | _moved") for layer in contracts[0]["layers"]]
+    enforced = [layer.removesuffix(" | _moved | _imported") for layer in contracts[0]["layers"]]
     assert ["__main__", *documented] == enforced
 
 

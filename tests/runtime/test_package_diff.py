@@ -1,7 +1,12 @@
 """The recorded diff restores the package's modules, and holds nothing else."""
 
+import shutil
 import subprocess
+import sys
 
+import pytest
+
+from llama_c4.runtime.code_version import PACKAGE_DIR
 from llama_c4.runtime.package_diff import (
     DIFF_FILE,
     list_differing_files,
@@ -56,3 +61,41 @@ def test_run_keeps_the_diffs_of_earlier_attempts_and_follows_no_link(tmp_path, m
     assert [path.read_text() for path in sorted(tmp_path.iterdir())] == diffs[1:3]
     (tmp_path / DIFF_FILE).symlink_to(f"{DIFF_FILE}.old-1")
     assert read_recorded_diff(tmp_path) is None
+
+
+EDIT_AND_RECORD = """
+from pathlib import Path
+from llama_c4.runtime import code_version, package_diff
+for name in ("log.py", "model/llama.py"):  # only the first is imported
+    with open(f"llama_c4/{name}", "a") as file:
+        file.write("EDITED = True\\n")
+code_version.warn_about_stale_modules()
+package_diff.record_package_diff(Path())
+Path("environment.json").write_text('{"modules_hash": "%s"}' % code_version.hash_package())
+"""
+LIST_EDITS = """
+from pathlib import Path
+from llama_c4.run.code_changes import list_package_edits, warn_about_stale_modules
+warn_about_stale_modules()
+print(*list_package_edits(Path()))
+"""
+
+
+@pytest.mark.slow
+def test_edit_of_an_imported_module_is_not_recorded_as_trained(tmp_path):
+    def run(*command):
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
+
+    shutil.copytree(PACKAGE_DIR, tmp_path / "llama_c4", ignore=shutil.ignore_patterns("__pycache__"))
+    run("git", "init", "-q")
+    run("git", "add", ".")
+    run("git", "-c", "user.name=n", "-c", "user.email=e@example.org", "-c", "commit.gpgsign=false", "commit", "-m", "a")
+    assert "restart Python" in run(sys.executable, "-c", EDIT_AND_RECORD).stderr
+    assert read_recorded_diff(tmp_path).count("+EDITED") == 1
+
+    restarted = run(sys.executable, "-c", LIST_EDITS)
+    assert (restarted.stdout, restarted.stderr) == ("llama_c4/log.py\n", "")
+    run("git", "checkout", "llama_c4")
+    run("git", "apply", DIFF_FILE)
+    assert list_differing_files("", read_uncommitted_diff(tmp_path)) == ["llama_c4/model/llama.py"]
+    assert run(sys.executable, "-c", LIST_EDITS).stdout == "llama_c4/log.py\n"  # an earlier edit may have been trained
