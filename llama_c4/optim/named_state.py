@@ -119,10 +119,16 @@ def _check_parameters(
     optimizer: torch.optim.Optimizer, parameters: dict[str, nn.Parameter], saved: dict[str, Any]
 ) -> None:
     """Raise CheckpointError if a saved state names an unknown parameter, or has an AdamW moment of the wrong shape."""
+    optimized = {p for group in optimizer.param_groups for p in group["params"]}
     for name, state in saved["parameters"].items():
         p = parameters.get(name)
         if p is None:
             raise CheckpointError(f"the checkpoint has optimizer state for {name}, which is not in this model")
+        if p not in optimized:
+            raise CheckpointError(
+                f"the checkpoint has optimizer state for {name}, which this run's optimizer does not train. A group "
+                "from add_param_group cannot be restored; take only the weights with training.init_from."
+            )
         if get_rule(optimizer) is not ADAMW:
             continue
         for key, value in state.items():  # torch's AdamW does not check shapes

@@ -26,12 +26,16 @@ from llama_c4.optim.optimizer import Closure, get_rule, has_custom_member, set_l
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed.communication import CommunicationCounter
 from llama_c4.runtime.distributed.ranks import Ranks
+from llama_c4.runtime.distributed.torchrun_env import warn_once
 from llama_c4.runtime.seeding import fork_global_generators, get_rng_state, restore_rng_state
 from llama_c4.storage.metrics.window import StepOutcome
 from llama_c4.trainer.engine import RANK_RNG_STATES, DivergenceCheck, Engine, collective
 from llama_c4.trainer.optimizer_state import OTHER_RANKS, OptimizerState, count_state_bytes
 from llama_c4.training_plan import Update
 
+_UNFREEZING_HINT = (
+    "Construct it with requires_grad=True, and freeze it from a callback's on_micro_batch_start until it should train."
+)
 WEIGHT_TOLERANCE = 1e-4
 """Replicas may differ by this fraction of a tensor's norm, because different processors round differently."""
 
@@ -67,6 +71,7 @@ class SingleModelEngine(Engine):
         self._evaluation_weights = EvaluationWeights(optimizer)
         self._has_stepped = False
         self._initially_trainable = {p for p in model.parameters() if p.requires_grad}
+        self._num_initial_groups = len(optimizer.param_groups)
         self._max_norm = math.inf if grad_clip is None else grad_clip
         self.divergence_check = DivergenceCheck(runtime, optimizer, is_replicated=True)
         self._step_ranks = runtime.ranks  # the ranks that share the orthogonalization of Muon-style optimizers
@@ -190,9 +195,10 @@ class SingleModelEngine(Engine):
             if p not in self._initially_trainable and self._is_left_out(p):
                 raise TrainingError(
                     f"update {update.number}: the parameter {name} would never be trained, because it was frozen or "
-                    "missing when the optimizer was built. Construct it with requires_grad=True, and freeze it from a "
-                    "callback's on_micro_batch_start until it should train."
+                    f"missing when the optimizer was built. {_UNFREEZING_HINT}"
                 )
+        if len(self._optimizer.param_groups) > self._num_initial_groups:
+            warn_once(f"a parameter was added with add_param_group, so this run cannot resume. {_UNFREEZING_HINT}")
 
     def _is_left_out(self, p: nn.Parameter) -> bool:
         """Check whether a parameter should train but will not. A callback may have added it to the optimizer."""

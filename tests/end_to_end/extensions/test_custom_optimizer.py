@@ -14,6 +14,7 @@ import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.model.llama import Llama
 from llama_c4.run.checks.config_and_inputs import check_config
 from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
@@ -59,6 +60,36 @@ def test_constant_of_the_initial_weights_survives_a_resume(micro: list[str], tmp
     assert run_training(config, stop=StopAt(12)) == StopAt.exit_code
     assert run_training(config) == 0
     assert_same(final_parts(runs / "micro")["engine"], final_parts(runs / "whole")["engine"])
+
+
+def test_branch_of_another_length_warns_about_total_steps(micro: list[str], tmp_path: Path) -> None:
+    target = "optim._target_=tests.optim.classes.RequiresLength"
+    assert train_main([*micro, target, "optim.weight_decay=0", "lr_schedule=constant"]) == 0
+    source = f"training.branch_from={tmp_path}/runs/micro"
+    assert train_main([source, target, "training.total_tokens=2800", f"run.output_dir={tmp_path}", "run.name=b"]) == 0
+    assert "optim.total_steps=20" in (tmp_path / "b/run.log").read_text()
+
+
+class FrozenNorm(Llama):
+    def __init__(self, config: Any, **kwargs: Any) -> None:
+        super().__init__(config, **kwargs)
+        self.norm.weight.requires_grad_(False)
+
+
+class AddNorm:
+    def on_update_start(self, run: Any) -> None:
+        weight = run.model.norm.weight
+        if not weight.requires_grad:
+            run.optimizer.add_param_group({"params": [("norm.weight", weight.requires_grad_())]})
+
+
+def test_added_parameter_group_warns_and_does_not_resume(micro: list[str], caplog: pytest.LogCaptureFixture) -> None:
+    callback = [f"+callbacks.add._target_={__name__}.AddNorm", "+callbacks.add.affects_training=true"]
+    config = compose_config([*micro, f"model._target_={__name__}.FrozenNorm", *callback])
+    assert run_training(config, stop=StopAt(12)) == StopAt.exit_code
+    assert "cannot resume" in caplog.text
+    with pytest.raises(CheckpointError, match=r"norm\.weight.*add_param_group"):
+        run_training(config)
 
 
 def test_run_with_two_optimizers_resumes_bitwise(micro: list[str], tmp_path: Path) -> None:
