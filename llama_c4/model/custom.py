@@ -15,7 +15,7 @@ from llama_c4.config.instantiate import translate_user_errors
 from llama_c4.config.parametrization import compute_factors
 from llama_c4.config.schema import CustomModelConfig, LlamaSubclassConfig
 from llama_c4.model.fused_llama import FusedLlama
-from llama_c4.model.language_model import LanguageModel, LinearHeadModel, has_hooks, is_original_method
+from llama_c4.model.language_model import LanguageModel, LinearHeadModel, cast_module, has_hooks, is_original_method
 from llama_c4.model.llama import Llama
 from llama_c4.model.ops.cross_entropy import LossImpl
 from llama_c4.runtime.seeding import fork_global_generators
@@ -175,11 +175,6 @@ def unwrap_model(model: nn.Module) -> nn.Module:
 def extract_logits(model: nn.Module, tokens: Tensor, output: Any) -> Tensor:
     """Return the logits in the output of `unwrap_model(model)` for these tokens."""
     return model.extract_logits(tokens, output) if isinstance(model, CustomModel) else output
-
-
-def cast_module(module: nn.Module, dtype: torch.dtype) -> nn.Module:
-    """Cast to float32 or float64 in place. Unlike `to(dtype)`, this leaves complex buffers, as of RoPE, complex."""
-    return module.double() if dtype == torch.float64 else module.float()
 
 
 def build_custom_model(

@@ -78,7 +78,7 @@ class ModelFamily(ABC, Generic[Config]):
         """Build the model on the meta device, for the names and shapes of its parameters."""
 
     def has_edited_modules(self) -> bool:
-        """Check whether the package's modules of this model differ from their fast path. Needs no device."""
+        """Check whether the package's modules of this model have been edited. Needs no device."""
         return False
 
     @property
@@ -204,9 +204,9 @@ class LlamaFamily(_TransformerFamily[LlamaConfig]):
         return Llama(self.config, attention="reference", loss="plain", device="meta", dtype=dtype)
 
     def has_edited_modules(self) -> bool:
-        from llama_c4.model.edited_llama import matches_fast_path
+        from llama_c4.model.llama import is_edited
 
-        return not matches_fast_path(self.config)
+        return is_edited()
 
     @property
     def _block_shapes(self) -> Shapes:
@@ -424,7 +424,8 @@ class CustomFamily(ModelFamily[CustomModelConfig]):
 
     def build_without_storage(self, dtype: torch.dtype) -> LanguageModel:
         from llama_c4.config.custom_model import bind_model, construct_without_storage
-        from llama_c4.model.custom import CustomModel, cast_module
+        from llama_c4.model.custom import CustomModel
+        from llama_c4.model.language_model import cast_module
 
         module = construct_without_storage(bind_model(self.config))
         return CustomModel(cast_module(module, dtype), self.config, seed=0)

@@ -42,6 +42,8 @@ from llama_c4.runtime.torch_internals import SkipIfMissing
 
 LLAMA_MODULE = "llama_c4.model.llama"
 """The module whose classes the fast path implements. Subclasses and the classes of a copy of that file differ."""
+LLAMA_DIGEST = "1e01e56f6bffa0bafb71b728665c97577da05af8857281c9f0cabfcd8023bf7a"
+"""`hash_source` of the version of that module that the fast path implements. Any other version runs its modules."""
 SUBMODULES: Mapping[str, Mapping[str, str]] = {
     "Llama": {"embedding": "Embedding", "layers": "ModuleList", "norm": "RMSNorm", "rotary": "RotaryTable"},
     "Block": {"attention_norm": "RMSNorm", "attention": "Attention", "ffn_norm": "RMSNorm", "ffn": "SwiGLU"},

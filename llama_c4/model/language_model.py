@@ -270,6 +270,11 @@ class LinearHeadModel(LanguageModel):
         return compute_token_losses(hidden, self.output_head, targets, cap=self.softcap)
 
 
+def cast_module(module: nn.Module, dtype: torch.dtype) -> nn.Module:
+    """Cast to float32 or float64 in place. Unlike `to(dtype)`, this leaves complex buffers, as of RoPE, complex."""
+    return module.double() if dtype == torch.float64 else module.float()
+
+
 def is_black_box(model: nn.Module) -> TypeGuard[LanguageModel]:
     """Read `LanguageModel.is_black_box`. It is False for a plain module with `loss_sum`, which engines accept too."""
     return isinstance(model, LanguageModel) and model.is_black_box

@@ -7,7 +7,7 @@ any leading batch dimensions.
 
 `build_model` also attaches a fast path, `fused_llama`, which computes the same function for losses and generation as
 long as the model has no hooks and none of its modules was replaced or patched. To change the architecture, edit this
-file or subclass `Llama`. Every run compares these modules with the fast path, and runs the modules if they differ.
+file or subclass `Llama`. Any edit of this file's code turns off the fast path, so the modules run as you wrote them.
 
 Notation: T sequence length, C hidden size, F intermediate size, H query heads, G key and value heads, K head size,
 V vocabulary size.
@@ -18,7 +18,9 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -29,8 +31,8 @@ from llama_c4.config.architecture import check_attention_settings, get_head_size
 from llama_c4.config.parametrization import RESIDUAL_PROJECTIONS, compute_factors
 from llama_c4.config.schema import LlamaConfig, Role, RopeScalingConfig
 from llama_c4.config.validation.dependent_keys import check_dependent_keys
-from llama_c4.model.fused_llama import FusedLlama
-from llama_c4.model.language_model import FastPath, LinearHeadModel
+from llama_c4.model.fused_llama import LLAMA_DIGEST, FusedLlama
+from llama_c4.model.language_model import FastPath, LinearHeadModel, cast_module
 from llama_c4.model.ops.attention import (
     CausalAttention,
     Mask,
@@ -41,10 +43,12 @@ from llama_c4.model.ops.attention import (
 )
 from llama_c4.model.ops.cross_entropy import LossImpl
 from llama_c4.model.worker_axis import add_worker_axis
-from llama_c4.runtime.seeding import make_generator
+from llama_c4.runtime.seeding import fork_global_generators, make_generator
+from llama_c4.runtime.user_code.syntax import hash_source
 
 MAX_ROPE_POSITIONS = 2**17
 """Most positions in a stored RoPE table. The limit of a Hugging Face model can be far beyond any length in use."""
+_SOURCE = Path(__file__).read_bytes()  # read at import, because a later edit does not change the code that runs
 
 
 class RMSNorm(nn.Module):
@@ -253,7 +257,7 @@ class Llama(LinearHeadModel):
         products: The dtype of matmuls under autocast. Defaults to `dtype`. If `attention` names a specific kernel,
             that kernel is tested with this dtype, and is used only for inputs of this dtype.
         recompute: Enables activation checkpointing.
-        fast_path: A faster implementation of `hidden`, for losses and generation.
+        fast_path: A faster implementation of `hidden`, for losses and generation. Ignored if this file is edited.
         initialize: False leaves the parameters uninitialized, for a caller that loads a checkpoint next.
 
     Raises:
@@ -289,8 +293,9 @@ class Llama(LinearHeadModel):
         self.loss_impl = loss
         self.uses_flex_attention = attention == "flex"
         self.recompute = recompute
-        self.fast_path = fast_path
+        self.fast_path = None if is_edited() else fast_path
         self.init_seed = seed
+        self.keeps_constructor_value: set[str] = set()  # names of the parameters that `init_weights` skips
 
         device = torch.device(device or torch.get_default_device())
         head_size = get_head_size(config)
@@ -298,7 +303,10 @@ class Llama(LinearHeadModel):
             attention, device=device, dtype=products or dtype, head_size=head_size, masked=not is_plain_causal(config)
         )
 
-        with torch.device("meta"):  # skips torch's default initialization
+        # The meta device skips torch's default initialization, but would lose the values that an edit assigns.
+        keeps_values = is_edited() and device.type != "meta"
+        seeding = fork_global_generators(seed, "llama modules") if keeps_values and seed is not None else nullcontext()
+        with seeding, torch.device("cpu" if keeps_values else "meta"):
             self.embedding = nn.Embedding(config.vocab_size, config.hidden_size)
             self.layers = nn.ModuleList(Block(config, attend) for _ in range(config.num_layers))
             self.norm = RMSNorm(config.hidden_size, config.norm_eps)
@@ -308,12 +316,12 @@ class Llama(LinearHeadModel):
             if not config.tie_embeddings:
                 self.lm_head = nn.Linear(config.hidden_size, config.vocab_size, bias=False)
 
-        # Allocate the parameters. Unlike `to_empty`, this also works on fake tensors.
-        for module in self.modules():
-            for name, placeholder in list(module.named_parameters(recurse=False)):
-                weight = torch.empty(placeholder.shape, device=device, dtype=dtype)
-                setattr(module, name, nn.Parameter(weight))
-        self.rotary.to(dtype).to_empty(device=device)
+        if keeps_values:
+            _keep_constructor_values(self)
+        if is_edited():
+            cast_module(self.to(device), dtype)
+        else:
+            _allocate(self, device, dtype)
 
         if initialize and device.type != "meta":
             init_weights(self, seed)
@@ -367,17 +375,57 @@ class Llama(LinearHeadModel):
             parameter.copy_(_draw_matrix(self, name, parameter.shape, rng))
 
 
+def is_edited() -> bool:
+    """Check whether this file differs from the one that the fast path implements. Comments and layout do not count."""
+    return hash_source(_SOURCE) != LLAMA_DIGEST
+
+
+def _allocate(model: Llama, device: torch.device, dtype: torch.dtype) -> None:
+    """Allocate the parameters and the RoPE table. Unlike `to_empty`, this also works on fake tensors."""
+    for module in model.modules():
+        for name, placeholder in list(module.named_parameters(recurse=False)):
+            weight = torch.empty(placeholder.shape, device=device, dtype=dtype)
+            setattr(module, name, nn.Parameter(weight))
+    model.rotary.to(dtype).to_empty(device=device)
+
+
+@torch.no_grad()
+def _keep_constructor_values(model: Llama) -> None:
+    """Exempt all parameters from `init_weights`, except Linear and Embedding weights and RMSNorm scales of 1.
+
+    Linear biases start at 0. Vectors get the muP factor of a norm scale, which is 1 outside the final norm.
+    """
+    for name, parameter in model.named_parameters():
+        module_name, _, attribute = name.rpartition(".")
+        module = model.get_submodule(module_name)
+        is_matrix = isinstance(module, nn.Linear | nn.Embedding) and attribute == "weight"
+        is_unit_scale = isinstance(module, RMSNorm) and parameter.dim() == 1 and bool((parameter == 1).all())
+        if is_matrix or is_unit_scale:
+            continue
+
+        model.keeps_constructor_value.add(name)
+        if isinstance(module, nn.Linear) and attribute == "bias":
+            parameter.zero_()
+        elif parameter.dim() == 1 and parameter.is_floating_point():
+            parameter.mul_(compute_factors(model.config, name, "norm").init)
+
+
 @torch.no_grad()
 def init_weights(model: Llama, seed: int | None) -> None:
-    """Initialize all parameters in place, from a seed or else from torch's global generator.
+    """Initialize the parameters in place, from a seed or else from torch's global generator.
 
     Matrices are drawn from a normal distribution with std `init_std`, or `init_std / sqrt(2 · num_layers)` for the
     residual projections if `scale_residual_init` is set. `embedding_init_std` and `head_init_std` replace `init_std`
     for their matrices. Norm scales are 1. muP and CompleteP multiply these values; see `config.parametrization`.
     Weights are drawn in float32 on CPU, one parameter at a time, so they do not depend on device or dtype.
+
+    If you edit this file, Linear and Embedding weights are still drawn here. Linear biases start at 0, and other
+    parameters keep the values from their constructors.
     """
     rng = None if seed is None else make_generator(seed, "initial weights")
     for name, parameter in model.named_parameters():
+        if name in model.keeps_constructor_value:
+            continue
         if parameter.dim() == 1:
             factors = compute_factors(model.config, name, "norm")
             parameter.fill_(factors.init)

@@ -14,6 +14,14 @@ SQUARED_RELU = ("SwiGLU.forward", "F.silu(self.w_gate(x)) * self.w_up(x)", "self
 DROPOUT = ("SwiGLU.forward", "self.w_down(gated)", "F.dropout(self.w_down(gated), 0.2, self.training)")
 BIAS = ("SwiGLU.__init__", "config.hidden_size, bias=False", "config.hidden_size, bias=True")
 NORM_EPSILON = ("RMSNorm.forward", "* torch.rsqrt(mean_square + self.eps)", "/ (mean_square.sqrt() + self.eps)")
+WINDOW = ("Attention.forward", "v, mask)", "v, torch.ones(q.shape[-2], q.shape[-2]).tril().triu(-9).bool())")
+BUFFERS = (
+    "Block.__init__",
+    "self.ffn = SwiGLU(config)",
+    "self.ffn = SwiGLU(config); self.register_buffer('saved', torch.full((1,), 0.5)); "
+    "self.register_buffer('unsaved', torch.rand(1), persistent=False)",
+)
+USE_BUFFERS = ("Block.forward", "x + self.ffn(", "self.saved * x + self.unsaved * self.ffn(")
 
 
 def edit_llama(monkeypatch: pytest.MonkeyPatch, method: str, old: str, new: str) -> None:
@@ -24,7 +32,9 @@ def edit_llama(monkeypatch: pytest.MonkeyPatch, method: str, old: str, new: str)
     text = ast.unparse(definition)
     assert old in text
 
-    code = compile(text.replace(old, new), llama.__file__, "exec")
+    edited = text.replace(old, new)
+    monkeypatch.setattr(llama, "_SOURCE", ast.unparse(ast.parse(source)).replace(text, edited).encode())
+    code = compile(edited, llama.__file__, "exec")
     for name in (class_name, method_name):
         (code,) = (inner for inner in code.co_consts if isinstance(inner, CodeType) and inner.co_name == name)
     monkeypatch.setattr(getattr(getattr(llama, class_name), method_name), "__code__", code)

@@ -15,14 +15,12 @@ from torch.nn.utils import parametrize, prune
 
 from llama_c4.model import llama
 from llama_c4.model.arena import Arena
-from llama_c4.model.family import get_family
 from llama_c4.model.fused_llama import FusedLlama
 from llama_c4.model.generation import generate_tokens
 from llama_c4.model.llama import Block, Llama, SwiGLU
 from llama_c4.model.ops import attention, fused
 from llama_c4.model.sampling import Sampling
 from tests.model.fused_cases import MASKS, LossModule, build, draw_batch, gradient, loss_of_logits
-from tests.model.source_edits import BIAS, DROPOUT, NORM_EPSILON, SQUARED_RELU, edit_llama
 from tests.tiny_training import tiny_runtime
 
 BACKENDS = {
@@ -192,32 +190,3 @@ def test_checkpointing_recomputes_with_the_weights_of_a_functional_call(fast: bo
     model.recompute, model.fast_path = True, FusedLlama() if fast else None
     loss = functional_call(LossModule(model), dict(LossModule(other).named_parameters()), batch)
     torch.testing.assert_close(gradient(other, loss), gradient(other, other.loss_sum(*batch)), rtol=0, atol=1e-11)
-
-
-@pytest.mark.parametrize(
-    "edit",
-    [
-        SQUARED_RELU,
-        DROPOUT,
-        BIAS,
-        NORM_EPSILON,
-        ("SwiGLU.forward", "self.w_up(x)", "self.w_up(x.detach())"),
-        ("SwiGLU.forward", "self.w_down(gated)", "self.w_down(gated) * (1 if self.training else 0.9)"),
-        ("SwiGLU.forward", "self.w_up(x)", "self.w_up(x[..., :32])[..., :32].unflatten(-1, (2, 16)).flatten(-2)"),
-        ("Llama.hidden", "layer, x, rope,", "layer, x, rope[:1] if i == 3 else rope,"),
-    ],
-)
-def test_an_edit_of_the_modules_that_the_fast_path_lacks_is_detected(edit, monkeypatch):
-    config = llama.build_llama_config(num_layers=4, hidden_size=32, num_heads=2, intermediate_size=32, document_end=3)
-    assert not get_family(config).has_edited_modules(), "llama.py and fused_llama.py differ"
-    edit_llama(monkeypatch, *edit)
-    rng_state = torch.get_rng_state()
-    with torch.inference_mode():
-        assert get_family(config).has_edited_modules()
-    assert torch.equal(torch.get_rng_state(), rng_state)
-
-
-def test_rounding_in_a_deep_model_is_not_taken_for_an_edit():
-    config = llama.build_llama_config(num_layers=80, hidden_size=32, num_heads=2, intermediate_size=32)
-    with torch.inference_mode(), torch.autocast("cpu", torch.bfloat16):
-        assert not get_family(config).has_edited_modules()

@@ -15,7 +15,7 @@ from torch.nn.attention import flex_attention
 
 from llama_c4.config.schema import LlamaConfig, RopeScalingConfig
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
-from llama_c4.model import accounting, fused_llama
+from llama_c4.model import accounting
 from llama_c4.model.arena import Arena
 from llama_c4.model.compiled import compile_loss
 from llama_c4.model.family import get_family
@@ -298,17 +298,6 @@ def test_losses_follow_edits_of_the_optional_modules(edit: Callable[[Llama], obj
     after = model.loss_sum(TOKENS, TARGETS)
     assert not torch.allclose(before, after)
     assert_close([after, model.token_losses(TOKENS, TARGETS).sum()], [summed_loss(model(TOKENS))] * 2)
-
-
-def test_fast_path_check_uses_the_options_of_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    for options in OPTIONS.values():
-        assert not get_family(configure(**options)).has_edited_modules()
-    interleave = fused_llama.interleave_halves
-    monkeypatch.setattr(
-        fused_llama, "interleave_halves", lambda w, size: w if w.shape[-1] == 1 else interleave(w, size)
-    )
-    assert not get_family(configure()).has_edited_modules()
-    assert get_family(configure(qk_norm=True)).has_edited_modules()  # the QK-norm scales are no longer permuted
 
 
 def test_python_configs_take_a_dictionary_for_rope_scaling_and_are_checked() -> None:

@@ -22,14 +22,14 @@ LLAMA_FILE = "llama_c4/model/llama.py"
 
 
 def detect_edited_llama(model: ModelConfig) -> bool:
-    """Check whether Llama's modules differ from its fast path, and warn once if they do. Needs no device."""
+    """Check whether Llama's modules have been edited, and warn once if so. Needs no device."""
     if not get_family(model).has_edited_modules():
         return False
     log_once(
         logger.warning,
-        f"{PACKAGE_DIR.parent / LLAMA_FILE} computes another function than fused_llama.py, so the model runs its plain "
-        "modules, and an edit of fused_llama.py alone has no effect. The modules are slower, and estimates of size and "
-        "cost assume the original model.",
+        f"{PACKAGE_DIR.parent / LLAMA_FILE} is edited, so the model runs its plain modules, and an edit of "
+        "fused_llama.py alone has no effect. The modules are slower, and estimates of size and cost assume the "
+        "original model.",
     )
     return True
 

@@ -15,7 +15,7 @@ from tests.end_to_end.extensions.lab import read_loss
 from tests.end_to_end.packed.runs import GOSSIP, packed_overrides
 from tests.end_to_end.runs import StopAt
 from tests.micro_run import micro_overrides
-from tests.model.source_edits import BIAS, DROPOUT, NORM_EPSILON, SQUARED_RELU, edit_llama
+from tests.model.source_edits import BIAS, BUFFERS, DROPOUT, NORM_EPSILON, SQUARED_RELU, USE_BUFFERS, edit_llama
 
 pytestmark = pytest.mark.slow
 TOKENS = torch.arange(16).view(1, 16)
@@ -53,9 +53,9 @@ def test_edit_is_trained_and_loaded_with_one_warning(compose, caplog, capsys, tm
     assert read_loss(llama_c4.train(compose("run.name=original"))) != pytest.approx(read_loss(folder), rel=1e-4)
 
 
-def test_added_parameters_and_dropout_resume_exactly_and_export_as_safetensors(compose, monkeypatch, tmp_path):
-    edit_llama(monkeypatch, *BIAS)
-    edit_llama(monkeypatch, *DROPOUT)
+def test_added_tensors_and_dropout_resume_exactly_and_export_as_safetensors(compose, monkeypatch, tmp_path):
+    for edit in (BIAS, DROPOUT, BUFFERS, USE_BUFFERS):
+        edit_llama(monkeypatch, *edit)
     whole = llama_c4.train(compose("run.name=whole"))
     assert run_training(compose(), stop=StopAt(5)) == 75
     resumed = llama_c4.train(compose())

@@ -1,0 +1,90 @@
+"""An edited `model/llama.py` runs its plain modules, with the values that their constructors assign."""
+
+import pytest
+import torch
+
+from llama_c4.model import llama
+from llama_c4.model.edited_llama import matches_packed_workers
+from llama_c4.model.family import get_family
+from llama_c4.model.fused_llama import LLAMA_DIGEST
+from llama_c4.runtime.user_code.syntax import hash_source
+from tests.model.source_edits import BIAS, BUFFERS, WINDOW, edit_llama
+
+SHAPE = {"num_layers": 2, "hidden_size": 16, "num_heads": 2, "intermediate_size": 8, "vocab_size": 16}
+CONFIG = llama.build_llama_config(**SHAPE, context_length=16)
+MUP = {"parametrization": "mup", "base_width": 8}
+
+
+def build(config=CONFIG, seed=0, **options):
+    return llama.build_model(config, seed=seed, dtype=torch.float64, **options)
+
+
+def add_to_block(monkeypatch, *statements):
+    last = "self.ffn = SwiGLU(config)"
+    edit_llama(monkeypatch, "Block.__init__", last, "; ".join([last, *statements]))
+
+
+def test_recorded_digest_is_current():
+    digest = hash_source(llama._SOURCE)
+    assert digest == LLAMA_DIGEST, f'Make fused_llama.py match llama.py, and set LLAMA_DIGEST = "{digest}" there.'
+
+
+def test_comments_docstrings_and_line_endings_are_no_edit(monkeypatch):
+    source = llama._SOURCE.replace(b"Pre-norm transformer", b"My").replace(b"\n", b"\r\n") + b"# a note"
+    monkeypatch.setattr(llama, "_SOURCE", source)
+    assert not get_family(CONFIG).has_edited_modules() and build().can_use_fast_path()
+
+
+def test_edit_that_acts_only_on_long_sequences_changes_the_loss(monkeypatch):
+    tokens = torch.arange(16).view(1, 16)
+    original = build().token_losses(tokens, tokens).flatten()
+    edit_llama(monkeypatch, *WINDOW)
+    assert get_family(CONFIG).has_edited_modules()
+    is_changed = (build().token_losses(tokens, tokens).flatten() - original).abs() > 1e-12
+    assert is_changed.tolist() == [False] * 10 + [True] * 6
+
+
+@pytest.mark.parametrize("options", [{}, {"qk_norm": True, "tie_embeddings": False}, MUP])
+def test_construction_on_the_meta_device_loses_no_value(options, monkeypatch):
+    config = llama.build_llama_config(**SHAPE, **options)
+    original = build(config)
+    monkeypatch.setattr(llama, "_SOURCE", b"edited = True")
+    edited = build(config)
+    torch.testing.assert_close(edited.state_dict(), original.state_dict(), rtol=0, atol=0)
+    torch.testing.assert_close(dict(edited.named_buffers()), dict(original.named_buffers()), rtol=0, atol=0)
+
+
+def test_added_parameters_start_from_their_constructors(monkeypatch):
+    original = build().layers[0]
+    edit_llama(monkeypatch, *BIAS)
+    edit_llama(monkeypatch, "RMSNorm.__init__", "torch.ones", "torch.zeros")
+    add_to_block(
+        monkeypatch,
+        "self.gate = nn.Parameter(torch.zeros(1))",
+        "self.scale = nn.Parameter(torch.tensor(1.0), requires_grad=False)",
+        "self.mix = nn.Parameter(torch.rand(2, 2) + 3)",
+    )
+    rng_state = torch.get_rng_state()
+    block = build().layers[0]
+    assert torch.equal(torch.get_rng_state(), rng_state)
+
+    assert block.gate.item() == 0 and block.scale.item() == 1 and not block.scale.requires_grad
+    assert not block.ffn.w_down.bias.any() and not block.ffn_norm.weight.any()
+    assert torch.equal(block.ffn.w_down.weight, original.ffn.w_down.weight)
+    assert block.mix.dtype == torch.float64 and block.mix.min() >= 3
+    assert torch.equal(block.mix, build().layers[0].mix)
+    assert not torch.equal(block.mix, build(seed=1).layers[0].mix)
+
+
+def test_mup_scales_an_edited_final_norm(monkeypatch):
+    edit_llama(monkeypatch, "RMSNorm.__init__", "torch.ones(size)", "3 * torch.ones(size)")
+    model = build(llama.build_llama_config(**SHAPE, **MUP))
+    assert model.norm.weight.unique().item() == 1.5 and model.layers[0].ffn_norm.weight.unique().item() == 3
+
+
+def test_added_buffers_keep_their_values_in_a_model_that_loads_weights(monkeypatch):
+    edit_llama(monkeypatch, *BUFFERS)
+    block = build(initialize=False).layers[0]
+    assert block.saved.item() == 0.5 and block.saved.dtype == torch.float64
+    assert torch.equal(block.unsaved, build().layers[0].unsaved)
+    assert not matches_packed_workers(CONFIG)
