@@ -42,6 +42,7 @@ from llama_c4.storage.metrics.wandb.run_identity import (
     apply_settings,
     build_init_arguments,
     build_process_environment,
+    load_run,
     read_mode,
     read_run,
     read_variable,
@@ -286,6 +287,9 @@ def rebuild_wandb(
     that run was deleted in W&B. The new run belongs to no sweep. Settings that the run's config leaves unset come from
     the environment, then from wandb.json.
 
+    The upload then represents the folder in workspaces, unless the run is training, or the upload is offline and the
+    run was logged online.
+
     Args:
         run_dir: The run folder.
         mode: online, or offline to write a folder for `wandb sync`.
@@ -301,11 +305,14 @@ def rebuild_wandb(
         ConfigError: config.yaml is missing or cannot be read.
         TrainingError: W&B is not installed, or failed. An `UploadTimeoutError` if it took more than `seconds`.
     """
+    was_training = is_locked(run_dir / LOCK_FILE)  # before the records are read, as it may end during the upload
     records = read_history(run_dir)
     settings = load_config(run_dir / "config.yaml").logging.wandb
     if (settings.mode, settings.project) == ("off", DEFAULT_PROJECT):  # older llama_c4 versions saved these as defaults
         settings = dataclasses.replace(settings, project=None)
     run = read_run(run_dir) or WandbRun(id=_read_run_id(run_dir), mode=mode)
+    logged = load_run(run_dir, run_id=run.id)
+    was_logged_online = logged is not None and logged.mode != "offline"
     run = apply_settings(run, settings)
     first_id = run.id + REBUILT_SUFFIX
     run = dataclasses.replace(run, id=first_id, mode=mode, sweep_id=None, parameters={})
@@ -330,6 +337,9 @@ def rebuild_wandb(
             upload(run)  # waits for a slow or unavailable server; any other error occurs again
         break
 
+    is_partial = was_training or is_locked(run_dir / LOCK_FILE)
+    if is_partial or (mode == "offline" and was_logged_online):
+        return run.id
     try:
         save_rebuilt_run(run_dir, run)
     except TrainingError as error:

@@ -14,6 +14,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -25,6 +26,7 @@ from llama_c4.commands.main import main
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.config.stored import to_yaml
 from llama_c4.run.compose import compose_config
+from llama_c4.runtime.folder_lock import FolderLock
 from llama_c4.storage.metrics.sinks import JsonlSink
 from llama_c4.storage.metrics.wandb import process as wandb_process
 from llama_c4.storage.metrics.wandb import sink as wandb_sink
@@ -421,6 +423,27 @@ def test_upload_represents_its_folder_in_its_project_until_the_run_trains_again(
     assert find_current_id(tmp_path, run_id="abc123", project="other") == "abc123"
     save_run(tmp_path, ONLINE)
     assert find_current_id(tmp_path, run_id="abc123", project="tests") == "abc123"
+
+
+@pytest.mark.parametrize(
+    ("logged", "mode", "is_training", "expected"),
+    [
+        (ONLINE, "online", False, "abc123-rebuilt"),
+        (OFFLINE, "offline", False, "abc123-rebuilt"),
+        (ONLINE, "offline", False, "abc123"),
+        (ONLINE, "online", True, "abc123"),
+    ],
+)
+def test_partial_or_offline_upload_does_not_replace_a_live_run(
+    logged: WandbRun, mode: Any, is_training: bool, expected: str, finished: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    save_run(finished, logged)
+    with ExitStack() as training:
+        if is_training:
+            training.enter_context(FolderLock(finished))
+        monkeypatch.setattr(wandb_sink, "upload_records", lambda *_, **__: training.close())  # the run ends meanwhile
+        rebuild_wandb(finished, mode=mode)
+    assert find_current_id(finished, run_id="abc123", project="mine") == expected
 
 
 @pytest.mark.slow
