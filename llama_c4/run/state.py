@@ -125,7 +125,7 @@ def _choose_action(config: RunConfig, folder: Path, *, in_sweep: bool) -> RunSta
     changes = diff_settings(select_settings(saved, "recipe"), select_settings(config, "recipe"))
     result_name = RESULT_FILE
     roles_version = getattr(saved.model, "param_roles_version", None)
-    if changes and in_sweep and (earlier := _find_earlier_result(config, folder)):
+    if changes and in_sweep and (earlier := find_earlier_result(folder, recipe_identity(config))):
         # The requested run had finished before it was extended.
         changes = {}
         is_finished = True
@@ -173,10 +173,10 @@ def _choose_action(config: RunConfig, folder: Path, *, in_sweep: bool) -> RunSta
     return RunState(config, folder, action, code_changes=edits).keep_roles(roles_version)
 
 
-def _find_earlier_result(config: RunConfig, folder: Path) -> Path | None:
-    """Find the result that this run had before it was extended to a larger budget."""
+def find_earlier_result(folder: Path, identity: str) -> Path | None:
+    """Find the result that the run with this recipe identity had before it was extended to a larger budget."""
     for path in folder.glob(f"{RESULT_FILE}.{OLD_LABEL}-*"):
-        if read_json(path).get("recipe_identity") == recipe_identity(config):
+        if read_json(path).get("recipe_identity") == identity:
             return path
     return None
 

@@ -15,15 +15,17 @@ from typing import Any
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import format_percent
 from llama_c4.config.identity import recipe_identity, run_folder
-from llama_c4.config.stored import to_yaml
+from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.launch.campaign.candidates import CandidateRun, describe_candidates
 from llama_c4.launch.campaign.paths import candidates_file
 from llama_c4.launch.campaign.promotion import Outcome, restrict_recipe, serialize_recipe
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.paths import array_folder, plan_file
 from llama_c4.launch.stored_jobs import store_jobs
+from llama_c4.run.state import find_earlier_result
 from llama_c4.runtime.atomic_io import make_folder, read_json, write_json, write_text
-from llama_c4.studies.results.run_summary import RunSummary, read_run
+from llama_c4.storage.metrics import records
+from llama_c4.studies.results.run_summary import Metrics, RunSummary, read_run
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -130,6 +132,8 @@ def read_summary(folder: Path, run: PlannedRun) -> RunSummary | None:
 
 def build_outcome(run: PlannedRun, summary: RunSummary | None) -> Outcome:
     """Build a run's outcome: its final loss, or the reason why it has no valid loss."""
+    if summary is not None:
+        summary = _undo_extension(run, summary)
     reason = _explain_missing_loss(run, summary)
     loss = None if reason or summary is None else summary.final_loss
     has_ended_early = summary is not None and bool(summary.is_stopped_early or describe_divergence(summary))
@@ -158,6 +162,16 @@ def read_outcomes(definition: CampaignDefinition, folder: Path, stage: str, *, r
             raise CheckpointError(f"{path} has no plan.json, because its runs have not been selected yet.")
         outcomes += [build_outcome(run, read_summary(folder, run)) for run in plan]
     return outcomes
+
+
+def _undo_extension(run: PlannedRun, summary: RunSummary) -> RunSummary:
+    """If a finished run was extended to a larger budget, return a summary of only the result that it had before."""
+    path = find_earlier_result(summary.path, run.recipe_identity)
+    if path is None or recipe_identity(load_config(summary.path)) == run.recipe_identity:  # a retry is no extension
+        return summary
+    result = records.read_json(path, [])
+    no_metrics = Metrics.from_records(())  # the latest records are those of the extension
+    return dataclasses.replace(summary, status={"state": "finished"}, result=result, metrics=no_metrics)
 
 
 def _explain_missing_loss(run: PlannedRun, summary: RunSummary | None) -> str:

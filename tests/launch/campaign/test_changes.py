@@ -9,8 +9,11 @@ from pathlib import Path
 import pytest
 
 from llama_c4.commands.main import main
+from llama_c4.config.dotted_keys import apply_settings
+from llama_c4.config.identity import run_folder
 from llama_c4.launch.campaign import driver
 from llama_c4.launch.campaign.driver import open_campaign
+from llama_c4.launch.campaign.select import read_selection
 from llama_c4.launch.file_queue import enqueue
 from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.paths import jobs_folder
@@ -114,6 +117,18 @@ def test_min_ok_can_be_set_for_a_run_that_always_fails_until_the_stage_has_promo
     capsys.readouterr()
     assert run(min_ok=2) == 2
     assert "stages.first.promote.min_ok: 1 → 2" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("end", [9.0, "killed", "diverged"])
+def test_an_extended_run_is_ranked_by_its_result_at_the_planned_budget(end):
+    assert run() == 1
+    config = load_planned_config(FOLDER, "first", 0)
+    folder = run_folder(config)
+    (folder / "result.json").rename(folder / "result.json.old-1")
+    write_run(apply_settings(config, {"training.tokens_per_parameter": 40.0, "run.name": folder.name}), end)
+    assert run(SMALL) == 0
+    selection = read_selection(FOLDER, "first")
+    assert selection["promoted"] == [{"optim.lr": 0.1}] and not selection["missing"]
 
 
 def test_launcher_changes_only_without_active_jobs_and_keeps_finished_jobs(monkeypatch, capsys):
