@@ -285,7 +285,7 @@ def _correct_task(task: Task, run: RunSummary | None) -> Task:
         return replace(task, state="failed")
     elif run.has_process:
         state = "running"
-    elif task.state in (*ACTIVE_STATES, "failed"):
+    elif task.state in (*ACTIVE_STATES, "failed", "unknown"):
         state = task.state
     elif run.state.endswith("?") and task.state == "not started":  # on another host, and no job knows better
         state = "running" if time.time() - run.modified_at < SILENCE_SECONDS else "unknown"

@@ -159,6 +159,15 @@ def test_a_silent_run_on_another_host_does_not_keep_the_watch_open(tmp_path, cap
     assert "1 unknown" in command(capsys, "status", run, "--watch")
 
 
+@pytest.mark.parametrize("state", ["training", "failed"])
+def test_a_run_whose_job_is_unknown_has_not_failed_or_stopped(state, tmp_path):
+    write_run(tmp_path, "run")
+    (tmp_path / "run" / "result.json").unlink()
+    (tmp_path / "run" / "status.json").write_text(json.dumps({"state": state, "host": "another"}))
+    task = Task("run", "unknown", tmp_path / "run")
+    assert progress._correct_task(task, read_run(task.folder)).state == "unknown"
+
+
 def test_ctrl_c_ends_only_the_watch(tmp_path, capsys, monkeypatch):
     def interrupt(seconds):
         raise KeyboardInterrupt
