@@ -11,10 +11,11 @@ Markdown summary for the docs is updated at the same time.
 
 `--trial` is a smoke test with a tiny model on the CPU. It skips tuning, and its numbers are meaningless.
 
-A step that runs out of time or GPU memory is listed as unfinished, and is no failure. Speed and memory goals are judged
-only on the GPU that they were set for.
+A speed measurement that runs out of time is no failure, nor is a training run or a case of `parity` that runs out of
+GPU memory. Speed and memory goals are judged only on the GPU that they were set for.
 
-Exit codes: 0 on success, 1 if a step failed, 2 if there is no GPU, 130 after Ctrl-C.
+Exit codes: 0 on success, 1 if a step failed or if `parity` or `two-ranks` ran out of time, 2 if there is no GPU, 130
+after Ctrl-C.
 """
 
 from __future__ import annotations
@@ -82,6 +83,8 @@ TRIAL_ARGS = {
 SUITE_STEPS = ("parity", *RUN_OVERRIDES, "two-ranks", "output-head", "tuner")
 UNFINISHED_STATUSES = ("time_out", "device_memory")
 """Outcomes that a slow or small GPU has even if it works correctly."""
+CORRECTNESS_STEPS = ("parity", "two-ranks")
+"""Steps that must finish, because a deadlock shows only as a timeout."""
 GOAL_GPU = "H200"
 """Part of the name of the GPUs that the speed and memory goals apply to, including the GH200."""
 Results = Mapping[str, Result]
@@ -266,7 +269,11 @@ def run_suite(names: Sequence[str], *, records: Path, budget_minutes: float, is_
     print(f"\n{format_page(results, is_trial=is_trial)}")
     accepted_statuses = ("measured", "skipped", *UNFINISHED_STATUSES)
     has_failure = any(result["status"] not in accepted_statuses for result in results.values())
-    return 1 if has_failure else 0
+    return 1 if has_failure or _list_unfinished_checks(results) else 0
+
+
+def _list_unfinished_checks(results: Results) -> list[str]:
+    return [name for name in CORRECTNESS_STEPS if results.get(name, {}).get("status") in UNFINISHED_STATUSES]
 
 
 def _run_command(name: str, output_path: Path, *, is_trial: bool, limit_seconds: float) -> Result:
@@ -307,6 +314,11 @@ def format_page(results: Results, *, is_trial: bool) -> str:
         f"The implementations {parity} (`llama-c4 parity`).",
         f"Two ranks {ranks_verdict} (`python -m llama_c4.tools.benchmark.two_ranks`).",
     ]
+    if unfinished_checks := _list_unfinished_checks(results):
+        lines.append(
+            f"Correctness was not checked: {' and '.join(unfinished_checks)} did not finish. The cause may be a slow "
+            "machine or a deadlock."
+        )
     if late_steps := [name for name, result in results.items() if result["status"] == "time_out"]:
         lines.append(
             "Some steps ran out of time, as they may on a slow machine. Repeat them with "

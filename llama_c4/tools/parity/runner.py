@@ -108,6 +108,8 @@ def _compare(case: ParityCase, tracer: _CaseTracer) -> tuple[str, Literal["passe
         return f"{labels} NO: {error} (--skip {case.group} omits this row)", "failed"
     except ConfigError as error:
         return f"{labels} cannot run here: {error.messages[0]}", "skipped"
+    except torch.OutOfMemoryError:
+        return f"{labels} cannot run here: the GPU has too little free memory", "skipped"
     except Exception as error:  # a broken kernel or an error in the user's class must not stop the other cases
         message = str(error).strip() or type(error).__name__
         return f"{labels} NO: {message.splitlines()[0]}", "failed"

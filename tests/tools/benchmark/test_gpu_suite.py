@@ -97,7 +97,7 @@ def test_the_tuner_gets_all_the_time_that_is_left(monkeypatch: pytest.MonkeyPatc
         (1, None, 0, "were not checked: needs two GPUs, but found 1"),
         (2, "measured", 0, "agree with one process"),
         (2, "error", 1, "failed or differ"),
-        (2, "time_out", 0, "were not checked"),
+        (2, "time_out", 1, "were not checked"),
     ],
 )
 def test_two_ranks_are_checked_only_with_two_gpus(
@@ -108,6 +108,15 @@ def test_two_ranks_are_checked_only_with_two_gpus(
     assert run_suite(["two-ranks"], records=tmp_path / "records.jsonl", budget_minutes=9, is_trial=False) == exit_code
     (page_file,) = tmp_path.glob("gpu_suite/*/page.md")
     assert f"Two ranks {verdict}" in page_file.read_text()
+
+
+@pytest.mark.parametrize(("step", "exit_code"), [("parity", 1), ("tuner", 0)])
+def test_a_timeout_fails_only_a_check_of_correctness(
+    step: str, exit_code: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(gpu_suite, "_run_command", lambda *_, **__: {"status": "time_out", "reason": ""})
+    assert run_suite([step], records=tmp_path / "records.jsonl", budget_minutes=9, is_trial=False) == exit_code
+    assert ("Correctness was not checked" in capsys.readouterr().out) == bool(exit_code)
 
 
 @pytest.mark.slow

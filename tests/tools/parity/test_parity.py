@@ -114,6 +114,18 @@ def test_a_broken_compiler_fails_with_its_reason(
     assert f"0 passed, 3 failed, {num_cases - 3} skipped" in output
 
 
+def test_a_case_that_runs_out_of_memory_is_skipped(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def fail(*arguments: object) -> Trace:
+        raise torch.OutOfMemoryError("CUDA out of memory")
+
+    monkeypatch.setattr(runner._CaseTracer, "trace_variant", fail)
+    assert main(["parity", *SMALL, *ONLY_COMPILED]) == 0
+    output = capsys.readouterr().out
+    assert "too little free memory" in output and "0 passed, 0 failed" in output
+
+
 def test_a_small_wrong_tensor_is_not_hidden_by_the_others() -> None:
     ones = torch.ones(1_000_320)
     reference = Trace("bfloat16", torch.ones(1, 1), ones, 0 * ones, ones, (320, 1_000_000))
