@@ -6,4 +6,4 @@ import sys
 
 import pytest
 
-needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux, for /proc or /dev/full")
+needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux, for /proc, /dev/full or its file locks")

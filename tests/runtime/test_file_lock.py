@@ -3,7 +3,6 @@
 import errno
 import fcntl
 import os
-import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -15,8 +14,7 @@ from llama_c4.runtime.file_lock import lock_file
 from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock, is_locked, try_lock
 from llama_c4.storage.checkpoint.run_folder import RunFolder
 from tests.file_systems import use_node_local_flock
-
-needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's open file description locks")
+from tests.linux import needs_linux
 
 
 @pytest.fixture(autouse=True)
