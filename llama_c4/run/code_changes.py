@@ -30,6 +30,12 @@ from llama_c4.runtime.user_code.snapshot import Snapshot, list_section_targets, 
 from llama_c4.storage.checkpoint.paths import ENVIRONMENT_FILE, LINEAGE_FILE
 from llama_c4.storage.checkpoint.run_folder import ACCEPTED_KEY
 from llama_c4.storage.metrics.records import read_json
+from llama_c4.storage.package_edits import (
+    PackageState,
+    build_package_digests,
+    list_differing_edits,
+    read_package_states,
+)
 
 logger = get_logger(__name__)
 
@@ -71,21 +77,20 @@ def has_other_package(folder: Path) -> bool:
     return environment.get(MODULES_HASH_KEY) not in (None, hash_package())
 
 
-def list_package_edits(folder: Path) -> list[str]:
-    """List the modules of llama_c4 whose uncommitted edits have changed since a run's latest attempt.
-
-    Committing an edit changes only the diff, and another commit or version changes only the hash. Neither counts.
-    """
-    if not has_other_package(folder):
+def list_package_edits(*folders: Path) -> list[str]:
+    """List the modules of llama_c4 whose uncommitted edits differ among the current code and some runs' attempts."""
+    states = [state for folder in folders for state in read_package_states(folder)]
+    if all(state.modules_hash == hash_package() for state in states):  # spares the calls of git
         return []
-    recorded = read_recorded_diff(folder)
-    if recorded is None:  # versions before 0.13 recorded only whether there were edits
-        git = read_json(folder / ENVIRONMENT_FILE, []).get("git")
-        if git and git.get("dirty") is not False:
-            return []
-        recorded = ""
-    current = read_package_diff()
-    return [] if current is None else list_differing_files(recorded, current)
+    if (diff := read_package_diff()) is not None:
+        states.append(PackageState(hash_package(), diff))
+    return list_differing_edits(states)
+
+
+def get_package_digests() -> dict[str, str]:
+    """Return `build_package_digests` of the running package, or nothing if its diff is unknown."""
+    diff = read_package_diff()
+    return {} if diff is None else build_package_digests(hash_package(), diff)
 
 
 def warn_about_omitted_diff(folders: Iterable[Path]) -> None:

@@ -28,6 +28,7 @@ from llama_c4.run.checkpointing import (
 from llama_c4.run.checks.data import RunInputs
 from llama_c4.run.checks.disk_space import keeps_tokenizer
 from llama_c4.run.checks.optimizer import describe_optimizer
+from llama_c4.run.code_changes import get_package_digests
 from llama_c4.run.extensions import CALLBACKS_COMPONENT
 from llama_c4.run.hydra.job import find_active_job
 from llama_c4.run.hydra.job_logging import ProgressStream
@@ -279,7 +280,7 @@ class Run(Replica):
             sequences=self.progress.sequences,
             machine_changes=() if loaded_checkpoint is None else loaded_checkpoint.machine_changes,
             is_extended=loaded_checkpoint is not None and loaded_checkpoint.is_extended,
-            digests=digests,
+            digests=digests | get_package_digests(),
         )
         if keeps_tokenizer(self.config):
             copy_tokenizer(self.cache, self.folder.path)

@@ -24,6 +24,7 @@ from llama_c4.run.code_changes import (
     accept_changes,
     describe_code_changes,
     find_code_changes,
+    list_package_edits,
     record_run_code,
     take_run_snapshots,
 )
@@ -159,10 +160,7 @@ def _choose_action(config: RunConfig, folder: Path, *, in_sweep: bool) -> RunSta
     if is_finished and not is_extension:
         if config.run.on_finished == "refuse" and not edits:
             warn_about_legacy_weights(config, folder)
-            raise CheckpointError(
-                f"{folder} holds the same run, already finished; set run.on_finished=skip to accept its result, "
-                "run.on_finished=restart to run it again (the old folder is kept), or choose another run.name"
-            )
+            raise CheckpointError(_describe_finished_run(folder))
         return RunState(config, folder, "skip", code_changes=edits, result_name=result_name).keep_roles(roles_version)
     if is_diverged and in_sweep and not is_extension:
         reason = f"{status.get('message')} (in an earlier attempt; add run.on_finished=restart to train it again)"
@@ -179,6 +177,19 @@ def find_earlier_result(folder: Path, identity: str) -> Path | None:
         if read_json(path).get("recipe_identity") == identity:
             return path
     return None
+
+
+def _describe_finished_run(folder: Path) -> str:
+    if edited_files := list_package_edits(folder):
+        return (
+            f"{folder} holds the same run, already finished, but you have edited llama_c4 itself since it started "
+            f"({', '.join(edited_files)}); set run.code_change=restart to train the current code (the old folder is "
+            "kept), run.on_finished=skip to accept the earlier result, or choose another run.name"
+        )
+    return (
+        f"{folder} holds the same run, already finished; set run.on_finished=skip to accept its result, "
+        "run.on_finished=restart to run it again (the old folder is kept), or choose another run.name"
+    )
 
 
 def _describe_other_recipe(config: RunConfig, folder: Path, changes: Mapping[str, str]) -> str:

@@ -101,9 +101,9 @@ def _parse_edits(diff: str) -> dict[str, list[str]]:
     return edits
 
 
-def read_recorded_diff(run_dir: Path) -> str | None:
+def read_recorded_diff(run_dir: Path, name: str = DIFF_FILE) -> str | None:
     """Read a run's diff, or return None if it has none. A link is not followed, as the run may be someone else's."""
-    path = run_dir / DIFF_FILE
+    path = run_dir / name
     if path.is_symlink() or not path.is_file():
         return None
     return path.read_bytes().decode(errors="replace")

@@ -11,13 +11,15 @@ from functools import cache
 import pytest
 
 from llama_c4.config.errors import CheckpointError, DivergedError
+from llama_c4.run.code_changes import get_package_digests
 from llama_c4.run.compose import compose_config
 from llama_c4.run.final_loss import read_loss
 from llama_c4.run.state import claim_run_folder, inspect_run, prepare_folder, skip_run
+from llama_c4.runtime.package_diff import record_package_diff
 from llama_c4.storage.checkpoint.run_folder import read_status
 from tests.launch.campaign.slots import write_run
 from tests.micro_run import BUDGET, DATA, SHAPE
-from tests.package_state import format_diff, set_package
+from tests.package_state import EDITED_FILE, format_diff, set_package
 
 LARGER, OTHER = "training.total_tokens=4480", "optim.lr=0.003"
 UNFINISHED = ["starting", "training", "evaluating", "interrupted", "failed"]
@@ -115,6 +117,35 @@ def test_package_edit_restarts_only_on_request_and_if_diff_and_hash_changed(
     set_package(monkeypatch, modules_hash, diff)
     actions = [inspect_run(compose(f"run.code_change={policy}")).action for policy in ("refuse", "accept", "restart")]
     assert actions == ["resume", "resume", "restart" if restarts else "resume"]
+
+
+@pytest.mark.parametrize(
+    ("attempts", "restarts"),
+    [
+        pytest.param([(0, "a", ""), (6, "b", EDIT)], True, id="resumed after an edit"),
+        pytest.param([(0, "a", ""), (3, "b", EDIT), (6, "a", "")], True, id="edited and reverted"),
+        pytest.param([(0, "a", ""), (6, "b", EDIT), (6, "a", "")], False, id="the edit saved no checkpoint"),
+        pytest.param([(0, "a", ""), (0, "b", EDIT)], False, id="started again"),
+        pytest.param([(0, "a", EDIT), (6, "a", "")], False, id="committed"),
+        pytest.param([(0, "a", EDIT), (6, "b", EDIT)], False, id="another commit"),
+        pytest.param([(0, None, ""), (6, "b", "")], False, id="upgraded from 0.12"),
+        pytest.param([(0, None, ""), (6, "b", EDIT)], True, id="upgraded from 0.12 and edited"),
+    ],
+)
+def test_edit_counts_in_every_attempt_whose_work_was_kept(folder, monkeypatch, attempts, restarts):
+    store(folder, "finished")
+    lines = []
+    for sequences, modules_hash, diff in attempts:
+        lines.append({"code_version": "0.12.0", "sequences": sequences})
+        if modules_hash is not None:
+            set_package(monkeypatch, modules_hash, diff)
+            lines[-1] |= get_package_digests()
+            record_package_diff(folder)
+    (folder / "lineage.jsonl").write_text("".join(f"{json.dumps(line)}\n" for line in lines))
+    (folder / "environment.json").write_text(json.dumps({"modules_hash": modules_hash}))
+    assert inspect_run(compose("run.code_change=restart")).action == ("restart" if restarts else "refuse")
+    reason = inspect_run(compose()).reason
+    assert (f"({EDITED_FILE}); set run.code_change=restart" in reason) == restarts
 
 
 def test_missing_folder_starts_and_is_not_created(folder):

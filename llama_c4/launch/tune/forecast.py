@@ -20,6 +20,7 @@ from llama_c4.launch.tune.ladder_settings import (
     list_ladder_settings,
 )
 from llama_c4.launch.tune.ledger import Ledger, derive_plan, read_ledger
+from llama_c4.launch.tune.mixed_arms import list_mixed_arm_warnings
 from llama_c4.launch.tune.planner import ROLES, Remaining, Tuning, list_remaining
 from llama_c4.launch.tune.progress import PURPOSES
 from llama_c4.launch.tune.reuse import plan_reuse
@@ -63,6 +64,8 @@ class Preview:
         self._reused = planned - {ledger.names[key] for key in plan.next_runs}
         self._superseded = (counted - planned) | (counted & set(self.reuse.outdated))
         self._deleted = [name for name in planned if ledger.is_deleted(name)]
+        self._ledger = ledger
+        self._plan = plan
 
     def describe_workload(self, outputs: Path) -> Workload:
         """Describe the longest possible rest of the study. Each arm's start stands in for its runs."""
@@ -138,13 +141,22 @@ class Preview:
                 f"{format_count(len(self._deleted), 'deleted run')} will train again. `llama-c4 report` needs none of "
                 "them. To free disk space without that, delete only the *.pt files."
             )
+        if self.remaining:  # otherwise the results follow at once, with the same warnings
+            warnings += list_mixed_arm_warnings(
+                self._configured.study,
+                self._ledger,
+                self._plan,
+                training_arms={work.arm for work in self.remaining},
+                replaced={state.folder for state in self.reuse.states if state.action in ("start", "restart")},
+            )
         return warnings
 
     def _has_nothing_to_restart(self) -> bool:
         """Check for a restart without effect. After a change of llama_c4, `warn_about_reuse` gives the advice."""
         if self._code_change != "restart" or self._configured.stored is None or self.reuse.outdated:
             return False
-        return not any(has_other_package(state.folder) for state in self.reuse.states)
+        has_changed = any(has_other_package(state.folder) for state in self.reuse.states)
+        return not (has_changed or self.reuse.spared_arms)
 
     def format_table(self, forecasts: Sequence[Forecast]) -> str:
         """Format the forecasts of `describe_workload` by the size and the purpose of their runs."""

@@ -16,6 +16,7 @@ from llama_c4.config.formatting import format_count
 from llama_c4.launch.campaign.candidates import format_recipe
 from llama_c4.launch.tune.ladder_settings import describe_ladder_settings, list_ladder_settings
 from llama_c4.launch.tune.ledger import Ledger, derive_plan, read_ledger
+from llama_c4.launch.tune.mixed_arms import list_mixed_arm_warnings
 from llama_c4.launch.tune.planner import LONG_FACTOR, Outcomes, Plan, RunKey, Tuning
 from llama_c4.launch.tune.storage import ComposedStudy
 from llama_c4.launch.tune.templates import locate_runs
@@ -91,7 +92,7 @@ class TuningResults:
 
     Attributes:
         rows: By stage, and then by arm.
-        warnings: Doubts about the runs on new seeds, each with its stage.
+        warnings: Doubts about the runs on new seeds, each with its stage, and then about whole arms.
         bytes_note: How the bytes of synchronous arms are counted; empty if they are not.
     """
 
@@ -142,6 +143,7 @@ def collect_results(study: ComposedStudy) -> TuningResults:
         doubts = [*list_pooling_warnings(evidence), *comparison.warnings]
         doubts += _list_unplanned_runs(ledger, stage)
         warnings += [f"{stage}: {doubt}" for doubt in doubts]
+    warnings += list_mixed_arm_warnings(study, ledger, plan)
     return TuningResults(study, ledger, plan, rows, warnings, bytes_note)
 
 

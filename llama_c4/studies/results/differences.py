@@ -12,6 +12,7 @@ from llama_c4.config.fields import CUSTOM_GROUPS, get_legacy_defaults, has_tag
 from llama_c4.config.formatting import MISSING_VALUE_TEXT, escape_control_characters, format_setting
 from llama_c4.runtime.package_diff import DIFF_FILE, list_differing_files, read_recorded_diff
 from llama_c4.runtime.user_code.record import read_copy
+from llama_c4.storage.package_edits import list_differing_edits, read_package_states
 from llama_c4.studies.results.final_losses import label_each_run
 from llama_c4.studies.results.labels import find_differing_keys, select_effective_groups, spell_key
 from llama_c4.studies.results.run_summary import RunSummary, defines_recipe, list_user_targets, merge_runs
@@ -94,12 +95,13 @@ def diff_runs(a: RunSummary, b: RunSummary) -> dict[str, Any]:
     settings = _diff_values([{**get_legacy_defaults(), **run.settings, **run.other_settings} for run in runs])
     notes = [error for run in runs for error in run.errors]
     notes += [f"{run.name} has no record of its data and versions" for run in runs if not run.environment]
+    package_diffs = _list_package_diffs(a, b) | _list_mixed_diffs("a", a) | _list_mixed_diffs("b", b)
     return {
         "runs": [str(a.display_path), str(b.display_path)],
         "labels": [labels[a.path], labels[b.path]],
         "recipe": recipe,
         "settings": {key: row for key, row in settings.items() if key not in recipe and not has_tag(key, "derived")},
-        "code": _diff_code(_read_sources(a, notes), _read_sources(b, notes)) | _list_package_diffs(a, b),
+        "code": _diff_code(_read_sources(a, notes), _read_sources(b, notes)) | package_diffs,
         "data": _diff_values([_select_fields(run, _DATA_FIELDS) for run in runs]),
         "versions": _diff_values([_list_versions(run) for run in runs]),
         "notes": list(dict.fromkeys(notes)),
@@ -167,6 +169,18 @@ def _list_package_diffs(a: RunSummary, b: RunSummary) -> dict[str, str]:
     for side, diff in diffs.items():
         if diff:
             texts[f"{side}/{DIFF_FILE}"] = f"uncommitted edits of llama_c4 in {side}:\n{diff.rstrip()}"
+    return texts
+
+
+def _list_mixed_diffs(side: str, run: RunSummary) -> dict[str, str]:
+    """List the uncommitted edits of llama_c4 in each part of a run, if they changed during its training."""
+    states = read_package_states(run.path)
+    if not list_differing_edits(states):
+        return {}
+    texts = {}
+    for number, state in enumerate(states, start=1):
+        heading = f"uncommitted edits of llama_c4 in part {number} of {len(states)} of the training of {side}"
+        texts[f"{side}/{DIFF_FILE} (part {number})"] = f"{heading}:\n{state.diff.rstrip() or 'none'}"
     return texts
 
 

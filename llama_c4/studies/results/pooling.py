@@ -7,6 +7,7 @@ from itertools import chain
 
 from llama_c4.config.formatting import escape_control_characters, format_count
 from llama_c4.config.param_groups import ROLES_VERSION_KEY
+from llama_c4.storage.package_edits import list_differing_edits, read_package_states
 from llama_c4.studies.results.run_summary import CODE_SUFFIX, LABEL_DIGITS, RunSummary, distinguish_code, get_seeds
 
 _MAX_LISTED = 4
@@ -115,6 +116,13 @@ def list_version_warnings(runs: Sequence[RunSummary]) -> list[str]:
             listed += ", …"
         warnings.append(
             f"the runs were trained with different versions of llama_c4 ({listed}), which can affect losses"
+        )
+
+    resumed = [run for run in runs if len(run.lineage) > 1]
+    if mixed := [run.name for run in resumed if list_differing_edits(read_package_states(run.path))]:
+        warnings.append(
+            f"the uncommitted edits of llama_c4 changed during the training of {format_count(len(mixed), 'run')}, such "
+            f"as {mixed[0]}. To train such a run again, repeat its command with run.code_change=restart"
         )
     return [*map(escape_control_characters, warnings), *list_legacy_warnings(runs)]
 

@@ -11,6 +11,7 @@ from llama_c4.commands.main import main
 from llama_c4.config.errors import CheckpointError
 from llama_c4.run import checkpointing
 from llama_c4.run.train import run_training
+from llama_c4.runtime.code_version import hash_package
 from tests.custom_models import TOY
 from tests.end_to_end.runs import StopAt
 from tests.micro_run import SHAPE
@@ -139,3 +140,20 @@ def test_uncommitted_edit_restarts_on_request_and_is_shown_but_not_published(com
         assert EDITED_FILE in capsys.readouterr().err
     assert main(["report", str(folder), "--out", str(public / "report.html")]) == 0
     assert not any(b"private idea" in file.read_bytes() for file in public.rglob("*") if file.is_file())
+
+
+def test_run_that_was_resumed_after_an_edit_is_flagged_until_it_restarts(compose, caplog, capsys, monkeypatch):
+    set_package(monkeypatch, "first", format_diff("first idea"))
+    run_training(compose(), stop=StopAt(2))
+    set_package(monkeypatch, hash_package(), format_diff("second idea"))
+    mixed = llama_c4.train(compose())
+    caplog.clear()
+    llama_c4.train(compose())
+    assert "reusing a stored result, but you have since edited" in caplog.text
+
+    pure = llama_c4.train(compose("run.code_change=restart"))
+    capsys.readouterr()
+    assert main(["diff", f"{mixed}.old-1", str(pure)]) == 0
+    assert "\n+first idea\n" in capsys.readouterr().out
+    assert main(["compare", f"{mixed}.old-1", str(pure)]) == 0
+    assert "changed during the training of 1 run" in " ".join("".join(capsys.readouterr()).split())

@@ -1,6 +1,8 @@
 """After an edit of llama_c4 itself, a study restarts only the arms that the command names."""
 
 import json
+import re
+import shlex
 from pathlib import Path
 
 import pytest
@@ -51,6 +53,21 @@ def test_named_arm_restarts_after_its_cost_is_printed(study, monkeypatch, capsys
     assert positions == sorted(positions)
     assert [row["settings"]["optim.lr"] for row in read_rows()] == [0.01, 0.005]
     assert {config.optim.name for config in study.grow("optim=adamw,sgd", RESTART)} == {"adamw"}
+
+
+def test_arm_that_mixes_edits_is_named_with_the_command_that_restarts_it(study, monkeypatch, capsys):
+    set_package(monkeypatch, "edited", format_diff("edit"))
+    study.grow("optim=sgd", RESTART)
+    assert "different uncommitted" not in "".join(capsys.readouterr())
+    study.grow("runtime.seed=1,2,3")
+    output = capsys.readouterr()
+    pattern = r"the runs of (\w+) (.*) from different uncommitted.*`llama-c4 tune (.*)`"
+    ((*before, command),) = re.findall(pattern, output.err)
+    assert before == ["adamw", "would come"]
+    assert re.findall(pattern, output.out) == [("adamw", "come", command)]
+
+    assert {config.optim.name for config in study.grow(*shlex.split(command), folder=None)} == {"adamw"}
+    assert "different uncommitted" not in "".join(capsys.readouterr())
 
 
 def test_another_commit_restarts_nothing_and_gives_one_warning(study, monkeypatch, capsys):
