@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 
 import pytest
 import torch
@@ -70,7 +71,8 @@ def abort_a_lone_collective(rank: int) -> None:
     dist.all_reduce(x)
     if rank == 0:
         threading.Timer(0.2, abort_nccl).start()
-        dist.all_reduce(x)
+        with suppress(dist.DistBackendError):  # only ProcessGroupNCCL2 reports the abort
+            dist.all_reduce(x)
         assert x.item() == 2
 
 

@@ -90,6 +90,11 @@ cudaError_t wait(const char* what, bool waits_for_capture) {
   emulated_waits++;
   return waits_for_capture ? refuse(what) : cudaSuccess;
 }
+// Work on the default stream runs at once, so the host must first wait for the NCCL operations that precede it.
+// torch records an event after every NCCL call, so a launch that holds the GIL never waits here.
+void await_transfers(cudaStream_t stream) {
+  if (stream_of(stream) == &legacy_stream) deliver_transfers(&legacy_stream, false);
+}
 
 cudaError_t allocate(void** place, size_t bytes, cudaMemoryType type, const char* what) {
   if (cudaError_t error = unsafe(what)) return error;
@@ -160,6 +165,7 @@ cudaError_t launch(cudaStream_t stream) {
     reinterpret_cast<int (*)()>(dlsym(RTLD_DEFAULT, "PyGILState_Ensure"))();
     block_forever();
   }
+  await_transfers(stream);
   if (is_captured(stream_of(stream))) { captured++; return cudaSuccess; }
   emulated_launches++;
   return current_capture && began_capture ? refuse("a launch outside of it") : cudaSuccess;
@@ -251,6 +257,7 @@ cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* found, const void* p
 cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t bytes, cudaMemcpyKind, cudaStream_t stream) {
   bool is_pageable = type_of(to) == cudaMemoryTypeUnregistered || type_of(from) == cudaMemoryTypeUnregistered;
   if (is_pageable && is_captured(stream_of(stream))) return refuse("a copy of pageable memory");
+  await_transfers(stream);
   if (should_write(bytes, stream)) memmove(to, from, bytes);
   return launch(stream);
 }
@@ -260,6 +267,7 @@ cudaError_t cudaMemcpy(void* to, const void* from, size_t bytes, cudaMemcpyKind 
   return cudaMemcpyAsync(to, from, bytes, kind, nullptr);
 }
 cudaError_t cudaMemsetAsync(void* place, int value, size_t bytes, cudaStream_t stream) {
+  await_transfers(stream);
   if (should_write(bytes, stream)) memset(place, value, bytes);
   return launch(stream);
 }
@@ -288,6 +296,7 @@ cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned) {
 }
 cudaError_t cudaEventCreate(cudaEvent_t* event) { return cudaEventCreateWithFlags(event, 0); }
 cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
+  await_transfers(stream);
   emulated_contexts |= 1 << current_device;
   event_of(event)->capture = stream_of(stream)->capture;
   event_of(event)->time = std::chrono::steady_clock::now();

@@ -4,6 +4,7 @@
 //   * A communicator runs its groups in order, and a send ends only when its receive is posted, so deadlocks occur.
 //   * Kind, count, type, reduction and root must match across ranks.
 //   * Buffers must be on the communicator's device.
+//   * An operation's call only queues it. ProcessGroupNCCL2 holds a mutex during the call, which an abort needs too.
 //   * The output appears only when the default stream or the host waits for it. Until then the input must not change.
 //   * An abort ends all waits for the communicator without an error, and leaves the outputs undelivered.
 // A violation ends the process with a message.
@@ -226,7 +227,6 @@ Result start_group() {
     if (!transfer->is_stalled) transfer->communicator->queue.push_back(transfer);
   }
   changed.notify_all();
-  if (identify(stream) == identify(nullptr)) deliver_transfers(identify(stream), false);
   return SUCCESS;
 }
 
