@@ -34,7 +34,7 @@ from torch import Tensor
 from llama_c4.config.errors import ConfigError, DivergedError, RankError, TrainingError, UserError
 from llama_c4.config.world import build_owner_variables, has_own_threads, read_rank_info
 from llama_c4.log import get_logger
-from llama_c4.runtime.distributed.nccl import select_nccl_backend, warn_about_untested_backend
+from llama_c4.runtime.distributed.nccl import select_nccl_backend
 from llama_c4.runtime.distributed.rendezvous import Meeting, build_gloo_variables, meet
 from llama_c4.runtime.distributed.watchdog import (
     GRACE_SECONDS,
@@ -98,7 +98,6 @@ class _ProcessGroups:
     def use_device(self, device: torch.device) -> None:
         if self._is_own:
             self._recreate_with_nccl(device)
-        warn_about_untested_backend(device, is_callers_group=not self._is_own)
         self.stream = torch.cuda.current_stream(device)
 
     def _recreate_with_nccl(self, device: torch.device) -> None:
