@@ -192,7 +192,6 @@ def build_run_overrides(run: str, *, is_trial: bool) -> list[str]:
     With `is_trial`, the number of micro-batches stays the same, but each holds one short sequence.
     """
     settings = {"model": "20m", "runtime": "gpu", "model.context_length": 1024, **RUN_OVERRIDES[run]}
-    settings |= {"runtime.precision": "auto", "runtime.fit_micro_batch": "true"}  # for older and smaller GPUs
     if is_trial:
         micro_batch_tokens = int(settings["training.micro_batch_size"]) * int(settings["model.context_length"])
         num_micro_batches = int(settings["training.batch_tokens"]) // micro_batch_tokens
@@ -206,6 +205,8 @@ def build_run_overrides(run: str, *, is_trial: bool) -> list[str]:
             "runtime.threads": 1,
             "runtime.cuda_graph": "false",
         }
+    else:
+        settings |= {"runtime.precision": "auto", "runtime.fit_micro_batch": "true"}  # for older and smaller GPUs
     return [f"{key}={value}" for key, value in settings.items()]
 
 
