@@ -110,12 +110,12 @@ def write_report(
 
     sections: list[Block] = [Section("Tuning", [build_tuning_table(results, names)])]
     differences = []
-    for arm, name in names.items():
-        if lines := [*study.list_notes(arm), *study.list_differences(arm)]:
-            differences.append(Section(name, [Bullets(lines)], is_open=len(lines) <= _MAX_OPEN_DIFFERENCES))
+    for arm in results.arms:
+        if lines := [*study.list_notes(arm), *study.list_differences(arm, results.reference)]:
+            differences.append(Section(names[arm], [Bullets(lines)], is_open=len(lines) <= _MAX_OPEN_DIFFERENCES))
     if differences:
         note = Paragraph(f"{COMPARISON_FILE} also lists the settings that only follow from these choices.", "muted")
-        sections.append(Section(f"Differences from {names[study.tuning.baseline]}", [*differences, note]))
+        sections.append(Section(f"Differences from {names[results.reference]}", [*differences, note]))
     runs = _select_featured_runs(results)
     if runs:
         parent = "/".join(runs[0].path.parts[-3:-1])
@@ -124,7 +124,7 @@ def write_report(
         )
 
     opening = Opening(
-        title=f"Tuned comparison: {', '.join(names.values())}",
+        title=f"Tuned comparison: {', '.join(names[arm] for arm in results.arms)}",
         answer=answer,
         charts=build_tuning_charts(results, names),
         sections=sections,
@@ -137,7 +137,7 @@ def _select_featured_runs(results: TuningResults) -> list[RunSummary]:
     """Select the runs of the last confirmed stage or else of the last search, which must not be pooled."""
     groups: dict[tuple[str, str], list[RunKey]] = {}
     for key in results.plan.runs:
-        if key.role == "tuning":
+        if key.role == "tuning" and key.arm in results.arms:
             groups.setdefault((key.stage, "tuning"), []).append(key)
     for row in results.rows:
         groups.setdefault((row.stage, "confirm"), []).extend(row.runs)

@@ -66,10 +66,10 @@ def build_results_table(results: TuningResults, names: Names) -> Table:
         ("speedup in tokens", "number"),
         ("speedup in time", "number"),
     ]
-    notes = [*_list_notes(results, names[tuning.baseline]), *_describe_optimizer_states(results, names)]
+    notes = [*_list_notes(results, names[results.reference]), *_describe_optimizer_states(results, names)]
     size_note = "Size: parameters"
     if not has_budgets:
-        tokens = ", ".join(format_compact(stage.tokens) for stage in tuning.stages.values())
+        tokens = ", ".join(format_compact(stage.tokens) for stage in results.stages.values())
         size_note += f", trained on {tokens} tokens"
     notes.insert(0, f"{size_note}.")
     footnotes = {mark: f"{remark}." for remark, mark in marks.items()}
@@ -167,7 +167,7 @@ def _find_usual_hardware(results: TuningResults) -> str:
     return mode(hardware) if hardware else ""
 
 
-def _list_notes(results: TuningResults, baseline: str) -> list[str]:
+def _list_notes(results: TuningResults, reference: str) -> list[str]:
     """Define the columns and state their limits, briefly enough for a paper."""
     tuning = results.tuning
     notes = []
@@ -182,10 +182,10 @@ def _list_notes(results: TuningResults, baseline: str) -> list[str]:
         elif len(tuning.stages) > 1:
             scope = ", hold per size,"
         notes.append(
-            f"Difference: from {baseline}. CIs are approximate{scope} and cover seeds ({tests}, Tukey-adjusted) and "
+            f"Difference: from {reference}. CIs are approximate{scope} and cover seeds ({tests}, Tukey-adjusted) and "
             "tuning error."
         )
-    extended = [stage for stage in tuning.stages.values() if stage.confidence != DEFAULT_CONFIDENCE]
+    extended = [stage for stage in results.stages.values() if stage.confidence != DEFAULT_CONFIDENCE]
     if extended:
         level = f"{max(stage.confidence for stage in extended):.0%}"
         places = [f"{format_compact(s.parameters)} parameters and {format_compact(s.tokens)} tokens" for s in extended]
@@ -198,7 +198,7 @@ def _list_notes(results: TuningResults, baseline: str) -> list[str]:
             f"{results.bytes_note}".strip()
         )
     if any(row.speedup for row in results.rows):
-        note = f"Speedup: over {baseline} at equal loss, from doubling its tokens without retuning"
+        note = f"Speedup: over {reference} at equal loss, from doubling its tokens without retuning"
         if any(row.time_speedup and not row.time_speedup.note for row in results.rows):
             note += "; CIs in time ignore other hardware, implementations and uneven load"
         notes.append(f"{note}.")
@@ -209,7 +209,7 @@ def _describe_optimizer_states(results: TuningResults, names: Names) -> list[str
     """List each arm's optimizer state by size in one note, as in `adamw 91 KiB, 151 KiB; lion 45 KiB, 75 KiB`."""
     if all(row.optimizer_state_bytes is None for row in results.rows):
         return []
-    stages = list(results.tuning.stages)
+    stages = list(results.stages)
     sizes_by_arm: dict[str, dict[str, int | None]] = {}
     for row in results.rows:
         sizes_by_arm.setdefault(row.arm, dict.fromkeys(stages))[row.stage] = row.optimizer_state_bytes
@@ -243,7 +243,7 @@ def build_csv_table(results: TuningResults, names: Names) -> Table:
     header = ["size", "arm", "parameters", "tokens", *tuning.search.keys, "loss", "difference", "CI low", "CI high"]
     header += ["speedup", "speedup low", "speedup high", "bytes sent", "remarks"]
     header += ["training seconds", "time speedup", "time speedup low", "time speedup high", "optimizer state bytes"]
-    return drop_redundant_columns(Table(header, rows, _list_notes(results, names[tuning.baseline])))
+    return drop_redundant_columns(Table(header, rows, _list_notes(results, names[results.reference])))
 
 
 def _split_speedup(speedup: Speedup) -> list[Cell]:

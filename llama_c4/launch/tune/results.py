@@ -17,7 +17,7 @@ from llama_c4.launch.campaign.candidates import format_recipe
 from llama_c4.launch.tune.ladder_settings import describe_ladder_settings, list_ladder_settings
 from llama_c4.launch.tune.ledger import Ledger, derive_plan, read_ledger
 from llama_c4.launch.tune.mixed_arms import list_mixed_arm_warnings
-from llama_c4.launch.tune.planner import LONG_FACTOR, Outcomes, Plan, RunKey, Tuning
+from llama_c4.launch.tune.planner import LONG_FACTOR, Outcomes, Plan, RunKey, Stage, Tuning
 from llama_c4.launch.tune.storage import ComposedStudy
 from llama_c4.launch.tune.templates import locate_runs
 from llama_c4.launch.tune.timing import Timing, describe_hardware, estimate_time_speedup
@@ -43,8 +43,8 @@ class ArmResult:
         settings: The searched settings' chosen values. For the baseline, a near-tie may have won on the new seeds.
         loss: The mean final loss on the new seeds.
         runs: The runs that give that loss.
-        contrast: The test of that loss minus the baseline's, including the tuning error.
-        speedup: The speedup in tokens.
+        contrast: The test of that loss minus the reference's, including the tuning error.
+        speedup: The speedup in tokens, if the reference is the baseline. No other arm has longer runs.
         timings: The training time and other costs of each of `runs`; empty unless all are known.
         time_speedup: The speedup in training time, if that in tokens has an estimate or a bound.
         bytes_sent: The bytes that a worker sends in one run, if some arm of the stage is decentralized.
@@ -88,12 +88,13 @@ class ArmResult:
 
 @dataclass(frozen=True)
 class TuningResults:
-    """The current results of a study.
+    """The current results of a study, or a *view* of them: some arms, compared with the first of these.
 
     Attributes:
-        rows: By stage, and then by arm.
+        rows: By stage, and then in the order of `arms`.
         warnings: Doubts about the runs on new seeds, each with its stage, and then about whole arms.
         bytes_note: How the bytes of synchronous arms are counted; empty if they are not.
+        view: The arms of a view; empty for the whole study. `study`, `ledger` and `plan` always cover all arms.
     """
 
     study: ComposedStudy
@@ -102,10 +103,26 @@ class TuningResults:
     rows: Sequence[ArmResult]
     warnings: Sequence[str]
     bytes_note: str = ""
+    view: Sequence[str] = ()
 
     @property
     def tuning(self) -> Tuning:
         return self.study.tuning
+
+    @property
+    def arms(self) -> list[str]:
+        """The arms that have rows."""
+        return list(self.view or self.tuning.definition.arms)
+
+    @property
+    def reference(self) -> str:
+        """The arm from which the differences are taken: the baseline, or a view's first arm."""
+        return self.arms[0]
+
+    @property
+    def stages(self) -> dict[str, Stage]:
+        """The stages that have rows."""
+        return {row.stage: self.tuning.stages[row.stage] for row in self.rows}
 
     @property
     def is_finished(self) -> bool:
@@ -121,8 +138,13 @@ class TuningResults:
         return cost
 
 
-def collect_results(study: ComposedStudy) -> TuningResults:
-    """Read the results of a study, which may still be running. Raises CheckpointError if a file is corrupt."""
+def collect_results(study: ComposedStudy, view: Sequence[str] = ()) -> TuningResults:
+    """Read the results of a study, which may still be running. Raises CheckpointError if a file is corrupt.
+
+    Args:
+        view: The arms to show, with the reference first; by default all. The tests stay adjusted for all arms.
+    """
+    arms = view or list(study.tuning.definition.arms)
     ledger = read_ledger(study)
     plan = derive_plan(study, ledger, with_retried=True)
     outcomes = ledger.collect_outcomes(with_retried=True)
@@ -130,8 +152,11 @@ def collect_results(study: ComposedStudy) -> TuningResults:
     warnings = []
     bytes_note = ""
     for stage in study.tuning.stages:
-        comparison, stage_rows = compare_arms(study.tuning, plan, outcomes, stage)
-        stage_rows = _add_times(stage_rows, ledger)
+        comparison, all_rows = compare_arms(study.tuning, plan, outcomes, stage, reference=arms[0])
+        row_by_arm = {row.arm: row for row in _add_times(all_rows, ledger)}
+        stage_rows = [row_by_arm[arm] for arm in arms if arm in row_by_arm]
+        if not stage_rows:
+            continue
         runs_by_arm = {row.arm: read_runs(ledger, row.runs) for row in stage_rows}
         communication = count_arm_bytes(runs_by_arm) or ArmBytes({}, "")
         bytes_note = communication.note or bytes_note
@@ -144,7 +169,7 @@ def collect_results(study: ComposedStudy) -> TuningResults:
         doubts += _list_unplanned_runs(ledger, stage)
         warnings += [f"{stage}: {doubt}" for doubt in doubts]
     warnings += list_mixed_arm_warnings(study, ledger, plan)
-    return TuningResults(study, ledger, plan, rows, warnings, bytes_note)
+    return TuningResults(study, ledger, plan, rows, warnings, bytes_note, view)
 
 
 def _add_times(rows: Sequence[ArmResult], ledger: Ledger) -> list[ArmResult]:
@@ -180,11 +205,14 @@ def _list_unplanned_runs(ledger: Ledger, stage: str) -> list[str]:
     ]
 
 
-def compare_arms(tuning: Tuning, plan: Plan, outcomes: Outcomes, stage: str) -> tuple[Study, list[ArmResult]]:
-    """Test the arms of one stage against the baseline. Does no I/O.
+def compare_arms(
+    tuning: Tuning, plan: Plan, outcomes: Outcomes, stage: str, *, reference: str | None = None
+) -> tuple[Study, list[ArmResult]]:
+    """Test the arms of one stage against a reference, by default the baseline. Does no I/O.
 
     The tests are adjusted for all pairs of confirmed recipes, so they allow choosing the baseline's by these losses.
     """
+    reference = reference or tuning.baseline
     runs_by_label: dict[str, list[RunKey]] = {}
     for arm in tuning.stages[stage].axes:
         if plan.is_confirmed(stage, arm):
@@ -215,10 +243,12 @@ def compare_arms(tuning: Tuning, plan: Plan, outcomes: Outcomes, stage: str) -> 
         if settings != row.settings:
             row = row.add_remarks("a near-tie of the tuning won on the new seeds")
         row = replace(row, settings=settings, loss=comparison.entries[label].loss, runs=runs_by_label[label])
-        if tuning.baseline not in best_labels:
-            row = row.add_remarks("the baseline has no result to compare with")
-        elif arm != tuning.baseline:
-            row = replace(row, contrast=comparison.contrast(best_labels[tuning.baseline], label))
+        if reference not in best_labels:
+            kind = "baseline" if reference == tuning.baseline else "reference"
+            row = row.add_remarks(f"the {kind} has no result to compare with")
+        elif arm != reference:
+            row = replace(row, contrast=comparison.contrast(best_labels[reference], label))
+        if reference == tuning.baseline and row.contrast:
             row = _add_speedup(row, rows[0], tuning.stages[stage].tokens, plan, outcomes)
         rows.append(row)
     return comparison, rows
@@ -332,9 +362,9 @@ def results_to_json(results: TuningResults) -> dict[str, Any]:
             }
         )
     arms = []
-    for arm in study.tuning.definition.arms:
+    for arm in results.arms:
         cost = results.compute_tuning_cost(arm)
-        varied = study.list_differences(arm, is_complete=True)
+        varied = study.list_differences(arm, results.reference, is_complete=True)
         arms.append({"name": arm, "tuning_cost": cost, "varied": varied, "notes": study.list_notes(arm)})
     return {
         "campaign": study.tuning.definition.name,

@@ -19,7 +19,7 @@ from llama_c4.studies.stats.multiple_comparisons import Verdict
 from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
 
 Names = Mapping[str, str]
-"""Arm → its label."""
+"""Arm → its label, for all arms of the study. A view shows only `TuningResults.arms`."""
 
 
 def name_arms(results: TuningResults, labels: Sequence[str]) -> Names:
@@ -63,12 +63,14 @@ def _select_verdict_rows(results: TuningResults) -> list[ArmResult]:
     tuning = results.tuning
     unfinished = {(key.stage, key.arm) for key in results.plan.next_runs if key.role != "long"}
     unfinished.update(results.plan.waiting)
-    has_other_arms = len(tuning.definition.arms) > 1
+    has_other_arms = len(results.arms) > 1
     largest: dict[tuple[str, str], ArmResult] = {}
     for row in sorted(results.rows, key=lambda row: tuning.stages[row.stage].parameters):
-        if has_other_arms and row.arm == tuning.baseline:
+        if has_other_arms and row.arm == results.reference:
             continue
-        if not unfinished & {(row.stage, row.arm), (row.stage, tuning.baseline)}:
+        if results.reference not in tuning.stages[row.stage].axes:
+            continue
+        if not unfinished & {(row.stage, row.arm), (row.stage, results.reference)}:
             largest[row.arm, name_budget(results, row.stage)] = row
     return list(largest.values())
 
@@ -92,7 +94,7 @@ def _describe_row(results: TuningResults, names: Names, row: ArmResult) -> str:
     subject = f"At {place}, {names[row.arm]}"
     if format_compact(row.parameters) != size:
         subject += f" (which has {format_compact(row.parameters)})"
-    if row.arm == tuning.baseline and row.loss is not None:
+    if row.arm == results.reference and row.loss is not None:
         return f"{subject} has a loss of {row.loss:.4f} with {format_recipe(row.settings)}."
     if row.contrast is None:
         return f"{subject} has no confirmed result; see the footnotes."
@@ -107,7 +109,8 @@ def _describe_row(results: TuningResults, names: Names, row: ArmResult) -> str:
     else:
         verdict = "not significantly different from"
     difference = f"{row.contrast.difference.mean:+.4f} nats, {format_ci(row.contrast)}"
-    sentences = [f"{subject} is {verdict} {names[tuning.baseline]}: {difference}.", describe_tuning_error(row.contrast)]
+    reference = names[results.reference]
+    sentences = [f"{subject} is {verdict} {reference}: {difference}.", describe_tuning_error(row.contrast)]
     if row.speedup:
         sentences.append(f"Speedup in tokens: {row.speedup}.")
     if row.time_speedup:
@@ -125,7 +128,7 @@ def list_warnings(results: TuningResults) -> list[str]:
 def build_tuning_table(results: TuningResults, names: Names) -> Table:
     keys = results.tuning.search.keys
     rows = []
-    num_runs = dict.fromkeys(names, 0)
+    num_runs = dict.fromkeys(results.arms, 0)
     for row in results.rows:
         search = row.search
         if search is None:
