@@ -18,6 +18,7 @@ from llama_c4.studies.ladder_search import Axis, Candidate, compute_tuning_error
 from llama_c4.studies.loss_table.columns import BIAS_HEADING, CONFIDENCE_HEADING, TUNING_ERROR_HEADING
 from llama_c4.studies.results.final_losses import Recipe, drop_biased_runs, group_by_recipe
 from llama_c4.studies.results.run_summary import RunSummary, read_run
+from llama_c4.studies.results.study_losses import read_run_entries
 from llama_c4.studies.stats.distributions import DEFAULT_CONFIDENCE
 
 
@@ -117,20 +118,16 @@ def _select_records(run_dir: Path, records: Mapping[Path, _Record]) -> list[_Rec
 
 def _read_records(folder: Path) -> dict[Path, _Record]:
     """Read run folder → record."""
-    if not (folder / LOSSES_FILE).exists():
+    entries = read_run_entries(folder)
+    if entries is None:
         return _derive_legacy_records(folder)
     records: dict[Path, _Record] = {}
-    with _open_json(folder / LOSSES_FILE) as stored:
-        for entry in stored["runs"]:
-            if entry["tuning_error"] is None:
-                continue
-            record = _Record(entry["role"] == "confirm", entry["confidence"], entry["tuning_error"])
-            if not 0 <= record.tuning_error < math.inf:
-                raise ValueError(f"tuning_error={record.tuning_error}: expected a finite number >= 0")
-            if not 0.5 < record.confidence < 1:
-                raise ValueError(f"confidence={record.confidence}: expected a number between 0.5 and 1")
-            run_dir = folder / entry["run"]
-            records[run_dir] = max(record, records.get(run_dir, record))
+    for entry in entries:
+        if entry.tuning_error is None or entry.confidence is None:
+            continue
+        record = _Record(entry.role == "confirm", entry.confidence, entry.tuning_error)
+        run_dir = folder / entry.run
+        records[run_dir] = max(record, records.get(run_dir, record))
     return records
 
 

@@ -68,12 +68,12 @@ def study(tmp_path):
     write_study(folder / "confirm/20m", LOSSES)
     write_json(folder / "search.json", {})
     (folder / "stages").mkdir()
-    search = {"run": "runs/20m/run-0-42", "stage": "20m", "arm": "adamw", "role": "tuning"}
+    search = {"run": "runs/20m/run-0-42", "stage": "20m", "arm": "adamw", "role": "tuning", "settings": {}, "seed": 42}
     entries = [search | {"tuning_error": None, "confidence": 0.95}]
     for index, (arm, error) in enumerate(TUNING_ERRORS.items()):
         for seed in range(1, 5):
             run = {"run": f"confirm/20m/run-{index}-{seed}", "stage": "20m", "arm": arm, "role": "confirm"}
-            entries.append(run | {"tuning_error": error, "confidence": 0.99})
+            entries.append(run | {"settings": {}, "seed": seed, "tuning_error": error, "confidence": 0.99})
     # A run can also be the longer run of a smaller token budget.
     entries.append(entries[1] | {"role": "long", "tuning_error": 0.008})
     write_json(folder / "losses.json", {"runs": entries})

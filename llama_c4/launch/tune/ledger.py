@@ -17,11 +17,12 @@ from llama_c4.launch.tune.planner import Outcome, Plan, RunKey, plan_study
 from llama_c4.launch.tune.storage import ComposedStudy, explain_corruption
 from llama_c4.launch.tune.templates import locate_runs
 from llama_c4.launch.tune.timing import Timing, read_timing
-from llama_c4.runtime.atomic_io import move, read_json, write_json
+from llama_c4.runtime.atomic_io import move
 from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
 from llama_c4.storage.checkpoint.paths import CONFIG_FILE, LOSSES_FILE, RESULT_FILE, SUPERSEDED_SUFFIX
 from llama_c4.storage.metrics import records
 from llama_c4.studies.results.run_summary import read_run
+from llama_c4.studies.results.study_losses import RunEntry, read_run_entries, write_run_entries
 
 
 @dataclass
@@ -150,28 +151,23 @@ def derive_plan(study: ComposedStudy, ledger: Ledger, *, with_retried: bool) -> 
 
 def read_ledger(study: ComposedStudy) -> Ledger:
     """Read the recorded runs, and update their outcomes from their folders. Raises CheckpointError if corrupt."""
-    path = study.folder / LOSSES_FILE
     ledger = Ledger(study.folder)
-    with explain_corruption(path):
-        if path.exists():
-            entries = read_json(path)["runs"]
-        elif study.tuning.has_legacy_rule:
-            entries = convert_losses(study.folder, study.tuning)["runs"]
-        else:
-            entries = []
+    entries = read_run_entries(study.folder)
+    with explain_corruption(study.folder / LOSSES_FILE):
+        if entries is None:
+            entries = convert_losses(study.folder, study.tuning) if study.tuning.has_legacy_rule else []
         for entry in entries:
-            key = RunKey(entry["stage"], entry["arm"], entry["role"], tuple(entry["settings"].items()), entry["seed"])
-            name = Path(entry["run"]).name
+            key = RunKey(entry.stage, entry.arm, entry.role, tuple(entry.settings.items()), entry.seed)
             if not study.can_build(key):
-                ledger.removed.append(study.folder / locate_runs(key.stage, key.role) / name)
+                ledger.removed.append(study.folder / locate_runs(key.stage, key.role) / entry.name)
                 continue
-            ledger.names[key] = name
-            if entry["outcome"] is not None:
-                ledger.outcomes[name] = Outcome(**entry["outcome"])
-            if entry.get("timing") is not None:
-                ledger.timings[name] = Timing(**entry["timing"])
-            if entry["retry"]:
-                ledger.retried.add(name)
+            ledger.names[key] = entry.name
+            if entry.outcome is not None:
+                ledger.outcomes[entry.name] = Outcome(**entry.outcome)
+            if entry.timing is not None:
+                ledger.timings[entry.name] = Timing(**entry.timing)
+            if entry.retry:
+                ledger.retried.add(entry.name)
     for name in dict.fromkeys(ledger.names.values()):
         ledger.refresh(name)
     return ledger
@@ -196,19 +192,18 @@ def write_ledger(study: ComposedStudy, ledger: Ledger) -> None:
     for key, name in ledger.names.items():
         outcome = ledger.outcomes.get(name)
         search = plan.get_result(key.stage, key.arm) if key in evidence else None
-        entries.append(
-            {
-                "run": str(ledger.get_path(key)),
-                "stage": key.stage,
-                "arm": key.arm,
-                "role": key.role,
-                "settings": dict(key.values),
-                "seed": key.seed,
-                "outcome": asdict(outcome) if outcome else None,
-                "timing": asdict(ledger.timings[name]) if name in ledger.timings else None,
-                "retry": name in ledger.retried,
-                "tuning_error": search.tuning_error if search else None,
-                "confidence": study.tuning.stages[key.stage].confidence if search else None,
-            }
+        entry = RunEntry(
+            run=str(ledger.get_path(key)),
+            stage=key.stage,
+            arm=key.arm,
+            role=key.role,
+            settings=dict(key.values),
+            seed=key.seed,
+            outcome=asdict(outcome) if outcome else None,
+            timing=asdict(ledger.timings[name]) if name in ledger.timings else None,
+            retry=name in ledger.retried,
+            tuning_error=search.tuning_error if search else None,
+            confidence=study.tuning.stages[key.stage].confidence if search else None,
         )
-    write_json(study.folder / LOSSES_FILE, {"runs": entries})
+        entries.append(entry)
+    write_run_entries(study.folder, entries)

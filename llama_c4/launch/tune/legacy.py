@@ -25,6 +25,7 @@ from llama_c4.launch.tune.templates import LONG_CHANGE, Change, Template, diff_t
 from llama_c4.runtime.atomic_io import read_json
 from llama_c4.storage.checkpoint.paths import LOSSES_FILE
 from llama_c4.studies.results.run_summary import SEED_KEY
+from llama_c4.studies.results.study_losses import RunEntry
 from llama_c4.studies.stats.distributions import DEFAULT_CONFIDENCE
 
 
@@ -85,17 +86,27 @@ def _list_rounds(tuning: Tuning) -> dict[str, tuple[str, Role]]:
     return rounds
 
 
-def convert_losses(folder: Path, tuning: Tuning) -> dict[str, Any]:
-    """Build the contents of the study's losses.json from the plans and losses of its rounds."""
+def convert_losses(folder: Path, tuning: Tuning) -> list[RunEntry]:
+    """Build the entries of the study's losses.json from the plans and losses of its rounds."""
     entries = []
     for name, (stage, role) in _list_rounds(tuning).items():
         path = array_folder(folder, name) / LOSSES_FILE
         records = read_json(path) if path.exists() else []
         outcomes = {record["run"]: asdict(_convert_outcome(record)) for record in records}
         for run in read_plan(folder, name) or ():
-            entry = {"run": run.run, "stage": stage, "arm": run.recipe["arm"], "role": role, "seed": run.seed}
-            entries.append({**entry, "settings": _get_settings(run), "outcome": outcomes.get(run.run), "retry": False})
-    return {"runs": entries}
+            entry = RunEntry(
+                run=run.run,
+                stage=stage,
+                arm=run.recipe["arm"],
+                role=role,
+                settings=_get_settings(run),
+                seed=run.seed,
+                outcome=outcomes.get(run.run),
+                tuning_error=None,
+                confidence=None,
+            )
+            entries.append(entry)
+    return entries
 
 
 def _convert_outcome(record: Mapping[str, Any]) -> Outcome:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.runtime.atomic_io import read_json
-from llama_c4.storage.checkpoint.paths import LOSSES_FILE, find_tuning_folder
+from llama_c4.storage.checkpoint.paths import find_tuning_folder
+from llama_c4.studies.results.study_losses import read_run_entries
 
 STUDY_COLUMNS = ("arm", "size", "role")
 CONFIRM = "confirm"
@@ -49,16 +49,13 @@ def read_study_role(run_dir: Path) -> StudyRole | None:
     study = find_tuning_folder(run_dir)
     if study is None:
         return None
-    files = [study / LOSSES_FILE]
-    if not files[0].exists():  # version 0.9 has only the plans of its rounds
-        files = sorted(study.glob("stages/*/plan.json"))
-    roles: list[StudyRole] = []
-    for file in files:
-        try:
-            roles += _parse_roles(study, file, run_dir.name)
-        except (KeyError, TypeError, ValueError) as error:
-            reason = f"{error} is missing" if isinstance(error, KeyError) else str(error)
-            raise CheckpointError(f"{file} is corrupt ({reason}). Restore the original.") from error
+    entries = read_run_entries(study)
+    if entries is None:
+        roles = _read_legacy_roles(study, run_dir.name)
+    else:
+        roles = [
+            StudyRole(study, entry.arm, entry.stage, entry.role) for entry in entries if entry.name == run_dir.name
+        ]
     if not roles:
         return None
     first = min(roles, key=lambda candidate: _ROLES.index(candidate.role))
@@ -72,16 +69,17 @@ def suggest_confirmation_folder(study: Path) -> Path:
     return max(folders, default=study / CONFIRM / "SIZE")
 
 
-def _parse_roles(study: Path, file: Path, run_name: str) -> Iterator[StudyRole]:
-    """Yield the roles that a file gives to a run. A study knows its runs by name, whichever folder they are in."""
-    for entry in read_json(file)["runs"]:
-        if Path(entry["run"]).name != run_name:
-            continue
-        if file.name == LOSSES_FILE:
-            if entry["role"] not in _ROLES:
-                raise ValueError(f"role={entry['role']}: expected one of {', '.join(_ROLES)}")
-            yield StudyRole(study, str(entry["arm"]), str(entry["stage"]), entry["role"])
-        else:
-            size, _, round_name = file.parent.name.partition("@")
-            role = round_name if round_name in _ROLES else TUNING
-            yield StudyRole(study, str(entry["recipe"]["arm"]), size, role)
+def _read_legacy_roles(study: Path, run_name: str) -> list[StudyRole]:
+    """Read a run's roles in a study of version 0.9, which has only the plans of its rounds."""
+    roles = []
+    for file in sorted(study.glob("stages/*/plan.json")):
+        size, _, round_name = file.parent.name.partition("@")
+        role = round_name if round_name in _ROLES else TUNING
+        try:
+            for entry in read_json(file)["runs"]:
+                if Path(entry["run"]).name == run_name:
+                    roles.append(StudyRole(study, str(entry["recipe"]["arm"]), size, role))
+        except (KeyError, TypeError, ValueError) as error:
+            reason = f"{error} is missing" if isinstance(error, KeyError) else str(error)
+            raise CheckpointError(f"{file} is corrupt ({reason}). Restore the original.") from error
+    return roles

@@ -42,7 +42,7 @@ def add_run(study, size, arm, role, *, factor=1.0, seed=42):
     (run / "environment.json").write_text(json.dumps({"parameters": parameters}))
     (run / "metrics.jsonl").write_text(json.dumps({"kind": "final_validation", "targets": tokens, "loss": loss}) + "\n")
     (run / "final.pt").touch()
-    entry = {"run": str(run.relative_to(study)), "stage": size, "arm": arm, "role": role}
+    entry = {"run": str(run.relative_to(study)), "stage": size, "arm": arm, "role": role, "settings": {}, "seed": seed}
     return entry | {"tuning_error": None if role == "tuning" else 0.001, "confidence": 0.95}
 
 

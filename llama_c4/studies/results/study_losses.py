@@ -1,0 +1,85 @@
+"""Read and write losses.json, in which a study of `llama-c4 tune` records its runs."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict, dataclass, fields
+from pathlib import Path
+from typing import Any, Literal
+
+from llama_c4.config.errors import CheckpointError
+from llama_c4.runtime.atomic_io import read_json, write_json
+from llama_c4.storage.checkpoint.paths import LOSSES_FILE
+
+_ROLES = ("tuning", "long", "confirm")
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunEntry:
+    """One use of a run. A run that serves several arms or roles has an entry for each.
+
+    Attributes:
+        run: The run's folder while it counts, relative to the study's.
+        settings: The values of the searched settings.
+        outcome: The fields of `Outcome`, once the run has ended.
+        timing: The fields of `Timing`, for a finished run on a new seed.
+        retry: The run is being trained again.
+        tuning_error: The tuning error of its settings, in nats, for a run on a new seed that counts.
+        confidence: The level of that run's intervals.
+    """
+
+    run: str
+    stage: str
+    arm: str
+    role: Literal["tuning", "long", "confirm"]
+    settings: Mapping[str, float]
+    seed: int
+    outcome: Mapping[str, Any] | None = None
+    timing: Mapping[str, Any] | None = None
+    retry: bool = False
+    tuning_error: float | None
+    confidence: float | None
+
+    def __post_init__(self) -> None:
+        if not all(isinstance(text, str) for text in (self.run, self.stage, self.arm)):
+            raise ValueError(f"run={self.run}: expected texts as its folder, stage and arm")
+        if self.role not in _ROLES:
+            raise ValueError(f"role={self.role}: expected one of {', '.join(_ROLES)}")
+        if self.tuning_error is None:
+            return
+        if not 0 <= self.tuning_error < math.inf:
+            raise ValueError(f"tuning_error={self.tuning_error}: expected a finite number >= 0")
+        if self.confidence is None or not 0.5 < self.confidence < 1:
+            raise ValueError(f"confidence={self.confidence}: expected a number between 0.5 and 1")
+
+    @property
+    def name(self) -> str:
+        """The name of the run's folder, by which a study knows the run wherever it is."""
+        return self.run.rpartition("/")[2]
+
+
+def read_run_entries(study: Path) -> list[RunEntry] | None:
+    """Read a study's entries. Return None if it has no such file, as in version 0.9.
+
+    Raises:
+        CheckpointError: The file is corrupt.
+    """
+    path = study / LOSSES_FILE
+    if not path.exists():
+        return None
+    stored = read_json(path)
+    known_keys = {entry_field.name for entry_field in fields(RunEntry)}
+    entries = []
+    try:
+        for entry in stored["runs"]:
+            values = {key: value for key, value in entry.items() if key in known_keys}
+            entries.append(RunEntry(**values))
+    except (AttributeError, KeyError, TypeError, ValueError) as error:
+        reason = f"{error} is missing" if isinstance(error, KeyError) else str(error)
+        raise CheckpointError(f"{path} is corrupt ({reason}). Restore the original.") from error
+    return entries
+
+
+def write_run_entries(study: Path, entries: Iterable[RunEntry]) -> None:
+    write_json(study / LOSSES_FILE, {"runs": [asdict(entry) for entry in entries]})
