@@ -38,11 +38,14 @@ def compare(train, **options):
 
 
 def test_interval_of_the_arm_minus_the_baseline_includes_both_tuning_errors():
-    """By hand: h = 0.004628 from the seeds, and the tuning errors are 0.004164 and 0.00112."""
+    """By hand: h = 0.004628 from the seeds, and the brackets' tuning errors are 0.004164 and 0.00112.
+
+    Only the baseline is at a cliff, so half of its sd across seeds, 0.008539, raises its error to 0.009500.
+    """
     baseline, idea = compare(train)
     assert baseline.settings == {"optim.lr": 0.0056}
     assert idea.settings == {"optim.lr": 0.00566}
-    assert idea.contrast.interval == pytest.approx((-0.02114, -0.00186), abs=5e-6)
+    assert idea.contrast.interval == pytest.approx((-0.03081, +0.00781), abs=5e-6)
     share = 0.0115 / (3.5575 - 3.43)  # of the gain from twice the tokens
     assert idea.speedup.ratio == pytest.approx((1 - share + share * 2**-0.4) ** -2.5)
 
