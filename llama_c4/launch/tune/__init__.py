@@ -7,6 +7,7 @@ campaign.yaml      the definition; its presence marks the setup as complete
 search.json        the composed stages, and the templates of their runs (storage.py)
 losses.json        every run that was ever planned, with its outcome (ledger.py)
 cluster.json       the launcher and the current job arrays (rounds.py)
+deeper.yaml        a second study that searches more settings (second_study.py)
 runs/STAGE/        the tuning runs
 confirm/STAGE/     the runs on new seeds
 long/STAGE/        the baseline with twice the tokens

@@ -1,4 +1,4 @@
-"""Print a study's results, and write its report, comparison.json and presets."""
+"""Print a study's results, and write its report, comparison.json, presets and second study."""
 
 from __future__ import annotations
 
@@ -13,15 +13,17 @@ from llama_c4.launch.campaign.presets import format_preset
 from llama_c4.launch.campaign.queued_jobs import lock_campaign
 from llama_c4.launch.campaign.results import write_comparison
 from llama_c4.launch.tune.ledger import write_ledger
+from llama_c4.launch.tune.next_step import describe_next_step
 from llama_c4.launch.tune.planner import RunKey
 from llama_c4.launch.tune.result_table import build_csv_table, build_results_table
 from llama_c4.launch.tune.results import TuningResults, collect_results, read_runs, results_to_json
+from llama_c4.launch.tune.second_study import store_second_study
 from llama_c4.launch.tune.storage import read_study
 from llama_c4.launch.tune.tables import build_tuning_table, describe_verdicts, list_warnings, name_arms
 from llama_c4.runtime.atomic_io import format_strict_json, move_aside
 from llama_c4.storage.checkpoint.run_folder import OLD_LABEL
 from llama_c4.storage.metrics import records
-from llama_c4.studies.document import Block, Bullets, Paragraph, Section
+from llama_c4.studies.document import Block, Bullets, Code, Paragraph, Section
 from llama_c4.studies.report.private_paths import hide_paths
 from llama_c4.studies.results.run_summary import RunSummary
 from llama_c4.studies.run_table import sort_by_rank
@@ -42,8 +44,9 @@ def refresh_results(folder: Path) -> TuningResults:
 
 
 def store_results(results: TuningResults, *, creates_report: bool = False) -> None:
-    """Write comparison.json and the presets, and rewrite the study's report if the results have changed."""
+    """Write the files that are derived from the results. The report is rewritten only if they have changed."""
     study = results.study
+    store_second_study(results)
     comparison = results_to_json(results)
     comparison_file = study.folder / COMPARISON_FILE
     is_changed = not comparison_file.exists() or comparison_file.read_bytes() != format_strict_json(comparison).encode()
@@ -94,6 +97,10 @@ def print_results(results: TuningResults, *, labels: Sequence[str] = (), table_f
             print(render_wrapped(table), end="\n\n")
     for line in (*list_warnings(results), *describe_verdicts(results, names)):
         print(escape_control_characters(line))
+    for advice in describe_next_step(results, names):
+        print(escape_control_characters(advice.text))
+        if advice.command:
+            print(f"  {escape_control_characters(advice.command)}")
 
 
 def write_report(
@@ -106,6 +113,10 @@ def write_report(
     study = results.study
     names = name_arms(results, labels)
     answer: list[Block] = [Paragraph(line, "answer") for line in describe_verdicts(results, names)]
+    for advice in describe_next_step(results, names, hides_folder=True):
+        answer.append(Paragraph(advice.text))
+        if advice.command:
+            answer.append(Code(advice.command))
     answer += [build_results_table(results, names), Bullets(list_warnings(results), "alert")]
 
     sections: list[Block] = [Section("Tuning", [build_tuning_table(results, names)])]

@@ -1,0 +1,213 @@
+"""State what a study has left untuned, and the command that tunes more, with its cost."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from statistics import fmean
+from typing import NamedTuple
+
+from llama_c4.config.conf_files import split_config_dirs
+from llama_c4.config.errors import UserError
+from llama_c4.config.formatting import format_compact, format_duration, quote_path
+from llama_c4.config.overrides.parser import split_override
+from llama_c4.launch.campaign.definition import load_definition
+from llama_c4.launch.campaign.paths import DEFINITION_FILE
+from llama_c4.launch.settings.launcher_config import LAUNCHER_GROUP
+from llama_c4.launch.sweeps.cost_forecast import format_device_hours
+from llama_c4.launch.tune.arm_settings import is_beta, join_words, list_main_keys, list_part_keys, name_kinds
+from llama_c4.launch.tune.planner import LONG_FACTOR, Tuning
+from llama_c4.launch.tune.results import TuningResults, read_runs
+from llama_c4.launch.tune.second_study import (
+    SECOND_STUDY,
+    SecondStudy,
+    explain_unsearchable,
+    format_second_study,
+    is_edited,
+    list_hydra_overrides,
+    locate_second_study,
+    name_second_study,
+    plan_second_study,
+    read_second_study,
+)
+from llama_c4.launch.tune.storage import ComposedStudy
+from llama_c4.launch.tune.tables import Names
+from llama_c4.run.hydra.settings import is_job_setting
+
+RUNS_PER_SETTING = 5.5
+"""The typical number of runs that a second study's search needs per setting; see docs/appendix/methods.md."""
+_FOLDER_PLACEHOLDER = Path("STUDY")
+
+
+class Advice(NamedTuple):
+    """Some sentences, and any command that they introduce."""
+
+    text: str
+    command: str = ""
+
+
+def describe_next_step(results: TuningResults, names: Names, *, hides_folder: bool = False) -> list[Advice]:
+    """Describe what could reverse a study's verdicts, and how to find out.
+
+    Args:
+        hides_folder: Call the study's folder STUDY, for a report that others read.
+    """
+    second = plan_second_study(results)
+    if second is None:
+        return []
+    untuned = "; ".join(_list_untuned(results, second, names))
+    if not second.new_keys:
+        return [Advice(f"Still untuned, and able to reverse a verdict: {untuned}.")] if untuned else []
+    warning = f"Tuning the {join_words(name_kinds(second.new_keys))} can reverse a verdict."
+    offer = _offer_second_study(results, second, hides_folder=hides_folder)
+    advice = [offer._replace(text=f"{warning} {offer.text}")]
+    if untuned and not _has_edited_file(results.study):
+        advice.append(Advice(f"That still leaves untuned: {untuned}."))
+    return advice
+
+
+def _has_edited_file(study: ComposedStudy) -> bool:
+    stored = read_second_study(study.folder)
+    return stored is not None and is_edited(stored)
+
+
+def _offer_second_study(results: TuningResults, second: SecondStudy, *, hides_folder: bool) -> Advice:
+    study = results.study
+    if hides_folder:
+        file = locate_second_study(_FOLDER_PLACEHOLDER)
+        folder = Path(f"{_FOLDER_PLACEHOLDER}-{SECOND_STUDY}")
+    else:
+        file = locate_second_study(study.folder)
+        folder = _choose_folder(study, second.stage)
+    arguments = ["llama-c4 campaign", quote_path(file), "--folder", quote_path(folder)]
+    command = " ".join([*arguments, *map(shlex.quote, _list_launcher_arguments(study))])
+
+    if _has_edited_file(study):
+        return Advice(f"To run your edited {file.name} (--dry-run shows the cost; delete it for a new one):", command)
+    if read_second_study(study.folder) != format_second_study(study, second):
+        return Advice("For the command that does so, run `llama-c4 report` on the whole study, in a writable folder.")
+    if not hides_folder and (folder / DEFINITION_FILE).is_file():
+        return Advice("To continue the second study that does so, or to print its results:", command)
+    return Advice(f"To do so {_describe_scope(results, second)} ({_describe_cost(results, second)}):", command)
+
+
+def _choose_folder(study: ComposedStudy, stage: str) -> Path:
+    """Choose a folder next to the study, or else in the working directory, that is new or has its second study."""
+    own = study.folder if study.folder.name not in ("", "..") else study.folder.resolve()
+    parent = own.parent if os.access(own.parent, os.W_OK) else Path()
+    for number in count(1):
+        suffix = SECOND_STUDY if number == 1 else f"{SECOND_STUDY}-{number}"
+        folder = parent / f"{own.name}-{suffix}"
+        if not folder.exists():
+            break
+        with suppress(UserError, OSError):  # it holds something else
+            stored = load_definition(folder / DEFINITION_FILE)
+            if stored.name == name_second_study(study) and next(iter(stored.stages)) == stage:
+                break
+    return folder
+
+
+def _list_launcher_arguments(study: ComposedStudy) -> list[str]:
+    """List the arguments that select the study's launcher, which a campaign file cannot do."""
+    choices = [text for text in list_hydra_overrides(study) if not is_job_setting(split_override(text).key)]
+    if all(split_override(text).key == LAUNCHER_GROUP for text in choices):
+        return choices
+    config_dirs = split_config_dirs(study.tuning.definition.overrides)[0]  # they identify a custom config group
+    return [*config_dirs, *choices]
+
+
+def _describe_scope(results: TuningResults, second: SecondStudy) -> str:
+    tuning = results.tuning
+    stage = tuning.stages[second.stage]
+    scope = f"at {format_compact(stage.parameters)} parameters"
+    if len(tuning.stages) > len(tuning.ladder):
+        scope += f" and {format_compact(stage.tokens)} tokens"
+    if omitted := [arm for arm in tuning.definition.arms if arm not in second.starts]:
+        scope += f", without {join_words(omitted)}"
+    return scope
+
+
+def _count_runs(tuning: Tuning, second: SecondStudy) -> dict[str, float]:
+    """Estimate each arm's number of runs in the second study. A run with twice the tokens counts twice."""
+    baseline = next(iter(second.starts))
+    num_seeds = len(tuning.list_seeds(second.stage, baseline, "confirm"))
+    counts = {}
+    for arm, settings in second.settings.items():
+        num_keys = sum(key in settings for key in second.keys)
+        counts[arm] = 1 + RUNS_PER_SETTING * num_keys + num_seeds
+    counts[baseline] += tuning.search.max_ties * num_seeds
+    if tuning.search.speedup:
+        counts[baseline] += LONG_FACTOR
+    return counts
+
+
+def _describe_cost(results: TuningResults, second: SecondStudy) -> str:
+    """Estimate the number of runs and, from the first study's runs of that size, their total time."""
+    counts = _count_runs(results.tuning, second)
+    cost = f"about {sum(counts.values()):.0f} runs"
+    seconds = 0.0
+    gpu_seconds = 0.0
+    for arm, num_runs in counts.items():
+        runs = read_runs(results.ledger, results.plan.select_runs(second.stage, arm, "confirm"))
+        times = [time for run in runs if (time := run.result.get("elapsed_seconds"))]
+        if not times:
+            return cost
+        arm_seconds = num_runs * fmean(times)
+        seconds += arm_seconds
+        environment = runs[0].environment
+        if (environment.get("hardware") or {}).get("gpu"):
+            gpu_seconds += arm_seconds * (environment.get("processes") or 1)
+    if gpu_seconds:
+        return f"{cost}, {format_device_hours(gpu_seconds / 3600)} GPU-hours"
+    if seconds >= 60:
+        seconds = 60 * round(seconds / 60)
+    return f"{cost}, {format_duration(seconds).removesuffix(' 0 s')} if they train one at a time"
+
+
+def _list_untuned(results: TuningResults, second: SecondStudy, names: Names) -> list[str]:
+    """List the influential settings that not even the second study searches, with any reason."""
+    untuned = []
+    if "training.batch_tokens" not in second.keys:
+        untuned.append("batch size")
+    if not any(key.startswith("lr_schedule.warmup") for key in second.keys):
+        untuned.append("warm-up")
+
+    omitted_keys: list[str] = []
+    for settings in second.settings.values():
+        omitted_keys += [key for key in list_main_keys(settings) if key not in (*second.keys, *omitted_keys)]
+    for key in omitted_keys:
+        if obstacle := explain_unsearchable(second.settings, key):
+            arm, value = obstacle
+            untuned.append(f"{key} (a search cannot start from {value}, as in {names[arm]})")
+        else:
+            untuned.append(f"{key} (arms differ in nothing else)")
+
+    for arm, settings in second.settings.items():
+        class_path = results.study.templates[second.stage, arm].start.optim.custom_class
+        untuned += _list_untuned_parts(names[arm], settings, class_path, second.keys)
+    return untuned
+
+
+def _list_untuned_parts(name: str, settings: Collection[str], class_path: str | None, keys: Sequence[str]) -> list[str]:
+    """List the betas and decays that an arm has for only some parameters, or that its class does not expose."""
+    untuned = []
+    if part_keys := [key for key in list_part_keys(settings) if key not in keys]:
+        parts = dict.fromkeys(_name_part(key) for key in part_keys)
+        untuned.append(f"the {join_words(name_kinds(part_keys))} of {name}'s {join_words(list(parts))}")
+    if class_path is None:
+        return untuned
+    if not any(map(is_beta, settings)):
+        untuned.append(f"any betas or momentum inside {name}'s class")
+    elif "muon" in class_path.lower():
+        untuned.append(f"any Adam part of {name}")
+    return untuned
+
+
+def _name_part(key: str) -> str:
+    """Name the parameters that a key applies to: `embedding` for `optim.embedding.beta1`."""
+    _, section, name, *_ = key.split(".")
+    return f"group {name}" if section == "groups" else section

@@ -1,0 +1,226 @@
+"""Derive the second study: the largest size again, with each arm's betas or momentum and weight decay searched too.
+
+It is an ordinary campaign file in the first study's folder. See docs/tuning.md.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import re
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import combinations
+from pathlib import Path
+from typing import Any
+
+from llama_c4.config.conf_files import split_config_dirs
+from llama_c4.config.overrides.from_config import format_override
+from llama_c4.config.overrides.parser import split_override
+from llama_c4.config.yaml_io import write_tree
+from llama_c4.launch.campaign.candidates import deduplicate_overrides
+from llama_c4.launch.campaign.paths import CLUSTER_FILE
+from llama_c4.launch.settings.launcher_config import LAUNCHER_GROUP
+from llama_c4.launch.tune.arm_settings import is_beta, list_main_keys, read_class_defaults, read_settings
+from llama_c4.launch.tune.planner import Plan, RunKey, Tuning
+from llama_c4.launch.tune.request import parse_key
+from llama_c4.launch.tune.results import TuningResults
+from llama_c4.launch.tune.rounds import read_queue
+from llama_c4.launch.tune.storage import ComposedStudy
+from llama_c4.launch.tune.templates import BUDGET_KEYS
+from llama_c4.run.hydra.settings import is_job_setting
+from llama_c4.runtime.atomic_io import write_text
+from llama_c4.studies.results.run_summary import SEED_KEY
+
+SECOND_STUDY = "deeper"
+"""The stem of the second study's file, and the suffix of its name and folder."""
+_GROUP_RATE = re.compile(r"optim\.groups\.[^.]+\.lr")
+_HEADER = "# A second study with more searched settings. `llama-c4 report` updates this file unless you edit it."
+
+ArmSettings = Mapping[str, Mapping[str, Any]]
+"""Arm → the result of `read_settings`."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class SecondStudy:
+    """What a second study would search.
+
+    Attributes:
+        stage: The first study's stage that it repeats.
+        starts: Arm → a run with the settings that the first study recommends. They were chosen on the tuning seed, so
+            the new seeds can serve again.
+        settings: The settings of these runs.
+        keys: All searched settings, starting with the first study's.
+        new_keys: The settings that only the second study searches. Without any, there is no second study.
+    """
+
+    stage: str
+    starts: Mapping[str, RunKey]
+    settings: ArmSettings
+    keys: Sequence[str]
+    new_keys: Sequence[str]
+
+
+def plan_second_study(results: TuningResults) -> SecondStudy | None:
+    """Choose the stage, arms and settings of the second study. Return None until the study has compared two arms."""
+    if not results.is_finished:
+        return None
+    study = results.study
+    for stage in reversed(study.tuning.ladder):
+        starts = _find_recommended_runs(study.tuning, results.plan, stage)
+        if len(starts) > 1 and next(iter(study.tuning.definition.arms)) in starts:
+            break
+    else:
+        return None
+
+    settings = {arm: read_settings(study.build_config(key), study.templates[stage, arm]) for arm, key in starts.items()}
+    old_keys = [key for key in study.tuning.search.keys if any(key in dict(run.values) for run in starts.values())]
+    candidates: list[str] = []
+    for own_settings in settings.values():
+        candidates += [key for key in list_main_keys(own_settings) if key not in (*old_keys, *candidates)]
+    # A searched key applies to every arm that has it.
+    searchable = [key for key in candidates if explain_unsearchable(settings, key) is None]
+    defining_keys = find_defining_keys(settings, old_keys, searchable)
+    new_keys = sorted((key for key in searchable if key not in defining_keys), key=lambda key: not is_beta(key))
+    return SecondStudy(stage=stage, starts=starts, settings=settings, keys=[*old_keys, *new_keys], new_keys=new_keys)
+
+
+def _find_recommended_runs(tuning: Tuning, plan: Plan, stage: str) -> dict[str, RunKey]:
+    runs = {}
+    for arm in tuning.stages[stage].axes:
+        if confirmation := plan.select_runs(stage, arm, "confirm"):
+            runs[arm] = confirmation[0]  # any near-ties follow
+    return runs
+
+
+def explain_unsearchable(settings: ArmSettings, key: str) -> tuple[str, str] | None:
+    """Return an arm whose value of a key cannot start a logarithmic search, and that value; None if there is none."""
+    limit = 1 if is_beta(key) else math.inf
+    for arm, own_settings in settings.items():
+        value = own_settings.get(key)
+        if value is None and f"{key}.0" in own_settings:
+            return arm, "a list"
+        if value is not None and not (isinstance(value, float) and 0 < value < limit):
+            return arm, f"{value:g}" if isinstance(value, float) else str(value)
+    return None
+
+
+def find_defining_keys(settings: ArmSettings, searched: Collection[str], candidates: Collection[str]) -> set[str]:
+    """Find the candidates that are all that distinguishes two arms. Searching them would make these arms identical."""
+    defining_keys: set[str] = set()
+    for first, second in combinations(settings.values(), 2):
+        differing = {key for key in first.keys() | second.keys() if first.get(key) != second.get(key)}
+        # The rates of parameter groups follow the searched rate.
+        unsearched = {key for key in differing if key not in searched and not _GROUP_RATE.fullmatch(key)}
+        if unsearched <= set(candidates):
+            defining_keys |= unsearched
+    return defining_keys
+
+
+def list_hydra_overrides(study: ComposedStudy) -> list[str]:
+    """List the overrides that select a study's launcher, and its job settings."""
+    if not (study.folder / CLUSTER_FILE).is_file():  # a report needs no queue, so a copy may lack it
+        return []
+    queue = read_queue(study)
+    overrides = list(queue.hydra_overrides)
+    names_launcher = any(not is_job_setting(split_override(text).key) for text in overrides)
+    if not names_launcher and queue.launcher != "debug":
+        overrides.append(f"{LAUNCHER_GROUP}={queue.launcher}")
+    return overrides
+
+
+def name_second_study(study: ComposedStudy) -> str:
+    return f"{study.tuning.definition.name}-{SECOND_STUDY}"
+
+
+def _list_start_overrides(study: ComposedStudy, second: SecondStudy, arm: str) -> list[str]:
+    """List the overrides of an arm's recommended run, and its starts.
+
+    They include what it has taken from the baseline, and its groups' scaled rates. Only its token count is derived
+    again, so that the second study can grow by a token budget.
+    """
+    definition = study.tuning.definition
+    run_overrides = split_config_dirs(study.list_overrides(second.starts[arm]))[1]
+    overrides = [text for text in run_overrides if parse_key(text) not in (SEED_KEY, *BUDGET_KEYS)]
+    given = [*definition.overrides, *definition.stages[second.stage].overrides, *definition.arms[arm]]
+    overrides += [text for text in split_config_dirs(given)[1] if parse_key(text) in BUDGET_KEYS]
+
+    for key, value in read_class_defaults(study.templates[second.stage, arm]).items():
+        if key in second.new_keys or any(other.startswith(f"{key}.") for other in second.new_keys):
+            overrides.append(format_override(key, value))
+    settings = second.settings[arm]
+    overrides += [format_override(key, settings[key]) for key in second.new_keys if key in settings]
+    config_dirs = split_config_dirs(definition.overrides)[0]  # they decide which overrides select a config file
+    return list(split_config_dirs(deduplicate_overrides((*config_dirs, *overrides)))[1])
+
+
+def _build_tree(study: ComposedStudy, second: SecondStudy) -> dict[str, Any]:
+    """Build the entries of the second study's campaign file."""
+    definition = study.tuning.definition
+    first = definition.to_dict()
+    stage = first["stages"][second.stage]
+    runs = {arm: _list_start_overrides(study, second, arm) for arm in second.starts}
+    baseline = next(iter(runs))
+    common = []
+    for text in runs[baseline]:
+        if all(text in overrides for overrides in runs.values()) and parse_key(text) not in second.keys:
+            common.append(text)
+    of_size = [text for text in common if text in stage["overrides"]]
+    of_all_runs = [text for text in common if text not in of_size]
+    job_settings = [text for text in list_hydra_overrides(study) if is_job_setting(split_override(text).key)]
+
+    # The limits on the cost were chosen for fewer settings.
+    search = {key: value for key, value in first["search"].items() if key not in ("budget", "predict", "rounds")}
+    search["keys"] = list(second.keys)
+    search["bounds"] = {key: bounds for key, bounds in search["bounds"].items() if key in second.keys}
+    search["seeds"] = list(definition.list_arms(second.stage)[baseline])
+    return {
+        "name": name_second_study(study),
+        "overrides": [*split_config_dirs(definition.overrides)[0], *of_all_runs, *job_settings],
+        "seeds": first["seeds"],
+        "select_resources": first["select_resources"],
+        "arms": {arm: [text for text in overrides if text not in common] for arm, overrides in runs.items()},
+        "search": search,
+        "stages": {second.stage: {"overrides": of_size, "resources": stage["resources"]}},
+    }
+
+
+def format_second_study(study: ComposedStudy, second: SecondStudy) -> str:
+    """Format the second study as a campaign file."""
+    return _add_header(write_tree(_build_tree(study, second)))
+
+
+def _add_header(body: str) -> str:
+    """Add a comment with a checksum, which reveals an edit."""
+    checksum = hashlib.sha256(body.encode()).hexdigest()[:8]
+    return f"{_HEADER} ({checksum})\n{body}"
+
+
+def locate_second_study(folder: Path) -> Path:
+    return folder / f"{SECOND_STUDY}.yaml"
+
+
+def read_second_study(folder: Path) -> str | None:
+    """Read the text of the second study's file, or return None if there is none."""
+    path = locate_second_study(folder)
+    return path.read_text(encoding="utf-8", errors="replace") if path.is_file() else None
+
+
+def is_edited(text: str) -> bool:
+    """Check whether the user has changed the second study's file."""
+    return text != _add_header(text.partition("\n")[2])
+
+
+def store_second_study(results: TuningResults) -> None:
+    """Write the second study's file, or remove an outdated one. An edited file is the user's, and stays as it is."""
+    folder = results.study.folder
+    stored = read_second_study(folder)
+    if stored is not None and is_edited(stored):
+        return
+    second = plan_second_study(results)
+    if second is None or not second.new_keys:
+        locate_second_study(folder).unlink(missing_ok=True)
+        return
+    text = format_second_study(results.study, second)
+    if text != stored:
+        write_text(locate_second_study(folder), text)
