@@ -194,6 +194,7 @@ def plot(
     style: str = "",
     column: str = "",
     ylim: Sequence[float] | None = None,
+    arms: str | Sequence[str] = (),
     label: Mapping[str, str] | Sequence[str] = (),
     pool_code: bool = False,
     out: str | Path | None = None,
@@ -211,6 +212,7 @@ def plot(
         style: The setting or config group that dashes and markers follow.
         column: The setting or config group that gives one panel per value.
         ylim: The lower and upper end of the y axis.
+        arms: The arms of a study to show, as `["mine", "no_slow"]`. The first is the reference. By default all.
         label: New names for recipes or parts of their labels, as `{"adamw": "AdamW"}` or `["adamw=AdamW"]`.
         pool_code: Treat runs that differ only in the code of a `_target_` as one recipe.
         out: A PDF, SVG or PNG file to write; by default none.
@@ -223,7 +225,10 @@ def plot(
     from llama_c4.studies.report.plotting.request import PlotRequest, list_label_options
 
     labels = list_label_options(label)
-    request = PlotRequest(x=x, y=y, hue=hue, style=style, column=column, ylim=ylim, labels=labels, pool_code=pool_code)
+    view = [arms] if isinstance(arms, str) else list(arms)
+    request = PlotRequest(
+        x=x, y=y, hue=hue, style=style, column=column, ylim=ylim, labels=labels, pool_code=pool_code, arms=view
+    )
     names = [folders] if isinstance(folders, (str, Path)) else folders
     paths = [Path(name).expanduser() for name in names]
     file = None if out is None else Path(out).expanduser()

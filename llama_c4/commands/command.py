@@ -163,6 +163,12 @@ def add_pool_code(parser: ArgumentParser) -> None:
     parser.add_argument("--pool-code", action="store_true", help=help_text)
 
 
+def add_arms(parser: ArgumentParser) -> None:
+    """Add `--arms`. Pass `args.arms` to `view.read_view`."""
+    help_text = "show only these arms of a study, compared with the first; the CIs stay adjusted for all arms"
+    parser.add_argument("--arms", action="append", default=[], metavar="ARM,ARM", help=help_text)
+
+
 def add_labels(parser: ArgumentParser) -> None:
     """Add `--label`. Pass `args.label` to `labels.rename_runs` or `study.rename_recipes`."""
     help_text = "rename a recipe or a part of its label, as in cautious=C-AdamW; repeatable"

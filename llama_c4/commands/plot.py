@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from argparse import ArgumentParser, Namespace
+from collections.abc import Sequence
 from pathlib import Path
 
-from llama_c4.commands.command import RUNS_HELP, Command, add_labels, add_pool_code, resolve_run_path
+from llama_c4.commands.command import RUNS_HELP, Command, add_arms, add_labels, add_pool_code, resolve_run_path
 
+_MAX_NAME_CHARS = 60
 _MAPPINGS = {
     "x": "tokens, steps, time, flops or bytes for curves; a setting or `parameters` for final values",
     "y": "a logged metric, such as train/loss, grad_norm or ema_loss; default: the validation loss",
@@ -21,8 +24,9 @@ def add_arguments(parser: ArgumentParser) -> None:
     for name, help_text in _MAPPINGS.items():
         parser.add_argument(f"--{name}", default="", metavar="METRIC" if name == "y" else "KEY", help=help_text)
     parser.add_argument("--ylim", nargs=2, type=float, metavar=("LOW", "HIGH"), help="range of the y axis")
-    help_text = "PDF, SVG or PNG file to write; default: plot.pdf"
-    parser.add_argument("--out", type=Path, default=Path("plot.pdf"), metavar="FILE", help=help_text)
+    help_text = "PDF, SVG or PNG file to write; default: plot.pdf, or plot-ARM-ARM.pdf with --arms"
+    parser.add_argument("--out", type=Path, metavar="FILE", help=help_text)
+    add_arms(parser)
     add_labels(parser)
     add_pool_code(parser)
 
@@ -32,9 +36,18 @@ def run(args: Namespace) -> int:
     from llama_c4.studies.report.plotting.request import PlotRequest
 
     mappings = {name: getattr(args, name) for name in _MAPPINGS}
-    request = PlotRequest(**mappings, ylim=args.ylim, labels=args.label, pool_code=args.pool_code)
-    plot_folders([resolve_run_path(path) for path in args.rest], request, args.out)
+    request = PlotRequest(**mappings, ylim=args.ylim, labels=args.label, pool_code=args.pool_code, arms=args.arms)
+    out = args.out or _name_figure(args.arms)
+    plot_folders([resolve_run_path(path) for path in args.rest], request, out)
     return 0
+
+
+def _name_figure(arms: Sequence[str]) -> Path:
+    """Name the default file after the arms of a view, so that it does not replace the whole study's figure."""
+    if not arms:
+        return Path("plot.pdf")
+    name = re.sub(r"\W+", "-", ",".join(arms))[:_MAX_NAME_CHARS]
+    return Path(f"plot-{name.strip('-')}.pdf")
 
 
 COMMANDS = [

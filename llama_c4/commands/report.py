@@ -9,6 +9,7 @@ from pathlib import Path
 from llama_c4.commands.command import (
     RUNS_HELP,
     Command,
+    add_arms,
     add_labels,
     add_pool_code,
     format_flag,
@@ -51,6 +52,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--noise", type=parse_positive_nats, metavar="NATS", help=help_text)
     add_pairing(parser)
     add_pool_code(parser)
+    add_arms(parser)
     add_labels(parser)
     add_table_options(parser)
 
@@ -65,6 +67,11 @@ def run(args: Namespace) -> int:
         reject_tuning_folders(paths)
     else:
         paths = [Path(path) for path in args.rest]
+    if args.arms:
+        raise ConfigError(
+            f"--arms: applies only to the results in the folder of one study of `llama-c4 tune`, not to "
+            f"{'--ask' if args.ask is not None else paths[0]}. Remove the option."
+        )
 
     is_campaign = len(paths) == 1 and (paths[0] / "campaign.yaml").is_file()
     if is_campaign and args.label:
@@ -84,6 +91,7 @@ def run(args: Namespace) -> int:
 def _report_tuning(args: Namespace, folder: Path) -> int:
     from llama_c4.launch.tune.report import print_results, refresh_results, write_report
     from llama_c4.launch.tune.results import results_to_json
+    from llama_c4.launch.tune.view import check_view_output, read_view
     from llama_c4.runtime.atomic_io import format_strict_json
 
     flags = []
@@ -104,8 +112,10 @@ def _report_tuning(args: Namespace, folder: Path) -> int:
     flags += [f"--format {name}" for name in args.format if name not in valid_formats]
     if flags:
         raise ConfigError(f"{', '.join(flags)}: has no effect on this report of a study. Remove it.")
+    if args.arms and args.out is not None:
+        check_view_output(folder, args.out, is_page=True)
 
-    results = refresh_results(folder)
+    results = read_view(folder, args.arms) if args.arms else refresh_results(folder)
     if args.out is not None:
         write_report(results, args.out, formats=args.format, labels=args.label)
         logger.info(f"wrote {args.out}, and its figures in {args.out.with_suffix('')}_figures")
@@ -186,6 +196,7 @@ REPORT = Command(
         "llama-c4 report outputs/demo --out outputs/demo/report.html",
         "llama-c4 report outputs/a outputs/b --out paper.md --format pdf",
         "llama-c4 report outputs/next --ask 'Does beta2 0.999 beat 0.98?'",
+        "llama-c4 report paper --arms mine,no_slow_momentum --out ablation.html",
         "llama-c4 report losses.csv --format latex",
     ],
     add_arguments,

@@ -25,7 +25,7 @@ def plot_folders(folders: Sequence[Path], request: PlotRequest, out: Path | None
         UserError: An option is invalid, or there is nothing to draw.
     """
     file_format = "" if out is None else _find_format(out)
-    chart = _build_chart(folders, request)
+    chart = _build_chart(folders, request, out)
     if request.ylim is not None:
         chart = limit_y_axis(chart, request.ylim)
     if out is not None:
@@ -42,11 +42,16 @@ def _find_format(out: Path) -> str:
     return file_format
 
 
-def _build_chart(folders: Sequence[Path], request: PlotRequest) -> Chart:
+def _build_chart(folders: Sequence[Path], request: PlotRequest, out: Path | None) -> Chart:
     if not folders:
         raise ConfigError("a figure needs at least one folder, such as outputs/demo.")
     study = next(filter(is_tuning_folder, folders), None)
     if study is None:
+        if request.arms:
+            raise ConfigError(
+                f"--arms: {folders[0]} is not the folder of a study of `llama-c4 tune`. Pass that folder, or remove "
+                "the option."
+            )
         return chart_folders(folders, request)
     if len(folders) > 1:
         raise ConfigError(
@@ -54,5 +59,8 @@ def _build_chart(folders: Sequence[Path], request: PlotRequest) -> Chart:
             f"{study / 'confirm'} (new seeds), {study / 'runs'} (tuning) or one size in them."
         )
     from llama_c4.launch.tune.figure import chart_study  # only a study needs Hydra
+    from llama_c4.launch.tune.view import check_view_output
 
+    if request.arms and out is not None:
+        check_view_output(study, out)
     return chart_study(study, request)

@@ -12,9 +12,9 @@ commands:
     -h]
   campaign: [--config-dir, --dry-run, --folder, --help, --on, --rate, -cd, -h]
   cancel: [--help, -h]
-  card: [--ask, --format, --help, --json, --label, --loss-column, --max-table-runs, --noise,
-    --out, --paired, --pool-code, --recipe-column, --seed-column, --status-column, --unpaired,
-    -h]
+  card: [--arms, --ask, --format, --help, --json, --label, --loss-column, --max-table-runs,
+    --noise, --out, --paired, --pool-code, --recipe-column, --seed-column, --status-column,
+    --unpaired, -h]
   collect: [--help, -h]
   compare: [--cache, --ema, --format, --help, --json, --label, --loss-column, --max-table-runs,
     --noise, --over, --paired, --pool-code, --recipe-column, --seed-column, --speedup, --status-column,
@@ -30,14 +30,15 @@ commands:
   generate: [--help, --seed, --temperature, --tokens, --top-k, --trust-code, --worker, -h]
   jobs: [--cancel, --help, -h]
   parity: [--config-dir, --help, --skip, -cd, -h]
-  plot: [--column, --help, --hue, --label, --out, --pool-code, --style, --x, --y, --ylim, -h]
+  plot: [--arms, --column, --help, --hue, --label, --out, --pool-code, --style, --x, --y, --ylim,
+    -h]
   preflight: [--config-dir, --config-name, --config-path, --help, --measure, --multirun, --on,
     --rate, -cd, -cn, -cp, -h, -m]
   prepare: [--config-dir, --config-name, --config-path, --fixed-set, --help, --verify, -cd,
     -cn, -cp, -h]
-  report: [--ask, --format, --help, --json, --label, --loss-column, --max-table-runs, --noise,
-    --out, --paired, --pool-code, --recipe-column, --seed-column, --status-column, --unpaired,
-    -h]
+  report: [--arms, --ask, --format, --help, --json, --label, --loss-column, --max-table-runs,
+    --noise, --out, --paired, --pool-code, --recipe-column, --seed-column, --status-column,
+    --unpaired, -h]
   response: [--cache, --ema, --format, --help, --json, --label, --loss-column, --max-table-runs,
     --noise, --over, --paired, --pool-code, --recipe-column, --seed-column, --speedup, --status-column,
     --tasks, --tie, --unpaired, -h]
@@ -205,7 +206,7 @@ imports:
   llama_c4:curves: [folders, pool_code]
   llama_c4:load: [cache_dir, device, ignore_hf_fields, path, revision, trust_code, worker]
   llama_c4:load_harness_model: [batch_size, context_length, model]
-  llama_c4:plot: [column, folders, hue, label, out, pool_code, style, x, y, ylim]
+  llama_c4:plot: [arms, column, folders, hue, label, out, pool_code, style, x, y, ylim]
   llama_c4:prepare: [config]
   llama_c4:recipes: [folder, pool_code]
   llama_c4:search_ladder: [bounds, budget, confirm, multiples, objective, parameters, slopes,

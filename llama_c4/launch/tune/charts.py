@@ -12,6 +12,7 @@ import numpy as np
 from llama_c4.config.formatting import format_compact
 from llama_c4.launch.tune.results import ArmResult, TuningResults
 from llama_c4.launch.tune.tables import Names, name_budget
+from llama_c4.launch.tune.view import describe_hidden_arms
 from llama_c4.studies.descriptions import format_confidence
 from llama_c4.studies.report.plotting.axis_names import name_setting
 from llama_c4.studies.report.plotting.chart import OTHER_STYLE, Chart, Series
@@ -21,7 +22,6 @@ from llama_c4.studies.report.plotting.notes import describe_omissions
 from llama_c4.studies.report.plotting.palette import (
     DASHES,
     MARKERS,
-    NUM_HUES,
     LineStyle,
     get_line_style,
     get_ordered_style,
@@ -53,23 +53,28 @@ def build_tuning_charts(results: TuningResults, names: Names) -> list[Chart]:
         if row.speedup and row.speedup.ratio:
             speedups.append(_Point(row, row.speedup.ratio, row.speedup.low or math.nan, row.speedup.high or math.nan))
 
-    baseline = names[results.tuning.baseline]
+    reference = names[results.reference]
     level = format_confidence([row.contrast for row in results.rows if row.contrast])
     intervals = f"approximate, pointwise {level} CIs"
-    caption = f"Loss of {baseline} minus each arm's, on new seeds, with {intervals}. Above zero, the arm is better."
-    gain = Plot("gain", f"Gain over {baseline}", f"loss reduction (nats, {level} CI)", caption, ())
-    caption = f"The tokens that {baseline} needs for an arm's loss, divided by the arm's, with {intervals}."
-    speedup = Plot("speedup", f"Speedup over {baseline}", f"speedup in tokens ({level} CI)", caption, ())
-    compared = [row for row in results.rows if row.arm != results.tuning.baseline]
-    gain_notes = _describe_missing(results, names, compared, gains, "no result")
+    caption = f"Loss of {reference} minus each arm's, on new seeds, with {intervals}. Above zero, the arm is better."
+    gain = Plot("gain", f"Gain over {reference}", f"loss reduction (nats, {level} CI)", caption, ())
+    caption = f"The tokens that {reference} needs for an arm's loss, divided by the arm's, with {intervals}."
+    speedup = Plot("speedup", f"Speedup over {reference}", f"speedup in tokens ({level} CI)", caption, ())
+    compared = [row for row in results.rows if row.arm != results.reference]
+    with_loss = [row for row in compared if row.loss is not None]
+    without_loss = [row for row in compared if row.loss is None]
+    gain_notes = _describe_missing(results, names, without_loss, gains, "no result")
+    gain_notes += _describe_missing(results, names, with_loss, gains, f"no comparison with {reference}")
+    gain_notes += describe_hidden_arms(results)
     speedup_notes = _describe_missing(results, names, compared, speedups, "no estimate")
+    speedup_notes += describe_hidden_arms(results)
     charts = [
-        _add_baseline(_chart_by_size(gain, results, names, gains, gain_notes), 0.0, baseline),
-        _add_baseline(_chart_by_size(speedup, results, names, speedups, speedup_notes), 1.0, baseline),
+        _add_reference(_chart_by_size(gain, results, names, gains, gain_notes), 0.0, reference),
+        _add_reference(_chart_by_size(speedup, results, names, speedups, speedup_notes), 1.0, reference),
     ]
     if len({name_budget(results, point.row.stage) for point in gains}) > 1:
-        by_budget = replace(gain, name="gain-budget", title=f"Gain over {baseline} against the token budget")
-        charts.insert(0, _add_baseline(_chart_by_budget(by_budget, results, names, gains, gain_notes), 0.0, baseline))
+        by_budget = replace(gain, name="gain-budget", title=f"Gain over {reference} against the token budget")
+        charts.insert(0, _add_reference(_chart_by_budget(by_budget, results, names, gains, gain_notes), 0.0, reference))
     for key in results.tuning.search.keys:
         name = name_setting(key)
         optima = []
@@ -99,7 +104,7 @@ def name_row(results: TuningResults, names: Names, row: ArmResult) -> str:
 def assign_line_styles(
     names: Names, rows: Sequence[ArmResult], variants: Mapping[str, str]
 ) -> tuple[list[LineStyle], Legend]:
-    """Return each row's style, and the legend. An arm has the same colour in all figures.
+    """Return each row's style, and the legend. An arm has the same colour in all figures and views.
 
     Args:
         variants: Stage → the label that dashes and markers follow, such as its size.
@@ -109,7 +114,8 @@ def assign_line_styles(
     labels = list(dict.fromkeys(variants[row.stage] for row in rows))
     if len(labels) < 2:
         return [arm_styles[row.arm] for row in rows], [(arm_styles[arm], names[arm]) for arm in arms]
-    if len(names) > NUM_HUES:  # colours repeat, so the legend needs an entry per line
+    colours = {arm_styles[arm].colour for arm in arms}
+    if len(colours) < len(arms):  # colours repeat, so the legend needs an entry per line
         lines = [f"{names[row.arm]}, {variants[row.stage]}" for row in rows]
         line_styles = {line: get_line_style(index) for index, line in enumerate(dict.fromkeys(lines))}
         return [line_styles[line] for line in lines], [(style, line) for line, style in line_styles.items()]
@@ -123,6 +129,24 @@ def assign_line_styles(
     return styles, legend
 
 
+def apply_arm_colours(chart: Chart, results: TuningResults) -> Chart:
+    """If each colour of a chart stands for one arm, use the colours of the study's other figures."""
+    arm_colours = {arm: get_line_style(index).colour for index, arm in enumerate(results.tuning.definition.arms)}
+    pairs = set()
+    for series in chart.series:
+        pairs |= {(series.style.colour, run.study_role.arm) for run in series.runs if run.study_role is not None}
+    colours = {old: arm_colours[arm] for old, arm in pairs if arm in arm_colours}
+    is_one_to_one = len(set(colours.values())) == len(pairs) == len({series.style.colour for series in chart.series})
+    if not is_one_to_one:
+        return chart
+
+    def recolour(style: LineStyle) -> LineStyle:
+        return replace(style, colour=colours.get(style.colour, style.colour))
+
+    lines = [replace(series, style=recolour(series.style)) for series in chart.series]
+    return replace(chart, series=lines, legend=[(recolour(style), label) for style, label in chart.legend])
+
+
 def _describe_missing(
     results: TuningResults, names: Names, rows: Sequence[ArmResult], points: Sequence[_Point], reason: str
 ) -> list[str]:
@@ -133,8 +157,11 @@ def _describe_missing(
 
 def _describe_sizes(results: TuningResults, names: Names, points: Sequence[_Point]) -> list[str]:
     """State by how much the arms' models differ from the sizes in a figure, which are the baseline's."""
+    rows = [point.row for point in points]
+    stages = {row.stage for row in rows}
+    reference_rows = [row for row in results.rows if row.arm == results.reference and row.stage in stages]
     excesses: dict[str, list[float]] = {}
-    for row, *_ in points:
+    for row in (*reference_rows, *rows):
         size = results.tuning.stages[row.stage].parameters
         if row.parameters is not None and row.parameters != size:
             excesses.setdefault(row.arm, []).append(row.parameters / size - 1)
@@ -151,7 +178,7 @@ def _chart_by_size(
     plot: Plot, results: TuningResults, names: Names, points: Sequence[_Point], notes: Sequence[str]
 ) -> Chart:
     """Chart values against the size, with a line per arm and token budget."""
-    sizes = {name: stage.parameters for name, stage in results.tuning.stages.items()}
+    sizes = {name: stage.parameters for name, stage in results.stages.items()}
     budgets = {name: name_budget(results, name) or "1× tokens" for name in sizes}
     chart = _chart_points(replace(plot, x="parameters"), names, points, positions=sizes, variants=budgets)
     return replace(chart, notes=[*notes, *_describe_sizes(results, names, points)])
@@ -161,7 +188,7 @@ def _chart_by_budget(
     plot: Plot, results: TuningResults, names: Names, points: Sequence[_Point], notes: Sequence[str]
 ) -> Chart:
     """Chart values against the token budget, in the unit of the study's settings, with a line per arm and size."""
-    stages = results.tuning.stages
+    stages = results.stages
     ratios = {}
     for name in stages:
         training = results.study.templates[name, results.tuning.baseline].start.training
@@ -200,7 +227,7 @@ def _chart_points(
     return Chart(plot, series, legend, name_setting(plot.x), is_x_log=True, x_ticks=ticks)
 
 
-def _add_baseline(chart: Chart, height: float, label: str) -> Chart:
+def _add_reference(chart: Chart, height: float, label: str) -> Chart:
     if not chart.series:
         return chart
     positions = sorted(chart.x_ticks or ())

@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.config.formatting import format_compact, quote_path
-from llama_c4.launch.tune.charts import assign_line_styles, build_tuning_charts, name_row
-from llama_c4.launch.tune.results import TuningResults, collect_results, read_runs
-from llama_c4.launch.tune.storage import read_study
+from llama_c4.launch.tune.charts import apply_arm_colours, assign_line_styles, build_tuning_charts, name_row
+from llama_c4.launch.tune.results import TuningResults, read_runs
 from llama_c4.launch.tune.tables import Names, name_arms, name_budget
+from llama_c4.launch.tune.view import read_view
 from llama_c4.studies.report.plotting.chart import Chart, add_curves, start_series
 from llama_c4.studies.report.plotting.curves import group_by_line
 from llama_c4.studies.report.plotting.notes import describe_omissions
-from llama_c4.studies.report.plotting.palette import LineStyle, get_line_style
-from llama_c4.studies.report.plotting.request import PlotRequest, chart_folders, check_has_data
+from llama_c4.studies.report.plotting.request import PlotRequest, chart_runs, check_has_data
 from llama_c4.studies.report.plotting.selection import build_plot, resolve_x_alias
 from llama_c4.studies.report.plotting.spec import PROGRESS_LABELS
 from llama_c4.studies.results.dynamics_records import load_dynamics
+from llama_c4.studies.results.labels import rename_runs
+from llama_c4.studies.results.run_summary import read_folders
 
 _BUDGET_KEYS = ("training.tokens_per_parameter", "training.total_tokens")
 _TUNING_NOTE = "Tuning runs, on one seed."
@@ -33,7 +33,7 @@ def chart_study(folder: Path, request: PlotRequest) -> Chart:
     """
     if request.pool_code:
         raise ConfigError("--pool-code: has no effect on the figure of a study. Remove it.")
-    results = collect_results(read_study(folder))
+    results = read_view(folder, request.arms)
     x = resolve_x_alias(request.x)
     searched_key = next((key for key in results.tuning.search.keys if _is_spelling(x, key)), None)
     has_mapping = bool(request.hue or request.style or request.column)
@@ -44,36 +44,28 @@ def chart_study(folder: Path, request: PlotRequest) -> Chart:
     if not has_mapping and not request.y:
         charts = build_tuning_charts(results, name_arms(results, request.labels))
         if not x:
-            return _select_main_chart(folder, charts)
+            return _select_main_chart(results, charts)
         chart_name = _name_chart(x, searched_key)
         for chart in charts:
             if chart.plot.name == chart_name:
                 return chart
     if searched_key is not None:
-        chart = chart_folders([folder / "runs"], request)
-        chart = replace(chart, notes=[*chart.notes, _TUNING_NOTE])
-    else:
-        _check_is_confirmed(results)
-        chart = chart_folders([folder / "confirm"], request)
-    return _apply_arm_colours(chart, list(results.tuning.definition.arms))
+        chart = _chart_runs(results, folder / "runs", request)
+        return replace(chart, notes=[*chart.notes, _TUNING_NOTE])
+    _check_is_confirmed(results)
+    return _chart_runs(results, folder / "confirm", request)
 
 
-def _apply_arm_colours(chart: Chart, arms: Sequence[str]) -> Chart:
-    """If each colour of a chart stands for one arm, use the colours of the study's other figures."""
-    arm_colours = {arm: get_line_style(index).colour for index, arm in enumerate(arms)}
-    pairs = set()
-    for series in chart.series:
-        pairs |= {(series.style.colour, run.study_role.arm) for run in series.runs if run.study_role is not None}
-    colours = {old: arm_colours[arm] for old, arm in pairs if arm in arm_colours}
-    is_one_to_one = len(set(colours.values())) == len(pairs) == len({series.style.colour for series in chart.series})
-    if not is_one_to_one:
-        return chart
-
-    def recolour(style: LineStyle) -> LineStyle:
-        return replace(style, colour=colours.get(style.colour, style.colour))
-
-    lines = [replace(series, style=recolour(series.style)) for series in chart.series]
-    return replace(chart, series=lines, legend=[(recolour(style), label) for style, label in chart.legend])
+def _chart_runs(results: TuningResults, parent: Path, request: PlotRequest) -> Chart:
+    """Chart the runs below a folder of the study, without those of the arms that a view omits."""
+    runs = rename_runs(read_folders([parent]), request.labels)
+    if results.view:
+        run_names = {name for key, name in results.ledger.names.items() if key.arm in results.view}
+        recipes = {run.recipe for run in runs if run.path.name in run_names}
+        runs = [run for run in runs if run.recipe in recipes]  # with any seeds that the user has added
+        if not runs:
+            raise DataError(f"{parent}: has no runs of these --arms. Follow the study with `llama-c4 status`.")
+    return apply_arm_colours(chart_runs(runs, request), results)
 
 
 def _is_spelling(name: str, key: str) -> bool:
@@ -90,9 +82,12 @@ def _name_chart(x: str, searched_key: str | None) -> str | None:
     return "gain" if x == "parameters" else None
 
 
-def _select_main_chart(folder: Path, charts: list[Chart]) -> Chart:
+def _select_main_chart(results: TuningResults, charts: list[Chart]) -> Chart:
     if not charts:
-        raise DataError(f"{folder}: no size is tuned yet. Follow the study with `llama-c4 status`.")
+        scope = " for these --arms" if results.view else ""
+        raise DataError(
+            f"{results.study.folder}: no size is tuned yet{scope}. Follow the study with `llama-c4 status`."
+        )
     chart = charts[0]
     if chart.plot.name.startswith("loss-"):
         return replace(chart, notes=[*chart.notes, _TUNING_NOTE])
@@ -102,9 +97,10 @@ def _select_main_chart(folder: Path, charts: list[Chart]) -> Chart:
 def _check_is_confirmed(results: TuningResults) -> None:
     folder = results.study.folder
     if not any(read_runs(results.ledger, row.runs) for row in results.rows):
+        scope = " among these --arms" if results.view else ""
         raise DataError(
-            f"{folder}: has no finished arm with runs on new seeds. Follow the study with `llama-c4 status`, or plot "
-            f"its tuning runs in {quote_path(folder / 'runs')}."
+            f"{folder}: has no finished arm with runs on new seeds{scope}. Follow the study with `llama-c4 status`, "
+            f"or plot its tuning runs in {quote_path(folder / 'runs')}."
         )
 
 
@@ -114,7 +110,7 @@ def _chart_curves(results: TuningResults, names: Names, x: str, y: str) -> Chart
     FLOPs are comparable across sizes, which then share one panel. On any other axis, each size has a panel.
     """
     _check_is_confirmed(results)
-    stages = results.tuning.stages
+    stages = results.stages
     is_across_sizes = x == "flops"
     sizes = {name: f"{format_compact(stage.parameters)} parameters" for name, stage in stages.items()}
     budgets = {name: name_budget(results, name) or "1× tokens" for name in stages}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Collection, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from llama_c4.config.formatting import escape_control_characters, format_count
@@ -25,7 +26,7 @@ from llama_c4.storage.checkpoint.run_folder import OLD_LABEL
 from llama_c4.storage.metrics import records
 from llama_c4.studies.document import Block, Bullets, Code, Paragraph, Section
 from llama_c4.studies.report.private_paths import hide_paths
-from llama_c4.studies.results.run_summary import RunSummary
+from llama_c4.studies.results.run_summary import RunSummary, merge_runs
 from llama_c4.studies.run_table import sort_by_rank
 from llama_c4.studies.table_formats import print_table, render_wrapped
 
@@ -45,6 +46,7 @@ def refresh_results(folder: Path) -> TuningResults:
 
 def store_results(results: TuningResults, *, creates_report: bool = False) -> None:
     """Write the files that are derived from the results. The report is rewritten only if they have changed."""
+    assert not results.view, "the study's files cover all of its arms"
     study = results.study
     store_second_study(results)
     comparison = results_to_json(results)
@@ -107,7 +109,7 @@ def write_report(
     results: TuningResults, out: Path, *, formats: Collection[str] = (), labels: Sequence[str] = ()
 ) -> None:
     """Write the report with its figures; see `write_campaign_report`."""
-    from llama_c4.launch.tune.charts import build_tuning_charts
+    from llama_c4.launch.tune.charts import apply_arm_colours, build_tuning_charts
     from llama_c4.studies.report.html import Opening, write_page
 
     study = results.study
@@ -125,9 +127,11 @@ def write_report(
         if lines := [*study.list_notes(arm), *study.list_differences(arm, results.reference)]:
             differences.append(Section(names[arm], [Bullets(lines)], is_open=len(lines) <= _MAX_OPEN_DIFFERENCES))
     if differences:
-        note = Paragraph(f"{COMPARISON_FILE} also lists the settings that only follow from these choices.", "muted")
+        source = "With the same --arms, llama-c4 report --json" if results.view else COMPARISON_FILE
+        note = Paragraph(f"{source} also lists the settings that only follow from these choices.", "muted")
         sections.append(Section(f"Differences from {names[results.reference]}", [*differences, note]))
-    runs = _select_featured_runs(results)
+    renames = {arm: name for arm, name in names.items() if name != arm}
+    runs = [replace(run, renames=renames) for run in _select_featured_runs(results)]
     if runs:
         parent = "/".join(runs[0].path.parts[-3:-1])
         sections.append(
@@ -141,7 +145,7 @@ def write_report(
         sections=sections,
         is_ranked=True,
     )
-    write_page(sort_by_rank(runs), out, opening, formats=formats)
+    write_page(sort_by_rank(runs), out, opening, formats=formats, restyle=partial(apply_arm_colours, results=results))
 
 
 def _select_featured_runs(results: TuningResults) -> list[RunSummary]:
@@ -151,8 +155,9 @@ def _select_featured_runs(results: TuningResults) -> list[RunSummary]:
         if key.role == "tuning" and key.arm in results.arms:
             groups.setdefault((key.stage, "tuning"), []).append(key)
     for row in results.rows:
-        groups.setdefault((row.stage, "confirm"), []).extend(row.runs)
+        if results.reference in results.stages[row.stage].axes:
+            groups.setdefault((row.stage, "confirm"), []).extend(row.runs)
     for keys in reversed(groups.values()):
         if runs := read_runs(results.ledger, keys):
-            return runs
+            return merge_runs(runs)  # names them by their arms
     return []

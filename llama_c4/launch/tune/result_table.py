@@ -11,6 +11,7 @@ from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_compact, forma
 from llama_c4.launch.tune.results import ArmResult, TuningResults
 from llama_c4.launch.tune.tables import Names
 from llama_c4.launch.tune.timing import describe_hardware
+from llama_c4.launch.tune.view import describe_hidden_arms, describe_missing_speedups
 from llama_c4.studies.descriptions import build_estimate_cell, drop_redundant_columns, format_confidence
 from llama_c4.studies.document import Cell, Number, Span, Table, Text
 from llama_c4.studies.report.plotting.axis_names import name_setting
@@ -66,7 +67,7 @@ def build_results_table(results: TuningResults, names: Names) -> Table:
         ("speedup in tokens", "number"),
         ("speedup in time", "number"),
     ]
-    notes = [*_list_notes(results, names[results.reference]), *_describe_optimizer_states(results, names)]
+    notes = [*_list_notes(results, names), *_describe_optimizer_states(results, names)]
     size_note = "Size: parameters"
     if not has_budgets:
         tokens = ", ".join(format_compact(stage.tokens) for stage in results.stages.values())
@@ -167,9 +168,10 @@ def _find_usual_hardware(results: TuningResults) -> str:
     return mode(hardware) if hardware else ""
 
 
-def _list_notes(results: TuningResults, reference: str) -> list[str]:
+def _list_notes(results: TuningResults, names: Names) -> list[str]:
     """Define the columns and state their limits, briefly enough for a paper."""
     tuning = results.tuning
+    reference = names[results.reference]
     notes = []
     if seed_counts := sorted({len(row.runs) for row in results.rows if row.runs}):
         seeds = " or ".join(map(str, seed_counts))
@@ -185,6 +187,7 @@ def _list_notes(results: TuningResults, reference: str) -> list[str]:
             f"Difference: from {reference}. CIs are approximate{scope} and cover seeds ({tests}, Tukey-adjusted) and "
             "tuning error."
         )
+    notes += describe_hidden_arms(results)
     extended = [stage for stage in results.stages.values() if stage.confidence != DEFAULT_CONFIDENCE]
     if extended:
         level = f"{max(stage.confidence for stage in extended):.0%}"
@@ -202,6 +205,7 @@ def _list_notes(results: TuningResults, reference: str) -> list[str]:
         if any(row.time_speedup and not row.time_speedup.note for row in results.rows):
             note += "; CIs in time ignore other hardware, implementations and uneven load"
         notes.append(f"{note}.")
+    notes += describe_missing_speedups(results, names[tuning.baseline])
     return notes
 
 
@@ -243,7 +247,7 @@ def build_csv_table(results: TuningResults, names: Names) -> Table:
     header = ["size", "arm", "parameters", "tokens", *tuning.search.keys, "loss", "difference", "CI low", "CI high"]
     header += ["speedup", "speedup low", "speedup high", "bytes sent", "remarks"]
     header += ["training seconds", "time speedup", "time speedup low", "time speedup high", "optimizer state bytes"]
-    return drop_redundant_columns(Table(header, rows, _list_notes(results, names[results.reference])))
+    return drop_redundant_columns(Table(header, rows, _list_notes(results, names)))
 
 
 def _split_speedup(speedup: Speedup) -> list[Cell]:

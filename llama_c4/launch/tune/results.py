@@ -366,10 +366,13 @@ def results_to_json(results: TuningResults) -> dict[str, Any]:
         cost = results.compute_tuning_cost(arm)
         varied = study.list_differences(arm, results.reference, is_complete=True)
         arms.append({"name": arm, "tuning_cost": cost, "varied": varied, "notes": study.list_notes(arm)})
-    return {
+    comparison: dict[str, Any] = {
         "campaign": study.tuning.definition.name,
         "finished": results.is_finished,
         "arms": arms,
         "varied_with_size": describe_ladder_settings(list_ladder_settings(study)),
         "results": rows,
     }
+    if results.view:
+        comparison["view"] = {"reference": results.reference, "adjusted_for": list(study.tuning.definition.arms)}
+    return comparison

@@ -11,6 +11,11 @@ _COMMENT_START = "<!-- figure files:"
 _PAGE_SIGNATURE = "default-src 'none'; style-src 'unsafe-inline'; img-src data:"
 
 
+def locate_figures(report: Path) -> Path:
+    """Return the folder of a report's figure files."""
+    return report.with_name(f"{report.stem}_figures")
+
+
 def format_figure_comment(figures: Mapping[Path, bytes]) -> str:
     """Format the comment with the figure files' digests that ends a report, in HTML or Markdown."""
     digests = [_compute_digest(path, content) for path, content in figures.items()]

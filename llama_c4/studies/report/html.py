@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from importlib import resources
@@ -15,7 +15,7 @@ from llama_c4.studies.descriptions import format_list
 from llama_c4.studies.document import Block, Bullets, Paragraph, Section, element, to_html, to_markdown
 from llama_c4.studies.question import read_question
 from llama_c4.studies.report.answer import build_answer
-from llama_c4.studies.report.figure_files import find_figure_files, format_figure_comment
+from llama_c4.studies.report.figure_files import find_figure_files, format_figure_comment, locate_figures
 from llama_c4.studies.report.figures import build_chart_figure, render_legend_key
 from llama_c4.studies.report.interactive import read_scripts
 from llama_c4.studies.report.plotting.catalog import LOSS_PLOT, TRAIN_LOSS_PLOT, select_plots
@@ -118,7 +118,14 @@ def write_report(
     write_page(runs, out, opening, formats=formats)
 
 
-def write_page(runs: Sequence[RunSummary], out: Path, opening: Opening, *, formats: Collection[str] = ()) -> None:
+def write_page(
+    runs: Sequence[RunSummary],
+    out: Path,
+    opening: Opening,
+    *,
+    formats: Collection[str] = (),
+    restyle: Callable[[Chart], Chart] | None = None,
+) -> None:
     """Write the report to `out` and the figures to the sibling folder `<out.stem>_figures`.
 
     All figures are rendered first and the files are replaced together, so a failure leaves an earlier report intact.
@@ -128,6 +135,7 @@ def write_page(runs: Sequence[RunSummary], out: Path, opening: Opening, *, forma
         runs: The runs, best first; they may still be training. Without runs, the report has only its opening.
         out: The HTML file, or a Markdown file if it ends in `.md`.
         formats: Figure formats to write in addition to PNG: `svg` and `pdf`.
+        restyle: Gives each chart of the runs the colours of the opening's charts.
 
     Raises:
         TrainingError: The files cannot be written.
@@ -143,11 +151,13 @@ def write_page(runs: Sequence[RunSummary], out: Path, opening: Opening, *, forma
     opening_plot_names = [chart.plot.name for chart in opening.charts]
     plots = select_plots(plotted_runs) if runs else []
     charts = [build_chart(plot, plotted_runs) for plot in plots if plot.name not in opening_plot_names]
+    if restyle is not None:
+        charts = [restyle(chart) for chart in charts]
     # The figures' text cannot be changed once they are drawn.
     charts = hide_paths(charts)
     opening = hide_paths(opening)
 
-    folder = out.with_name(f"{out.stem}_figures")
+    folder = locate_figures(out)
     earlier_files = find_figure_files(out, folder)
     contents = {}
     for chart in (*opening.charts, *charts):

@@ -1,31 +1,9 @@
 """The figures that `plot` draws for a study's folder."""
 
-import json
-from pathlib import Path
-
 import pytest
 
-from llama_c4.launch.figure import plot_folders
 from llama_c4.model.family import get_family
-from llama_c4.studies.report.plotting.request import PlotRequest
-from tests.launch.tune.study_folder import read_rows
-
-
-def write_curves():
-    """Give every run two validations, and a training time of one second per token."""
-    for file in Path("study").rglob("result.json"):
-        result = json.loads(file.read_text())
-        tokens, loss = result["total_targets"], result["loss"]
-        records = [
-            {"kind": "validation", "targets": tokens // 2, "loss": loss + 0.5},
-            {"kind": "train", "targets": tokens, "loss": loss, "training_seconds": tokens},
-            {"kind": "validation", "targets": tokens, "loss": loss},
-        ]
-        file.with_name("metrics.jsonl").write_text("".join(json.dumps(record) + "\n" for record in records))
-
-
-def chart_of(**options):
-    return plot_folders([Path("study")], PlotRequest(**options), None)
+from tests.launch.tune.study_folder import chart_of, read_rows, write_curves
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ from llama_c4.studies.report.plotting.selection import build_plot
 from llama_c4.studies.results.dynamics_records import load_dynamics
 from llama_c4.studies.results.labels import rename_runs
 from llama_c4.studies.results.pooling import list_pooling_warnings
-from llama_c4.studies.results.run_summary import read_folders
+from llama_c4.studies.results.run_summary import RunSummary, read_folders
 
 logger = get_logger(__name__)
 
@@ -31,6 +31,7 @@ class PlotRequest:
     ylim: Sequence[float] | None = None
     labels: Sequence[str] = ()
     pool_code: bool = False
+    arms: Sequence[str] = ()
 
 
 def list_label_options(label: Mapping[str, str] | Sequence[str]) -> list[str]:
@@ -47,9 +48,13 @@ def chart_folders(folders: Sequence[Path], request: PlotRequest) -> Chart:
         UserError: An option is invalid, or the runs have nothing to draw.
     """
     runs = read_folders(folders, pool_code=request.pool_code)
+    return chart_runs(rename_runs(runs, request.labels), request)
+
+
+def chart_runs(runs: Sequence[RunSummary], request: PlotRequest) -> Chart:
+    """Chart runs that already have the request's labels; see `chart_folders`."""
     if request.y:
         runs = [load_dynamics(run) for run in runs]
-    runs = rename_runs(runs, request.labels)
     plot = build_plot(runs, x=request.x, y=request.y, hue=request.hue, style=request.style, column=request.column)
     chart = build_chart(plot, runs)
     check_has_data(chart)
