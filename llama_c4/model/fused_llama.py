@@ -42,7 +42,7 @@ from llama_c4.runtime.torch_internals import SkipIfMissing
 
 LLAMA_MODULE = "llama_c4.model.llama"
 """The module whose classes the fast path implements. Subclasses and the classes of a copy of that file differ."""
-LLAMA_DIGEST = "1e01e56f6bffa0bafb71b728665c97577da05af8857281c9f0cabfcd8023bf7a"
+LLAMA_DIGEST = "57046b027f5b223038822f3f0fcd0c92f94a12c67c9d5c61eb55bf0efc9cfbef"
 """`hash_source` of the version of that module that the fast path implements. Any other version runs its modules."""
 SUBMODULES: Mapping[str, Mapping[str, str]] = {
     "Llama": {"embedding": "Embedding", "layers": "ModuleList", "norm": "RMSNorm", "rotary": "RotaryTable"},

@@ -31,7 +31,7 @@ from llama_c4.config.architecture import check_attention_settings, get_head_size
 from llama_c4.config.parametrization import RESIDUAL_PROJECTIONS, compute_factors
 from llama_c4.config.schema import LlamaConfig, Role, RopeScalingConfig
 from llama_c4.config.validation.dependent_keys import check_dependent_keys
-from llama_c4.model.fused_llama import LLAMA_DIGEST, FusedLlama
+from llama_c4.model.fused_llama import LLAMA_DIGEST, LLAMA_MODULE, FusedLlama
 from llama_c4.model.language_model import FastPath, LinearHeadModel, cast_module
 from llama_c4.model.ops.attention import (
     CausalAttention,
@@ -48,7 +48,8 @@ from llama_c4.runtime.user_code.syntax import hash_source
 
 MAX_ROPE_POSITIONS = 2**17
 """Most positions in a stored RoPE table. The limit of a Hugging Face model can be far beyond any length in use."""
-_SOURCE = Path(__file__).read_bytes()  # read at import, because a later edit does not change the code that runs
+# Read at import, because a later edit does not change the code that runs. A copy, as in a notebook, may have no file.
+_SOURCE = Path(__file__).read_bytes() if __name__ == LLAMA_MODULE else None
 
 
 class RMSNorm(nn.Module):
@@ -257,7 +258,7 @@ class Llama(LinearHeadModel):
         products: The dtype of matmuls under autocast. Defaults to `dtype`. If `attention` names a specific kernel,
             that kernel is tested with this dtype, and is used only for inputs of this dtype.
         recompute: Enables activation checkpointing.
-        fast_path: A faster implementation of `hidden`, for losses and generation. Ignored if this file is edited.
+        fast_path: A faster implementation of `hidden`, for losses and generation. Ignored if `is_edited()`.
         initialize: False leaves the parameters uninitialized, for a caller that loads a checkpoint next.
 
     Raises:
@@ -376,8 +377,8 @@ class Llama(LinearHeadModel):
 
 
 def is_edited() -> bool:
-    """Check whether this file differs from the one that the fast path implements. Comments and layout do not count."""
-    return hash_source(_SOURCE) != LLAMA_DIGEST
+    """Check whether this is a copy or an edit of the file that the fast path implements, except for its comments."""
+    return _SOURCE is None or hash_source(_SOURCE) != LLAMA_DIGEST
 
 
 def _allocate(model: Llama, device: torch.device, dtype: torch.dtype) -> None:

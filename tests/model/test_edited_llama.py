@@ -1,5 +1,7 @@
 """An edited `model/llama.py` runs its plain modules, with the values that their constructors assign."""
 
+from pathlib import Path
+
 import pytest
 import torch
 
@@ -88,3 +90,15 @@ def test_added_buffers_keep_their_values_in_a_model_that_loads_weights(monkeypat
     assert block.saved.item() == 0.5 and block.saved.dtype == torch.float64
     assert torch.equal(block.unsaved, build().layers[0].unsaved)
     assert not matches_packed_workers(CONFIG)
+
+
+@pytest.mark.parametrize("names", [{"__name__": "__main__"}, {"__name__": "my_llama", "__file__": "deleted.py"}])
+def test_copy_without_a_file_builds_the_same_model_and_keeps_its_edits(names):
+    last = "self.ffn = SwiGLU(config)"
+    source = Path(llama.__file__).read_text().replace(last, f"{last}; self.gate = nn.Parameter(torch.full((1,), 0.5))")
+    copy = dict(names)
+    exec(source, copy)
+    model = copy["build_model"](CONFIG, seed=0, dtype=torch.float64)
+    assert model.layers[0].gate.item() == 0.5 and not model.can_use_fast_path()
+    tokens = torch.arange(16).view(1, 16)
+    torch.testing.assert_close(model(tokens), build()(tokens), rtol=0, atol=0)
