@@ -17,13 +17,13 @@ _LENGTH = 8
 _CPU = torch.device("cpu")
 
 
-def matches_packed_workers(config: LlamaConfig) -> bool:
-    """Check that the modules give each worker the logits of a single model, although `worker_axis` replaces some."""
+def find_worker_mismatch(config: LlamaConfig) -> str | None:
+    """Return why a worker lacks the logits of a single model, as `worker_axis` replaces some modules; else None."""
     with default_torch_modes(), fork_global_generators(0, "edited llama", device=_CPU):
         try:
             return _compare_with_workers(_shrink(config))
-        except Exception:  # an edit may add a parameter or assume the real sizes
-            return False
+        except Exception as error:  # an edit may add a parameter or assume the real sizes
+            return f"a toy model raises {type(error).__name__}: {error}"
 
 
 def _shrink(config: LlamaConfig) -> LlamaConfig:
@@ -44,13 +44,17 @@ def _shrink(config: LlamaConfig) -> LlamaConfig:
     )
 
 
-def _compare_with_workers(config: LlamaConfig) -> bool:
+def _compare_with_workers(config: LlamaConfig) -> str | None:
     model = build_model(config, seed=0, device=_CPU, dtype=torch.float64)
-    if model.state_dict().keys() != dict(model.named_parameters()).keys():  # a saved buffer gets no worker axis
-        return False
+    parameters = dict(model.named_parameters())
+    buffers = [name for name in model.state_dict() if name not in parameters]
+    if buffers:
+        return f"the saved buffer {buffers[0]} gets no worker axis"
 
     workers = build_model(config, seed=0, device=_CPU, dtype=torch.float64, num_workers=2)
     tokens = torch.arange(_LENGTH).view(1, _LENGTH)
     expected = model(tokens)  # [1, T, V]
     worker_logits = workers(tokens.expand(2, 1, _LENGTH))  # [2, 1, T, V]
-    return all((logits - expected).norm() <= TOLERANCE * expected.norm() for logits in worker_logits)
+    if all((logits - expected).norm() <= TOLERANCE * expected.norm() for logits in worker_logits):
+        return None
+    return "a worker's logits differ from a single model's"

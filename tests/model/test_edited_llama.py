@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from llama_c4.model import llama
-from llama_c4.model.edited_llama import matches_packed_workers
+from llama_c4.model.edited_llama import find_worker_mismatch
 from llama_c4.model.family import get_family
 from llama_c4.model.fused_llama import LLAMA_DIGEST
 from llama_c4.runtime.user_code.syntax import hash_source
@@ -89,7 +89,13 @@ def test_added_buffers_keep_their_values_in_a_model_that_loads_weights(monkeypat
     block = build(initialize=False).layers[0]
     assert block.saved.item() == 0.5 and block.saved.dtype == torch.float64
     assert torch.equal(block.unsaved, build().layers[0].unsaved)
-    assert not matches_packed_workers(CONFIG)
+    assert "layers.0.saved" in find_worker_mismatch(CONFIG)
+
+
+def test_mismatch_with_packed_workers_names_the_exception(monkeypatch):
+    assert find_worker_mismatch(CONFIG) is None
+    add_to_block(monkeypatch, "self.width = {512: 4}[config.hidden_size]")
+    assert "KeyError: 16" in find_worker_mismatch(CONFIG)
 
 
 @pytest.mark.parametrize("names", [{"__name__": "__main__"}, {"__name__": "my_llama", "__file__": "deleted.py"}])

@@ -75,5 +75,5 @@ def test_packed_workers_train_an_edit_or_reject_it(micro_cache, tmp_path, monkey
     edit_llama(monkeypatch, *SQUARED_RELU)
     assert train("edited") != pytest.approx(original, rel=1e-5)
     edit_llama(monkeypatch, *NORM_EPSILON)
-    with pytest.raises(ConfigError, match=r"worker_axis\.py"):
+    with pytest.raises(ConfigError, match=r"logits differ.*worker_axis\.py"):
         train("norm")
