@@ -25,7 +25,8 @@ def add_arguments(parser: ArgumentParser) -> None:
         action="append",
         default=[],
         metavar="KEY[=LOW:HIGH],...",
-        help="positive settings to tune, each starting from the arm's own value; default: optim.lr",
+        help="positive settings to tune, each starting from the arm's own value; default: optim.lr. "
+        "A stored study adds them to its own",
     )
     parser.add_argument(
         "--arm",

@@ -56,13 +56,17 @@ class CandidateRun:
         return build_run_label(self.config)
 
     def get_settings(self, keys: tuple[str, ...]) -> dict[str, Any]:
-        """Look up settings in the run's config. Keys that do not apply, such as another optimizer's, give None.
+        return get_settings(self.config, keys)
 
-        As in an override, `optim.betas.1` is an element of a list.
-        """
-        tree = dataclasses.asdict(self.config)
-        settings = flatten_keys(tree) | flatten_elements(tree)
-        return {key: settings.get(to_stored_key(key, settings)) for key in keys}
+
+def get_settings(config: RunConfig, keys: tuple[str, ...]) -> dict[str, Any]:
+    """Look up settings in a config. Keys that do not apply, such as another optimizer's, give None.
+
+    As in an override, `optim.betas.1` is an element of a list.
+    """
+    tree = dataclasses.asdict(config)
+    settings = flatten_keys(tree) | flatten_elements(tree)
+    return {key: settings.get(to_stored_key(key, settings)) for key in keys}
 
 
 def compose_candidates(

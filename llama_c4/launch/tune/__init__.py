@@ -1,11 +1,11 @@
 """Studies: tune and compare arms across model sizes and token budgets. Start with planner.py and step.py.
 
 A study's next runs, decisions and report follow from its definition and the outcomes of its runs. No decision is
-stored, so a study grows by replacing its definition, and a changed outcome changes whatever depended on it.
+stored, so a new definition extends or corrects a study, and a changed outcome changes whatever depended on it.
 
-campaign.yaml      the definition; its presence marks the setup as complete
-search.json        the composed stages, and the templates of their runs (storage.py)
-losses.json        every run that was ever planned, with its outcome (ledger.py)
+campaign.yaml      the definition, which users may edit (file_edits.py); its presence marks the setup as complete
+search.json        the definition as it was composed, its stages, and the templates of their runs (storage.py)
+losses.json        every run of these templates that was ever planned, with its outcome (ledger.py)
 cluster.json       the launcher and the current job arrays (rounds.py)
 deeper.yaml        a second study that searches more settings (second_study.py)
 runs/STAGE/        the tuning runs

@@ -50,7 +50,9 @@ MAX_SPAN = 1e30
 """The largest ratio of a search's bounds. Every value between them is composed in advance."""
 BATCH_KEY = "training.batch_tokens"
 _GROUP_KEY = "logging.wandb.group"
-_DATA_KEYS = ("data.", "model.vocab_size", "model.context_length", "runtime.data_seed")
+_EPOCH_KEYS = ("training.epoch_tokens_per_parameter", "training.epoch_tokens", "training.epoch_updates")
+_BOUNDARY_KEY = "training.epoch_boundary"
+DATA_KEYS = ("data.", "model.vocab_size", "model.context_length", "runtime.data_seed")
 _INHERITED_KEYS = (LR_KEY, "optim.weight_decay", "optim.grad_clip")
 """The settings of a custom optimizer that have a default which its author did not choose."""
 _DECOUPLED_KEY = "optim.decoupled_weight_decay"
@@ -104,9 +106,12 @@ class StageComposer:
         inherited, notes = _inherit_optimizer_settings(run, baseline, stored)
         tokens = _count_tokens(baseline.config)
         has_same_budget = run.get_settings(BUDGET_KEYS) == baseline.get_settings(BUDGET_KEYS)
-        if has_same_budget and _count_tokens(run.config) != tokens:
+        if has_same_budget and _count_valid_tokens(run.config) != tokens:
             inherited |= dict.fromkeys(BUDGET_KEYS) | {"training.total_tokens": tokens}
         if inherited:
+            run = self._compose(overrides, inherited)
+        if shared_budget := _divide_budget_among_workers(run, baseline, self.definition.arms[arm]):
+            inherited |= shared_budget
             run = self._compose(overrides, inherited)
         _check_comparable(baseline.config, run.config)
         if names := [key for key, value in inherited.items() if value is not None]:
@@ -123,6 +128,9 @@ class StageComposer:
         if any(axis.key == BATCH_KEY for axis in axes):
             _check_batch(start.config)
         return replace(start, notes=tuple(notes))
+
+    def compose_variant(self, start: CandidateRun, settings: Mapping[str, Any]) -> CandidateRun:
+        return self._compose(start.overrides, settings)
 
     def compose_template(
         self, start: CandidateRun, axes: Sequence[Axis], seeds: Sequence[int], *, has_long: bool, hydra_settings: str
@@ -277,8 +285,43 @@ def _count_tokens(config: RunConfig) -> int:
     return build_run_plan(config).total_targets
 
 
+def _count_valid_tokens(config: RunConfig) -> int | None:
+    """Count a run's tokens, or return None if its budget and evaluation interval do not fit its batches or workers."""
+    try:
+        return _count_tokens(config)
+    except ConfigError:
+        return None
+
+
+def _divide_budget_among_workers(
+    run: CandidateRun, baseline: CandidateRun, arm_overrides: Sequence[str]
+) -> dict[str, Any]:
+    """Round the baseline's budget and evaluation interval to whole sequences per worker, for a decentralized arm.
+
+    The result is empty if the arm already trains on the baseline's tokens, or sets these itself. A topology's preset
+    has a budget of its own, which suits only the preset sizes.
+    """
+    workers = num_workers(run.config.topology)
+    own_keys = read_overrides(arm_overrides).values.keys()
+    if not workers or own_keys & {*BUDGET_KEYS, *_EPOCH_KEYS, _BOUNDARY_KEY}:
+        return {}
+    plan = build_run_plan(baseline.config)
+    tokens = _count_valid_tokens(run.config)
+    if tokens is not None and abs(tokens / plan.total_targets - 1) <= TOKEN_TOLERANCE:
+        return {}
+
+    multiple = workers * plan.context_length
+    epoch_tokens = plan.boundaries[0] * plan.context_length
+    settings: dict[str, Any] = dict.fromkeys((*BUDGET_KEYS, *_EPOCH_KEYS))
+    settings["training.total_tokens"] = multiple * max(1, round(plan.total_targets / multiple))
+    settings["training.epoch_tokens"] = multiple * math.ceil(epoch_tokens / multiple)
+    if run.config.training.epoch_boundary != "exact":
+        settings[_BOUNDARY_KEY] = "exact"
+    return settings
+
+
 def _select_data_settings(config: RunConfig) -> dict[str, Any]:
-    settings = {key: value for key, value in select_settings(config, "recipe").items() if key.startswith(_DATA_KEYS)}
+    settings = {key: value for key, value in select_settings(config, "recipe").items() if key.startswith(DATA_KEYS)}
     settings["data.cache_dir"] = config.data.cache_dir
     settings["evaluation.context_length"] = config.evaluation.context_length
     return settings

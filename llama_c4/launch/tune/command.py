@@ -1,4 +1,4 @@
-"""Start, grow or continue a study, and print its plan and its results."""
+"""Start, grow, correct or continue a study, and print its plan and its results."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from llama_c4.config.identity import recipe_identity
 from llama_c4.config.overrides.parser import read_overrides, split_override
 from llama_c4.config.yaml_io import write_tree
 from llama_c4.launch.campaign.commands import OUTPUTS_DIR
-from llama_c4.launch.campaign.definition import load_definition
 from llama_c4.launch.campaign.paths import DEFINITION_FILE, REPORT_FILE
 from llama_c4.launch.campaign.queued_jobs import lock_campaign
 from llama_c4.launch.campaign.schema import CampaignDefinition
@@ -22,6 +21,7 @@ from llama_c4.launch.job_arrays import JobArray, JobStatus, load_cluster
 from llama_c4.launch.monitor import wait_or_detach
 from llama_c4.launch.sweeps.cost_forecast import Forecast, read_throughputs
 from llama_c4.launch.tune.configure import ConfiguredStudy, configure_study
+from llama_c4.launch.tune.file_edits import describe_edits
 from llama_c4.launch.tune.forecast import Preview
 from llama_c4.launch.tune.progress import ProgressLogger, StudyProgress
 from llama_c4.launch.tune.report import print_results, store_results
@@ -29,7 +29,7 @@ from llama_c4.launch.tune.request import StudyRequest, parse_request
 from llama_c4.launch.tune.results import collect_results
 from llama_c4.launch.tune.reuse import CODE_CHANGE_KEY
 from llama_c4.launch.tune.rounds import build_arrays, read_assignments, read_queue
-from llama_c4.launch.tune.storage import ComposedStudy, read_study
+from llama_c4.launch.tune.storage import ComposedStudy, read_definition_file, read_study
 from llama_c4.launch.tune.submission import check_active_jobs, submit_study
 from llama_c4.log import get_logger
 from llama_c4.run.checks.config_and_inputs import collect_errors
@@ -76,7 +76,7 @@ def run_tune(
 
     stored = None
     if folder and (folder / DEFINITION_FILE).is_file():
-        stored = load_definition(folder / DEFINITION_FILE)
+        stored = read_definition_file(folder)
     request = parse_request(overrides, keys=search, named_arms=arms, options=options, stored=stored)
     exit_code = run_study(
         request, folder=folder, launcher_flag=launcher_flag, rates=rates, dry_run=dry_run, outputs=outputs
@@ -106,7 +106,13 @@ def run_study(
     is_named = folder is not None
     folder = folder or locate_default_folder(request, outputs)
     try:
-        configured = configure_study(request, folder, launcher_flag=launcher_flag, keeps_overrides=is_named)
+        configured = configure_study(
+            request,
+            folder,
+            launcher_flag=launcher_flag,
+            keeps_overrides=is_named,
+            changes_recipes=code_change == "restart",
+        )
     except UserError as error:
         if not (dry_run and folder.exists()):
             raise
@@ -172,9 +178,11 @@ def continue_study(
             return 0
         arrays = _read_replaced_arrays(folder, arrays, launcher)
     with lock_campaign(folder):
-        results = collect_results(read_study(folder))
+        results = collect_results(read_study(folder, allows_edits=True))
         store_results(results, creates_report=results.is_finished)
     print_results(results)
+    if results.study.edits:
+        logger.warning(describe_edits(folder, results.study.edits))
     if results.is_finished:
         logger.info(f"the report with the figures is {quote_path(folder / REPORT_FILE)}")
         last_rows = {row.arm: row for row in results.rows if row.arm in configured.arms}
@@ -202,7 +210,7 @@ def continue_study(
 
 def _follow_runs(folder: Path, arrays: Sequence[JobArray], launcher: str) -> list[JobStatus]:
     """Wait for the jobs if they need this process, and log each run that ends; see `submit_and_wait`."""
-    progress_logger = ProgressLogger(read_study(folder))
+    progress_logger = ProgressLogger(read_study(folder, allows_edits=True))
     remaining = progress_logger.describe_remaining()
     if launcher == "debug":
         logger.info(f"training {remaining}; each writes its details to the run.log in its folder")
@@ -219,7 +227,7 @@ def _follow_runs(folder: Path, arrays: Sequence[JobArray], launcher: str) -> lis
 def _read_replaced_arrays(folder: Path, arrays: Sequence[JobArray], launcher: str) -> list[JobArray]:
     """Return the study's job arrays if another command has added some while this one was waiting."""
     with lock_campaign(folder):
-        study = read_study(folder)
+        study = read_study(folder, allows_edits=True)
         queue = read_queue(study)
         current = build_arrays(study, queue)
     added = {array.name for array in current} - {array.name for array in arrays}

@@ -12,8 +12,8 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import recipe_identity
 from llama_c4.config.overrides.parser import split_override
 from llama_c4.launch.campaign.candidates import CandidateRun, describe_candidates
-from llama_c4.launch.campaign.definition import load_definition, parse_definition
-from llama_c4.launch.campaign.driver import check_no_other_files, has_reset_source_settings
+from llama_c4.launch.campaign.definition import parse_definition
+from llama_c4.launch.campaign.driver import check_no_other_files
 from llama_c4.launch.campaign.paths import DEFINITION_FILE
 from llama_c4.launch.campaign.resources import CommandOverrides, configure_launcher, split_command
 from llama_c4.launch.campaign.schema import CampaignDefinition
@@ -21,15 +21,16 @@ from llama_c4.launch.settings.launcher_config import LAUNCHER_GROUP
 from llama_c4.launch.tasks import measure_size
 from llama_c4.launch.tune import growth_checks
 from llama_c4.launch.tune.arms import StageComposer, build_axes, label_errors
-from llama_c4.launch.tune.growth import NEW_FOLDER_HINT, Growth, replace_overrides
+from llama_c4.launch.tune.corrections import Corrections
+from llama_c4.launch.tune.file_edits import check_edits_are_kept
+from llama_c4.launch.tune.growth import Growth, replace_overrides
 from llama_c4.launch.tune.ledger import derive_plan, read_ledger
-from llama_c4.launch.tune.planner import Outcomes, Stage, Tuning
+from llama_c4.launch.tune.planner import Outcomes, RunKey, Stage, Tuning
 from llama_c4.launch.tune.request import StudyRequest
 from llama_c4.launch.tune.rounds import Queue, read_queue
-from llama_c4.launch.tune.storage import ComposedStudy, read_study
+from llama_c4.launch.tune.storage import ComposedStudy, read_definition_file, read_study
 from llama_c4.launch.tune.templates import LONG_CHANGE
 from llama_c4.run.hydra.settings import check_jobs, is_job_setting
-from llama_c4.run.sources.legacy import warn_of_reset_settings
 from llama_c4.run.sweep import check_sizes
 from llama_c4.studies.ladder_search import Axis
 
@@ -48,6 +49,8 @@ class ConfiguredStudy:
         hydra_overrides: See `Queue`.
         copied_env: Stage → the values of `hydra.job.env_copy`, for the stages that were composed.
         notes: Statements about what was taken from the stored study.
+        file_definition: What the study's campaign.yaml holds, with any edits.
+        changed_arms: The stored arms that get another search or recipe.
     """
 
     study: ComposedStudy
@@ -58,6 +61,21 @@ class ConfiguredStudy:
     hydra_overrides: Sequence[str] = ()
     copied_env: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     notes: Sequence[str] = ()
+    file_definition: CampaignDefinition | None
+    changed_arms: Collection[str] = ()
+
+    @property
+    def changes(self) -> Sequence[str]:
+        """The corrections that the command makes."""
+        return self.study.changes[len(self.stored.changes) :] if self.stored else ()
+
+    def keeps_run(self, key: RunKey) -> bool:
+        """Check whether a key of the stored study still stands for the same recipe."""
+        if not self.study.can_build(key):
+            return False
+        if self.stored is None or key.arm not in self.changed_arms:
+            return True
+        return recipe_identity(self.stored.build_config(key)) == recipe_identity(self.study.build_config(key))
 
 
 def read_stored_definition(folder: Path) -> CampaignDefinition | None:
@@ -65,7 +83,7 @@ def read_stored_definition(folder: Path) -> CampaignDefinition | None:
     check_no_other_files(folder, "study")
     if not (folder / DEFINITION_FILE).is_file():
         return None
-    definition = load_definition(folder / DEFINITION_FILE)
+    definition = read_definition_file(folder)
     if definition.search is None:
         raise ConfigError(f"{folder} holds a promotion campaign, not a study. Choose another --folder.")
     return definition
@@ -79,6 +97,7 @@ def configure_study(
     launcher_flag: str | None = None,
     default_launcher: str = "debug",
     keeps_overrides: bool = True,
+    changes_recipes: bool = False,
 ) -> ConfiguredStudy:
     """Merge a request into the study that a folder holds, if any, and compose the result.
 
@@ -86,32 +105,35 @@ def configure_study(
         launcher_flag: The launcher given with `--on`.
         default_launcher: The launcher of a new study if nothing selects one.
         keeps_overrides: See `Growth`.
+        changes_recipes: Accept other recipes for the stored arms.
     Raises:
-        UserError: The request is invalid, or the stored study cannot grow that way.
+        UserError: The request is invalid, or the stored study cannot change that way.
     """
     command = split_command(request.overrides, launcher_flag)
-    stored_definition = read_stored_definition(folder)
-    growth = Growth(stored_definition, request, command.run, keeps_overrides=keeps_overrides)
+    file_definition = read_stored_definition(folder)
+    growth = Growth(file_definition, request, command.run, keeps_overrides=keeps_overrides)
     definition = growth.definition
-    stored = read_study(folder) if stored_definition else None
+    stored = None
     old_queue = None
     outcomes: Outcomes = {}
-    baseline = next(iter(definition.arms))
-    arms = {baseline, *growth.named_arms}
-    if stored is not None:
+    arms = {next(iter(definition.arms)), *growth.named_arms}
+    if file_definition is not None:
+        stored = read_study(folder, allows_edits=True)
+        check_edits_are_kept(folder, stored.tuning.definition, file_definition, definition)
         old_queue = read_queue(stored)
         ledger = read_ledger(stored)
         next_runs = derive_plan(stored, ledger, with_retried=False).next_runs
+        next_runs = [key for key in next_runs if key.arm in definition.arms and key.stage in definition.stages]
         if any(key.arm not in arms or key.stage not in growth.named_stages for key in next_runs):
             growth.notes.append(
                 "note: unfinished arms and sizes continue even if this command omits them. To take one back, cancel "
                 f"the study and remove it from {folder / DEFINITION_FILE}"
             )
         arms.update(key.arm for key in next_runs)
-        if growth.may_change_recipes:
+        if growth.may_change_recipes or stored.edits:
             arms.update(definition.arms)
         outcomes = ledger.collect_outcomes(with_retried=True)
-        growth_checks.check_new_sizes(stored.tuning, outcomes, definition)
+        growth_checks.check_definition(stored.tuning, outcomes, definition)
 
     hydra_overrides = _merge_hydra_overrides(old_queue, command)
     job_overrides = list(hydra_overrides)
@@ -121,9 +143,21 @@ def configure_study(
     composers = {stage: StageComposer(definition, folder, stage, job_overrides) for stage in definition.stages}
 
     # The starts suffice for most checks, so a mistake is reported before the slow composition of all other runs.
-    starts, stages = _compose_starts(definition, composers, arms, stored)
+    empty_study = ComposedStudy(folder, Tuning(definition, {}), {})
+    corrections = Corrections(stored or empty_study, definition)
+    starts, stages = _compose_starts(definition, composers, arms, stored, corrections)
+    if corrections.affects_all_arms and arms != definition.arms.keys():
+        arms.update(definition.arms)
+        starts, stages = _compose_starts(definition, composers, arms, stored, corrections)
+    _check_keys_are_used(definition, stages, stored)
     growth_checks.check_stage_order(definition, stages, is_started=stored is not None)
-    definition = _choose_resources(definition, request, stored, command)
+    if stored is not None:
+        growth_checks.check_stage_names(stored.tuning, stages)
+    if growth.may_change_recipes:
+        corrections.check_named(growth.named_arms)
+    if not changes_recipes:
+        corrections.check_recipes_are_unchanged()
+    definition = _choose_resources(definition, request, file_definition, command)
     definition, launcher, _ = configure_launcher(
         definition,
         folder,
@@ -133,14 +167,17 @@ def configure_study(
     )
 
     tuning = Tuning(definition, stages, has_legacy_rule=stored is not None and stored.tuning.has_legacy_rule)
-    growth_checks.check_budget(tuning, stored.tuning if stored else None, outcomes)
+    growth_checks.check_budget(tuning, stored.tuning if stored else None, outcomes, corrections.arms)
     if stored is not None:
         tuning = growth_checks.adjust_confidence(tuning, stored.tuning, outcomes)
-    study, copied_env = _compose_templates(tuning, folder, composers, starts, stored)
+    study, copied_env = _compose_templates(tuning, folder, composers, starts, stored, corrections)
+    if not changes_recipes:
+        corrections.check_recipes_are_unchanged()
     for first, second in combinations(definition.arms, 2):
         if not study.list_differences(second, first):
             raise ConfigError(
-                f"the arms {first} and {second} differ in nothing but searched settings. Remove one of them."
+                f"the arms {first} and {second} differ in nothing but searched settings. Remove one of them. To move "
+                f"the start of {first}, give it under that name."
             )
     return ConfiguredStudy(
         study=study,
@@ -151,6 +188,8 @@ def configure_study(
         hydra_overrides=hydra_overrides,
         copied_env=copied_env,
         notes=growth.notes,
+        file_definition=file_definition,
+        changed_arms=corrections.arms,
     )
 
 
@@ -159,8 +198,9 @@ def _compose_starts(
     composers: Mapping[str, StageComposer],
     arms: Collection[str],
     stored: ComposedStudy | None,
+    corrections: Corrections,
 ) -> tuple[Starts, dict[str, Stage]]:
-    """Compose the starts of some arms at their stages, and describe the stages. Stored searches keep their axes."""
+    """Compose the starts of some arms at their stages, and describe the stages. Unchanged arms keep their axes."""
     assert definition.search is not None
     baseline = next(iter(definition.arms))
     starts: dict[str, dict[str, CandidateRun]] = {stage: {} for stage in composers}
@@ -180,45 +220,39 @@ def _compose_starts(
                 if arm not in lattices:
                     lattices[arm] = build_axes(run, definition.search)
                 start = composer.compose_start(run, lattices[arm])
-            if stored is not None and arm in stored_axes:
-                _check_start(stored, definition, stage, arm, start)
             starts[stage][arm] = start
-            axes[arm] = stored_axes.get(arm, lattices[arm])
+            axes[arm] = corrections.choose_axes(composer, arm, start, lattices[arm])
             all_runs.append((start.config, start.overrides))
         tokens, parameters = measure_size(starts[stage][baseline].config)
         stages[stage] = Stage(parameters, tokens, axes)
     check_sizes(all_runs, lambda: stored is not None)
-    searched_keys = {axis.key for axis in chain.from_iterable(lattices.values())}
-    unused_keys = [key for key in definition.search.keys if key not in searched_keys]
-    if unused_keys and stored is None:
-        raise ConfigError(
-            f"{unused_keys[0]}: no arm has this setting, or it is null. Give it a start, or do not search it."
-        )
     return starts, stages
 
 
-def _check_start(
-    stored: ComposedStudy, definition: CampaignDefinition, stage: str, arm: str, start: CandidateRun
+def _check_keys_are_used(
+    definition: CampaignDefinition, stages: Mapping[str, Stage], stored: ComposedStudy | None
 ) -> None:
-    """Raise ConfigError if an arm's recipe has changed, unless only an upgrade has changed it and nothing is added."""
-    old_config = stored.templates[stage, arm].start
-    changes = growth_checks.list_fixed_changes(old_config, start.config)
-    if not changes:
-        return
-    old_arms = list(map(stored.tuning.definition.list_arms, stored.tuning.stages))
-    new_arms = list(map(definition.list_arms, definition.stages))
-    has_other_recipe = recipe_identity(old_config) != recipe_identity(start.config)
-    if has_other_recipe and old_arms == new_arms and has_reset_source_settings(old_config, start.overrides):
-        warn_of_reset_settings(stored.folder, old_config, start.config, NEW_FOLDER_HINT)
-    else:
-        growth_checks.reject_changes(stored, stage, arm, changes)
+    """Raise ConfigError if no arm has a newly searched setting."""
+    assert definition.search is not None
+    smallest = next(iter(stages.values()))
+    used_keys = {axis.key for axis in chain.from_iterable(smallest.axes.values())}
+    old_keys = stored.tuning.search.keys if stored else ()
+    for key in definition.search.keys:
+        if key not in used_keys and key not in old_keys:
+            raise ConfigError(f"{key}: no arm has this setting, or it is null. Give it a start, or do not search it.")
 
 
 def _compose_templates(
-    tuning: Tuning, folder: Path, composers: Mapping[str, StageComposer], starts: Starts, stored: ComposedStudy | None
+    tuning: Tuning,
+    folder: Path,
+    composers: Mapping[str, StageComposer],
+    starts: Starts,
+    stored: ComposedStudy | None,
+    corrections: Corrections,
 ) -> tuple[ComposedStudy, dict[str, Mapping[str, str]]]:
     """Compose the templates of the arms that have starts. Return the study, and `ConfiguredStudy.copied_env`."""
-    templates = dict(stored.templates) if stored else {}
+    old_templates = stored.templates if stored else {}
+    templates = {(stage, arm): old for (stage, arm), old in old_templates.items() if stage in tuning.list_stages(arm)}
     stages = {}
     copied_env: dict[str, Mapping[str, str]] = {}
     for name, stage in tuning.stages.items():
@@ -227,21 +261,20 @@ def _compose_templates(
         axes = dict(stage.axes)
         for (arm, start), job in zip(starts[name].items(), jobs, strict=True):
             copied_env[name] = {**copied_env.get(name, {}), **job.copied_env}
-            old = templates.get((name, arm))
-            if old is not None and growth_checks.list_fixed_changes(old.start, start.config):  # see `_check_start`
+            if (name, arm) in corrections.frozen:
                 continue
+            old = templates.get((name, arm))
             seeds = tuning.list_seeds(name, arm, "confirm")
             has_long = bool(tuning.list_seeds(name, arm, "long")) or (old is not None and LONG_CHANGE in old.changes)
             with label_errors(f"{arm} at {name}"):
                 template, axes[arm] = composers[name].compose_template(
                     start, axes[arm], seeds, has_long=has_long, hydra_settings=job.settings
                 )
-            if stored is not None and old is not None:
-                changes = growth_checks.list_template_changes(stored, name, arm, template)
-                growth_checks.reject_changes(stored, name, arm, changes)
+            corrections.compare_template(name, arm, template)
             templates[name, arm] = template
         stages[name] = replace(stage, axes=axes)
-    return ComposedStudy(folder, replace(tuning, stages=stages), templates), copied_env
+    changes = [*stored.changes, *corrections.describe()] if stored else []
+    return ComposedStudy(folder, replace(tuning, stages=stages), templates, changes), copied_env
 
 
 # --- the launcher -----------------------------------------------------------------------------------------------------
@@ -272,7 +305,7 @@ def _merge_hydra_overrides(queue: Queue | None, command: CommandOverrides) -> li
 def _choose_resources(
     definition: CampaignDefinition,
     request: StudyRequest,
-    stored: ComposedStudy | None,
+    stored: CampaignDefinition | None,
     command: CommandOverrides,
 ) -> CampaignDefinition:
     """Set the resources to which the command's launcher settings are added.
@@ -286,7 +319,7 @@ def _choose_resources(
         return parse_definition(tree, source="tune")
     kept = None
     if stored is not None and not _names_launcher(command) and not _selects_launcher(definition):
-        kept = stored.tuning.definition
+        kept = stored
     tree["select_resources"] = kept.select_resources if kept else {}
     for name, stage in tree["stages"].items():
         if kept is None:

@@ -19,7 +19,7 @@ from llama_c4.launch.tune.ladder_settings import (
     list_equalizing_arguments,
     list_ladder_settings,
 )
-from llama_c4.launch.tune.ledger import Ledger, derive_plan, read_ledger
+from llama_c4.launch.tune.ledger import Ledger, derive_plan, read_ledger, recover_runs
 from llama_c4.launch.tune.mixed_arms import list_mixed_arm_warnings
 from llama_c4.launch.tune.planner import ROLES, Remaining, Tuning, list_remaining
 from llama_c4.launch.tune.progress import PURPOSES
@@ -53,6 +53,8 @@ class Preview:
             ledger = read_ledger(configured.stored)
             old_plan = derive_plan(configured.stored, ledger, with_retried=True)
             counted = {ledger.names[key] for key in old_plan.runs if key not in old_plan.next_runs}
+            ledger.restrict(configured.keeps_run)
+            recover_runs(study, ledger)
         derive_plan(study, ledger, with_retried=True)  # finds the folders that the user has copied into the study
         self.reuse = plan_reuse(configured, ledger, code_change)
         self.reuse.apply(ledger)
@@ -153,7 +155,9 @@ class Preview:
 
     def _has_nothing_to_restart(self) -> bool:
         """Check for a restart without effect. After a change of llama_c4, `warn_about_reuse` gives the advice."""
-        if self._code_change != "restart" or self._configured.stored is None or self.reuse.outdated:
+        if self._code_change != "restart" or self._configured.stored is None:
+            return False
+        if self.reuse.outdated or self._configured.changes:
             return False
         has_changed = any(has_other_package(state.folder) for state in self.reuse.states)
         return not (has_changed or self.reuse.spared_arms)
@@ -175,6 +179,7 @@ class Preview:
         if self.remaining:
             lines += _describe_ladder(study)
         if stored is not None:
+            lines += [f"changes {line}" for line in self._configured.changes]
             lines.append(f"reuses: {format_count(len(self._reused), 'run')}")
             for name, stage in stored.tuning.stages.items():
                 confidence = study.tuning.stages[name].confidence

@@ -1,31 +1,39 @@
-"""Merge a request into a study's definition. Nothing is ever removed, and a new study grows from an empty one."""
+"""Merge a request into a study's definition. No arm or stage is removed, and a new study grows from an empty one."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
 
 from llama_c4.config.conf_files import CONFIG_DIR, split_config_dirs
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.formatting import format_value
 from llama_c4.config.identity import recipe_identity
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.launch.campaign.candidates import deduplicate_overrides
 from llama_c4.launch.campaign.definition import check_command_line, parse_definition
+from llama_c4.launch.campaign.paths import DEFINITION_FILE
 from llama_c4.launch.campaign.schema import CampaignDefinition, Search
 from llama_c4.launch.tune.arms import combine_overrides
-from llama_c4.launch.tune.request import DEFAULT_ARM, SIZE_KEYS, StudyRequest, parse_key, parse_value, to_name
+from llama_c4.launch.tune.request import (
+    DEFAULT_ARM,
+    SIZE_KEYS,
+    StudyRequest,
+    parse_key,
+    parse_value,
+    spell_arm,
+    to_name,
+)
 from llama_c4.launch.tune.templates import BUDGET_KEYS
 from llama_c4.run.compose import compose_config
 from llama_c4.studies.results.run_summary import is_recipe_key
 
 TUNING_SEED = 42
 NEW_FOLDER_HINT = "start another study in a new --folder"
-_CHANGEABLE_OPTIONS = ("budget", "speedup", "skip_failed")
 _BUDGET_UNITS = dict(zip(BUDGET_KEYS, ("tpp", "tokens", "updates"), strict=True))
 _NUMBERED_SIZE = re.compile(r"size-\d+")
+Item = TypeVar("Item")
 
 
 class Growth:
@@ -47,7 +55,7 @@ class Growth:
         *,
         keeps_overrides: bool = True,
     ) -> None:
-        """Merge a request, and raise ConfigError if it contradicts the stored study.
+        """Merge a request, and raise ConfigError if the result is invalid. growth_checks.py compares it with the study.
 
         Args:
             run_overrides: The request's overrides that apply to all runs.
@@ -87,24 +95,20 @@ class Growth:
         check_command_line(self.definition, run_overrides)
 
     def _merge_search(self) -> None:
-        """Apply the options that may change, and reject changes of the rule that has chosen the finished runs."""
+        """Add the requested seeds, keys and bounds, and replace the other options. A file lists all keys and bounds."""
         search = self._tree["search"]
-        changes = []
-        for key, value in self._request.search.items():
-            if key == "seeds":
-                search[key] = _unite(search[key], value)
-            elif key in _CHANGEABLE_OPTIONS:
-                search[key] = value
-            elif not _is_same_option(key, search[key], value):
-                changes.append(f"search.{key}: {format_value(search[key])} → {format_value(value)}")
+        requested = dict(self._request.search)
         file = self._request.file
-        if file is not None and list(file.seeds or ()) != self._tree["seeds"]:
-            changes.append(f"seeds: {self._tree['seeds']} → {list(file.seeds or ())}")
-        if changes:
-            raise ConfigError(
-                f"{'; '.join(changes)}: a study tunes all its arms and sizes by one rule. Omit this option, or "
-                f"{NEW_FOLDER_HINT}."
-            )
+        keys = _unite(search["keys"], requested.get("keys", ()))
+        bounds = search["bounds"] | requested.get("bounds", {})
+        if file is not None:
+            self._tree["seeds"] = list(file.seeds or ())
+            keys = [key for key in keys if key in requested.get("keys", keys)]
+            bounds = {key: value for key, value in requested.get("bounds", bounds).items() if key in keys}
+        elif omitted := [key for key in keys if key not in requested.get("keys", keys)]:
+            self.notes.append(f"keeps searching {', '.join(omitted)}; to stop that, edit the study's {DEFINITION_FILE}")
+        seeds = _unite(search["seeds"], requested.get("seeds", ()))
+        search |= requested | {"keys": keys, "bounds": bounds, "seeds": seeds}
 
     def _push_down_listed_keys(self) -> None:
         """Move a shared override that is now a list, as `model=20m` in `model=20m,50m`, to the stored sizes or arms."""
@@ -157,20 +161,31 @@ class Growth:
             return {name: name for name in requested}
         smallest = next(iter(self._stages.values()))["overrides"]
         known = {name: name for name in requested if name in self._arms}
+        for name in self._arms.keys() - requested.keys():
+            if (spelling := spell_arm(name)) in requested:
+                known.setdefault(spelling, name)
         matches = _match(requested, self._arms, known, lambda overrides: self._identify(smallest, overrides))
         names = {name: matches.get(name, name) for name in requested}
         baseline = next(iter(self._arms))
         first = next(iter(names.values()), baseline)
         if len(names) > 1 and first != baseline:
-            raise ConfigError(
-                f"the first arm is {first}, but the study's baseline is {baseline}, whose token counts and settings "
-                f"the other arms have taken. List {baseline} first, or {NEW_FOLDER_HINT}."
-            )
+            raise ConfigError(describe_other_baseline(first, baseline))
         for name, stored_name in names.items():
-            self._arms[stored_name] = list(requested[name])
-            if name != stored_name:
+            self._arms[stored_name] = self._keep_starts(stored_name, requested[name])
+            if name not in (stored_name, spell_arm(stored_name)):
                 self.notes.append(f"{name} is the study's arm {stored_name}; `report --label` renames arms")
         return names
+
+    def _keep_starts(self, arm: str, requested: Sequence[str]) -> list[str]:
+        """Keep the starts that a command omits from an otherwise equal arm, so that an earlier command undoes none."""
+        stored = self._arms.get(arm, [])
+        omitted_keys = set(self._tree["search"]["keys"]) - set(map(parse_key, requested))
+        starts = [text for text in stored if parse_key(text) in omitted_keys]
+        others = [text for text in stored if text not in starts]
+        if not starts or self._request.file is not None or _parse(others) != _parse(requested):
+            return list(requested)
+        self.notes.append(f"keeps the start {' '.join(starts)} of {arm}")
+        return [*requested, *starts]
 
     def _list_sizes(self) -> list[str]:
         return [name for name, stage in self._stages.items() if not stage.get("longer_than")]
@@ -189,17 +204,11 @@ class Growth:
         stored_overrides = {name: stage["overrides"] for name, stage in self._stages.items()}
         names = _match(new_overrides, stored_overrides, known, lambda overrides: self._identify(overrides, baseline))
 
-        is_started = bool(self._seeds)
         for name, stage in requested.items():
             if name in names:
                 self._stages[names[name]]["overrides"] = list(stage["overrides"])
                 continue
             shorter = names.get(stage.get("longer_than") or "")
-            if shorter is None and is_started and self._tree["search"]["predict"]:
-                raise ConfigError(
-                    f"{' '.join(stage['overrides'])}: under --predict, the study's largest size was not searched, so "
-                    f"a larger one has no optimum to extrapolate from. Remove this size, or {NEW_FOLDER_HINT}."
-                )
             new_name = name
             number = len(self._list_sizes())
             while new_name in self._stages:
@@ -323,20 +332,16 @@ def _start_tree(request: StudyRequest) -> dict[str, Any]:
     return {"name": request.name, "overrides": [], "seeds": seeds, "arms": {}, "search": search, "stages": {}}
 
 
-def _is_same_option(key: str, stored: Any, requested: Any) -> bool:
-    if key == "keys":
-        return set(stored) == set(requested)
-    if key == "bounds":
-        return all(stored.get(name) == bounds for name, bounds in requested.items())
-    return bool(stored == requested)
+def describe_other_baseline(first_arm: str, baseline: str) -> str:
+    return (
+        f"the first arm is {first_arm}, but the study's baseline is {baseline}, whose token counts and settings the "
+        f"other arms have taken. List {baseline} first, and choose another reference with `report --arms`, or "
+        f"{NEW_FOLDER_HINT}."
+    )
 
 
-def _unite(first: Sequence[int], second: Sequence[int]) -> list[int]:
-    united = list(first)
-    for seed in second:
-        if seed not in united:
-            united.append(seed)
-    return united
+def _unite(first: Sequence[Item], second: Sequence[Item]) -> list[Item]:
+    return list(dict.fromkeys([*first, *second]))
 
 
 def replace_overrides(earlier: Sequence[str], later: Sequence[str]) -> list[str]:

@@ -1,25 +1,92 @@
-"""Check that a grown study keeps the runs and decisions of the stored one, and adjust its error rates."""
+"""Check that a stored study can take a new definition, and adjust its error rates."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping
 from dataclasses import replace
-from typing import Any
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import has_tag
-from llama_c4.config.identity import diff_settings, select_settings
-from llama_c4.config.schema import RunConfig
+from llama_c4.config.identity import diff_settings
 from llama_c4.launch.campaign.schema import CampaignDefinition
-from llama_c4.launch.tune.growth import NEW_FOLDER_HINT
+from llama_c4.launch.tune.growth import NEW_FOLDER_HINT, describe_other_baseline
 from llama_c4.launch.tune.planner import Outcomes, Stage, Tuning, plan_study
-from llama_c4.launch.tune.storage import ComposedStudy
-from llama_c4.launch.tune.templates import BUDGET_KEYS, Template
 from llama_c4.studies.stats.multiple_comparisons import EXTENDED_CONFIDENCE
 
-_MAX_LISTED_CHANGES = 20
 _COST_TOLERANCE = 1e-9
+_RULE_KEYS = ("predict", "rounds", "tie", "max_ties")
+_LARGER_ONLY_HINT = (
+    "Each search starts from the optima before it, so a study grows only by larger sizes and token budgets. Remove it, "
+    f"or {NEW_FOLDER_HINT}"
+)
+
+
+def check_definition(stored: Tuning, outcomes: Outcomes, definition: CampaignDefinition) -> None:
+    """Raise ConfigError if a definition has another rule or baseline, or stages or seeds that a study cannot take."""
+    changes = diff_settings(_select_rule(stored.definition), _select_rule(definition))
+    if changes:
+        raise ConfigError(
+            f"{'; '.join(changes.values())}: a study tunes all its arms and sizes by one rule. Keep the stored value, "
+            f"or {NEW_FOLDER_HINT}."
+        )
+    first_arm = next(iter(definition.arms))
+    if first_arm != stored.baseline:
+        raise ConfigError(describe_other_baseline(first_arm, stored.baseline))
+    _check_new_stages(stored, outcomes, definition)
+    _check_seeds_are_kept(outcomes, definition)
+
+
+def _select_rule(definition: CampaignDefinition) -> dict[str, object]:
+    rule = {f"search.{key}": getattr(definition.search, key) for key in _RULE_KEYS}
+    return {**rule, "seeds": list(definition.seeds or ())}
+
+
+def _check_seeds_are_kept(outcomes: Outcomes, definition: CampaignDefinition) -> None:
+    for key, outcome in outcomes.items():
+        if key.role != "confirm" or outcome.state == "failed" or key.stage not in definition.stages:
+            continue
+        seeds = definition.list_arms(key.stage).get(key.arm)
+        if seeds is not None and key.seed not in seeds:
+            raise ConfigError(
+                f"seed {key.seed} is removed, but {key.arm} at {key.stage} already has a result on it. Choosing seeds "
+                "by their results would invalidate the CIs, so list it again."
+            )
+
+
+def _check_new_stages(stored: Tuning, outcomes: Outcomes, definition: CampaignDefinition) -> None:
+    """Raise ConfigError if a stage is inserted, or if a larger size would change the finished searches."""
+    for name in definition.stages.keys() & stored.stages.keys():
+        inserted = set(definition.list_ancestors(name)) - set(stored.definition.list_ancestors(name))
+        if inserted:
+            raise ConfigError(f"stages.{min(inserted)}: is inserted before {name}. {_LARGER_ONLY_HINT}.")
+    new_sizes = [name for name in definition.stages if definition.find_size(name) not in stored.stages]
+    if not new_sizes:
+        return
+    if stored.search.predict:
+        raise ConfigError(
+            f"{' '.join(definition.stages[new_sizes[0]].overrides)}: under --predict, the study's largest size was not "
+            f"searched, so a larger one has no optimum to extrapolate from. Remove this size, or {NEW_FOLDER_HINT}."
+        )
+    plan = plan_study(stored, outcomes)
+    is_binding = any(search.result and search.result.is_over_budget for search in plan.searches.values())
+    assert definition.search is not None
+    if is_binding and definition.search.budget is not None:
+        raise ConfigError(
+            f"--budget {stored.search.budget:g} has cut a search short, and it counts runs of the largest size. Adding "
+            f"{new_sizes[0]} would therefore change finished searches. First repeat the command without that size and "
+            "with a higher --budget, or lift the limit with --budget inf."
+        )
+
+
+def check_stage_names(stored: Tuning, stages: Mapping[str, Stage]) -> None:
+    """Raise ConfigError if a stage is renamed, because its runs are stored under its name."""
+    removed = {(old.parameters, old.tokens): name for name, old in stored.stages.items() if name not in stages}
+    for name, stage in stages.items():
+        old_name = removed.get((stage.parameters, stage.tokens))
+        if old_name is not None:
+            raise ConfigError(
+                f"stages.{name}: has the size of {old_name}, whose runs would train again. Keep that name."
+            )
 
 
 def check_stage_order(definition: CampaignDefinition, stages: Mapping[str, Stage], *, is_started: bool) -> None:
@@ -33,66 +100,9 @@ def check_stage_order(definition: CampaignDefinition, stages: Mapping[str, Stage
         previous_count = getattr(stages[ancestors[-1]], unit)
         if own_count > previous_count:
             continue
-        hint = "List the sizes and token budgets in ascending order"
-        if is_started:
-            hint = (
-                "Each search starts from the optima before it, so a study grows only by larger sizes and token "
-                f"budgets. Remove it, or {NEW_FOLDER_HINT}"
-            )
+        hint = _LARGER_ONLY_HINT if is_started else "List the sizes and token budgets in ascending order"
         overrides = " ".join(definition.stages[name].overrides)
         raise ConfigError(f"{overrides} has {own_count:,} {unit}, and {ancestors[-1]} has {previous_count:,}. {hint}.")
-
-
-def _select_fixed_settings(config: RunConfig) -> dict[str, Any]:
-    """Select the settings that determine a run's losses: its recipe and its evaluation data."""
-    observation = select_settings(config, "observation")
-    evaluation = {key: value for key, value in observation.items() if has_tag(key, "evaluation_data")}
-    return select_settings(config, "recipe") | evaluation
-
-
-def list_fixed_changes(stored: RunConfig, requested: RunConfig) -> list[str]:
-    """List the differences between two configs that a started study does not allow."""
-    return list(diff_settings(_select_fixed_settings(stored), _select_fixed_settings(requested)).values())
-
-
-def list_template_changes(stored: ComposedStudy, stage: str, arm: str, template: Template) -> list[str]:
-    """Apply `list_fixed_changes` to the runs other than the start, which an edited interpolation can affect."""
-    old = stored.templates[stage, arm]
-    for name, change in old.changes.items():
-        if name in template.changes and change.settings != template.changes[name].settings:
-            old_config = old.build_config([name], stored.folder)
-            new_config = template.build_config([name], stored.folder)
-            if changes := list_fixed_changes(old_config, new_config):
-                return changes
-    return []
-
-
-def reject_changes(stored: ComposedStudy, stage: str, arm: str, changes: Sequence[str]) -> None:
-    """Raise ConfigError if there are any changes of an arm's fixed settings."""
-    if not changes:
-        return
-    hint = "To compare the new settings, revert them and add them as another arm or as a list of sizes"
-    if any(line.startswith(BUDGET_KEYS) for line in changes):
-        hint = "The first token budget forms the ladder of sizes, so list it first, and only larger ones after it"
-    listing = "".join(f"\n  {line}" for line in changes[:_MAX_LISTED_CHANGES])
-    raise ConfigError(
-        f"{stored.folder} has trained {arm} at {stage} with other settings (stored → new):{listing}\n"
-        f"{hint}. Otherwise {NEW_FOLDER_HINT}, or continue the stored one with `llama-c4 resume`."
-    )
-
-
-def check_new_sizes(stored: Tuning, outcomes: Outcomes, definition: CampaignDefinition) -> None:
-    """Raise ConfigError if a size is added although the budget has cut a search short."""
-    new_sizes = [name for name in definition.stages if definition.find_size(name) not in stored.stages]
-    plan = plan_study(stored, outcomes)
-    is_binding = any(search.result and search.result.is_over_budget for search in plan.searches.values())
-    assert definition.search is not None
-    if new_sizes and is_binding and definition.search.budget is not None:
-        raise ConfigError(
-            f"--budget {stored.search.budget:g} has cut a search short, and it counts runs of the largest size. Adding "
-            f"{new_sizes[0]} would therefore change finished searches. First repeat the command without that size and "
-            "with a higher --budget, or lift the limit with --budget inf."
-        )
 
 
 def _compute_slack(tuning: Tuning, arm: str) -> float:
@@ -100,14 +110,21 @@ def _compute_slack(tuning: Tuning, arm: str) -> float:
     return tuning.search_budget - tuning.compute_first_round_cost(arm, tuning.list_stages(arm))
 
 
-def check_budget(tuning: Tuning, stored: Tuning | None, outcomes: Outcomes) -> None:
-    """Raise ConfigError if the budget does not cover one round per stage and the rounds that are already chosen."""
+def check_budget(tuning: Tuning, stored: Tuning | None, outcomes: Outcomes, changed_arms: Collection[str]) -> None:
+    """Raise ConfigError if the budget does not cover one round per stage and the rounds that are already chosen.
+
+    The searches of `changed_arms` start again, so their earlier rounds cost nothing.
+    """
     budget = tuning.search.budget
     if budget is None:
         return
     shortfalls = {arm: -_compute_slack(tuning, arm) for arm in tuning.definition.arms}
     if stored is not None:
-        old_runs = [key for key in plan_study(stored, outcomes).runs if key.role == "tuning"]
+        old_runs = []
+        for key in plan_study(stored, outcomes).runs:
+            is_kept = key.stage in tuning.list_stages(key.arm) and key.arm not in changed_arms
+            if key.role == "tuning" and is_kept:
+                old_runs.append(key)
         new_runs = set(plan_study(tuning, outcomes).runs)
         for arm in {key.arm for key in old_runs if key not in new_runs}:
             own_runs = [key for key in old_runs if key.arm == arm]
@@ -129,9 +146,11 @@ def adjust_confidence(tuning: Tuning, stored: Tuning, outcomes: Outcomes) -> Tun
     plan = plan_study(stored, outcomes)
     stages = dict(tuning.stages)
     for name, stage in stored.stages.items():
+        if name not in stages:
+            continue
         old_seeds = stored.definition.list_arms(name)
         new_seeds = tuning.definition.list_arms(name)
-        has_more_seeds = any(new_seeds[arm] != seeds for arm, seeds in old_seeds.items())
+        has_more_seeds = any(set(new_seeds.get(arm, ())) - set(seeds) for arm, seeds in old_seeds.items())
         num_confirmed = sum(plan.is_confirmed(name, arm) for arm in old_seeds)
         confidence = EXTENDED_CONFIDENCE if has_more_seeds and num_confirmed > 1 else stage.confidence
         stages[name] = replace(stages[name], confidence=confidence)

@@ -61,7 +61,7 @@ def _advance_and_report(
     folder: Path, *, starting: str | None = None, failing: JobPaths | None = None, is_report_job: bool = False
 ) -> None:
     with lock_campaign(folder):
-        study = read_study(folder)
+        study = read_study(folder, allows_edits=True)
         plan = advance(study, starting=starting, failing=failing)
         writes_report = is_report_job or not study.tuning.definition.select_resources
         if writes_report and not plan.next_runs:

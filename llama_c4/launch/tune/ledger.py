@@ -6,14 +6,18 @@ folder's name, which ends in its recipe's identity, so keys with equal recipes s
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, field
+from itertools import product
 from pathlib import Path
 
+from llama_c4.config.errors import UserError
 from llama_c4.config.identity import build_run_label
+from llama_c4.config.stored import load_config
+from llama_c4.launch.campaign.candidates import get_settings
 from llama_c4.launch.campaign.plans import describe_divergence
 from llama_c4.launch.tune.legacy import convert_losses
-from llama_c4.launch.tune.planner import Outcome, Plan, RunKey, plan_study
+from llama_c4.launch.tune.planner import ROLES, Outcome, Plan, Role, RunKey, plan_study
 from llama_c4.launch.tune.storage import ComposedStudy, explain_corruption
 from llama_c4.launch.tune.templates import locate_runs
 from llama_c4.launch.tune.timing import Timing, read_timing
@@ -21,7 +25,7 @@ from llama_c4.runtime.atomic_io import move
 from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
 from llama_c4.storage.checkpoint.paths import CONFIG_FILE, LOSSES_FILE, RESULT_FILE, SUPERSEDED_SUFFIX
 from llama_c4.storage.metrics import records
-from llama_c4.studies.results.run_summary import read_run
+from llama_c4.studies.results.run_summary import SEED_KEY, read_run
 from llama_c4.studies.results.study_losses import RunEntry, read_run_entries, write_run_entries
 
 
@@ -35,8 +39,8 @@ class Ledger:
         timings: Name → the training time of a finished run on a new seed.
         retried: The runs that a command trains again, because they failed or were deleted. Until they end, their
             outcomes are reported but decide nothing.
-        removed: The folders of the runs whose arm or stage the user has removed. Their keys are forgotten, because
-            another recipe may take the same name.
+        removed: The folders of the runs whose arm or stage was removed or corrected. Their keys are forgotten, because
+            they may now stand for other recipes.
     """
 
     folder: Path
@@ -79,6 +83,13 @@ class Ledger:
             self.outcomes.pop(name, None)
             self.timings.pop(name, None)
             self.retried.discard(name)
+
+    def restrict(self, is_kept: Callable[[RunKey], bool]) -> None:
+        """Forget the keys that do not stand for the same recipe in the study's next definition."""
+        for key in list(self.names):
+            if not is_kept(key):
+                self.removed.append(self.folder / self.get_path(key))
+                del self.names[key]
 
     def refresh(self, name: str) -> None:
         """Update a run's outcome from its folder."""
@@ -173,12 +184,50 @@ def read_ledger(study: ComposedStudy) -> Ledger:
     return ledger
 
 
-def write_ledger(study: ComposedStudy, ledger: Ledger) -> None:
+def recover_runs(study: ComposedStudy, ledger: Ledger) -> None:
+    """Give keys to the forgotten runs whose recipes a study can build, so that they count if a search reaches them."""
+    for stage, role in product(study.tuning.stages, ROLES):
+        parent = study.folder / locate_runs(stage, role)
+        run_dirs = sorted(parent.glob(f"*{SUPERSEDED_SUFFIX}"))
+        run_dirs += [run_dir for run_dir in ledger.removed if run_dir.parent == parent]
+        for run_dir in run_dirs:
+            name = run_dir.name.removesuffix(SUPERSEDED_SUFFIX)
+            if ledger.find_folder(name) is not None:
+                continue
+            for key in _find_keys(study, stage, role, run_dir):
+                if build_run_label(study.build_config(key)) == name:
+                    ledger.names[key] = name
+                    ledger.refresh(name)
+
+
+def _find_keys(study: ComposedStudy, stage: str, role: Role, run_dir: Path) -> list[RunKey]:
+    """List each arm's key that has a run's seed and its values of the searched settings."""
+    try:
+        config = load_config(run_dir)
+    except UserError:  # a deleted or corrupt folder has no run to reuse
+        return []
+    settings = get_settings(config, (*study.tuning.search.keys, SEED_KEY))
+    keys = []
+    for arm, axes in study.tuning.stages[stage].axes.items():
+        if any(settings.get(axis.key) not in axis.values for axis in axes):
+            continue
+        values = tuple((axis.key, axis.snap(settings[axis.key])) for axis in axes)
+        keys.append(RunKey(stage, arm, role, values, settings[SEED_KEY]))
+    return list(filter(study.can_build, keys))
+
+
+def write_ledger(study: ComposedStudy, ledger: Ledger, *, is_kept: Callable[[RunKey], bool] | None = None) -> None:
     """Record the runs, with the tuning error and confidence level that `compare` and other readers need.
 
     Also moves the folder of each removed run: to another key that uses the run, or else aside as superseded.
+
+    Args:
+        is_kept: Record only these keys. The file is then valid both for this definition and for the one that is about
+            to replace it, whenever the command is killed.
     """
     plan = derive_plan(study, ledger, with_retried=True)
+    if is_kept is not None:
+        ledger.restrict(is_kept)
     for run_dir in ledger.removed:
         other_keys = ledger.list_keys(run_dir.name)
         target = run_dir.with_name(run_dir.name + SUPERSEDED_SUFFIX)

@@ -10,7 +10,7 @@ stages/ROUND/losses.json       the losses of a search's round
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +24,7 @@ from llama_c4.launch.tune.planner import Outcome, Role, Tuning
 from llama_c4.launch.tune.templates import LONG_CHANGE, Change, Template, diff_trees, name_change, name_group
 from llama_c4.runtime.atomic_io import read_json
 from llama_c4.storage.checkpoint.paths import LOSSES_FILE
+from llama_c4.studies.ladder_search import Axis
 from llama_c4.studies.results.run_summary import SEED_KEY
 from llama_c4.studies.results.study_losses import RunEntry
 from llama_c4.studies.stats.distributions import DEFAULT_CONFIDENCE
@@ -42,6 +43,21 @@ def convert_search(folder: Path, stored: Mapping[str, Any]) -> dict[str, Any]:
             templates[arm["name"]] = asdict(_build_template(folder, runs, arm["notes"]))
         stages[size["stage"]] = {**size, "axes": axes, "confidence": DEFAULT_CONFIDENCE, "templates": templates}
     return {"has_legacy_rule": True, "stages": stages}
+
+
+def restore_bounds(axis: Axis, bounds: tuple[float | None, float | None]) -> Axis:
+    """Give an axis the bounds in campaign.yaml if they explain its values. Version 0.9 has stored only the values."""
+    if any(axis.bounds):
+        return axis
+    lowest = axis.values[0]
+    highest = axis.values[-1]
+    low = bounds[0] or lowest
+    high = bounds[1] or highest
+    # Other settings have invalid values, so their bounds may be far beyond the stored ones.
+    are_wider = axis.is_rate and (low < lowest / 2 or high > 2 * highest)
+    if are_wider or low > lowest or high < highest:
+        return axis
+    return replace(axis, bounds=bounds)
 
 
 def _build_template(folder: Path, runs: Sequence[PlannedRun], notes: Sequence[str]) -> Template:

@@ -9,6 +9,7 @@ from pathlib import Path
 from llama_c4.config.formatting import quote_path
 from llama_c4.launch.tune.ledger import Ledger
 from llama_c4.launch.tune.planner import Plan
+from llama_c4.launch.tune.request import spell_arm
 from llama_c4.launch.tune.storage import ComposedStudy
 from llama_c4.run.code_changes import list_package_edits
 from llama_c4.storage.package_edits import list_differing_edits, read_package_states
@@ -38,8 +39,7 @@ def list_mixed_arm_warnings(
             verb = "would come"
         else:
             continue
-        name = arm.replace("=", "-")  # --arm ends a name at "=", and finds a renamed arm by its recipe
-        arm_option = shlex.quote(f"{name}={shlex.join(overrides)}")
+        arm_option = shlex.quote(f"{spell_arm(arm)}={shlex.join(overrides)}")
         command = f"llama-c4 tune --arm {arm_option} run.code_change=restart --folder {quote_path(study.folder)}"
         warnings.append(
             f"the runs of {arm} {verb} from different uncommitted edits of llama_c4. If the edits affect it, restart "

@@ -90,9 +90,11 @@ def parse_request(
     if parsed.errors:
         raise ConfigError(*parsed.errors)
     search = {**_parse_search(keys), **(options or {})}
-    default_keys = stored.search.keys if stored and stored.search else ["optim.lr"]
+    searched_keys = search.get("keys", ["optim.lr"])
+    if stored and stored.search:
+        searched_keys = [*stored.search.keys, *search.get("keys", ())]
     for override in parsed.task:
-        if override.is_sweep and override.key in search.get("keys", default_keys):
+        if override.is_sweep and override.key in searched_keys:
             raise ConfigError(
                 f"{override.text}: the search chooses the values of {override.key}. Give one, as its start."
             )
@@ -143,8 +145,10 @@ def _list_varied_keys(stored: CampaignDefinition | None, *, with_arms: bool) -> 
     for stage in stored.stages.values():
         keys.update(key for key in map(parse_key, stage.overrides) if key in SIZE_KEYS)
     if with_arms:
+        searched_keys = stored.search.keys if stored.search else ()
         for overrides in stored.arms.values():
-            keys.update(key for key in map(parse_key, overrides) if len(overrides) == 1 or key in group_choices())
+            arm_keys = [key for key in map(parse_key, overrides) if key not in searched_keys]
+            keys.update(key for key in arm_keys if len(arm_keys) == 1 or key in group_choices())
     return keys - set(map(parse_key, stored.overrides))
 
 
@@ -227,6 +231,11 @@ def _name_value(text: str) -> str:
         return value.rpartition(".")[2]
     is_name = "." not in override.key or (value.isidentifier() and value.lower() not in ("true", "false", "null"))
     return value if is_name else f"{setting}={value}"
+
+
+def spell_arm(name: str) -> str:
+    """Spell an arm's name for `--arm`, where it ends at the first `=`."""
+    return name.replace("=", "-")
 
 
 def to_name(text: str) -> str:

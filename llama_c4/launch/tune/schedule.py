@@ -16,6 +16,7 @@ from llama_c4.launch.submitted_code import pin_latest_code
 from llama_c4.launch.tasks import ACTIVE_STATES, Task
 from llama_c4.launch.tune.command import continue_study
 from llama_c4.launch.tune.configure import ConfiguredStudy
+from llama_c4.launch.tune.file_edits import describe_edits
 from llama_c4.launch.tune.forecast import Preview
 from llama_c4.launch.tune.progress import StudyProgress
 from llama_c4.launch.tune.rounds import build_arrays, read_assignments, read_queue
@@ -32,7 +33,7 @@ class StudyFolder(JobFolder):
     def __init__(self, folder: Path, *, is_named: bool = False) -> None:
         """Open a study. `is_named` means that the user passed this folder, and not one that contains it."""
         self._is_named = is_named
-        self._study = read_study(folder)
+        self._study = read_study(folder, allows_edits=True)
         self._queue = read_queue(self._study)
         self.progress = StudyProgress(self._study)
         self._assignments = read_assignments(folder, self._queue.rounds)
@@ -61,12 +62,16 @@ class StudyFolder(JobFolder):
         if is_deferred and not is_locked(jobs_folder(self.folder) / TOP_UP_LOCK):
             command = f"llama-c4 resume {quote_path(self.folder)}"
             lines.append(f"SLURM's submit limit holds back later runs. To submit them, keep `{command}` running.")
+        if self._study.edits:
+            lines.append(describe_edits(self.folder, self._study.edits))
         return "\n\n".join(filter(None, [self.progress.format_table(), "\n".join(lines)]))
 
     def resume(self, *, accept: bool, trust_code: bool) -> int:
         """Continue the study from its stored configs, and return the exit code of `continue_study`."""
         if not self._is_named:
             check_owner(self.folder)
+        if self._study.edits:
+            raise ConfigError(describe_edits(self.folder, self._study.edits))
         arms = {self._study.tuning.baseline}
         plan = self.progress.plan
         ledger = self.progress.ledger
@@ -81,6 +86,7 @@ class StudyFolder(JobFolder):
             launcher=self.launcher,
             arms=arms,
             hydra_overrides=self._queue.hydra_overrides,
+            file_definition=self._study.tuning.definition,
         )
         with pin_latest_code(self.folder) if trust_code else nullcontext():
             preview = Preview(configured, "accept" if accept else "refuse")

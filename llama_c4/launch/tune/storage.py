@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.errors import CheckpointError
+from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.yaml_io import write_tree
-from llama_c4.launch.campaign.definition import load_definition
+from llama_c4.config.yaml_io import read_text, write_tree
+from llama_c4.launch.campaign.definition import load_definition, parse_definition
 from llama_c4.launch.campaign.paths import DEFINITION_FILE
 from llama_c4.launch.campaign.schema import CampaignDefinition
-from llama_c4.launch.tune.legacy import convert_search
+from llama_c4.launch.tune.file_edits import describe_edits, infer_edits, list_edits
+from llama_c4.launch.tune.legacy import convert_search, restore_bounds
 from llama_c4.launch.tune.planner import RunKey, Stage, Tuning
 from llama_c4.launch.tune.templates import (
     LONG_CHANGE,
@@ -31,14 +32,23 @@ from llama_c4.storage.checkpoint.paths import SEARCH_FILE
 from llama_c4.studies.ladder_search import Axis
 from llama_c4.studies.results.run_summary import SEED_KEY
 
+_REPLACED_FILE_KEY = "replaced_file"
+
 
 @dataclass(frozen=True)
 class ComposedStudy:
-    """Everything that determines a study's runs, apart from their outcomes."""
+    """Everything that determines a study's runs, apart from their outcomes.
+
+    Attributes:
+        changes: The corrections of its searches and recipes since it has started, oldest first.
+        edits: The edits of its campaign.yaml that are not applied; see file_edits.py.
+    """
 
     folder: Path
     tuning: Tuning
     templates: Templates
+    changes: Sequence[str] = ()
+    edits: Sequence[str] = ()
 
     def build_config(self, key: RunKey, output_dir: Path | None = None) -> RunConfig:
         """Build a run's config. Its folder is below the study's present location, wherever that was composed."""
@@ -87,51 +97,109 @@ def explain_corruption(path: Path) -> Iterator[None]:
 
 
 def write_study(study: ComposedStudy) -> None:
-    """Store a study. The definition is last, so a study that is killed while it grows stays as it was."""
+    """Store a study. Its definition and templates change in one atomic write, and campaign.yaml follows."""
     stages = {}
     for name, stage in study.tuning.stages.items():
         templates = {arm: asdict(study.templates[name, arm]) for arm in stage.axes}
         stages[name] = {**asdict(stage), "templates": templates}
+    definition = study.tuning.definition.to_dict()
+    stored = {
+        "has_legacy_rule": study.tuning.has_legacy_rule,
+        "definition": definition,
+        "changes": list(study.changes),
+        "stages": stages,
+    }
+    definition_file = study.folder / DEFINITION_FILE
+    old_text = read_text(definition_file) if definition_file.is_file() else None
     make_folder(study.folder / "stages")
-    write_json(study.folder / SEARCH_FILE, {"has_legacy_rule": study.tuning.has_legacy_rule, "stages": stages})
-    write_text(study.folder / DEFINITION_FILE, write_tree(study.tuning.definition.to_dict()))
+    # After a kill between these writes, the old campaign.yaml must not pass for an edit.
+    write_json(study.folder / SEARCH_FILE, {**stored, _REPLACED_FILE_KEY: old_text})
+    write_text(definition_file, write_tree(definition))
+    write_json(study.folder / SEARCH_FILE, stored)
 
 
-def read_study(folder: Path) -> ComposedStudy:
-    """Read what `write_study` or version 0.9 has stored. Raises UserError if a file is missing or corrupt."""
+def read_definition_file(folder: Path) -> CampaignDefinition:
+    """Read a folder's campaign.yaml with the user's edits. Raises UserError if it is invalid."""
+    path = folder / SEARCH_FILE
+    stored = read_json(path) if path.is_file() else {}
+    with explain_corruption(path):
+        return _read_definition_file(folder, stored)
+
+
+def _read_definition_file(folder: Path, stored: Mapping[str, Any]) -> CampaignDefinition:
+    if stored.get(_REPLACED_FILE_KEY) == read_text(folder / DEFINITION_FILE):
+        return parse_definition(stored["definition"], source=folder / SEARCH_FILE)
+    return load_definition(folder / DEFINITION_FILE)
+
+
+def read_study(folder: Path, *, allows_edits: bool = False) -> ComposedStudy:
+    """Read what `write_study` or an earlier version has stored.
+
+    Args:
+        allows_edits: Return the study as it was composed if its campaign.yaml has edits that are not applied. Jobs,
+            `status` and `cancel` must work while the user edits that file.
+    Raises:
+        UserError: A file is missing or corrupt, or has such edits.
+    """
     if not (folder / DEFINITION_FILE).is_file():
         raise CheckpointError(f"{folder}: {DEFINITION_FILE} is missing. Repeat the command that started the study.")
-    definition = load_definition(folder / DEFINITION_FILE)
     stored = read_json(folder / SEARCH_FILE)
     stages = {}
     templates = {}
     with explain_corruption(folder / SEARCH_FILE):
         if "sizes" in stored:
             stored = convert_search(folder, stored)
-        _check_composed(folder, definition, stored["stages"])
+        definition, edits = _choose_definition(folder, stored)
+        bounds = definition.search.bounds if definition.search else {}
+        lacks_bounds = stored["has_legacy_rule"] and "definition" not in stored
         for name in definition.stages:
             entry = stored["stages"][name]
             axes = {}
             for arm in definition.list_arms(name):
                 axes[arm] = [Axis(**axis) for axis in entry["axes"][arm]]
+                if lacks_bounds:
+                    axes[arm] = [restore_bounds(axis, bounds.get(axis.key, (None, None))) for axis in axes[arm]]
                 templates[name, arm] = _parse_template(entry["templates"][arm])
             stages[name] = Stage(entry["parameters"], entry["tokens"], axes, entry["confidence"])
-        return ComposedStudy(folder, Tuning(definition, stages, stored["has_legacy_rule"]), templates)
+        tuning = Tuning(definition, stages, stored["has_legacy_rule"])
+        if "definition" not in stored:
+            edits = infer_edits(tuning, templates)
+        changes = list(stored.get("changes", ()))
+    if edits and not allows_edits:
+        raise ConfigError(describe_edits(folder, edits))
+    return ComposedStudy(folder, tuning, templates, changes, edits)
+
+
+def _choose_definition(folder: Path, stored: Mapping[str, Any]) -> tuple[CampaignDefinition, Sequence[str]]:
+    """Return the definition that the stored templates belong to, and the edits of the file that it lacks."""
+    if "definition" not in stored:  # version 0.12 or earlier
+        definition = load_definition(folder / DEFINITION_FILE)
+        _check_composed(folder, definition, stored["stages"])
+        return definition, []
+    composed = parse_definition(stored["definition"], source=folder / SEARCH_FILE)
+    try:
+        edited = _read_definition_file(folder, stored)
+    except ConfigError as error:
+        return composed, error.messages
+    if edits := list_edits(composed, edited):
+        return composed, edits
+    return edited, []
 
 
 def _check_composed(folder: Path, definition: CampaignDefinition, stored_stages: dict[str, Any]) -> None:
-    """Raise CheckpointError if the user has added runs to the stored definition, so that they have no template."""
+    """Raise CheckpointError if the user has added runs to the only record of the definition."""
     baseline = next(iter(definition.arms))
     for stage in definition.stages:
         templates = stored_stages[stage]["templates"] if stage in stored_stages else {}
         for arm, seeds in definition.list_arms(stage).items():
-            needed = {name_change(SEED_KEY, seed) for seed in seeds}
+            needed = [name_change(SEED_KEY, seed) for seed in (*definition.list_seeds(stage), *seeds)]
             if arm == baseline and definition.has_long_runs(stage):
-                needed.add(LONG_CHANGE)
-            if arm not in templates or not needed <= templates[arm]["changes"].keys():
+                needed.append(LONG_CHANGE)
+            composed = templates[arm]["changes"] if arm in templates else {}
+            if missing := [name for name in needed if name not in composed]:
                 raise CheckpointError(
-                    f"{folder / DEFINITION_FILE} was edited to add runs of {arm} at {stage}. Undo that, and add them "
-                    "with `llama-c4 tune`, or with `llama-c4 campaign` on an edited copy of the file."
+                    f"{folder / DEFINITION_FILE} was edited to add runs of {arm} at {stage} ({', '.join(missing)}). "
+                    "Undo that, and add them with `llama-c4 tune`."
                 )
 
 

@@ -16,7 +16,7 @@ from llama_c4.launch.stored_jobs import ENV_FILE, write_copied_env
 from llama_c4.launch.submitted_code import check_queued_code, store_code
 from llama_c4.launch.sweeps.cost_forecast import Forecast, set_default_minutes
 from llama_c4.launch.tune.configure import ConfiguredStudy, read_stored_definition
-from llama_c4.launch.tune.ledger import derive_plan, read_ledger, write_ledger
+from llama_c4.launch.tune.ledger import derive_plan, read_ledger, recover_runs, write_ledger
 from llama_c4.launch.tune.report import store_results
 from llama_c4.launch.tune.results import collect_results
 from llama_c4.launch.tune.reuse import Reuse
@@ -31,7 +31,7 @@ from llama_c4.launch.tune.rounds import (
     write_queue,
 )
 from llama_c4.launch.tune.step import advance, write_round
-from llama_c4.launch.tune.storage import ComposedStudy, write_study
+from llama_c4.launch.tune.storage import ComposedStudy, read_study, write_study
 from llama_c4.run.code_changes import collect_code
 from llama_c4.run.state import prepare_folder
 from llama_c4.runtime.atomic_io import make_folder, move_aside
@@ -58,9 +58,7 @@ def submit_study(
     queue = Queue(launcher=configured.launcher, folder=folder.resolve(), hydra_overrides=configured.hydra_overrides)
     wait_for_cancelled_jobs(folder)
     with lock_campaign(folder):
-        stored_definition = configured.stored.tuning.definition if configured.stored else None
-        if read_stored_definition(folder) != stored_definition:
-            raise ConfigError(f"{folder}: another command has just changed this study. Repeat this command.")
+        _check_study_is_unchanged(configured)
         old_queue = read_queue(configured.stored) if configured.stored else queue
         active_jobs = check_active_jobs(configured, reuse)
         if code and not accepts_code:
@@ -72,14 +70,19 @@ def submit_study(
         for state in reuse.states:
             prepare_folder(state)
         reuse.apply(ledger)
-        write_ledger(configured.stored or study, ledger)
+        write_ledger(configured.stored or study, ledger, is_kept=configured.keeps_run)
         if old_queue.launcher == queue.launcher and old_queue.belongs_to(folder):
             queue = replace(queue, rounds=old_queue.rounds)
         elif (folder / JOB_MANIFEST_FILE).exists():  # its jobs are not this study's any more
             move_aside(folder / JOB_MANIFEST_FILE, label=OLD_LABEL)
         write_queue(folder, queue)
         write_study(study)
+        ledger = read_ledger(study)
+        recover_runs(study, ledger)
+        reuse.apply(ledger)
+        write_ledger(study, ledger)
 
+        stored_definition = configured.stored.tuning.definition if configured.stored else None
         is_changed = study.tuning.definition != stored_definition or accepts_code
         queue = _update_rounds(study, queue, active_jobs, is_changed=is_changed)
         _store_copied_env(configured)
@@ -93,6 +96,15 @@ def submit_study(
         store_code(folder, arrays, load_cluster(queue.launcher), code)
         load_cluster(queue.launcher).submit(folder, arrays)
         return arrays
+
+
+def _check_study_is_unchanged(configured: ConfiguredStudy) -> None:
+    folder = configured.study.folder
+    is_unchanged = read_stored_definition(folder) == configured.file_definition
+    if is_unchanged and configured.stored is not None:  # a corrected config file leaves the definition as it is
+        is_unchanged = read_study(folder, allows_edits=True).changes == configured.stored.changes
+    if not is_unchanged:
+        raise ConfigError(f"{folder}: another command has just changed this study. Repeat this command.")
 
 
 def check_active_jobs(configured: ConfiguredStudy, reuse: Reuse) -> set[JobPaths]:
@@ -114,7 +126,11 @@ def check_active_jobs(configured: ConfiguredStudy, reuse: Reuse) -> set[JobPaths
             f"{folder} has active jobs on the {queue.launcher} launcher, but this command selects "
             f"{configured.launcher}. Let them finish, or run {cancel} first."
         )
-    if active_jobs and _has_removed_runs(stored, {job.array_name for job in active_jobs}):
+    if active_jobs and configured.changes:
+        raise ConfigError(
+            f"{configured.changes[0]}: {folder} has active jobs of the unchanged study. Run {cancel} first."
+        )
+    if active_jobs and _has_removed_runs(configured, stored, {job.array_name for job in active_jobs}):
         raise ConfigError(f"{folder}: runs were removed from campaign.yaml while jobs are active. Run {cancel} first.")
     if active_jobs and reuse.needs_idle_study:
         raise ConfigError(
@@ -124,11 +140,11 @@ def check_active_jobs(configured: ConfiguredStudy, reuse: Reuse) -> set[JobPaths
     return active_jobs
 
 
-def _has_removed_runs(study: ComposedStudy, round_names: set[str]) -> bool:
+def _has_removed_runs(configured: ConfiguredStudy, stored: ComposedStudy, round_names: set[str]) -> bool:
     """Check whether the plan of any of these rounds has a run that is no longer part of the study."""
-    known_names = set(read_ledger(study).names.values())
+    known_names = {name for key, name in read_ledger(stored).names.items() if configured.keeps_run(key)}
     for round_name in round_names:
-        runs = read_plan(study.folder, round_name) or ()
+        runs = read_plan(stored.folder, round_name) or ()
         if any(run.label not in known_names for run in runs):
             return True
     return False

@@ -120,6 +120,7 @@ def _describe_row(results: TuningResults, names: Names, row: ArmResult) -> str:
 
 def list_warnings(results: TuningResults) -> list[str]:
     warnings = [f"Warning, {warning}" for warning in results.warnings]
+    warnings += [f"Changed after the start, {change}." for change in results.study.changes]
     if varied := describe_ladder_settings(list_ladder_settings(results.study)):
         warnings.append(f"The sizes also differ in {'; '.join(varied)}.")
     return warnings

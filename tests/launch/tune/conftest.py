@@ -22,6 +22,7 @@ class Lab:
     Attributes:
         trained: The config of every run that has trained to its end, in order.
         best_rates: Optimizer → its best learning rate at the hidden size 16.
+        best_decay: The best weight decay. A decay of 0 is as good.
         fails: Given a config, decides whether its run fails.
     """
 
@@ -31,6 +32,7 @@ class Lab:
         self.base += ["evaluation.subset_blocks=16", "runtime.seed=1,2"]
         self.trained = []
         self.best_rates = {"adamw": 0.01, "sgd": 0.02, "muon": 0.013}
+        self.best_decay = 0.1
         self.fails = lambda config: False
 
     def start(self, *arguments, folder="study"):
@@ -60,6 +62,7 @@ class Lab:
         tokens, parameters = measure_size(config)
         best_rate = self.best_rates[config.optim.name] * (config.model.hidden_size / 16) ** -0.4
         excess = 0.05 * math.log(config.optim.lr / best_rate) ** 2
+        excess += 0.05 * math.log((config.optim.weight_decay or self.best_decay) / self.best_decay) ** 2
         loss = 3 + 20 * tokens**-0.4 + excess + random.Random(identity).gauss(0, 0.002)
         result = {"status": "finished", "loss": loss, "recipe_identity": identity, "num_parameters": parameters}
         (run_dir / "result.json").write_text(json.dumps({**result, "total_targets": tokens}))

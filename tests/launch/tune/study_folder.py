@@ -1,7 +1,11 @@
-"""Read the runs, results and figures of a study's folder."""
+"""Read the runs, results and figures of a study, and kill the commands that write them."""
 
 import json
+import os
+from contextlib import suppress
 from pathlib import Path
+
+import pytest
 
 from llama_c4.launch.figure import plot_folders
 from llama_c4.studies.report.plotting.request import PlotRequest
@@ -32,3 +36,33 @@ def write_curves():
 
 def chart_of(**options):
     return plot_folders([Path("study")], PlotRequest(**options), None)
+
+
+def list_losses(folder):
+    return [(row["stage"], row["settings"], row["loss"], row["tuning_error"]) for row in read_rows(folder)]
+
+
+def read_files(folder):
+    return {path: path.read_bytes() for path in Path(folder).rglob("*") if path.is_file() and path.name != ".lock"}
+
+
+class Killed(BaseException):
+    """Ends a command without running any of its error handlers."""
+
+
+def run_until_killed(command, num_writes):
+    """Kill a command just before it commits one more file or folder."""
+    remaining = iter(range(num_writes))
+
+    def guard(rename):
+        def guarded(*args, **kwargs):
+            if next(remaining, None) is None:
+                raise Killed
+            return rename(*args, **kwargs)
+
+        return guarded
+
+    with pytest.MonkeyPatch.context() as patch, suppress(Killed):
+        patch.setattr(os, "replace", guard(os.replace))
+        patch.setattr(os, "rename", guard(os.rename))
+        command()

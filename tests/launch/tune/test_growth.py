@@ -4,7 +4,6 @@ import json
 import os
 import random
 import shutil
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -12,7 +11,7 @@ import pytest
 import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.config.identity import recipe_identity
-from tests.launch.tune.study_folder import list_runs, read_rows
+from tests.launch.tune.study_folder import list_losses, list_runs, read_files, read_rows, run_until_killed
 
 pytestmark = pytest.mark.slow
 
@@ -24,34 +23,8 @@ LISTS = {
 }
 
 
-class Killed(BaseException):
-    """Ends a command without running any of its error handlers."""
-
-
-def run_until_killed(command, num_writes):
-    """Kill a command just before it commits one more file or folder."""
-    remaining = iter(range(num_writes))
-
-    def guard(rename):
-        def guarded(*args, **kwargs):
-            if next(remaining, None) is None:
-                raise Killed
-            return rename(*args, **kwargs)
-
-        return guarded
-
-    with pytest.MonkeyPatch.context() as patch, suppress(Killed):
-        patch.setattr(os, "replace", guard(os.replace))
-        patch.setattr(os, "rename", guard(os.rename))
-        command()
-
-
 def format_lists(lengths):
     return [f"{key}={','.join(map(str, LISTS[key][:length]))}" for key, length in lengths.items()]
-
-
-def list_losses(folder):
-    return [(row["stage"], row["settings"], row["loss"], row["tuning_error"]) for row in read_rows(folder)]
 
 
 @pytest.mark.release
@@ -119,7 +92,7 @@ def test_larger_budget_starts_from_the_optimum_and_reuses_the_longer_run(lab):
 
 def test_contradicting_commands_are_rejected_and_change_nothing(lab, capsys):
     assert lab.start("optim=adamw,sgd", "training.total_tokens=1024,2048", "--no-speedup") == 0
-    files = {path: path.read_bytes() for path in Path("study").rglob("*") if path.is_file()}
+    files = read_files("study")
     cases = {
         "optim=sgd,adamw": "the study's baseline is adamw",
         "model.hidden_size=8,16": "grows only by larger sizes",
@@ -129,14 +102,14 @@ def test_contradicting_commands_are_rejected_and_change_nothing(lab, capsys):
         "optim.grad_clip=0.5": "optim.grad_clip: 1.0 → 0.5",
         "evaluation.context_length=8": "evaluation.context_length: null → 8",
         "runtime.seed=42": "none that is used for tuning",
-        "--search=optim.lr,optim.beta2": "by one rule",
+        "--search=optim.nesterov": "no arm has this setting",
         "--budget=5": "expected at least",
     }
     for argument, message in cases.items():
         capsys.readouterr()
         assert lab.tune(argument) == 2
         assert message in capsys.readouterr().err
-    assert files == {path: path.read_bytes() for path in Path("study").rglob("*") if path.is_file()}
+    assert read_files("study") == files
 
 
 def test_predicting_study_rejects_a_new_size(lab, capsys):
@@ -241,7 +214,7 @@ def test_removed_arm_leaves_no_results_to_another_recipe_with_its_name(lab, caps
     text = file.read_text()
     file.write_text(text.replace("seeds: [1, 2]", "seeds: [1, 2, 3]"))
     assert main(["report", "study"]) == 2
-    assert "was edited to add runs" in capsys.readouterr().err
+    assert "search.seeds: [1,2] → [1,2,3]" in capsys.readouterr().err
 
     file.write_text(text.replace("  idea: [optim=sgd]\n", ""))
     with pytest.MonkeyPatch.context() as patch:
@@ -259,3 +232,10 @@ def test_new_shared_override_must_not_change_an_omitted_arm(lab, capsys):
     assert lab.tune("optim=adamw,muon", "optim.weight_decay=0.1") == 2
     assert "optim.weight_decay: 0.0 → 0.1" in capsys.readouterr().err
     assert {config.optim.name for config in lab.grow("optim=muon")} == {"muon"}
+
+
+def test_decentralized_arm_takes_the_baselines_tokens_in_whole_sequences_per_worker(lab):
+    assert lab.start("training.total_tokens=4080", "training.epoch_tokens=1360", "--no-speedup") == 0
+    lab.grow("topology=sync,packed4_awc")
+    packed = [config.training for config in lab.trained if config.topology.name != "sync"]
+    assert {(training.total_tokens, training.epoch_tokens) for training in packed} == {(4096, 1408)}

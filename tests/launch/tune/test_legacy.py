@@ -49,6 +49,14 @@ def test_status_writes_nothing(folder):
     assert {path: path.stat().st_mtime_ns for path in folder.rglob("*")} == before
 
 
+@pytest.mark.parametrize("bounds", ["0.02, 1.0", "0.04, 0.16"])
+def test_edited_bounds_are_named(folder, capsys, bounds):
+    file = folder / "campaign.yaml"
+    file.write_text(file.read_text().replace("0.02, 0.16", bounds))
+    assert main(["report", str(folder)]) == 2
+    assert "search.bounds.optim.lr: " in capsys.readouterr().err
+
+
 def test_queued_jobs_finish_and_a_new_arm_gets_the_released_runs(folder, micro_cache):
     DebugCluster().wait(folder, read_arrays(folder))
     assert list_runs(folder) == LATER_ADAMW

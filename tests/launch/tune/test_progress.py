@@ -42,7 +42,7 @@ def test_function_reports_each_run_once_raises_errors_resumes_and_grows(lab, cap
     ((number, total, description),) = list_run_lines(capsys.readouterr().out)
     assert (number, total) == ("5", "5") and "seed 2: loss " in description
 
-    with pytest.raises(llama_c4.UserError, match="by one rule"):
+    with pytest.raises(llama_c4.UserError, match="remove --predict"):
         llama_c4.tune(folder="study", predict=True)
     llama_c4.tune(folder="study", arm="sgd=optim=sgd")
     assert [config.optim.name for config in lab.trained].count("adamw") == 5

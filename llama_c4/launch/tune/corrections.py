@@ -1,0 +1,232 @@
+"""Find out how a command changes the arms of a stored study, and reject the changes that it cannot take.
+
+A changed study counts the runs that a fresh one would. Each changed arm gets new axes and templates, and its search is
+replayed. The runs that it reaches are reused by their recipe's identity, and the others are superseded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.fields import has_tag
+from llama_c4.config.formatting import format_compact
+from llama_c4.config.identity import diff_settings, recipe_identity, select_settings
+from llama_c4.config.schema import RunConfig
+from llama_c4.launch.campaign.candidates import CandidateRun, get_settings
+from llama_c4.launch.campaign.driver import has_reset_source_settings
+from llama_c4.launch.campaign.schema import CampaignDefinition
+from llama_c4.launch.tasks import measure_size
+from llama_c4.launch.tune.arms import DATA_KEYS, TOKEN_TOLERANCE, StageComposer
+from llama_c4.launch.tune.file_edits import format_listing
+from llama_c4.launch.tune.growth import NEW_FOLDER_HINT
+from llama_c4.launch.tune.storage import ComposedStudy
+from llama_c4.launch.tune.templates import BUDGET_KEYS, Template
+from llama_c4.run.sources.legacy import warn_of_reset_settings
+from llama_c4.studies.ladder_search import Axis
+
+_MAX_RECORDED_SETTINGS = 6
+
+
+class Corrections:
+    """The changes of a stored study's arms, collected while they are composed again.
+
+    Attributes:
+        frozen: The (stage, arm) pairs that keep their templates, because only an upgrade has changed their recipe.
+    """
+
+    def __init__(self, stored: ComposedStudy, definition: CampaignDefinition) -> None:
+        self._stored = stored
+        self._definition = definition
+        self.frozen: set[tuple[str, str]] = set()
+        self._search_changes: dict[str, list[str]] = {}
+        self._recipe_changes: dict[str, list[str]] = {}
+
+    @property
+    def arms(self) -> set[str]:
+        """The changed arms."""
+        return {*self._search_changes, *self._recipe_changes}
+
+    @property
+    def affects_all_arms(self) -> bool:
+        """True if the arms that the command does not name may change too, as they take settings from the baseline."""
+        return self._has_other_search or self._stored.tuning.baseline in self.arms
+
+    @property
+    def _has_other_search(self) -> bool:
+        old = self._stored.tuning.search
+        new = self._definition.search
+        assert new is not None
+        return bool(self._stored.edits) or (old.keys, old.bounds) != (new.keys, new.bounds)
+
+    def choose_axes(
+        self, composer: StageComposer, arm: str, start: CandidateRun, axes: Sequence[Axis]
+    ) -> Sequence[Axis]:
+        """Compare an arm's start and axes with the stored ones, and return the stored axes if nothing has changed.
+
+        Raises:
+            ConfigError: The data or the size has changed.
+        """
+        stage = composer.stage
+        old_template = self._stored.templates.get((stage, arm))
+        if old_template is None:
+            return axes
+        old_start = old_template.start
+        old_axes = self._stored.tuning.stages[stage].axes[arm]
+        differences = _diff_fixed_settings(old_start, start.config)
+        if not differences and not self._has_other_search:
+            return old_axes
+        if differences and self._is_upgrade(old_start, start):
+            warn_of_reset_settings(self._stored.folder, old_start, start.config, NEW_FOLDER_HINT)
+            self.frozen.add((stage, arm))
+            return old_axes
+
+        self._check_data_and_size(stage, arm, start.config, differences)
+        search_changes = _diff_axes(old_axes, axes)
+        recipe_changes = _diff_recipes(composer, old_start, start, axes) if differences else []
+        _extend(self._search_changes, arm, search_changes)
+        _extend(self._recipe_changes, arm, recipe_changes)
+        return axes if search_changes or recipe_changes else old_axes
+
+    def _is_upgrade(self, old_start: RunConfig, start: CandidateRun) -> bool:
+        """Check whether only an upgrade has changed a recipe, and the command adds nothing."""
+        old = self._stored.tuning.definition
+        old_arms = list(map(old.list_arms, old.stages))
+        new_arms = list(map(self._definition.list_arms, self._definition.stages))
+        if self._has_other_search or old_arms != new_arms:
+            return False
+        has_other_recipe = recipe_identity(old_start) != recipe_identity(start.config)
+        return has_other_recipe and has_reset_source_settings(old_start, start.overrides)
+
+    def _check_data_and_size(self, stage: str, arm: str, config: RunConfig, differences: Mapping[str, str]) -> None:
+        old_start = self._stored.templates[stage, arm].start
+        lines = [line for key, line in differences.items() if key.startswith(DATA_KEYS)]
+        lines += diff_settings(_select_evaluation_data(old_start), _select_evaluation_data(config)).values()
+        hint = "A study keeps its data. Revert these settings, or"
+        if not lines and differences and arm == self._stored.tuning.baseline:
+            sizes = zip(("tokens", "parameters"), measure_size(old_start), measure_size(config), strict=True)
+            for unit, old_count, count in sizes:
+                if abs(count / old_count - 1) > TOKEN_TOLERANCE:
+                    lines = [*differences.values(), f"{unit}: {format_compact(old_count)} → {format_compact(count)}"]
+            hint = "A study keeps its sizes. Revert these settings and add them as an arm or as a larger size, or"
+            if differences.keys() & set(BUDGET_KEYS):
+                hint = (
+                    "The first token budget forms the ladder of sizes, so list it first, and larger ones after it. Or"
+                )
+        if lines:
+            raise ConfigError(
+                f"{self._stored.folder} has trained {arm} at {stage} with other settings (stored → new):"
+                f"{format_listing(lines)}\n{hint} {NEW_FOLDER_HINT}."
+            )
+
+    def compare_template(self, stage: str, arm: str, template: Template) -> None:
+        """Compare an unchanged arm's runs other than its start, which an edited interpolation can affect."""
+        old = self._stored.templates.get((stage, arm))
+        if old is None or arm in self.arms:
+            return
+        for name, change in old.changes.items():
+            if name in template.changes and change.settings != template.changes[name].settings:
+                old_config = old.build_config([name], self._stored.folder)
+                new_config = template.build_config([name], self._stored.folder)
+                if differences := _diff_fixed_settings(old_config, new_config):
+                    _extend(self._recipe_changes, arm, list(differences.values()))
+                    return
+
+    def check_named(self, named_arms: Collection[str]) -> None:
+        """Raise ConfigError if a new override of all runs changes an arm that the command does not name."""
+        omitted = [arm for arm in self._definition.arms if arm in self.arms and arm not in named_arms]
+        if not omitted:
+            return
+        lines = [*self._recipe_changes.get(omitted[0], ()), *self._search_changes.get(omitted[0], ())]
+        raise ConfigError(
+            f"the command's overrides apply to all arms, so they would also change {', '.join(omitted)} (stored → new):"
+            f"{format_listing(lines)}\nTo set them for one arm, use --arm 'NAME=OVERRIDES'. To change all arms, name "
+            "none."
+        )
+
+    def check_recipes_are_unchanged(self) -> None:
+        """Raise ConfigError if a recipe has changed, so that a typo cannot supersede the study's runs."""
+        if not self._recipe_changes:
+            return
+        raise ConfigError(
+            f"{self._stored.folder} has trained other recipes (stored → new):"
+            f"{format_listing(_group_by_line(self._recipe_changes))}\n"
+            "To correct them, add run.code_change=restart: these arms are searched again, and their old runs are kept. "
+            "To compare both, revert the settings and add them as another arm. `llama-c4 resume` continues the stored "
+            "recipes."
+        )
+
+    def describe(self) -> list[str]:
+        """List the changes for the command's output and the report, as in `mine: optim.eps: 0.1 → 1e-08`."""
+        lines = _group_by_line(self._search_changes)
+        for arm, changes in self._recipe_changes.items():
+            listed = changes[:_MAX_RECORDED_SETTINGS]
+            if len(changes) > len(listed):
+                listed.append(f"and {len(changes) - len(listed)} more")
+            lines.append(f"{arm}: {', '.join(listed)}")
+
+        old = self._stored.tuning.definition
+        kept_stages = [stage for stage in old.stages if stage in self._definition.stages]
+        ancestors = {ancestor for stage in kept_stages for ancestor in old.list_ancestors(stage)}
+        lines += [f"{stage} is removed" for stage in old.stages if stage in ancestors and stage not in kept_stages]
+        return lines
+
+
+def _extend(changes: dict[str, list[str]], arm: str, lines: Sequence[str]) -> None:
+    if lines:
+        changes[arm] = list(dict.fromkeys([*changes.get(arm, ()), *lines]))
+
+
+def _group_by_line(changes: Mapping[str, Sequence[str]]) -> list[str]:
+    """Format each change once, after the arms that have it."""
+    arms_by_line: dict[str, list[str]] = {}
+    for arm, lines in changes.items():
+        for line in lines:
+            arms_by_line.setdefault(line, []).append(arm)
+    return [f"{', '.join(arms)}: {line}" for line, arms in arms_by_line.items()]
+
+
+def _select_evaluation_data(config: RunConfig) -> dict[str, Any]:
+    observation = select_settings(config, "observation")
+    return {key: value for key, value in observation.items() if has_tag(key, "evaluation_data")}
+
+
+def _diff_fixed_settings(old: RunConfig, new: RunConfig) -> dict[str, str]:
+    """Compare the settings that determine a run's losses: its recipe and its evaluation data."""
+    old_settings = select_settings(old, "recipe") | _select_evaluation_data(old)
+    new_settings = select_settings(new, "recipe") | _select_evaluation_data(new)
+    return diff_settings(old_settings, new_settings)
+
+
+def _diff_recipes(
+    composer: StageComposer, old_start: RunConfig, start: CandidateRun, axes: Sequence[Axis]
+) -> list[str]:
+    """List the differences between two starts that remain if the searched settings have their old values."""
+    old_values = get_settings(old_start, tuple(axis.key for axis in axes))
+    moved = {axis.key: old_values[axis.key] for axis in axes if old_values[axis.key] not in (None, axis.start)}
+    if moved:
+        with suppress(ConfigError):  # the old values are invalid in the new recipe, so they count as a difference
+            start = composer.compose_variant(start, moved)
+    return list(_diff_fixed_settings(old_start, start.config).values())
+
+
+def _diff_axes(old_axes: Sequence[Axis], axes: Sequence[Axis]) -> list[str]:
+    old_by_key = {axis.key: axis for axis in old_axes}
+    keys = [axis.key for axis in axes]
+    lines = []
+    if list(old_by_key) != keys:
+        lines.append(f"searched settings: {', '.join(old_by_key)} → {', '.join(keys)}")
+    for axis in axes:
+        old = old_by_key.get(axis.key, axis)
+        if old.start != axis.start:
+            lines.append(f"start of {axis.key}: {old.start:g} → {axis.start:g}")
+        if tuple(old.bounds) != tuple(axis.bounds):
+            lines.append(f"bounds of {axis.key}: {_format_range(old)} → {_format_range(axis)}")
+    return lines
+
+
+def _format_range(axis: Axis) -> str:
+    low, high = axis.bounds
+    return f"[{low or axis.values[0]:g}, {high or axis.values[-1]:g}]"
