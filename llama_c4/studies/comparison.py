@@ -47,6 +47,7 @@ from llama_c4.studies.table_formats import render_table
 
 Facts = Iterator[tuple[str, str]]
 """(label, text) rows of the report."""
+_NOT_BRACKETED = "only at these settings: an optimum is not bracketed"
 _NO_VARIANCE = (
     "no test: the variance across seeds is unknown. Add seeds, such as runtime.seed=43,44, or pass a known sd with "
     "--noise"
@@ -330,6 +331,8 @@ def _describe_many_recipes(comparison: Comparison) -> Facts:
     result = "all others are significantly worse"
     if contenders := study.contenders:
         result = f"not significantly worse: {format_count(len(contenders), 'other recipe')}"
+    if not all(recipe.is_bracketed for recipe in study.recipes):
+        result += f" ({_NOT_BRACKETED})"
     scope = "" if len(study.ranking) == len(study.losses) else " of the recipes without failed runs"
     yield "result", f"{comparison.reference} has the lowest mean{scope}; {result}"
     yield from _advise(comparison, study.ranking[1].recipe)
@@ -422,8 +425,10 @@ def _select_state_settings(run: RunSummary) -> dict[str, Any]:
 
 
 def _format_caveats(comparison: Comparison, name: str) -> str:
-    """Format the caveats of a result that does not use all runs; empty if it uses them all."""
+    """Format the caveats of a result that omits runs or rests on an unfinished search; empty if there are none."""
     caveats = []
+    if not (comparison.recipes[name].is_bracketed and comparison.recipes[comparison.reference].is_bracketed):
+        caveats.append(_NOT_BRACKETED)
     if not comparison.is_complete(name):
         caveats.append("finished runs only")
     contrast = comparison.contrasts.get(name)

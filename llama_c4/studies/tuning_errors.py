@@ -32,10 +32,11 @@ class _Record(NamedTuple):
     is_confirmation: bool
     confidence: float
     tuning_error: float
+    is_bracketed: bool = True
 
 
 def add_tuning_errors(recipes: Sequence[Recipe]) -> list[Recipe]:
-    """Set `tuning_error` and `confidence` of each recipe that a study has run on new seeds.
+    """Set `tuning_error`, `confidence` and `is_bracketed` of each recipe that a study has run on new seeds.
 
     Raises:
         CheckpointError: A file of such a study is corrupt.
@@ -49,7 +50,9 @@ def add_tuning_errors(recipes: Sequence[Recipe]) -> list[Recipe]:
                 records += _select_records(run.path, read_records(folder))
         if records:
             record = max(records)
-            recipe = replace(recipe, tuning_error=record.tuning_error, confidence=record.confidence)
+            recipe = replace(
+                recipe, tuning_error=record.tuning_error, confidence=record.confidence, is_bracketed=record.is_bracketed
+            )
         completed.append(recipe)
     return completed
 
@@ -72,7 +75,7 @@ def build_tuning_columns(runs: Sequence[RunSummary]) -> dict[str, dict[Path, obj
 
 
 def list_tuning_warnings(recipes: Sequence[Recipe]) -> list[str]:
-    """Warn if a comparison with a study's runs lacks the tuning error of some recipes, or mixes confidence levels."""
+    """Warn if a comparison with a study's runs lacks a tuning error or a bracket, or mixes confidence levels."""
     if len(recipes) < 2:
         return []
     warnings = []
@@ -83,6 +86,11 @@ def list_tuning_warnings(recipes: Sequence[Recipe]) -> list[str]:
         warnings.append(
             f"no tuning error is included for {format_count(len(untuned), 'recipe')}, such as {untuned[0].label}; "
             "a study records it only for the settings that it has confirmed"
+        )
+    if unbracketed := [recipe.label for recipe in recipes if not recipe.is_bracketed]:
+        warnings.append(
+            f"the study has not bracketed the optimum of {', '.join(unbracketed)}, so a higher loss is no verdict on "
+            "that arm; `llama-c4 report` on the study shows how to continue"
         )
     confidence = max(recipe.confidence for recipe in recipes)
     labels = [recipe.label for recipe in recipes if recipe.confidence == confidence]
@@ -125,7 +133,7 @@ def _read_records(folder: Path) -> dict[Path, _Record]:
     for entry in entries:
         if entry.tuning_error is None or entry.confidence is None:
             continue
-        record = _Record(entry.role == "confirm", entry.confidence, entry.tuning_error)
+        record = _Record(entry.role == "confirm", entry.confidence, entry.tuning_error, entry.is_bracketed)
         run_dir = folder / entry.run
         records[run_dir] = max(record, records.get(run_dir, record))
     return records

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import ast
 import re
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
 from llama_c4.config.dotted_keys import flatten_elements
 from llama_c4.config.identity import select_settings
 from llama_c4.config.schema import RunConfig
+from llama_c4.launch.tune.storage import ComposedStudy
 from llama_c4.launch.tune.templates import Template
 from llama_c4.studies.report.plotting.axis_names import name_setting
 from llama_c4.studies.scaling.observations import LR_KEY
@@ -25,8 +26,18 @@ _OWN_KEY = re.compile(r"optim\.\w+(\.\d+)?")
 """A setting of the main optimizer, or an element of it. A longer key belongs to some of the parameters."""
 
 
+def describe_class_defaults(defaults: Mapping[str, Any]) -> list[str]:
+    """Note the betas and the momentum among a class's default arguments. A momentum of 0 means that it has none."""
+    notes = []
+    for name, value in defaults.items():
+        is_single_beta = is_beta(f"optim.{name}") and isinstance(value, float) and 0 < value < 1
+        if name == "betas" or is_single_beta:
+            notes.append(f"keeps its class's default {name}={value}")
+    return notes
+
+
 def read_class_defaults(template: Template) -> dict[str, Any]:
-    """Return key → value for the betas or momentum that an arm leaves to its optimizer's class."""
+    """Return key → value for the defaults that `describe_class_defaults` has noted."""
     defaults = {}
     for note in template.notes:
         if match := _DEFAULT_NOTE.fullmatch(note):
@@ -71,6 +82,52 @@ def name_kinds(keys: Iterable[str]) -> list[str]:
         else:
             kinds.append("weight decay" if key.endswith(".weight_decay") else name_setting(key))
     return list(dict.fromkeys(kinds))
+
+
+def describe_tuned(study: ComposedStudy, labels: Mapping[str, str]) -> str:
+    """Name what some arms (→ their labels) have searched, as in `only the learning rate and momentum (muon)`."""
+    labels_by_name: dict[str, list[str]] = {}
+    for arm, label in labels.items():
+        for name in _name_searched(study, arm):
+            labels_by_name.setdefault(name, []).append(label)
+    shared = [name for name, owners in labels_by_name.items() if len(owners) == len(labels)]
+    others = [f"{name} ({', '.join(owners)})" for name, owners in labels_by_name.items() if name not in shared]
+    return f"only the {join_words([*shared, *others])}"
+
+
+def _name_searched(study: ComposedStudy, arm: str) -> list[str]:
+    """Name an arm's searched settings. They include `betas` only if it has several, and searches all of them."""
+    stage = study.tuning.ladder[0]
+    template = study.templates[stage, arm]
+    keys = [axis.key for axis in study.tuning.stages[stage].axes[arm]]
+    betas = {key for key in list_main_keys(read_settings(template.start, template)) if name_kinds([key]) == ["betas"]}
+    has_all_betas = len(betas) > 1 and betas <= set(keys)
+    names = ["betas" if has_all_betas and key in betas else name_setting(key) for key in keys]
+    return list(dict.fromkeys(names))
+
+
+def group_columns(study: ComposedStudy) -> list[tuple[str, list[str]]]:
+    """List a name and the keys for each column of searched settings.
+
+    Keys with the same name, such as `optim.beta1` and `optim.betas.0`, share a column unless an arm searches both.
+    """
+    tuning = study.tuning
+    keys_by_arm = [{axis.key for axis in axes} for axes in tuning.stages[tuning.ladder[0]].axes.values()]
+    columns: list[tuple[str, list[str]]] = []
+    for key in tuning.search.keys:
+        for name, keys in columns:
+            is_taken = any(key in own_keys and own_keys.intersection(keys) for own_keys in keys_by_arm)
+            if name == name_setting(key) and not is_taken:
+                keys.append(key)
+                break
+        else:
+            columns.append((name_setting(key), [key]))
+    return columns
+
+
+def select_key(column: Sequence[str], settings: Collection[str]) -> str:
+    """Select the key of a column that an arm has, or else the first."""
+    return next((key for key in column if key in settings), column[0])
 
 
 def join_words(words: Sequence[str]) -> str:

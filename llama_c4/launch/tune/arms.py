@@ -23,6 +23,7 @@ from llama_c4.config.validation.dependent_keys import DEPENDENT_KEYS, unset_disa
 from llama_c4.config.workers import num_workers
 from llama_c4.launch.campaign.candidates import NO_LOSS_ERROR, CandidateRun, compose_candidate
 from llama_c4.launch.campaign.schema import CampaignDefinition, Search
+from llama_c4.launch.tune.arm_settings import describe_class_defaults
 from llama_c4.launch.tune.planner import LONG_FACTOR, Role
 from llama_c4.launch.tune.templates import (
     BUDGET_KEYS,
@@ -102,7 +103,7 @@ class StageComposer:
         overrides = combine_overrides(shared, self.definition.arms[arm], list(self.definition.arms.values()))
         run = self._compose(overrides, {})
         if baseline is None:
-            return run
+            return replace(run, notes=tuple(describe_class_defaults(_read_class_defaults(run.config))))
         inherited, notes = _inherit_optimizer_settings(run, baseline, stored)
         tokens = _count_tokens(baseline.config)
         has_same_budget = run.get_settings(BUDGET_KEYS) == baseline.get_settings(BUDGET_KEYS)
@@ -228,24 +229,18 @@ def _inherit_optimizer_settings(
     optim = run.config.optim
     if not isinstance(optim, CustomOptimConfig):
         return {}, []
-    with fast_torch_import():  # checking this run needs torch anyway
-        preload_dynamo()
-        from llama_c4.optim.custom.plan import bind_optimizer
-
     user_keys = list_user_keys(CommandDraft([*run.overrides, *run.hydra_overrides]).origins)
     unset_keys = tuple(key for key in _INHERITED_KEYS if key not in user_keys)
     own_values = run.get_settings(unset_keys)
     inherited = {key: value for key, value in baseline.get_settings(unset_keys).items() if value != own_values[key]}
 
-    parameters = bind_optimizer("optim", optim).parameters
-    defaults = {name: parameter.default for name, parameter in parameters.items() if name not in optim.init_args}
+    defaults = _read_class_defaults(run.config)
     beta1, beta2, custom_betas = baseline.get_settings(("optim.beta1", "optim.beta2", "optim.betas")).values()
     baseline_betas = list(custom_betas or (beta1, beta2))
-    notes = []
     if defaults.get("betas") == _ADAM_BETAS and None not in baseline_betas:
         inherited["optim.betas"] = baseline_betas
-    elif "betas" in defaults:
-        notes.append(f"keeps its class's default betas={defaults['betas']}")
+        del defaults["betas"]
+    notes = describe_class_defaults(defaults)
     if defaults.get("decoupled_weight_decay") is False and not baseline.config.optim.custom_class:
         if optim.class_path.startswith("torch.optim."):
             inherited[_DECOUPLED_KEY] = True
@@ -259,6 +254,19 @@ def _inherit_optimizer_settings(
     elif "optim.weight_decay" in inherited:
         notes.append("set or search optim.weight_decay if the class applies it as an L2 penalty, which is far stronger")
     return inherited, notes
+
+
+def _read_class_defaults(config: RunConfig) -> dict[str, Any]:
+    """Return name → default for the arguments of a custom optimizer that the config leaves unset."""
+    optim = config.optim
+    if not isinstance(optim, CustomOptimConfig):
+        return {}
+    with fast_torch_import():  # checking this run needs torch anyway
+        preload_dynamo()
+        from llama_c4.optim.custom.plan import bind_optimizer
+
+    parameters = bind_optimizer("optim", optim).parameters
+    return {name: parameter.default for name, parameter in parameters.items() if name not in optim.init_args}
 
 
 def build_axes(run: CandidateRun, search: Search) -> list[Axis]:

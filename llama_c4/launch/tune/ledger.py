@@ -17,7 +17,7 @@ from llama_c4.config.stored import load_config
 from llama_c4.launch.campaign.candidates import get_settings
 from llama_c4.launch.campaign.plans import describe_divergence
 from llama_c4.launch.tune.legacy import convert_losses
-from llama_c4.launch.tune.planner import ROLES, Outcome, Plan, Role, RunKey, plan_study
+from llama_c4.launch.tune.planner import ROLES, Outcome, Plan, Role, RunKey, find_unbracketed_search, plan_study
 from llama_c4.launch.tune.storage import ComposedStudy, explain_corruption
 from llama_c4.launch.tune.templates import locate_runs
 from llama_c4.launch.tune.timing import Timing, read_timing
@@ -253,6 +253,7 @@ def write_ledger(study: ComposedStudy, ledger: Ledger, *, is_kept: Callable[[Run
             retry=name in ledger.retried,
             tuning_error=search.tuning_error if search else None,
             confidence=study.tuning.stages[key.stage].confidence if search else None,
+            is_bracketed=search is None or find_unbracketed_search(study.tuning, plan, key.stage, key.arm) is None,
         )
         entries.append(entry)
     write_run_entries(study.folder, entries)

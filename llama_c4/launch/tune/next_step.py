@@ -9,7 +9,6 @@ from contextlib import suppress
 from itertools import count
 from pathlib import Path
 from statistics import fmean
-from typing import NamedTuple
 
 from llama_c4.config.conf_files import split_config_dirs
 from llama_c4.config.errors import UserError
@@ -20,6 +19,7 @@ from llama_c4.launch.campaign.paths import DEFINITION_FILE
 from llama_c4.launch.settings.launcher_config import LAUNCHER_GROUP
 from llama_c4.launch.sweeps.cost_forecast import format_device_hours
 from llama_c4.launch.tune.arm_settings import is_beta, join_words, list_main_keys, list_part_keys, name_kinds
+from llama_c4.launch.tune.continuation import Advice, describe_continuation
 from llama_c4.launch.tune.planner import LONG_FACTOR, Tuning
 from llama_c4.launch.tune.results import TuningResults, read_runs
 from llama_c4.launch.tune.second_study import (
@@ -43,19 +43,20 @@ RUNS_PER_SETTING = 5.5
 _FOLDER_PLACEHOLDER = Path("STUDY")
 
 
-class Advice(NamedTuple):
-    """Some sentences, and any command that they introduce."""
-
-    text: str
-    command: str = ""
-
-
 def describe_next_step(results: TuningResults, names: Names, *, hides_folder: bool = False) -> list[Advice]:
     """Describe what could reverse a study's verdicts, and how to find out.
 
     Args:
         hides_folder: Call the study's folder STUDY, for a report that others read.
     """
+    folder = _FOLDER_PLACEHOLDER if hides_folder else results.study.folder
+    continuation = describe_continuation(results, names, folder)
+    if any(advice.command for advice in continuation):  # a second study would start from poor settings
+        return continuation
+    return [*continuation, *_describe_second_study(results, names, hides_folder=hides_folder)]
+
+
+def _describe_second_study(results: TuningResults, names: Names, *, hides_folder: bool) -> list[Advice]:
     second = plan_second_study(results)
     if second is None:
         return []

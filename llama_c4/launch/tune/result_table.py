@@ -8,13 +8,13 @@ from statistics import mode
 from string import ascii_lowercase
 
 from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_compact, format_count, format_memory
+from llama_c4.launch.tune.arm_settings import describe_tuned, group_columns, select_key
 from llama_c4.launch.tune.results import ArmResult, TuningResults
 from llama_c4.launch.tune.tables import Names
 from llama_c4.launch.tune.timing import describe_hardware
 from llama_c4.launch.tune.view import describe_hidden_arms, describe_missing_speedups
 from llama_c4.studies.descriptions import build_estimate_cell, drop_redundant_columns, format_confidence
 from llama_c4.studies.document import Cell, Number, Span, Table, Text
-from llama_c4.studies.report.plotting.axis_names import name_setting
 from llama_c4.studies.speedup import Speedup
 from llama_c4.studies.stats.distributions import DEFAULT_CONFIDENCE
 
@@ -26,7 +26,7 @@ _SPEEDUP_DECIMALS = 2
 def build_results_table(results: TuningResults, names: Names) -> Table:
     """Build the table for the terminal, the report and a paper."""
     tuning = results.tuning
-    keys = tuning.search.keys
+    setting_columns = group_columns(results.study)
     has_budgets = len(tuning.stages) > len(tuning.ladder)
     has_bytes = any(row.bytes_sent is not None for row in results.rows)
     contrasts = [row.contrast for row in results.rows if row.contrast]
@@ -48,6 +48,7 @@ def build_results_table(results: TuningResults, names: Names) -> Table:
                 marks[footnote] = _name_mark(len(marks))
             row_marks.append(marks[footnote])
         arm = (names[row.arm], Span(",".join(sorted(row_marks)), "sup")) if row_marks else names[row.arm]
+        keys = [select_key(column, row.settings) for _, column in setting_columns]
         cells: list[Text] = [size, arm, _format_settings(row, keys), Number(row.loss, f".{decimals}f")]
         if row.contrast:
             cells.append(build_estimate_cell(row.contrast.difference.mean, *row.contrast.interval, f"+.{decimals}f"))
@@ -60,7 +61,7 @@ def build_results_table(results: TuningResults, names: Names) -> Table:
     columns = [
         ("size, tokens" if has_budgets else "size", ""),
         ("arm", ""),
-        (", ".join(map(name_setting, keys)), ""),
+        (", ".join(name for name, _ in setting_columns), ""),
         ("loss", "number"),
         (f"difference [{format_confidence(contrasts)} CI]", "number"),
         ("time, bytes sent" if has_bytes else "time", "number"),
@@ -172,7 +173,7 @@ def _list_notes(results: TuningResults, names: Names) -> list[str]:
     """Define the columns and state their limits, briefly enough for a paper."""
     tuning = results.tuning
     reference = names[results.reference]
-    notes = []
+    notes = [f"Tuned: {describe_tuned(results.study, {arm: names[arm] for arm in results.arms})}."]
     if seed_counts := sorted({len(row.runs) for row in results.rows if row.runs}):
         seeds = " or ".join(map(str, seed_counts))
         notes.append(f"Loss: final validation nats per token, mean of {seeds} seeds not used for tuning.")
@@ -245,10 +246,13 @@ def build_csv_table(results: TuningResults, names: Names) -> Table:
         cells.append(Number(row.training_seconds))
         cells += _split_speedup(row.time_speedup or Speedup())
         cells.append("" if row.optimizer_state_bytes is None else str(row.optimizer_state_bytes))
+        cells.append(" ".join(axis.key for axis in tuning.stages[row.stage].axes[row.arm]))
+        cells.append(row.verdict or "")
         rows.append(cells)
     header = ["size", "arm", "parameters", "tokens", *tuning.search.keys, "loss", "difference", "CI low", "CI high"]
     header += ["speedup", "speedup low", "speedup high", "bytes sent", "remarks"]
     header += ["training seconds", "time speedup", "time speedup low", "time speedup high", "optimizer state bytes"]
+    header += ["tuned", "verdict"]
     return drop_redundant_columns(Table(header, rows, _list_notes(results, names)))
 
 

@@ -10,14 +10,14 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from statistics import fmean
-from typing import Any
+from typing import Any, Literal
 
 from llama_c4.config.formatting import format_count
 from llama_c4.launch.campaign.candidates import format_recipe
 from llama_c4.launch.tune.ladder_settings import describe_ladder_settings, list_ladder_settings
 from llama_c4.launch.tune.ledger import Ledger, derive_plan, read_ledger
 from llama_c4.launch.tune.mixed_arms import list_mixed_arm_warnings
-from llama_c4.launch.tune.planner import LONG_FACTOR, Outcomes, Plan, RunKey, Stage, Tuning
+from llama_c4.launch.tune.planner import LONG_FACTOR, Outcomes, Plan, RunKey, Stage, Tuning, find_unbracketed_search
 from llama_c4.launch.tune.storage import ComposedStudy
 from llama_c4.launch.tune.templates import locate_runs
 from llama_c4.launch.tune.timing import Timing, describe_hardware, estimate_time_speedup
@@ -28,8 +28,10 @@ from llama_c4.studies.results.final_losses import Recipe
 from llama_c4.studies.results.pooling import list_pooling_warnings
 from llama_c4.studies.results.run_summary import RunSummary, find_run_folders, read_run
 from llama_c4.studies.speedup import Speedup, estimate_speedup_from_contrast
-from llama_c4.studies.stats.multiple_comparisons import Contrast
+from llama_c4.studies.stats.multiple_comparisons import Contrast, Verdict
 from llama_c4.studies.study import Study
+
+ArmVerdict = Literal["better", "worse", "equivalent", "inconclusive", "not bracketed"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -44,6 +46,8 @@ class ArmResult:
         loss: The mean final loss on the new seeds.
         runs: The runs that give that loss.
         contrast: The test of that loss minus the reference's, including the tuning error.
+        is_bracketed: False if more tuning of the searched settings may lower that loss.
+        verdict: See `decide_verdict`.
         speedup: The speedup in tokens, if the reference is the baseline. No other arm has longer runs.
         timings: The training time and other costs of each of `runs`; empty unless all are known.
         time_speedup: The speedup in training time, if that in tokens has an estimate or a bound.
@@ -60,6 +64,8 @@ class ArmResult:
     loss: float | None = None
     runs: Sequence[RunKey] = ()
     contrast: Contrast | None = None
+    is_bracketed: bool = True
+    verdict: ArmVerdict | None = None
     speedup: Speedup | None = None
     timings: Sequence[Timing] = ()
     time_speedup: Speedup | None = None
@@ -247,11 +253,38 @@ def compare_arms(
             kind = "baseline" if reference == tuning.baseline else "reference"
             row = row.add_remarks(f"the {kind} has no result to compare with")
         elif arm != reference:
-            row = replace(row, contrast=comparison.contrast(best_labels[reference], label))
+            is_reference_bracketed = find_unbracketed_search(tuning, plan, stage, reference) is None
+            row = _add_verdict(row, comparison.contrast(best_labels[reference], label), is_reference_bracketed)
         if reference == tuning.baseline and row.contrast:
             row = _add_speedup(row, rows[0], tuning.stages[stage].tokens, plan, outcomes)
         rows.append(row)
     return comparison, rows
+
+
+def decide_verdict(contrast: Contrast, *, is_bracketed: bool, is_reference_bracketed: bool) -> ArmVerdict:
+    """Judge an arm by its loss minus the reference's.
+
+    More tuning can only lower the loss of an arm whose optimum is not bracketed. Such an arm can therefore win, but
+    any other result is `not bracketed`.
+    """
+    low, high = contrast.interval
+    if high < 0 and is_reference_bracketed:
+        return "better"
+    if low > 0 and is_bracketed:
+        return "worse"
+    if not (is_bracketed and is_reference_bracketed):
+        return "not bracketed"
+    return "equivalent" if contrast.verdict() == Verdict.EQUIVALENT else "inconclusive"
+
+
+def _add_verdict(row: ArmResult, contrast: Contrast | None, is_reference_bracketed: bool) -> ArmResult:
+    if contrast is None:
+        return row
+    verdict = decide_verdict(contrast, is_bracketed=row.is_bracketed, is_reference_bracketed=is_reference_bracketed)
+    row = replace(row, contrast=contrast, verdict=verdict)
+    if verdict == "not bracketed":
+        return row.add_remarks("no verdict: an optimum is not bracketed, so the difference and any speedup may change")
+    return row
 
 
 def _collect_losses(keys: Sequence[RunKey], outcomes: Outcomes) -> dict[Any, float]:
@@ -270,14 +303,14 @@ def _describe_search(tuning: Tuning, plan: Plan, outcomes: Outcomes, stage: str,
     search = plan.get_result(stage, arm)
     ended = [key for key in plan.select_runs(stage, arm, "tuning") if key in outcomes]
     failed = [format_recipe(dict(key.values)) for key in ended if outcomes[key].state == "failed"]
-    row = ArmResult(stage=stage, arm=arm, search=search, num_failed=len(failed))
+    is_bracketed = find_unbracketed_search(tuning, plan, stage, arm) is None
+    row = ArmResult(stage=stage, arm=arm, search=search, num_failed=len(failed), is_bracketed=is_bracketed)
     if failed:
         row = row.add_remarks(f"failed with {', '.join(failed)}")
     if search is None or search.best is None:
         return row
     ineffective = search.list_ineffective_keys()
     remarks = [f"{key} is not bracketed: {reason}" for key, reason in search.unbracketed.items()]
-    remarks += [f"has no {key} to search" for key in tuning.search.keys if key not in search.recommended]
     remarks += [f"{key} had no effect: its tested values gave identical losses" for key in ineffective]
     optimum = {key: value for key, value in search.optimum.items() if key not in ineffective}
     optimum |= {key: search.best.settings[key] for key in search.unbracketed if key in optimum}
@@ -348,6 +381,9 @@ def results_to_json(results: TuningResults) -> dict[str, Any]:
                 "interval": row.contrast and row.contrast.interval,
                 "confidence": stage.confidence,
                 "p": row.contrast and row.contrast.p,
+                "verdict": row.verdict,
+                "tuned": [axis.key for axis in stage.axes[row.arm]],
+                "bracketed": row.is_bracketed if row.search and row.search.best else None,
                 "speedup": row.speedup and asdict(row.speedup),
                 "training_seconds": row.training_seconds,
                 "hardware": describe_hardware(row.timings) or None,

@@ -7,15 +7,14 @@ from collections.abc import Mapping, Sequence
 
 from llama_c4.config.formatting import format_compact, format_count
 from llama_c4.launch.campaign.candidates import format_recipe
+from llama_c4.launch.tune.arm_settings import describe_tuned, group_columns, select_key
 from llama_c4.launch.tune.ladder_settings import describe_ladder_settings, list_ladder_settings
 from llama_c4.launch.tune.results import ArmResult, TuningResults
 from llama_c4.studies.descriptions import describe_tuning_error, drop_redundant_columns, format_ci
 from llama_c4.studies.document import Cell, Number, Table
 from llama_c4.studies.ladder_search import MAX_EXCESS_LOSS, TUNING_ERROR_FACTOR, SizeResult
 from llama_c4.studies.question import read_question
-from llama_c4.studies.report.plotting.axis_names import name_setting
 from llama_c4.studies.results.labels import parse_renames, rename_label
-from llama_c4.studies.stats.multiple_comparisons import Verdict
 from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
 
 Names = Mapping[str, str]
@@ -37,15 +36,11 @@ def describe_verdicts(results: TuningResults, names: Names) -> list[str]:
         lines.append(f"Preregistered on {question['time'][:10]}: {question['question']}")
     if not results.is_finished:
         lines.append("The study is unfinished.")
-    rows = _select_verdict_rows(results)
+    rows = select_verdict_rows(results)
     lines += [_describe_row(results, names, row) for row in rows]
 
     stages = {row.stage for row in rows}
     searches = [row.search for row in results.rows if row.stage in stages and row.search]
-    if any(search.is_over_budget for search in searches):
-        lines.append("The budget has cut a search short. To continue it, repeat the command with a higher --budget.")
-    elif any(search.unbracketed for search in searches):
-        lines.append("An optimum is not bracketed, so the true tuning error may be larger; see the footnotes.")
     if any(map(tuning.is_predicted, stages)):
         lines.append("The settings at the largest size are predicted, and not confirmed to be the best.")
     elif any(row.contrast for row in rows) and any(map(_is_steep, searches)):
@@ -59,7 +54,8 @@ def _is_steep(search: SizeResult) -> bool:
     return not search.unbracketed and search.tuning_error >= TUNING_ERROR_FACTOR * MAX_EXCESS_LOSS
 
 
-def _select_verdict_rows(results: TuningResults) -> list[ArmResult]:
+def select_verdict_rows(results: TuningResults) -> list[ArmResult]:
+    """Select each arm's row at the largest size that it and the reference have completed, once per token budget."""
     tuning = results.tuning
     unfinished = {(key.stage, key.arm) for key in results.plan.next_runs if key.role != "long"}
     unfinished.update(results.plan.waiting)
@@ -91,7 +87,8 @@ def _describe_row(results: TuningResults, names: Names, row: ArmResult) -> str:
     place = f"{size} parameters"
     if len(tuning.stages) > len(tuning.ladder):
         place += f" and {format_compact(stage.tokens)} tokens"
-    subject = f"At {place}, {names[row.arm]}"
+    tuned = describe_tuned(results.study, {arm: names[arm] for arm in (results.reference, row.arm)})
+    subject = f"At {place}, with {tuned} tuned, {names[row.arm]}"
     if format_compact(row.parameters) != size:
         subject += f" (which has {format_compact(row.parameters)})"
     if row.arm == results.reference and row.loss is not None:
@@ -99,18 +96,19 @@ def _describe_row(results: TuningResults, names: Names, row: ArmResult) -> str:
     if row.contrast is None:
         return f"{subject} has no confirmed result; see the footnotes."
 
-    low, high = row.contrast.interval
-    if high < 0:
-        verdict = "significantly better than"
-    elif low > 0:
-        verdict = "significantly worse than"
-    elif row.contrast.verdict() == Verdict.EQUIVALENT:
-        verdict = f"equivalent within {DEFAULT_TIE_MARGIN:g} to"
-    else:
-        verdict = "not significantly different from"
-    difference = f"{row.contrast.difference.mean:+.4f} nats, {format_ci(row.contrast)}"
     reference = names[results.reference]
-    sentences = [f"{subject} is {verdict} {reference}: {difference}.", describe_tuning_error(row.contrast)]
+    difference = f"{row.contrast.difference.mean:+.4f} nats, {format_ci(row.contrast)}"
+    if row.verdict == "not bracketed":
+        return f"{subject} has no verdict against {reference}, as an optimum is not bracketed. So far: {difference}."
+    if row.verdict in ("better", "worse"):
+        low, high = sorted(map(abs, row.contrast.interval))
+        gap = f"{abs(row.contrast.difference.mean):.4f} nats, {row.contrast.confidence:.0%} CI [{low:.4f}, {high:.4f}]"
+        verdict = f"{row.verdict} than {reference} by {gap}"
+    elif row.verdict == "equivalent":
+        verdict = f"equivalent within {DEFAULT_TIE_MARGIN:g} to {reference}: {difference}"
+    else:
+        verdict = f"not significantly different from {reference}: {difference}"
+    sentences = [f"{subject} is {verdict}.", describe_tuning_error(row.contrast)]
     if row.speedup:
         sentences.append(f"Speedup in tokens: {row.speedup}.")
     if row.time_speedup:
@@ -127,7 +125,7 @@ def list_warnings(results: TuningResults) -> list[str]:
 
 
 def build_tuning_table(results: TuningResults, names: Names) -> Table:
-    keys = results.tuning.search.keys
+    columns = group_columns(results.study)
     rows = []
     num_runs = dict.fromkeys(results.arms, 0)
     for row in results.rows:
@@ -139,15 +137,16 @@ def build_tuning_table(results: TuningResults, names: Names) -> Table:
         size = f"{row.stage} ({format_compact(row.parameters)})"
         cells: list[Cell] = [size, names[row.arm], Number(len(search.losses))]
         cells += [Number(num_diverged or None), Number(row.num_failed or None)]
-        for key in keys:
+        for _, keys in columns:
+            key = select_key(keys, search.predicted)
             tested = [run.settings[key] for run in search.losses if key in run.settings]
             cells.append(f"{min(tested):.10g} to {max(tested):.10g}" if tested else "")
             cells.append(Number(search.optimum.get(key), ".3g"))
         cells.append(Number(search.tuning_error if search.best else None, ".4f"))
         rows.append(cells)
     header = ["size", "arm", "tuning runs", "diverged", "failed"]
-    for key in keys:
-        header += [f"tested {name_setting(key)}", f"estimated best {name_setting(key)}"]
+    for name, _ in columns:
+        header += [f"tested {name}", f"estimated best {name}"]
     efforts = []
     for arm, count in num_runs.items():
         efforts.append(f"{names[arm]} {results.compute_tuning_cost(arm):.1f} ({format_count(count, 'run')})")

@@ -43,6 +43,7 @@ class Recipe:
         size: The `parameters`, `tokens` and `lr` of a table's rows, if they were read.
         tuning_error: By how much the loss may miss that of optimally tuned settings, as a standard error in nats.
         confidence: The level of the intervals that compare this recipe with another.
+        is_bracketed: False if a study has chosen its settings, and their optimum may be beyond the tested values.
     """
 
     label: str
@@ -53,6 +54,7 @@ class Recipe:
     size: Mapping[str, float] = field(default_factory=dict)
     tuning_error: float = 0.0
     confidence: float = DEFAULT_CONFIDENCE
+    is_bracketed: bool = True
 
     @classmethod
     def from_runs(cls, label: str, runs: Sequence[RunSummary], get_loss: GetLoss) -> Recipe:

@@ -27,6 +27,7 @@ class RunEntry:
         retry: The run is being trained again.
         tuning_error: The tuning error of its settings, in nats, for a run on a new seed that counts.
         confidence: The level of that run's intervals.
+        is_bracketed: False for such a run if the optimum of its arm may be beyond the tested values.
     """
 
     run: str
@@ -40,6 +41,7 @@ class RunEntry:
     retry: bool = False
     tuning_error: float | None
     confidence: float | None
+    is_bracketed: bool = True
 
     def __post_init__(self) -> None:
         if not all(isinstance(text, str) for text in (self.run, self.stage, self.arm)):

@@ -1,5 +1,6 @@
 """The commands that a study prints, which are run as printed."""
 
+import csv
 import shlex
 from pathlib import Path
 
@@ -9,6 +10,7 @@ from llama_c4.commands.main import main
 from llama_c4.config.identity import recipe_identity
 from llama_c4.launch.tune.results import collect_results
 from llama_c4.launch.tune.storage import read_study
+from tests.launch.tune.study_folder import read_rows
 
 pytestmark = pytest.mark.slow
 
@@ -35,7 +37,7 @@ def list_keys(study, arm):
 
 def test_second_study_starts_from_the_recommended_runs_and_advises_no_third(lab, capsys):
     arms = ["--arm", "adamw=", "--arm", "it's $μ=optim=muon optim.groups.norm.lr=0.003", "--arm", "sgd=optim=sgd"]
-    lab.best_rates["muon"] = 0.025
+    lab.best_rates |= {"muon": 0.018, "sgd": 0.012}
     assert lab.start("model.hidden_size=8", *arms, "--budget", "200", folder="my study") == 0
     assert lab.tune("model.hidden_size=8,16", *arms[:4], folder="my study") == 0
     output, (command,) = report(capsys, "my study")
@@ -58,6 +60,7 @@ def test_second_study_starts_from_the_recommended_runs_and_advises_no_third(lab,
     output, commands = report(capsys, "my study-deeper")
     assert not commands
     assert "embedding and norms" in output
+    assert "Tuned: only the learning rate, weight decay, betas (adamw) and momentum (it's $μ)." in output
     assert report(capsys, "my study")[1] == [command]
 
 
@@ -95,3 +98,80 @@ def test_edited_file_is_kept_and_a_missing_one_is_not_advised(lab, capsys, monke
     Path("study-deeper").write_text("not a study")
     assert report(capsys)[1] == [["campaign", "study/deeper.yaml", "--folder", "study-deeper-2"]]
     assert file.exists()
+
+
+def follow_advice(capsys):
+    """Run the one command that the study prints, which must continue it, and return that command."""
+    _, (command,) = report(capsys)
+    assert command[0] != "campaign"
+    assert main(command) == 0
+    return command
+
+
+def test_arm_at_a_bound_is_not_called_worse_and_the_advice_reaches_its_optimum(lab, capsys):
+    lab.best_rates["sgd"] = 0.16
+    assert lab.start("optim=adamw,sgd") == 0
+    _, sgd = read_rows()
+    assert sgd["interval"][0] > 0
+    assert (sgd["verdict"], sgd["bracketed"], sgd["tuned"]) == ("not bracketed", False, ["optim.lr"])
+    output, _ = report(capsys)
+    assert "with only the learning rate tuned" in output
+    assert "worse" not in output
+    for table_format in ("markdown", "latex"):
+        assert main(["report", "study", "--format", table_format]) == 0
+        assert "Tuned: only the learning rate." in capsys.readouterr().out
+    assert main(["report", "study", "--format", "csv"]) == 0
+    *_, row = csv.DictReader(capsys.readouterr().out.splitlines())
+    assert (row["tuned"], row["verdict"]) == ("optim.lr", "not bracketed")
+    assert main(["compare", "study/confirm/size-1"]) == 0
+    assert "not bracketed" in capsys.readouterr().out
+
+    num_trained = len(lab.trained)
+    assert follow_advice(capsys) == ["tune", "--folder", "study", "--search", "optim.lr=0.005:2.56"]
+    assert {config.optim.name for config in lab.trained[num_trained:]} == {"sgd"}
+    assert read_rows()[1]["settings"] == {"optim.lr": 0.16}
+    assert report(capsys)[1][0][0] == "campaign"
+
+
+def test_distant_baseline_gets_another_start_with_its_groups_rates(lab, capsys):
+    lab.best_rates["adamw"] = 2.56
+    arms = ["--arm", "adamw=optim.groups.norm.lr=0.02", "--arm", "sgd=optim=sgd"]
+    assert lab.tune(*lab.base, *arms) == 0
+    assert read_rows()[1]["interval"][1] < 0
+    assert read_rows()[1]["verdict"] == "not bracketed"
+
+    num_trained = len(lab.trained)
+    assert "adamw=optim.lr=0.64 optim.groups.norm.lr=1.28" in follow_advice(capsys)
+    assert all(config.optim.lr > 0.64 for config in lab.trained[num_trained:])
+    assert lab.trained[-1].optim.groups["norm"].lr == 2 * lab.trained[-1].optim.lr
+    assert [row["bracketed"] for row in read_rows()] == [True, True]
+
+
+@pytest.mark.release
+def test_moved_arm_keeps_its_sizes(lab, capsys):
+    lab.best_rates["sgd"] = 2.56
+    assert lab.tune(*lab.base, "model.hidden_size=8", "optim=adamw,sgd") == 0
+    assert lab.tune("model.hidden_size=8,16", "optim=adamw") == 0
+    follow_advice(capsys)
+    rows = [(row["stage"], row["arm"], row["bracketed"]) for row in read_rows()]
+    assert rows == [("size-1", "adamw", True), ("size-1", "sgd", True), ("size-2", "adamw", True)]
+
+
+@pytest.mark.parametrize("option", ["--budget=5", "--skip-failed"])
+def test_advice_continues_after_the_budget_or_a_failure(lab, capsys, option):
+    lab.best_rates["adamw"] = 0.02
+    lab.fails = lambda config: option == "--skip-failed" and config.optim.lr > 0.01
+    assert lab.start(option) == 0
+    assert not read_rows()[0]["bracketed"]
+    lab.fails = lambda config: False
+    follow_advice(capsys)
+    assert read_rows()[0]["bracketed"]
+
+
+def test_no_command_is_advised_at_the_last_valid_value(lab, capsys):
+    """A batch of one sequence cannot be halved. The formula ignores the batch size, so its other value fails."""
+    lab.fails = lambda config: config.training.batch_tokens > 16
+    assert lab.tune(*lab.base, "training.batch_tokens=16", "--search=training.batch_tokens=:32", "--skip-failed") == 0
+    output, commands = report(capsys)
+    assert "the last valid one" in output
+    assert not commands

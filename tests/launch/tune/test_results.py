@@ -5,8 +5,10 @@ import pytest
 from llama_c4.launch.tune.growth import Growth
 from llama_c4.launch.tune.planner import Outcome, Stage, Tuning, plan_study
 from llama_c4.launch.tune.request import parse_request
-from llama_c4.launch.tune.results import compare_arms
+from llama_c4.launch.tune.results import compare_arms, decide_verdict
 from llama_c4.studies.ladder_search import Axis
+from llama_c4.studies.stats.multiple_comparisons import Contrast
+from llama_c4.studies.stats.t_tests import compare_means
 
 TUNING_LOSSES = {
     "base": {0.0028: 3.5844, 0.00396: 3.5628, 0.0056: 3.5587, 0.00792: 3.899, 0.0112: 4.3},
@@ -71,3 +73,22 @@ def test_longer_run_without_a_loss_gives_no_speedup():
     _, idea = compare(lambda key: Outcome("diverged") if key.role == "long" else train(key))
     assert idea.speedup.ratio is None
     assert "no final loss" in idea.remarks[0]
+
+
+@pytest.mark.parametrize(
+    ("gap", "verdicts"),
+    [
+        (-0.1, ["better", "better", None, None]),
+        (0.1, ["worse", None, "worse", None]),
+        (0.0, ["equivalent", None, None, None]),
+        (0.001, ["worse", None, "worse", None]),
+    ],
+)
+def test_only_a_win_counts_for_an_arm_without_a_bracket(gap, verdicts):
+    """The verdicts are for a bracket in both arms, only in the reference, only in the arm, and in neither."""
+    losses = {seed: loss + gap + 1e-5 * (-1) ** seed for seed, loss in BASELINE_LOSSES.items()}
+    contrast = Contrast(compare_means(BASELINE_LOSSES, losses), num_recipes=2)
+    brackets = [(True, True), (False, True), (True, False), (False, False)]
+    for (own, reference), verdict in zip(brackets, verdicts, strict=True):
+        decided = decide_verdict(contrast, is_bracketed=own, is_reference_bracketed=reference)
+        assert decided == (verdict or "not bracketed")
