@@ -75,7 +75,7 @@ test-pairs: $(SETUP)  ## test all pairs of features, of which the slow tests run
 
 test-fast: test
 
-# Downloads 2 GB: a CUDA build of torch without NVIDIA's libraries.
+# Downloads 0.8 GB and takes 2.2 GB: a CUDA build of torch without NVIDIA's libraries.
 null-device: .null_device/.made  ## build the emulated GPU, on which `make test-slow` runs the CUDA and NCCL code
 
 .null_device/.made: $(SETUP) $(wildcard tests/emulated_gpu/library/*.*)

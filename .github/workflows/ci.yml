@@ -23,7 +23,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # The SLURM tests need root and the emulated GPU a 2 GB download, so both skip here. `.ci/run` runs them.
+        # The SLURM tests need root and the emulated GPU a large download, so both skip here. `.ci/run` runs them.
         # The tests marked external_data skip too; CONTRIBUTING.md describes their data.
         target: [lint, test, test-slow]
     steps:
@@ -62,6 +62,13 @@ jobs:
           python3 -m venv .venv
           .venv/bin/pip install --no-deps -c constraints.txt --index-url https://download.pytorch.org/whl/cpu torch
       - run: make ${{ matrix.target }} WORKERS=4 SEED=${{ github.run_number }}
+      - name: Test ProcessGroupNCCL, which runs use before torch 2.16
+        if: contains(matrix.target, 'null-device')
+        run: |
+          printf 'torch==2.14.1\ntriton==3.8.0\n' > tests/emulated_gpu/library/requirements.txt
+          make null-device
+          .venv/bin/python -m pytest -m emulated_gpu tests/emulated_gpu/test_process_groups.py \
+              tests/end_to_end/training/test_rank_hangs.py
 
   torch:
     name: make test with the ${{ matrix.name }} torch

@@ -2,7 +2,7 @@
 
 The interpreter lacks libdevice, truncates instead of rounding to bfloat16, and applies custom reductions element by
 element. These patches supply the three, and let kernels work directly on the device's memory. They use private names
-of the torch and Triton versions that `library/build.py` pins.
+of the torch and Triton versions that `library/requirements.txt` pins.
 """
 
 from __future__ import annotations

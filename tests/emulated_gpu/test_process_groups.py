@@ -12,7 +12,7 @@ import torch.distributed as dist
 from llama_c4.config.errors import ConfigError
 from llama_c4.run.compose import compose_config
 from llama_c4.runtime.device_and_precision import build_runtime
-from llama_c4.runtime.distributed.nccl import NCCL2_VARIABLE
+from llama_c4.runtime.distributed.nccl import LEGACY_BACKEND, NCCL2_VARIABLE
 from llama_c4.runtime.distributed.ranks import init_distributed
 from llama_c4.runtime.process_state import override_environment
 from tests.emulated_gpu import controls
@@ -36,19 +36,20 @@ def connect(device: str) -> tuple[str, torch.device | None]:
 
 
 def connect_where_nccl_means_nccl2() -> int:
-    """Run as one rank. torch reads its variable only once, so this gives `nccl` the meaning that it has in 2.15."""
+    """Run as one rank. torch reads its variable only once, so this gives `nccl` its later meaning in 2.14 too."""
     with override_environment({NCCL2_VARIABLE: "1"}):
         dist.Backend._ensure_backend_registered("nccl")
     assert connect("cpu") == ("ProcessGroupGloo", None)
     assert controls.get_variable("contexts").value == 0
     gpu = torch.device("cuda", int(os.environ["RANK"]))
-    assert connect("cuda") == ("ProcessGroupNCCL", gpu)
+    default_backend = "ProcessGroupNCCL" if dist.is_backend_available(LEGACY_BACKEND) else "ProcessGroupNCCL2"
+    assert connect("cuda") == (default_backend, gpu)
     with override_environment({NCCL2_VARIABLE: "1"}):
         assert connect("cuda") == ("ProcessGroupNCCL2", gpu)
     return 0
 
 
-def test_only_gpu_runs_use_nccl_and_nccl2_needs_the_users_request(emulated: EmulatedGpus) -> None:
+def test_only_gpu_runs_use_nccl_and_they_prefer_its_legacy_backend(emulated: EmulatedGpus) -> None:
     assert_success(start_on_two_ranks(emulated, connect_where_nccl_means_nccl2))
 
 

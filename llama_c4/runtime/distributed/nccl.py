@@ -1,7 +1,7 @@
 """Select the implementation of torch's NCCL backend.
 
 From torch 2.15 on, `nccl` names a rewritten implementation, nccl2. The earlier ProcessGroupNCCL is `nccl-legacy` until
-torch 2.16 removes it. Runs work with both, and prefer the earlier one, which more of our tests use.
+torch 2.16 removes it. Runs work with both, and prefer the earlier one, which has been in use for years.
 """
 
 from __future__ import annotations

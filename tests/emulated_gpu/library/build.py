@@ -8,24 +8,28 @@ Both are installed into the folder given as the argument. torch's other dependen
 from __future__ import annotations
 
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
-VERSIONS = {"torch": "2.14.1", "triton": "3.8.0"}
+REQUIREMENTS = Path(__file__).with_name("requirements.txt")
 NVIDIA = re.compile(r" U ((?:_*cuda|cu[A-Z]|cublas|cudnn|cufft|cupti|curand|cusolver|cusparse|nccl|nvrtc|nvshmem)\w+)")
 MATMUL = re.compile(r"cublas.*(gemm|gemv|dot)", re.IGNORECASE)
-NCCL_TRANSFER = re.compile(r"nccl(AlltoAll|Gather|ReduceScatter|CommInit|CommGrow|CommShrink|.*Signal)")
+NCCL_TRANSFER = re.compile(r"nccl(All|Broadcast|Gather|Reduce|CommInit|CommGrow|CommShrink|.*Signal)")
 
 
 def install_packages(folder: Path) -> None:
-    """Install torch and Triton without the NVIDIA packages, unless these versions are there."""
-    if all((folder / f"{name}-{version}.dist-info").exists() for name, version in VERSIONS.items()):
+    """Install torch and Triton without the NVIDIA packages, unless the pinned versions are there."""
+    pins = re.findall(r"^(\w+)==(\S+)", REQUIREMENTS.read_text(), re.MULTILINE)
+    if all((folder / f"{name}-{version}.dist-info").exists() for name, version in pins):
         return
+    for name, _ in pins:
+        for metadata in folder.glob(f"{name}-*.dist-info"):
+            shutil.rmtree(metadata)  # with --target, pip keeps the metadata of a replaced version
     pip = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-compile"]
-    packages = [f"{name}=={version}" for name, version in VERSIONS.items()]
-    subprocess.run([*pip, "--no-deps", "--upgrade", "--target", folder, *packages], check=True)
+    subprocess.run([*pip, "--no-deps", "--upgrade", "--target", folder, "--requirement", REQUIREMENTS], check=True)
 
 
 def build_library(folder: Path) -> None:

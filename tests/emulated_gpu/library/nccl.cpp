@@ -42,7 +42,8 @@ enum Reduction { SUM, PRODUCT, MAXIMUM, MINIMUM };
 struct UniqueId { char name[128]; };
 struct Config { size_t size; unsigned magic, version; int blocking; };
 constexpr size_t TYPE_BYTES[] = {1, 1, 4, 4, 8, 8, 2, 4, 8, 2, 1, 1};
-constexpr int VERSION = 23007, NO_COLOR = -1;
+constexpr int VERSION = 23203;  // the release that the pinned torch requires
+constexpr int NO_COLOR = -1;
 
 struct Communicator;
 

@@ -25,7 +25,6 @@ from llama_c4.commands.train import train_main
 from llama_c4.config.errors import RankError, RankLostError, TrainingError
 from llama_c4.runtime.distributed import ranks as distributed
 from llama_c4.runtime.distributed import supervisor, watchdog
-from llama_c4.runtime.distributed.nccl import NCCL2_VARIABLE
 from llama_c4.runtime.distributed.ranks import init_distributed
 from llama_c4.runtime.distributed.watchdog import Watchdog
 from llama_c4.storage.checkpoint.components import Components
@@ -301,19 +300,14 @@ def test_stuck_collective_raises_and_nothing_is_written_after_the_abort(
     assert_same_losses_as_on_a_cpu(overrides, folder.parent)
 
 
-def run_out_of_memory_on_rank_one_and_resume(
-    overrides: list[str], trigger: tuple[type, str], uses_nccl2: bool, marker: Path
-) -> int:
+def run_out_of_memory_on_rank_one_and_resume(overrides: list[str], trigger: tuple[type, str], marker: Path) -> int:
     """Run as one rank. Rank 1 fails before the first call of a method, once rank 0 has entered its next all-reduce."""
 
     def fail() -> None:
-        assert not uses_nccl2 or isinstance(dist.group.WORLD._get_backend(torch.device("cuda")), dist.ProcessGroupNCCL2)
         while not marker.exists():
             time.sleep(0.01)
         raise torch.OutOfMemoryError("CUDA out of memory")
 
-    if uses_nccl2:
-        os.environ[NCCL2_VARIABLE] = "1"
     watch = partial(act_before_call, dist, "all_reduce", marker.touch, 1)
     act_before_call(*trigger, fail if os.environ["RANK"] == "1" else watch, 1)
     with pytest.raises(TrainingError, match="cuda:1 is out of memory"):
@@ -323,23 +317,17 @@ def run_out_of_memory_on_rank_one_and_resume(
 
 
 @pytest.mark.parametrize(
-    ("topology", "trigger", "uses_nccl2"),
+    ("topology", "trigger"),
     [
-        pytest.param([], (SyncEngine, "accumulate"), False, id="first collective"),
-        pytest.param(PACKED, (Progress, "finish"), False, id="packed"),
-        pytest.param(PACKED, (Progress, "finish"), True, id="packed with nccl2"),
+        pytest.param([], (SyncEngine, "accumulate"), id="first collective"),
+        pytest.param(PACKED, (Progress, "finish"), id="packed"),
     ],
 )
 @pytest.mark.emulated_gpu
 def test_error_on_one_gpu_raises_on_the_other_and_the_next_run_trains(
-    topology: list[str],
-    trigger: tuple[type, str],
-    uses_nccl2: bool,
-    on_gpu: list[str],
-    emulated: WarmStart,
-    tmp_path: Path,
+    topology: list[str], trigger: tuple[type, str], on_gpu: list[str], emulated: WarmStart, tmp_path: Path
 ) -> None:
-    arguments = [*on_gpu, *topology], trigger, uses_nccl2, tmp_path / "waiting"
+    arguments = [*on_gpu, *topology], trigger, tmp_path / "waiting"
     assert_success(start_on_two_ranks(emulated, run_out_of_memory_on_rank_one_and_resume, *arguments))
     assert_same_losses_as_on_a_cpu([*on_gpu, *topology], tmp_path / "runs")
 
@@ -404,7 +392,7 @@ def connect_inside_an_open_nccl_group() -> int:
     """Run as one rank. torch leaves NCCL in this state if `batch_isend_irecv` raises."""
     torch.cuda.set_device(device := torch.device("cuda", int(os.environ["RANK"])))
     with pytest.raises(RankError, match="collectives have no effect"), init_distributed() as ranks:
-        dist.ProcessGroupNCCL(dist.HashStore(), 0, 1)._group_start()
+        controls.load_library().ncclGroupStart()
         ranks.connect_device(device)
     return 0
 
