@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import os
 import signal
@@ -39,6 +40,13 @@ def fast_torch_import() -> Iterator[None]:
     finally:
         gc.freeze()
         gc.enable()
+        atexit.register(_unfreeze_for_triton)
+
+
+def _unfreeze_for_triton() -> None:
+    """Let the exit collect the frozen objects if Triton is loaded. From 3.9 on, it would print them as leaks."""
+    if "triton" in sys.modules:
+        gc.unfreeze()
 
 
 def preload_dynamo() -> None:
