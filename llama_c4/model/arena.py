@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import copy
 import math
-import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -21,7 +20,7 @@ from torch import Tensor, nn
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.model.llama import Llama
-from llama_c4.runtime.process_state import remove_if_present, undo_after_call
+from llama_c4.runtime.process_state import ignore_warning
 
 ALIGNMENT = 64
 """Alignment in elements: 256 bytes of float32, a multiple of the cache line size and of the widest GPU load."""
@@ -193,7 +192,4 @@ def _is_same_view(a: Tensor, b: Tensor) -> bool:
 
 def _ignore_layout_warning() -> None:
     """Silence autograd's warning about strided gradients: arena gradients are strided views by design."""
-    previous = list(warnings.filters)
-    warnings.filterwarnings("ignore", message="grad and param do not obey the gradient layout contract")
-    if warnings.filters[0] not in previous:
-        undo_after_call(remove_if_present, warnings.filters, warnings.filters[0])
+    ignore_warning("grad and param do not obey the gradient layout contract")

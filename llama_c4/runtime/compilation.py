@@ -19,6 +19,7 @@ from torch import Tensor
 from llama_c4.config.errors import ConfigError
 from llama_c4.log import get_logger
 from llama_c4.runtime.compile_cache import INDUCTOR_CACHE_VARIABLE, clear_shared_cache, share_compiled_code
+from llama_c4.runtime.process_state import ignore_warning
 from llama_c4.runtime.stop_signals import Stopped
 from llama_c4.runtime.torch_internals import SkipIfMissing
 
@@ -84,6 +85,8 @@ def compile_static(
         fullgraph: Require a single graph. Pass False for user code, which may also recompile on every call and is
             therefore limited to `USER_CODE_RECOMPILE_LIMIT` graphs. Beyond that, torch warns and runs it eagerly.
     """
+    # Triton 3.9 announces a new default when torch reads its options, although Inductor sets this one for each kernel.
+    ignore_warning("TRITON_DEFAULT_FP_FUSION is unset")
     limit = sys.maxsize if fullgraph else USER_CODE_RECOMPILE_LIMIT
     if torch.__version__.startswith("2.10."):
         # Mix-order reduction can give wrong gradients in 2.10: https://github.com/pytorch/pytorch/issues/190796

@@ -12,6 +12,7 @@ import random
 import signal
 import sys
 import threading
+import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
@@ -71,6 +72,14 @@ def undo_after_call(undo: Callable[..., object], *args: Any, **kwargs: Any) -> N
     """Call `undo` when the enclosing `restore_process_state` ends; do nothing in a command or job."""
     if (stack := _cleanup.get()) is not None:
         stack.callback(undo, *args, **kwargs)
+
+
+def ignore_warning(message: str) -> None:
+    """Ignore the warnings that start with this regular expression, until the enclosing `restore_process_state` ends."""
+    previous = list(warnings.filters)
+    warnings.filterwarnings("ignore", message=message)
+    if warnings.filters[0] not in previous:
+        undo_after_call(remove_if_present, warnings.filters, warnings.filters[0])
 
 
 def remove_if_present(items: Any, item: object) -> None:

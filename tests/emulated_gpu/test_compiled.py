@@ -56,7 +56,9 @@ def test_losses_match_the_cpu(
     size: int, has_graph: bool, gpus: Gpus, toy: list[str], reference: Callable[..., Path], tmp_path: Path
 ) -> None:
     overrides = [*toy, *OVERRIDES, "runtime.compile=true", f"runtime.cuda_graph={has_graph}"]
-    assert_exit(train_on_gpus(gpus(size), size, overrides, function=train_compiled))
+    ranks = train_on_gpus(gpus(size), size, overrides, function=train_compiled)
+    assert_exit(ranks)
+    assert "Warning:" not in ranks[0].output()[1]
     assert measure_difference(tmp_path / "run", reference(*OVERRIDES)) <= TOLERANCES["bfloat16"]
 
 
