@@ -9,6 +9,8 @@ DEMO_NAME ?= demo
 DEMO ?=
 INSTALLED := .venv/.installed
 SETUP := .venv/.set-up
+# Not empty if the command starts the Python of another folder, as it does after the checkout was moved or copied.
+MOVED := $(shell grep -sLF -e "$$(pwd -P)/.venv/" -e "$$(cd .venv 2>/dev/null && pwd -P)/bin/" $(BIN)/llama-c4)
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
 PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest -n $(WORKERS)
 # Container images often disable bytecode caching, which would make every process recompile its imports.
@@ -23,14 +25,14 @@ setup: $(SETUP)  ## create .venv and install the project with its development to
 
 # Runtime dependencies. A pinned torch is installed first, because an unpinned one may download gigabytes. --no-compile
 # saves a minute: the demo imports only a small part of these packages.
-$(INSTALLED): pyproject.toml constraints.txt $(if $(realpath $(BIN)/python),,missing-python)
+$(INSTALLED): pyproject.toml constraints.txt $(if $(realpath $(BIN)/python),,reinstall) $(if $(MOVED),reinstall)
 	@sh scripts/create_venv.sh $(PYTHON)
 	$(PIP) --no-compile torch
 	$(PIP) --no-compile -e .
 	@touch $@
 
-# Repeats the installation if the interpreter that .venv links to was removed, as by an upgrade of the system.
-.PHONY: missing-python
+# Repeats the installation if .venv was moved, or if its interpreter was removed, as by an upgrade of the system.
+.PHONY: reinstall
 
 # Compiling skips a third of the sources, which are rarely imported, and may fail on templates that are not valid Python.
 $(SETUP): $(INSTALLED)

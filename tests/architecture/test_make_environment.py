@@ -92,6 +92,16 @@ def test_environment_whose_interpreter_is_gone_is_moved_aside() -> None:
     assert (kept / PACKAGE).exists() and Path(".venv/bin/python").exists()
 
 
+@pytest.mark.parametrize("is_moved", [False, True])
+def test_project_is_installed_again_in_a_moved_or_copied_checkout(is_moved: bool) -> None:
+    python = write_python(".venv/bin/python")
+    first_python = "/old/checkout/.venv/bin/python" if is_moved else python
+    Path(".venv/bin/llama-c4").write_text(f"#!{first_python}\n")
+    Path(".venv/.installed").touch()
+    result = install("no-such-python")
+    assert result.returncode == 0 and ("-e ." in result.stdout) is is_moved
+
+
 @pytest.mark.slow
 def test_working_environment_without_pip_gets_it() -> None:
     pytest.importorskip("ensurepip")
