@@ -139,7 +139,7 @@ def format_min_ok_hint(stage: str) -> str:
     """Format the instruction that lets a started campaign promote without some of a stage's recipes."""
     return (
         f"set stages.{stage}.promote.min_ok to the number of complete recipes that suffices, in the campaign's file "
-        "or in a copy of a built-in one, and repeat the command with that file"
+        "or in a copy of a built-in one, and repeat `llama-c4 campaign` with that file (`resume` does not read it)"
     )
 
 

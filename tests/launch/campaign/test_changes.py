@@ -109,7 +109,8 @@ def test_jobs_that_wait_for_a_failed_run_have_not_started(capsys):
 def test_min_ok_can_be_set_for_a_run_that_always_fails_until_the_stage_has_promoted(trained, capsys):
     assert run() == 1
     assert "stages.first.promote.min_ok" in capsys.readouterr().err
-    assert "stages.first.promote.min_ok" in read_progress(FOLDER).format()
+    status = read_progress(FOLDER).format()
+    assert "stages.first.promote.min_ok" in status and "`llama-c4 campaign`" in status
     assert run(min_ok=1) == 1  # the run fails again
     assert [config.optim.lr for config in trained] == [0.1] * 3
     assert "min_ok" not in read_progress(FOLDER).format()
