@@ -166,11 +166,17 @@ def remove_temp_files(folder: Path) -> list[Path]:
     return leftovers
 
 
-def move_aside(path: Path, *, label: str) -> Path:
-    """Rename a file or folder to the first unused name of `NAME.LABEL-1`, `NAME.LABEL-2`, … and return the new path."""
+def find_unused_path(path: Path, *, label: str) -> Path:
+    """Return the first unused name of `NAME.LABEL-1`, `NAME.LABEL-2`, …"""
     number = 1
     while (target := path.with_name(f"{path.name}.{label}-{number}")).exists():
         number += 1
+    return target
+
+
+def move_aside(path: Path, *, label: str) -> Path:
+    """Rename a file or folder to the result of `find_unused_path`, and return the new path."""
+    target = find_unused_path(path, label=label)
     move(path, target)
     return target
 

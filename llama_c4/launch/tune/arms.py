@@ -26,8 +26,11 @@ from llama_c4.launch.campaign.schema import CampaignDefinition, Search
 from llama_c4.launch.tune.arm_settings import describe_class_defaults
 from llama_c4.launch.tune.planner import LONG_FACTOR, Role
 from llama_c4.launch.tune.templates import (
+    BOUNDARY_KEY,
     BUDGET_KEYS,
+    EPOCH_KEYS,
     LONG_CHANGE,
+    PLAN_KEYS,
     Change,
     Template,
     diff_trees,
@@ -51,8 +54,6 @@ MAX_SPAN = 1e30
 """The largest ratio of a search's bounds. Every value between them is composed in advance."""
 BATCH_KEY = "training.batch_tokens"
 _GROUP_KEY = "logging.wandb.group"
-_EPOCH_KEYS = ("training.epoch_tokens_per_parameter", "training.epoch_tokens", "training.epoch_updates")
-_BOUNDARY_KEY = "training.epoch_boundary"
 DATA_KEYS = ("data.", "model.vocab_size", "model.context_length", "runtime.data_seed")
 _INHERITED_KEYS = (LR_KEY, "optim.weight_decay", "optim.grad_clip")
 """The settings of a custom optimizer that have a default which its author did not choose."""
@@ -130,9 +131,6 @@ class StageComposer:
             _check_batch(start.config)
         return replace(start, notes=tuple(notes))
 
-    def compose_variant(self, start: CandidateRun, settings: Mapping[str, Any]) -> CandidateRun:
-        return self._compose(start.overrides, settings)
-
     def compose_template(
         self, start: CandidateRun, axes: Sequence[Axis], seeds: Sequence[int], *, has_long: bool, hydra_settings: str
     ) -> tuple[Template, list[Axis]]:
@@ -176,7 +174,7 @@ class StageComposer:
             is_tested = bool(axis.allowed)
             for value in values:
                 try:
-                    run = self._compose_value(start, axes, axis, value)
+                    run = self.compose_value(start, axes, axis, value)
                     if not is_tested:
                         check_config(run.config)
                 except ConfigError as error:
@@ -190,7 +188,8 @@ class StageComposer:
             raise ConfigError(f"{axis.key}={axis.start}: cannot be searched, because {reason}")
         return runs
 
-    def _compose_value(self, start: CandidateRun, axes: Sequence[Axis], axis: Axis, value: float) -> CandidateRun:
+    def compose_value(self, start: CandidateRun, axes: Sequence[Axis], axis: Axis, value: float) -> CandidateRun:
+        """Compose the run that differs from a start on one axis. The rates of groups follow the main rate."""
         settings = {axis.key: value}
         if axis.key == LR_KEY:
             settings |= _scale_group_rates(start, axes, value, axis.start)
@@ -311,7 +310,7 @@ def _divide_budget_among_workers(
     """
     workers = num_workers(run.config.topology)
     own_keys = read_overrides(arm_overrides).values.keys()
-    if not workers or own_keys & {*BUDGET_KEYS, *_EPOCH_KEYS, _BOUNDARY_KEY}:
+    if not workers or own_keys & set(PLAN_KEYS):
         return {}
     plan = build_run_plan(baseline.config)
     tokens = _count_valid_tokens(run.config)
@@ -320,11 +319,11 @@ def _divide_budget_among_workers(
 
     multiple = workers * plan.context_length
     epoch_tokens = plan.boundaries[0] * plan.context_length
-    settings: dict[str, Any] = dict.fromkeys((*BUDGET_KEYS, *_EPOCH_KEYS))
+    settings: dict[str, Any] = dict.fromkeys((*BUDGET_KEYS, *EPOCH_KEYS))
     settings["training.total_tokens"] = multiple * max(1, round(plan.total_targets / multiple))
     settings["training.epoch_tokens"] = multiple * math.ceil(epoch_tokens / multiple)
     if run.config.training.epoch_boundary != "exact":
-        settings[_BOUNDARY_KEY] = "exact"
+        settings[BOUNDARY_KEY] = "exact"
     return settings
 
 

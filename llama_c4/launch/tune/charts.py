@@ -10,6 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from llama_c4.config.formatting import format_compact
+from llama_c4.launch.tune.arm_settings import describe_tuned
 from llama_c4.launch.tune.results import ArmResult, TuningResults
 from llama_c4.launch.tune.tables import Names, name_budget
 from llama_c4.launch.tune.view import describe_hidden_arms
@@ -65,9 +66,9 @@ def build_tuning_charts(results: TuningResults, names: Names) -> list[Chart]:
     without_loss = [row for row in compared if row.loss is None]
     gain_notes = _describe_missing(results, names, without_loss, gains, "no result")
     gain_notes += _describe_missing(results, names, with_loss, gains, f"no comparison with {reference}")
-    gain_notes += describe_hidden_arms(results)
+    gain_notes += _describe_limits(results, names)
     speedup_notes = _describe_missing(results, names, compared, speedups, "no estimate")
-    speedup_notes += describe_hidden_arms(results)
+    speedup_notes += _describe_limits(results, names)
     charts = [
         _add_reference(_chart_by_size(gain, results, names, gains, gain_notes), 0.0, reference),
         _add_reference(_chart_by_size(speedup, results, names, speedups, speedup_notes), 1.0, reference),
@@ -86,6 +87,16 @@ def build_tuning_charts(results: TuningResults, names: Names) -> list[Chart]:
         notes = _describe_missing(results, names, results.rows, optima, "no estimate")
         charts += [_chart_losses(results, names, key), _chart_by_size(plot, results, names, optima, notes)]
     return [chart for chart in charts if chart.series]
+
+
+def _describe_limits(results: TuningResults, names: Names) -> list[str]:
+    """State what was tuned, which points may move because an optimum is not bracketed, and which arms are hidden."""
+    labels = {arm: names[arm] for arm in results.arms}
+    notes = [f"Tuned: {describe_tuned(results.study, labels)}."]
+    unbracketed = [name_row(results, names, row) for row in results.rows if row.runs and not row.is_bracketed]
+    if unbracketed:
+        notes.append(f"Not bracketed, so more tuning may lower the loss: {'; '.join(unbracketed)}.")
+    return [*notes, *describe_hidden_arms(results)]
 
 
 def _add_budget(label: str, results: TuningResults, stage: str) -> str:

@@ -111,7 +111,7 @@ def run_study(
             folder,
             launcher_flag=launcher_flag,
             keeps_overrides=is_named,
-            changes_recipes=code_change == "restart",
+            is_restart=code_change == "restart",
         )
     except UserError as error:
         if not (dry_run and folder.exists()):

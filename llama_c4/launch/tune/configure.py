@@ -21,14 +21,14 @@ from llama_c4.launch.settings.launcher_config import LAUNCHER_GROUP
 from llama_c4.launch.tasks import measure_size
 from llama_c4.launch.tune import growth_checks
 from llama_c4.launch.tune.arms import StageComposer, build_axes, label_errors
-from llama_c4.launch.tune.corrections import Corrections
+from llama_c4.launch.tune.corrections import CorrectionFinder
 from llama_c4.launch.tune.file_edits import check_edits_are_kept
 from llama_c4.launch.tune.growth import Growth, replace_overrides
 from llama_c4.launch.tune.ledger import derive_plan, read_ledger
 from llama_c4.launch.tune.planner import Outcomes, RunKey, Stage, Tuning
 from llama_c4.launch.tune.request import StudyRequest
 from llama_c4.launch.tune.rounds import Queue, read_queue
-from llama_c4.launch.tune.storage import ComposedStudy, read_definition_file, read_study
+from llama_c4.launch.tune.storage import ComposedStudy, Correction, read_definition_file, read_study
 from llama_c4.launch.tune.templates import LONG_CHANGE
 from llama_c4.run.hydra.settings import check_jobs, is_job_setting
 from llama_c4.run.sweep import check_sizes
@@ -65,9 +65,9 @@ class ConfiguredStudy:
     changed_arms: Collection[str] = ()
 
     @property
-    def changes(self) -> Sequence[str]:
+    def new_corrections(self) -> Sequence[Correction]:
         """The corrections that the command makes."""
-        return self.study.changes[len(self.stored.changes) :] if self.stored else ()
+        return self.study.corrections[len(self.stored.corrections) :] if self.stored else ()
 
     def keeps_run(self, key: RunKey) -> bool:
         """Check whether a key of the stored study still stands for the same recipe."""
@@ -97,7 +97,7 @@ def configure_study(
     launcher_flag: str | None = None,
     default_launcher: str = "debug",
     keeps_overrides: bool = True,
-    changes_recipes: bool = False,
+    is_restart: bool = False,
 ) -> ConfiguredStudy:
     """Merge a request into the study that a folder holds, if any, and compose the result.
 
@@ -105,7 +105,7 @@ def configure_study(
         launcher_flag: The launcher given with `--on`.
         default_launcher: The launcher of a new study if nothing selects one.
         keeps_overrides: See `Growth`.
-        changes_recipes: Accept other recipes for the stored arms.
+        is_restart: The command has `run.code_change=restart`, which confirms any correction.
     Raises:
         UserError: The request is invalid, or the stored study cannot change that way.
     """
@@ -144,19 +144,19 @@ def configure_study(
 
     # The starts suffice for most checks, so a mistake is reported before the slow composition of all other runs.
     empty_study = ComposedStudy(folder, Tuning(definition, {}), {})
-    corrections = Corrections(stored or empty_study, definition)
-    starts, stages = _compose_starts(definition, composers, arms, stored, corrections)
-    if corrections.affects_all_arms and arms != definition.arms.keys():
+    finder = CorrectionFinder(stored or empty_study, definition)
+    starts, stages = _compose_starts(definition, composers, arms, stored, finder)
+    if finder.affects_all_arms and arms != definition.arms.keys():
         arms.update(definition.arms)
-        starts, stages = _compose_starts(definition, composers, arms, stored, corrections)
+        starts, stages = _compose_starts(definition, composers, arms, stored, finder)
     _check_keys_are_used(definition, stages, stored)
     growth_checks.check_stage_order(definition, stages, is_started=stored is not None)
     if stored is not None:
         growth_checks.check_stage_names(stored.tuning, stages)
     if growth.may_change_recipes:
-        corrections.check_named(growth.named_arms)
-    if not changes_recipes:
-        corrections.check_recipes_are_unchanged()
+        finder.check_named(growth.named_arms)
+    if not is_restart:
+        finder.check_without_restart(is_named=keeps_overrides)
     definition = _choose_resources(definition, request, file_definition, command)
     definition, launcher, _ = configure_launcher(
         definition,
@@ -167,12 +167,12 @@ def configure_study(
     )
 
     tuning = Tuning(definition, stages, has_legacy_rule=stored is not None and stored.tuning.has_legacy_rule)
-    growth_checks.check_budget(tuning, stored.tuning if stored else None, outcomes, corrections.arms)
+    growth_checks.check_budget(tuning, stored.tuning if stored else None, outcomes, finder.arms)
     if stored is not None:
         tuning = growth_checks.adjust_confidence(tuning, stored.tuning, outcomes)
-    study, copied_env = _compose_templates(tuning, folder, composers, starts, stored, corrections)
-    if not changes_recipes:
-        corrections.check_recipes_are_unchanged()
+    study, copied_env = _compose_templates(tuning, folder, composers, starts, stored, finder)
+    if not is_restart:  # only the templates show an edited interpolation
+        finder.check_without_restart(is_named=keeps_overrides)
     for first, second in combinations(definition.arms, 2):
         if not study.list_differences(second, first):
             raise ConfigError(
@@ -189,7 +189,7 @@ def configure_study(
         copied_env=copied_env,
         notes=growth.notes,
         file_definition=file_definition,
-        changed_arms=corrections.arms,
+        changed_arms=finder.arms,
     )
 
 
@@ -198,7 +198,7 @@ def _compose_starts(
     composers: Mapping[str, StageComposer],
     arms: Collection[str],
     stored: ComposedStudy | None,
-    corrections: Corrections,
+    finder: CorrectionFinder,
 ) -> tuple[Starts, dict[str, Stage]]:
     """Compose the starts of some arms at their stages, and describe the stages. Unchanged arms keep their axes."""
     assert definition.search is not None
@@ -221,7 +221,7 @@ def _compose_starts(
                     lattices[arm] = build_axes(run, definition.search)
                 start = composer.compose_start(run, lattices[arm])
             starts[stage][arm] = start
-            axes[arm] = corrections.choose_axes(composer, arm, start, lattices[arm])
+            axes[arm] = finder.choose_axes(composer, arm, start, lattices[arm])
             all_runs.append((start.config, start.overrides))
         tokens, parameters = measure_size(starts[stage][baseline].config)
         stages[stage] = Stage(parameters, tokens, axes)
@@ -248,7 +248,7 @@ def _compose_templates(
     composers: Mapping[str, StageComposer],
     starts: Starts,
     stored: ComposedStudy | None,
-    corrections: Corrections,
+    finder: CorrectionFinder,
 ) -> tuple[ComposedStudy, dict[str, Mapping[str, str]]]:
     """Compose the templates of the arms that have starts. Return the study, and `ConfiguredStudy.copied_env`."""
     old_templates = stored.templates if stored else {}
@@ -261,7 +261,7 @@ def _compose_templates(
         axes = dict(stage.axes)
         for (arm, start), job in zip(starts[name].items(), jobs, strict=True):
             copied_env[name] = {**copied_env.get(name, {}), **job.copied_env}
-            if (name, arm) in corrections.frozen:
+            if (name, arm) in finder.frozen:
                 continue
             old = templates.get((name, arm))
             seeds = tuning.list_seeds(name, arm, "confirm")
@@ -270,11 +270,11 @@ def _compose_templates(
                 template, axes[arm] = composers[name].compose_template(
                     start, axes[arm], seeds, has_long=has_long, hydra_settings=job.settings
                 )
-            corrections.compare_template(name, arm, template)
+            finder.compare_template(name, arm, template)
             templates[name, arm] = template
         stages[name] = replace(stage, axes=axes)
-    changes = [*stored.changes, *corrections.describe()] if stored else []
-    return ComposedStudy(folder, replace(tuning, stages=stages), templates, changes), copied_env
+    recorded = [*stored.corrections, *finder.list_corrections()] if stored else []
+    return ComposedStudy(folder, replace(tuning, stages=stages), templates, recorded), copied_env
 
 
 # --- the launcher -----------------------------------------------------------------------------------------------------

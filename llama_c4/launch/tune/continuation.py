@@ -16,7 +16,6 @@ from llama_c4.launch.tune.arm_settings import join_words
 from llama_c4.launch.tune.planner import RunKey, find_unbracketed_search
 from llama_c4.launch.tune.request import SIZE_KEYS, parse_key, spell_arm
 from llama_c4.launch.tune.results import TuningResults
-from llama_c4.launch.tune.reuse import CODE_CHANGE_KEY
 from llama_c4.launch.tune.tables import Names, select_verdict_rows
 from llama_c4.launch.tune.templates import name_change
 from llama_c4.studies.ladder_search import DEFAULT_SPAN, Axis, Candidate, SizeResult
@@ -215,9 +214,6 @@ def _format_command(results: TuningResults, remedy: _Remedy, folder: Path) -> st
         replaced_keys = set(map(parse_key, overrides))
         kept = [text for text in results.tuning.definition.arms[arm] if parse_key(text) not in replaced_keys]
         arguments += ["--arm", f"{spell_arm(arm)}={shlex.join([*kept, *overrides])}"]
-    moved_keys = {parse_key(text) for overrides in starts.values() for text in overrides}
-    if moved_keys - set(results.tuning.search.keys):  # another rate of a group counts as another recipe
-        arguments.insert(0, f"{CODE_CHANGE_KEY}=restart")
     if remedy.bounds:
         arguments += ["--search", _format_bounds(remedy.bounds)]
     budget = results.tuning.search.budget

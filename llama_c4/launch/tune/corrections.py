@@ -12,7 +12,7 @@ from typing import Any
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import has_tag
-from llama_c4.config.formatting import format_compact
+from llama_c4.config.formatting import format_compact, quote_path
 from llama_c4.config.identity import diff_settings, recipe_identity, select_settings
 from llama_c4.config.schema import RunConfig
 from llama_c4.launch.campaign.candidates import CandidateRun, get_settings
@@ -22,16 +22,14 @@ from llama_c4.launch.tasks import measure_size
 from llama_c4.launch.tune.arms import DATA_KEYS, TOKEN_TOLERANCE, StageComposer
 from llama_c4.launch.tune.file_edits import format_listing
 from llama_c4.launch.tune.growth import NEW_FOLDER_HINT
-from llama_c4.launch.tune.storage import ComposedStudy
-from llama_c4.launch.tune.templates import BUDGET_KEYS, Template
+from llama_c4.launch.tune.storage import ComposedStudy, Correction, format_corrections, list_removals
+from llama_c4.launch.tune.templates import BUDGET_KEYS, Template, name_change
 from llama_c4.run.sources.legacy import warn_of_reset_settings
 from llama_c4.studies.ladder_search import Axis
 
-_MAX_RECORDED_SETTINGS = 6
 
-
-class Corrections:
-    """The changes of a stored study's arms, collected while they are composed again.
+class CorrectionFinder:
+    """Collects the changes of a stored study's arms while they are composed again.
 
     Attributes:
         frozen: The (stage, arm) pairs that keep their templates, because only an upgrade has changed their recipe.
@@ -41,13 +39,13 @@ class Corrections:
         self._stored = stored
         self._definition = definition
         self.frozen: set[tuple[str, str]] = set()
-        self._search_changes: dict[str, list[str]] = {}
-        self._recipe_changes: dict[str, list[str]] = {}
+        self._search_changes: dict[Correction, None] = {}
+        self._recipe_changes: dict[Correction, None] = {}
 
     @property
     def arms(self) -> set[str]:
         """The changed arms."""
-        return {*self._search_changes, *self._recipe_changes}
+        return {correction.arm for correction in (*self._search_changes, *self._recipe_changes)}
 
     @property
     def affects_all_arms(self) -> bool:
@@ -84,11 +82,15 @@ class Corrections:
             return old_axes
 
         self._check_data_and_size(stage, arm, start.config, differences)
-        search_changes = _diff_axes(old_axes, axes)
-        recipe_changes = _diff_recipes(composer, old_start, start, axes) if differences else []
-        _extend(self._search_changes, arm, search_changes)
-        _extend(self._recipe_changes, arm, recipe_changes)
+        search_changes = _diff_axes(arm, old_axes, axes)
+        recipe_changes = _diff_recipes(composer, old_template, start, axes) if differences else {}
+        self._search_changes |= dict.fromkeys(search_changes)
+        self._add_recipe_changes(arm, recipe_changes)
         return axes if search_changes or recipe_changes else old_axes
+
+    def _add_recipe_changes(self, arm: str, differences: Mapping[str, str]) -> None:
+        for key, line in differences.items():
+            self._recipe_changes[Correction(arm, key, line.removeprefix(f"{key}: "))] = None
 
     def _is_upgrade(self, old_start: RunConfig, start: CandidateRun) -> bool:
         """Check whether only an upgrade has changed a recipe, and the command adds nothing."""
@@ -131,7 +133,7 @@ class Corrections:
                 old_config = old.build_config([name], self._stored.folder)
                 new_config = template.build_config([name], self._stored.folder)
                 if differences := _diff_fixed_settings(old_config, new_config):
-                    _extend(self._recipe_changes, arm, list(differences.values()))
+                    self._add_recipe_changes(arm, differences)
                     return
 
     def check_named(self, named_arms: Collection[str]) -> None:
@@ -139,53 +141,46 @@ class Corrections:
         omitted = [arm for arm in self._definition.arms if arm in self.arms and arm not in named_arms]
         if not omitted:
             return
-        lines = [*self._recipe_changes.get(omitted[0], ()), *self._search_changes.get(omitted[0], ())]
+        lines = format_corrections(change for change in self.list_corrections() if change.arm in omitted)
         raise ConfigError(
             f"the command's overrides apply to all arms, so they would also change {', '.join(omitted)} (stored → new):"
             f"{format_listing(lines)}\nTo set them for one arm, use --arm 'NAME=OVERRIDES'. To change all arms, name "
             "none."
         )
 
-    def check_recipes_are_unchanged(self) -> None:
-        """Raise ConfigError if a recipe has changed, so that a typo cannot supersede the study's runs."""
-        if not self._recipe_changes:
+    def check_without_restart(self, *, is_named: bool) -> None:
+        """Raise ConfigError for the changes that a typo or an old command would make, and that need a confirmation.
+
+        Args:
+            is_named: The user has given the study's folder. A default folder may hold an unrelated study.
+        """
+        folder = self._stored.folder
+        if self._recipe_changes:
+            resume_hint = "" if self._stored.edits else " `llama-c4 resume` continues the stored recipes."
+            raise ConfigError(
+                f"{folder} has trained other recipes (stored → new):"
+                f"{format_listing(format_corrections(self._recipe_changes))}\n"
+                "To correct them, add run.code_change=restart: these arms are searched again, and their old runs are "
+                f"kept. To compare both, revert the settings and add them as another arm.{resume_hint}"
+            )
+        if self._stored.edits:
             return
-        raise ConfigError(
-            f"{self._stored.folder} has trained other recipes (stored → new):"
-            f"{format_listing(_group_by_line(self._recipe_changes))}\n"
-            "To correct them, add run.code_change=restart: these arms are searched again, and their old runs are kept. "
-            "To compare both, revert the settings and add them as another arm. `llama-c4 resume` continues the stored "
-            "recipes."
-        )
+        if self._search_changes and not is_named:
+            raise ConfigError(
+                f"{folder} holds a study with another search (stored → new):"
+                f"{format_listing(format_corrections(self._search_changes))}\n"
+                f"To correct it, add --folder {quote_path(folder)}. Otherwise {NEW_FOLDER_HINT}."
+            )
+        reversals = [change for change in self._search_changes if any(map(change.reverses, self._stored.corrections))]
+        if reversals:
+            raise ConfigError(
+                f"this command would undo a correction of {folder}:{format_listing(format_corrections(reversals))}\n"
+                "Omit these values, so that the stored ones apply. To undo it, add run.code_change=restart."
+            )
 
-    def describe(self) -> list[str]:
-        """List the changes for the command's output and the report, as in `mine: optim.eps: 0.1 → 1e-08`."""
-        lines = _group_by_line(self._search_changes)
-        for arm, changes in self._recipe_changes.items():
-            listed = changes[:_MAX_RECORDED_SETTINGS]
-            if len(changes) > len(listed):
-                listed.append(f"and {len(changes) - len(listed)} more")
-            lines.append(f"{arm}: {', '.join(listed)}")
-
-        old = self._stored.tuning.definition
-        kept_stages = [stage for stage in old.stages if stage in self._definition.stages]
-        ancestors = {ancestor for stage in kept_stages for ancestor in old.list_ancestors(stage)}
-        lines += [f"{stage} is removed" for stage in old.stages if stage in ancestors and stage not in kept_stages]
-        return lines
-
-
-def _extend(changes: dict[str, list[str]], arm: str, lines: Sequence[str]) -> None:
-    if lines:
-        changes[arm] = list(dict.fromkeys([*changes.get(arm, ()), *lines]))
-
-
-def _group_by_line(changes: Mapping[str, Sequence[str]]) -> list[str]:
-    """Format each change once, after the arms that have it."""
-    arms_by_line: dict[str, list[str]] = {}
-    for arm, lines in changes.items():
-        for line in lines:
-            arms_by_line.setdefault(line, []).append(arm)
-    return [f"{', '.join(arms)}: {line}" for line, arms in arms_by_line.items()]
+    def list_corrections(self) -> list[Correction]:
+        removals = list_removals(self._stored.tuning.definition, self._definition)
+        return [*self._search_changes, *self._recipe_changes, *removals]
 
 
 def _select_evaluation_data(config: RunConfig) -> dict[str, Any]:
@@ -200,31 +195,32 @@ def _diff_fixed_settings(old: RunConfig, new: RunConfig) -> dict[str, str]:
     return diff_settings(old_settings, new_settings)
 
 
-def _diff_recipes(
-    composer: StageComposer, old_start: RunConfig, start: CandidateRun, axes: Sequence[Axis]
-) -> list[str]:
-    """List the differences between two starts that remain if the searched settings have their old values."""
-    old_values = get_settings(old_start, tuple(axis.key for axis in axes))
-    moved = {axis.key: old_values[axis.key] for axis in axes if old_values[axis.key] not in (None, axis.start)}
-    if moved:
-        with suppress(ConfigError):  # the old values are invalid in the new recipe, so they count as a difference
-            start = composer.compose_variant(start, moved)
-    return list(_diff_fixed_settings(old_start, start.config).values())
+def _diff_recipes(composer: StageComposer, old: Template, start: CandidateRun, axes: Sequence[Axis]) -> dict[str, str]:
+    """Compare a stored arm's recipe with a new start's, at equal values of the searched settings."""
+    old_values = get_settings(old.start, tuple(axis.key for axis in axes))
+    moved_axes = [axis for axis in axes if old_values[axis.key] not in (None, axis.start)]
+    change_names = [name_change(axis.key, axis.start) for axis in moved_axes]
+    if old.changes.keys() >= set(change_names):  # exact, whereas scaling the rates of groups back may round them
+        return _diff_fixed_settings(old.build_config(change_names, composer.folder), start.config)
+    with suppress(ConfigError):  # the old values are invalid in the new recipe, so they count as a difference
+        for axis in moved_axes:
+            start = composer.compose_value(start, axes, axis, old_values[axis.key])
+    return _diff_fixed_settings(old.start, start.config)
 
 
-def _diff_axes(old_axes: Sequence[Axis], axes: Sequence[Axis]) -> list[str]:
+def _diff_axes(arm: str, old_axes: Sequence[Axis], axes: Sequence[Axis]) -> list[Correction]:
     old_by_key = {axis.key: axis for axis in old_axes}
     keys = [axis.key for axis in axes]
-    lines = []
+    changes = []
     if list(old_by_key) != keys:
-        lines.append(f"searched settings: {', '.join(old_by_key)} → {', '.join(keys)}")
+        changes.append(Correction(arm, "searched settings", f"{', '.join(old_by_key)} → {', '.join(keys)}"))
     for axis in axes:
         old = old_by_key.get(axis.key, axis)
         if old.start != axis.start:
-            lines.append(f"start of {axis.key}: {old.start:g} → {axis.start:g}")
+            changes.append(Correction(arm, f"start of {axis.key}", f"{old.start:g} → {axis.start:g}"))
         if tuple(old.bounds) != tuple(axis.bounds):
-            lines.append(f"bounds of {axis.key}: {_format_range(old)} → {_format_range(axis)}")
-    return lines
+            changes.append(Correction(arm, f"bounds of {axis.key}", f"{_format_range(old)} → {_format_range(axis)}"))
+    return changes
 
 
 def _format_range(axis: Axis) -> str:

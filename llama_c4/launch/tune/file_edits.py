@@ -22,13 +22,19 @@ from llama_c4.launch.campaign.candidates import deduplicate_overrides, get_setti
 from llama_c4.launch.campaign.paths import DEFINITION_FILE
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.tune.planner import Tuning
-from llama_c4.launch.tune.templates import BUDGET_KEYS, Template, Templates
+from llama_c4.launch.tune.request import SIZE_KEYS
+from llama_c4.launch.tune.templates import BUDGET_KEYS, PLAN_KEYS, Template, Templates
 from llama_c4.studies.ladder_search import Axis
 from llama_c4.studies.results.run_summary import SEED_KEY, is_recipe_key
 
 _MAX_LISTED_LINES = 20
 _RESPELLED_KEY = re.compile(r"(select_)?resources\b|stages\.[^.]+\.(resources|arms)\b")
 """The entries that a command stores in another form."""
+_INHERITED_KEYS = (
+    *PLAN_KEYS,
+    *("optim.lr", "optim.weight_decay", "optim.grad_clip", "optim.betas", "optim.decoupled_weight_decay"),
+)
+"""The overrides that version 0.12 may have given an arm other than the baseline."""
 
 
 def format_listing(lines: Sequence[str]) -> str:
@@ -39,7 +45,8 @@ def format_listing(lines: Sequence[str]) -> str:
 def describe_edits(folder: Path, edits: Sequence[str]) -> str:
     return (
         f"{folder / DEFINITION_FILE} has edits that are not applied:{format_listing(edits)}\n"
-        f"Apply them with `llama-c4 tune --folder {quote_path(folder)}`, or undo them."
+        f"Apply them with `llama-c4 tune --folder {quote_path(folder)}`, adding run.code_change=restart if they change "
+        "a recipe, or undo them."
     )
 
 
@@ -112,10 +119,7 @@ def _is_undone(before: Any, after: Any, result: Any) -> bool:
 
 
 def infer_edits(tuning: Tuning, templates: Templates) -> list[str]:
-    """List what a file says against its templates, for a study of version 0.12 or earlier, which has no other record.
-
-    Only `tune` notices a removed override, when it composes the arms again.
-    """
+    """List where a file contradicts its templates. A study of version 0.12 or earlier has no other record."""
     definition = tuning.definition
     lines = []
     searched_keys: set[str] = set()
@@ -125,10 +129,12 @@ def infer_edits(tuning: Tuning, templates: Templates) -> list[str]:
             searched_keys.update(axis.key for axis in axes)
             lines += _list_other_bounds(axes, tuning.search.bounds)
             lines += _list_dropped_seeds(definition, stage_name, arm, template)
-            overrides = definition.arms[arm]
-            if arm == tuning.baseline:  # every command composes it
-                overrides = (*definition.overrides, *definition.stages[stage_name].overrides, *overrides)
+            all_overrides = (*definition.overrides, *definition.stages[stage_name].overrides, *definition.arms[arm])
+            # Only the baseline is composed by every command, so the other arms may spell shared overrides differently.
+            overrides = all_overrides if arm == tuning.baseline else definition.arms[arm]
             lines += [f"{arm} was composed without {text}" for text in _list_missing(overrides, axes, template)]
+            surplus = _list_surplus(all_overrides, axes, template, is_baseline=arm == tuning.baseline)
+            lines += [f"{arm} was composed with {text}" for text in surplus]
 
     listed_keys = set(tuning.search.keys)
     unsearched_keys = tuple(listed_keys - searched_keys)
@@ -178,3 +184,19 @@ def _list_missing(overrides: Sequence[str], axes: Sequence[Axis], template: Temp
         if not is_rewritten:
             missing.append(override.text)
     return missing
+
+
+def _list_surplus(
+    overrides: Sequence[str], axes: Sequence[Axis], template: Template, *, is_baseline: bool
+) -> list[str]:
+    """List a template's overrides of the recipe that neither a definition nor the composition of an arm explains."""
+    explained_keys = {override.key for override in read_overrides(split_config_dirs(overrides)[1]).task}
+    explained_keys.update(DEPENDENT_KEYS, (axis.key for axis in axes))
+    if not is_baseline:
+        explained_keys.update(_INHERITED_KEYS, SIZE_KEYS)
+    surplus = []
+    for override in read_overrides(split_config_dirs(template.overrides)[1]).task:
+        is_group_rate = override.key.startswith("optim.groups.") and override.key.endswith(".lr")
+        if override.key not in explained_keys and is_recipe_key(override.key) and not is_group_rate:
+            surplus.append(override.text)
+    return surplus

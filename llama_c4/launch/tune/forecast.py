@@ -25,7 +25,7 @@ from llama_c4.launch.tune.planner import ROLES, Remaining, Tuning, list_remainin
 from llama_c4.launch.tune.progress import PURPOSES
 from llama_c4.launch.tune.reuse import plan_reuse
 from llama_c4.launch.tune.rounds import REPORT_CALL, TRAIN_CALL, read_stage_resources
-from llama_c4.launch.tune.storage import ComposedStudy
+from llama_c4.launch.tune.storage import ComposedStudy, format_corrections
 from llama_c4.launch.tune.templates import LONG_CHANGE, name_group
 from llama_c4.launch.workload import Workload
 from llama_c4.run.code_changes import collect_code, has_other_package
@@ -157,7 +157,7 @@ class Preview:
         """Check for a restart without effect. After a change of llama_c4, `warn_about_reuse` gives the advice."""
         if self._code_change != "restart" or self._configured.stored is None:
             return False
-        if self.reuse.outdated or self._configured.changes:
+        if self.reuse.outdated or self._configured.new_corrections:
             return False
         has_changed = any(has_other_package(state.folder) for state in self.reuse.states)
         return not (has_changed or self.reuse.spared_arms)
@@ -179,7 +179,7 @@ class Preview:
         if self.remaining:
             lines += _describe_ladder(study)
         if stored is not None:
-            lines += [f"changes {line}" for line in self._configured.changes]
+            lines += [f"changes {line}" for line in format_corrections(self._configured.new_corrections)]
             lines.append(f"reuses: {format_count(len(self._reused), 'run')}")
             for name, stage in stored.tuning.stages.items():
                 confidence = study.tuning.stages[name].confidence

@@ -95,7 +95,7 @@ class Growth:
         check_command_line(self.definition, run_overrides)
 
     def _merge_search(self) -> None:
-        """Add the requested seeds, keys and bounds, and replace the other options. A file lists all keys and bounds."""
+        """Add the requested seeds, keys and bounds, and replace the other options. A file replaces keys and bounds."""
         search = self._tree["search"]
         requested = dict(self._request.search)
         file = self._request.file

@@ -21,9 +21,10 @@ from llama_c4.launch.tune.planner import ROLES, Outcome, Plan, Role, RunKey, fin
 from llama_c4.launch.tune.storage import ComposedStudy, explain_corruption
 from llama_c4.launch.tune.templates import locate_runs
 from llama_c4.launch.tune.timing import Timing, read_timing
-from llama_c4.runtime.atomic_io import move
+from llama_c4.runtime.atomic_io import find_unused_path, move, write_text
 from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
 from llama_c4.storage.checkpoint.paths import CONFIG_FILE, LOSSES_FILE, RESULT_FILE, SUPERSEDED_SUFFIX
+from llama_c4.storage.checkpoint.run_folder import OLD_LABEL
 from llama_c4.storage.metrics import records
 from llama_c4.studies.results.run_summary import SEED_KEY, read_run
 from llama_c4.studies.results.study_losses import RunEntry, read_run_entries, write_run_entries
@@ -216,6 +217,15 @@ def _find_keys(study: ComposedStudy, stage: str, role: Role, run_dir: Path) -> l
     return list(filter(study.can_build, keys))
 
 
+def _keep_last_record(ledger: Ledger, is_kept: Callable[[RunKey], bool]) -> None:
+    """Copy losses.json to losses.json.old-N if it is about to lose the only record of a deleted run."""
+    path = ledger.folder / LOSSES_FILE
+    ended = [key for key, name in ledger.names.items() if name in ledger.outcomes]
+    deleted = [key for key in ended if ledger.find_folder(ledger.names[key]) is None]
+    if path.is_file() and not all(map(is_kept, deleted)):
+        write_text(find_unused_path(path, label=OLD_LABEL), path.read_text(encoding="utf-8"))
+
+
 def write_ledger(study: ComposedStudy, ledger: Ledger, *, is_kept: Callable[[RunKey], bool] | None = None) -> None:
     """Record the runs, with the tuning error and confidence level that `compare` and other readers need.
 
@@ -227,6 +237,7 @@ def write_ledger(study: ComposedStudy, ledger: Ledger, *, is_kept: Callable[[Run
     """
     plan = derive_plan(study, ledger, with_retried=True)
     if is_kept is not None:
+        _keep_last_record(ledger, is_kept)
         ledger.restrict(is_kept)
     for run_dir in ledger.removed:
         other_keys = ledger.list_keys(run_dir.name)

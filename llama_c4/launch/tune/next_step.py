@@ -29,8 +29,8 @@ from llama_c4.launch.tune.second_study import (
     format_second_study,
     is_edited,
     list_hydra_overrides,
+    list_missing_arms,
     locate_second_study,
-    name_second_study,
     plan_second_study,
     read_second_study,
 )
@@ -81,23 +81,35 @@ def _offer_second_study(results: TuningResults, second: SecondStudy, *, hides_fo
     if hides_folder:
         file = locate_second_study(_FOLDER_PLACEHOLDER)
         folder = Path(f"{_FOLDER_PLACEHOLDER}-{SECOND_STUDY}")
+        missing_arms = None
     else:
         file = locate_second_study(study.folder)
-        folder = _choose_folder(study, second.stage)
+        folder, missing_arms = _choose_folder(study, second)
     arguments = ["llama-c4 campaign", quote_path(file), "--folder", quote_path(folder)]
     command = " ".join([*arguments, *map(shlex.quote, _list_launcher_arguments(study))])
 
     if _has_edited_file(study):
         return Advice(f"To run your edited {file.name} (--dry-run shows the cost; delete it for a new one):", command)
     if read_second_study(study.folder) != format_second_study(study, second):
-        return Advice("For the command that does so, run `llama-c4 report` on the whole study, in a writable folder.")
-    if not hides_folder and (folder / DEFINITION_FILE).is_file():
-        return Advice("To continue the second study that does so, or to print its results:", command)
-    return Advice(f"To do so {_describe_scope(results, second)} ({_describe_cost(results, second)}):", command)
+        return Advice(
+            "For the command that tunes them, run `llama-c4 report` on the whole study, in a writable folder."
+        )
+    if missing_arms == []:  # the file would undo any corrections of the second study
+        return Advice("To continue the study that tunes them:", f"llama-c4 tune --folder {quote_path(folder)}")
+    if missing_arms:
+        scope = f"To add {join_words(missing_arms)} to the study that tunes them"
+        return Advice(f"{scope} ({_describe_cost(results, second, missing_arms)}):", command)
+    return Advice(
+        f"To tune them {_describe_scope(results, second)} ({_describe_cost(results, second, second.starts)}):", command
+    )
 
 
-def _choose_folder(study: ComposedStudy, stage: str) -> Path:
-    """Choose a folder next to the study, or else in the working directory, that is new or has its second study."""
+def _choose_folder(study: ComposedStudy, second: SecondStudy) -> tuple[Path, list[str] | None]:
+    """Choose a folder next to the study, or else in the working directory, that is new or has its second study.
+
+    Returns:
+        The folder, and the arms that its study lacks; None if it is new.
+    """
     own = study.folder if study.folder.name not in ("", "..") else study.folder.resolve()
     parent = own.parent if os.access(own.parent, os.W_OK) else Path()
     for number in count(1):
@@ -107,9 +119,9 @@ def _choose_folder(study: ComposedStudy, stage: str) -> Path:
             break
         with suppress(UserError, OSError):  # it holds something else
             stored = load_definition(folder / DEFINITION_FILE)
-            if stored.name == name_second_study(study) and next(iter(stored.stages)) == stage:
-                break
-    return folder
+            if (missing_arms := list_missing_arms(study, second, stored)) is not None:
+                return folder, missing_arms
+    return folder, None
 
 
 def _list_launcher_arguments(study: ComposedStudy) -> list[str]:
@@ -146,9 +158,9 @@ def _count_runs(tuning: Tuning, second: SecondStudy) -> dict[str, float]:
     return counts
 
 
-def _describe_cost(results: TuningResults, second: SecondStudy) -> str:
-    """Estimate the number of runs and, from the first study's runs of that size, their total time."""
-    counts = _count_runs(results.tuning, second)
+def _describe_cost(results: TuningResults, second: SecondStudy, arms: Collection[str]) -> str:
+    """Estimate some arms' number of runs and, from the first study's runs of that size, their total time."""
+    counts = {arm: num_runs for arm, num_runs in _count_runs(results.tuning, second).items() if arm in arms}
     cost = f"about {sum(counts.values()):.0f} runs"
     seconds = 0.0
     gpu_seconds = 0.0

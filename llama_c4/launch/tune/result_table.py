@@ -194,7 +194,7 @@ def _list_notes(results: TuningResults, names: Names) -> list[str]:
         level = f"{max(stage.confidence for stage in extended):.0%}"
         places = [f"{format_compact(s.parameters)} parameters and {format_compact(s.tokens)} tokens" for s in extended]
         notes.append(f"Seeds were added after a result was known, so the CIs are {level} at {', '.join(places)}.")
-    if results.study.changes:
+    if results.study.corrections:
         notes.append("The study was changed after it had started, and the CIs are not adjusted for that.")
     if hardware := _find_usual_hardware(results):
         notes.append(f"Time: per run on {hardware}, with any compilation, without evaluation and checkpoints.")

@@ -20,6 +20,7 @@ from llama_c4.config.overrides.parser import split_override
 from llama_c4.config.yaml_io import write_tree
 from llama_c4.launch.campaign.candidates import deduplicate_overrides
 from llama_c4.launch.campaign.paths import CLUSTER_FILE
+from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.settings.launcher_config import LAUNCHER_GROUP
 from llama_c4.launch.tune.arm_settings import is_beta, list_main_keys, read_class_defaults, read_settings
 from llama_c4.launch.tune.planner import Plan, RunKey, Tuning
@@ -27,10 +28,10 @@ from llama_c4.launch.tune.request import parse_key
 from llama_c4.launch.tune.results import TuningResults
 from llama_c4.launch.tune.rounds import read_queue
 from llama_c4.launch.tune.storage import ComposedStudy
-from llama_c4.launch.tune.templates import BUDGET_KEYS
+from llama_c4.launch.tune.templates import PLAN_KEYS
 from llama_c4.run.hydra.settings import is_job_setting
 from llama_c4.runtime.atomic_io import write_text
-from llama_c4.studies.results.run_summary import SEED_KEY
+from llama_c4.studies.results.run_summary import SEED_KEY, is_recipe_key
 
 SECOND_STUDY = "deeper"
 """The stem of the second study's file, and the suffix of its name and folder."""
@@ -141,9 +142,9 @@ def _list_start_overrides(study: ComposedStudy, second: SecondStudy, arm: str) -
     """
     definition = study.tuning.definition
     run_overrides = split_config_dirs(study.list_overrides(second.starts[arm]))[1]
-    overrides = [text for text in run_overrides if parse_key(text) not in (SEED_KEY, *BUDGET_KEYS)]
+    overrides = [text for text in run_overrides if parse_key(text) not in (SEED_KEY, *PLAN_KEYS)]
     given = [*definition.overrides, *definition.stages[second.stage].overrides, *definition.arms[arm]]
-    overrides += [text for text in split_config_dirs(given)[1] if parse_key(text) in BUDGET_KEYS]
+    overrides += [text for text in split_config_dirs(given)[1] if parse_key(text) in PLAN_KEYS]
 
     for key, value in read_class_defaults(study.templates[second.stage, arm]).items():
         if key in second.new_keys or any(other.startswith(f"{key}.") for other in second.new_keys):
@@ -183,6 +184,28 @@ def _build_tree(study: ComposedStudy, second: SecondStudy) -> dict[str, Any]:
         "search": search,
         "stages": {second.stage: {"overrides": of_size, "resources": stage["resources"]}},
     }
+
+
+def list_missing_arms(study: ComposedStudy, second: SecondStudy, stored: CampaignDefinition) -> list[str] | None:
+    """List the arms that a started second study lacks. Return None if it cannot take the place of a new one."""
+    tree = _build_tree(study, second)
+    if stored.search is None or stored.name != tree["name"] or next(iter(stored.stages)) != second.stage:
+        return None
+    searched_keys = {*second.keys, *stored.search.keys}
+
+    def select_recipe(*overrides: str) -> set[str]:
+        _, texts = split_config_dirs(overrides)
+        fixed = [text for text in texts if parse_key(text) not in searched_keys and not _GROUP_RATE.match(text)]
+        return {text for text in fixed if is_recipe_key(parse_key(text))}
+
+    for arm in tree["arms"].keys() & stored.arms.keys():
+        recipe = select_recipe(*tree["overrides"], *tree["stages"][second.stage]["overrides"], *tree["arms"][arm])
+        if recipe != select_recipe(*stored.overrides, *stored.stages[second.stage].overrides, *stored.arms[arm]):
+            return None
+    missing_arms = [arm for arm in tree["arms"] if arm not in stored.arms]
+    if missing_arms and searched_keys != set(second.keys):  # adding them would end the search of a setting
+        return None
+    return missing_arms
 
 
 def format_second_study(study: ComposedStudy, second: SecondStudy) -> str:

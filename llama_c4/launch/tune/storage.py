@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.schema import RunConfig
@@ -35,19 +35,55 @@ from llama_c4.studies.results.run_summary import SEED_KEY
 _REPLACED_FILE_KEY = "replaced_file"
 
 
+class Correction(NamedTuple):
+    """A change of an arm after its study has started, formatted for readers.
+
+    Attributes:
+        subject: A setting, or a part of the search such as `bounds of optim.lr`.
+        change: The old and the new value, as in `0.5 → 2.0`, or what has happened.
+    """
+
+    arm: str
+    subject: str
+    change: str
+
+    def reverses(self, earlier: Correction) -> bool:
+        """Check whether this correction returns to the value that an earlier one has replaced."""
+        earlier_value, arrow, _ = earlier.change.partition(" → ")
+        is_same_subject = (self.arm, self.subject) == (earlier.arm, earlier.subject)
+        return is_same_subject and bool(arrow) and self.change.endswith(f" → {earlier_value}")
+
+
+def format_corrections(corrections: Iterable[Correction]) -> list[str]:
+    """Format each change once, after the arms that have it, as in `adamw, mine: optim.eps: 0.1 → 1e-08`."""
+    arms_by_change: dict[str, dict[str, None]] = {}
+    for arm, subject, change in corrections:
+        arms_by_change.setdefault(f"{subject}: {change}", {})[arm] = None
+    return [f"{', '.join(arms)}: {change}" for change, arms in arms_by_change.items()]
+
+
+def list_removals(old: CampaignDefinition, new: CampaignDefinition) -> list[Correction]:
+    """List the arms that are removed from a stage. That changes the other arms' intervals, or where they start."""
+    removals = []
+    for stage in old.stages:
+        kept_arms = new.list_arms(stage) if stage in new.stages else {}
+        removals += [Correction(arm, stage, "removed") for arm in old.list_arms(stage) if arm not in kept_arms]
+    return removals
+
+
 @dataclass(frozen=True)
 class ComposedStudy:
     """Everything that determines a study's runs, apart from their outcomes.
 
     Attributes:
-        changes: The corrections of its searches and recipes since it has started, oldest first.
+        corrections: The changes other than additions since it has started, oldest first.
         edits: The edits of its campaign.yaml that are not applied; see file_edits.py.
     """
 
     folder: Path
     tuning: Tuning
     templates: Templates
-    changes: Sequence[str] = ()
+    corrections: Sequence[Correction] = ()
     edits: Sequence[str] = ()
 
     def build_config(self, key: RunKey, output_dir: Path | None = None) -> RunConfig:
@@ -106,7 +142,7 @@ def write_study(study: ComposedStudy) -> None:
     stored = {
         "has_legacy_rule": study.tuning.has_legacy_rule,
         "definition": definition,
-        "changes": list(study.changes),
+        "corrections": [correction._asdict() for correction in study.corrections],
         "stages": stages,
     }
     definition_file = study.folder / DEFINITION_FILE
@@ -149,7 +185,14 @@ def read_study(folder: Path, *, allows_edits: bool = False) -> ComposedStudy:
     with explain_corruption(folder / SEARCH_FILE):
         if "sizes" in stored:
             stored = convert_search(folder, stored)
-        definition, edits = _choose_definition(folder, stored)
+        corrections = [Correction(**entry) for entry in stored.get("corrections", ())]
+        if "definition" in stored:
+            composed = parse_definition(stored["definition"], source=folder / SEARCH_FILE)
+            definition, edits = _choose_definition(folder, stored, composed)
+            corrections += list_removals(composed, definition)
+        else:  # version 0.12 or earlier
+            definition = load_definition(folder / DEFINITION_FILE)
+            _check_composed(folder, definition, stored["stages"])
         bounds = definition.search.bounds if definition.search else {}
         lacks_bounds = stored["has_legacy_rule"] and "definition" not in stored
         for name in definition.stages:
@@ -164,19 +207,15 @@ def read_study(folder: Path, *, allows_edits: bool = False) -> ComposedStudy:
         tuning = Tuning(definition, stages, stored["has_legacy_rule"])
         if "definition" not in stored:
             edits = infer_edits(tuning, templates)
-        changes = list(stored.get("changes", ()))
     if edits and not allows_edits:
         raise ConfigError(describe_edits(folder, edits))
-    return ComposedStudy(folder, tuning, templates, changes, edits)
+    return ComposedStudy(folder, tuning, templates, corrections, edits)
 
 
-def _choose_definition(folder: Path, stored: Mapping[str, Any]) -> tuple[CampaignDefinition, Sequence[str]]:
+def _choose_definition(
+    folder: Path, stored: Mapping[str, Any], composed: CampaignDefinition
+) -> tuple[CampaignDefinition, Sequence[str]]:
     """Return the definition that the stored templates belong to, and the edits of the file that it lacks."""
-    if "definition" not in stored:  # version 0.12 or earlier
-        definition = load_definition(folder / DEFINITION_FILE)
-        _check_composed(folder, definition, stored["stages"])
-        return definition, []
-    composed = parse_definition(stored["definition"], source=folder / SEARCH_FILE)
     try:
         edited = _read_definition_file(folder, stored)
     except ConfigError as error:
@@ -187,8 +226,14 @@ def _choose_definition(folder: Path, stored: Mapping[str, Any]) -> tuple[Campaig
 
 
 def _check_composed(folder: Path, definition: CampaignDefinition, stored_stages: dict[str, Any]) -> None:
-    """Raise CheckpointError if the user has added runs to the only record of the definition."""
+    """Raise CheckpointError if the user has edited the only record of the definition so that it cannot be read."""
     baseline = next(iter(definition.arms))
+    stored_baseline = next(iter(next(iter(stored_stages.values()))["axes"]))
+    if baseline != stored_baseline:
+        raise CheckpointError(
+            f"{folder / DEFINITION_FILE} was edited to make {baseline} the first arm, but the study's baseline is "
+            f"{stored_baseline}. Undo that, and choose another reference with `report --arms`."
+        )
     for stage in definition.stages:
         templates = stored_stages[stage]["templates"] if stage in stored_stages else {}
         for arm, seeds in definition.list_arms(stage).items():

@@ -31,7 +31,7 @@ from llama_c4.launch.tune.rounds import (
     write_queue,
 )
 from llama_c4.launch.tune.step import advance, write_round
-from llama_c4.launch.tune.storage import ComposedStudy, read_study, write_study
+from llama_c4.launch.tune.storage import ComposedStudy, format_corrections, read_study, write_study
 from llama_c4.run.code_changes import collect_code
 from llama_c4.run.state import prepare_folder
 from llama_c4.runtime.atomic_io import make_folder, move_aside
@@ -102,7 +102,7 @@ def _check_study_is_unchanged(configured: ConfiguredStudy) -> None:
     folder = configured.study.folder
     is_unchanged = read_stored_definition(folder) == configured.file_definition
     if is_unchanged and configured.stored is not None:  # a corrected config file leaves the definition as it is
-        is_unchanged = read_study(folder, allows_edits=True).changes == configured.stored.changes
+        is_unchanged = read_study(folder, allows_edits=True).corrections == configured.stored.corrections
     if not is_unchanged:
         raise ConfigError(f"{folder}: another command has just changed this study. Repeat this command.")
 
@@ -126,10 +126,9 @@ def check_active_jobs(configured: ConfiguredStudy, reuse: Reuse) -> set[JobPaths
             f"{folder} has active jobs on the {queue.launcher} launcher, but this command selects "
             f"{configured.launcher}. Let them finish, or run {cancel} first."
         )
-    if active_jobs and configured.changes:
-        raise ConfigError(
-            f"{configured.changes[0]}: {folder} has active jobs of the unchanged study. Run {cancel} first."
-        )
+    if active_jobs and configured.new_corrections:
+        first, *_ = format_corrections(configured.new_corrections)
+        raise ConfigError(f"{first}: {folder} has active jobs of the unchanged study. Run {cancel} first.")
     if active_jobs and _has_removed_runs(configured, stored, {job.array_name for job in active_jobs}):
         raise ConfigError(f"{folder}: runs were removed from campaign.yaml while jobs are active. Run {cancel} first.")
     if active_jobs and reuse.needs_idle_study:

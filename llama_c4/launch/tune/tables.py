@@ -10,6 +10,7 @@ from llama_c4.launch.campaign.candidates import format_recipe
 from llama_c4.launch.tune.arm_settings import describe_tuned, group_columns, select_key
 from llama_c4.launch.tune.ladder_settings import describe_ladder_settings, list_ladder_settings
 from llama_c4.launch.tune.results import ArmResult, TuningResults
+from llama_c4.launch.tune.storage import format_corrections
 from llama_c4.studies.descriptions import describe_tuning_error, drop_redundant_columns, format_ci
 from llama_c4.studies.document import Cell, Number, Table
 from llama_c4.studies.ladder_search import MAX_EXCESS_LOSS, TUNING_ERROR_FACTOR, SizeResult
@@ -99,7 +100,9 @@ def _describe_row(results: TuningResults, names: Names, row: ArmResult) -> str:
     reference = names[results.reference]
     difference = f"{row.contrast.difference.mean:+.4f} nats, {format_ci(row.contrast)}"
     if row.verdict == "not bracketed":
-        return f"{subject} has no verdict against {reference}, as an optimum is not bracketed. So far: {difference}."
+        unbracketed = reference if row.is_bracketed else names[row.arm]
+        reason = f"because the optimum of {unbracketed} is not bracketed"
+        return f"{subject} has no verdict against {reference}, {reason}. So far: {difference}."
     if row.verdict in ("better", "worse"):
         low, high = sorted(map(abs, row.contrast.interval))
         gap = f"{abs(row.contrast.difference.mean):.4f} nats, {row.contrast.confidence:.0%} CI [{low:.4f}, {high:.4f}]"
@@ -118,7 +121,7 @@ def _describe_row(results: TuningResults, names: Names, row: ArmResult) -> str:
 
 def list_warnings(results: TuningResults) -> list[str]:
     warnings = [f"Warning, {warning}" for warning in results.warnings]
-    warnings += [f"Changed after the start, {change}." for change in results.study.changes]
+    warnings += [f"Changed after the start, {change}." for change in format_corrections(results.study.corrections)]
     if varied := describe_ladder_settings(list_ladder_settings(results.study)):
         warnings.append(f"The sizes also differ in {'; '.join(varied)}.")
     return warnings

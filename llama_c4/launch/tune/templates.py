@@ -26,6 +26,10 @@ from llama_c4.studies.results.run_summary import SEED_KEY
 LONG_CHANGE = "long"
 OUTPUT_KEY = "run.output_dir"
 BUDGET_KEYS = ("training.tokens_per_parameter", "training.total_tokens", "training.total_updates")
+EPOCH_KEYS = ("training.epoch_tokens_per_parameter", "training.epoch_tokens", "training.epoch_updates")
+BOUNDARY_KEY = "training.epoch_boundary"
+PLAN_KEYS = (*BUDGET_KEYS, *EPOCH_KEYS, BOUNDARY_KEY)
+"""The settings of the token budget and the evaluation interval, which an arm may take from the baseline."""
 _ALWAYS_LISTED = ("optim.groups.", "optim.weight_decay")
 
 

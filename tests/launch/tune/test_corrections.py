@@ -130,10 +130,17 @@ def test_wider_bounds_and_another_key_reuse_runs_and_apply_to_all_arms(lab, caps
     output = capsys.readouterr().out
     change = "adamw, mine: bounds of optim.lr: [0.005, 0.04] → [0.005, 0.4]"
     assert f"changes {change}\nreuses: 9 runs\nsupersedes: 3 runs" in output
-    assert json.loads(Path("study/comparison.json").read_text())["changes"] == [change]
+    assert json.loads(Path("study/comparison.json").read_text())["corrections"][1] == {
+        "arm": "mine",
+        "subject": "bounds of optim.lr",
+        "change": "[0.005, 0.04] → [0.005, 0.4]",
+    }
     assert f"Changed after the start, {change}." in output
     assert main(["report", "study", "--format=latex"]) == 0
     assert "The study was changed after it had started" in capsys.readouterr().out
+
+    assert start(lab, "runtime.seed=3") == 2
+    assert "would undo a correction of study:\n  adamw, mine: bounds of optim.lr: " in capsys.readouterr().err
 
     lab.grow("optim=mine", "--search=optim.weight_decay=0.05:0.4")
     assert [row["settings"] for row in read_rows()] == [
@@ -187,6 +194,35 @@ def test_corrected_baseline_changes_what_an_omitted_arm_inherits(lab):
     assert {(config.optim.name, config.optim.weight_decay) for config in trained} == {("adamw", 0.05), ("custom", 0.05)}
 
 
+def test_start_moves_with_the_rates_of_its_groups_or_else_changes_the_recipe(lab, capsys):
+    assert lab.start("--arm=base=optim.groups.norm.lr=0.02") == 0
+    assert lab.tune("--arm=base=optim.groups.norm.lr=0.02 optim.lr=0.02") == 2
+    assert "optim.groups.norm.lr: 0.04 → 0.02" in capsys.readouterr().err
+    assert lab.tune("--arm=base=optim.groups.norm.lr=0.026 optim.lr=0.013") == 0
+
+
+def test_default_folder_is_corrected_only_by_name(lab, capsys):
+    assert lab.start(folder=None) == 0
+    assert lab.start("optim.lr=0.02", folder=None) == 2
+    assert "add --folder outputs/campaigns/tune-baseline" in capsys.readouterr().err
+
+
+def test_removal_is_noted_and_the_record_of_deleted_runs_is_kept(lab, capsys):
+    assert start(lab, "--no-speedup") == 0
+    record = Path("study/losses.json").read_text()
+    for run_dir in Path("study").glob("*/*/*-sgd-*"):
+        shutil.rmtree(run_dir)
+    write_optimizer(grad_clip=2.0)
+    lab.grow(RESTART)
+    assert Path("study/losses.json.old-1").read_text() == record
+
+    edit_file(lambda tree: tree["arms"].pop("mine"))
+    for command in ("report", "resume", "report"):
+        capsys.readouterr()
+        assert main([command, "study"]) == 0
+        assert capsys.readouterr().out.count("Changed after the start, mine: size-1: removed.") == 1
+
+
 def test_superseded_searches_do_not_count_against_the_budget(lab):
     lab.best_rates["adamw"] = 0.04
     assert lab.start("--budget=6") == 0
@@ -224,6 +260,16 @@ def test_edits_are_named_until_tune_applies_them(lab, capsys, is_released):
         assert capsys.readouterr().err.count(name) == 3
     assert main(["status", "study"]) == 0
     assert "llama-c4 tune --folder study" in capsys.readouterr().out
+
+    cases = {
+        "lr_schedule.warmup_steps=0": lambda tree: tree["overrides"].remove("lr_schedule.warmup_steps=0"),
+        "adamw": lambda tree: tree.update(arms=dict(reversed(tree["arms"].items()))),
+    }
+    for name, edit in cases.items():
+        FILE.write_text(text)
+        edit_file(edit)
+        assert [main(["report", "study"]), lab.tune()] == [2, 2]
+        assert name in capsys.readouterr().err
 
     FILE.write_text(text)
     for edit in EDITS.values():

@@ -2,6 +2,7 @@
 
 import csv
 import shlex
+import shutil
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,7 @@ from llama_c4.commands.main import main
 from llama_c4.config.identity import recipe_identity
 from llama_c4.launch.tune.results import collect_results
 from llama_c4.launch.tune.storage import read_study
-from tests.launch.tune.study_folder import read_rows
+from tests.launch.tune.study_folder import chart_of, read_rows
 
 pytestmark = pytest.mark.slow
 
@@ -61,7 +62,26 @@ def test_second_study_starts_from_the_recommended_runs_and_advises_no_third(lab,
     assert not commands
     assert "embedding and norms" in output
     assert "Tuned: only the learning rate, weight decay, betas (adamw) and momentum (it's $μ)." in output
-    assert report(capsys, "my study")[1] == [command]
+    assert report(capsys, "my study")[1] == [["tune", "--folder", "my study-deeper"]]
+
+
+def test_started_second_study_takes_new_arms_but_not_corrected_recipes(lab, capsys):
+    assert lab.start("--arm=base=", "--arm=idea=optim.eps=1e-6", "--no-speedup") == 0
+    _, (command,) = report(capsys)
+    Path("study-deeper").mkdir()
+    shutil.copy("study/deeper.yaml", "study-deeper/campaign.yaml")
+    assert lab.tune("--arm=other=optim.eps=1e-5") == 0
+    output, commands = report(capsys)
+    assert "To add other to the study" in output and commands == [command]
+    assert lab.tune("--arm=idea=optim.eps=1e-7", "run.code_change=restart") == 0
+    assert report(capsys)[1] == [[*command[:-1], "study-deeper-2"]]
+
+
+def test_second_study_derives_the_budget_of_a_decentralized_arm_again(lab, capsys):
+    assert lab.start("training.total_tokens=3216", "topology=sync,packed4_awc", "--no-speedup") == 0
+    _, (command,) = report(capsys)
+    assert main([*command, "--dry-run"]) == 0
+    assert "would be rejected" not in capsys.readouterr().out
 
 
 @pytest.mark.release
@@ -125,6 +145,9 @@ def test_arm_at_a_bound_is_not_called_worse_and_the_advice_reaches_its_optimum(l
     assert (row["tuned"], row["verdict"]) == ("optim.lr", "not bracketed")
     assert main(["compare", "study/confirm/size-1"]) == 0
     assert "not bracketed" in capsys.readouterr().out
+    tuned, unbracketed = chart_of().notes
+    assert tuned == "Tuned: only the learning rate."
+    assert unbracketed.startswith("Not bracketed, so more tuning may lower the loss: sgd at ")
 
     num_trained = len(lab.trained)
     assert follow_advice(capsys) == ["tune", "--folder", "study", "--search", "optim.lr=0.005:2.56"]
@@ -141,9 +164,17 @@ def test_distant_baseline_gets_another_start_with_its_groups_rates(lab, capsys):
     assert read_rows()[1]["verdict"] == "not bracketed"
 
     num_trained = len(lab.trained)
-    assert "adamw=optim.lr=0.64 optim.groups.norm.lr=1.28" in follow_advice(capsys)
+    assert follow_advice(capsys)[3:] == ["--arm", "adamw=optim.lr=0.64 optim.groups.norm.lr=1.28"]
     assert all(config.optim.lr > 0.64 for config in lab.trained[num_trained:])
     assert lab.trained[-1].optim.groups["norm"].lr == 2 * lab.trained[-1].optim.lr
+    assert [row["bracketed"] for row in read_rows()] == [True, True]
+
+
+def test_prediction_that_a_bound_clips_is_not_bracketed(lab, capsys):
+    lab.best_rates["adamw"] = 0.007
+    assert lab.start("model.hidden_size=8,64", "model.num_heads=2,2", "--predict", "--no-speedup") == 0
+    assert [row["bracketed"] for row in read_rows()] == [True, False]
+    follow_advice(capsys)
     assert [row["bracketed"] for row in read_rows()] == [True, True]
 
 
