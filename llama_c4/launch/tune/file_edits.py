@@ -23,7 +23,7 @@ from llama_c4.launch.campaign.paths import DEFINITION_FILE
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.tune.planner import Tuning
 from llama_c4.launch.tune.request import SIZE_KEYS
-from llama_c4.launch.tune.templates import BUDGET_KEYS, PLAN_KEYS, Template, Templates
+from llama_c4.launch.tune.templates import BUDGET_KEYS, PLAN_KEYS, Template, Templates, is_group_rate
 from llama_c4.studies.ladder_search import Axis
 from llama_c4.studies.results.run_summary import SEED_KEY, is_recipe_key
 
@@ -180,7 +180,7 @@ def _list_missing(overrides: Sequence[str], axes: Sequence[Axis], template: Temp
         elif key in BUDGET_KEYS:
             is_rewritten = override.value == "null" or f"{key}=null" in template.overrides
         else:
-            is_rewritten = key in DEPENDENT_KEYS or key.startswith("optim.groups.")
+            is_rewritten = key in DEPENDENT_KEYS or is_group_rate(key)
         if not is_rewritten:
             missing.append(override.text)
     return missing
@@ -196,7 +196,6 @@ def _list_surplus(
         explained_keys.update(_INHERITED_KEYS, SIZE_KEYS)
     surplus = []
     for override in read_overrides(split_config_dirs(template.overrides)[1]).task:
-        is_group_rate = override.key.startswith("optim.groups.") and override.key.endswith(".lr")
-        if override.key not in explained_keys and is_recipe_key(override.key) and not is_group_rate:
+        if override.key not in explained_keys and is_recipe_key(override.key) and not is_group_rate(override.key):
             surplus.append(override.text)
     return surplus

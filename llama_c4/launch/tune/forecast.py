@@ -135,8 +135,8 @@ class Preview:
                 warnings.append(f"the code of {arm} has changed. Its finished runs stay as they are.")
         if self._has_nothing_to_restart():
             warnings.append(
-                "run.code_change=restart: found no edit in the recorded code of these arms. To train an arm again "
-                "anyway, delete its run folders."
+                "run.code_change=restart: found no edit in the recorded code or the recipes of these arms. To train an "
+                "arm again anyway, delete its run folders."
             )
         if self._deleted:
             warnings.append(
@@ -212,11 +212,15 @@ def _describe_arms(study: ComposedStudy, arms: set[str]) -> list[str]:
         label = f"{arm} (baseline)" if arm == tuning.baseline else arm
         lines.append(f"arm {label}: searches {'; '.join(ranges)}")
         lines += [f"  {line}" for line in (*study.list_notes(arm), *study.list_differences(arm))]
-    if len(set(map(len, axes_by_arm.values()))) > 1:
-        lines.append(
-            "note: the arms search different numbers of settings, which favors those with more. If an arm has a "
-            "setting under another key, search both, as in --search optim.lr,optim.beta2,optim.betas.1."
-        )
+    key_sets = [{axis.key for axis in axes} for axes in axes_by_arm.values()]
+    fewest = min(key_sets, key=len)
+    most = max(key_sets, key=len)
+    if len(fewest) < len(most):
+        note = "note: the arms search different numbers of settings, which favors those with more."
+        if fewest < most:
+            example = "--search optim.lr,optim.beta2,optim.betas.1"
+            note += f" If an arm has a setting under another key, search both, as in {example}."
+        lines.append(note)
     return lines
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar
 
 from llama_c4.config.conf_files import CONFIG_DIR, split_config_dirs
@@ -25,12 +26,14 @@ from llama_c4.launch.tune.request import (
     spell_arm,
     to_name,
 )
-from llama_c4.launch.tune.templates import BUDGET_KEYS
+from llama_c4.launch.tune.templates import BUDGET_KEYS, is_group_rate
 from llama_c4.run.compose import compose_config
 from llama_c4.studies.results.run_summary import is_recipe_key
+from llama_c4.studies.scaling.observations import LR_KEY
 
 TUNING_SEED = 42
 NEW_FOLDER_HINT = "start another study in a new --folder"
+_OPTIMIZER_KEYS = ("optim", "optim._target_")
 _BUDGET_UNITS = dict(zip(BUDGET_KEYS, ("tpp", "tokens", "updates"), strict=True))
 _NUMBERED_SIZE = re.compile(r"size-\d+")
 Item = TypeVar("Item")
@@ -164,28 +167,54 @@ class Growth:
         for name in self._arms.keys() - requested.keys():
             if (spelling := spell_arm(name)) in requested:
                 known.setdefault(spelling, name)
-        matches = _match(requested, self._arms, known, lambda overrides: self._identify(smallest, overrides))
+        identify = partial(self._identify, smallest)
+        matches = _match(requested, self._arms, known, identify)
+        without_starts = {name: self._split_off_starts(texts)[1] for name, texts in self._arms.items()}
+        matches = _match(requested, without_starts, matches, identify)
         names = {name: matches.get(name, name) for name in requested}
         baseline = next(iter(self._arms))
         first = next(iter(names.values()), baseline)
         if len(names) > 1 and first != baseline:
             raise ConfigError(describe_other_baseline(first, baseline))
         for name, stored_name in names.items():
-            self._arms[stored_name] = self._keep_starts(stored_name, requested[name])
+            self._arms[stored_name] = [*requested[name], *self._list_kept_starts(stored_name, requested[name])]
             if name not in (stored_name, spell_arm(stored_name)):
                 self.notes.append(f"{name} is the study's arm {stored_name}; `report --label` renames arms")
+        self._note_kept_starts({stored_name: requested[name] for name, stored_name in names.items()})
         return names
 
-    def _keep_starts(self, arm: str, requested: Sequence[str]) -> list[str]:
-        """Keep the starts that a command omits from an otherwise equal arm, so that an earlier command undoes none."""
+    def _split_off_starts(self, overrides: Sequence[str]) -> tuple[list[str], list[str]]:
+        """Split an arm's overrides into its starts, including the rates of groups that follow one, and the others."""
+        keys = [parse_key(text) for text in overrides]
+        start_keys = set(keys) & set(self._tree["search"]["keys"])
+        if LR_KEY in start_keys:
+            start_keys.update(filter(is_group_rate, keys))
+        starts = [text for text in overrides if parse_key(text) in start_keys]
+        return starts, [text for text in overrides if text not in starts]
+
+    def _list_kept_starts(self, arm: str, requested: Sequence[str]) -> list[str]:
+        """List the stored starts that a command omits. They stay unless it gives the arm another optimizer."""
         stored = self._arms.get(arm, [])
-        omitted_keys = set(self._tree["search"]["keys"]) - set(map(parse_key, requested))
-        starts = [text for text in stored if parse_key(text) in omitted_keys]
-        others = [text for text in stored if text not in starts]
-        if not starts or self._request.file is not None or _parse(others) != _parse(requested):
-            return list(requested)
-        self.notes.append(f"keeps the start {' '.join(starts)} of {arm}")
-        return [*requested, *starts]
+        has_same_optimizer = all(_parse(stored).get(key) == _parse(requested).get(key) for key in _OPTIMIZER_KEYS)
+        if self._request.file is not None or not has_same_optimizer:
+            return []
+        starts, _ = self._split_off_starts(stored)
+        given_keys = set(map(parse_key, requested))
+        if any(key == LR_KEY or is_group_rate(key) for key in given_keys):  # these rates have a fixed ratio
+            given_keys.update(key for key in map(parse_key, starts) if key == LR_KEY or is_group_rate(key))
+        return [text for text in starts if parse_key(text) not in given_keys]
+
+    def _note_kept_starts(self, requested: Mapping[str, Sequence[str]]) -> None:
+        kept = []
+        for arm, overrides in self._arms.items():
+            starts, _ = self._split_off_starts(overrides)
+            if omitted := [text for text in starts if text not in requested.get(arm, ())]:
+                kept.append(f"{' '.join(omitted)} for {arm}")
+        if kept:
+            self.notes.append(
+                f"keeps the starts {'; '.join(kept)}. They override config files and the overrides of all runs, until "
+                f"you remove them from the study's {DEFINITION_FILE}"
+            )
 
     def _list_sizes(self) -> list[str]:
         return [name for name, stage in self._stages.items() if not stage.get("longer_than")]

@@ -62,12 +62,12 @@ def _describe_second_study(results: TuningResults, names: Names, *, hides_folder
         return []
     untuned = "; ".join(_list_untuned(results, second, names))
     if not second.new_keys:
-        return [Advice(f"Still untuned, and able to reverse a verdict: {untuned}.")] if untuned else []
+        return [Advice(f"Among the untuned settings that can reverse a verdict: {untuned}.")] if untuned else []
     warning = f"Tuning the {join_words(name_kinds(second.new_keys))} can reverse a verdict."
     offer = _offer_second_study(results, second, hides_folder=hides_folder)
     advice = [offer._replace(text=f"{warning} {offer.text}")]
     if untuned and not _has_edited_file(results.study):
-        advice.append(Advice(f"That still leaves untuned: {untuned}."))
+        advice.append(Advice(f"Among the settings that then stay untuned: {untuned}."))
     return advice
 
 

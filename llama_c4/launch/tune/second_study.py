@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import hashlib
 import math
-import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import combinations
@@ -28,14 +27,13 @@ from llama_c4.launch.tune.request import parse_key
 from llama_c4.launch.tune.results import TuningResults
 from llama_c4.launch.tune.rounds import read_queue
 from llama_c4.launch.tune.storage import ComposedStudy
-from llama_c4.launch.tune.templates import PLAN_KEYS
+from llama_c4.launch.tune.templates import PLAN_KEYS, is_group_rate
 from llama_c4.run.hydra.settings import is_job_setting
 from llama_c4.runtime.atomic_io import write_text
 from llama_c4.studies.results.run_summary import SEED_KEY, is_recipe_key
 
 SECOND_STUDY = "deeper"
 """The stem of the second study's file, and the suffix of its name and folder."""
-_GROUP_RATE = re.compile(r"optim\.groups\.[^.]+\.lr")
 _HEADER = "# A second study with more searched settings. `llama-c4 report` updates this file unless you edit it."
 
 ArmSettings = Mapping[str, Mapping[str, Any]]
@@ -112,7 +110,7 @@ def find_defining_keys(settings: ArmSettings, searched: Collection[str], candida
     for first, second in combinations(settings.values(), 2):
         differing = {key for key in first.keys() | second.keys() if first.get(key) != second.get(key)}
         # The rates of parameter groups follow the searched rate.
-        unsearched = {key for key in differing if key not in searched and not _GROUP_RATE.fullmatch(key)}
+        unsearched = {key for key in differing if key not in searched and not is_group_rate(key)}
         if unsearched <= set(candidates):
             defining_keys |= unsearched
     return defining_keys
@@ -195,8 +193,9 @@ def list_missing_arms(study: ComposedStudy, second: SecondStudy, stored: Campaig
 
     def select_recipe(*overrides: str) -> set[str]:
         _, texts = split_config_dirs(overrides)
-        fixed = [text for text in texts if parse_key(text) not in searched_keys and not _GROUP_RATE.match(text)]
-        return {text for text in fixed if is_recipe_key(parse_key(text))}
+        keys = {text: parse_key(text) for text in texts}
+        fixed = [text for text, key in keys.items() if key not in searched_keys and not is_group_rate(key)]
+        return {text for text in fixed if is_recipe_key(keys[text])}
 
     for arm in tree["arms"].keys() & stored.arms.keys():
         recipe = select_recipe(*tree["overrides"], *tree["stages"][second.stage]["overrides"], *tree["arms"][arm])

@@ -7,6 +7,7 @@ holds an arm's start at one stage, and the effect of each single change: a searc
 from __future__ import annotations
 
 import copy
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import cached_property
@@ -90,6 +91,11 @@ class Template:
 
 Templates = Mapping[tuple[str, str], Template]
 """(Stage, arm) → its template."""
+
+
+def is_group_rate(key: str) -> bool:
+    """Check whether a key is the rate that a parameter group fixes, which follows a searched `optim.lr`."""
+    return re.fullmatch(r"optim\.groups\.[^.]+\.lr", key) is not None
 
 
 def name_change(key: str, value: float) -> str:
