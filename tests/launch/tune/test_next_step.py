@@ -11,6 +11,7 @@ from llama_c4.commands.main import main
 from llama_c4.config.identity import recipe_identity
 from llama_c4.launch.tune.results import collect_results
 from llama_c4.launch.tune.storage import read_study
+from tests.launch.tune.micro_study import tune
 from tests.launch.tune.study_folder import chart_of, read_rows
 
 pytestmark = pytest.mark.slow
@@ -206,3 +207,19 @@ def test_no_command_is_advised_at_the_last_valid_value(lab, capsys):
     output, commands = report(capsys)
     assert "the last valid one" in output
     assert not commands
+
+
+@pytest.mark.release
+def test_prodigy_reaches_a_bracket_from_the_rate_of_adamw(micro_cache, tmp_path, monkeypatch, capsys):
+    """Its runs really train. Prodigy multiplies its rate by an estimated step size, so its optimum is far above."""
+    pytest.importorskip("pytorch_optimizer")
+    monkeypatch.chdir(tmp_path)
+    arms = ["--arm=adamw=", "--arm=prodigy=optim._target_=pytorch_optimizer.Prodigy"]
+    assert tune(micro_cache, "study", *arms, "--no-speedup") == 0
+    assert read_rows()[1]["verdict"] == "not bracketed"
+    for _ in range(3):
+        if not read_rows()[1]["bracketed"]:
+            follow_advice(capsys)
+    _, prodigy = read_rows()
+    assert prodigy["bracketed"]
+    assert prodigy["settings"]["optim.lr"] > 64 * 0.04
