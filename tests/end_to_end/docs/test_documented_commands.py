@@ -77,7 +77,7 @@ def check_llama_c4(words: list[str], run: Path) -> None:
     elif args.command == "tune":
         definition = Growth(None, parse_request(rest, keys=args.search, named_arms=args.arm), []).definition
         assert len(definition.arms) > 1
-    elif args.command == "campaign":
+    elif args.command == "campaign" and args.path.name != "deeper.yaml":  # a study writes that; see test_next_step.py
         configure_campaign(args.path, rest, outputs=run, launcher_flag=args.on)
     if args.command in ("analyse", "evaluate"):
         args.rest = rest
