@@ -262,12 +262,11 @@ def _compute_exact_boundaries(
     boundaries = tuple(min(math.ceil(k * epoch / context_length), total_sequences) for k in range(1, num_epochs + 1))
     for k, boundary in enumerate(boundaries, start=1):
         if boundary % num_workers:
-            has_whole_epochs = (total / epoch).denominator == 1
-            alternative = ", or set training.epoch_boundary=whole_updates" if has_whole_epochs else ""
             raise ConfigError(
                 f"training.epoch_boundary=exact: evaluation interval {k} ends after {boundary} sequences, which cannot "
                 f"be split evenly among {num_workers} workers. Set training.total_tokens and training.epoch_tokens "
-                f"to multiples of {num_workers * context_length}{alternative}."
+                f"to multiples of {num_workers * context_length}, or set training.epoch_boundary=whole_updates with a "
+                "budget that is a whole number of intervals."
             )
     return boundaries
 
