@@ -14,10 +14,11 @@ def count_instructions(ptx: str, *, iterations: int) -> int:
     The PTX is assembled again, because the emulated GPU's machine code is not optimized.
     """
     from triton import knobs
+    from triton.backends.nvidia.compiler import get_ptxas
 
     with TemporaryDirectory() as folder:
         cubin = Path(folder, "kernel.cubin")
-        subprocess.run([knobs.nvidia.ptxas.path, "--gpu-name=sm_90a", ptx, "-o", cubin], check=True)
+        subprocess.run([get_ptxas(90).path, "--gpu-name=sm_90a", ptx, "-o", cubin], check=True)
         disassemble = [knobs.nvidia.nvdisasm.path, "--print-code", cubin]
         listing = subprocess.run(disassemble, check=True, capture_output=True, text=True).stdout
     count, count_at_label = 0, {}
