@@ -194,7 +194,8 @@ def descendants(name: str) -> list[int]:
 @pytest.mark.parametrize("name", ["wandb-core", "python"])
 @needs_linux
 def test_killed_wandb_process_causes_one_warning(tmp_path: Path, name: str) -> None:
-    run, before = Sink(tmp_path / "run"), set(descendants(name))
+    before = set(descendants(name))
+    run = Sink(tmp_path / "run")
     run.sink.write(train(1))
     while not list((tmp_path / "run").glob("wandb/offline-run-*/*.wandb")):
         time.sleep(0.05)
