@@ -4,7 +4,7 @@
 
 The real planner chooses the runs and the real comparison tests them; only the training is simulated. All arms have the
 same curve, so optimally tuned arms differ by exactly zero. A true gain only shifts the interval, so the same studies
-give the power. docs/appendix/methods.md has the results and the sources of the tables, which are not shipped:
+give the power. docs/appendix/results.md has the results and the sources of the tables, which are not shipped:
 
     steplaw_dense.csv       recipe (batch=32), parameters, tokens, lr, loss
     steplaw_moe.csv         active_parameters, tokens, batch, lr, loss

@@ -23,7 +23,7 @@ MIN_BLOCKED_SCORES, MAX_BLOCKED_SCORES = 2**19, 2**26
 def choose_loss(
     *, device_type: str, micro_batch_size: int, context_length: int, vocab_size: int
 ) -> Literal["plain", "chunked"]:
-    """Choose the cross-entropy implementation for `runtime.loss=auto`. See docs/appendix/results.md for measurements.
+    """Choose the cross-entropy implementation for `runtime.loss=auto`.
 
     On CPU, the chunked loss is used whenever there is more than one chunk. If the allocator keeps freed memory instead
     of returning it to the OS, the chunked loss is as fast as the plain loss and halves the peak memory of the 20m

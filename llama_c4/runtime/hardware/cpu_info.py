@@ -31,6 +31,6 @@ def read_cpu_model() -> str:
 def prefers_blocked_attention() -> bool:
     """Check for an AMD CPU with AVX-512 BF16, the only kind on which blocked attention was measured to be faster.
 
-    Blocked attention needs more memory than torch's kernel. See docs/appendix/results.md for the measurements.
+    Blocked attention needs more memory than torch's kernel.
     """
     return {"AuthenticAMD", "avx512_bf16"} <= read_cpu_flags()
