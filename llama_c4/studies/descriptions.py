@@ -43,7 +43,7 @@ CAPTION = describe_ranking_table([])
 
 def format_interval(interval: tuple[float, float] | None, spec: str = "+.4f") -> str:
     """Format a confidence interval; empty if it is unknown."""
-    return "" if interval is None else f"[{interval[0]:{spec}}, {interval[1]:{spec}}]"
+    return "" if interval is None else str(Interval(*interval, spec))
 
 
 def format_ci(contrast: Contrast) -> str:
@@ -88,9 +88,18 @@ def drop_redundant_columns(table: Table) -> Table:
     return table.drop_columns(redundant)
 
 
-def build_estimate_cell(value: float, low: float, high: float, spec: str) -> Text:
+def choose_decimals(intervals: Sequence[tuple[float, float]], most: int) -> int:
+    """Give the narrowest interval's half-width one significant digit, or two if it starts with 1 or 2."""
+    half_width = min(((high - low) / 2 for low, high in intervals), default=0.0)
+    if half_width <= 0:
+        return most
+    decimals = -math.floor(math.log10(half_width / 3))
+    return max(1, min(decimals, most))
+
+
+def build_estimate_cell(value: float, low: float, high: float, spec: str, *, no_effect: float = 0.0) -> Text:
     """Build one cell for a number and its interval: `+0.07 [+0.01, +0.13]`."""
-    return Number(value, spec), " ", Interval(low, high, spec)
+    return Number(value, spec), " ", Interval(low, high, spec, no_effect)
 
 
 def condense_table(table: Table) -> Table:

@@ -18,12 +18,31 @@ from urllib.parse import quote
 from llama_c4.config.formatting import escape_control_characters
 
 MAX_ROWS = 50
+_FIXED_SPEC = re.compile(r"(\+?)\.(\d)([f%])")
+_MAX_DECIMALS = 9
+"""A difference that needs more decimals is a rounding error."""
 
 
 class Markup(str):
     """Safe HTML, such as a drawing. It is inserted without escaping, and Markdown omits it."""
 
     __slots__ = ()
+
+
+def format_estimate(value: float, spec: str, *, no_effect: float = 0.0) -> str:
+    """Format a difference or an interval's end, with more decimals than `spec` if it would round to `no_effect`.
+
+    With `+.2f`, -0.003 gives `-0.003` instead of `-0.00`, so a significant interval never appears to contain zero.
+    """
+    match = _FIXED_SPEC.fullmatch(spec)
+    if match is None:
+        return format(value, spec)
+    sign, decimals, kind = match.groups()
+    for num_decimals in range(int(decimals), _MAX_DECIMALS + 1):
+        extended_spec = f"{sign}z.{num_decimals}{kind}"
+        if format(value, extended_spec) != format(no_effect, extended_spec):
+            return format(value, extended_spec)
+    return format(no_effect, spec)
 
 
 @dataclass(frozen=True)
@@ -47,19 +66,23 @@ class Number:
             return ""
         if self.spec == "p":
             return "<0.0001" if self.value < 1e-4 else f"{self.value:#.2g}"
+        if self.spec.startswith("+") or self.value < 0:
+            return format_estimate(self.value, self.spec)
         return format(self.value, self.spec)
 
 
 @dataclass(frozen=True)
 class Interval:
-    """A confidence interval within a cell. `spec` formats both ends."""
+    """A confidence interval within a cell. `spec` formats both ends; see `format_estimate`."""
 
     low: float
     high: float
     spec: str
+    no_effect: float = 0.0
 
     def __str__(self) -> str:
-        return f"[{self.low:{self.spec}}, {self.high:{self.spec}}]"
+        low, high = (format_estimate(end, self.spec, no_effect=self.no_effect) for end in (self.low, self.high))
+        return f"[{low}, {high}]"
 
 
 @dataclass(frozen=True)
