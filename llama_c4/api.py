@@ -201,8 +201,9 @@ def plot(
 ) -> PaperFigure:
     """Draw the figure of `llama-c4 plot`, and return it as a matplotlib `Figure`. Does not use pyplot.
 
-    Its `savefig` embeds TrueType fonts. The panels are `figure.axes`, the legend is `figure.legends[0]`, and the notes
-    are `figure.texts[0]`. A `$` in a label stays literal, but text that you set on the figure may be a formula.
+    Its `savefig` embeds TrueType fonts. The panels are `figure.axes`, and the legend is `figure.legends[0]`. The
+    caption is logged, and is the invisible text `figure.texts[0]`. A `$` in a label stays literal, but text that you
+    set on the figure may be a formula.
 
     Args:
         folders: A study, or one or several folders of runs.

@@ -10,6 +10,7 @@ from llama_c4.config.formatting import escape_control_characters
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import atomic_write_files
 from llama_c4.storage.checkpoint.paths import is_tuning_folder
+from llama_c4.studies.latex_text import escape_latex
 from llama_c4.studies.report.plotting.chart import Chart
 from llama_c4.studies.report.plotting.render import FORMATS, render_figure_file
 from llama_c4.studies.report.plotting.request import PlotRequest, chart_folders, limit_y_axis
@@ -19,7 +20,7 @@ logger = get_logger(__name__)
 
 
 def plot_folders(folders: Sequence[Path], request: PlotRequest, out: Path | None) -> Chart:
-    """Chart a study or the runs in some folders, and write the figure to `out` unless that is None.
+    """Chart a study or the runs in some folders, write the figure to `out` unless that is None, and log its caption.
 
     Raises:
         UserError: An option is invalid, or there is nothing to draw.
@@ -31,7 +32,11 @@ def plot_folders(folders: Sequence[Path], request: PlotRequest, out: Path | None
     if out is not None:
         out.parent.mkdir(parents=True, exist_ok=True)
         atomic_write_files({out: render_figure_file(chart, file_format, PAPER_LAYOUT)})
-        logger.info(escape_control_characters(" ".join((f"wrote {out}.", *chart.notes))))
+        logger.info(escape_control_characters(f"wrote {out}. Its caption:"))
+    if file_format == "pdf":  # pasted into LaTeX, a plain % would hide the rest of the caption
+        logger.info(rf"\caption{{{escape_latex(chart.standalone_caption)}}}")
+    else:
+        logger.info(escape_control_characters(chart.standalone_caption))
     return chart
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -14,15 +15,17 @@ from llama_c4.launch.tune.arm_settings import describe_tuned
 from llama_c4.launch.tune.results import ArmResult, TuningResults
 from llama_c4.launch.tune.tables import Names, name_budget
 from llama_c4.launch.tune.view import describe_hidden_arms
-from llama_c4.studies.descriptions import format_confidence
+from llama_c4.studies.descriptions import choose_decimals
+from llama_c4.studies.document import Interval, format_estimate
 from llama_c4.studies.report.plotting.axis_names import name_setting
-from llama_c4.studies.report.plotting.chart import OTHER_STYLE, Chart, Series
+from llama_c4.studies.report.plotting.chart import UNBRACKETED_MARK, Chart, Estimate, Series
 from llama_c4.studies.report.plotting.curves import Band, Curve
 from llama_c4.studies.report.plotting.encoding import Legend
 from llama_c4.studies.report.plotting.notes import describe_omissions
 from llama_c4.studies.report.plotting.palette import (
     DASHES,
     MARKERS,
+    REFERENCE_DASHES,
     LineStyle,
     get_line_style,
     get_ordered_style,
@@ -30,72 +33,122 @@ from llama_c4.studies.report.plotting.palette import (
 from llama_c4.studies.report.plotting.spec import Layer, Plot
 
 _POINTS = Layer("", "", marker_size=8, width=1.8, alpha=1.0, is_joined=True)
-_LINE_OFFSET = 1.025
-"""The factor between the x positions of two lines, so that their intervals do not hide each other."""
+_ESTIMATES = Layer("", "", marker_size=5.5, width=1.2, alpha=1.0, is_joined=True)
+"""Points with intervals. Their markers and lines are thin, so that a short interval stands out."""
+_REFERENCE_STYLE = LineStyle("muted", "", REFERENCE_DASHES)
+_OFFSET = 0.05
+"""The distance between two lines' points at one tick, as a fraction of the ticks' range."""
+_MIN_OFFSET = 0.04
+"""At a smaller distance, the caps of neighboring intervals would touch in a paper's column."""
+_MAX_LINES = 8
+_MAX_DECIMALS = 4
 
 
 class _Point(NamedTuple):
-    """A row's value, and the ends of its interval; NaN if it has none."""
+    """A row's value, and the ends of its interval; NaN if it has none.
+
+    Attributes:
+        is_bracketed: False if the value depends on an optimum that is not bracketed.
+    """
 
     row: ArmResult
     value: float
     low: float = math.nan
     high: float = math.nan
+    is_bracketed: bool = True
 
 
 def build_tuning_charts(results: TuningResults, names: Names) -> list[Chart]:
-    """Build the figures that have data, the most important first."""
-    gains = []
-    speedups = []
-    for row in results.rows:
-        if row.contrast:
-            low, high = row.contrast.interval
-            gains.append(_Point(row, -row.contrast.difference.mean, -high, -low))
-        if row.speedup and row.speedup.ratio:
-            speedups.append(_Point(row, row.speedup.ratio, row.speedup.low or math.nan, row.speedup.high or math.nan))
-
-    reference = names[results.reference]
-    level = format_confidence([row.contrast for row in results.rows if row.contrast])
-    intervals = f"approximate, pointwise {level} CIs"
-    caption = f"Loss of {reference} minus each arm's, on new seeds, with {intervals}. Above zero, the arm is better."
-    gain = Plot("gain", f"Gain over {reference}", f"loss reduction (nats, {level} CI)", caption, ())
-    caption = f"The tokens that {reference} needs for an arm's loss, divided by the arm's, with {intervals}."
-    speedup = Plot("speedup", f"Speedup over {reference}", f"speedup in tokens ({level} CI)", caption, ())
-    compared = [row for row in results.rows if row.arm != results.reference]
-    with_loss = [row for row in compared if row.loss is not None]
-    without_loss = [row for row in compared if row.loss is None]
-    gain_notes = _describe_missing(results, names, without_loss, gains, "no result")
-    gain_notes += _describe_missing(results, names, with_loss, gains, f"no comparison with {reference}")
-    gain_notes += _describe_limits(results, names)
-    speedup_notes = _describe_missing(results, names, compared, speedups, "no estimate")
-    speedup_notes += _describe_limits(results, names)
-    charts = [
-        _add_reference(_chart_by_size(gain, results, names, gains, gain_notes), 0.0, reference),
-        _add_reference(_chart_by_size(speedup, results, names, speedups, speedup_notes), 1.0, reference),
-    ]
-    if len({name_budget(results, point.row.stage) for point in gains}) > 1:
-        by_budget = replace(gain, name="gain-budget", title=f"Gain over {reference} against the token budget")
-        charts.insert(0, _add_reference(_chart_by_budget(by_budget, results, names, gains, gain_notes), 0.0, reference))
+    """Build the figures that have more to show than a single point, the most important first."""
+    charts = _chart_comparisons(results, names)
     for key in results.tuning.search.keys:
-        name = name_setting(key)
+        losses = _chart_losses(results, names, key)
+        if any(len(series.curve.x) > 1 for series in losses.series):
+            charts.append(losses)
         optima = []
         for row in results.rows:
             if row.search and key in row.search.optimum:
-                optima.append(_Point(row, row.search.optimum[key]))
-        caption = "Interpolated between the best tuning run and its neighbors or, if not bracketed, that run's value."
-        plot = Plot(f"optimum-{key}", f"Best {name} against model size", f"best {name}", caption, (), log=True)
-        notes = _describe_missing(results, names, results.rows, optima, "no estimate")
-        charts += [_chart_losses(results, names, key), _chart_by_size(plot, results, names, optima, notes)]
-    return [chart for chart in charts if chart.series]
+                optima.append(_Point(row, row.search.optimum[key], is_bracketed=key not in row.search.unbracketed))
+        if len(_list_sizes(results, optima)) > 1:
+            charts.append(_chart_optima(results, names, key, optima))
+    return charts
 
 
-def _describe_limits(results: TuningResults, names: Names) -> list[str]:
+def _chart_comparisons(results: TuningResults, names: Names) -> list[Chart]:
+    """Chart the gains and the speedups. Only the gain, which is the main result, is shown even for one interval."""
+    unbracketed_stages = {row.stage for row in results.rows if row.arm == results.reference and not row.is_bracketed}
+    gains = []
+    speedups = []
+    for row in results.rows:
+        is_bracketed = row.is_bracketed and row.stage not in unbracketed_stages
+        if row.contrast:
+            low, high = row.contrast.interval
+            gains.append(_Point(row, -row.contrast.difference.mean, -high, -low, is_bracketed))
+        if row.speedup and row.speedup.ratio:
+            ends = (row.speedup.low or math.nan, row.speedup.high or math.nan)
+            speedups.append(_Point(row, row.speedup.ratio, *ends, is_bracketed))
+    if not gains:
+        return []
+
+    reference = names[results.reference]
+    compared = [row for row in results.rows if row.arm != results.reference]
+    with_loss = [row for row in compared if row.loss is not None]
+    without_loss = [row for row in compared if row.loss is None]
+    notes = describe_limits(results, names)
+    notes += _describe_missing(results, names, without_loss, gains, "no result")
+    notes += _describe_missing(results, names, with_loss, gains, f"no comparison with {reference}")
+    level, intervals = _describe_intervals(results, gains)
+    caption = f"Final validation loss of {reference} minus each arm's, {intervals} Above zero, the arm is better."
+    gain = Plot("gain", f"Gain over {reference}", f"loss reduction (nats, {level})", caption, ())
+    charts = [_chart_against_reference(gain, results, names, gains, notes, reference=0.0)]
+    if len({name_budget(results, point.row.stage) for point in gains}) > 1:
+        by_budget = replace(gain, name="gain-budget", title=f"Gain over {reference} against the token budget")
+        chart = _chart_by_budget(by_budget, results, names, gains, notes)
+        if _has_room(chart):
+            charts.insert(0, _add_reference(chart, 0.0, reference))
+
+    if len(speedups) > 1:
+        notes = describe_limits(results, names)
+        notes += _describe_missing(results, names, compared, speedups, "no estimate")
+        level, intervals = _describe_intervals(results, speedups)
+        caption = f"The tokens that {reference} needs for an arm's loss, divided by the arm's, {intervals}"
+        speedup = Plot("speedup", f"Speedup over {reference}", f"speedup in tokens ({level})", caption, ())
+        charts.append(_chart_against_reference(speedup, results, names, speedups, notes, reference=1.0))
+    return charts
+
+
+def _format_level(results: TuningResults, point: _Point) -> str:
+    return f"{results.tuning.stages[point.row.stage].confidence:.0%}"
+
+
+def _has_mixed_levels(results: TuningResults, points: Sequence[_Point]) -> bool:
+    return len({_format_level(results, point) for point in points if math.isfinite(point.low)}) > 1
+
+
+def _describe_intervals(results: TuningResults, points: Sequence[_Point]) -> tuple[str, str]:
+    """Name the intervals for an axis, and describe the seeds and the intervals for the end of a caption's sentence."""
+    seed_counts = sorted({len(point.row.runs) for point in points})
+    seeds = f"on {' or '.join(map(str, seed_counts))} seeds not used for tuning"
+    if _has_mixed_levels(results, points):
+        return "CI", f"{seeds}, with approximate, pointwise CIs at the marked levels."
+    with_interval = next((point for point in points if math.isfinite(point.low)), points[0])
+    level = _format_level(results, with_interval)
+    return f"{level} CI", f"{seeds}, with approximate, pointwise {level} CIs."
+
+
+def _list_sizes(results: TuningResults, points: Sequence[_Point]) -> list[int]:
+    return sorted({results.tuning.stages[point.row.stage].parameters for point in points})
+
+
+def describe_limits(results: TuningResults, names: Names) -> list[str]:
     """State what was tuned, which points may move because an optimum is not bracketed, and which arms are hidden."""
     labels = {arm: names[arm] for arm in results.arms}
     notes = [f"Tuned: {describe_tuned(results.study, labels)}."]
     unbracketed = [name_row(results, names, row) for row in results.rows if row.runs and not row.is_bracketed]
     if unbracketed:
         notes.append(f"Not bracketed, so more tuning may lower the loss: {'; '.join(unbracketed)}.")
+    if not results.is_finished:
+        notes.append("The study is unfinished.")
     return [*notes, *describe_hidden_arms(results)]
 
 
@@ -185,13 +238,91 @@ def _describe_sizes(results: TuningResults, names: Names, points: Sequence[_Poin
     return [f"Parameters relative to {names[results.tuning.baseline]}: {', '.join(differences)}."]
 
 
+def _chart_optima(results: TuningResults, names: Names, key: str, optima: Sequence[_Point]) -> Chart:
+    name = name_setting(key)
+    caption = "Interpolated between the best tuning run and its neighbors or, if not bracketed, that run's value."
+    plot = Plot(f"optimum-{key}", f"Best {name} against model size", f"best {name}", caption, (), log=True)
+    searching = [
+        row for row in results.rows if any(axis.key == key for axis in results.stages[row.stage].axes[row.arm])
+    ]
+    notes = _describe_missing(results, names, searching, optima, "no estimate")
+    return _chart_by_size(plot, results, names, optima, notes)
+
+
+def _chart_against_reference(
+    plot: Plot,
+    results: TuningResults,
+    names: Names,
+    points: Sequence[_Point],
+    notes: Sequence[str],
+    *,
+    reference: float,
+) -> Chart:
+    """Chart comparisons against the size or, if there is only one size or the lines have no room, as rows."""
+    chart = _chart_by_size(plot, results, names, points, notes)
+    if not _has_room(chart):
+        chart = _chart_rows(plot, results, names, points, notes, reference=reference)
+    return _add_reference(chart, reference, names[results.reference])
+
+
+def _chart_rows(
+    plot: Plot,
+    results: TuningResults,
+    names: Names,
+    points: Sequence[_Point],
+    notes: Sequence[str],
+    *,
+    reference: float,
+) -> Chart:
+    """Chart a forest plot with a row per arm and stage. An arm without a value keeps its row."""
+    point_by_row = {(point.row.stage, point.row.arm): point for point in points}
+    stages = {point.row.stage: results.stages[point.row.stage] for point in points}
+    has_sizes = len(_list_sizes(results, points)) > 1
+    has_budgets = len({name_budget(results, stage) for stage in stages}) > 1
+    has_mixed_levels = _has_mixed_levels(results, points)
+    intervals = [(point.low, point.high) for point in points if math.isfinite(point.low)]
+    sign = "+" if reference == 0 else ""
+    spec = f"{sign}.{choose_decimals(intervals, _MAX_DECIMALS)}f"
+
+    rows = [row for row in results.rows if row.stage in stages and row.arm != results.reference]
+    rows.sort(key=lambda row: (results.arms.index(row.arm), stages[row.stage].parameters, stages[row.stage].tokens))
+    estimates = []
+    for row in rows:
+        label = names[row.arm]
+        if has_sizes:
+            label += f", {format_compact(stages[row.stage].parameters)}"
+        if has_budgets:
+            label += f", {name_budget(results, row.stage) or '1× tokens'}"
+        style = get_line_style(list(names).index(row.arm))
+        point = point_by_row.get((row.stage, row.arm))
+        if point is None:
+            estimates.append(Estimate(label, style, ["no result" if row.loss is None else "no estimate"]))
+            continue
+        numbers = format_estimate(point.value, spec)
+        remarks = []
+        if math.isfinite(point.low):
+            numbers += f" {Interval(point.low, point.high, spec, reference)}"
+            if has_mixed_levels:
+                remarks.append(f"{_format_level(results, point)} CI")
+        if not point.is_bracketed:
+            remarks.append("optimum not bracketed")
+        details = [numbers.replace("-", "−"), *remarks]
+        estimates.append(Estimate(label, style, details, point.value, point.low, point.high))
+
+    sizes = " and ".join(map(format_compact, _list_sizes(results, points)))
+    budgets = " and ".join(map(format_compact, sorted({stage.tokens for stage in stages.values()})))
+    title = plot.title if has_sizes else f"{plot.title} at {sizes} parameters and {budgets} tokens"
+    notes = [*notes, *_describe_sizes(results, names, points)]
+    return Chart(replace(plot, title=title), [], [], "", notes=notes, estimates=estimates)
+
+
 def _chart_by_size(
     plot: Plot, results: TuningResults, names: Names, points: Sequence[_Point], notes: Sequence[str]
 ) -> Chart:
     """Chart values against the size, with a line per arm and token budget."""
     sizes = {name: stage.parameters for name, stage in results.stages.items()}
     budgets = {name: name_budget(results, name) or "1× tokens" for name in sizes}
-    chart = _chart_points(replace(plot, x="parameters"), names, points, positions=sizes, variants=budgets)
+    chart = _chart_points(replace(plot, x="parameters"), results, names, points, positions=sizes, variants=budgets)
     return replace(chart, notes=[*notes, *_describe_sizes(results, names, points)])
 
 
@@ -212,40 +343,69 @@ def _chart_by_budget(
         key = "training.total_tokens"
     sizes = {name: f"{format_compact(stage.parameters)} parameters" for name, stage in stages.items()}
     points = sorted(points, key=lambda point: stages[point.row.stage].parameters)
-    chart = _chart_points(replace(plot, x=key), names, points, positions=budgets, variants=sizes)
+    chart = _chart_points(replace(plot, x=key), results, names, points, positions=budgets, variants=sizes)
     return replace(chart, notes=[*notes, *_describe_sizes(results, names, points)])
 
 
 def _chart_points(
-    plot: Plot, names: Names, points: Sequence[_Point], *, positions: Mapping[str, float], variants: Mapping[str, str]
+    plot: Plot,
+    results: TuningResults,
+    names: Names,
+    points: Sequence[_Point],
+    *,
+    positions: Mapping[str, float],
+    variants: Mapping[str, str],
 ) -> Chart:
     """Chart values with a line per arm and variant. `positions` and `variants` map a stage to its x and its variant."""
     styles, legend = assign_line_styles(names, [point.row for point in points], variants)
     has_variants = len({variants[point.row.stage] for point in points}) > 1
-    lines: dict[tuple[str, LineStyle], list[tuple[float, ...]]] = {}
-    for (row, value, low, high), style in zip(points, styles, strict=True):
+    lines: dict[tuple[str, LineStyle], list[_Point]] = {}
+    for point, style in zip(points, styles, strict=True):
+        row = point.row
         label = f"{names[row.arm]}, {variants[row.stage]}" if has_variants else names[row.arm]
-        lines.setdefault((label, style), []).append((positions[row.stage], value, low, high))
+        lines.setdefault((label, style), []).append(point)
+
+    ticks = sorted({float(positions[point.row.stage]) for point in points})
+    offset_factor = (ticks[-1] / ticks[0]) ** _choose_offset(ticks, len(lines))
+    if not any(math.isfinite(point.low) for point in points):
+        offset_factor **= 0.6  # markers are narrower than the caps of intervals
+    has_mixed_levels = _has_mixed_levels(results, points)
     series = []
     for index, ((label, style), line) in enumerate(lines.items()):
-        x, y, lows, highs = np.array(sorted(line)).T
-        band = None
-        if np.isfinite(lows).any():
-            x *= _LINE_OFFSET ** (index - (len(lines) - 1) / 2)
-            band = Band(x, lows, highs)
-        series.append(Series(label, style, _POINTS, Curve(x, y), band))
-    ticks = {float(position): format_compact(position) for position in positions.values()}
-    return Chart(plot, series, legend, name_setting(plot.x), is_x_log=True, x_ticks=ticks)
+        line.sort(key=lambda point: positions[point.row.stage])
+        x, y, lows, highs = np.array([(positions[p.row.stage], p.value, p.low, p.high) for p in line], dtype=float).T
+        x *= offset_factor ** (index - (len(lines) - 1) / 2)
+        band = Band(x, lows, highs) if np.isfinite(lows).any() else None
+        marks = []
+        for point in line:
+            level = _format_level(results, point) if has_mixed_levels and math.isfinite(point.low) else ""
+            marks.append(level if point.is_bracketed else f"{level} {UNBRACKETED_MARK}".strip())
+        series.append(Series(label, style, _ESTIMATES if band else _POINTS, Curve(x, y), band, marks=marks))
+    if len(series) > 1:
+        plot = replace(plot, caption=f"{plot.caption} Points at the same tick are drawn side by side.")
+    x_ticks = {tick: format_compact(tick) for tick in ticks}
+    return Chart(plot, series, legend, name_setting(plot.x), is_x_log=True, x_ticks=x_ticks)
 
 
-def _add_reference(chart: Chart, height: float, label: str) -> Chart:
-    if not chart.series:
-        return chart
-    positions = sorted(chart.x_ticks or ())
-    style = replace(OTHER_STYLE, marker="", dashes=(4, 3))
-    curve = Curve(np.array([positions[0] / 1.5, positions[-1] * 1.5]), np.full(2, height))
-    line = Series(label, style, Layer("", ""), curve)
-    return replace(chart, series=[line, *chart.series], legend=[(style, label), *chart.legend])
+def _choose_offset(ticks: Sequence[float], num_lines: int) -> float:
+    """Choose the distance between the lines' points at a tick, as a fraction of the ascending ticks' log range.
+
+    Each group of points stays at least two such distances from the next group.
+    """
+    if len(ticks) < 2:
+        return 0.0
+    smallest_gap = min(math.log(right / left) for left, right in pairwise(ticks)) / math.log(ticks[-1] / ticks[0])
+    return min(_OFFSET, smallest_gap / (num_lines + 1))
+
+
+def _has_room(chart: Chart) -> bool:
+    """Check whether a chart of lines has several ticks, and room for all of its intervals side by side."""
+    num_lines = len(chart.series)
+    return num_lines <= _MAX_LINES and _choose_offset(sorted(chart.x_ticks or ()), num_lines) >= _MIN_OFFSET
+
+
+def _add_reference(chart: Chart, value: float, label: str) -> Chart:
+    return replace(chart, reference=value, legend=[(_REFERENCE_STYLE, label), *chart.legend])
 
 
 def _chart_losses(results: TuningResults, names: Names, key: str) -> Chart:
@@ -253,10 +413,13 @@ def _chart_losses(results: TuningResults, names: Names, key: str) -> Chart:
     stages = results.tuning.stages
     series = []
     legend = {}
+    unbracketed = []
     ticks: dict[float, str] = {}
     for row in results.rows:
         if row.search is None or row.search.best is None or key not in row.settings:
             continue
+        if key in row.search.unbracketed:
+            unbracketed.append(name_row(results, names, row))
         best = row.search.best.settings
         points = []
         for run, loss in row.search.losses.items():
@@ -273,4 +436,5 @@ def _chart_losses(results: TuningResults, names: Names, key: str) -> Chart:
     name = name_setting(key)
     caption = "Tuning runs, on one seed, with the other searched settings at their best values."
     plot = Plot(f"loss-{key}", f"Final loss against {name}", "final validation loss", caption, (), x=key)
-    return Chart(plot, series, list(legend.values()), name, is_x_log=True, x_ticks=ticks)
+    notes = [f"Not bracketed: {'; '.join(unbracketed)}."] if unbracketed else []
+    return Chart(plot, series, list(legend.values()), name, is_x_log=True, x_ticks=ticks, notes=notes)

@@ -7,7 +7,13 @@ from pathlib import Path
 
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.config.formatting import format_compact, quote_path
-from llama_c4.launch.tune.charts import apply_arm_colours, assign_line_styles, build_tuning_charts, name_row
+from llama_c4.launch.tune.charts import (
+    apply_arm_colours,
+    assign_line_styles,
+    build_tuning_charts,
+    describe_limits,
+    name_row,
+)
 from llama_c4.launch.tune.results import TuningResults, read_runs
 from llama_c4.launch.tune.tables import Names, name_arms, name_budget
 from llama_c4.launch.tune.view import read_view
@@ -88,10 +94,7 @@ def _select_main_chart(results: TuningResults, charts: list[Chart]) -> Chart:
         raise DataError(
             f"{results.study.folder}: no size is tuned yet{scope}. Follow the study with `llama-c4 status`."
         )
-    chart = charts[0]
-    if chart.plot.name.startswith("loss-"):
-        return replace(chart, notes=[*chart.notes, _TUNING_NOTE])
-    return chart
+    return charts[0]
 
 
 def _check_is_confirmed(results: TuningResults) -> None:
@@ -130,7 +133,7 @@ def _chart_curves(results: TuningResults, names: Names, x: str, y: str) -> Chart
         panel = "" if is_across_sizes else sizes[row.stage]
         lines += [start_series(label, style, seeds, panel) for seeds in group_by_line(runs)]
 
-    notes = describe_omissions(omissions)
+    notes = [*describe_omissions(omissions), *describe_limits(results, names)]
     if is_across_sizes and len(set(budgets.values())) > 1:
         notes.append("Each token budget has a separate line.")
     plot = build_plot([run for line in lines for run in line.runs], x=x, y=y)

@@ -227,7 +227,7 @@ def _build_blocks(
     """Build the report up to the runs' details. `folder` is the name of the folder of figure files."""
 
     def build_figures(group: Sequence[Chart]) -> list[Block]:
-        return [build_chart_figure(chart, f"{folder}/{chart.plot.name}.png") for chart in group if chart.series]
+        return [build_chart_figure(chart, f"{folder}/{chart.plot.name}.png") for chart in group if chart.has_data]
 
     plotted_runs = select_plotted_runs(runs)
     first_figures = build_figures(opening.charts)

@@ -1,9 +1,74 @@
 """The figures that `plot` draws for a study's folder."""
 
+from itertools import pairwise
+from pathlib import Path
+
 import pytest
 
+import llama_c4
+from llama_c4.commands.main import main
+from llama_c4.launch.tune.charts import build_tuning_charts
+from llama_c4.launch.tune.tables import name_arms
+from llama_c4.launch.tune.view import read_view
 from llama_c4.model.family import get_family
 from tests.launch.tune.study_folder import chart_of, read_rows, write_curves
+
+
+def list_figures(*arms):
+    results = read_view(Path("study"), arms)
+    return [chart.plot.name for chart in build_tuning_charts(results, name_arms(results, []))]
+
+
+@pytest.mark.slow
+def test_one_size_has_a_row_per_arm_and_its_notes_in_the_caption(lab, capsys):
+    lab.best_rates["sgd"] = 0.16  # beyond the bounds
+    lab.fails = lambda config: config.optim.name == "sign"
+    lab.start("optim=adamw,sgd,muon,sign", "--no-speedup")
+    _, sgd, muon, _ = read_rows()
+    assert list_figures() == ["gain", "loss-optim.lr"]
+    assert list_figures("muon") == ["loss-optim.lr"]
+
+    figure = llama_c4.plot("study")
+    (axes,) = figure.axes
+    bars = [line for line in axes.lines if line.get_marker() == "|"]
+    for bar, row in zip(bars, (sgd, muon), strict=True):
+        assert bar.get_xdata() == pytest.approx([-row["interval"][1], -row["interval"][0]])
+    texts = [text.get_text() for text in axes.texts]
+    assert texts[2:4] == ["optimum not bracketed", "muon"]
+    assert texts[5:] == ["sign", "no result", "← worse", "better →"]
+    figure.draw_without_rendering()
+    for text in (*axes.texts, axes.xaxis.label):
+        assert all(figure.bbox.contains(*corner) for corner in text.get_window_extent().corners())
+    assert "Tuned: only the learning rate." in figure.texts[0].get_text()
+
+    capsys.readouterr()
+    assert main(["plot", "study", "--out=gain.svg"]) == 0
+    assert "Tuned" not in Path("gain.svg").read_text()
+    assert capsys.readouterr().out.splitlines()[-1] == figure.texts[0].get_text()
+    assert main(["plot", "study", "--out=gain.pdf"]) == 0
+    caption = capsys.readouterr().out.splitlines()[-1]
+    assert caption.startswith(r"\caption{Gain over adamw") and r"95\% CIs" in caption
+
+
+@pytest.mark.slow
+def test_intervals_of_a_grown_study_are_apart_and_name_their_levels(lab):
+    lab.best_rates["sgd"] = 0.16
+    assert lab.start("optim=adamw,sgd,muon", "--no-speedup") == 0
+    lab.grow("runtime.seed=3")
+    lab.grow("model.hidden_size=16,24")
+    assert list_figures() == ["gain", "loss-optim.lr", "optimum-optim.lr"]
+
+    figure = llama_c4.plot("study")
+    (axes,) = figure.axes
+    assert [text.get_text() for text in axes.texts] == ["99% †", "95% †", "99%", "95%"]
+    caps = [line for line in axes.lines if line.get_marker() == "_"]
+    markers = [line for line in axes.lines if line.get_marker() in ("s", "^")]
+    positions = []
+    for cap, marker in zip(caps, markers, strict=True):
+        assert cap.get_zorder() > marker.get_zorder() and cap.get_markersize() > 1.5 * marker.get_markersize()
+        positions += axes.transData.transform(marker.get_xydata())[:, 0].tolist()
+    cap_pixels = caps[0].get_markersize() * figure.dpi / 72
+    assert min(right - left for left, right in pairwise(sorted(positions))) > cap_pixels
 
 
 @pytest.mark.slow
@@ -12,9 +77,11 @@ def test_study_shows_its_gain_against_the_budget_and_the_curves_of_its_table(lab
     write_curves()
     rows = read_rows()
 
-    _, gain = chart_of().series
+    (gain,) = chart_of().series
     assert gain.curve.x.tolist() == [1024, 2048]
     assert gain.curve.y == pytest.approx([-row["difference"] for row in rows if row["arm"] == "sgd"])
+    labels = [estimate.label for estimate in chart_of(x="parameters").estimates]
+    assert labels == ["sgd, 1× tokens", "sgd, 2× tokens"]
     assert chart_of(x="lr").plot.name == "loss-optim.lr"
 
     flops_per_token = get_family(lab.trained[0].model).flops_per_token

@@ -102,12 +102,13 @@ def test_view_has_the_interval_of_compare_in_every_output_and_changes_no_file(la
     assert f"{sgd['loss']:.4f}" in run("report", "study", "--arms=sgd")
 
     gain = chart_of(arms=["muon,sgd"])
-    assert [series.label for series in gain.series] == ["muon", "sgd"]
-    assert gain.series[1].band.low == pytest.approx([-row["interval"][1]])
+    (estimate,) = gain.estimates
+    assert (list(collect_colours(gain)), estimate.label) == (["muon"], "sgd")
+    assert estimate.low == pytest.approx(-row["interval"][1])
     assert any("adjusted for all" in note for note in gain.notes)
     assert chart_of(x="lr", arms=["muon,sgd"]).panels == ["muon", "sgd"]
     colours = collect_colours(chart_of(x="tokens"))
-    assert collect_colours(gain)["sgd"] == colours["sgd"]
+    assert estimate.style.colour == colours["sgd"]
     for options in ({"x": "tokens"}, {"x": "tokens", "hue": "arm"}, {"x": "lr", "hue": "arm"}):
         chart = chart_of(arms=["muon,sgd"], labels=["adamw=Base"], **options)
         assert collect_colours(chart) == {"muon": colours["muon"], "sgd": colours["sgd"]}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import textwrap
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -15,12 +14,15 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch, Rectangle
 
 from llama_c4.config.formatting import MISSING_VALUE_TEXT
-from llama_c4.studies.report.plotting.chart import Chart, Series, list_runs
-from llama_c4.studies.report.plotting.palette import LIGHT_COLORS, NUM_HUES
+from llama_c4.studies.report.plotting.chart import UNBRACKETED_MARK, Chart, Series, list_runs
+from llama_c4.studies.report.plotting.curves import Band
+from llama_c4.studies.report.plotting.palette import LIGHT_COLORS, NUM_HUES, REFERENCE_DASHES
 from llama_c4.studies.report.plotting.spec import POINTS_PER_INCH, Layout
 from llama_c4.studies.results.labels import elide_middle
 
 BAND_ALPHA = 0.2
+_CAP_OVERHANG = 5
+"""The points by which the caps of an interval are wider than its marker, so that the shortest interval is visible."""
 # The positions of marks, as fractions of the axes' height.
 _TOP = 0.97
 _BOTTOM = 0.03
@@ -30,6 +32,7 @@ _SYMBOLS: dict[str, dict[str, Any]] = {
     "▼": {"marker": "v", "markersize": 8, "markeredgewidth": 2},
     "○": {"marker": "o", "markersize": 15, "markeredgewidth": 1.2, "fillstyle": "none"},
     "◆": {"marker": "D", "markersize": 6, "markeredgewidth": 1},
+    UNBRACKETED_MARK: {"marker": r"$\dagger$", "markersize": 10, "markeredgewidth": 0},
 }
 
 
@@ -77,6 +80,7 @@ class Painter:
             colour = self.colours[series.style.colour]
             curve = series.curve
             self._draw_series(series, colour)
+            self._draw_marks(series, colour)
             gaps = curve.find_nonfinite_ranges()
             if gaps and series.layer.marker_size:
                 mark(curve.x[~np.isfinite(curve.y)].tolist(), _TOP, "×", colour)
@@ -94,12 +98,34 @@ class Painter:
 
         if self.chart.plot.is_response:  # leave room for the rows of marks
             num_rows = min(max(rows.values()), NUM_HUES)
-            self.axes.set_ymargin(0.08 + 1.4 * _MARK_STEP * num_rows)
+            longest_mark = max((len(text) for series in panel for text in series.marks), default=0)
+            self.axes.set_ymargin(0.08 + 1.4 * _MARK_STEP * num_rows + 0.03 * longest_mark)
         self._draw_references(panel)
+
+    def _draw_marks(self, series: Series, colour: str) -> None:
+        """Write each point's mark above its interval. A word runs upwards, because the next point is close."""
+        if not series.marks:
+            return
+        tops = np.fmax(series.curve.y, series.band.high) if series.band else series.curve.y
+        for x, top, text in zip(series.curve.x, tops, series.marks, strict=True):
+            if text:
+                self.axes.annotate(
+                    text,
+                    xy=(x, top),
+                    xytext=(0, 5 * self.scale),
+                    textcoords="offset points",
+                    horizontalalignment="center",
+                    verticalalignment="bottom",
+                    rotation=90 if len(text) > 1 else 0,
+                    color=colour,
+                    fontsize="x-small" if len(text) > 1 else "medium",
+                )
 
     def _draw_references(self, panel: Sequence[Series]) -> None:
         """Draw the runs' reference lines, and their shared lower bound if the curves then keep half of the axis."""
         plot = self.chart.plot
+        if self.chart.reference is not None:
+            self._draw_reference_line(self.chart.reference, "")  # the legend names it
         runs = list_runs(panel)
         references = [plot.reference_line(run) for run in runs]
         label_by_height = dict(reference for reference in references if reference)
@@ -120,7 +146,7 @@ class Painter:
         style = series.style
         visible = series.curve.mask_undrawable(log=self.chart.plot.log).downsample(self.max_points)
         if series.band and layer.marker_size:
-            self.axes.vlines(series.band.x, series.band.low, series.band.high, color=colour, linewidth=1.5 * self.scale)
+            self._draw_intervals(series.band, colour, layer.marker_size)
         elif series.band:
             band = series.band.downsample(self.max_points)
             self.axes.fill_between(band.x, band.low, band.high, color=colour, alpha=BAND_ALPHA, linewidth=0)
@@ -140,8 +166,17 @@ class Painter:
         if is_isolated.any():
             line.set(marker=".", markersize=6 * self.scale, markevery=is_isolated.tolist())
 
+    def _draw_intervals(self, band: Band, colour: str, marker_size: float) -> None:
+        """Draw bars with caps, in front of the markers."""
+        style: dict[str, Any] = {"color": colour, "zorder": 4.5}
+        self.axes.vlines(band.x, band.low, band.high, linewidth=1.5 * self.scale, **style)
+        (caps,) = self.axes.plot(np.tile(band.x, 2), np.concatenate([band.low, band.high]), linestyle="none", **style)
+        caps.set(marker="_", markersize=(marker_size + _CAP_OVERHANG) * self.scale, markeredgewidth=self.scale)
+
     def _draw_reference_line(self, height: float, label: str) -> None:
-        self.axes.axhline(height, color=self.colours["muted"], linewidth=self.scale, linestyle=(0, (4, 3)))
+        self.axes.axhline(height, color=self.colours["muted"], linewidth=self.scale, linestyle=(0, REFERENCE_DASHES))
+        if not label:
+            return
         self.axes.annotate(
             label,
             xy=(0.99, height),
@@ -217,12 +252,11 @@ def _list_legend_entries(chart: Chart, scale: float, *, has_markers: bool) -> li
 
 
 def add_legend(figure: Figure, chart: Chart, layout: Layout) -> float:
-    """Add the legend and the notes at the bottom, enlarge the figure to fit them, and return the added points."""
+    """Add the legend at the bottom, enlarge the figure to fit it, and return the added points."""
     has_markers = chart.plot.is_response or all(series.layer.marker_size for series in chart.series)
     entries = _list_legend_entries(chart, layout.scale, has_markers=has_markers)
     width = figure.get_figwidth() * POINTS_PER_INCH
     max_chars = int(2 * width / layout.font)
-    notes = textwrap.wrap(" ".join(chart.notes), max_chars)
     labels = [elide_middle(label, max_chars - 8) for _, label in entries]
 
     # A marker would cover the dashes of a short key.
@@ -238,12 +272,8 @@ def add_legend(figure: Figure, chart: Chart, layout: Layout) -> float:
     while num_rows < len(labels) and count_chars(num_rows) > max_chars + 4:
         num_rows += 1
 
-    notes_height = 1.1 * layout.font * len(notes)
-    added = 1.28 * layout.font * num_rows + notes_height + 0.5 * layout.font
-    height = figure.get_figheight() * POINTS_PER_INCH + added
-    figure.set_figheight(height / POINTS_PER_INCH)
-    notes_text = escape_math("\n".join(notes))
-    figure.text(0.5, 2 / height, notes_text, ha="center", va="bottom", fontsize="small", color=LIGHT_COLORS["muted"])
+    added = 1.28 * layout.font * num_rows + 0.5 * layout.font
+    figure.set_figheight(figure.get_figheight() + added / POINTS_PER_INCH)
 
     if entries:
         # Blank entries fill the last column; matplotlib would otherwise rebalance the columns.
@@ -255,9 +285,10 @@ def add_legend(figure: Figure, chart: Chart, layout: Layout) -> float:
             "handlelength": 3.5 if has_long_keys else 2.0,
             "handletextpad": 0.5,
             "loc": "lower center",
-            "bbox_to_anchor": (0.5, notes_height / height),
             "borderaxespad": 0,
         }
+        if chart.estimates:  # the texts of a forest plot take the left part of the figure
+            options |= {"loc": "lower right", "bbox_to_anchor": (figure.subplotpars.right, 0)}
         legend = figure.legend(handles, [""] * len(handles), fontsize="small", frameon=False, **options)
         for text, label in zip(legend.get_texts(), labels, strict=False):
             text.set_text(escape_math(label))  # passed to `legend`, a label with a leading underscore would be hidden

@@ -74,6 +74,7 @@ MAX_LINEAR_RATIO = 30
 MIN_LOG_RATIO_WITH_ZERO = 20
 """From this ratio of a grid's positive values on, a linear x axis would draw the smallest on top of a zero."""
 OTHER_STYLE = LineStyle("muted", ".", ())
+UNBRACKETED_MARK = "†"
 _SIZE_COLUMNS = ("model", "size")
 
 
@@ -87,6 +88,7 @@ class Series:
         panel: The title of the series' panel.
         best: The point with the lowest final loss.
         optimum: The fitted optimum of the setting on the x axis, and the ends of its 95% confidence interval.
+        marks: A short text for each point, such as its interval's level or `UNBRACKETED_MARK`; or none at all.
     """
 
     label: str
@@ -98,6 +100,19 @@ class Series:
     panel: str = ""
     best: tuple[float, float] | None = None
     optimum: tuple[float, float, float] | None = None
+    marks: Sequence[str] = ()
+
+
+@dataclass(frozen=True)
+class Estimate:
+    """A row of a forest plot: a value and the ends of its interval, or NaN. `details` are lines below the label."""
+
+    label: str
+    style: LineStyle
+    details: Sequence[str]
+    value: float = math.nan
+    low: float = math.nan
+    high: float = math.nan
 
 
 @dataclass(frozen=True, eq=False)
@@ -108,9 +123,11 @@ class Chart:
         legend: The colours and dashes, with their labels.
         is_x_log: Whether the x axis is logarithmic. If 0 is a tick, the axis is linear up to the next tick.
         x_ticks: Position → label of the tested values, if x is a setting.
-        notes: Statements about runs that are not shown, or whose values are derived.
+        notes: Statements for the caption, about runs that are not shown or whose values are derived.
         is_x_shared: Whether all panels have the same range of x.
         is_x_near_one: Whether the x axis is logarithmic in 1 - x, as for a decay rate. It excludes `is_x_log`.
+        reference: The value that means no difference, drawn as a dashed line. Higher values are better.
+        estimates: The rows of a forest plot, which has no series. The plot's y axis is then horizontal.
     """
 
     plot: Plot
@@ -122,6 +139,12 @@ class Chart:
     notes: Sequence[str] = ()
     is_x_shared: bool = True
     is_x_near_one: bool = False
+    reference: float | None = None
+    estimates: Sequence[Estimate] = ()
+
+    @property
+    def has_data(self) -> bool:
+        return bool(self.series or self.estimates)
 
     @property
     def x_label(self) -> str:
@@ -166,6 +189,8 @@ class Chart:
             symbols["×"] = "diverged" if is_diverged else "NaN or infinite"
         if self.plot.log and any(series.curve.find_nonpositive_ranges() for series in self.series):
             symbols["▼"] = "zero or negative"
+        if any(UNBRACKETED_MARK in mark for series in self.series for mark in series.marks):
+            symbols[UNBRACKETED_MARK] = "optimum not bracketed"
         return symbols
 
     @property
@@ -178,11 +203,18 @@ class Chart:
         sentences += self.notes
         return " ".join(sentence for sentence in sentences if sentence)
 
+    @property
+    def standalone_caption(self) -> str:
+        """The caption of a figure for a paper, which has no title, and whose legend explains the symbols."""
+        sentences = [f"{self.plot.title}.", self.plot.caption, *self.notes]
+        return " ".join(sentence for sentence in sentences if sentence)
+
     def map_text(self, change: Callable[[str], str]) -> Chart:
-        """Apply a function to the labels of the series, the legend, the panels and the ticks."""
+        """Apply a function to the labels of the series, the estimates, the legend, the panels and the ticks."""
         return replace(
             self,
             series=[replace(item, label=change(item.label), panel=change(item.panel)) for item in self.series],
+            estimates=[replace(item, label=change(item.label)) for item in self.estimates],
             legend=[(style, change(label)) for style, label in self.legend],
             x_ticks=self.x_ticks and {position: change(label) for position, label in self.x_ticks.items()},
         )

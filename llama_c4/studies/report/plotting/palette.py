@@ -48,6 +48,7 @@ LIGHT_COLORS |= {f"o{index}": f"#{value}" for index, value in enumerate(_ORDERED
 DARK_COLORS |= {f"o{index}": f"#{value}" for index, value in enumerate(_ORDERED["dark"].split())}
 MARKERS = ("o", "s", "^", "D", "v", "P")
 DASHES: tuple[tuple[float, ...], ...] = ((), (5, 2), (1.5, 1.5), (7, 2, 1.5, 2))
+REFERENCE_DASHES = (4, 3)
 NUM_HUES = len(MARKERS)
 NUM_STYLES = NUM_HUES * len(DASHES)
 

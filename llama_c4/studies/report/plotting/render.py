@@ -30,6 +30,7 @@ from llama_c4.studies.report.plotting.axes import Painter, add_legend, escape_ma
 from llama_c4.studies.report.plotting.axis_names import name_setting
 from llama_c4.studies.report.plotting.chart import Chart
 from llama_c4.studies.report.plotting.curves import MAX_POINTS, Points
+from llama_c4.studies.report.plotting.forest import draw_forest, set_forest_margins
 from llama_c4.studies.report.plotting.palette import LIGHT_COLORS
 from llama_c4.studies.report.plotting.spec import PAPER_LAYOUT, POINTS_PER_INCH, WIDE_LAYOUT, Layout
 from llama_c4.studies.results.labels import elide_middle
@@ -73,9 +74,10 @@ class PaperFigure(Figure):
 
 
 def render_figure(chart: Chart) -> PaperFigure:
-    """Draw the figure that `render_figure_file` saves as a PDF."""
+    """Draw the figure that `render_figure_file` saves as a PDF. Its caption is an invisible text."""
     with _draw_standalone(chart, PAPER_LAYOUT, embeds_fonts=True) as figure:
         figure.set_dpi(NOTEBOOK_DPI)
+        figure.text(0.5, 0, chart.standalone_caption, visible=False, parse_math=False, ha="center", va="top", wrap=True)
         return figure
 
 
@@ -96,13 +98,14 @@ def render_figure_file(chart: Chart, file_format: str, layout: Layout | None = N
 
 @contextmanager
 def _draw_standalone(chart: Chart, layout: Layout, *, embeds_fonts: bool) -> Iterator[PaperFigure]:
-    """Draw a figure with its legend and notes, and yield it while its style applies.
+    """Draw a figure with its legend, and yield it while its style applies.
 
     Args:
         embeds_fonts: False for an SVG, whose viewer renders the text with its own fonts.
     """
     plot = chart.plot
-    texts = [chart.x_label, chart.y_label, plot.title, *chart.panels, *chart.notes]
+    texts = [chart.x_label, chart.y_label, plot.title, *chart.panels]
+    texts += [estimate.label for estimate in chart.estimates]
     texts += [label for _, label in chart.legend]
     if chart.x_ticks:
         texts += chart.x_ticks.values()
@@ -118,8 +121,7 @@ def _draw_standalone(chart: Chart, layout: Layout, *, embeds_fonts: bool) -> Ite
         return "".join(characters)
 
     plot = replace(plot, title=escape(plot.title), y_label=escape(plot.y_label))
-    notes = [escape(note) for note in chart.notes]
-    chart = replace(chart.map_text(escape), plot=plot, x_name=escape(chart.x_name), notes=notes)
+    chart = replace(chart.map_text(escape), plot=plot, x_name=escape(chart.x_name))
     with _use_style(_build_rc_params(layout, LIGHT_COLORS) | {"font.family": families}):
         figure = _draw(chart, layout, LIGHT_COLORS)
         title_height = 0.0
@@ -127,7 +129,7 @@ def _draw_standalone(chart: Chart, layout: Layout, *, embeds_fonts: bool) -> Ite
             figure.suptitle(escape_math(plot.title), fontsize=layout.font + 1)
             title_height = 2 * layout.font
         legend_height = add_legend(figure, chart, layout)
-        _set_margins(figure, layout, above=title_height, below=legend_height)
+        _set_margins(figure, chart, layout, above=title_height, below=legend_height)
         yield figure
 
 
@@ -163,7 +165,7 @@ def render_svg(chart: Chart, layout: Layout) -> Markup:
     text = io.StringIO()
     with _use_style(_build_rc_params(layout, placeholders)):
         figure = _draw(chart, layout, placeholders)
-        _set_margins(figure, layout, above=0, below=0)
+        _set_margins(figure, chart, layout, above=0, below=0)
         figure.savefig(text, format="svg", transparent=True, metadata=_NO_METADATA["svg"])
     return _to_inline_svg(text.getvalue(), colours=placeholders, prefix=f"{chart.plot.name}-{layout.name}-")
 
@@ -242,6 +244,9 @@ def _draw(chart: Chart, layout: Layout, colours: Mapping[str, str]) -> PaperFigu
     height = layout.height * (0.2 + 0.8 * num_rows)
     figure = PaperFigure(figsize=(width / POINTS_PER_INCH, height / POINTS_PER_INCH))
     FigureCanvasAgg(figure)
+    if chart.estimates:
+        draw_forest(figure.add_subplot(), chart, layout, colours)
+        return figure
 
     points_per_series = POINTS_PER_FIGURE // max(1, len(chart.series))
     max_points = min(MAX_POINTS, max(MIN_POINTS, points_per_series))
@@ -330,6 +335,10 @@ def _format_x_ticks(axes: Axes, chart: Chart, width: float) -> None:
     if len(values) > 1:  # a value at which all runs diverged has no point that would extend the axis
         pad = (0.07 if len(values) > 2 else 0.25) * span
         ends = np.array([scaled[0] - pad, scaled[-1] + pad])
+        for series in chart.series:  # a point may be next to its tick
+            positions = scale.transform(series.curve.x)
+            ends[0] = positions.min(initial=ends[0] + 0.04 * span) - 0.04 * span
+            ends[1] = positions.max(initial=ends[1] - 0.04 * span) + 0.04 * span
         axes.set_xlim(*scale.inverted().transform(ends))
 
 
@@ -375,12 +384,15 @@ def _format_y_ticks(axes: Axes, *, log: bool) -> None:
     axes.yaxis.set_minor_formatter(NullFormatter())
 
 
-def _set_margins(figure: Figure, layout: Layout, *, above: float, below: float) -> None:
+def _set_margins(figure: Figure, chart: Chart, layout: Layout, *, above: float, below: float) -> None:
     """Set the margins for ticks and labels, plus `above` and `below` points of extra space.
 
     matplotlib's layout engine would draw every figure twice and give each figure's axes a different width.
     """
     axes = figure.axes[0]
+    if chart.estimates:
+        set_forest_margins(axes, layout, above=above, below=below)
+        return
     tick_labels = axes.yaxis.get_major_formatter().format_ticks(axes.get_yticks().tolist())
     tick_chars = max(4, *map(len, tick_labels))
     width, height = figure.get_size_inches() * POINTS_PER_INCH
