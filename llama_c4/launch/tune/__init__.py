@@ -4,7 +4,7 @@ A study's next runs, decisions and report follow from its definition and the out
 stored, so a new definition extends or corrects a study, and a changed outcome changes whatever depended on it.
 
 campaign.yaml      the definition, which users may edit (file_edits.py); its presence marks the setup as complete
-search.json        the definition as it was composed, its stages, and the templates of their runs (storage.py)
+search.json        the definition as it was composed, its corrections, its stages and their templates (storage.py)
 losses.json        every run of these templates that was ever planned, with its outcome (ledger.py)
 cluster.json       the launcher and the current job arrays (rounds.py)
 deeper.yaml        a second study that searches more settings (second_study.py)

@@ -2,11 +2,18 @@
 
 A changed study counts the runs that a fresh one would. Each changed arm gets new axes and templates, and its search is
 replayed. The runs that it reaches are reused by their recipe's identity, and the others are superseded.
+
+An old command may be repeated at any time, and must not undo a later change. There are three cases:
+
+* It omits a value, such as a moved start. The stored value stays (growth.py).
+* It contradicts an edit of campaign.yaml that is not applied. It is always rejected, because it would overwrite the
+  only record of that edit, which may concern any entry (file_edits.py).
+* It contradicts a recorded correction. It needs `run.code_change=restart`, and loses nothing (this module).
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -39,13 +46,12 @@ class CorrectionFinder:
         self._stored = stored
         self._definition = definition
         self.frozen: set[tuple[str, str]] = set()
-        self._search_changes: dict[Correction, None] = {}
-        self._recipe_changes: dict[Correction, None] = {}
+        self._changes: list[Correction] = []
 
     @property
     def arms(self) -> set[str]:
         """The changed arms."""
-        return {correction.arm for correction in (*self._search_changes, *self._recipe_changes)}
+        return {correction.arm for correction in self._changes}
 
     @property
     def affects_all_arms(self) -> bool:
@@ -73,7 +79,7 @@ class CorrectionFinder:
             return axes
         old_start = old_template.start
         old_axes = self._stored.tuning.stages[stage].axes[arm]
-        differences = _diff_fixed_settings(old_start, start.config)
+        differences = _diff_fixed_settings(arm, old_start, start.config)
         if not differences and not self._has_other_search:
             return old_axes
         if differences and self._is_upgrade(old_start, start):
@@ -82,15 +88,16 @@ class CorrectionFinder:
             return old_axes
 
         self._check_data_and_size(stage, arm, start.config, differences)
-        search_changes = _diff_axes(arm, old_axes, axes)
-        recipe_changes = _diff_recipes(composer, old_template, start, axes) if differences else {}
-        self._search_changes |= dict.fromkeys(search_changes)
-        self._add_recipe_changes(arm, recipe_changes)
-        return axes if search_changes or recipe_changes else old_axes
+        changes = _diff_axes(arm, old_axes, axes)
+        if differences:
+            changes += _diff_recipes(composer, arm, old_template, start, axes)
+        self._add_changes(changes)
+        return axes if changes else old_axes
 
-    def _add_recipe_changes(self, arm: str, differences: Mapping[str, str]) -> None:
-        for key, line in differences.items():
-            self._recipe_changes[Correction(arm, key, line.removeprefix(f"{key}: "))] = None
+    def _add_changes(self, changes: Iterable[Correction]) -> None:
+        for change in changes:
+            if change not in self._changes:  # most are found at every stage
+                self._changes.append(change)
 
     def _is_upgrade(self, old_start: RunConfig, start: CandidateRun) -> bool:
         """Check whether only an upgrade has changed a recipe, and the command adds nothing."""
@@ -102,18 +109,19 @@ class CorrectionFinder:
         has_other_recipe = recipe_identity(old_start) != recipe_identity(start.config)
         return has_other_recipe and has_reset_source_settings(old_start, start.overrides)
 
-    def _check_data_and_size(self, stage: str, arm: str, config: RunConfig, differences: Mapping[str, str]) -> None:
+    def _check_data_and_size(self, stage: str, arm: str, config: RunConfig, differences: Sequence[Correction]) -> None:
         old_start = self._stored.templates[stage, arm].start
-        lines = [line for key, line in differences.items() if key.startswith(DATA_KEYS)]
+        line_by_key = {str(change.key): change.describe() for change in differences}
+        lines = [line for key, line in line_by_key.items() if key.startswith(DATA_KEYS)]
         lines += diff_settings(_select_evaluation_data(old_start), _select_evaluation_data(config)).values()
         hint = "A study keeps its data. Revert these settings, or"
         if not lines and differences and arm == self._stored.tuning.baseline:
             sizes = zip(("tokens", "parameters"), measure_size(old_start), measure_size(config), strict=True)
             for unit, old_count, count in sizes:
                 if abs(count / old_count - 1) > TOKEN_TOLERANCE:
-                    lines = [*differences.values(), f"{unit}: {format_compact(old_count)} → {format_compact(count)}"]
+                    lines = [*line_by_key.values(), f"{unit}: {format_compact(old_count)} → {format_compact(count)}"]
             hint = "A study keeps its sizes. Revert these settings and add them as an arm or as a larger size, or"
-            if differences.keys() & set(BUDGET_KEYS):
+            if line_by_key.keys() & set(BUDGET_KEYS):
                 hint = (
                     "The first token budget forms the ladder of sizes, so list it first, and larger ones after it. Or"
                 )
@@ -132,8 +140,8 @@ class CorrectionFinder:
             if name in template.changes and change.settings != template.changes[name].settings:
                 old_config = old.build_config([name], self._stored.folder)
                 new_config = template.build_config([name], self._stored.folder)
-                if differences := _diff_fixed_settings(old_config, new_config):
-                    self._add_recipe_changes(arm, differences)
+                if differences := _diff_fixed_settings(arm, old_config, new_config):
+                    self._add_changes(differences)
                     return
 
     def check_named(self, named_arms: Collection[str]) -> None:
@@ -155,23 +163,24 @@ class CorrectionFinder:
             is_named: The user has given the study's folder. A default folder may hold an unrelated study.
         """
         folder = self._stored.folder
-        if self._recipe_changes:
+        recipe_changes = [change for change in self._changes if change.kind == "recipe"]
+        if recipe_changes:
             resume_hint = "" if self._stored.edits else " `llama-c4 resume` continues the stored recipes."
             raise ConfigError(
                 f"{folder} has trained other recipes (stored → new):"
-                f"{format_listing(format_corrections(self._recipe_changes))}\n"
+                f"{format_listing(format_corrections(recipe_changes))}\n"
                 "To correct them, add run.code_change=restart: these arms are searched again, and their old runs are "
                 f"kept. To compare both, revert the settings and add them as another arm.{resume_hint}"
             )
         if self._stored.edits:
             return
-        if self._search_changes and not is_named:
+        if self._changes and not is_named:
             raise ConfigError(
                 f"{folder} holds a study with another search (stored → new):"
-                f"{format_listing(format_corrections(self._search_changes))}\n"
+                f"{format_listing(format_corrections(self._changes))}\n"
                 f"To correct it, add --folder {quote_path(folder)}. Otherwise {NEW_FOLDER_HINT}."
             )
-        reversals = [change for change in self._search_changes if any(map(change.reverses, self._stored.corrections))]
+        reversals = [change for change in self._changes if any(map(change.reverses, self._stored.corrections))]
         if reversals:
             raise ConfigError(
                 f"this command would undo a correction of {folder}:{format_listing(format_corrections(reversals))}\n"
@@ -180,7 +189,7 @@ class CorrectionFinder:
 
     def list_corrections(self) -> list[Correction]:
         removals = list_removals(self._stored.tuning.definition, self._definition)
-        return [*self._search_changes, *self._recipe_changes, *removals]
+        return [*self._changes, *removals]
 
 
 def _select_evaluation_data(config: RunConfig) -> dict[str, Any]:
@@ -188,24 +197,27 @@ def _select_evaluation_data(config: RunConfig) -> dict[str, Any]:
     return {key: value for key, value in observation.items() if has_tag(key, "evaluation_data")}
 
 
-def _diff_fixed_settings(old: RunConfig, new: RunConfig) -> dict[str, str]:
+def _diff_fixed_settings(arm: str, old: RunConfig, new: RunConfig) -> list[Correction]:
     """Compare the settings that determine a run's losses: its recipe and its evaluation data."""
     old_settings = select_settings(old, "recipe") | _select_evaluation_data(old)
     new_settings = select_settings(new, "recipe") | _select_evaluation_data(new)
-    return diff_settings(old_settings, new_settings)
+    keys = diff_settings(old_settings, new_settings)
+    return [Correction(arm, "recipe", key, old_settings.get(key, ...), new_settings.get(key, ...)) for key in keys]
 
 
-def _diff_recipes(composer: StageComposer, old: Template, start: CandidateRun, axes: Sequence[Axis]) -> dict[str, str]:
+def _diff_recipes(
+    composer: StageComposer, arm: str, old: Template, start: CandidateRun, axes: Sequence[Axis]
+) -> list[Correction]:
     """Compare a stored arm's recipe with a new start's, at equal values of the searched settings."""
     old_values = get_settings(old.start, tuple(axis.key for axis in axes))
     moved_axes = [axis for axis in axes if old_values[axis.key] not in (None, axis.start)]
     change_names = [name_change(axis.key, axis.start) for axis in moved_axes]
     if old.changes.keys() >= set(change_names):  # exact, whereas scaling the rates of groups back may round them
-        return _diff_fixed_settings(old.build_config(change_names, composer.folder), start.config)
+        return _diff_fixed_settings(arm, old.build_config(change_names, composer.folder), start.config)
     with suppress(ConfigError):  # the old values are invalid in the new recipe, so they count as a difference
         for axis in moved_axes:
             start = composer.compose_value(start, axes, axis, old_values[axis.key])
-    return _diff_fixed_settings(old.start, start.config)
+    return _diff_fixed_settings(arm, old.start, start.config)
 
 
 def _diff_axes(arm: str, old_axes: Sequence[Axis], axes: Sequence[Axis]) -> list[Correction]:
@@ -213,16 +225,11 @@ def _diff_axes(arm: str, old_axes: Sequence[Axis], axes: Sequence[Axis]) -> list
     keys = [axis.key for axis in axes]
     changes = []
     if list(old_by_key) != keys:
-        changes.append(Correction(arm, "searched settings", f"{', '.join(old_by_key)} → {', '.join(keys)}"))
+        changes.append(Correction(arm, "keys", None, list(old_by_key), keys))
     for axis in axes:
         old = old_by_key.get(axis.key, axis)
         if old.start != axis.start:
-            changes.append(Correction(arm, f"start of {axis.key}", f"{old.start:g} → {axis.start:g}"))
-        if tuple(old.bounds) != tuple(axis.bounds):
-            changes.append(Correction(arm, f"bounds of {axis.key}", f"{_format_range(old)} → {_format_range(axis)}"))
+            changes.append(Correction(arm, "start", axis.key, old.start, axis.start))
+        if list(old.bounds) != list(axis.bounds):
+            changes.append(Correction(arm, "bounds", axis.key, list(old.bounds), list(axis.bounds)))
     return changes
-
-
-def _format_range(axis: Axis) -> str:
-    low, high = axis.bounds
-    return f"[{low or axis.values[0]:g}, {high or axis.values[-1]:g}]"

@@ -406,7 +406,7 @@ def results_to_json(results: TuningResults) -> dict[str, Any]:
         "campaign": study.tuning.definition.name,
         "finished": results.is_finished,
         "arms": arms,
-        "corrections": [correction._asdict() for correction in study.corrections],
+        "corrections": [correction.to_dict() for correction in study.corrections],
         "varied_with_size": describe_ladder_settings(list_ladder_settings(study)),
         "results": rows,
     }

@@ -6,9 +6,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Literal
 
 from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.yaml_io import read_text, write_tree
 from llama_c4.launch.campaign.definition import load_definition, parse_definition
@@ -35,39 +36,76 @@ from llama_c4.studies.results.run_summary import SEED_KEY
 _REPLACED_FILE_KEY = "replaced_file"
 
 
-class Correction(NamedTuple):
-    """A change of an arm after its study has started, formatted for readers.
+@dataclass(frozen=True)
+class Correction:
+    """A change of an arm after its study has started, as search.json and comparison.json list it.
 
     Attributes:
-        subject: A setting, or a part of the search such as `bounds of optim.lr`.
-        change: The old and the new value, as in `0.5 → 2.0`, or what has happened.
+        kind: The part of the arm that has changed, which determines `old` and `new`.
+            `recipe`: the value of the setting `key`; `...` if that recipe lacks it, and then omitted from the JSON.
+            `start`: the value from which `key` is searched.
+            `bounds`: [low, high] of the search of `key`, with None for a default bound.
+            `keys`: the searched settings.
+            `stages`: the stages that have the arm. Only a removal is a correction.
     """
 
     arm: str
-    subject: str
-    change: str
+    kind: Literal["recipe", "start", "bounds", "keys", "stages"]
+    key: str | None
+    old: Any = ...
+    new: Any = ...
+
+    def to_dict(self) -> dict[str, Any]:
+        return {name: value for name, value in asdict(self).items() if value is not ...}
 
     def reverses(self, earlier: Correction) -> bool:
         """Check whether this correction returns to the value that an earlier one has replaced."""
-        earlier_value, arrow, _ = earlier.change.partition(" → ")
-        is_same_subject = (self.arm, self.subject) == (earlier.arm, earlier.subject)
-        return is_same_subject and bool(arrow) and self.change.endswith(f" → {earlier_value}")
+        if (self.arm, self.kind, self.key) != (earlier.arm, earlier.kind, earlier.key):
+            return False
+        if self.kind == "keys":  # a key that is searched again comes last
+            return set(self.new) == set(earlier.old)
+        return bool(self.new == earlier.old)
+
+    def describe(self) -> str:
+        """Format the change without its arm, as in `start of optim.lr: 0.01 → 0.04`."""
+        if self.kind == "start":
+            return f"start of {self.key}: {self.old:g} → {self.new:g}"
+        if self.kind == "bounds":
+            return f"bounds of {self.key}: {_format_bounds(self.old)} → {_format_bounds(self.new)}"
+        if self.kind == "keys":
+            return f"searched settings: {', '.join(self.old)} → {', '.join(self.new)}"
+        if self.kind == "stages":
+            removed = [stage for stage in self.old if stage not in self.new]
+            return f"{', '.join(removed)}: removed"
+        return f"{self.key}: {_format_setting(self.old)} → {_format_setting(self.new)}"
+
+
+def _format_bounds(bounds: Sequence[float | None]) -> str:
+    low, high = ("default" if bound is None else f"{bound:g}" for bound in bounds)
+    return f"[{low}, {high}]"
+
+
+def _format_setting(value: Any) -> str:
+    return "absent" if value is ... else format_value(value)
 
 
 def format_corrections(corrections: Iterable[Correction]) -> list[str]:
     """Format each change once, after the arms that have it, as in `adamw, mine: optim.eps: 0.1 → 1e-08`."""
     arms_by_change: dict[str, dict[str, None]] = {}
-    for arm, subject, change in corrections:
-        arms_by_change.setdefault(f"{subject}: {change}", {})[arm] = None
+    for correction in corrections:
+        arms = arms_by_change.setdefault(correction.describe(), {})
+        arms[correction.arm] = None
     return [f"{', '.join(arms)}: {change}" for change, arms in arms_by_change.items()]
 
 
 def list_removals(old: CampaignDefinition, new: CampaignDefinition) -> list[Correction]:
     """List the arms that are removed from a stage. That changes the other arms' intervals, or where they start."""
     removals = []
-    for stage in old.stages:
-        kept_arms = new.list_arms(stage) if stage in new.stages else {}
-        removals += [Correction(arm, stage, "removed") for arm in old.list_arms(stage) if arm not in kept_arms]
+    for arm in old.arms:
+        old_stages = [stage for stage in old.stages if arm in old.list_arms(stage)]
+        new_stages = [stage for stage in new.stages if arm in new.list_arms(stage)]
+        if not set(old_stages) <= set(new_stages):
+            removals.append(Correction(arm, "stages", None, old_stages, new_stages))
     return removals
 
 
@@ -142,7 +180,7 @@ def write_study(study: ComposedStudy) -> None:
     stored = {
         "has_legacy_rule": study.tuning.has_legacy_rule,
         "definition": definition,
-        "corrections": [correction._asdict() for correction in study.corrections],
+        "corrections": [correction.to_dict() for correction in study.corrections],
         "stages": stages,
     }
     definition_file = study.folder / DEFINITION_FILE

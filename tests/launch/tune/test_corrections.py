@@ -132,8 +132,10 @@ def test_wider_bounds_and_another_key_reuse_runs_and_apply_to_all_arms(lab, caps
     assert f"changes {change}\nreuses: 9 runs\nsupersedes: 3 runs" in output
     assert json.loads(Path("study/comparison.json").read_text())["corrections"][1] == {
         "arm": "mine",
-        "subject": "bounds of optim.lr",
-        "change": "[0.005, 0.04] → [0.005, 0.4]",
+        "kind": "bounds",
+        "key": "optim.lr",
+        "old": [0.005, 0.04],
+        "new": [0.005, 0.4],
     }
     assert f"Changed after the start, {change}." in output
     assert main(["report", "study", "--format=latex"]) == 0
