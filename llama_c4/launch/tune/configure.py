@@ -156,7 +156,7 @@ def configure_study(
     if growth.may_change_recipes:
         finder.check_named(growth.named_arms)
     if not is_restart:
-        finder.check_without_restart(is_named=keeps_overrides)
+        finder.check_without_restart(is_named=keeps_overrides, may_change_searches=growth.may_change_searches)
     definition = _choose_resources(definition, request, file_definition, command)
     definition, launcher, _ = configure_launcher(
         definition,
@@ -172,7 +172,7 @@ def configure_study(
         tuning = growth_checks.adjust_confidence(tuning, stored.tuning, outcomes)
     study, copied_env = _compose_templates(tuning, folder, composers, starts, stored, finder)
     if not is_restart:  # only the templates show an edited interpolation
-        finder.check_without_restart(is_named=keeps_overrides)
+        finder.check_without_restart(is_named=keeps_overrides, may_change_searches=growth.may_change_searches)
     for first, second in combinations(definition.arms, 2):
         if not study.list_differences(second, first):
             raise ConfigError(

@@ -156,11 +156,12 @@ class CorrectionFinder:
             "none."
         )
 
-    def check_without_restart(self, *, is_named: bool) -> None:
+    def check_without_restart(self, *, is_named: bool, may_change_searches: bool) -> None:
         """Raise ConfigError for the changes that a typo or an old command would make, and that need a confirmation.
 
         Args:
             is_named: The user has given the study's folder. A default folder may hold an unrelated study.
+            may_change_searches: See `Growth`.
         """
         folder = self._stored.folder
         recipe_changes = [change for change in self._changes if change.kind == "recipe"]
@@ -172,7 +173,7 @@ class CorrectionFinder:
                 "To correct them, add run.code_change=restart: these arms are searched again, and their old runs are "
                 f"kept. To compare both, revert the settings and add them as another arm.{resume_hint}"
             )
-        if self._stored.edits:
+        if self._stored.edits and not may_change_searches:  # an edit of the file needs no confirmation
             return
         if self._changes and not is_named:
             raise ConfigError(

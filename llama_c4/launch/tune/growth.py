@@ -47,6 +47,7 @@ class Growth:
         named_arms: The study's names of the arms that the request names; all arms if it names none.
         named_stages: The same for the stages.
         may_change_recipes: The overrides of all runs have changed, so even the arms that are not named need a check.
+        may_change_searches: The request has changed something that the stored arms' searches depend on.
         notes: Statements about what was taken from the stored study instead of the request.
     """
 
@@ -96,6 +97,8 @@ class Growth:
         self.named_arms = list(arm_names.values() or self._arms)
         self.definition = parse_definition(self._tree, source="tune", check_size=True)
         check_command_line(self.definition, run_overrides)
+        has_other_searches = stored is not None and not _keeps_searches(stored, self.definition)
+        self.may_change_searches = self.may_change_recipes or has_other_searches
 
     def _merge_search(self) -> None:
         """Add the requested seeds, keys and bounds, and replace the other options. A file replaces keys and bounds."""
@@ -359,6 +362,13 @@ def _start_tree(request: StudyRequest) -> dict[str, Any]:
         tuning_seed += 1
     seeds = request.file.seeds if request.file else [tuning_seed]
     return {"name": request.name, "overrides": [], "seeds": seeds, "arms": {}, "search": search, "stages": {}}
+
+
+def _keeps_searches(old: CampaignDefinition, new: CampaignDefinition) -> bool:
+    """Check whether the searched settings, their bounds and the overrides of the old arms are unchanged."""
+    assert old.search is not None and new.search is not None
+    has_same_axes = (old.search.keys, old.search.bounds) == (new.search.keys, new.search.bounds)
+    return has_same_axes and all(new.arms[arm] == overrides for arm, overrides in old.arms.items())
 
 
 def describe_other_baseline(first_arm: str, baseline: str) -> str:

@@ -5,6 +5,7 @@ import os
 import random
 import shutil
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,7 @@ import yaml
 from llama_c4.commands.main import main
 from llama_c4.config.identity import recipe_identity
 from llama_c4.launch.debug import DebugCluster
-from llama_c4.launch.tune.storage import read_study
+from llama_c4.launch.tune.storage import Correction, read_study
 from tests.launch.tune.study_folder import list_losses, list_runs, read_files, read_rows, run_until_killed
 
 pytestmark = pytest.mark.slow
@@ -150,6 +151,28 @@ def test_wider_bounds_and_another_key_reuse_runs_and_apply_to_all_arms(lab, caps
         {"optim.lr": 0.16, "optim.weight_decay": 0.2},
     ]
     assert_equals_fresh_study(lab)
+
+
+def test_correction_is_undone_by_an_edit_but_not_by_a_command_next_to_an_edit(lab, capsys):
+    assert lab.start() == 0
+    lab.grow("--search=optim.lr=0.005:0.08")
+    edit_file(lambda tree: tree["search"].update(budget=100))
+    assert lab.start() == 2
+    assert "would undo a correction" in capsys.readouterr().err
+    edit_file(lambda tree: tree["search"].update(bounds={"optim.lr": [0.005, 0.04]}))
+    assert lab.grow() == []
+
+
+def test_stored_correction_keeps_its_values():
+    added = Correction("mine", "recipe", "optim.init_args.decay", new=None)
+    assert added.to_dict() == {"arm": "mine", "kind": "recipe", "key": "optim.init_args.decay", "new": None}
+    assert Correction(**added.to_dict()).describe() == "optim.init_args.decay: absent → null"
+
+    moved = Correction("mine", "start", "optim.lr", 0.01, 0.04)
+    assert replace(moved, old=0.04, new=0.01).reverses(moved)
+    assert not replace(moved, old=0.04, new=0.010000001).reverses(moved)  # it is printed as 0.01
+    dropped = Correction("mine", "keys", None, ["a", "b", "c"], ["a", "c"])
+    assert replace(dropped, old=["a", "c"], new=["a", "c", "b"]).reverses(dropped)
 
 
 def test_corrected_config_file_needs_a_restart_and_an_idle_study(lab, capsys):
