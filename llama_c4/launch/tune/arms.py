@@ -26,8 +26,11 @@ from llama_c4.launch.campaign.schema import CampaignDefinition, Search
 from llama_c4.launch.tune.arm_settings import describe_class_defaults
 from llama_c4.launch.tune.planner import LONG_FACTOR, Role
 from llama_c4.launch.tune.templates import (
+    BETAS_KEY,
     BOUNDARY_KEY,
     BUDGET_KEYS,
+    DECOUPLED_KEY,
+    DEFAULTED_KEYS,
     EPOCH_KEYS,
     LONG_CHANGE,
     PLAN_KEYS,
@@ -55,9 +58,6 @@ MAX_SPAN = 1e30
 BATCH_KEY = "training.batch_tokens"
 _GROUP_KEY = "logging.wandb.group"
 DATA_KEYS = ("data.", "model.vocab_size", "model.context_length", "runtime.data_seed")
-_INHERITED_KEYS = (LR_KEY, "optim.weight_decay", "optim.grad_clip")
-"""The settings of a custom optimizer that have a default which its author did not choose."""
-_DECOUPLED_KEY = "optim.decoupled_weight_decay"
 _ADAM_BETAS = (0.9, 0.999)
 
 
@@ -229,27 +229,27 @@ def _inherit_optimizer_settings(
     if not isinstance(optim, CustomOptimConfig):
         return {}, []
     user_keys = list_user_keys(CommandDraft([*run.overrides, *run.hydra_overrides]).origins)
-    unset_keys = tuple(key for key in _INHERITED_KEYS if key not in user_keys)
+    unset_keys = tuple(key for key in DEFAULTED_KEYS if key not in user_keys)
     own_values = run.get_settings(unset_keys)
     inherited = {key: value for key, value in baseline.get_settings(unset_keys).items() if value != own_values[key]}
 
     defaults = _read_class_defaults(run.config)
-    beta1, beta2, custom_betas = baseline.get_settings(("optim.beta1", "optim.beta2", "optim.betas")).values()
+    beta1, beta2, custom_betas = baseline.get_settings(("optim.beta1", "optim.beta2", BETAS_KEY)).values()
     baseline_betas = list(custom_betas or (beta1, beta2))
     if defaults.get("betas") == _ADAM_BETAS and None not in baseline_betas:
-        inherited["optim.betas"] = baseline_betas
+        inherited[BETAS_KEY] = baseline_betas
         del defaults["betas"]
     notes = describe_class_defaults(defaults)
     if defaults.get("decoupled_weight_decay") is False and not baseline.config.optim.custom_class:
         if optim.class_path.startswith("torch.optim."):
-            inherited[_DECOUPLED_KEY] = True
-        elif stored is not None and format_override(_DECOUPLED_KEY, True) in stored.overrides:
-            inherited[_DECOUPLED_KEY] = True
-            warning = f"an earlier version set {_DECOUPLED_KEY}=true; check what that means in {optim.class_path}"
+            inherited[DECOUPLED_KEY] = True
+        elif stored is not None and format_override(DECOUPLED_KEY, True) in stored.overrides:
+            inherited[DECOUPLED_KEY] = True
+            warning = f"an earlier version set {DECOUPLED_KEY}=true; check what that means in {optim.class_path}"
             log_once(logger.warning, warning)
             notes.append(warning)
         else:
-            notes.append(f"keeps its class's default {_DECOUPLED_KEY}=false; set it if that means an L2 penalty")
+            notes.append(f"keeps its class's default {DECOUPLED_KEY}=false; set it if that means an L2 penalty")
     elif "optim.weight_decay" in inherited:
         notes.append("set or search optim.weight_decay if the class applies it as an L2 penalty, which is far stronger")
     return inherited, notes

@@ -23,18 +23,13 @@ from llama_c4.launch.campaign.paths import DEFINITION_FILE
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.tune.planner import Tuning
 from llama_c4.launch.tune.request import SIZE_KEYS
-from llama_c4.launch.tune.templates import BUDGET_KEYS, PLAN_KEYS, Template, Templates, is_group_rate
+from llama_c4.launch.tune.templates import BUDGET_KEYS, INHERITED_KEYS, Template, Templates, is_group_rate
 from llama_c4.studies.ladder_search import Axis
 from llama_c4.studies.results.run_summary import SEED_KEY, is_recipe_key
 
 _MAX_LISTED_LINES = 20
 _RESPELLED_KEY = re.compile(r"(select_)?resources\b|stages\.[^.]+\.(resources|arms)\b")
 """The entries that a command stores in another form."""
-_INHERITED_KEYS = (
-    *PLAN_KEYS,
-    *("optim.lr", "optim.weight_decay", "optim.grad_clip", "optim.betas", "optim.decoupled_weight_decay"),
-)
-"""The overrides that version 0.12 may have given an arm other than the baseline."""
 
 
 def format_listing(lines: Sequence[str]) -> str:
@@ -193,7 +188,7 @@ def _list_surplus(
     explained_keys = {override.key for override in read_overrides(split_config_dirs(overrides)[1]).task}
     explained_keys.update(DEPENDENT_KEYS, (axis.key for axis in axes))
     if not is_baseline:
-        explained_keys.update(_INHERITED_KEYS, SIZE_KEYS)
+        explained_keys.update(INHERITED_KEYS, SIZE_KEYS)
     surplus = []
     for override in read_overrides(split_config_dirs(template.overrides)[1]).task:
         if override.key not in explained_keys and is_recipe_key(override.key) and not is_group_rate(override.key):

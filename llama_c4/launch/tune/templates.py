@@ -31,6 +31,12 @@ EPOCH_KEYS = ("training.epoch_tokens_per_parameter", "training.epoch_tokens", "t
 BOUNDARY_KEY = "training.epoch_boundary"
 PLAN_KEYS = (*BUDGET_KEYS, *EPOCH_KEYS, BOUNDARY_KEY)
 """The settings of the token budget and the evaluation interval, which an arm may take from the baseline."""
+DEFAULTED_KEYS = ("optim.lr", "optim.weight_decay", "optim.grad_clip")
+"""The settings of a custom optimizer that have a default which its author did not choose."""
+BETAS_KEY = "optim.betas"
+DECOUPLED_KEY = "optim.decoupled_weight_decay"
+INHERITED_KEYS = (*PLAN_KEYS, *DEFAULTED_KEYS, BETAS_KEY, DECOUPLED_KEY)
+"""All settings that an arm may take from the baseline. Stored studies have them too, so none may be removed."""
 _ALWAYS_LISTED = ("optim.groups.", "optim.weight_decay")
 
 
