@@ -11,11 +11,13 @@ from dataclasses import asdict, dataclass, field
 from itertools import product
 from pathlib import Path
 
-from llama_c4.config.errors import UserError
-from llama_c4.config.identity import build_run_label
+from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.config.identity import build_run_label, recipe_identity
+from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import load_config
 from llama_c4.launch.campaign.candidates import get_settings
 from llama_c4.launch.campaign.plans import describe_divergence
+from llama_c4.launch.tune.file_edits import format_listing
 from llama_c4.launch.tune.legacy import convert_losses
 from llama_c4.launch.tune.planner import ROLES, Outcome, Plan, Role, RunKey, find_unbracketed_search, plan_study
 from llama_c4.launch.tune.storage import ComposedStudy, explain_corruption
@@ -186,27 +188,49 @@ def read_ledger(study: ComposedStudy) -> Ledger:
 
 
 def recover_runs(study: ComposedStudy, ledger: Ledger) -> None:
-    """Give keys to the forgotten runs whose recipes a study can build, so that they count if a search reaches them."""
+    """Give keys to the forgotten runs whose recipes a study can build, so that they count if a search reaches them.
+
+    Raises:
+        CheckpointError: A run's config is corrupt. Without a key it would miss the check for edits of its code, and a
+            search could still find its result by its name.
+    """
+    errors = []
     for stage, role in product(study.tuning.stages, ROLES):
         parent = study.folder / locate_runs(stage, role)
         run_dirs = sorted(parent.glob(f"*{SUPERSEDED_SUFFIX}"))
         run_dirs += [run_dir for run_dir in ledger.removed if run_dir.parent == parent]
         for run_dir in run_dirs:
             name = run_dir.name.removesuffix(SUPERSEDED_SUFFIX)
-            if ledger.find_folder(name) is not None:
+            is_deleted = not (run_dir / CONFIG_FILE).is_file()  # as for `find_folder`, so its result is never used
+            if is_deleted or ledger.find_folder(name) is not None:
                 continue
-            for key in _find_keys(study, stage, role, run_dir):
+            try:
+                config = _load_run_config(run_dir, name)
+            except ConfigError as error:
+                errors.append(f"{run_dir}: {error.messages[0]}")
+                continue
+            for key in _find_keys(study, stage, role, config):
                 if build_run_label(study.build_config(key)) == name:
                     ledger.names[key] = name
                     ledger.refresh(name)
+    if errors:
+        raise CheckpointError(
+            f"{study.folder} may reuse these earlier runs, but their {CONFIG_FILE} is corrupt:"
+            f"{format_listing(errors)}\nRestore these files, or move the runs' folders out of the study."
+        )
 
 
-def _find_keys(study: ComposedStudy, stage: str, role: Role, run_dir: Path) -> list[RunKey]:
+def _load_run_config(run_dir: Path, name: str) -> RunConfig:
+    """Load the config of the run called `name`. Raises ConfigError if it is invalid or describes another run."""
+    config = load_config(run_dir)
+    identity = name.rpartition("-")[2]
+    if not recipe_identity(config).startswith(identity) and not config.training.extend:
+        raise ConfigError(f"expected the recipe identity {identity}, as in the folder's name")
+    return config
+
+
+def _find_keys(study: ComposedStudy, stage: str, role: Role, config: RunConfig) -> list[RunKey]:
     """List each arm's key that has a run's seed and its values of the searched settings."""
-    try:
-        config = load_config(run_dir)
-    except UserError:  # a deleted or corrupt folder has no run to reuse
-        return []
     settings = get_settings(config, (*study.tuning.search.keys, SEED_KEY))
     keys = []
     for arm, axes in study.tuning.stages[stage].axes.items():
@@ -251,7 +275,15 @@ def write_ledger(study: ComposedStudy, ledger: Ledger, *, is_kept: Callable[[Run
     entries = []
     for key, name in ledger.names.items():
         outcome = ledger.outcomes.get(name)
+        timing = ledger.timings.get(name)
         search = plan.get_result(key.stage, key.arm) if key in evidence else None
+        tuning_error = None
+        confidence = None
+        is_bracketed = True
+        if search is not None:
+            tuning_error = search.tuning_error
+            confidence = study.tuning.stages[key.stage].confidence
+            is_bracketed = find_unbracketed_search(study.tuning, plan, key.stage, key.arm) is None
         entry = RunEntry(
             run=str(ledger.get_path(key)),
             stage=key.stage,
@@ -260,11 +292,11 @@ def write_ledger(study: ComposedStudy, ledger: Ledger, *, is_kept: Callable[[Run
             settings=dict(key.values),
             seed=key.seed,
             outcome=asdict(outcome) if outcome else None,
-            timing=asdict(ledger.timings[name]) if name in ledger.timings else None,
+            timing=asdict(timing) if timing else None,
             retry=name in ledger.retried,
-            tuning_error=search.tuning_error if search else None,
-            confidence=study.tuning.stages[key.stage].confidence if search else None,
-            is_bracketed=search is None or find_unbracketed_search(study.tuning, plan, key.stage, key.arm) is None,
+            tuning_error=tuning_error,
+            confidence=confidence,
+            is_bracketed=is_bracketed,
         )
         entries.append(entry)
     write_run_entries(study.folder, entries)

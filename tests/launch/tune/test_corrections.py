@@ -200,6 +200,22 @@ def test_corrected_config_file_needs_a_restart_and_an_idle_study(lab, capsys):
     assert read_rows() == first_rows
 
 
+def test_superseded_run_with_a_corrupt_config_is_named_and_not_reused(lab, capsys):
+    assert lab.start() == 0
+    lab.grow("optim.eps=1e-6", RESTART)
+    (path,) = Path("study/runs").glob("*/*-lr0.02-*.superseded/config.yaml")
+    other_recipe = path.read_text().replace("lr: 0.02", "lr: 0.021")
+    for text in ("optim: [", other_recipe):
+        path.write_text(text)
+        files = read_files("study")
+        capsys.readouterr()
+        assert lab.tune("optim.eps=1e-8", RESTART) == 2
+        assert f"\n  {path.parent}: " in capsys.readouterr().err
+        assert read_files("study") == files
+    path.parent.rename("elsewhere")
+    assert [config.optim.lr for config in lab.grow("optim.eps=1e-8", RESTART)] == [0.02]
+
+
 def test_moved_start_changes_one_arm_and_survives_the_first_command(lab, capsys):
     assert lab.start("model.qk_norm=false,true", "--no-speedup") == 0
     assert lab.tune("model.qk_norm=true", "optim.lr=0.02") == 2
