@@ -216,12 +216,26 @@ def _format_command(results: TuningResults, remedy: _Remedy, folder: Path) -> st
         arguments += ["--arm", f"{spell_arm(arm)}={shlex.join([*kept, *overrides])}"]
     if remedy.bounds:
         arguments += ["--search", _format_bounds(remedy.bounds)]
+    if _undoes_correction(results, remedy):
+        arguments.append("run.code_change=restart")
     budget = results.tuning.search.budget
     if remedy.raises_budget and budget is not None:
         arguments += ["--budget", str(math.ceil(_BUDGET_FACTOR * budget))]
     if arguments:  # this command also trains failed runs again
         return f"llama-c4 tune --folder {quote_path(folder)} {shlex.join(arguments)}"
     return f"llama-c4 resume {quote_path(folder)}" if remedy.retries else ""
+
+
+def _undoes_correction(results: TuningResults, remedy: _Remedy) -> bool:
+    """Check whether a remedy returns to bounds or to a start that the user has replaced, which needs a confirmation."""
+    for correction in results.study.corrections:
+        if correction.kind == "bounds" and (correction.key, correction.old) in remedy.bounds.items():
+            return True
+        if correction.kind == "start" and correction.arm in remedy.moved_arms:
+            _, best, _ = _get_search(results, results.tuning.ladder[0], correction.arm)
+            if (correction.key, correction.old) in best.values:
+                return True
+    return False
 
 
 def _format_bounds(bounds: Mapping[str, Sequence[float | None]]) -> str:

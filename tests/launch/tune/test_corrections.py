@@ -3,6 +3,8 @@
 import json
 import os
 import random
+import re
+import shlex
 import shutil
 from collections import Counter
 from dataclasses import replace
@@ -161,6 +163,18 @@ def test_correction_is_undone_by_an_edit_but_not_by_a_command_next_to_an_edit(la
     assert "would undo a correction" in capsys.readouterr().err
     edit_file(lambda tree: tree["search"].update(bounds={"optim.lr": [0.005, 0.04]}))
     assert lab.grow() == []
+
+
+def test_printed_command_works_if_it_returns_to_replaced_bounds(lab, capsys):
+    lab.best_rates["sgd"] = 0.16
+    lab.base += ["optim=adamw,sgd", "--no-speedup"]
+    assert lab.start() == 0
+    command = re.search(r"llama-c4 tune (--folder.*)", capsys.readouterr().out)[1]
+    assert RESTART not in command
+    lab.grow(*shlex.split(command), folder=None)
+    assert lab.start(RESTART) == 0
+    command = re.findall(r"llama-c4 tune (--folder.*)", capsys.readouterr().out)[-1]
+    assert lab.grow(*shlex.split(command), folder=None) == []
 
 
 def test_stored_correction_keeps_its_values():
