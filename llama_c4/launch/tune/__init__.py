@@ -7,7 +7,7 @@ campaign.yaml      the definition, which users may edit (file_edits.py); its pre
 search.json        the definition as it was composed, its corrections, its stages and their templates (storage.py)
 losses.json        every run of these templates that was ever planned, with its outcome (ledger.py)
 cluster.json       the launcher and the current job arrays (rounds.py)
-deeper.yaml        a second study that searches more settings (second_study.py)
+deeper.yaml        a deeper study that searches more settings (deeper_study.py)
 runs/STAGE/        the tuning runs
 confirm/STAGE/     the runs on new seeds
 long/STAGE/        the baseline with twice the tokens

@@ -20,26 +20,26 @@ from llama_c4.launch.settings.launcher_config import LAUNCHER_GROUP
 from llama_c4.launch.sweeps.cost_forecast import format_device_hours
 from llama_c4.launch.tune.arm_settings import is_beta, join_words, list_main_keys, list_part_keys, name_kinds
 from llama_c4.launch.tune.continuation import Advice, describe_continuation
-from llama_c4.launch.tune.planner import LONG_FACTOR, Tuning
-from llama_c4.launch.tune.results import TuningResults, read_runs
-from llama_c4.launch.tune.second_study import (
-    SECOND_STUDY,
-    SecondStudy,
+from llama_c4.launch.tune.deeper_study import (
+    DEEPER_STUDY,
+    DeeperStudy,
     explain_unsearchable,
-    format_second_study,
+    format_deeper_study,
     is_edited,
     list_hydra_overrides,
     list_missing_arms,
-    locate_second_study,
-    plan_second_study,
-    read_second_study,
+    locate_deeper_study,
+    plan_deeper_study,
+    read_deeper_study,
 )
+from llama_c4.launch.tune.planner import LONG_FACTOR, Tuning
+from llama_c4.launch.tune.results import TuningResults, read_runs
 from llama_c4.launch.tune.storage import ComposedStudy
 from llama_c4.launch.tune.tables import Names
 from llama_c4.run.hydra.settings import is_job_setting
 
 RUNS_PER_SETTING = 5.5
-"""The typical number of runs that a second study's search needs per setting; see docs/appendix/methods.md."""
+"""The typical number of runs that a deeper study's search needs per setting; see docs/appendix/methods.md."""
 _FOLDER_PLACEHOLDER = Path("STUDY")
 
 
@@ -51,20 +51,20 @@ def describe_next_step(results: TuningResults, names: Names, *, hides_folder: bo
     """
     folder = _FOLDER_PLACEHOLDER if hides_folder else results.study.folder
     continuation = describe_continuation(results, names, folder)
-    if any(advice.command for advice in continuation):  # a second study would start from poor settings
+    if any(advice.command for advice in continuation):  # a deeper study would start from poor settings
         return continuation
-    return [*continuation, *_describe_second_study(results, names, hides_folder=hides_folder)]
+    return [*continuation, *_describe_deeper_study(results, names, hides_folder=hides_folder)]
 
 
-def _describe_second_study(results: TuningResults, names: Names, *, hides_folder: bool) -> list[Advice]:
-    second = plan_second_study(results)
-    if second is None:
+def _describe_deeper_study(results: TuningResults, names: Names, *, hides_folder: bool) -> list[Advice]:
+    deeper = plan_deeper_study(results)
+    if deeper is None:
         return []
-    untuned = "; ".join(_list_untuned(results, second, names))
-    if not second.new_keys:
+    untuned = "; ".join(_list_untuned(results, deeper, names))
+    if not deeper.new_keys:
         return [Advice(f"Among the untuned settings that can reverse a verdict: {untuned}.")] if untuned else []
-    warning = f"Tuning the {join_words(name_kinds(second.new_keys))} can reverse a verdict."
-    offer = _offer_second_study(results, second, hides_folder=hides_folder)
+    warning = f"Tuning the {join_words(name_kinds(deeper.new_keys))} can reverse a verdict."
+    offer = _offer_deeper_study(results, deeper, hides_folder=hides_folder)
     advice = [offer._replace(text=f"{warning} {offer.text}")]
     if untuned and not _has_edited_file(results.study):
         advice.append(Advice(f"Among the settings that then stay untuned: {untuned}."))
@@ -72,40 +72,40 @@ def _describe_second_study(results: TuningResults, names: Names, *, hides_folder
 
 
 def _has_edited_file(study: ComposedStudy) -> bool:
-    stored = read_second_study(study.folder)
+    stored = read_deeper_study(study.folder)
     return stored is not None and is_edited(stored)
 
 
-def _offer_second_study(results: TuningResults, second: SecondStudy, *, hides_folder: bool) -> Advice:
+def _offer_deeper_study(results: TuningResults, deeper: DeeperStudy, *, hides_folder: bool) -> Advice:
     study = results.study
     if hides_folder:
-        file = locate_second_study(_FOLDER_PLACEHOLDER)
-        folder = Path(f"{_FOLDER_PLACEHOLDER}-{SECOND_STUDY}")
+        file = locate_deeper_study(_FOLDER_PLACEHOLDER)
+        folder = Path(f"{_FOLDER_PLACEHOLDER}-{DEEPER_STUDY}")
         missing_arms = None
     else:
-        file = locate_second_study(study.folder)
-        folder, missing_arms = _choose_folder(study, second)
+        file = locate_deeper_study(study.folder)
+        folder, missing_arms = _choose_folder(study, deeper)
     arguments = ["llama-c4 campaign", quote_path(file), "--folder", quote_path(folder)]
     command = " ".join([*arguments, *map(shlex.quote, _list_launcher_arguments(study))])
 
     if _has_edited_file(study):
         return Advice(f"To run your edited {file.name} (--dry-run shows the cost; delete it for a new one):", command)
-    if read_second_study(study.folder) != format_second_study(study, second):
+    if read_deeper_study(study.folder) != format_deeper_study(study, deeper):
         return Advice(
             "For the command that tunes them, run `llama-c4 report` on the whole study, in a writable folder."
         )
-    if missing_arms == []:  # the file would undo any corrections of the second study
+    if missing_arms == []:  # the file would undo any corrections of the deeper study
         return Advice("To continue the study that tunes them:", f"llama-c4 tune --folder {quote_path(folder)}")
     if missing_arms:
         scope = f"To add {join_words(missing_arms)} to the study that tunes them"
-        return Advice(f"{scope} ({_describe_cost(results, second, missing_arms)}):", command)
+        return Advice(f"{scope} ({_describe_cost(results, deeper, missing_arms)}):", command)
     return Advice(
-        f"To tune them {_describe_scope(results, second)} ({_describe_cost(results, second, second.starts)}):", command
+        f"To tune them {_describe_scope(results, deeper)} ({_describe_cost(results, deeper, deeper.starts)}):", command
     )
 
 
-def _choose_folder(study: ComposedStudy, second: SecondStudy) -> tuple[Path, list[str] | None]:
-    """Choose a folder next to the study, or else in the working directory, that is new or has its second study.
+def _choose_folder(study: ComposedStudy, deeper: DeeperStudy) -> tuple[Path, list[str] | None]:
+    """Choose a folder next to the study, or else in the working directory, that is new or has its deeper study.
 
     Returns:
         The folder, and the arms that its study lacks; None if it is new.
@@ -113,13 +113,13 @@ def _choose_folder(study: ComposedStudy, second: SecondStudy) -> tuple[Path, lis
     own = study.folder if study.folder.name not in ("", "..") else study.folder.resolve()
     parent = own.parent if os.access(own.parent, os.W_OK) else Path()
     for number in count(1):
-        suffix = SECOND_STUDY if number == 1 else f"{SECOND_STUDY}-{number}"
+        suffix = DEEPER_STUDY if number == 1 else f"{DEEPER_STUDY}-{number}"
         folder = parent / f"{own.name}-{suffix}"
         if not folder.exists():
             break
         with suppress(UserError, OSError):  # it holds something else
             stored = load_definition(folder / DEFINITION_FILE)
-            if (missing_arms := list_missing_arms(study, second, stored)) is not None:
+            if (missing_arms := list_missing_arms(study, deeper, stored)) is not None:
                 return folder, missing_arms
     return folder, None
 
@@ -133,24 +133,24 @@ def _list_launcher_arguments(study: ComposedStudy) -> list[str]:
     return [*config_dirs, *choices]
 
 
-def _describe_scope(results: TuningResults, second: SecondStudy) -> str:
+def _describe_scope(results: TuningResults, deeper: DeeperStudy) -> str:
     tuning = results.tuning
-    stage = tuning.stages[second.stage]
+    stage = tuning.stages[deeper.stage]
     scope = f"at {format_compact(stage.parameters)} parameters"
     if len(tuning.stages) > len(tuning.ladder):
         scope += f" and {format_compact(stage.tokens)} tokens"
-    if omitted := [arm for arm in tuning.definition.arms if arm not in second.starts]:
+    if omitted := [arm for arm in tuning.definition.arms if arm not in deeper.starts]:
         scope += f", without {join_words(omitted)}"
     return scope
 
 
-def _count_runs(tuning: Tuning, second: SecondStudy) -> dict[str, float]:
-    """Estimate each arm's number of runs in the second study. A run with twice the tokens counts twice."""
-    baseline = next(iter(second.starts))
-    num_seeds = len(tuning.list_seeds(second.stage, baseline, "confirm"))
+def _count_runs(tuning: Tuning, deeper: DeeperStudy) -> dict[str, float]:
+    """Estimate each arm's number of runs in the deeper study. A run with twice the tokens counts twice."""
+    baseline = next(iter(deeper.starts))
+    num_seeds = len(tuning.list_seeds(deeper.stage, baseline, "confirm"))
     counts = {}
-    for arm, settings in second.settings.items():
-        num_keys = sum(key in settings for key in second.keys)
+    for arm, settings in deeper.settings.items():
+        num_keys = sum(key in settings for key in deeper.keys)
         counts[arm] = 1 + RUNS_PER_SETTING * num_keys + num_seeds
     counts[baseline] += tuning.search.max_ties * num_seeds
     if tuning.search.speedup:
@@ -158,15 +158,15 @@ def _count_runs(tuning: Tuning, second: SecondStudy) -> dict[str, float]:
     return counts
 
 
-def _describe_cost(results: TuningResults, second: SecondStudy, arms: Collection[str]) -> str:
+def _describe_cost(results: TuningResults, deeper: DeeperStudy, arms: Collection[str]) -> str:
     """Estimate some arms' number of runs and, from the first study's runs of that size, their total time."""
-    counts = {arm: num_runs for arm, num_runs in _count_runs(results.tuning, second).items() if arm in arms}
+    counts = {arm: num_runs for arm, num_runs in _count_runs(results.tuning, deeper).items() if arm in arms}
     cost = f"about {sum(counts.values()):.0f} runs"
     seconds = 0.0
     gpu_seconds = 0.0
     for arm, num_runs in counts.items():
-        runs = read_runs(results.ledger, results.plan.select_runs(second.stage, arm, "confirm"))
-        times = [time for run in runs if (time := run.result.get("elapsed_seconds"))]
+        runs = read_runs(results.ledger, results.plan.select_runs(deeper.stage, arm, "confirm"))
+        times = [run.result["elapsed_seconds"] for run in runs if run.result.get("elapsed_seconds")]
         if not times:
             return cost
         arm_seconds = num_runs * fmean(times)
@@ -181,42 +181,38 @@ def _describe_cost(results: TuningResults, second: SecondStudy, arms: Collection
     return f"{cost}, {format_duration(seconds).removesuffix(' 0 s')} if they train one at a time"
 
 
-def _list_untuned(results: TuningResults, second: SecondStudy, names: Names) -> list[str]:
-    """List the influential settings that not even the second study searches, with any reason."""
+def _list_untuned(results: TuningResults, deeper: DeeperStudy, names: Names) -> list[str]:
+    """List the influential settings that not even the deeper study searches, with any reason."""
     untuned = []
-    if "training.batch_tokens" not in second.keys:
+    if "training.batch_tokens" not in deeper.keys:
         untuned.append("batch size")
-    if not any(key.startswith("lr_schedule.warmup") for key in second.keys):
+    if not any(key.startswith("lr_schedule.warmup") for key in deeper.keys):
         untuned.append("warm-up")
 
     omitted_keys: list[str] = []
-    for settings in second.settings.values():
-        omitted_keys += [key for key in list_main_keys(settings) if key not in (*second.keys, *omitted_keys)]
+    for settings in deeper.settings.values():
+        omitted_keys += [key for key in list_main_keys(settings) if key not in (*deeper.keys, *omitted_keys)]
     for key in omitted_keys:
-        if obstacle := explain_unsearchable(second.settings, key):
+        if obstacle := explain_unsearchable(deeper.settings, key):
             arm, value = obstacle
             untuned.append(f"{key} (a search cannot start from {value}, as in {names[arm]})")
         else:
             untuned.append(f"{key} (arms differ in nothing else)")
 
-    for arm, settings in second.settings.items():
-        class_path = results.study.templates[second.stage, arm].start.optim.custom_class
-        untuned += _list_untuned_parts(names[arm], settings, class_path, second.keys)
+    for arm, settings in deeper.settings.items():
+        is_custom = results.study.templates[deeper.stage, arm].start.optim.custom_class is not None
+        untuned += _list_untuned_parts(names[arm], settings, deeper.keys, is_custom=is_custom)
     return untuned
 
 
-def _list_untuned_parts(name: str, settings: Collection[str], class_path: str | None, keys: Sequence[str]) -> list[str]:
+def _list_untuned_parts(name: str, settings: Collection[str], keys: Sequence[str], *, is_custom: bool) -> list[str]:
     """List the betas and decays that an arm has for only some parameters, or that its class does not expose."""
     untuned = []
     if part_keys := [key for key in list_part_keys(settings) if key not in keys]:
         parts = dict.fromkeys(_name_part(key) for key in part_keys)
         untuned.append(f"the {join_words(name_kinds(part_keys))} of {name}'s {join_words(list(parts))}")
-    if class_path is None:
-        return untuned
-    if not any(map(is_beta, settings)):
+    if is_custom and not any(map(is_beta, settings)):
         untuned.append(f"any betas or momentum inside {name}'s class")
-    elif "muon" in class_path.lower():
-        untuned.append(f"any Adam part of {name}")
     return untuned
 
 

@@ -1,4 +1,4 @@
-"""Print a study's results, and write its report, comparison.json, presets and second study."""
+"""Print a study's results, and write its report, comparison.json, presets and deeper study."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from llama_c4.launch.campaign.paths import COMPARISON_FILE, PRESETS_FOLDER, REPO
 from llama_c4.launch.campaign.presets import format_preset
 from llama_c4.launch.campaign.queued_jobs import lock_campaign
 from llama_c4.launch.campaign.results import write_comparison
+from llama_c4.launch.tune.deeper_study import store_deeper_study
 from llama_c4.launch.tune.ledger import write_ledger
 from llama_c4.launch.tune.next_step import describe_next_step
 from llama_c4.launch.tune.planner import RunKey
 from llama_c4.launch.tune.result_table import build_csv_table, build_results_table
 from llama_c4.launch.tune.results import TuningResults, collect_results, read_runs, results_to_json
-from llama_c4.launch.tune.second_study import store_second_study
 from llama_c4.launch.tune.storage import read_study
 from llama_c4.launch.tune.tables import build_tuning_table, describe_verdicts, list_warnings, name_arms
 from llama_c4.runtime.atomic_io import format_strict_json, move_aside
@@ -48,7 +48,7 @@ def store_results(results: TuningResults, *, creates_report: bool = False) -> No
     """Write the files that are derived from the results. The report is rewritten only if they have changed."""
     assert not results.view, "the study's files cover all of its arms"
     study = results.study
-    store_second_study(results)
+    store_deeper_study(results)
     comparison = results_to_json(results)
     comparison_file = study.folder / COMPARISON_FILE
     is_changed = not comparison_file.exists() or comparison_file.read_bytes() != format_strict_json(comparison).encode()

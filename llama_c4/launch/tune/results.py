@@ -368,6 +368,11 @@ def results_to_json(results: TuningResults) -> dict[str, Any]:
     rows = []
     for row in results.rows:
         stage = study.tuning.stages[row.stage]
+        is_bracketed = None
+        tuning_error = None
+        if row.search and row.search.best:
+            is_bracketed = row.is_bracketed
+            tuning_error = row.search.tuning_error
         rows.append(
             {
                 "stage": row.stage,
@@ -383,13 +388,13 @@ def results_to_json(results: TuningResults) -> dict[str, Any]:
                 "p": row.contrast and row.contrast.p,
                 "verdict": row.verdict,
                 "tuned": [axis.key for axis in stage.axes[row.arm]],
-                "bracketed": row.is_bracketed if row.search and row.search.best else None,
+                "bracketed": is_bracketed,
                 "speedup": row.speedup and asdict(row.speedup),
                 "training_seconds": row.training_seconds,
                 "hardware": describe_hardware(row.timings) or None,
                 "time_speedup": row.time_speedup and asdict(row.time_speedup),
                 "optimum": row.search and row.search.optimum,
-                "tuning_error": row.search.tuning_error if row.search and row.search.best else None,
+                "tuning_error": tuning_error,
                 "tuning_runs": row.search and len(row.search.losses),
                 "bytes_sent": row.bytes_sent,
                 "optimizer_state_bytes": row.optimizer_state_bytes,

@@ -37,7 +37,7 @@ def list_keys(study, arm):
     return [axis.key for axis in study.tuning.stages[study.tuning.ladder[0]].axes[arm]]
 
 
-def test_second_study_starts_from_the_recommended_runs_and_advises_no_third(lab, capsys):
+def test_deeper_study_starts_from_the_recommended_runs_and_advises_no_third(lab, capsys):
     arms = ["--arm", "adamw=", "--arm", "it's $μ=optim=muon optim.groups.norm.lr=0.003", "--arm", "sgd=optim=sgd"]
     lab.best_rates |= {"muon": 0.018, "sgd": 0.012}
     assert lab.start("model.hidden_size=8", *arms, "--budget", "200", folder="my study") == 0
@@ -48,15 +48,15 @@ def test_second_study_starts_from_the_recommended_runs_and_advises_no_third(lab,
     assert main(command) == 0
 
     first = collect_results(read_study(Path("my study")))
-    second = read_study(Path("my study-deeper"))
-    assert list(second.tuning.definition.arms) == ["adamw", "it's $μ"]
-    assert list_keys(second, "adamw") == ["optim.lr", "optim.beta1", "optim.beta2", "optim.weight_decay"]
-    assert list_keys(second, "it's $μ") == ["optim.lr", "optim.momentum", "optim.weight_decay"]
-    assert second.tuning.search.bounds == first.tuning.search.bounds
-    assert second.tuning.search.budget is None
+    deeper = read_study(Path("my study-deeper"))
+    assert list(deeper.tuning.definition.arms) == ["adamw", "it's $μ"]
+    assert list_keys(deeper, "adamw") == ["optim.lr", "optim.beta1", "optim.beta2", "optim.weight_decay"]
+    assert list_keys(deeper, "it's $μ") == ["optim.lr", "optim.momentum", "optim.weight_decay"]
+    assert deeper.tuning.search.bounds == first.tuning.search.bounds
+    assert deeper.tuning.search.budget is None
     for row in first.rows[-2:]:
         recommended = first.study.build_config(row.runs[0]._replace(seed=42))
-        assert recipe_identity(second.templates["size-2", row.arm].start) == recipe_identity(recommended)
+        assert recipe_identity(deeper.templates["size-2", row.arm].start) == recipe_identity(recommended)
     assert recommended.optim.groups["norm"].lr != 0.003
 
     output, commands = report(capsys, "my study-deeper")
@@ -66,7 +66,7 @@ def test_second_study_starts_from_the_recommended_runs_and_advises_no_third(lab,
     assert report(capsys, "my study")[1] == [["tune", "--folder", "my study-deeper"]]
 
 
-def test_started_second_study_takes_new_arms_but_not_corrected_recipes(lab, capsys):
+def test_started_deeper_study_takes_new_arms_but_not_corrected_recipes(lab, capsys):
     assert lab.start("--arm=base=", "--arm=idea=optim.eps=1e-6", "--no-speedup") == 0
     _, (command,) = report(capsys)
     Path("study-deeper").mkdir()
@@ -78,7 +78,7 @@ def test_started_second_study_takes_new_arms_but_not_corrected_recipes(lab, caps
     assert report(capsys)[1] == [[*command[:-1], "study-deeper-2"]]
 
 
-def test_second_study_derives_the_budget_of_a_decentralized_arm_again(lab, capsys):
+def test_deeper_study_derives_the_budget_of_a_decentralized_arm_again(lab, capsys):
     assert lab.start("training.total_tokens=3216", "topology=sync,packed4_awc", "--no-speedup") == 0
     _, (command,) = report(capsys)
     assert main([*command, "--dry-run"]) == 0
@@ -86,7 +86,7 @@ def test_second_study_derives_the_budget_of_a_decentralized_arm_again(lab, capsy
 
 
 @pytest.mark.release
-def test_second_study_searches_default_betas_and_omits_what_it_cannot_search(lab, capsys, monkeypatch):
+def test_deeper_study_searches_default_betas_and_omits_what_it_cannot_search(lab, capsys, monkeypatch):
     Path("sign_class.py").write_text(SIGN_CLASS)
     monkeypatch.syspath_prepend(Path.cwd())
     lab.best_rates["custom"] = 0.015
@@ -97,10 +97,10 @@ def test_second_study_searches_default_betas_and_omits_what_it_cannot_search(lab
     assert "optim.beta2 (arms differ in nothing else)" in output
     assert main(command) == 0
 
-    second = read_study(Path("study-deeper"))
-    assert list_keys(second, "slow") == ["optim.lr", "optim.beta1"]
-    assert list_keys(second, "sign") == ["optim.lr", "optim.betas.0", "optim.betas.1"]
-    assert list(second.templates["size-1", "sign"].start.optim.init_args["betas"]) == [0.9, 0.99]
+    deeper = read_study(Path("study-deeper"))
+    assert list_keys(deeper, "slow") == ["optim.lr", "optim.beta1"]
+    assert list_keys(deeper, "sign") == ["optim.lr", "optim.betas.0", "optim.betas.1"]
+    assert list(deeper.templates["size-1", "sign"].start.optim.init_args["betas"]) == [0.9, 0.99]
     assert not Path("study-deeper/deeper.yaml").exists()
 
 

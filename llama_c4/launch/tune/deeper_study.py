@@ -1,4 +1,4 @@
-"""Derive the second study: the largest size again, with each arm's betas or momentum and weight decay searched too.
+"""Derive the deeper study: the largest size again, with each arm's betas or momentum and weight decay searched too.
 
 It is an ordinary campaign file in the first study's folder. See docs/tuning.md.
 """
@@ -32,17 +32,17 @@ from llama_c4.run.hydra.settings import is_job_setting
 from llama_c4.runtime.atomic_io import write_text
 from llama_c4.studies.results.run_summary import SEED_KEY, is_recipe_key
 
-SECOND_STUDY = "deeper"
-"""The stem of the second study's file, and the suffix of its name and folder."""
-_HEADER = "# A second study with more searched settings. `llama-c4 report` updates this file unless you edit it."
+DEEPER_STUDY = "deeper"
+"""The stem of the deeper study's file, and the suffix of its name and folder."""
+_HEADER = "# A deeper study with more searched settings. `llama-c4 report` updates this file unless you edit it."
 
 ArmSettings = Mapping[str, Mapping[str, Any]]
 """Arm → the result of `read_settings`."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class SecondStudy:
-    """What a second study would search.
+class DeeperStudy:
+    """What a deeper study would search.
 
     Attributes:
         stage: The first study's stage that it repeats.
@@ -50,7 +50,7 @@ class SecondStudy:
             the new seeds can serve again.
         settings: The settings of these runs.
         keys: All searched settings, starting with the first study's.
-        new_keys: The settings that only the second study searches. Without any, there is no second study.
+        new_keys: The settings that only the deeper study searches. Without any, there is no deeper study.
     """
 
     stage: str
@@ -60,8 +60,8 @@ class SecondStudy:
     new_keys: Sequence[str]
 
 
-def plan_second_study(results: TuningResults) -> SecondStudy | None:
-    """Choose the stage, arms and settings of the second study. Return None until the study has compared two arms."""
+def plan_deeper_study(results: TuningResults) -> DeeperStudy | None:
+    """Choose the stage, arms and settings of the deeper study. Return None until the study has compared two arms."""
     if not results.is_finished:
         return None
     study = results.study
@@ -81,7 +81,7 @@ def plan_second_study(results: TuningResults) -> SecondStudy | None:
     searchable = [key for key in candidates if explain_unsearchable(settings, key) is None]
     defining_keys = find_defining_keys(settings, old_keys, searchable)
     new_keys = sorted((key for key in searchable if key not in defining_keys), key=lambda key: not is_beta(key))
-    return SecondStudy(stage=stage, starts=starts, settings=settings, keys=[*old_keys, *new_keys], new_keys=new_keys)
+    return DeeperStudy(stage=stage, starts=starts, settings=settings, keys=[*old_keys, *new_keys], new_keys=new_keys)
 
 
 def _find_recommended_runs(tuning: Tuning, plan: Plan, stage: str) -> dict[str, RunKey]:
@@ -128,41 +128,41 @@ def list_hydra_overrides(study: ComposedStudy) -> list[str]:
     return overrides
 
 
-def name_second_study(study: ComposedStudy) -> str:
-    return f"{study.tuning.definition.name}-{SECOND_STUDY}"
+def name_deeper_study(study: ComposedStudy) -> str:
+    return f"{study.tuning.definition.name}-{DEEPER_STUDY}"
 
 
-def _list_start_overrides(study: ComposedStudy, second: SecondStudy, arm: str) -> list[str]:
+def _list_start_overrides(study: ComposedStudy, deeper: DeeperStudy, arm: str) -> list[str]:
     """List the overrides of an arm's recommended run, and its starts.
 
     They include what it has taken from the baseline, and its groups' scaled rates. Only its token count is derived
-    again, so that the second study can grow by a token budget.
+    again, so that the deeper study can grow by a token budget.
     """
     definition = study.tuning.definition
-    run_overrides = split_config_dirs(study.list_overrides(second.starts[arm]))[1]
+    run_overrides = split_config_dirs(study.list_overrides(deeper.starts[arm]))[1]
     overrides = [text for text in run_overrides if parse_key(text) not in (SEED_KEY, *PLAN_KEYS)]
-    given = [*definition.overrides, *definition.stages[second.stage].overrides, *definition.arms[arm]]
+    given = [*definition.overrides, *definition.stages[deeper.stage].overrides, *definition.arms[arm]]
     overrides += [text for text in split_config_dirs(given)[1] if parse_key(text) in PLAN_KEYS]
 
-    for key, value in read_class_defaults(study.templates[second.stage, arm]).items():
-        if key in second.new_keys or any(other.startswith(f"{key}.") for other in second.new_keys):
+    for key, value in read_class_defaults(study.templates[deeper.stage, arm]).items():
+        if key in deeper.new_keys or any(other.startswith(f"{key}.") for other in deeper.new_keys):
             overrides.append(format_override(key, value))
-    settings = second.settings[arm]
-    overrides += [format_override(key, settings[key]) for key in second.new_keys if key in settings]
+    settings = deeper.settings[arm]
+    overrides += [format_override(key, settings[key]) for key in deeper.new_keys if key in settings]
     config_dirs = split_config_dirs(definition.overrides)[0]  # they decide which overrides select a config file
     return list(split_config_dirs(deduplicate_overrides((*config_dirs, *overrides)))[1])
 
 
-def _build_tree(study: ComposedStudy, second: SecondStudy) -> dict[str, Any]:
-    """Build the entries of the second study's campaign file."""
+def _build_tree(study: ComposedStudy, deeper: DeeperStudy) -> dict[str, Any]:
+    """Build the entries of the deeper study's campaign file."""
     definition = study.tuning.definition
     first = definition.to_dict()
-    stage = first["stages"][second.stage]
-    runs = {arm: _list_start_overrides(study, second, arm) for arm in second.starts}
+    stage = first["stages"][deeper.stage]
+    runs = {arm: _list_start_overrides(study, deeper, arm) for arm in deeper.starts}
     baseline = next(iter(runs))
     common = []
     for text in runs[baseline]:
-        if all(text in overrides for overrides in runs.values()) and parse_key(text) not in second.keys:
+        if all(text in overrides for overrides in runs.values()) and parse_key(text) not in deeper.keys:
             common.append(text)
     of_size = [text for text in common if text in stage["overrides"]]
     of_all_runs = [text for text in common if text not in of_size]
@@ -170,26 +170,26 @@ def _build_tree(study: ComposedStudy, second: SecondStudy) -> dict[str, Any]:
 
     # The limits on the cost were chosen for fewer settings.
     search = {key: value for key, value in first["search"].items() if key not in ("budget", "predict", "rounds")}
-    search["keys"] = list(second.keys)
-    search["bounds"] = {key: bounds for key, bounds in search["bounds"].items() if key in second.keys}
-    search["seeds"] = list(definition.list_arms(second.stage)[baseline])
+    search["keys"] = list(deeper.keys)
+    search["bounds"] = {key: bounds for key, bounds in search["bounds"].items() if key in deeper.keys}
+    search["seeds"] = list(definition.list_arms(deeper.stage)[baseline])
     return {
-        "name": name_second_study(study),
+        "name": name_deeper_study(study),
         "overrides": [*split_config_dirs(definition.overrides)[0], *of_all_runs, *job_settings],
         "seeds": first["seeds"],
         "select_resources": first["select_resources"],
         "arms": {arm: [text for text in overrides if text not in common] for arm, overrides in runs.items()},
         "search": search,
-        "stages": {second.stage: {"overrides": of_size, "resources": stage["resources"]}},
+        "stages": {deeper.stage: {"overrides": of_size, "resources": stage["resources"]}},
     }
 
 
-def list_missing_arms(study: ComposedStudy, second: SecondStudy, stored: CampaignDefinition) -> list[str] | None:
-    """List the arms that a started second study lacks. Return None if it cannot take the place of a new one."""
-    tree = _build_tree(study, second)
-    if stored.search is None or stored.name != tree["name"] or next(iter(stored.stages)) != second.stage:
+def list_missing_arms(study: ComposedStudy, deeper: DeeperStudy, stored: CampaignDefinition) -> list[str] | None:
+    """List the arms that a started deeper study lacks. Return None if it cannot take the place of a new one."""
+    tree = _build_tree(study, deeper)
+    if stored.search is None or stored.name != tree["name"] or next(iter(stored.stages)) != deeper.stage:
         return None
-    searched_keys = {*second.keys, *stored.search.keys}
+    searched_keys = {*deeper.keys, *stored.search.keys}
 
     def select_recipe(*overrides: str) -> set[str]:
         _, texts = split_config_dirs(overrides)
@@ -198,51 +198,53 @@ def list_missing_arms(study: ComposedStudy, second: SecondStudy, stored: Campaig
         return {text for text in fixed if is_recipe_key(keys[text])}
 
     for arm in tree["arms"].keys() & stored.arms.keys():
-        recipe = select_recipe(*tree["overrides"], *tree["stages"][second.stage]["overrides"], *tree["arms"][arm])
-        if recipe != select_recipe(*stored.overrides, *stored.stages[second.stage].overrides, *stored.arms[arm]):
+        recipe = select_recipe(*tree["overrides"], *tree["stages"][deeper.stage]["overrides"], *tree["arms"][arm])
+        if recipe != select_recipe(*stored.overrides, *stored.stages[deeper.stage].overrides, *stored.arms[arm]):
             return None
     missing_arms = [arm for arm in tree["arms"] if arm not in stored.arms]
-    if missing_arms and searched_keys != set(second.keys):  # adding them would end the search of a setting
+    if missing_arms and searched_keys != set(deeper.keys):  # adding them would end the search of a setting
         return None
     return missing_arms
 
 
-def format_second_study(study: ComposedStudy, second: SecondStudy) -> str:
-    """Format the second study as a campaign file."""
-    return _add_header(write_tree(_build_tree(study, second)))
+def format_deeper_study(study: ComposedStudy, deeper: DeeperStudy) -> str:
+    """Format the deeper study as a campaign file."""
+    body = write_tree(_build_tree(study, deeper))
+    return f"{_HEADER} {_format_checksum(body)}\n{body}"
 
 
-def _add_header(body: str) -> str:
-    """Add a comment with a checksum, which reveals an edit."""
+def _format_checksum(body: str) -> str:
+    """Format the end of the file's first line, which reveals an edit of the other lines."""
     checksum = hashlib.sha256(body.encode()).hexdigest()[:8]
-    return f"{_HEADER} ({checksum})\n{body}"
+    return f"({checksum})"
 
 
-def locate_second_study(folder: Path) -> Path:
-    return folder / f"{SECOND_STUDY}.yaml"
+def locate_deeper_study(folder: Path) -> Path:
+    return folder / f"{DEEPER_STUDY}.yaml"
 
 
-def read_second_study(folder: Path) -> str | None:
-    """Read the text of the second study's file, or return None if there is none."""
-    path = locate_second_study(folder)
+def read_deeper_study(folder: Path) -> str | None:
+    """Read the text of the deeper study's file, or return None if there is none."""
+    path = locate_deeper_study(folder)
     return path.read_text(encoding="utf-8", errors="replace") if path.is_file() else None
 
 
 def is_edited(text: str) -> bool:
-    """Check whether the user has changed the second study's file."""
-    return text != _add_header(text.partition("\n")[2])
+    """Check whether the user has changed the deeper study's file."""
+    header, _, body = text.partition("\n")
+    return not header.endswith(_format_checksum(body))
 
 
-def store_second_study(results: TuningResults) -> None:
-    """Write the second study's file, or remove an outdated one. An edited file is the user's, and stays as it is."""
+def store_deeper_study(results: TuningResults) -> None:
+    """Write the deeper study's file, or remove an outdated one. An edited file is the user's, and stays as it is."""
     folder = results.study.folder
-    stored = read_second_study(folder)
+    stored = read_deeper_study(folder)
     if stored is not None and is_edited(stored):
         return
-    second = plan_second_study(results)
-    if second is None or not second.new_keys:
-        locate_second_study(folder).unlink(missing_ok=True)
+    deeper = plan_deeper_study(results)
+    if deeper is None or not deeper.new_keys:
+        locate_deeper_study(folder).unlink(missing_ok=True)
         return
-    text = format_second_study(results.study, second)
+    text = format_deeper_study(results.study, deeper)
     if text != stored:
-        write_text(locate_second_study(folder), text)
+        write_text(locate_deeper_study(folder), text)
