@@ -54,6 +54,7 @@ class Workload:
         runs: Stage → all candidate runs.
         outputs: The directory whose finished runs provide throughputs for the forecast.
         max_runs: Stage → maximum number of runs, if only some candidates are trained, or if each stands for several.
+        labels: Stage → its name in errors, if that is another.
         launcher: The launcher that would queue the jobs; None if this process would train them.
         arrays: The job arrays that the launcher would receive.
         trunks: The WSD trunks that the runs of a sweep or a single run would share.
@@ -64,6 +65,7 @@ class Workload:
     runs: Mapping[str, Sequence[PlannedJob]]
     outputs: Path
     max_runs: Mapping[str, int] = field(default_factory=dict)
+    labels: Mapping[str, str] = field(default_factory=dict)
     launcher: str | None = None
     arrays: Sequence[JobArray] = ()
     trunks: TrunkPlan | None = None
@@ -209,7 +211,8 @@ class Workload:
                     by_structure[key] = dry_run_startup(
                         state, inputs, is_local=self.is_local, is_queued=bool(self.launcher)
                     )
-                labelled_errors += [(f"{stage}: {run.label}", error) for error in by_structure[key]]
+                label = f"{self.labels.get(stage, stage)}: {run.label}"
+                labelled_errors += [(label, error) for error in by_structure[key]]
         num_runs = sum(map(len, self.pending.values()))
         if num_runs == 1:
             return [*errors, *(error for _, error in labelled_errors)]

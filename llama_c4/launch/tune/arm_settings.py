@@ -36,6 +36,12 @@ def describe_class_defaults(defaults: Mapping[str, Any]) -> list[str]:
     return notes
 
 
+def is_class_default(note: str) -> bool:
+    """Check whether a note is from `describe_class_defaults`."""
+    match = _DEFAULT_NOTE.fullmatch(note)
+    return match is not None and (match[1] == "betas" or is_beta(f"optim.{match[1]}"))
+
+
 def read_class_defaults(template: Template) -> dict[str, Any]:
     """Return key → value for the defaults that `describe_class_defaults` has noted."""
     defaults = {}

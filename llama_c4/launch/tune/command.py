@@ -14,7 +14,7 @@ from llama_c4.config.identity import recipe_identity
 from llama_c4.config.overrides.parser import read_overrides, split_override
 from llama_c4.config.yaml_io import write_tree
 from llama_c4.launch.campaign.commands import OUTPUTS_DIR
-from llama_c4.launch.campaign.paths import DEFINITION_FILE, REPORT_FILE
+from llama_c4.launch.campaign.paths import DEFINITION_FILE
 from llama_c4.launch.campaign.queued_jobs import lock_campaign
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.job_arrays import JobArray, JobStatus, load_cluster
@@ -24,11 +24,12 @@ from llama_c4.launch.tune.configure import ConfiguredStudy, configure_study
 from llama_c4.launch.tune.file_edits import describe_edits
 from llama_c4.launch.tune.forecast import Preview
 from llama_c4.launch.tune.progress import ProgressLogger, StudyProgress
-from llama_c4.launch.tune.report import print_results, store_results
+from llama_c4.launch.tune.report import print_summary, store_results
 from llama_c4.launch.tune.request import StudyRequest, parse_request
 from llama_c4.launch.tune.results import collect_results
 from llama_c4.launch.tune.reuse import CODE_CHANGE_KEY
 from llama_c4.launch.tune.rounds import build_arrays, read_assignments, read_queue
+from llama_c4.launch.tune.size_names import name_size, name_stage
 from llama_c4.launch.tune.storage import ComposedStudy, read_definition_file, read_study
 from llama_c4.launch.tune.submission import check_active_jobs, submit_study
 from llama_c4.log import get_logger
@@ -120,7 +121,8 @@ def run_study(
         return 0
     preview = Preview(configured, code_change)
     workload = preview.describe_workload(outputs)
-    forecasts = workload.forecast(rates, history={**read_throughputs(outputs), **read_throughputs(folder)})
+    history = {**read_throughputs(outputs), **read_throughputs(folder)}
+    forecasts = workload.forecast(_resolve_sizes(configured.study, rates), history=history)
     errors = [*preview.list_errors(), *collect_errors(lambda: check_active_jobs(configured, preview.reuse))]
     if dry_run:  # the errors are printed after the plan
         errors += workload.rehearse()
@@ -130,11 +132,8 @@ def run_study(
         if errors:
             raise ConfigError(*errors)
 
-    definition = configured.study.tuning.definition
-    place = "in this process" if configured.launcher == "debug" else f"on {configured.launcher}"
     show = print if dry_run else logger.info  # the plan is the result of a dry run
-    show(f"study {definition.name} in {folder}, {place}\n{preview.format_table(forecasts)}")
-    show("\n".join(map(escape_control_characters, preview.describe(forecasts))))
+    show("\n".join(map(escape_control_characters, _describe_plan(configured, preview, forecasts, dry_run=dry_run))))
     for warning in preview.list_warnings():
         logger.warning(escape_control_characters(warning))
     if not is_named and configured.stored is None and (related := _find_related_study(configured.study, outputs)):
@@ -144,11 +143,35 @@ def run_study(
         )
     if not dry_run:
         return continue_study(configured, preview, forecasts, accepts_code=code_change == "accept")
+    definition = configured.study.tuning.definition
     print(f"\n# The study as a file, which `llama-c4 campaign FILE` also runs:\n{_format_file(definition)}")
     print(f"nothing was written; without --dry-run the study is stored in {folder}")
     for message in errors:
         print(f"would be rejected: {message}")
     return 0
+
+
+def _resolve_sizes(study: ComposedStudy, rates: Sequence[str]) -> list[str]:
+    """Let `--rate` take a size's name in messages, such as `12k=NUMBER`, as well as its stage's."""
+    stages = {name_size(study, stage): stage for stage in study.tuning.ladder}
+    resolved = []
+    for text in rates:
+        name, _, number = text.rpartition("=")
+        resolved.append(f"{stages[name]}={number}" if name in stages else text)
+    return resolved
+
+
+def _describe_plan(
+    configured: ConfiguredStudy, preview: Preview, forecasts: Sequence[Forecast], *, dry_run: bool
+) -> list[str]:
+    """Format the lines of the plan. A study that is about to train in this process gets only a summary."""
+    study = configured.study
+    is_in_process = configured.launcher == "debug"
+    if is_in_process and not dry_run:
+        return [f"study in {study.folder}, in this process; --dry-run prints the full plan", *preview.summarize()]
+    place = "in this process" if is_in_process else f"on {configured.launcher}"
+    heading = f"study {study.tuning.definition.name} in {study.folder}, {place}"
+    return [heading, *preview.format_table(forecasts).splitlines(), *preview.describe(forecasts)]
 
 
 def continue_study(
@@ -165,6 +188,8 @@ def continue_study(
     folder = configured.study.folder
     launcher = configured.launcher
     resume_hint = f"repeat the command, or continue with `llama-c4 resume {quote_path(folder)}`"
+    if launcher == "debug" and preview.remaining:  # before the submission, which moves outdated runs aside
+        logger.info(preview.describe_training(forecasts))
     arrays = submit_study(configured, preview.reuse, forecasts, accepts_code=accepts_code)
     statuses: list[JobStatus] = []
     while arrays:
@@ -180,14 +205,13 @@ def continue_study(
     with lock_campaign(folder):
         results = collect_results(read_study(folder, allows_edits=True))
         store_results(results, creates_report=results.is_finished)
-    print_results(results)
     if results.study.edits:
         logger.warning(describe_edits(folder, results.study.edits))
+    print_summary(results)
     if results.is_finished:
-        logger.info(f"the report with the figures is {quote_path(folder / REPORT_FILE)}")
         last_rows = {row.arm: row for row in results.rows if row.arm in configured.arms}
-        missing = [f"{row.arm} at {row.stage}" for row in last_rows.values() if row.loss is None]
-        if missing:
+        empty_rows = [row for row in last_rows.values() if row.loss is None]
+        if missing := [f"{row.arm} at {name_stage(results.study, row.stage)}" for row in empty_rows]:
             raise TrainingError(
                 f"{folder}: no result for {escape_control_characters(', '.join(missing))}, because runs have failed or "
                 f"diverged. See `llama-c4 report {quote_path(folder)}`."
@@ -211,10 +235,8 @@ def continue_study(
 def _follow_runs(folder: Path, arrays: Sequence[JobArray], launcher: str) -> list[JobStatus]:
     """Wait for the jobs if they need this process, and log each run that ends; see `submit_and_wait`."""
     progress_logger = ProgressLogger(read_study(folder, allows_edits=True))
-    remaining = progress_logger.describe_remaining()
-    if launcher == "debug":
-        logger.info(f"training {remaining}; each writes its details to the run.log in its folder")
-    else:
+    if launcher != "debug":
+        remaining = progress_logger.describe_remaining()
         watch = f"llama-c4 status {quote_path(folder)} --watch"
         logger.info(f"{remaining} to train on {launcher}; follow them with `{watch}`")
     statuses = load_cluster(launcher).read_statuses(folder, arrays)

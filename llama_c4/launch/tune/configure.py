@@ -28,6 +28,7 @@ from llama_c4.launch.tune.ledger import derive_plan, read_ledger
 from llama_c4.launch.tune.planner import Outcomes, RunKey, Stage, Tuning
 from llama_c4.launch.tune.request import StudyRequest
 from llama_c4.launch.tune.rounds import Queue, read_queue
+from llama_c4.launch.tune.size_names import is_numbered
 from llama_c4.launch.tune.storage import ComposedStudy, Correction, read_definition_file, read_study
 from llama_c4.launch.tune.templates import LONG_CHANGE
 from llama_c4.run.hydra.settings import check_jobs, is_job_setting
@@ -214,7 +215,7 @@ def _compose_starts(
             if arm not in arms:
                 axes[arm] = stored_axes[arm]
                 continue
-            with label_errors(f"{arm} at {stage}"):
+            with label_errors(_label_arm(definition, stage, arm)):
                 first_template = stored.templates.get((stored.tuning.ladder[0], arm)) if stored else None
                 run = composer.compose_arm(arm, starts[stage].get(baseline), first_template)
                 if arm not in lattices:
@@ -227,6 +228,14 @@ def _compose_starts(
         stages[stage] = Stage(parameters, tokens, axes)
     check_sizes(all_runs, lambda: stored is not None)
     return starts, stages
+
+
+def _label_arm(definition: CampaignDefinition, stage: str, arm: str) -> str:
+    """Name an arm at a stage that is not composed yet, by what the user has typed."""
+    if not is_numbered(definition.find_size(stage)):
+        return f"{arm} at {stage}"
+    overrides = definition.stages[stage].overrides
+    return f"{arm} with {' '.join(overrides)}" if overrides else arm
 
 
 def _check_keys_are_used(
@@ -266,7 +275,7 @@ def _compose_templates(
             old = templates.get((name, arm))
             seeds = tuning.list_seeds(name, arm, "confirm")
             has_long = bool(tuning.list_seeds(name, arm, "long")) or (old is not None and LONG_CHANGE in old.changes)
-            with label_errors(f"{arm} at {name}"):
+            with label_errors(_label_arm(tuning.definition, name, arm)):
                 template, axes[arm] = composers[name].compose_template(
                     start, axes[arm], seeds, has_long=has_long, hydra_settings=job.settings
                 )

@@ -16,6 +16,7 @@ from llama_c4.launch.tune.arm_settings import join_words
 from llama_c4.launch.tune.planner import RunKey, find_unbracketed_search
 from llama_c4.launch.tune.request import SIZE_KEYS, parse_key, spell_arm
 from llama_c4.launch.tune.results import TuningResults
+from llama_c4.launch.tune.size_names import name_stage
 from llama_c4.launch.tune.tables import Names, select_verdict_rows
 from llama_c4.launch.tune.templates import name_change
 from llama_c4.studies.ladder_search import DEFAULT_SPAN, Axis, Candidate, SizeResult
@@ -70,14 +71,14 @@ def describe_continuation(results: TuningResults, names: Names, folder: Path) ->
         remedy.raises_budget = True
     if not sentences:
         return []
-    text = " ".join(sentences)
+    causes = [Advice(sentence) for sentence in sentences]
     command = _format_command(results, remedy, folder)
     if not command:
-        return [Advice(text)]
+        return causes
     if folder == results.study.folder and not os.access(folder, os.W_OK):
-        return [Advice(f"{text} For the command that continues, run `llama-c4 report` on a writable copy.")]
-    action = "After fixing the error, continue" if remedy.retries else "Continue"
-    return [Advice(f"{text} {action} with:", command)]
+        return [*causes, Advice("For the command that continues, run `llama-c4 report` on a writable copy.")]
+    action = "fix the error, and continue" if remedy.retries else "continue"
+    return [*causes, Advice(f"Next step: {action} the search:", command)]
 
 
 def _list_deciding_searches(results: TuningResults) -> list[tuple[str, str]]:
@@ -112,7 +113,8 @@ def _add_remedy(remedy: _Remedy, results: TuningResults, stage: str, arm: str, k
         if _needs_other_start(results, arm, key):
             remedy.moved_arms.add(arm)
             return "the rounds ran out"
-        return f"the rounds ran out at {stage}, so only a study that starts from its best settings there can continue"
+        size = name_stage(results.study, stage)
+        return f"the rounds ran out at {size}, so only a study that starts from its best settings there can continue"
 
     (seed,) = results.tuning.list_seeds(stage, arm, "tuning")
     outcomes = results.ledger.collect_outcomes(with_retried=True)

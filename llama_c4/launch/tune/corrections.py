@@ -29,6 +29,7 @@ from llama_c4.launch.tasks import measure_size
 from llama_c4.launch.tune.arms import DATA_KEYS, TOKEN_TOLERANCE, StageComposer
 from llama_c4.launch.tune.file_edits import format_listing
 from llama_c4.launch.tune.growth import NEW_FOLDER_HINT
+from llama_c4.launch.tune.size_names import name_stage
 from llama_c4.launch.tune.storage import ComposedStudy, Correction, format_corrections, list_removals
 from llama_c4.launch.tune.templates import BUDGET_KEYS, Template, name_change
 from llama_c4.run.sources.legacy import warn_of_reset_settings
@@ -127,7 +128,8 @@ class CorrectionFinder:
                 )
         if lines:
             raise ConfigError(
-                f"{self._stored.folder} has trained {arm} at {stage} with other settings (stored → new):"
+                f"{self._stored.folder} has trained {arm} at {name_stage(self._stored, stage)} with other settings "
+                "(stored → new):"
                 f"{format_listing(lines)}\n{hint} {NEW_FOLDER_HINT}."
             )
 

@@ -12,6 +12,7 @@ from llama_c4.config.formatting import format_count, format_duration
 from llama_c4.launch.campaign.driver import has_other_tokens
 from llama_c4.launch.job_arrays import JobArray
 from llama_c4.launch.sweeps.cost_forecast import Forecast, format_device_hours, format_forecast
+from llama_c4.launch.tune.arm_settings import is_class_default
 from llama_c4.launch.tune.configure import ConfiguredStudy
 from llama_c4.launch.tune.growth import NEW_FOLDER_HINT
 from llama_c4.launch.tune.ladder_settings import (
@@ -23,8 +24,10 @@ from llama_c4.launch.tune.ledger import Ledger, derive_plan, read_ledger, recove
 from llama_c4.launch.tune.mixed_arms import list_mixed_arm_warnings
 from llama_c4.launch.tune.planner import ROLES, Remaining, Tuning, list_remaining
 from llama_c4.launch.tune.progress import PURPOSES
+from llama_c4.launch.tune.request import DEFAULT_ARM
 from llama_c4.launch.tune.reuse import plan_reuse
 from llama_c4.launch.tune.rounds import REPORT_CALL, TRAIN_CALL, read_stage_resources
+from llama_c4.launch.tune.size_names import name_stage
 from llama_c4.launch.tune.storage import ComposedStudy, format_corrections
 from llama_c4.launch.tune.templates import LONG_CHANGE, name_group
 from llama_c4.launch.workload import Workload
@@ -33,6 +36,8 @@ from llama_c4.run.state import RunState
 from llama_c4.run.sweep import Job
 from llama_c4.runtime.user_code.main_module import MAIN
 from llama_c4.studies.results.run_summary import read_run
+
+_UNEQUAL_SEARCHES = "note: the arms search different numbers of settings, which favors those with more."
 
 
 class Preview:
@@ -94,8 +99,14 @@ class Preview:
         if arrays and study.tuning.definition.select_resources:
             resources = read_stage_resources(study.tuning, launcher, None)
             arrays.append(JobArray(name="@report", num_jobs=1, call=REPORT_CALL, resources=resources))
+        labels = {group: name_stage(study, stage) for group, stage in stages.items()}
         return Workload(
-            runs=runs, max_runs=max_runs, outputs=outputs, launcher=launcher if arrays else None, arrays=arrays
+            runs=runs,
+            max_runs=max_runs,
+            labels=labels,
+            outputs=outputs,
+            launcher=launcher if arrays else None,
+            arrays=arrays,
         )
 
     def list_errors(self) -> list[str]:
@@ -168,24 +179,66 @@ class Preview:
         named = []
         for forecast in forecasts:
             work = work_by_group[forecast.stage]
-            named.append(replace(forecast, stage=work.stage, purpose=PURPOSES[work.role]))
+            size = name_stage(self._configured.study, work.stage)
+            named.append(replace(forecast, stage=size, purpose=PURPOSES[work.role]))
         return format_forecast(named, first_columns=("size", "most runs"))
 
     def describe(self, forecasts: Sequence[Forecast]) -> list[str]:
         """Format what the arms search and vary, what is reused, and the range of the remaining cost."""
         study = self._configured.study
-        stored = self._configured.stored
-        lines = [*_describe_arms(study, {work.arm for work in self.remaining}), *self._configured.notes]
+        lines = _describe_arms(study, {work.arm for work in self.remaining})
         if self.remaining:
             lines += _describe_ladder(study)
+        lines += self._describe_reuse()
+        if self.remaining:
+            lines += _describe_cost(study, self.remaining, forecasts)
+        return lines
+
+    def summarize(self) -> list[str]:
+        """Format where the new arms start, what may make the comparison unfair, and what is reused."""
+        study = self._configured.study
+        stored = self._configured.stored
+        old_arms = stored.tuning.definition.arms if stored else {}
+        lines = []
+        for arm in study.tuning.definition.arms:
+            if arm not in old_arms:
+                lines += _summarize_arm(study, arm)
+        if self.remaining and _has_unequal_searches(study.tuning):
+            lines.append(_UNEQUAL_SEARCHES)
+        if self.remaining and (settings := list_ladder_settings(study)):
+            keys = dict.fromkeys(setting.key for setting in settings)
+            lines.append(f"note: the sizes also differ in {', '.join(keys)}")
+        return [*lines, *self._describe_reuse()]
+
+    def describe_training(self, forecasts: Sequence[Forecast]) -> str:
+        """Format the number of runs that the progress lines start from, and the time if it can be estimated."""
+        num_runs = len({self._ledger.names[key] for key in self._plan.next_runs})
+        for work in self.remaining:
+            if not self._plan.select_runs(work.stage, work.arm, work.role):
+                num_runs += work.least
+        count = format_count(num_runs, "run")
+        if any(self._plan.is_searching(work.stage, work.arm) for work in self.remaining):
+            count = f"about {count}, or more if an optimum is far from its start"
+        time_range = _describe_time_range(self._configured.study.tuning, self.remaining, forecasts)
+        if not time_range:
+            return f"training {count}"
+        hardware = " on a GH200" if any(forecast.is_published for forecast in forecasts) else ""
+        return f"training {count} ({time_range}{hardware})"
+
+    def _describe_reuse(self) -> list[str]:
+        """Format what a command takes from the stored study, and what it changes."""
+        study = self._configured.study
+        stored = self._configured.stored
+        lines = list(self._configured.notes)
         if stored is not None:
             lines += [f"changes {line}" for line in format_corrections(self._configured.new_corrections)]
             lines.append(f"reuses: {format_count(len(self._reused), 'run')}")
             for name, stage in stored.tuning.stages.items():
                 confidence = study.tuning.stages[name].confidence
                 if confidence != stage.confidence:
+                    size = name_stage(study, name)
                     lines.append(
-                        f"note: {name} gets more seeds after its result is known, so its CIs become {confidence:.0%}"
+                        f"note: {size} gets more seeds after its result is known, so its CIs become {confidence:.0%}"
                     )
         if self.reuse.restarted_arms:
             lines.append(f"restarts: {', '.join(self.reuse.restarted_arms)}, whose code has changed")
@@ -196,8 +249,6 @@ class Preview:
             )
         if self._superseded:
             lines.append(f"supersedes: {format_count(len(self._superseded), 'run')}, whose folders are kept")
-        if self.remaining:
-            lines += _describe_cost(study.tuning, self.remaining, forecasts)
         return lines
 
 
@@ -209,26 +260,45 @@ def _describe_arms(study: ComposedStudy, arms: set[str]) -> list[str]:
         if arm not in arms:
             continue
         ranges = [f"{a.key} from {a.start:g}, within [{a.values[0]:g}, {a.values[-1]:g}]" for a in axes]
-        label = f"{arm} (baseline)" if arm == tuning.baseline else arm
-        lines.append(f"arm {label}: searches {'; '.join(ranges)}")
+        lines.append(f"arm {_label_arm(tuning, arm)}: searches {'; '.join(ranges)}")
         lines += [f"  {line}" for line in (*study.list_notes(arm), *study.list_differences(arm))]
-    key_sets = [{axis.key for axis in axes} for axes in axes_by_arm.values()]
-    fewest = min(key_sets, key=len)
-    most = max(key_sets, key=len)
-    if len(fewest) < len(most):
-        note = "note: the arms search different numbers of settings, which favors those with more."
-        if fewest < most:
+    if _has_unequal_searches(tuning):
+        note = _UNEQUAL_SEARCHES
+        key_sets = _list_key_sets(tuning)
+        if min(key_sets, key=len) < max(key_sets, key=len):
             example = "--search optim.lr,optim.beta2,optim.betas.1"
             note += f" If an arm has a setting under another key, search both, as in {example}."
         lines.append(note)
     return lines
 
 
+def _summarize_arm(study: ComposedStudy, arm: str) -> list[str]:
+    """Format an arm's start, and the settings that the study has chosen for it or that need the user's attention."""
+    tuning = study.tuning
+    starts = [f"{axis.key}={axis.start:g}" for axis in tuning.stages[tuning.ladder[0]].axes[arm]]
+    notes = [f"  {note}" for note in study.list_notes(arm) if not is_class_default(note)]
+    return [f"{_label_arm(tuning, arm)}: searches from {' '.join(starts)}", *notes]
+
+
+def _label_arm(tuning: Tuning, arm: str) -> str:
+    return f"{arm} (baseline)" if arm == tuning.baseline and arm != DEFAULT_ARM else arm
+
+
+def _list_key_sets(tuning: Tuning) -> list[set[str]]:
+    """List the settings that each arm searches."""
+    return [{axis.key for axis in axes} for axes in tuning.stages[tuning.ladder[0]].axes.values()]
+
+
+def _has_unequal_searches(tuning: Tuning) -> bool:
+    return len({len(keys) for keys in _list_key_sets(tuning)}) > 1
+
+
 def _describe_ladder(study: ComposedStudy) -> list[str]:
     settings = list_ladder_settings(study)
     if not settings:
         return []
-    lines = [f"the sizes {', '.join(study.tuning.ladder)} also differ in"]
+    sizes = [name_stage(study, size) for size in study.tuning.ladder]
+    lines = [f"the sizes {', '.join(sizes)} also differ in"]
     lines += [f"  {line}" for line in describe_ladder_settings(settings)]
     shared, arm_options = list_equalizing_arguments(study, settings)
     lines.append("to hold these equal in a new study")
@@ -239,13 +309,14 @@ def _describe_ladder(study: ComposedStudy) -> list[str]:
     return lines
 
 
-def _describe_cost(tuning: Tuning, remaining: Sequence[Remaining], forecasts: Sequence[Forecast]) -> list[str]:
+def _describe_cost(study: ComposedStudy, remaining: Sequence[Remaining], forecasts: Sequence[Forecast]) -> list[str]:
+    tuning = study.tuning
     stages_by_arm: dict[str, dict[str, None]] = {}
     lowest = 0.0
     confirmation = 0.0
     searches = dict.fromkeys(tuning.definition.arms, 0.0)
     for work in remaining:
-        stages_by_arm.setdefault(work.arm, {})[work.stage] = None
+        stages_by_arm.setdefault(work.arm, {})[name_stage(study, work.stage)] = None
         run_cost = tuning.compute_run_cost(work.stage, work.role)
         lowest += run_cost * work.least
         if work.role == "tuning":
@@ -254,7 +325,7 @@ def _describe_cost(tuning: Tuning, remaining: Sequence[Remaining], forecasts: Se
             confirmation += run_cost * sum(work.round_sizes)
     highest = confirmation + sum(min(cost, tuning.search_budget) for cost in searches.values())
 
-    largest = tuning.ladder[-1]
+    largest = name_stage(study, tuning.ladder[-1])
     cost_range = _format_range(f"{lowest:.1f}", f"{highest:.1f}")
     cost = f"{cost_range} runs of {largest}"
     if time_range := _describe_time_range(tuning, remaining, forecasts):

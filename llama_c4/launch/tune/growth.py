@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -26,6 +25,7 @@ from llama_c4.launch.tune.request import (
     spell_arm,
     to_name,
 )
+from llama_c4.launch.tune.size_names import is_numbered
 from llama_c4.launch.tune.templates import BUDGET_KEYS, is_group_rate
 from llama_c4.run.compose import compose_config
 from llama_c4.studies.results.run_summary import is_recipe_key
@@ -35,7 +35,6 @@ TUNING_SEED = 42
 NEW_FOLDER_HINT = "start another study in a new --folder"
 _OPTIMIZER_KEYS = ("optim", "optim._target_")
 _BUDGET_UNITS = dict(zip(BUDGET_KEYS, ("tpp", "tokens", "updates"), strict=True))
-_NUMBERED_SIZE = re.compile(r"size-\d+")
 Item = TypeVar("Item")
 
 
@@ -230,8 +229,7 @@ class Growth:
                 self._stages["size-1"] = {"overrides": []}
             return {name: {} for name in self._list_sizes()}
         baseline = next(iter(self._arms.values()))
-        # A numbered name only reflects the position in the command.
-        known = {name: name for name in requested if name in self._stages and not _NUMBERED_SIZE.fullmatch(name)}
+        known = {name: name for name in requested if name in self._stages and not is_numbered(name)}
         new_overrides = {name: stage["overrides"] for name, stage in requested.items()}
         stored_overrides = {name: stage["overrides"] for name, stage in self._stages.items()}
         names = _match(new_overrides, stored_overrides, known, lambda overrides: self._identify(overrides, baseline))

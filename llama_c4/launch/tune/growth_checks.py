@@ -73,7 +73,7 @@ def _check_new_stages(stored: Tuning, outcomes: Outcomes, definition: CampaignDe
     if is_binding and definition.search.budget is not None:
         raise ConfigError(
             f"--budget {stored.search.budget:g} has cut a search short, and it counts runs of the largest size. Adding "
-            f"{new_sizes[0]} would therefore change finished searches. First repeat the command without that size and "
+            "a size would therefore change finished searches. First repeat the command without that size and "
             "with a higher --budget, or lift the limit with --budget inf."
         )
 
@@ -102,7 +102,7 @@ def check_stage_order(definition: CampaignDefinition, stages: Mapping[str, Stage
             continue
         hint = _LARGER_ONLY_HINT if is_started else "List the sizes and token budgets in ascending order"
         overrides = " ".join(definition.stages[name].overrides)
-        raise ConfigError(f"{overrides} has {own_count:,} {unit}, and {ancestors[-1]} has {previous_count:,}. {hint}.")
+        raise ConfigError(f"{overrides} has {own_count:,} {unit}, but follows one with {previous_count:,}. {hint}.")
 
 
 def _compute_slack(tuning: Tuning, arm: str) -> float:

@@ -13,6 +13,7 @@ from llama_c4.launch.entry import train_slot
 from llama_c4.launch.paths import JobPaths, count_planned_jobs
 from llama_c4.launch.tune.report import store_results
 from llama_c4.launch.tune.results import collect_results
+from llama_c4.launch.tune.size_names import name_stage
 from llama_c4.launch.tune.step import advance
 from llama_c4.launch.tune.storage import read_study
 from llama_c4.storage.metrics.console import label_warnings
@@ -44,7 +45,9 @@ def _label_warnings(folder: Path, round_name: str, index: int) -> AbstractContex
     run = planned[index]
     settings = dict(run.recipe)
     arm = str(settings.pop("arm", ""))
-    size = round_name.partition("@")[0]
+    study = read_study(folder, allows_edits=True)
+    stage = round_name.partition("@")[0]
+    size = name_stage(study, stage) if stage in study.tuning.stages else stage  # the user may have removed it
     parts = [f"{arm} at {size}", *(f"{key}={format_setting(value)}" for key, value in settings.items())]
     return label_warnings(", ".join([*parts, f"seed {run.seed}"]), group=arm)
 

@@ -12,7 +12,7 @@ from statistics import fmean
 
 from llama_c4.config.conf_files import split_config_dirs
 from llama_c4.config.errors import UserError
-from llama_c4.config.formatting import format_compact, format_duration, quote_path
+from llama_c4.config.formatting import format_duration, quote_path
 from llama_c4.config.overrides.parser import split_override
 from llama_c4.launch.campaign.definition import load_definition
 from llama_c4.launch.campaign.paths import DEFINITION_FILE
@@ -35,7 +35,7 @@ from llama_c4.launch.tune.deeper_study import (
 from llama_c4.launch.tune.planner import LONG_FACTOR, Tuning
 from llama_c4.launch.tune.results import TuningResults, read_runs
 from llama_c4.launch.tune.storage import ComposedStudy
-from llama_c4.launch.tune.tables import Names
+from llama_c4.launch.tune.tables import Names, describe_stage
 from llama_c4.run.hydra.settings import is_job_setting
 
 RUNS_PER_SETTING = 5.5
@@ -43,31 +43,32 @@ RUNS_PER_SETTING = 5.5
 _FOLDER_PLACEHOLDER = Path("STUDY")
 
 
-def describe_next_step(results: TuningResults, names: Names, *, hides_folder: bool = False) -> list[Advice]:
-    """Describe what could reverse a study's verdicts, and how to find out.
+def describe_next_step(
+    results: TuningResults, names: Names, *, is_brief: bool = False, hides_folder: bool = False
+) -> list[Advice]:
+    """Describe what could reverse a study's verdicts, and how to find out. Any command comes last.
 
     Args:
+        is_brief: Omit the settings that no command would tune.
         hides_folder: Call the study's folder STUDY, for a report that others read.
     """
     folder = _FOLDER_PLACEHOLDER if hides_folder else results.study.folder
-    continuation = describe_continuation(results, names, folder)
-    if any(advice.command for advice in continuation):  # a deeper study would start from poor settings
-        return continuation
-    return [*continuation, *_describe_deeper_study(results, names, hides_folder=hides_folder)]
-
-
-def _describe_deeper_study(results: TuningResults, names: Names, *, hides_folder: bool) -> list[Advice]:
+    advice = describe_continuation(results, names, folder)
+    if any(part.command for part in advice):  # a deeper study would start from poor settings
+        return advice
     deeper = plan_deeper_study(results)
     if deeper is None:
-        return []
-    untuned = "; ".join(_list_untuned(results, deeper, names))
+        return advice
+
+    untuned = "" if is_brief else "; ".join(_list_untuned(results, deeper, names))
     if not deeper.new_keys:
-        return [Advice(f"Among the untuned settings that can reverse a verdict: {untuned}.")] if untuned else []
-    warning = f"Tuning the {join_words(name_kinds(deeper.new_keys))} can reverse a verdict."
-    offer = _offer_deeper_study(results, deeper, hides_folder=hides_folder)
-    advice = [offer._replace(text=f"{warning} {offer.text}")]
+        if untuned:
+            advice.append(Advice(f"Among the untuned settings that can reverse a verdict: {untuned}."))
+        return advice
     if untuned and not _has_edited_file(results.study):
-        advice.append(Advice(f"Among the settings that then stay untuned: {untuned}."))
+        advice.append(Advice(f"Among the settings that even the deeper study leaves untuned: {untuned}."))
+    advice.append(Advice(f"Tuning the {join_words(name_kinds(deeper.new_keys))} can reverse a verdict."))
+    advice.append(_offer_deeper_study(results, deeper, hides_folder=hides_folder))
     return advice
 
 
@@ -89,19 +90,19 @@ def _offer_deeper_study(results: TuningResults, deeper: DeeperStudy, *, hides_fo
     command = " ".join([*arguments, *map(shlex.quote, _list_launcher_arguments(study))])
 
     if _has_edited_file(study):
-        return Advice(f"To run your edited {file.name} (--dry-run shows the cost; delete it for a new one):", command)
+        text = f"Next step: run your edited {file.name} (--dry-run shows the cost; delete it for a new one):"
+        return Advice(text, command)
     if read_deeper_study(study.folder) != format_deeper_study(study, deeper):
         return Advice(
-            "For the command that tunes them, run `llama-c4 report` on the whole study, in a writable folder."
+            "For the deeper study that does so, run `llama-c4 report` on the whole study in a writable folder."
         )
     if missing_arms == []:  # the file would undo any corrections of the deeper study
-        return Advice("To continue the study that tunes them:", f"llama-c4 tune --folder {quote_path(folder)}")
+        return Advice("Next step: continue the deeper study:", f"llama-c4 tune --folder {quote_path(folder)}")
     if missing_arms:
-        scope = f"To add {join_words(missing_arms)} to the study that tunes them"
-        return Advice(f"{scope} ({_describe_cost(results, deeper, missing_arms)}):", command)
-    return Advice(
-        f"To tune them {_describe_scope(results, deeper)} ({_describe_cost(results, deeper, deeper.starts)}):", command
-    )
+        cost = _describe_cost(results, deeper, missing_arms)
+        return Advice(f"Next step: add {join_words(missing_arms)} to the deeper study ({cost}):", command)
+    cost = _describe_cost(results, deeper, deeper.starts)
+    return Advice(f"Next step: tune them in a deeper study {_describe_scope(results, deeper)} ({cost}):", command)
 
 
 def _choose_folder(study: ComposedStudy, deeper: DeeperStudy) -> tuple[Path, list[str] | None]:
@@ -134,12 +135,8 @@ def _list_launcher_arguments(study: ComposedStudy) -> list[str]:
 
 
 def _describe_scope(results: TuningResults, deeper: DeeperStudy) -> str:
-    tuning = results.tuning
-    stage = tuning.stages[deeper.stage]
-    scope = f"at {format_compact(stage.parameters)} parameters"
-    if len(tuning.stages) > len(tuning.ladder):
-        scope += f" and {format_compact(stage.tokens)} tokens"
-    if omitted := [arm for arm in tuning.definition.arms if arm not in deeper.starts]:
+    scope = f"at {describe_stage(results, deeper.stage)}"
+    if omitted := [arm for arm in results.tuning.definition.arms if arm not in deeper.starts]:
         scope += f", without {join_words(omitted)}"
     return scope
 
@@ -178,7 +175,7 @@ def _describe_cost(results: TuningResults, deeper: DeeperStudy, arms: Collection
         return f"{cost}, {format_device_hours(gpu_seconds / 3600)} GPU-hours"
     if seconds >= 60:
         seconds = 60 * round(seconds / 60)
-    return f"{cost}, {format_duration(seconds).removesuffix(' 0 s')} if they train one at a time"
+    return f"{cost}, {format_duration(seconds).removesuffix(' 0 s')} in total"
 
 
 def _list_untuned(results: TuningResults, deeper: DeeperStudy, names: Names) -> list[str]:

@@ -21,6 +21,7 @@ from llama_c4.launch.tasks import Task
 from llama_c4.launch.time_left import estimate_seconds_left
 from llama_c4.launch.tune.ledger import derive_plan, read_ledger
 from llama_c4.launch.tune.planner import LONG_FACTOR, Outcome, Role, RunKey, list_remaining
+from llama_c4.launch.tune.size_names import name_stage
 from llama_c4.launch.tune.storage import ComposedStudy
 from llama_c4.log import get_logger
 from llama_c4.studies.results.run_summary import RunSummary, read_run
@@ -65,7 +66,8 @@ class StudyProgress:
             tasks.append(Task(name, state, run_dir.resolve() if run_dir else None, self._measure(key.stage, key.role)))
         for work in list_remaining(self.study.tuning, self.plan):
             if not self.plan.select_runs(work.stage, work.arm, work.role):
-                task = Task(f"{work.arm} at {work.stage}", waiting_state, size=self._measure(work.stage, work.role))
+                label = f"{work.arm} at {name_stage(self.study, work.stage)}"
+                task = Task(label, waiting_state, size=self._measure(work.stage, work.role))
                 tasks += [task] * work.least
         return tasks
 
@@ -83,7 +85,8 @@ class StudyProgress:
     def describe_run(self, name: str) -> str:
         """Format a run's arm, size, settings and purpose, as in `muon at 20m, optim.lr=0.02, seed 1`."""
         key = self.keys[name]
-        parts = [f"{key.arm} at {key.stage}", *(f"{setting}={value:g}" for setting, value in key.values)]
+        parts = [f"{key.arm} at {name_stage(self.study, key.stage)}"]
+        parts += [f"{setting}={value:g}" for setting, value in key.values]
         parts.append(f"seed {key.seed}" if key.role == "confirm" else PURPOSES[key.role])
         return ", ".join(parts)
 
@@ -98,7 +101,7 @@ class StudyProgress:
                 loss, arm, num_seeds = min(means)
                 best = "best so far" if self.plan.next_runs else "best"
                 seeds = format_count(num_seeds, "new seed")
-                return [f"{best} at {stage}: {format_loss(loss)} ({arm}, mean of {seeds})"]
+                return [f"{best} at {name_stage(self.study, stage)}: {format_loss(loss)} ({arm}, mean of {seeds})"]
         return []
 
     def _list_confirmed_losses(self, stage: str, arm: str) -> list[list[float]]:
@@ -154,7 +157,8 @@ class StudyProgress:
         else:
             state = "done" if new_seed_runs else "no finite loss"
         name = escape_control_characters(arm)
-        return stage, name, format_ended(tuning_runs), format_ended(new_seed_runs), format_ended(long_runs), state
+        size = name_stage(self.study, stage)
+        return size, name, format_ended(tuning_runs), format_ended(new_seed_runs), format_ended(long_runs), state
 
 
 def describe_ended_runs(before: StudyProgress, after: StudyProgress, seconds_left: float | None) -> list[str]:

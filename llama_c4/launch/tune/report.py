@@ -8,19 +8,27 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from llama_c4.config.formatting import escape_control_characters, format_count
+from llama_c4.config.formatting import escape_control_characters, format_count, quote_path
 from llama_c4.launch.campaign.paths import COMPARISON_FILE, PRESETS_FOLDER, REPORT_FILE
 from llama_c4.launch.campaign.presets import format_preset
 from llama_c4.launch.campaign.queued_jobs import lock_campaign
 from llama_c4.launch.campaign.results import write_comparison
+from llama_c4.launch.tune.continuation import Advice
 from llama_c4.launch.tune.deeper_study import store_deeper_study
 from llama_c4.launch.tune.ledger import write_ledger
 from llama_c4.launch.tune.next_step import describe_next_step
 from llama_c4.launch.tune.planner import RunKey
-from llama_c4.launch.tune.result_table import build_csv_table, build_results_table
+from llama_c4.launch.tune.result_table import build_csv_table, build_results_table, build_summary_table
 from llama_c4.launch.tune.results import TuningResults, collect_results, read_runs, results_to_json
+from llama_c4.launch.tune.size_names import name_stage
 from llama_c4.launch.tune.storage import read_study
-from llama_c4.launch.tune.tables import build_tuning_table, describe_verdicts, list_warnings, name_arms
+from llama_c4.launch.tune.tables import (
+    build_tuning_table,
+    describe_evidence,
+    describe_verdicts,
+    list_warnings,
+    name_arms,
+)
 from llama_c4.runtime.atomic_io import format_strict_json, move_aside
 from llama_c4.storage.checkpoint.run_folder import OLD_LABEL
 from llama_c4.storage.metrics import records
@@ -66,7 +74,8 @@ def store_results(results: TuningResults, *, creates_report: bool = False) -> No
             continue
         key = row.runs[0]
         arm_name = row.arm if row.arm.isidentifier() else f"arm-{arms.index(row.arm)}"
-        comment = f"Study {study.tuning.definition.name}: {row.arm} at {row.stage}, {row.loss} nats on new seeds."
+        size = name_stage(study, row.stage)
+        comment = f"Study {study.tuning.definition.name}: {row.arm} at {size}, {row.loss} nats on new seeds."
         presets[f"{row.stage}-{arm_name}"] = format_preset(
             study.build_config(key), study.list_overrides(key), comment=comment
         )
@@ -97,12 +106,30 @@ def print_results(results: TuningResults, *, labels: Sequence[str] = (), table_f
     for table in (build_tuning_table(results, names), build_results_table(results, names)):
         if table.rows:
             print(render_wrapped(table), end="\n\n")
-    for line in (*list_warnings(results), *describe_verdicts(results, names)):
+    _print_lines([*describe_evidence(results, names), *list_warnings(results), *describe_verdicts(results, names)])
+    _print_advice(describe_next_step(results, names))
+
+
+def print_summary(results: TuningResults) -> None:
+    """Print what ends a study's output: the table, the warnings, the verdicts and the next step."""
+    names = name_arms(results, labels=())
+    print(f"\n{render_wrapped(build_summary_table(results, names))}\n")
+    _print_lines([*list_warnings(results), *describe_verdicts(results, names)])
+    if results.is_finished:
+        _print_lines([f"Figures, times and notes: {quote_path(results.study.folder / REPORT_FILE)}"])
+    if advice := describe_next_step(results, names, is_brief=True):
+        print()
+        _print_advice(advice)
+
+
+def _print_advice(advice: Sequence[Advice]) -> None:
+    for text, command in advice:
+        _print_lines([text, f"  {command}"] if command else [text])
+
+
+def _print_lines(lines: Sequence[str]) -> None:
+    for line in lines:
         print(escape_control_characters(line))
-    for advice in describe_next_step(results, names):
-        print(escape_control_characters(advice.text))
-        if advice.command:
-            print(f"  {escape_control_characters(advice.command)}")
 
 
 def write_report(
@@ -120,6 +147,7 @@ def write_report(
         if advice.command:
             answer.append(Code(advice.command))
     answer += [build_results_table(results, names), Bullets(list_warnings(results), "alert")]
+    answer.append(Bullets(describe_evidence(results, names)))
 
     sections: list[Block] = [Section("Tuning", [build_tuning_table(results, names)])]
     differences = []

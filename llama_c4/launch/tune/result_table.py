@@ -10,7 +10,8 @@ from string import ascii_lowercase
 from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_compact, format_count, format_memory
 from llama_c4.launch.tune.arm_settings import describe_tuned, group_columns, select_key
 from llama_c4.launch.tune.results import ArmResult, TuningResults
-from llama_c4.launch.tune.tables import Names
+from llama_c4.launch.tune.size_names import name_size
+from llama_c4.launch.tune.tables import Names, describe_stage, has_other_size
 from llama_c4.launch.tune.timing import describe_hardware
 from llama_c4.launch.tune.view import describe_hidden_arms, describe_missing_speedups
 from llama_c4.studies.descriptions import build_estimate_cell, drop_redundant_columns, format_confidence
@@ -24,42 +25,26 @@ _SPEEDUP_DECIMALS = 2
 
 
 def build_results_table(results: TuningResults, names: Names) -> Table:
-    """Build the table for the terminal, the report and a paper."""
-    tuning = results.tuning
+    """Build the table with all notes, for `llama-c4 report`, the HTML report and a paper."""
     setting_columns = group_columns(results.study)
-    has_budgets = len(tuning.stages) > len(tuning.ladder)
     has_bytes = any(row.bytes_sent is not None for row in results.rows)
     contrasts = [row.contrast for row in results.rows if row.contrast]
     decimals = _choose_decimals([contrast.interval for contrast in contrasts], _LOSS_DECIMALS)
-    speedups = [speedup for row in results.rows for speedup in (row.speedup, row.time_speedup) if speedup]
-    speedup_intervals = [(speedup.low, speedup.high) for speedup in speedups if speedup.low and speedup.high]
-    speedup_spec = f".{_choose_decimals(speedup_intervals, _SPEEDUP_DECIMALS)}f"
+    speedup_spec = _choose_speedup_spec(results)
 
     marks: dict[str, str] = {}  # remark → its footnote's mark
     rows = []
     for row in results.rows:
-        size = format_compact(row.parameters)
-        if has_budgets:
-            size += f", {format_compact(tuning.stages[row.stage].tokens)}"
-        row_marks = []
-        for remark in _list_remarks(results, row):
-            footnote = _drop_advice(remark, row.speedup)
-            if footnote not in marks:
-                marks[footnote] = _name_mark(len(marks))
-            row_marks.append(marks[footnote])
-        arm = (names[row.arm], Span(",".join(sorted(row_marks)), "sup")) if row_marks else names[row.arm]
         keys = [select_key(column, row.settings) for _, column in setting_columns]
-        cells: list[Text] = [size, arm, _format_settings(row, keys), Number(row.loss, f".{decimals}f")]
-        if row.contrast:
-            cells.append(build_estimate_cell(row.contrast.difference.mean, *row.contrast.interval, f"+.{decimals}f"))
-        else:
-            cells.append("")
+        cells = _build_name_cells(results, names, row, _list_remarks(results, row), marks)
+        cells.append(_format_settings(row, keys))
+        cells += _build_loss_cells(row, decimals)
         cells.append(_format_cost(row, has_bytes=has_bytes))
         cells += [_build_speedup_cell(speedup, speedup_spec) for speedup in (row.speedup, row.time_speedup)]
         rows.append(cells)
 
     columns = [
-        ("size, tokens" if has_budgets else "size", ""),
+        (_name_size_column(results), ""),
         ("arm", ""),
         (", ".join(name for name, _ in setting_columns), ""),
         ("loss", "number"),
@@ -68,18 +53,95 @@ def build_results_table(results: TuningResults, names: Names) -> Table:
         ("speedup in tokens", "number"),
         ("speedup in time", "number"),
     ]
-    notes = [*_list_notes(results, names), *_describe_optimizer_states(results, names)]
-    size_note = "Size: parameters"
-    if not has_budgets:
-        tokens = ", ".join(format_compact(stage.tokens) for stage in results.stages.values())
-        size_note += f", trained on {tokens} tokens"
-    notes.insert(0, f"{size_note}.")
+    notes = [_describe_sizes(results), *_list_notes(results, names), *_describe_optimizer_states(results, names)]
     footnotes = {mark: f"{remark}." for remark, mark in marks.items()}
     header = [heading for heading, _ in columns]
     stages = [row.stage for row in results.rows]
     group_starts = [index for index in range(1, len(stages)) if stages[index] != stages[index - 1]]
     table = Table(header, rows, notes, dict(columns), footnotes=footnotes, group_starts=group_starts)
     return drop_redundant_columns(table)
+
+
+def build_summary_table(results: TuningResults, names: Names) -> Table:
+    """Build the table that ends a study's output. It has no times, and only the notes that limit its results."""
+    setting_columns = group_columns(results.study)
+    contrasts = [row.contrast for row in results.rows if row.contrast]
+    decimals = _choose_decimals([contrast.interval for contrast in contrasts], _LOSS_DECIMALS)
+    speedup_spec = _choose_speedup_spec(results)
+
+    marks: dict[str, str] = {}
+    rows = []
+    for row in results.rows:
+        cells = _build_name_cells(results, names, row, _list_loss_remarks(results, row), marks)
+        cells += [_format_settings(row, [select_key(keys, row.settings)]) for _, keys in setting_columns]
+        cells += _build_loss_cells(row, decimals)
+        cells.append(_build_speedup_cell(row.speedup, speedup_spec))
+        cells.append("" if row.bytes_sent is None else format_memory(row.bytes_sent))
+        rows.append(cells)
+
+    header = [_name_size_column(results), "arm", *(name for name, _ in setting_columns), "loss"]
+    header += [f"difference [{format_confidence(contrasts)} CI]", "speedup in tokens", "bytes sent"]
+    footnotes = {mark: f"{remark}." for remark, mark in marks.items()}
+    notes = _describe_later_changes(results)
+    if results.bytes_note:  # these bytes rest on an assumption
+        notes.append(results.bytes_note)
+    return drop_redundant_columns(Table(header, rows, notes, footnotes=footnotes))
+
+
+def _has_budgets(results: TuningResults) -> bool:
+    return len(results.tuning.stages) > len(results.tuning.ladder)
+
+
+def _name_size_column(results: TuningResults) -> str:
+    return "size, tokens" if _has_budgets(results) else "size"
+
+
+def _build_name_cells(
+    results: TuningResults, names: Names, row: ArmResult, remarks: Sequence[str], marks: dict[str, str]
+) -> list[Text]:
+    """Build the cells of a row's size and arm, and add its footnotes to `marks`."""
+    stage = results.tuning.stages[row.stage]
+    size = name_size(results.study, row.stage)
+    if _has_budgets(results):
+        size += f", {format_compact(stage.tokens)}"
+
+    footnotes = [_drop_advice(remark, row.speedup) for remark in remarks]
+    if has_other_size(results, row):
+        footnotes.append(f"{row.parameters:,} parameters instead of {stage.parameters:,}")
+    for footnote in footnotes:
+        marks.setdefault(footnote, _name_mark(len(marks)))
+    if not footnotes:
+        return [size, names[row.arm]]
+    row_marks = sorted(marks[footnote] for footnote in footnotes)
+    return [size, (names[row.arm], Span(",".join(row_marks), "sup"))]
+
+
+def _build_loss_cells(row: ArmResult, decimals: int) -> list[Text]:
+    """Build the cells of a row's loss, and of its difference from the reference."""
+    loss = Number(row.loss, f".{decimals}f")
+    if row.contrast is None:
+        return [loss, ""]
+    return [loss, build_estimate_cell(row.contrast.difference.mean, *row.contrast.interval, f"+.{decimals}f")]
+
+
+def _choose_speedup_spec(results: TuningResults) -> str:
+    intervals = []
+    for row in results.rows:
+        for speedup in (row.speedup, row.time_speedup):
+            if speedup and speedup.low and speedup.high:
+                intervals.append((speedup.low, speedup.high))
+    return f".{_choose_decimals(intervals, _SPEEDUP_DECIMALS)}f"
+
+
+def _describe_sizes(results: TuningResults) -> str:
+    """Give each size's exact parameter count, and its tokens unless the rows have them."""
+    descriptions = []
+    for name, stage in results.stages.items():
+        description = f"{name_size(results.study, name)} has {stage.parameters:,} parameters"
+        if not _has_budgets(results):
+            description += f" and {format_compact(stage.tokens)} training tokens"
+        descriptions.append(description)
+    return f"Size: {'; '.join(dict.fromkeys(descriptions))}."
 
 
 def _drop_advice(remark: str, speedup: Speedup | None) -> str:
@@ -146,7 +208,8 @@ def _format_bound(speedup: Speedup, spec: str) -> str:
     return f"< {speedup.high:{spec}}" if speedup.high else ""
 
 
-def _list_remarks(results: TuningResults, row: ArmResult) -> list[str]:
+def _list_loss_remarks(results: TuningResults, row: ArmResult) -> list[str]:
+    """List the limits of a row's loss, difference and speedup in tokens."""
     remarks = list(row.remarks)
     seed_counts = {len(other.runs) for other in results.rows if other.runs}
     if row.runs and len(seed_counts) > 1:
@@ -154,6 +217,12 @@ def _list_remarks(results: TuningResults, row: ArmResult) -> list[str]:
     if passes := row.extra_passes_per_update:
         noun = "pass" if passes == 1 else "passes"
         remarks.append(f"{passes:.3g} extra gradient {noun} per update, counted in the time but not in the tokens")
+    return remarks
+
+
+def _list_remarks(results: TuningResults, row: ArmResult) -> list[str]:
+    """List all limits of a row, including those of its time."""
+    remarks = _list_loss_remarks(results, row)
     if row.timings and describe_hardware(row.timings) != _find_usual_hardware(results):
         remarks.append(f"trained on {describe_hardware(row.timings)}")
     if any(timing.num_hosts > 1 for timing in row.timings):
@@ -189,13 +258,7 @@ def _list_notes(results: TuningResults, names: Names) -> list[str]:
             "tuning error."
         )
     notes += describe_hidden_arms(results)
-    extended = [stage for stage in results.stages.values() if stage.confidence != DEFAULT_CONFIDENCE]
-    if extended:
-        level = f"{max(stage.confidence for stage in extended):.0%}"
-        places = [f"{format_compact(s.parameters)} parameters and {format_compact(s.tokens)} tokens" for s in extended]
-        notes.append(f"Seeds were added after a result was known, so the CIs are {level} at {', '.join(places)}.")
-    if results.study.corrections:
-        notes.append("The study was changed after it had started, and the CIs are not adjusted for that.")
+    notes += _describe_later_changes(results)
     if hardware := _find_usual_hardware(results):
         notes.append(f"Time: per run on {hardware}, with any compilation, without evaluation and checkpoints.")
     if any(row.bytes_sent is not None for row in results.rows):
@@ -209,6 +272,19 @@ def _list_notes(results: TuningResults, names: Names) -> list[str]:
             note += "; CIs in time ignore other hardware, implementations and uneven load"
         notes.append(f"{note}.")
     notes += describe_missing_speedups(results, names[tuning.baseline])
+    return notes
+
+
+def _describe_later_changes(results: TuningResults) -> list[str]:
+    """State how added seeds and corrections affect the intervals."""
+    notes = []
+    extended = {name: stage for name, stage in results.stages.items() if stage.confidence != DEFAULT_CONFIDENCE}
+    if extended:
+        level = max(stage.confidence for stage in extended.values())
+        places = ", ".join(describe_stage(results, name) for name in extended)
+        notes.append(f"Seeds were added after a result was known, so the CIs are {level:.0%} at {places}.")
+    if results.study.corrections:
+        notes.append("The study was changed after it had started, and the CIs are not adjusted for that.")
     return notes
 
 

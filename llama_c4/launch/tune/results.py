@@ -18,6 +18,7 @@ from llama_c4.launch.tune.ladder_settings import describe_ladder_settings, list_
 from llama_c4.launch.tune.ledger import Ledger, derive_plan, read_ledger
 from llama_c4.launch.tune.mixed_arms import list_mixed_arm_warnings
 from llama_c4.launch.tune.planner import LONG_FACTOR, Outcomes, Plan, RunKey, Stage, Tuning, find_unbracketed_search
+from llama_c4.launch.tune.size_names import name_stage
 from llama_c4.launch.tune.storage import ComposedStudy
 from llama_c4.launch.tune.templates import locate_runs
 from llama_c4.launch.tune.timing import Timing, describe_hardware, estimate_time_speedup
@@ -173,7 +174,7 @@ def collect_results(study: ComposedStudy, view: Sequence[str] = ()) -> TuningRes
             evidence += runs_by_arm[row.arm]
         doubts = [*list_pooling_warnings(evidence), *comparison.warnings]
         doubts += _list_unplanned_runs(ledger, stage)
-        warnings += [f"{stage}: {doubt}" for doubt in doubts]
+        warnings += [f"{name_stage(study, stage)}: {doubt}" for doubt in doubts]
     warnings += list_mixed_arm_warnings(study, ledger, plan)
     return TuningResults(study, ledger, plan, rows, warnings, bytes_note, view)
 

@@ -10,6 +10,7 @@ from llama_c4.launch.campaign.candidates import format_recipe
 from llama_c4.launch.tune.arm_settings import describe_tuned, group_columns, select_key
 from llama_c4.launch.tune.ladder_settings import describe_ladder_settings, list_ladder_settings
 from llama_c4.launch.tune.results import ArmResult, TuningResults
+from llama_c4.launch.tune.size_names import name_size, name_stage
 from llama_c4.launch.tune.storage import format_corrections
 from llama_c4.studies.descriptions import describe_tuning_error, drop_redundant_columns, format_ci
 from llama_c4.studies.document import Cell, Number, Table
@@ -38,7 +39,7 @@ def describe_verdicts(results: TuningResults, names: Names) -> list[str]:
     if not results.is_finished:
         lines.append("The study is unfinished.")
     rows = select_verdict_rows(results)
-    lines += [_describe_row(results, names, row) for row in rows]
+    lines += [_describe_verdict(results, names, row) for row in rows]
 
     stages = {row.stage for row in rows}
     searches = [row.search for row in results.rows if row.stage in stages and row.search]
@@ -81,42 +82,59 @@ def name_budget(results: TuningResults, stage: str) -> str:
     return f"{tuning.stages[stage].tokens / first.tokens:.3g}× tokens"
 
 
-def _describe_row(results: TuningResults, names: Names, row: ArmResult) -> str:
+def describe_stage(results: TuningResults, stage: str) -> str:
+    """Name a stage in a sentence, as in `size 20m`, and with its tokens if the study has several budgets."""
     tuning = results.tuning
-    stage = tuning.stages[row.stage]
-    size = format_compact(stage.parameters)
-    place = f"{size} parameters"
-    if len(tuning.stages) > len(tuning.ladder):
-        place += f" and {format_compact(stage.tokens)} tokens"
+    size = f"size {name_size(results.study, stage)}"
+    if len(tuning.stages) == len(tuning.ladder):
+        return size
+    return f"{size} with {format_compact(tuning.stages[stage].tokens)} tokens"
+
+
+def has_other_size(results: TuningResults, row: ArmResult) -> bool:
+    """Check whether a row's rounded parameter count differs from the baseline's."""
+    return format_compact(row.parameters) != format_compact(results.tuning.stages[row.stage].parameters)
+
+
+def _describe_verdict(results: TuningResults, names: Names, row: ArmResult) -> str:
     tuned = describe_tuned(results.study, {arm: names[arm] for arm in (results.reference, row.arm)})
-    subject = f"At {place}, with {tuned} tuned, {names[row.arm]}"
-    if format_compact(row.parameters) != size:
-        subject += f" (which has {format_compact(row.parameters)})"
+    subject = f"At {describe_stage(results, row.stage)}, with {tuned} tuned, {names[row.arm]}"
+    if has_other_size(results, row):
+        subject += f" (which has {format_compact(row.parameters)} parameters)"
     if row.arm == results.reference and row.loss is not None:
         return f"{subject} has a loss of {row.loss:.4f} with {format_recipe(row.settings)}."
     if row.contrast is None:
         return f"{subject} has no confirmed result; see the footnotes."
 
     reference = names[results.reference]
-    difference = f"{row.contrast.difference.mean:+.4f} nats, {format_ci(row.contrast)}"
     if row.verdict == "not bracketed":
         unbracketed = reference if row.is_bracketed else names[row.arm]
-        reason = f"because the optimum of {unbracketed} is not bracketed"
-        return f"{subject} has no verdict against {reference}, {reason}. So far: {difference}."
+        return f"{subject} has no verdict against {reference}, because the optimum of {unbracketed} is not bracketed."
     if row.verdict in ("better", "worse"):
-        low, high = sorted(map(abs, row.contrast.interval))
-        gap = f"{abs(row.contrast.difference.mean):.4f} nats, {row.contrast.confidence:.0%} CI [{low:.4f}, {high:.4f}]"
-        verdict = f"{row.verdict} than {reference} by {gap}"
-    elif row.verdict == "equivalent":
-        verdict = f"equivalent within {DEFAULT_TIE_MARGIN:g} to {reference}: {difference}"
-    else:
-        verdict = f"not significantly different from {reference}: {difference}"
-    sentences = [f"{subject} is {verdict}.", describe_tuning_error(row.contrast)]
-    if row.speedup:
-        sentences.append(f"Speedup in tokens: {row.speedup}.")
-    if row.time_speedup:
-        sentences.append(f"Speedup in time: {row.time_speedup}.")
-    return " ".join(filter(None, sentences))
+        return f"{subject} is significantly {row.verdict} than {reference}."
+    if row.verdict == "equivalent":
+        return f"{subject} is equivalent to {reference} within {DEFAULT_TIE_MARGIN:g} nats."
+    return f"{subject} is not significantly different from {reference}."
+
+
+def describe_evidence(results: TuningResults, names: Names) -> list[str]:
+    """Give the numbers behind each verdict: the difference, the two parts of its interval, and the speedups."""
+    lines = []
+    for row in select_verdict_rows(results):
+        if row.contrast is None:
+            continue
+        subject = f"{names[row.arm]} minus {names[results.reference]} at {describe_stage(results, row.stage)}"
+        sentences = [f"{subject}: {row.contrast.difference.mean:+.4f} nats, {format_ci(row.contrast)}."]
+        if row.verdict == "not bracketed":
+            sentences.append("More tuning may change that.")
+        else:
+            sentences.append(describe_tuning_error(row.contrast))
+            if row.speedup:
+                sentences.append(f"Speedup in tokens: {row.speedup}.")
+            if row.time_speedup:
+                sentences.append(f"Speedup in time: {row.time_speedup}.")
+        lines.append(" ".join(filter(None, sentences)))
+    return lines
 
 
 def list_warnings(results: TuningResults) -> list[str]:
@@ -137,7 +155,7 @@ def build_tuning_table(results: TuningResults, names: Names) -> Table:
             continue
         num_runs[row.arm] += len(search.losses)
         num_diverged = sum(loss == math.inf for loss in search.losses.values())
-        size = f"{row.stage} ({format_compact(row.parameters)})"
+        size = name_stage(results.study, row.stage)
         cells: list[Cell] = [size, names[row.arm], Number(len(search.losses))]
         cells += [Number(num_diverged or None), Number(row.num_failed or None)]
         for _, keys in columns:

@@ -89,7 +89,7 @@ def test_results_come_only_from_new_seeds_and_agree_with_compare(study, capsys):
     worse = rows[max(muon["loss"], baseline["loss"])]
     assert worse["p"] == pytest.approx(muon["p"])
     assert {row["loss"] for row in llama_c4.recipes(study)} >= rows.keys()  # not pooled with the tuning seed
-    assert main(["status", str(study)]) == 0 and f"size-2: {min(rows):.4f}" in capsys.readouterr().out
+    assert main(["status", str(study)]) == 0 and f"3.6k: {min(rows):.4f}" in capsys.readouterr().out
     assert main(["compare", str(study)]) == 2 and "only the latter are evidence" in capsys.readouterr().err
 
 

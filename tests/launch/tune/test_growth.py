@@ -61,7 +61,7 @@ def test_growth_trains_only_what_the_command_names(lab, capsys):
     num_runs = len(lab.trained)
     assert {config.optim.name for config in lab.grow("optim=muon")} == {"muon"}
     output = "".join(capsys.readouterr())
-    assert f"reuses: {num_runs} runs\ntrains: muon at size-1\ncost: 5.0 to" in output
+    assert f"reuses: {num_runs} runs\ntraining about 5 runs" in output and "muon: searches" in output
 
     trained = lab.grow("model.hidden_size=16,24", "optim=adamw,muon")
     assert {(config.optim.name, config.model.hidden_size) for config in trained} == {("adamw", 24), ("muon", 24)}
@@ -158,7 +158,7 @@ def test_failed_runs_hold_the_study_until_a_copy_continues_with_a_smaller_micro_
     assert main(["status", "study"]) == 0
     table, failures, summary, _ = capsys.readouterr().out.split("\n\n")
     assert len(table.splitlines()) == 3
-    assert failures.count("baseline at size-2, optim.lr=") == failures.count("failed: out of memory") == 3
+    assert failures.count("baseline at 6.2k, optim.lr=") == failures.count("failed: out of memory") == 3
     assert summary.startswith("5 of about 10 runs done, 2 not started, 3 failed")
 
     shutil.copytree("study", "copy")

@@ -73,7 +73,7 @@ def test_started_deeper_study_takes_new_arms_but_not_corrected_recipes(lab, caps
     shutil.copy("study/deeper.yaml", "study-deeper/campaign.yaml")
     assert lab.tune("--arm=other=optim.eps=1e-5") == 0
     output, commands = report(capsys)
-    assert "To add other to the study" in output and commands == [command]
+    assert "add other to the deeper study" in output and commands == [command]
     assert lab.tune("--arm=idea=optim.eps=1e-7", "run.code_change=restart") == 0
     assert report(capsys)[1] == [[*command[:-1], "study-deeper-2"]]
 

@@ -30,7 +30,7 @@ def list_run_lines(output):
 
 def test_function_reports_each_run_once_raises_errors_resumes_and_grows(lab, capsys):
     lab.fails = lambda config: config.runtime.seed == 2
-    with pytest.raises(llama_c4.TrainingError, match=r"baseline at size-1, optim.lr=0.01, seed 2: failed: out of"):
+    with pytest.raises(llama_c4.TrainingError, match=r"baseline at 3.6k, optim.lr=0.01, seed 2: failed: out of"):
         llama_c4.tune(*lab.base, **OPTIONS)
     output = capsys.readouterr().out
     assert [(int(number), int(total)) for number, total, _ in list_run_lines(output)] == [(n, 5) for n in range(1, 6)]
@@ -70,7 +70,7 @@ def test_stopped_study_raises_and_watching_it_lists_the_remaining_runs(lab, monk
     assert "best" not in output.splitlines()[0]  # only a tuning run has ended
     assert [number for number, _, _ in list_run_lines(output)] == ["2", "3", "4", "5"]
     (row,) = read_rows()
-    assert output.splitlines()[-1].startswith(f"5 of 5 runs done; best at size-1: {row['loss']:.4f} (baseline")
+    assert output.splitlines()[-1].startswith(f"5 of 5 runs done; best at 3.6k: {row['loss']:.4f} (baseline")
 
 
 def test_status_gives_the_reason_of_slurm_and_calls_no_job_failed_while_squeue_is_silent(lab, fake, capsys):
@@ -107,7 +107,7 @@ def test_warnings_name_their_run_and_those_before_training_appear_once_per_arm(l
     assert sorted(re.findall(r"\[(\w+) at .*] warning: long warmup", errors)) == ["adamw", "sgd"]
     labels = re.findall(r"\[(.*)] warning: worker 3", errors)
     assert len(labels) == len(lab.trained)
-    assert "adamw at size-1, optim.lr=0.01, seed 2" in labels
+    assert "adamw at 3.6k, optim.lr=0.01, seed 2" in labels
 
 
 def test_jobs_in_other_processes_reject_a_class_of_a_notebook(lab, monkeypatch):

@@ -55,7 +55,7 @@ def test_table_has_eight_columns_and_outlives_the_runs(timed_lab, capsys):
     recipes = json.loads(run("compare", "study/confirm", "study/long", "--speedup", "adamw", "--json"))["recipes"]
     assert pytest.approx(muon["speedup"]) in [recipe.get("speedup") for recipe in recipes]
 
-    _, _, baseline_status = run("status", "study").partition("\nsize-1  adamw")
+    _, _, baseline_status = run("status", "study").partition("\n3.6k  adamw")
     assert re.findall(r"\d+ of \d+", baseline_status.splitlines()[0])[1:] == ["2 of 2", "1 of 1"]
 
     label = "--label=muon=<b>a|very_long&awkward_name</b>"

@@ -1,0 +1,52 @@
+"""Name a study's sizes for readers. Folders, JSON and campaign files use the names of the stages instead."""
+
+from __future__ import annotations
+
+import re
+
+from llama_c4.config.conf_files import SHAPE_FIELDS
+from llama_c4.config.formatting import format_compact
+from llama_c4.config.identity import parse_choices
+from llama_c4.launch.tune.storage import ComposedStudy
+
+
+def is_numbered(size: str) -> bool:
+    """Check whether a size's stage has a name such as `size-2`, which only reflects its position."""
+    return re.fullmatch(r"size-\d+", size) is not None
+
+
+def name_size(study: ComposedStudy, stage: str) -> str:
+    """Name a stage's model size: by the user's name for it, such as `20m`, or else by its parameters, as `38.5k`."""
+    tuning = study.tuning
+    size = tuning.definition.find_size(stage)
+    if not is_numbered(size):
+        return size
+    parameters = tuning.stages[size].parameters
+    others = [other for other in tuning.ladder if other != size]
+
+    model = _find_model_name(study, size)
+    is_taken = any(model in (other, _find_model_name(study, other)) for other in others)
+    if model and not is_taken:
+        return model
+    rounded = format_compact(parameters)
+    is_ambiguous = any(format_compact(tuning.stages[other].parameters) == rounded for other in others)
+    return str(parameters) if is_ambiguous else rounded
+
+
+def name_stage(study: ComposedStudy, stage: str) -> str:
+    """Name a stage by its size and any larger token budget, as in `20m with 1.6B tokens`."""
+    size = name_size(study, stage)
+    if stage in study.tuning.ladder:
+        return size
+    return f"{size} with {format_compact(study.tuning.stages[stage].tokens)} tokens"
+
+
+def _find_model_name(study: ComposedStudy, size: str) -> str | None:
+    """Find the config file of the baseline's model, unless overrides have changed its shape."""
+    run = study.templates[size, study.tuning.baseline].start.run
+    choices = parse_choices(run.choices)
+    is_reshaped = any(f"model.{field}" in run.overrides for field in SHAPE_FIELDS)
+    if "model" not in choices or is_reshaped:
+        return None
+    name, _ = choices["model"]
+    return name

@@ -1,0 +1,119 @@
+"""A study in one process prints little, names each size in one way, and leaves the rest to its report."""
+
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+from llama_c4.commands.main import main
+from llama_c4.launch.tune.report import write_report
+from llama_c4.launch.tune.results import collect_results
+from llama_c4.launch.tune.storage import read_study
+from llama_c4.studies.table_formats import TERMINAL_COLUMNS
+from tests.launch.tune.study_folder import read_rows
+from tests.micro_run import SHAPE
+
+pytestmark = pytest.mark.slow
+
+MINE = """
+import torch
+
+class Mine(torch.optim.SGD):
+    def __init__(self, params, lr, beta1=0.9, beta2=0.99, beta3=0.999, weight_decay=0.0):
+        super().__init__(params, lr=lr, momentum=beta1, weight_decay=weight_decay)
+"""
+ONLY_IN_REPORT = ("from the seeds", "leaves untuned", "Tuning cost", "Tukey", "3,632 parameters")
+
+
+@pytest.fixture
+def run(capsys):
+    """Run a command, and return its stdout and stderr in the order of a terminal."""
+
+    def run(*arguments, exit_code=0):
+        capsys.readouterr()
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(sys, "stderr", sys.stdout)
+            assert main(list(arguments)) == exit_code
+        return capsys.readouterr().out
+
+    return run
+
+
+def check_start(output):
+    """Check the lines before the first run, and return them."""
+    start = output[: re.search(r"^run \d+ of", output, re.MULTILINE).start()]
+    lines = start.splitlines()
+    assert len(lines) <= 8
+    assert max(map(len, lines)) <= TERMINAL_COLUMNS
+    assert "unknown" not in output and "GH200" not in output and "size-1" not in start
+    return start
+
+
+def test_study_starts_with_eight_lines_and_ends_with_its_table_verdict_and_next_step(lab, run, monkeypatch):
+    Path("my_optimizer.py").write_text(MINE)
+    monkeypatch.syspath_prepend(Path.cwd())
+    lab.best_rates["custom"] = 0.012
+    command = ["tune", *lab.base, "optim._target_=null,my_optimizer.Mine", "--folder=study"]
+    assert "most runs" in run(*command, "--dry-run")
+
+    output = run(*command)
+    start = check_start(output)
+    assert "L2 penalty" in start
+    (count,) = re.findall(r"(\d+) runs", start)
+    assert f"run 1 of about {count}: baseline at 3.6k," in output
+    _, table, result, advice = output.split("\n\n")
+    assert [line.split()[:2] for line in table.splitlines()] == [
+        ["size", "arm"],
+        ["3.6k", "baseline"],
+        ["3.6k", "Mine"],
+    ]
+    verdict, report_line = result.splitlines()
+    assert verdict.startswith("At size 3.6k, with only the learning rate tuned, Mine is ")
+    assert report_line.endswith("study/report.html")
+    assert advice.endswith("\n  llama-c4 campaign study/deeper.yaml --folder study-deeper\n")
+
+    report = run("report", "study")
+    monkeypatch.setattr("llama_c4.launch.tune.charts.build_tuning_charts", lambda results, names: [])
+    monkeypatch.setattr("llama_c4.launch.tune.report._select_featured_runs", lambda results: [])
+    write_report(collect_results(read_study(Path("study"))), Path("page.html"))
+    page = Path("page.html").read_text()
+    for note in ONLY_IN_REPORT:
+        assert note in report and note in page and note not in output
+    assert "size-1" not in output + report + page + run("status", "study")
+
+    lab.fails = lambda config: config.runtime.seed == 2 and config.optim.name == "adamw"
+    output = run("campaign", "study/deeper.yaml", "--folder=study-deeper", exit_code=1)
+    check_start(output)
+    lab.fails = lambda config: False
+    output = run("resume", "study-deeper")
+    assert output.startswith("training 1 run\n")
+    assert max(map(len, output.split("\n\n")[1].splitlines())) <= TERMINAL_COLUMNS
+
+
+def test_grown_study_keeps_its_warnings(lab, run):
+    assert lab.start("--arm=base=", "--arm=wide=model.intermediate_size=64", "--no-speedup") == 0
+    num_runs = len(lab.trained)
+    output = run("tune", "runtime.seed=3", "--folder=study")
+    assert f"reuses: {num_runs} runs\n" in output and "training 2 runs\n" in output
+    assert "the CIs are 99% at size 3.6k" in output
+    assert "wide [a]" in output and "[a] 5,168 parameters instead of 3,632." in output
+
+
+def test_size_keeps_the_name_of_its_config_file(lab, run):
+    settings = dict(text.removeprefix("model.").split("=") for text in SHAPE[1:])
+    Path("conf/model").mkdir(parents=True)
+    lines = [f"  {key}: {value}\n" for key, value in settings.items()]
+    Path("conf/model/small.yaml").write_text("# @package _global_\ndefaults: [tiny, _self_]\nmodel:\n" + "".join(lines))
+    Path("conf/experiment").mkdir()
+    Path("conf/experiment/mine.yaml").write_text("# @package _global_\ndefaults:\n  - override /model: small\n")
+    command = ["tune", "--config-dir=conf", "experiment=mine", *lab.base[len(SHAPE) :], "--folder=study"]
+    for name in ("small", "size-1"):
+        assert re.search(
+            r"^small \(tuning\) .* 1\.5k ", run(*command, f"--rate={name}=1500", "--dry-run"), re.MULTILINE
+        )
+
+    output = run(*command) + run("status", "study") + run("report", "study")
+    assert "baseline at small," in output and "At size small," in output and "small has 3,632 parameters" in output
+    assert "size-1" not in output and "3.6k" not in output
+    assert read_rows()[0]["stage"] == "size-1"
