@@ -13,6 +13,7 @@ import numpy as np
 from llama_c4.config.formatting import format_compact
 from llama_c4.launch.tune.arm_settings import describe_tuned
 from llama_c4.launch.tune.results import ArmResult, TuningResults
+from llama_c4.launch.tune.size_names import describe_size, name_size
 from llama_c4.launch.tune.tables import Names, name_budget
 from llama_c4.launch.tune.view import describe_hidden_arms
 from llama_c4.studies.descriptions import choose_decimals
@@ -159,8 +160,8 @@ def _add_budget(label: str, results: TuningResults, stage: str) -> str:
 
 def name_row(results: TuningResults, names: Names, row: ArmResult) -> str:
     """Name an arm at a stage, as in `muon at 20M parameters and 4× tokens`."""
-    size = format_compact(results.tuning.stages[row.stage].parameters)
-    name = f"{names[row.arm]} at {size} parameters"
+    size = describe_size(results.study, row.stage)
+    name = f"{names[row.arm]} at {size}"
     budget = name_budget(results, row.stage)
     return f"{name} and {budget}" if budget else name
 
@@ -290,7 +291,7 @@ def _chart_rows(
     for row in rows:
         label = names[row.arm]
         if has_sizes:
-            label += f", {format_compact(stages[row.stage].parameters)}"
+            label += f", {name_size(results.study, row.stage)}"
         if has_budgets:
             label += f", {name_budget(results, row.stage) or '1× tokens'}"
         style = get_line_style(list(names).index(row.arm))
@@ -309,9 +310,9 @@ def _chart_rows(
         details = [numbers.replace("-", "−"), *remarks]
         estimates.append(Estimate(label, style, details, point.value, point.low, point.high))
 
-    sizes = " and ".join(map(format_compact, _list_sizes(results, points)))
+    sizes = " and ".join(dict.fromkeys(describe_size(results.study, name) for name in stages))
     budgets = " and ".join(map(format_compact, sorted({stage.tokens for stage in stages.values()})))
-    title = plot.title if has_sizes else f"{plot.title} at {sizes} parameters and {budgets} tokens"
+    title = plot.title if has_sizes else f"{plot.title} at {sizes} and {budgets} tokens"
     notes = [*notes, *_describe_sizes(results, names, points)]
     return Chart(replace(plot, title=title), [], [], "", notes=notes, estimates=estimates)
 
@@ -341,7 +342,7 @@ def _chart_by_budget(
     if len(ratios) < len(stages):
         budgets = {name: stage.tokens for name, stage in stages.items()}
         key = "training.total_tokens"
-    sizes = {name: f"{format_compact(stage.parameters)} parameters" for name, stage in stages.items()}
+    sizes = {name: describe_size(results.study, name) for name in stages}
     points = sorted(points, key=lambda point: stages[point.row.stage].parameters)
     chart = _chart_points(replace(plot, x=key), results, names, points, positions=budgets, variants=sizes)
     return replace(chart, notes=[*notes, *_describe_sizes(results, names, points)])
@@ -384,6 +385,8 @@ def _chart_points(
     if len(series) > 1:
         plot = replace(plot, caption=f"{plot.caption} Points at the same tick are drawn side by side.")
     x_ticks = {tick: format_compact(tick) for tick in ticks}
+    if plot.x == "parameters":
+        x_ticks |= {size: name_size(results.study, stage) for stage, size in positions.items() if size in x_ticks}
     return Chart(plot, series, legend, name_setting(plot.x), is_x_log=True, x_ticks=x_ticks)
 
 
@@ -427,7 +430,7 @@ def _chart_losses(results: TuningResults, names: Names, key: str) -> Chart:
             if is_on_axis and loss is not None:
                 points.append((run.settings[key], loss))
         curve = Curve(*np.array(sorted(points)).T)
-        label = _add_budget(f"{format_compact(stages[row.stage].parameters)} parameters", results, row.stage)
+        label = _add_budget(describe_size(results.study, row.stage), results, row.stage)
         style = get_ordered_style(list(stages).index(row.stage), max(2, len(stages)))
         lowest = (best[key], float(curve.y.min()))
         series.append(Series(label, style, _POINTS, curve, panel=names[row.arm], best=lowest))

@@ -6,7 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from llama_c4.config.errors import ConfigError, DataError
-from llama_c4.config.formatting import format_compact, quote_path
+from llama_c4.config.formatting import quote_path
 from llama_c4.launch.tune.charts import (
     apply_arm_colours,
     assign_line_styles,
@@ -15,6 +15,7 @@ from llama_c4.launch.tune.charts import (
     name_row,
 )
 from llama_c4.launch.tune.results import TuningResults, read_runs
+from llama_c4.launch.tune.size_names import describe_size
 from llama_c4.launch.tune.tables import Names, name_arms, name_budget
 from llama_c4.launch.tune.view import read_view
 from llama_c4.studies.report.plotting.chart import Chart, add_curves, start_series
@@ -115,7 +116,7 @@ def _chart_curves(results: TuningResults, names: Names, x: str, y: str) -> Chart
     _check_is_confirmed(results)
     stages = results.stages
     is_across_sizes = x == "flops"
-    sizes = {name: f"{format_compact(stage.parameters)} parameters" for name, stage in stages.items()}
+    sizes = {name: describe_size(results.study, name) for name in stages}
     budgets = {name: name_budget(results, name) or "1× tokens" for name in stages}
     variants = sizes if is_across_sizes else budgets
     rows = sorted(results.rows, key=lambda row: (stages[row.stage].parameters, stages[row.stage].tokens))

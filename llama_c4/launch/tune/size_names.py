@@ -33,6 +33,14 @@ def name_size(study: ComposedStudy, stage: str) -> str:
     return str(parameters) if is_ambiguous else rounded
 
 
+def describe_size(study: ComposedStudy, stage: str) -> str:
+    """Name a size in a sentence or legend: `38.5k parameters`, or `size 20m`, because a user's name is not a count."""
+    name = name_size(study, stage)
+    parameters = study.tuning.stages[stage].parameters
+    is_count = name in (format_compact(parameters), str(parameters))
+    return f"{name} parameters" if is_count else f"size {name}"
+
+
 def name_stage(study: ComposedStudy, stage: str) -> str:
     """Name a stage by its size and any larger token budget, as in `20m with 1.6B tokens`."""
     size = name_size(study, stage)

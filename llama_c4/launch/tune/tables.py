@@ -10,7 +10,7 @@ from llama_c4.launch.campaign.candidates import format_recipe
 from llama_c4.launch.tune.arm_settings import describe_tuned, group_columns, select_key
 from llama_c4.launch.tune.ladder_settings import describe_ladder_settings, list_ladder_settings
 from llama_c4.launch.tune.results import ArmResult, TuningResults
-from llama_c4.launch.tune.size_names import name_size, name_stage
+from llama_c4.launch.tune.size_names import describe_size, name_stage
 from llama_c4.launch.tune.storage import format_corrections
 from llama_c4.studies.descriptions import describe_tuning_error, drop_redundant_columns, format_ci
 from llama_c4.studies.document import Cell, Number, Table
@@ -85,10 +85,10 @@ def name_budget(results: TuningResults, stage: str) -> str:
 def describe_stage(results: TuningResults, stage: str) -> str:
     """Name a stage in a sentence, as in `size 20m`, and with its tokens if the study has several budgets."""
     tuning = results.tuning
-    size = f"size {name_size(results.study, stage)}"
+    size = describe_size(results.study, stage)
     if len(tuning.stages) == len(tuning.ladder):
         return size
-    return f"{size} with {format_compact(tuning.stages[stage].tokens)} tokens"
+    return f"{size} and {format_compact(tuning.stages[stage].tokens)} tokens"
 
 
 def has_other_size(results: TuningResults, row: ArmResult) -> bool:

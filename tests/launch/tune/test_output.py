@@ -11,7 +11,7 @@ from llama_c4.launch.tune.report import write_report
 from llama_c4.launch.tune.results import collect_results
 from llama_c4.launch.tune.storage import read_study
 from llama_c4.studies.table_formats import TERMINAL_COLUMNS
-from tests.launch.tune.study_folder import read_rows
+from tests.launch.tune.study_folder import chart_of, read_rows
 from tests.micro_run import SHAPE
 
 pytestmark = pytest.mark.slow
@@ -69,7 +69,7 @@ def test_study_starts_with_eight_lines_and_ends_with_its_table_verdict_and_next_
         ["3.6k", "Mine"],
     ]
     verdict, report_line = result.splitlines()
-    assert verdict.startswith("At size 3.6k, with only the learning rate tuned, Mine is ")
+    assert verdict.startswith("At 3.6k parameters, with only the learning rate tuned, Mine is ")
     assert report_line.endswith("study/report.html")
     assert advice.endswith("\n  llama-c4 campaign study/deeper.yaml --folder study-deeper\n")
 
@@ -96,7 +96,7 @@ def test_grown_study_keeps_its_warnings(lab, run):
     num_runs = len(lab.trained)
     output = run("tune", "runtime.seed=3", "--folder=study")
     assert f"reuses: {num_runs} runs\n" in output and "training 2 runs\n" in output
-    assert "the CIs are 99% at size 3.6k" in output
+    assert "the CIs are 99% at 3.6k parameters" in output
     assert "wide [a]" in output and "[a] 5,168 parameters instead of 3,632." in output
 
 
@@ -116,4 +116,5 @@ def test_size_keeps_the_name_of_its_config_file(lab, run):
     output = run(*command) + run("status", "study") + run("report", "study")
     assert "baseline at small," in output and "At size small," in output and "small has 3,632 parameters" in output
     assert "size-1" not in output and "3.6k" not in output
+    assert [series.label for series in chart_of().series] == ["size small"]
     assert read_rows()[0]["stage"] == "size-1"
