@@ -99,7 +99,7 @@ def _chart_comparisons(results: TuningResults, names: Names) -> list[Chart]:
     notes += _describe_missing(results, names, without_loss, gains, "no result")
     notes += _describe_missing(results, names, with_loss, gains, f"no comparison with {reference}")
     level, intervals = _describe_intervals(results, gains)
-    caption = f"Final validation loss of {reference} minus each arm's, {intervals} Above zero, the arm is better."
+    caption = f"Final validation loss of {reference} minus each arm's, {intervals} A positive value favors the arm."
     gain = Plot("gain", f"Gain over {reference}", f"loss reduction (nats, {level})", caption, ())
     charts = [_chart_against_reference(gain, results, names, gains, notes, reference=0.0)]
     if len({name_budget(results, point.row.stage) for point in gains}) > 1:

@@ -324,10 +324,13 @@ def _format_x_ticks(axes: Axes, chart: Chart, width: float) -> None:
     # From left to right, keep each label that does not touch the previous label. Positions are in font sizes.
     ticks = []
     first_free_position = -math.inf
+    last_free_position = math.inf
+    if len(chart.panels) > 1:  # the first label of the next panel
+        last_free_position = 1.1 * width - 0.29 * len(chart.x_ticks[values[0]])
     for value, scaled_value in zip(values, scaled, strict=True):
         position = 0.85 * width * (scaled_value - scaled[0]) / (span or 1)
         half_width = 0.29 * len(chart.x_ticks[value])
-        if position - half_width > first_free_position:
+        if position - half_width > first_free_position and position + half_width < last_free_position:
             ticks.append(value)
             first_free_position = position + half_width + MIN_TICK_GAP
     axes.set_xticks(ticks, [escape_math(chart.x_ticks[value]) for value in ticks])
