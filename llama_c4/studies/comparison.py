@@ -24,6 +24,7 @@ from llama_c4.studies.descriptions import (
     describe_variance,
     drop_redundant_columns,
     format_ci,
+    format_difference,
     format_interval,
     format_list,
     format_test,
@@ -196,7 +197,8 @@ def build_table(comparison: Comparison) -> Table:
         num_finished = len(comparison.study.samples.get(name, ()))
         counts = [Number(num_finished, "d"), Number(comparison.count_failed(name), "d")]
         numbers = [Number(mean, ".4f"), Number(sd, ".4f"), Number(diff, "+.4f")]
-        rows.append([name, *counts, *numbers, *build_contrast_cells(contrast), result])
+        test_cells = build_contrast_cells(contrast, comparison.contrasts.values())
+        rows.append([name, *counts, *numbers, *test_cells, result])
 
     caption = (
         f"Mean and sd of the final loss ({comparison.study.source}) over n finished runs, in nats per token; "
@@ -269,14 +271,14 @@ def _describe_two_recipes(comparison: Comparison) -> Facts:
     contrast = comparison.contrasts.get(b)
     if contrast is None:
         gap = fmean(losses[b].values()) - fmean(losses[a].values())
-        yield "difference", f"{gap:+.4f}{_format_caveats(comparison, b)}"
+        yield "difference", f"{format_difference(gap)}{_format_caveats(comparison, b)}"
         yield "result", _NO_VARIANCE
         return
 
     diff = contrast.difference
     yield from _describe_seed_variance(comparison)
     yield "pairs", _describe_pairing(comparison, diff)
-    yield "difference", f"{diff.mean:+.4f}, {format_ci(contrast)}"
+    yield "difference", f"{format_difference(diff.mean)}, {format_ci(contrast)}"
     if contrast.tuning_error:
         yield "tuning error", describe_tuning_error(contrast)
     yield "test", format_test(contrast)

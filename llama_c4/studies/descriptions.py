@@ -9,7 +9,7 @@ from typing import Any
 
 from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_count
 from llama_c4.studies.diagnostics import find_outliers
-from llama_c4.studies.document import Cell, Interval, Number, Table, Text
+from llama_c4.studies.document import Cell, Interval, Number, Table, Text, format_estimate
 from llama_c4.studies.results.run_summary import SEED_KEY
 from llama_c4.studies.stats.distributions import DEFAULT_CONFIDENCE
 from llama_c4.studies.stats.multiple_comparisons import Contrast, Verdict
@@ -20,25 +20,41 @@ from llama_c4.studies.table_formats import format_p
 
 _MAX_LISTED_NAMES = 5
 """Maximum number of names in a sentence. The rest are summarized as a count."""
+LEVEL_COLUMN = "CI level"
 
 
-def format_confidence(contrasts: Collection[Contrast]) -> str:
-    """Format the level of some tests' intervals: `95%`, or `95%/99%` if they differ."""
+def name_intervals(contrasts: Collection[Contrast]) -> str:
+    """Name some tests' intervals: `95% CI`, or only `CI` if their levels differ; see `build_level_cell`."""
     levels = {contrast.confidence for contrast in contrasts} or {DEFAULT_CONFIDENCE}
-    return "/".join(f"{level:.0%}" for level in sorted(levels))
+    return f"{levels.pop():.0%} CI" if len(levels) == 1 else "CI"
+
+
+def has_mixed_levels(contrasts: Collection[Contrast]) -> bool:
+    return len({contrast.confidence for contrast in contrasts}) > 1
+
+
+def build_level_cell(contrast: Contrast | None, contrasts: Collection[Contrast]) -> str:
+    """Build a row's cell of `LEVEL_COLUMN`. The column is empty, and so redundant, if all tests have the same level."""
+    return f"{contrast.confidence:.0%}" if contrast and has_mixed_levels(contrasts) else ""
 
 
 def describe_ranking_table(contrasts: Collection[Contrast]) -> str:
     """Write the caption of a ranking table with these tests."""
+    level = f" A CI without a level has {DEFAULT_CONFIDENCE:.0%}." if has_mixed_levels(contrasts) else ""
     return (
         "Mean loss across seeds ± the half-width of its 95% confidence interval (CI), in nats per token. Δ loss: the "
-        f"difference from the lowest mean, with its {format_confidence(contrasts)} CI and p-value, adjusted for all "
-        "pairs of recipes. A recipe may be the best unless it is significantly worse."
+        f"difference from the lowest mean, with its {name_intervals(contrasts)} and p-value, adjusted for all "
+        f"pairs of recipes.{level} A recipe may be the best unless it is significantly worse."
     )
 
 
 CAPTION = describe_ranking_table([])
 """Caption of a ranking table at the default confidence level."""
+
+
+def format_difference(value: float) -> str:
+    """Format a difference of losses with its sign, and with four decimals unless they would all be zero."""
+    return format_estimate(value, "+.4f")
 
 
 def format_interval(interval: tuple[float, float] | None, spec: str = "+.4f") -> str:
@@ -62,17 +78,20 @@ def format_test(contrast: Contrast) -> str:
 
 def list_test_columns(contrasts: Collection[Contrast]) -> list[str]:
     """List the headings of a table's columns for these tests."""
-    level = format_confidence(contrasts)
-    return [f"{level} CI low", f"{level} CI high", "t", "df", "p", "test"]
+    name = name_intervals(contrasts)
+    level = [LEVEL_COLUMN] if has_mixed_levels(contrasts) else []
+    return [f"{name} low", f"{name} high", *level, "t", "df", "p", "test"]
 
 
-def build_contrast_cells(contrast: Contrast | None) -> list[Cell]:
-    """Build the cells of `list_test_columns`; they are empty if there is no test."""
+def build_contrast_cells(contrast: Contrast | None, contrasts: Collection[Contrast]) -> list[Cell]:
+    """Build one test's cells of `list_test_columns(contrasts)`; they are empty if there is no test."""
     if contrast is None:
-        return [""] * len(list_test_columns([]))
+        return [""] * len(list_test_columns(contrasts))
     diff = contrast.difference
-    bounds = [Number(end, "+.4f") for end in contrast.interval]
-    return [*bounds, Number(diff.t, ".2f"), Number(diff.df, ".1f"), Number(contrast.p, "p"), diff.test]
+    cells: list[Cell] = [Number(end, "+.4f") for end in contrast.interval]
+    if has_mixed_levels(contrasts):
+        cells.append(build_level_cell(contrast, contrasts))
+    return [*cells, Number(diff.t, ".2f"), Number(diff.df, ".1f"), Number(contrast.p, "p"), diff.test]
 
 
 def drop_redundant_columns(table: Table) -> Table:
@@ -138,8 +157,8 @@ def describe_methods(contrasts: Collection[Contrast]) -> str:
     num_recipes = max(contrast.num_recipes for contrast in contrasts)
     text = f"Final losses were compared by a two-sided {tests}, assuming independent seeds and normal errors."
     if num_recipes > 2:
-        level = format_confidence(contrasts)
-        text += f" P-values and {level} CIs are Tukey-adjusted for all pairs of {num_recipes:,} recipes."
+        intervals = name_intervals(contrasts)
+        text += f" P-values and {intervals}s are Tukey-adjusted for all pairs of {num_recipes:,} recipes."
     if any(contrast.tuning_error for contrast in contrasts):
         text += " The CIs and p-values of differences include the tuning error, and are approximate."
     if "moderated" in tests and num_recipes > 2:
@@ -226,8 +245,11 @@ def format_gap_to_best(entry: RankingEntry | None) -> str:
     if entry is None or not entry.gap:
         return MISSING_VALUE_TEXT
     if entry.gap_low is None or entry.gap_high is None or entry.p is None:
-        return f"{entry.gap:+.4f}"
-    return f"{entry.gap:+.4f} {format_interval((entry.gap_low, entry.gap_high))}, {format_p(entry.p)}"
+        return format_difference(entry.gap)
+    interval = format_interval((entry.gap_low, entry.gap_high))
+    if entry.confidence not in (None, DEFAULT_CONFIDENCE):
+        interval += f" ({entry.confidence:.0%} CI)"
+    return f"{format_difference(entry.gap)} {interval}, {format_p(entry.p)}"
 
 
 def format_list(names: Sequence[str]) -> str:

@@ -29,7 +29,7 @@ from llama_c4.config.formatting import (
 from llama_c4.config.overrides.from_config import format_override, to_overrides
 from llama_c4.config.stored import load_config
 from llama_c4.storage.metrics.records import nonfinite_to_none
-from llama_c4.studies.descriptions import format_ci, format_list, format_test
+from llama_c4.studies.descriptions import format_ci, format_difference, format_list, format_test
 from llama_c4.studies.diagnostics import check_losses
 from llama_c4.studies.document import Cell, Number, Table
 from llama_c4.studies.json_keys import to_json
@@ -466,10 +466,11 @@ def _describe_unfitted_values(optimum: Optimum) -> list[tuple[str, str]]:
             best = optimum.fit.best
             if contrast := optimum.off_axis[value]:
                 delta = contrast.difference.mean
-                text = f"Δ loss {delta:+.4f} vs. {best:g}, {format_ci(contrast)} ({format_test(contrast)})"
+                test = f"{format_ci(contrast)} ({format_test(contrast)})"
+                text = f"Δ loss {format_difference(delta)} vs. {best:g}, {test}"
             else:
                 delta = fmean(losses.values()) - fmean(optimum.losses[best].values())
-                text = f"Δ loss {delta:+.4f} vs. {best:g}"
+                text = f"Δ loss {format_difference(delta)} vs. {best:g}"
             rows.append((f"at {value:g}", text))
     return rows
 

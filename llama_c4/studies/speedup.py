@@ -13,6 +13,7 @@ from itertools import combinations
 from statistics import fmean, stdev
 
 from llama_c4.config.errors import DataError
+from llama_c4.studies.document import Interval
 from llama_c4.studies.stats.distributions import DEFAULT_CONFIDENCE, t_quantile
 from llama_c4.studies.stats.multiple_comparisons import Contrast
 from llama_c4.studies.stats.scaling import BUDGET_EXPONENT, MIN_SPACING, Z_95, Normal, TooFewRunsError, is_close
@@ -46,8 +47,8 @@ class Speedup:
     def __str__(self) -> str:
         if self.ratio:
             text = f"{self.ratio:.2f}x"
-            if self.low:
-                text += f", {self.confidence:.0%} CI [{self.low:.2f}, {self.high:.2f}]"
+            if self.low and self.high:
+                text += f", {self.confidence:.0%} CI {Interval(self.low, self.high, '.2f', no_effect=1.0)}"
         elif self.low:
             text = f"above {self.low:.2f}x"
         elif self.high:

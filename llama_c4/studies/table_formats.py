@@ -6,12 +6,13 @@ import csv
 import io
 import sys
 import textwrap
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import zip_longest
 
 from llama_c4.config.formatting import align_columns, escape_control_characters
 from llama_c4.studies.document import Interval, Number, Span, Table, Text, to_markdown
+from llama_c4.studies.latex_text import escape_latex
 from llama_c4.studies.table_layout import (
     Page,
     break_cell,
@@ -41,19 +42,6 @@ _CHARACTER_EMS = (
 """Approximate widths in Computer Modern. All other characters count as `_WIDE_EM`."""
 _WIDE_EM = 0.8
 
-_LATEX_ESCAPES = str.maketrans(
-    {character: f"\\{character}" for character in "&%$#_{}"}
-    | {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}"}
-    | {"<": r"\textless{}", ">": r"\textgreater{}", "|": r"\textbar{}", "`": r"\textasciigrave{}"}
-    # At the start of a row, [ and * would be read as arguments of the preceding \\.
-    | {"[": "{[}", "]": "{]}", "*": "{*}"}
-    # pdfLaTeX has no text-mode definitions for most of these.
-    | {"±": r"$\pm$", "×": r"$\times$", "≤": r"$\leq$", "≥": r"$\geq$", "−": "$-$", "√": r"$\surd$", "Δ": r"$\Delta$"}
-    | {"α": r"$\alpha$", "β": r"$\beta$", "γ": r"$\gamma$", "ε": r"$\epsilon$", "η": r"$\eta$", "λ": r"$\lambda$"}
-    | {"μ": r"$\mu$", "ρ": r"$\rho$", "σ": r"$\sigma$", "τ": r"$\tau$", "χ": r"$\chi$"}
-    | {subscript: f"$_{digit}$" for digit, subscript in enumerate("₀₁₂₃₄₅₆₇₈₉")}
-)
-
 
 def format_p(p: float) -> str:
     """Format a p-value for a sentence: `p = 0.0036` or `p < 0.0001`."""
@@ -66,7 +54,7 @@ def render_table(table: Table, table_format: str) -> str:
         "text": _render_text,
         "markdown": lambda table: to_markdown(table).removesuffix("\n"),
         "csv": _render_csv,
-        "latex": _render_latex,
+        "latex": render_latex,
     }
     return renderers[table_format](table)
 
@@ -130,61 +118,53 @@ def _render_csv(table: Table) -> str:
     return output.getvalue().removesuffix("\n")
 
 
-def _render_latex(table: Table) -> str:
-    """Fit a table to the page: in a smaller font, with line breaks in its cells and, if need be, in several parts."""
-    style, page = _choose_latex_style(table)
-    widths = choose_widths(table, page)
-    alignments = ["r" if is_numeric else "l" for is_numeric in table.numeric_columns]
-    rows = []
-    for row in (table.header, *table.rows):
-        cells = [break_cell(cell, width, page.measure) for cell, width in zip(row, widths, strict=True)]
-        rows.append(cells)
+def render_latex(*tables: Table) -> str:
+    """Render tables one below the other in the same font, followed by their notes.
 
+    They are fitted to the page: in a smaller font, with line breaks in their cells and, if need be, in several parts.
+    """
+    style, page = _choose_latex_style(tables)
     lines = [r"% Requires \usepackage{booktabs}", r"\begingroup"]
     if style:
         lines.append(style)
-    for columns in group_columns(widths, page, count_key_columns(table)):
-        lines.append(_render_tabular(rows, alignments, columns, table.group_starts))
+    for table in tables:
+        widths = choose_widths(table, page)
+        for columns in group_columns(widths, page, count_key_columns(table)):
+            lines += _render_tabular(table, {column: widths[column] for column in columns}, page)
     lines.append(r"\footnotesize\raggedright")
-    lines += [rf"\noindent {_format_latex(note)}\par" for note in table.list_notes()]
+    for table in tables:
+        lines += [rf"\noindent {_format_latex(note)}\par" for note in table.list_notes()]
     return "\n".join([*lines, r"\endgroup"])
 
 
-def _choose_latex_style(table: Table) -> tuple[str, Page]:
-    """Choose the first style in which a table fits, or else the last. Only smaller fonts break the cells."""
+def _choose_latex_style(tables: Sequence[Table]) -> tuple[str, Page]:
+    """Choose the first style in which all tables fit, or else the last. Only smaller fonts break the cells."""
     for style, em, gap in _LATEX_STYLES:
         page = Page(_LATEX_WIDTH, gap, partial(_estimate_points, em=em))
-        widths = choose_widths(table, page) if style else measure_columns(table, page)
-        if page.fits(widths):
+        find_widths = choose_widths if style else measure_columns
+        if all(page.fits(find_widths(table, page)) for table in tables):
             break
     return style, page
 
 
-def _render_tabular(
-    rows: Sequence[Sequence[Sequence[Text]]],
-    alignments: Sequence[str],
-    columns: Sequence[int],
-    group_starts: Sequence[int],
-) -> str:
-    """Render some columns of a table. Each cell is a list of lines, and the first row is the header."""
-    lines = []
-    for row in rows:
-        cells = [_stack_lines(row[column], alignments[column]) for column in columns]
-        lines.append(" & ".join(cells) + r" \\")
-    header, *body = lines
-    for index in group_starts:
-        body[index] = f"\\addlinespace\n{body[index]}"
+def _render_tabular(table: Table, widths: Mapping[int, float], page: Page) -> list[str]:
+    """Render some columns (→ their widths) of a table. A cell that is too wide continues in further rows."""
 
-    specification = "".join(alignments[column] for column in columns)
+    def render_row(row: Sequence[Text]) -> list[str]:
+        cells = [break_cell(row[column], width, page.measure) for column, width in widths.items()]
+        return [" & ".join(map(_format_latex, line)) + r" \\" for line in zip_longest(*cells, fillvalue="")]
+
+    body = []
+    for index, row in enumerate(table.rows):
+        if index in table.group_starts:
+            body.append(r"\addlinespace")
+        body += render_row(row)
+
+    numeric_columns = table.numeric_columns
+    specification = "".join("r" if numeric_columns[column] else "l" for column in widths)
     begin = rf"\noindent\begin{{tabular}}{{@{{}}{specification}@{{}}}}"
-    return "\n".join([begin, r"\toprule", header, r"\midrule", *body, r"\bottomrule", r"\end{tabular}\par\smallskip"])
-
-
-def _stack_lines(lines: Sequence[Text], alignment: str) -> str:
-    content = r" \\ ".join(map(_format_latex, lines))
-    if len(lines) == 1:
-        return content
-    return rf"\begin{{tabular}}[t]{{@{{}}{alignment}@{{}}}}{content}\end{{tabular}}"
+    header = render_row(table.header)
+    return [begin, r"\toprule", *header, r"\midrule", *body, r"\bottomrule", r"\end{tabular}\par\smallskip"]
 
 
 def _format_latex(text: Text) -> str:
@@ -196,7 +176,7 @@ def _format_latex(text: Text) -> str:
     if isinstance(text, Interval):
         return f"${text}$"
     if isinstance(text, str):
-        return escape_control_characters(text).translate(_LATEX_ESCAPES).replace("--", "-{}-")
+        return escape_latex(text)
 
     number = str(text).replace("inf", r"\infty").replace("%", r"\%").replace(",", "{,}")
     mantissa, _, exponent = number.partition("e")

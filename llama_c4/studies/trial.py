@@ -18,6 +18,7 @@ from llama_c4.config.errors import CheckpointError, ConfigError, DataError
 from llama_c4.config.formatting import escape_control_characters, format_count, quote_path
 from llama_c4.config.overrides.from_config import format_override, to_overrides
 from llama_c4.config.stored import load_config
+from llama_c4.studies.descriptions import format_difference, format_interval
 from llama_c4.studies.document import Cell, Number, Table
 from llama_c4.studies.results.final_losses import find_recipes_near, get_final_loss, group_by_corpus, group_by_recipe
 from llama_c4.studies.results.pooling import list_pooling_warnings, list_version_warnings
@@ -590,8 +591,7 @@ def tabulate_trial(name: str, result: Mapping[str, Any]) -> Table:
 
 
 def _format_test(test: GainTest) -> str:
-    low, high = test.interval
     return (
         f"{test.name}, t({round(test.df, 1):g}) = {test.t:.2f}, one-sided p = {test.p:.2g} (level {test.alpha:.2g}), "
-        f"gain {test.gain:+.4f}, unadjusted 95% CI [{low:+.4f}, {high:+.4f}]"
+        f"gain {format_difference(test.gain)}, unadjusted 95% CI {format_interval(test.interval)}"
     )

@@ -9,7 +9,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from llama_c4.studies.comparison import Comparison, build_table
 from llama_c4.studies.descriptions import (
+    condense_table,
     format_gap_to_best,
     format_list,
     format_loss_with_ci,
@@ -17,7 +19,7 @@ from llama_c4.studies.descriptions import (
 )
 from llama_c4.studies.document import to_html
 from llama_c4.studies.report.sections import build_seed_table
-from llama_c4.studies.results.final_losses import group_by_recipe
+from llama_c4.studies.results.final_losses import Recipe, group_by_recipe
 from llama_c4.studies.results.run_summary import scan
 from llama_c4.studies.stats.seed_variance import estimate_pooled_variance
 from llama_c4.studies.study import Study, share_variance
@@ -115,3 +117,12 @@ def test_same_settings_in_different_folders_are_one_recipe(tmp_path: Path) -> No
         write_run(tmp_path / parent, "run")
     (recipe,) = group_by_recipe(scan(tmp_path))
     assert len(recipe.runs) == 2 and len(recipe.losses) == 1 and not build_seed_table(scan(tmp_path))
+
+
+def test_a_table_with_mixed_levels_gives_each_row_its_level():
+    recipes = [Recipe("best", {1: 3.0, 2: 3.01, 3: 3.03}), Recipe("other", {1: 3.12, 2: 3.1, 3: 3.11})]
+    recipes.append(Recipe("extended", {1: 3.2, 2: 3.23, 3: 3.21}, confidence=0.99))
+    table = condense_table(build_table(Comparison(Study(recipes))))
+    column = table.header.index("CI level")
+    assert table.header[column - 1] == "difference [CI]"
+    assert [row[column] for row in table.rows] == ["", "95%", "99%"]

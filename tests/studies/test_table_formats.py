@@ -4,11 +4,15 @@ import csv
 import io
 import math
 import random
+import unicodedata
 
+import pytest
 from markdown_it import MarkdownIt
 
-from llama_c4.studies.document import Number, Table
+from llama_c4.studies.document import Interval, Number, Table
+from llama_c4.studies.latex_text import escape_latex
 from llama_c4.studies.table_formats import format_p, print_table, render_table
+from tests.studies.pdflatex import compile_latex
 
 
 def test_names_survive_markdown_and_csv():
@@ -42,8 +46,39 @@ def test_latex_breaks_a_name_at_its_hyphen_before_it_splits_and_then_repeats_bot
         return render_table(Table(header, [["20M", "AdamW-baseline", *[Number(0.12345)] * num_columns]]), "latex")
 
     assert render(9).count(r"\toprule") == 1
-    assert r"AdamW- \\ baseline" in render(9)
+    first, second = render(9).partition("\\midrule\n")[2].splitlines()[:2]
+    assert [line.split(" & ")[:3] for line in (first, second)] == [["20M", "AdamW-", "$0.12345$"], ["", "baseline", ""]]
+    assert render(9).count(r"\begin{tabular}") == 1
     assert render(12).count(r"\toprule") == render(12).count("20M") == render(12).count("baseline") == 2
+
+
+@pytest.mark.parametrize(
+    ("cell", "text"),
+    [
+        (Interval(-0.15, -0.003, "+.2f"), "[-0.15, -0.003]"),
+        (Interval(0.00004, 0.2, ".4f"), "[0.00004, 0.2000]"),
+        (Interval(1.004, 1.3, ".2f", no_effect=1.0), "[1.004, 1.30]"),
+        (Interval(-0.0, -1e-16, "+.2f"), "[+0.00, +0.00]"),
+        (Interval(-0.0002, math.inf, "+.1%"), "[-0.02%, +inf%]"),
+        (Number(-0.003, "+.2f"), "-0.003"),
+    ],
+)
+def test_an_estimate_is_not_rounded_to_no_effect(cell, text):
+    assert str(cell) == text
+
+
+def test_latex_joins_a_symbol_and_its_scripts():
+    assert escape_latex("β₁₂ θδ $∞ µ² ---") == r"$\beta_{1 2}$ $\theta\delta$ \$$\infty$ $\mu^{2}$ -{}-{}-"
+
+
+@pytest.mark.slow
+def test_pdflatex_accepts_all_greek_letters_and_common_signs(tmp_path):
+    codes = [*range(0x386, 0x3CF), *range(0x1D6FC, 0x1D715)]  # with accents, and in mathematical italics
+    letters = [chr(code) for code in codes if unicodedata.category(chr(code)) in ("Lu", "Ll")]
+    signs = [*"ϵϑϰϖϱϕϴϒµΩ∞±×≤≥≈≠→∇∂√†‖−·ℓ", "αο", "β₁₂", "10⁻³", "x₁²₃", "η′²", "`~^<|>\\"]
+    text = escape_latex(" ".join([*letters, *signs]))
+    assert text.isascii()
+    compile_latex(text, tmp_path)
 
 
 def test_csv_notes_go_to_stderr(capsys):

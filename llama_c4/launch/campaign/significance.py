@@ -11,6 +11,7 @@ from llama_c4.launch.campaign.promotion import Hyperparameters, RankedRecipe, se
 from llama_c4.storage.metrics.records import to_strict
 from llama_c4.studies.descriptions import (
     describe_methods,
+    format_difference,
     format_interval,
     format_seed_variance,
     format_test,
@@ -140,6 +141,6 @@ def _describe_cutoff(study: Study, entries: Mapping[str, RankedRecipe], promoted
             f"{text}: Δ loss {gap:+.4f}, which would be significant if the sd across seeds were known to be less than "
             f"{max_sd_for_significance(gap, len(promoted_losses), len(rejected_losses)):.4f}."
         )
-    estimate = f"Δ loss {contrast.difference.mean:+.4f}, 95% CI {format_interval(contrast.interval)}"
+    estimate = f"Δ loss {format_difference(contrast.difference.mean)}, 95% CI {format_interval(contrast.interval)}"
     verdict = "significant" if contrast.verdict() == Verdict.SIGNIFICANT else "not significant"
     return f"{text}: {estimate}, {verdict} ({format_test(contrast)})."

@@ -18,7 +18,12 @@ from llama_c4.launch.tune.deeper_study import store_deeper_study
 from llama_c4.launch.tune.ledger import write_ledger
 from llama_c4.launch.tune.next_step import describe_next_step
 from llama_c4.launch.tune.planner import RunKey
-from llama_c4.launch.tune.result_table import build_csv_table, build_results_table, build_summary_table
+from llama_c4.launch.tune.result_table import (
+    build_csv_table,
+    build_paper_tables,
+    build_results_table,
+    build_summary_table,
+)
 from llama_c4.launch.tune.results import TuningResults, collect_results, read_runs, results_to_json
 from llama_c4.launch.tune.size_names import name_stage
 from llama_c4.launch.tune.storage import read_study
@@ -36,7 +41,7 @@ from llama_c4.studies.document import Block, Bullets, Code, Paragraph, Section
 from llama_c4.studies.report.private_paths import hide_paths
 from llama_c4.studies.results.run_summary import RunSummary, merge_runs
 from llama_c4.studies.run_table import sort_by_rank
-from llama_c4.studies.table_formats import print_table, render_wrapped
+from llama_c4.studies.table_formats import print_table, render_latex, render_wrapped
 
 _MAX_OPEN_DIFFERENCES = 9
 
@@ -97,11 +102,11 @@ def print_results(results: TuningResults, *, labels: Sequence[str] = (), table_f
     if table_format == "csv":
         print_table(build_csv_table(results, names), table_format)
         return
+    if table_format == "latex":
+        print(render_latex(*hide_paths(build_paper_tables(results, names))))
+        return
     if table_format is not None:
-        table = hide_paths(build_results_table(results, names))
-        if table_format == "latex":  # one paragraph takes less of a page
-            table = replace(table, notes=[" ".join(table.notes)])
-        print_table(table, table_format)
+        print_table(hide_paths(build_results_table(results, names)), table_format)
         return
     for table in (build_tuning_table(results, names), build_results_table(results, names)):
         if table.rows:

@@ -1,9 +1,9 @@
-"""Build a study's result table: at most eight columns for readers, or one number per column for CSV."""
+"""Build a study's result table: a few columns for readers, or one number per column for CSV."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
+from dataclasses import replace
 from statistics import mode
 from string import ascii_lowercase
 
@@ -14,7 +14,14 @@ from llama_c4.launch.tune.size_names import name_size
 from llama_c4.launch.tune.tables import Names, describe_stage, has_other_size
 from llama_c4.launch.tune.timing import describe_hardware
 from llama_c4.launch.tune.view import describe_hidden_arms, describe_missing_speedups
-from llama_c4.studies.descriptions import build_estimate_cell, drop_redundant_columns, format_confidence
+from llama_c4.studies.descriptions import (
+    LEVEL_COLUMN,
+    build_estimate_cell,
+    build_level_cell,
+    choose_decimals,
+    drop_redundant_columns,
+    name_intervals,
+)
 from llama_c4.studies.document import Cell, Number, Span, Table, Text
 from llama_c4.studies.speedup import Speedup
 from llama_c4.studies.stats.distributions import DEFAULT_CONFIDENCE
@@ -29,7 +36,7 @@ def build_results_table(results: TuningResults, names: Names) -> Table:
     setting_columns = group_columns(results.study)
     has_bytes = any(row.bytes_sent is not None for row in results.rows)
     contrasts = [row.contrast for row in results.rows if row.contrast]
-    decimals = _choose_decimals([contrast.interval for contrast in contrasts], _LOSS_DECIMALS)
+    decimals = choose_decimals([contrast.interval for contrast in contrasts], _LOSS_DECIMALS)
     speedup_spec = _choose_speedup_spec(results)
 
     marks: dict[str, str] = {}  # remark → its footnote's mark
@@ -39,6 +46,7 @@ def build_results_table(results: TuningResults, names: Names) -> Table:
         cells = _build_name_cells(results, names, row, _list_remarks(results, row), marks)
         cells.append(_format_settings(row, keys))
         cells += _build_loss_cells(row, decimals)
+        cells.append(build_level_cell(row.contrast, contrasts))
         cells.append(_format_cost(row, has_bytes=has_bytes))
         cells += [_build_speedup_cell(speedup, speedup_spec) for speedup in (row.speedup, row.time_speedup)]
         rows.append(cells)
@@ -48,7 +56,8 @@ def build_results_table(results: TuningResults, names: Names) -> Table:
         ("arm", ""),
         (", ".join(name for name, _ in setting_columns), ""),
         ("loss", "number"),
-        (f"difference [{format_confidence(contrasts)} CI]", "number"),
+        (f"difference [{name_intervals(contrasts)}]", "number"),
+        (LEVEL_COLUMN, "number"),
         ("time, bytes sent" if has_bytes else "time", "number"),
         ("speedup in tokens", "number"),
         ("speedup in time", "number"),
@@ -62,11 +71,28 @@ def build_results_table(results: TuningResults, names: Names) -> Table:
     return drop_redundant_columns(table)
 
 
+def build_paper_tables(results: TuningResults, names: Names) -> list[Table]:
+    """Build the tables for LaTeX. Several settings do not fit next to the results, so they get a second table."""
+    table = build_results_table(results, names)
+    table = replace(table, notes=[" ".join(table.notes)])  # one paragraph takes less of a page
+    setting_columns = group_columns(results.study)
+    if len(setting_columns) == 1 or not any(row.settings for row in results.rows):
+        return [table]
+
+    rows = []
+    for row, (size, arm, *_) in zip(results.rows, table.rows, strict=True):
+        settings = [_format_settings(row, [select_key(keys, row.settings)]) for _, keys in setting_columns]
+        rows.append([size, arm, *settings])
+    setting_names = [name for name, _ in setting_columns]
+    settings_table = Table([*table.header[:2], *setting_names], rows, group_starts=table.group_starts)
+    return [table.drop_columns([", ".join(setting_names)]), settings_table]
+
+
 def build_summary_table(results: TuningResults, names: Names) -> Table:
     """Build the table that ends a study's output. It has no times, and only the notes that limit its results."""
     setting_columns = group_columns(results.study)
     contrasts = [row.contrast for row in results.rows if row.contrast]
-    decimals = _choose_decimals([contrast.interval for contrast in contrasts], _LOSS_DECIMALS)
+    decimals = choose_decimals([contrast.interval for contrast in contrasts], _LOSS_DECIMALS)
     speedup_spec = _choose_speedup_spec(results)
 
     marks: dict[str, str] = {}
@@ -75,12 +101,13 @@ def build_summary_table(results: TuningResults, names: Names) -> Table:
         cells = _build_name_cells(results, names, row, _list_loss_remarks(results, row), marks)
         cells += [_format_settings(row, [select_key(keys, row.settings)]) for _, keys in setting_columns]
         cells += _build_loss_cells(row, decimals)
+        cells.append(build_level_cell(row.contrast, contrasts))
         cells.append(_build_speedup_cell(row.speedup, speedup_spec))
         cells.append("" if row.bytes_sent is None else format_memory(row.bytes_sent))
         rows.append(cells)
 
     header = [_name_size_column(results), "arm", *(name for name, _ in setting_columns), "loss"]
-    header += [f"difference [{format_confidence(contrasts)} CI]", "speedup in tokens", "bytes sent"]
+    header += [f"difference [{name_intervals(contrasts)}]", LEVEL_COLUMN, "speedup in tokens", "bytes sent"]
     footnotes = {mark: f"{remark}." for remark, mark in marks.items()}
     notes = _describe_later_changes(results)
     if results.bytes_note:  # these bytes rest on an assumption
@@ -130,7 +157,7 @@ def _choose_speedup_spec(results: TuningResults) -> str:
         for speedup in (row.speedup, row.time_speedup):
             if speedup and speedup.low and speedup.high:
                 intervals.append((speedup.low, speedup.high))
-    return f".{_choose_decimals(intervals, _SPEEDUP_DECIMALS)}f"
+    return f".{choose_decimals(intervals, _SPEEDUP_DECIMALS)}f"
 
 
 def _describe_sizes(results: TuningResults) -> str:
@@ -152,15 +179,6 @@ def _drop_advice(remark: str, speedup: Speedup | None) -> str:
     if speedup.low or speedup.high:
         reason = "only a bound, because the loss is far outside the baseline's measured range"
     return remark.replace(speedup.note, reason)
-
-
-def _choose_decimals(intervals: Sequence[tuple[float, float]], most: int) -> int:
-    """Give the narrowest interval's half-width one significant digit, or two if it starts with 1 or 2."""
-    half_width = min(((high - low) / 2 for low, high in intervals), default=0.0)
-    if half_width <= 0:
-        return most
-    decimals = -math.floor(math.log10(half_width / 3))
-    return max(1, min(decimals, most))
 
 
 def _name_mark(index: int) -> str:
@@ -198,7 +216,7 @@ def _build_speedup_cell(speedup: Speedup | None, spec: str) -> Text:
     if speedup is None:
         return ""
     if speedup.ratio and speedup.low and speedup.high:
-        return build_estimate_cell(speedup.ratio, speedup.low, speedup.high, spec)
+        return build_estimate_cell(speedup.ratio, speedup.low, speedup.high, spec, no_effect=1.0)
     return _format_bound(speedup, spec)
 
 
@@ -268,6 +286,7 @@ def _list_notes(results: TuningResults, names: Names) -> list[str]:
         )
     if any(row.speedup for row in results.rows):
         note = f"Speedup: over {reference} at equal loss, from doubling its tokens without retuning"
+        note += ", with CIs at the level of the difference"
         if any(row.time_speedup and not row.time_speedup.note for row in results.rows):
             note += "; CIs in time ignore other hardware, implementations and uneven load"
         notes.append(f"{note}.")
@@ -324,11 +343,12 @@ def build_csv_table(results: TuningResults, names: Names) -> Table:
         cells.append("" if row.optimizer_state_bytes is None else str(row.optimizer_state_bytes))
         cells.append(" ".join(axis.key for axis in tuning.stages[row.stage].axes[row.arm]))
         cells.append(row.verdict or "")
+        cells.append(Number(row.contrast.confidence) if row.contrast else "")
         rows.append(cells)
     header = ["size", "arm", "parameters", "tokens", *tuning.search.keys, "loss", "difference", "CI low", "CI high"]
     header += ["speedup", "speedup low", "speedup high", "bytes sent", "remarks"]
     header += ["training seconds", "time speedup", "time speedup low", "time speedup high", "optimizer state bytes"]
-    header += ["tuned", "verdict"]
+    header += ["tuned", "verdict", "confidence"]
     return drop_redundant_columns(Table(header, rows, _list_notes(results, names)))
 
 

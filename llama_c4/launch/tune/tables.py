@@ -12,7 +12,7 @@ from llama_c4.launch.tune.ladder_settings import describe_ladder_settings, list_
 from llama_c4.launch.tune.results import ArmResult, TuningResults
 from llama_c4.launch.tune.size_names import describe_size, name_stage
 from llama_c4.launch.tune.storage import format_corrections
-from llama_c4.studies.descriptions import describe_tuning_error, drop_redundant_columns, format_ci
+from llama_c4.studies.descriptions import describe_tuning_error, drop_redundant_columns, format_ci, format_difference
 from llama_c4.studies.document import Cell, Number, Table
 from llama_c4.studies.ladder_search import MAX_EXCESS_LOSS, TUNING_ERROR_FACTOR, SizeResult
 from llama_c4.studies.question import read_question
@@ -124,7 +124,7 @@ def describe_evidence(results: TuningResults, names: Names) -> list[str]:
         if row.contrast is None:
             continue
         subject = f"{names[row.arm]} minus {names[results.reference]} at {describe_stage(results, row.stage)}"
-        sentences = [f"{subject}: {row.contrast.difference.mean:+.4f} nats, {format_ci(row.contrast)}."]
+        sentences = [f"{subject}: {format_difference(row.contrast.difference.mean)} nats, {format_ci(row.contrast)}."]
         if row.verdict == "not bracketed":
             sentences.append("More tuning may change that.")
         else:

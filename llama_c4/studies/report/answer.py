@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from llama_c4.config.formatting import format_compact, format_count, format_integer, format_percent
-from llama_c4.studies.descriptions import format_ci, format_interval
+from llama_c4.studies.descriptions import format_ci, format_difference, format_interval
 from llama_c4.studies.document import Block, Paragraph, Span, mark_code, quote_code
 from llama_c4.studies.results.final_losses import get_final_ema_loss, get_final_loss
 from llama_c4.studies.results.labels import spell_key
@@ -83,7 +83,7 @@ def describe_result(study: Study) -> str:
     rival = study.entries[alternative] if alternative else others[0]
     if contrast := study.contrasts.get(rival.recipe):
         verdict = _VERDICTS[study.verdict(rival.recipe) or Verdict.INCONCLUSIVE]
-        difference = f"{verdict}: {rival.gap:+.4f}, {format_ci(contrast)} ({contrast.difference.test})"
+        difference = f"{verdict}: {format_difference(rival.gap)}, {format_ci(contrast)} ({contrast.difference.test})"
     else:
         difference = f"is {rival.gap:.4f} higher, with too few seeds for a confidence interval"
 

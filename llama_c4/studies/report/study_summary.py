@@ -22,17 +22,20 @@ from llama_c4.config.formatting import (
 )
 from llama_c4.storage.metrics.records import nonfinite_to_none
 from llama_c4.studies.descriptions import (
+    LEVEL_COLUMN,
     advise_on_contender,
     build_contrast_cells,
+    build_level_cell,
     describe_methods,
     describe_power,
     describe_tuning_error,
     describe_variance,
     drop_redundant_columns,
-    format_confidence,
+    format_difference,
     format_interval,
     format_list,
     list_test_columns,
+    name_intervals,
 )
 from llama_c4.studies.document import (
     Block,
@@ -324,14 +327,14 @@ def _list_contrasts(studies: Sequence[Study]) -> list[Contrast]:
 def _describe_table(studies: Sequence[Study]) -> str:
     return (
         "Each row compares the best recipe that has this value with the best recipe overall, in nats per token. The "
-        f"{format_confidence(_list_contrasts(studies))} confidence intervals (CI) are simultaneous. Equivalent means "
+        f"{name_intervals(_list_contrasts(studies))}s (confidence intervals) are simultaneous. Equivalent means "
         f"that a difference is not significant, and shown to be within ±{DEFAULT_TIE_MARGIN:g}."
     )
 
 
 def _list_columns(study: Study) -> list[tuple[str, str]]:
-    level = format_confidence(study.contrasts.values())
-    numbers = [(heading, "number") for heading in ("Δ loss", f"{level} CI", "df", "p", "n")]
+    interval = name_intervals(study.contrasts.values())
+    numbers = [(heading, "number") for heading in ("Δ loss", interval, LEVEL_COLUMN, "df", "p", "n")]
     return [("tested value", ""), ("best value", ""), *numbers, ("result", "")]
 
 
@@ -343,8 +346,9 @@ def _format_row(study: Study, effect: SettingEffect) -> tuple[Text, ...]:
     return (
         mark_code(_format_override(effect.setting, effect.value)),
         Span(effect.best),
-        f"{effect.loss_increase:+.4f}",
+        format_difference(effect.loss_increase),
         interval,
+        build_level_cell(contrast, study.contrasts.values()),
         Number(df, ".1f"),
         Number(effect.p, "p"),
         str(effect.num_seeds),
@@ -380,11 +384,12 @@ def build_table(all_studies: Sequence[Study]) -> Table:
     """Build one row per non-best value of each setting, with each study's methods and warnings as notes."""
     rows: list[list[Cell]] = []
     notes = [_describe_table(all_studies)]
+    all_contrasts = _list_contrasts(all_studies)
     for study in all_studies:
         contrasts = study.contrasts
         for effect in list_effects(study):
             numbers = Number(effect.num_seeds, "d"), Number(effect.loss_increase, "+.4f")
-            test = build_contrast_cells(contrasts.get(effect.recipe))
+            test = build_contrast_cells(contrasts.get(effect.recipe), all_contrasts)
             rows.append(
                 [study.name, effect.setting, effect.value, effect.best, *numbers, *test, _format_result(effect)]
             )
@@ -393,7 +398,7 @@ def build_table(all_studies: Sequence[Study]) -> Table:
             texts.append(f"Warning: {format_count(len(missing), 'run')} without a final loss")
         notes += [f"{study.name}: {text}" if study.name else text for text in texts]
 
-    test_columns = list_test_columns(_list_contrasts(all_studies))
+    test_columns = list_test_columns(all_contrasts)
     header = ["study", "setting", "value", "best value", "n", "difference", *test_columns, "result"]
     has_names = any(study.name for study in all_studies)
     return Table(header, rows, notes).drop_columns([] if has_names else ["study"])

@@ -14,6 +14,7 @@ from llama_c4.commands.main import main
 from llama_c4.config.formatting import format_memory
 from llama_c4.config.identity import run_folder
 from tests.launch.tune.study_folder import read_rows
+from tests.studies.pdflatex import compile_latex
 
 SECONDS = {"adamw": 100, "sgd": 80, "muon": 125}
 GPUS = {"adamw": "H100", "sgd": "A100", "muon": "H100"}
@@ -78,3 +79,19 @@ def test_table_has_eight_columns_and_outlives_the_runs(timed_lab, capsys):
     for name in ("runs", "confirm", "long"):
         shutil.rmtree(Path("study", name))
     assert run("report", "study", "--format=markdown", label) == markdown
+
+
+@pytest.mark.slow
+def test_latex_of_a_grown_study_gives_each_level_and_fits_the_page(timed_lab, capsys, tmp_path):
+    assert timed_lab.start("optim=adamw,muon", "--search=optim.weight_decay=0.05:0.2") == 0
+    timed_lab.grow("runtime.seed=3")
+    timed_lab.grow("model.hidden_size=16,24")
+    capsys.readouterr()
+    assert main(["report", "study", "--format=latex", "--label=muon=Muon θ=∞"]) == 0
+    latex = capsys.readouterr().out
+    assert re.findall(r"& (\d+)\\% &", latex) == ["99", "95"]
+    assert latex.count(r"\begin{tabular}") == latex.count(r"\toprule") == 2
+    assert r"size & arm & weight decay & learning rate \\" in latex
+
+    assert main(["compare", "study/confirm", "--format=latex"]) == 0
+    compile_latex(latex + capsys.readouterr().out, tmp_path)
