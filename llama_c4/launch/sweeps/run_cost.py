@@ -12,13 +12,13 @@ from llama_c4.config.workers import num_workers
 from llama_c4.data.cache import read_manifest
 from llama_c4.model.family import get_family
 from llama_c4.run.checks.estimate import build_run_plan
+from llama_c4.run.checks.preparation_cost import estimate_validation_tokens
 
 GH200_THROUGHPUTS = {153_878_400: 1_756_000, 353_958_912: 871_826, 659_731_200: 508_930}
 """FLOPs per token → tokens per second that tiny-llm has published for the 20M, 50M and 90M models on one GH200.
 
 They are for compiled training with AdamW in bfloat16.
 """
-C4_VALIDATION_TOKENS = 197_411_295
 FORWARD_SHARE = 1 / 3
 """The FLOPs of a forward pass, relative to a forward and a backward pass."""
 
@@ -34,10 +34,7 @@ def read_validation_size(config: RunConfig) -> int | None:
     """Return the tokens of the validation split, or None if only the preparation of the cache would show them."""
     with suppress(DataError):  # the checks of the runs report an unusable cache
         return int(read_manifest(Path(config.data.cache_dir))["splits"]["validation"]["tokens"])
-    requested: int | None = getattr(config.data, "validation_tokens", None)
-    if config.data.name == "c4":
-        return min(requested or C4_VALIDATION_TOKENS, C4_VALIDATION_TOKENS)
-    return requested
+    return estimate_validation_tokens(config.data)
 
 
 def count_validated_tokens(config: RunConfig, split_tokens: int | None) -> int:

@@ -20,16 +20,20 @@ from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.pretrained.hub import forbid_downloads
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
-from llama_c4.data.cache import TokenCache, format_missing_cache
+from llama_c4.data.cache import TokenCache, format_missing_cache, get_partial_path
 from llama_c4.data.cache_code import check_cache_code
 from llama_c4.data.cache_match import check_cache, check_document_token, find_capacity_error, find_source_changes
 from llama_c4.data.cache_summary import list_split_warnings
 from llama_c4.run.checks.estimate import build_run_plan
+from llama_c4.run.checks.preparation_cost import describe_preparation_cost
 from llama_c4.run.compose import compose_config, list_cache_overrides
 from llama_c4.runtime.distributed.torchrun_env import warn_once
 from llama_c4.training_plan import TrainingPlan
 
 _TOTAL_TOKENS_KEY = "training.total_tokens"
+_BUILT_IN_SOURCES = ("sample", "markov")
+"""The sources that need neither a network nor the user's files."""
+_DEMO_HINT = "For an offline demo instead, run `llama-c4 prepare experiment=demo && llama-c4 train experiment=demo`."
 
 
 @dataclass(frozen=True)
@@ -166,12 +170,25 @@ def open_run_cache(config: RunConfig, overrides: Sequence[str] | None = None) ->
         changes = {"data.cache_dir": _suggest_cache_dir(config)} if isinstance(error, CacheMismatchError) else {}
         command = format_prepare_command(overrides, changes)
         if isinstance(error, MissingCacheError):
-            raise DataError(format_missing_cache(Path(config.data.cache_dir), command)) from None
+            raise DataError(_describe_missing_cache(config, command)) from None
         raise DataError(f"{error}\nThen prepare the cache with: {command}") from None
     # Preparing the cache again would not fix these errors.
     check_document_token(cache, config.model)
     check_cache_code(config.data, accept=config.run.code_change == "accept")
     return cache
+
+
+def _describe_missing_cache(config: RunConfig, command: str) -> str:
+    """Format the error with the command that prepares a cache, what that takes, and a way to start without it."""
+    path = Path(config.data.cache_dir)
+    lines = [format_missing_cache(path, command)]
+    if get_partial_path(path).exists():  # only an unknown part of the work is left
+        return lines[0]
+    if cost := describe_preparation_cost(config):
+        lines.append(cost)
+    if config.data.name not in _BUILT_IN_SOURCES:
+        lines.append(_DEMO_HINT)
+    return "\n".join(lines)
 
 
 def _compute_budget_multiplier(overrides: Sequence[str], total_targets: int) -> Fraction | int:

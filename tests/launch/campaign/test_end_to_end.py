@@ -136,8 +136,9 @@ def test_a_dry_run_prints_the_plan_and_writes_nothing(
     assert list(tmp_path.iterdir()) == []
     output = capsys.readouterr().out
     assert "90m: 2 x llama_c4.launch.campaign.jobs:train_and_select, after 20m, 50m ended" in output
-    assert output.count("llama-c4 train ") == 30 and "stage 50m: 4 runs" in output and "12 candidates" in output
-    assert output.count("llama-c4 prepare") == 1 and "llama-c4 prepare loader=v1 model=90m" in output
+    assert output.count("llama-c4 train ") - output.count("train experiment=demo") == 30
+    assert "stage 50m: 4 runs" in output and "12 candidates" in output
+    assert output.count("no token cache") == 1 and "llama-c4 prepare loader=v1 model=90m" in output
     assert output.splitlines()[2].split() == [
         "20m",
         "6",
