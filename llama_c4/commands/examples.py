@@ -42,11 +42,11 @@ def run(args: Namespace) -> int:
                 file.write(content)
         print(f"copied  {path}")
 
-    print("\nTrain a toy model with the optimizer in lion.py (offline, a few minutes on a CPU):")
+    print("\nTune an example optimizer and AdamW on a toy model, and compare them (offline, a few minutes on a CPU):")
     if not folder.samefile("."):
         print(f"  cd {quote_path(folder)}")
-    print("  llama-c4 prepare experiment=demo")
-    print("  llama-c4 train --config-dir conf experiment=demo optim=lion run.name=lion")
+    print("  llama-c4 prepare --config-dir conf experiment=toy")
+    print("  llama-c4 tune --config-dir conf experiment=toy optim=adamw,lion --folder outputs/lion")
     return 0
 
 

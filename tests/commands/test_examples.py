@@ -20,12 +20,16 @@ def list_files(folder: Path) -> dict[Path, bytes]:
     return {path.relative_to(folder): path.read_bytes() for path in files}
 
 
-def test_all_examples_are_copied_and_the_printed_command_composes(capsys, monkeypatch):
+def test_all_examples_are_copied_and_the_printed_commands_compose(capsys, monkeypatch):
     assert main(["examples", "my ideas/first"]) == 0
     assert list_files(Path("my ideas/first")) == list_files(ROOT / "examples")
-    change_folder, _, train = map(shlex.split, capsys.readouterr().out.splitlines()[-3:])
+    change_folder, prepare, tune = map(shlex.split, capsys.readouterr().out.splitlines()[-3:])
     monkeypatch.chdir(change_folder[1])
-    assert llama_c4.compose(*train[2:]).optim.lr == 5e-4
+    assert (prepare[1], tune[1]) == ("prepare", "tune")
+    *shared, arms, _, _ = tune[2:]
+    assert shared == prepare[2:]
+    baseline, example = arms.removeprefix("optim=").split(",")
+    assert baseline == "adamw" and llama_c4.compose(*shared, f"optim={example}").optim.custom_class
 
 
 def test_edited_files_and_links_are_kept(capsys):
