@@ -42,11 +42,11 @@ def run(args: Namespace) -> int:
                 file.write(content)
         print(f"copied  {path}")
 
-    print("\nTune an example optimizer and AdamW on a toy model, and compare them (offline, a few minutes on a CPU):")
+    print("\nTune the optimizer in signsgd.py and AdamW on a toy model (offline, a few minutes on a CPU):")
     if not folder.samefile("."):
         print(f"  cd {quote_path(folder)}")
     print("  llama-c4 prepare --config-dir conf experiment=toy")
-    print("  llama-c4 tune --config-dir conf experiment=toy optim=adamw,lion --folder outputs/lion")
+    print("  llama-c4 tune --config-dir conf experiment=toy model=19k optim=adamw,signsgd --folder outputs/signsgd")
     return 0
 
 

@@ -1,5 +1,6 @@
 """`llama-c4 examples` copies the examples and never overwrites a file."""
 
+import re
 import shlex
 from pathlib import Path
 
@@ -27,9 +28,21 @@ def test_all_examples_are_copied_and_the_printed_commands_compose(capsys, monkey
     monkeypatch.chdir(change_folder[1])
     assert (prepare[1], tune[1]) == ("prepare", "tune")
     *shared, arms, _, _ = tune[2:]
-    assert shared == prepare[2:]
+    assert shared == [*prepare[2:], "model=19k"]
     baseline, example = arms.removeprefix("optim=").split(",")
     assert baseline == "adamw" and llama_c4.compose(*shared, f"optim={example}").optim.custom_class
+
+
+def test_the_readme_shows_the_example_files_and_the_printed_commands(capsys):
+    readme = (ROOT / "README.md").read_text()
+    blocks = re.findall(r"^```(?:python|yaml)\n# (\S+)\n(.*?)^```", readme, re.MULTILINE | re.DOTALL)
+    assert [name for name, _ in blocks] == ["signsgd.py", "conf/optim/signsgd.yaml"]
+    for name, text in blocks:
+        assert (ROOT / "examples" / name).read_text().endswith(text)
+
+    assert main(["examples"]) == 0
+    for command in capsys.readouterr().out.splitlines()[-2:]:
+        assert f"\n{command.strip()}\n" in readme
 
 
 def test_edited_files_and_links_are_kept(capsys):

@@ -40,7 +40,7 @@ SHORTCUTS = {
     r" control=": " training.batch_tokens=256 control=",
     r"experiment=speedrun_tiny": f"experiment=speedrun_tiny {DATA} {EVALUATION} {BUDGET} training.total_tokens=4096",
     r"experiment=toy": f"experiment=toy {DATA} {EVALUATION} {TOY_BUDGET}",
-    r"model=12k,19k,27k": "model=12k,27k runtime.seed=1,2 --search optim.lr=0.004:0.016",
+    r"optim=adamw,signsgd ": r"\g<0>runtime.seed=1,2 --search optim.lr=0.004:0.016 ",
     rf"{TOY_BUDGET} training.total_tokens=245760 training.epoch_tokens=61440": f"{BUDGET} runtime.seed=1,2",
     r"optim.lr,topology.rule.outer_lr": "optim.lr=0.008:0.016,topology.rule.outer_lr=0.5:1",
     r"dynamics=basic": "dynamics=basic dynamics.probe_sequences=8",

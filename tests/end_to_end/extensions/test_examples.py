@@ -19,7 +19,12 @@ from tests.end_to_end.runs import records
 from tests.warm_start import WarmStart
 
 EXAMPLES = ROOT / "examples"
-YAML_FILES = {"lion": "conf/optim/lion.yaml", "sophia": "conf/optim/sophia.yaml", "app": "app.yaml"}
+YAML_FILES = {
+    "app": "app.yaml",
+    "lion": "conf/optim/lion.yaml",
+    "signsgd": "conf/optim/signsgd.yaml",
+    "sophia": "conf/optim/sophia.yaml",
+}
 SHORT = [
     "training.total_tokens=4096", "training.epoch_tokens=4096", "evaluation.subset_blocks=4", "logging.log_every=2",
     "lr_schedule.warmup_steps=1", "evaluation.batch_size=4", "evaluation.full_at_end=false",
@@ -75,8 +80,9 @@ def test_example_runs_as_documented(name, installed, warm_installed, demo_cache,
     result = json.loads((folders[0] / "result.json").read_text())
     assert result["update"] == 4
     assert result.get("extra_gradient_passes") == {"sam": 4, "sophia": 1}.get(name)
-    if name in ("lion", "sophia"):  # one or two float32 moments
-        assert result["optimizer_state_bytes"] == {"lion": 4, "sophia": 8}[name] * result["num_parameters"]
+    num_moments = {"signsgd": 0, "lion": 1, "sophia": 2}
+    if name in num_moments:  # in float32
+        assert result["optimizer_state_bytes"] == 4 * num_moments[name] * result["num_parameters"]
     kinds = {row["kind"]: row for row in records(folders[0])}
     if name == "app":
         assert "My fellow citizens" in process.stdout and (tmp_path / "sweep/1/app.log").is_file()

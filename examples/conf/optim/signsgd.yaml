@@ -1,0 +1,3 @@
+_target_: signsgd.SignSGD
+lr: 0.01
+weight_decay: 0.1
