@@ -14,7 +14,7 @@ from llama_c4.config.formatting import format_compact
 from llama_c4.launch.tune.arm_settings import describe_tuned
 from llama_c4.launch.tune.results import ArmResult, TuningResults
 from llama_c4.launch.tune.size_names import describe_size, name_size
-from llama_c4.launch.tune.tables import Names, name_budget
+from llama_c4.launch.tune.tables import Names, list_caveats, name_budget
 from llama_c4.launch.tune.view import describe_hidden_arms
 from llama_c4.studies.descriptions import choose_decimals
 from llama_c4.studies.document import Interval, format_estimate
@@ -142,7 +142,7 @@ def _list_sizes(results: TuningResults, points: Sequence[_Point]) -> list[int]:
 
 
 def describe_limits(results: TuningResults, names: Names) -> list[str]:
-    """State what was tuned, which points may move because an optimum is not bracketed, and which arms are hidden."""
+    """State what was tuned, which optima are not bracketed, any other caveats, and which arms are hidden."""
     labels = {arm: names[arm] for arm in results.arms}
     notes = [f"Tuned: {describe_tuned(results.study, labels)}."]
     unbracketed = [name_row(results, names, row) for row in results.rows if row.runs and not row.is_bracketed]
@@ -150,7 +150,7 @@ def describe_limits(results: TuningResults, names: Names) -> list[str]:
         notes.append(f"Not bracketed, so more tuning may lower the loss: {'; '.join(unbracketed)}.")
     if not results.is_finished:
         notes.append("The study is unfinished.")
-    return [*notes, *describe_hidden_arms(results)]
+    return [*notes, *list_caveats(results, names), *describe_hidden_arms(results)]
 
 
 def _add_budget(label: str, results: TuningResults, stage: str) -> str:

@@ -277,6 +277,7 @@ def _summarize_arm(study: ComposedStudy, arm: str) -> list[str]:
     tuning = study.tuning
     starts = [f"{axis.key}={axis.start:g}" for axis in tuning.stages[tuning.ladder[0]].axes[arm]]
     notes = [f"  {note}" for note in study.list_notes(arm) if not is_class_default(note)]
+    notes += [f"  also differs from the baseline in {line}" for line in study.list_decay_differences(arm)]
     return [f"{_label_arm(tuning, arm)}: searches from {' '.join(starts)}", *notes]
 
 

@@ -22,6 +22,7 @@ from llama_c4.launch.tune.result_table import (
     build_csv_table,
     build_paper_tables,
     build_results_table,
+    build_standalone_table,
     build_summary_table,
 )
 from llama_c4.launch.tune.results import TuningResults, collect_results, read_runs, results_to_json
@@ -106,7 +107,7 @@ def print_results(results: TuningResults, *, labels: Sequence[str] = (), table_f
         print(render_latex(*hide_paths(build_paper_tables(results, names))))
         return
     if table_format is not None:
-        print_table(hide_paths(build_results_table(results, names)), table_format)
+        print_table(hide_paths(build_standalone_table(results, names)), table_format)
         return
     for table in (build_tuning_table(results, names), build_results_table(results, names)):
         if table.rows:

@@ -11,7 +11,7 @@ from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_compact, forma
 from llama_c4.launch.tune.arm_settings import describe_tuned, group_columns, select_key
 from llama_c4.launch.tune.results import ArmResult, TuningResults
 from llama_c4.launch.tune.size_names import name_size
-from llama_c4.launch.tune.tables import Names, describe_stage, has_other_size
+from llama_c4.launch.tune.tables import Names, describe_stage, has_other_size, list_caveats
 from llama_c4.launch.tune.timing import describe_hardware
 from llama_c4.launch.tune.view import describe_hidden_arms, describe_missing_speedups
 from llama_c4.studies.descriptions import (
@@ -71,9 +71,15 @@ def build_results_table(results: TuningResults, names: Names) -> Table:
     return drop_redundant_columns(table)
 
 
+def build_standalone_table(results: TuningResults, names: Names) -> Table:
+    """Build the table for a document that lacks the verdicts, and so needs their caveats in its notes."""
+    table = build_results_table(results, names)
+    return replace(table, notes=[*table.notes, *list_caveats(results, names)])
+
+
 def build_paper_tables(results: TuningResults, names: Names) -> list[Table]:
     """Build the tables for LaTeX. Several settings do not fit next to the results, so they get a second table."""
-    table = build_results_table(results, names)
+    table = build_standalone_table(results, names)
     table = replace(table, notes=[" ".join(table.notes)])  # one paragraph takes less of a page
     setting_columns = group_columns(results.study)
     if len(setting_columns) == 1 or not any(row.settings for row in results.rows):

@@ -160,6 +160,10 @@ class ComposedStudy:
             lines += diff_arms(reference_start, self.templates[name, arm].start, shared_keys, is_complete=is_complete)
         return list(dict.fromkeys(lines))
 
+    def list_decay_differences(self, arm: str, reference: str | None = None) -> list[str]:
+        """List the differences in an unsearched weight decay, which an optimizer's config file can bring unnoticed."""
+        return [line for line in self.list_differences(arm, reference) if line.startswith("optim.weight_decay:")]
+
 
 @contextmanager
 def explain_corruption(path: Path) -> Iterator[None]:

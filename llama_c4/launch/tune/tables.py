@@ -21,6 +21,7 @@ from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
 
 Names = Mapping[str, str]
 """Arm → its label, for all arms of the study. A view shows only `TuningResults.arms`."""
+_STEEP_CAVEAT = "The loss rises steeply next to an optimum, so the CI may be too narrow."
 
 
 def name_arms(results: TuningResults, labels: Sequence[str]) -> Names:
@@ -32,7 +33,6 @@ def name_arms(results: TuningResults, labels: Sequence[str]) -> Names:
 
 def describe_verdicts(results: TuningResults, names: Names) -> list[str]:
     """State each arm's result at the largest size that it has completed, once per token budget."""
-    tuning = results.tuning
     lines = []
     if question := read_question(results.study.folder):
         lines.append(f"Preregistered on {question['time'][:10]}: {question['question']}")
@@ -40,15 +40,27 @@ def describe_verdicts(results: TuningResults, names: Names) -> list[str]:
         lines.append("The study is unfinished.")
     rows = select_verdict_rows(results)
     lines += [_describe_verdict(results, names, row) for row in rows]
+    lines += list_caveats(results, names)
+    if _STEEP_CAVEAT in lines and results.tuning.has_legacy_rule:
+        lines.append("A study in a new --folder would search with a finer step.")
+    return lines
 
+
+def list_caveats(results: TuningResults, names: Names) -> list[str]:
+    """List what limits the verdicts, wherever they appear: in the terminal, a paper's table or a caption."""
+    caveats = []
+    for arm in results.arms:
+        for line in results.study.list_decay_differences(arm, results.reference):
+            caveats.append(f"{names[arm]} also differs from {names[results.reference]} in {line}.")
+
+    rows = select_verdict_rows(results)
     stages = {row.stage for row in rows}
     searches = [row.search for row in results.rows if row.stage in stages and row.search]
-    if any(map(tuning.is_predicted, stages)):
-        lines.append("The settings at the largest size are predicted, and not confirmed to be the best.")
+    if any(map(results.tuning.is_predicted, stages)):
+        caveats.append("The settings at the largest size are predicted, and not confirmed to be the best.")
     elif any(row.contrast for row in rows) and any(map(_is_steep, searches)):
-        advice = " A study in a new --folder would search with a finer step." if tuning.has_legacy_rule else ""
-        lines.append(f"The loss rises steeply next to an optimum, so the CI may be too narrow.{advice}")
-    return lines
+        caveats.append(_STEEP_CAVEAT)
+    return caveats
 
 
 def _is_steep(search: SizeResult) -> bool:

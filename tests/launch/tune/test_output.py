@@ -100,6 +100,23 @@ def test_grown_study_keeps_its_warnings(lab, run):
     assert "wide [a]" in output and "[a] 5,168 parameters instead of 3,632." in output
 
 
+def test_unequal_weight_decay_is_stated_before_training_and_with_every_result(lab, run):
+    arms = ["--arm=base=", "--arm=mine=optim.eps=1e-6 optim.weight_decay=0.5"]
+    output = run("tune", *lab.base, *arms, "--no-speedup", "--folder=study")
+    assert "differs from the baseline in optim.weight_decay: 0.1 → 0.5" in check_start(output)
+    caveat = "mine also differs from base in optim.weight_decay: 0.1 → 0.5."
+    assert caveat in output and caveat in run("report", "study") and caveat in chart_of().notes
+    for table_format in ("latex", "markdown"):
+        assert "mine also differs from base" in run("report", "study", f"--format={table_format}")
+
+
+def test_preset_with_another_parameter_count_is_named_by_its_count(lab, run):
+    settings = [text for text in lab.base if text not in SHAPE]
+    settings += ["model.vocab_size=64", "model.context_length=16", "model.num_layers=1"]
+    output = run("tune", *settings, "model=20m,50m", "--folder=study", "--dry-run")
+    assert re.findall(r"^(\S+) \(tuning\)", output, re.MULTILINE) == ["1.3M", "3.2M"]
+
+
 def test_size_keeps_the_name_of_its_config_file(lab, run):
     settings = dict(text.removeprefix("model.").split("=") for text in SHAPE[1:])
     Path("conf/model").mkdir(parents=True)
