@@ -43,6 +43,7 @@ _MIN_OFFSET = 0.04
 """At a smaller distance, the caps of neighboring intervals would touch in a paper's column."""
 _MAX_LINES = 8
 _MAX_DECIMALS = 4
+_INTERVAL_SCOPE = "They cover seeds and tuning error, and are adjusted for the arms of one size."
 
 
 class _Point(NamedTuple):
@@ -131,10 +132,10 @@ def _describe_intervals(results: TuningResults, points: Sequence[_Point]) -> tup
     seed_counts = sorted({len(point.row.runs) for point in points})
     seeds = f"on {' or '.join(map(str, seed_counts))} seeds not used for tuning"
     if _has_mixed_levels(results, points):
-        return "CI", f"{seeds}, with approximate, pointwise CIs at the marked levels."
+        return "CI", f"{seeds}, with approximate CIs at the marked levels. {_INTERVAL_SCOPE}"
     with_interval = next((point for point in points if math.isfinite(point.low)), points[0])
     level = _format_level(results, with_interval)
-    return f"{level} CI", f"{seeds}, with approximate, pointwise {level} CIs."
+    return f"{level} CI", f"{seeds}, with approximate {level} CIs. {_INTERVAL_SCOPE}"
 
 
 def _list_sizes(results: TuningResults, points: Sequence[_Point]) -> list[int]:

@@ -37,6 +37,7 @@ from llama_c4.launch.tune.results import TuningResults, read_runs
 from llama_c4.launch.tune.storage import ComposedStudy
 from llama_c4.launch.tune.tables import Names, describe_stage
 from llama_c4.run.hydra.settings import is_job_setting
+from llama_c4.studies.stats.multiple_comparisons import EXTENDED_CONFIDENCE
 
 RUNS_PER_SETTING = 5.5
 """The typical number of runs that a deeper study's search needs per setting; see docs/appendix/methods.md."""
@@ -97,12 +98,24 @@ def _offer_deeper_study(results: TuningResults, deeper: DeeperStudy, *, hides_fo
             "For the deeper study that does so, run `llama-c4 report` on the whole study in a writable folder."
         )
     if missing_arms == []:  # the file would undo any corrections of the deeper study
-        return Advice("Next step: continue the deeper study:", f"llama-c4 tune --folder {quote_path(folder)}")
+        return Advice("Next step: show or continue the deeper study:", f"llama-c4 tune --folder {quote_path(folder)}")
     if missing_arms:
         cost = _describe_cost(results, deeper, missing_arms)
-        return Advice(f"Next step: add {join_words(missing_arms)} to the deeper study ({cost}):", command)
+        text = f"Next step: add {join_words(missing_arms)} to the deeper study ({cost})"
+        if _adds_seeds(study, deeper, folder):
+            text += f". That also adds this study's further seeds, so finished CIs become {EXTENDED_CONFIDENCE:.0%}"
+        return Advice(f"{text}:", command)
     cost = _describe_cost(results, deeper, deeper.starts)
     return Advice(f"Next step: tune them in a deeper study {_describe_scope(results, deeper)} ({cost}):", command)
+
+
+def _adds_seeds(study: ComposedStudy, deeper: DeeperStudy, folder: Path) -> bool:
+    """Check whether the deeper study's file has seeds that the started deeper study in a folder lacks."""
+    baseline = next(iter(deeper.starts))
+    seeds = study.tuning.definition.list_arms(deeper.stage)[baseline]
+    started = load_definition(folder / DEFINITION_FILE)
+    started_seeds = started.list_arms(deeper.stage).get(baseline, ())
+    return not set(seeds) <= set(started_seeds)
 
 
 def _choose_folder(study: ComposedStudy, deeper: DeeperStudy) -> tuple[Path, list[str] | None]:
@@ -197,20 +210,26 @@ def _list_untuned(results: TuningResults, deeper: DeeperStudy, names: Names) -> 
             untuned.append(f"{key} (arms differ in nothing else)")
 
     for arm, settings in deeper.settings.items():
-        is_custom = results.study.templates[deeper.stage, arm].start.optim.custom_class is not None
-        untuned += _list_untuned_parts(names[arm], settings, deeper.keys, is_custom=is_custom)
+        untuned += _list_untuned_parts(names[arm], settings, deeper.keys)
+        if results.study.templates[deeper.stage, arm].start.optim.custom_class is not None:
+            untuned.append(_describe_other_arguments(names[arm], settings))
     return untuned
 
 
-def _list_untuned_parts(name: str, settings: Collection[str], keys: Sequence[str], *, is_custom: bool) -> list[str]:
-    """List the betas and decays that an arm has for only some parameters, or that its class does not expose."""
-    untuned = []
-    if part_keys := [key for key in list_part_keys(settings) if key not in keys]:
-        parts = dict.fromkeys(_name_part(key) for key in part_keys)
-        untuned.append(f"the {join_words(name_kinds(part_keys))} of {name}'s {join_words(list(parts))}")
-    if is_custom and not any(map(is_beta, settings)):
-        untuned.append(f"any betas or momentum inside {name}'s class")
-    return untuned
+def _list_untuned_parts(name: str, settings: Collection[str], keys: Sequence[str]) -> list[str]:
+    """List the unsearched betas and decays that an arm has for only some parameters."""
+    part_keys = [key for key in list_part_keys(settings) if key not in keys]
+    if not part_keys:
+        return []
+    parts = dict.fromkeys(_name_part(key) for key in part_keys)
+    return [f"the {join_words(name_kinds(part_keys))} of {name}'s {join_words(list(parts))}"]
+
+
+def _describe_other_arguments(name: str, settings: Collection[str]) -> str:
+    """Name what a custom optimizer may have beyond the searched settings. Only its author knows which ones matter."""
+    if any(map(is_beta, settings)):
+        return f"any other settings of {name}'s class"
+    return f"any betas, momentum or other settings of {name}'s class"
 
 
 def _name_part(key: str) -> str:

@@ -184,6 +184,8 @@ def _drop_advice(remark: str, speedup: Speedup | None) -> str:
     reason = speedup.note.partition("; ")[0]
     if speedup.low or speedup.high:
         reason = "only a bound, because the loss is far outside the baseline's measured range"
+    elif speedup.ratio is None:
+        reason = f"no estimate, because {reason}"
     return remark.replace(speedup.note, reason)
 
 
@@ -278,8 +280,8 @@ def _list_notes(results: TuningResults, names: Names) -> list[str]:
         elif len(tuning.stages) > 1:
             scope = ", hold per size,"
         notes.append(
-            f"Difference: from {reference}. CIs are approximate{scope} and cover seeds ({tests}, Tukey-adjusted) and "
-            "tuning error."
+            f"Difference: the loss minus {reference}'s. CIs are approximate{scope} and cover seeds ({tests}, "
+            "Tukey-adjusted) and tuning error."
         )
     notes += describe_hidden_arms(results)
     notes += _describe_later_changes(results)

@@ -184,4 +184,7 @@ def build_tuning_table(results: TuningResults, names: Names) -> Table:
     for arm, count in num_runs.items():
         efforts.append(f"{names[arm]} {results.compute_tuning_cost(arm):.1f} ({format_count(count, 'run')})")
     note = f"Tuning cost, in runs of the largest size: {', '.join(efforts)}."
-    return drop_redundant_columns(Table([*header, "tuning error"], rows, [note]))
+    choice = (
+        "The new seeds use the estimated best values, rounded to the search's grid, so these may not have been tested."
+    )
+    return drop_redundant_columns(Table([*header, "tuning error"], rows, [note, choice]))

@@ -74,6 +74,9 @@ def test_started_deeper_study_takes_new_arms_but_not_corrected_recipes(lab, caps
     assert lab.tune("--arm=other=optim.eps=1e-5") == 0
     output, commands = report(capsys)
     assert "add other to the deeper study" in output and commands == [command]
+    assert "further seeds" not in output
+    assert lab.tune("runtime.seed=5") == 0
+    assert "also adds this study's further seeds" in report(capsys)[0]
     assert lab.tune("--arm=idea=optim.eps=1e-7", "run.code_change=restart") == 0
     assert report(capsys)[1] == [[*command[:-1], "study-deeper-2"]]
 
@@ -95,6 +98,7 @@ def test_deeper_study_searches_default_betas_and_omits_what_it_cannot_search(lab
     output, (command,) = report(capsys)
     assert "optim.weight_decay (a search cannot start from 0, as in sign)" in output
     assert "optim.beta2 (arms differ in nothing else)" in output
+    assert "any other settings of sign's class" in output
     assert main(command) == 0
 
     deeper = read_study(Path("study-deeper"))
@@ -146,7 +150,7 @@ def test_arm_at_a_bound_is_not_called_worse_and_the_advice_reaches_its_optimum(l
     assert (row["tuned"], row["verdict"]) == ("optim.lr", "not bracketed")
     assert main(["compare", "study/confirm/size-1"]) == 0
     assert "not bracketed" in capsys.readouterr().out
-    tuned, unbracketed = chart_of().notes
+    tuned, unbracketed, _ = chart_of().notes  # the last is about SGD's weight decay
     assert tuned == "Tuned: only the learning rate."
     assert unbracketed.startswith("Not bracketed, so more tuning may lower the loss: sgd at ")
 
