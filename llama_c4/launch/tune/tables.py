@@ -183,8 +183,7 @@ def build_tuning_table(results: TuningResults, names: Names) -> Table:
     efforts = []
     for arm, count in num_runs.items():
         efforts.append(f"{names[arm]} {results.compute_tuning_cost(arm):.1f} ({format_count(count, 'run')})")
-    note = f"Tuning cost, in runs of the largest size: {', '.join(efforts)}."
-    choice = (
-        "The new seeds use the estimated best values, rounded to the search's grid, so these may not have been tested."
-    )
-    return drop_redundant_columns(Table([*header, "tuning error"], rows, [note, choice]))
+    notes = [f"Tuning cost, in runs of the largest size: {', '.join(efforts)}."]
+    if not results.tuning.has_legacy_rule:  # that rule confirms the best tuning run
+        notes.append("The new seeds use the estimated best values, rounded to the search's grid, even if untested.")
+    return drop_redundant_columns(Table([*header, "tuning error"], rows, notes))

@@ -60,7 +60,8 @@ def test_edited_bounds_are_named(folder, capsys, bounds):
 def test_queued_jobs_finish_and_a_new_arm_gets_the_released_runs(folder, micro_cache):
     DebugCluster().wait(folder, read_arrays(folder))
     assert list_runs(folder) == LATER_ADAMW
-    assert (folder / "report.html").exists()
+    report = (folder / "report.html").read_text()
+    assert "Tuning cost" in report and "estimated best values" not in report  # 0.9 confirms the best tuning run
 
     assert tune(micro_cache, folder, "optim=adamw,muon") == 0
     assert list_runs(folder) == FIRST_ROUND | LATER_ADAMW | MUON | LONG

@@ -23,7 +23,7 @@ class Mine(torch.optim.SGD):
     def __init__(self, params, lr, beta1=0.9, beta2=0.99, beta3=0.999, weight_decay=0.0):
         super().__init__(params, lr=lr, momentum=beta1, weight_decay=weight_decay)
 """
-ONLY_IN_REPORT = ("from the seeds", "leaves untuned", "Tuning cost", "Tukey", "3,632 parameters")
+ONLY_IN_REPORT = ("from the seeds", "leaves untuned", "Tuning cost", "even if untested", "Tukey", "3,632 parameters")
 
 
 @pytest.fixture
