@@ -95,7 +95,7 @@ def inherit_from_source(
     draft: Draft, kind: Literal["init", "branch"], name: str, *, is_legacy: bool = False
 ) -> Inherited:
     """Copy a source's settings into a draft. Only a run that has a source waits for the import of torch."""
-    from llama_c4.run.hydra.source_settings import inherit_settings
+    from llama_c4.run.sources.settings import inherit_settings
 
     return inherit_settings(draft, kind, name, is_legacy=is_legacy)
 

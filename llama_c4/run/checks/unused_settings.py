@@ -124,7 +124,7 @@ def _spells_out_recipe(config: RunConfig, key: str) -> bool:
 
 def _find_origin(config: RunConfig, folder: Path) -> Origin | None:
     """Describe the run's source. Return None if it is unreadable or has changed, which starting the run reports."""
-    from llama_c4.run.hydra.source_settings import describe_source
+    from llama_c4.run.sources.settings import describe_source
 
     digest = config.training.source_digest
     try:

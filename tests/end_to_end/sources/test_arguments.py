@@ -21,7 +21,7 @@ from llama_c4.model.llama import Llama
 from llama_c4.optim.custom.schedule import tabulate_schedule
 from llama_c4.run.checks.config_and_inputs import check_config
 from llama_c4.run.compose import compose_config, compose_legacy_config
-from llama_c4.run.hydra import source_settings
+from llama_c4.run.sources import settings as source_settings
 from llama_c4.run.sources.rules import list_changes
 from llama_c4.run.sweep import plan_sweep
 from llama_c4.run.train import run_training

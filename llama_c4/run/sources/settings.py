@@ -29,9 +29,9 @@ from llama_c4.config.pretrained.config_json import IGNORE_KEY
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import restore_config
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
-from llama_c4.run.hydra.repeated_files import describe_lost_overrides, separate_repeated_files
-from llama_c4.run.hydra.source_arguments import Selection, describe_old_horizons, inherit_arguments
+from llama_c4.run.sources.arguments import Selection, describe_old_horizons, inherit_arguments
 from llama_c4.run.sources.read import read_source
+from llama_c4.run.sources.repeated_files import describe_lost_overrides, separate_repeated_files
 from llama_c4.run.sources.rules import check_source_fits
 from llama_c4.runtime.distributed.torchrun_env import warn_once
 from llama_c4.storage.checkpoint.json_records import ORIGIN_FILE, Origin, SourceKind, find_runs_from

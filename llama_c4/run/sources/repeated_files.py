@@ -23,7 +23,7 @@ from llama_c4.config.formatting import format_value
 from llama_c4.config.identity import CHOICES_KEY, OVERRIDES_KEY, parse_choices, select_settings
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
-from llama_c4.run.hydra.source_arguments import Selection, list_sections
+from llama_c4.run.sources.arguments import Selection, list_sections
 from llama_c4.storage.checkpoint.json_records import Origin
 
 
