@@ -65,7 +65,7 @@ def test_a_remote_dataset_gets_the_splits_of_its_local_copy(name, tmp_path, warm
     with ThreadingHTTPServer(("127.0.0.1", 0), Hub) as server:
         server.repository = tmp_path / "repository"
         LAYOUTS[name](server.repository)
-        threading.Thread(target=server.serve_forever, daemon=True).start()
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         environment = {
             **os.environ,
             "HF_ENDPOINT": f"http://127.0.0.1:{server.server_port}",
