@@ -1,4 +1,4 @@
-"""Rehearse the README's SLURM commands at full size, and report their jobs, queue waits, requests and disk space.
+"""Rehearse the documented sweep, campaign and study on SLURM at full size, and report what they ask of the cluster.
 
     python scripts/rehearse_cluster.py FOLDER [hydra.launcher.KEY=VALUE ...]
 
@@ -37,7 +37,8 @@ from llama_c4.launch.tasks import measure_size
 from llama_c4.run.checks.disk_space import estimate_disk_bytes
 from llama_c4.runtime.atomic_io import append_json_line, write_json
 
-README = Path(__file__).resolve().parents[1] / "README.md"
+ROOT = Path(__file__).resolve().parents[1]
+ON_SLURM = ["hydra/launcher=submitit_slurm", "hydra.launcher.gres=gpu:1"]
 SEED_SD = 0.0035  # tiny-llm at 20M
 
 
@@ -56,14 +57,24 @@ class QueueUse:
     requests: list[str]
 
 
-def read_readme_commands() -> dict[str, list[str]]:
-    """Return `train`, `campaign` and `tune` → the arguments of the README's command that submits to SLURM."""
-    text = README.read_text().replace("\\\n", " ")
-    commands = {}
-    for line in re.findall(r"^llama-c4 .*submitit_slurm.*$", text, re.MULTILINE):
-        arguments = shlex.split(line, comments=True)[1:]
-        commands[arguments[0]] = arguments
-    return commands
+def read_command(page: str, text: str) -> list[str]:
+    """Return the `llama-c4` arguments of a page's only command that contains a text. `train.py` becomes `train`."""
+    joined = (ROOT / page).read_text().replace("\\\n", " ")
+    commands = re.findall(r"^(?:llama-c4|python train\.py) .*$", joined, re.MULTILINE)
+    (command,) = [command for command in commands if text in command]
+    arguments = shlex.split(command, comments=True)[1:]
+    if arguments[0] == "train.py":
+        arguments[0] = "train"
+    return arguments
+
+
+def read_cluster_commands() -> dict[str, list[str]]:
+    """Return `train`, `campaign` and `tune` → the documented arguments that submit it to SLURM."""
+    return {
+        "train": [*read_command("README.md", " -m "), *ON_SLURM],
+        "campaign": read_command("README.md", "campaign_20m_50m_90m"),
+        "tune": read_command("docs/tuning.md", "model=20m,50m,90m recipe=published,modern"),
+    }
 
 
 def wait_for_jobs(folder: Path) -> None:
@@ -162,7 +173,7 @@ def main() -> None:
     parser.add_argument("overrides", nargs="*", help="your site's launcher settings")
     args = parser.parse_args()
     rows = [["command", "runs", "submitted", "started", "waits in series", "disk", "report", "requests"]]
-    for name, arguments in read_readme_commands().items():
+    for name, arguments in read_cluster_commands().items():
         rows.append(rehearse([*arguments, *args.overrides], args.folder.resolve() / name))
     print(align_columns(rows))
 

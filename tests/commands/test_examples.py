@@ -35,10 +35,8 @@ def test_all_examples_are_copied_and_the_printed_commands_compose(capsys, monkey
 
 def test_the_readme_shows_the_example_files_and_the_printed_commands(capsys):
     readme = (ROOT / "README.md").read_text()
-    blocks = re.findall(r"^```(?:python|yaml)\n# (\S+)\n(.*?)^```", readme, re.MULTILINE | re.DOTALL)
-    assert [name for name, _ in blocks] == ["signsgd.py", "conf/optim/signsgd.yaml"]
-    for name, text in blocks:
-        assert (ROOT / "examples" / name).read_text().endswith(text)
+    ((name, text),) = re.findall(r"^```yaml\n# (\S+)\n(.*?)^```", readme, re.MULTILINE | re.DOTALL)
+    assert (ROOT / "examples" / name).read_text().endswith(text)
 
     assert main(["examples"]) == 0
     for command in capsys.readouterr().out.splitlines()[-2:]:

@@ -1,4 +1,4 @@
-"""The README's commands finish at toy size on a cluster with common site rules."""
+"""The documented commands finish at toy size on a cluster with common site rules."""
 
 import json
 import os
@@ -13,7 +13,7 @@ from llama_c4.launch.job_folder import find_job_folders
 from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.paths import JobPaths, count_planned_jobs
 from llama_c4.launch.slurm.job_states import query_queue
-from scripts.rehearse_cluster import measure_queue_use, read_readme_commands, wait_for_jobs
+from scripts.rehearse_cluster import measure_queue_use, read_cluster_commands, read_command, wait_for_jobs
 from tests.launch.slurm.processes import poll
 from tests.micro_run import DATA
 
@@ -27,8 +27,8 @@ TOY += ["training.batch_tokens=128", "training.micro_batch_size=8", "evaluation.
 
 
 @pytest.fixture
-def readme(slurm, micro_cache, tmp_path, monkeypatch):
-    """Run a command of the README at toy size, where `sbatch` fails inside jobs, and return its job folder."""
+def run_toy(slurm, micro_cache, tmp_path, monkeypatch):
+    """Run a command at toy size, where `sbatch` fails inside jobs."""
     wrapper = tmp_path / "bin" / "sbatch"
     wrapper.parent.mkdir()
     wrapper.write_text(f'#!/bin/sh\n[ -z "$SLURM_JOB_ID" ] && exec {shutil.which("sbatch")} "$@"\nexit 1\n')
@@ -37,11 +37,21 @@ def readme(slurm, micro_cache, tmp_path, monkeypatch):
     monkeypatch.setenv("SBATCH_PARTITION", "strict")
     monkeypatch.chdir(tmp_path)
 
-    def run(command, *overrides):
+    def run(arguments, *overrides):
         replacements = [*TOY, f"data.cache_dir={micro_cache}", *overrides]
-        replaced_keys = {"logger", "runtime.precision", *(text.partition("=")[0] for text in replacements)}
-        kept = [text for text in read_readme_commands()[command] if text.partition("=")[0] not in replaced_keys]
+        replaced_keys = {"runtime.precision", *(text.partition("=")[0] for text in replacements)}
+        kept = [text for text in arguments if text.partition("=")[0] not in replaced_keys]
         assert main([*kept, *replacements]) == 0
+
+    return run
+
+
+@pytest.fixture
+def submit(run_toy, tmp_path):
+    """Submit the documented `train`, `campaign` or `tune` at toy size, and return its job folder."""
+
+    def run(command, *overrides):
+        run_toy(read_cluster_commands()[command], *overrides)
         return find_job_folders(tmp_path)[-1]
 
     return run
@@ -52,23 +62,35 @@ def count_runs(folder):
 
 
 @pytest.mark.release
-def test_the_sweep_and_the_campaign_finish(slurm, readme):
+def test_the_sweep_finishes(slurm, submit):
     with slurm.limited(SUBMIT_LIMIT):
-        readme("train")
-        assert count_runs(Path("outputs")) == 6
-        folder = readme("campaign")
+        submit("train")
+    assert count_runs(Path("outputs")) == 6
+
+
+@pytest.mark.release
+def test_the_four_main_commands_of_the_readme_work_in_order(slurm, run_toy, submit, wandb_server):
+    run_toy(read_command("README.md", "model=50m"))
+    run_toy(read_command("README.md", " -m "))
+    assert count_runs(Path("outputs")) == 1 + 6
+    with slurm.limited(SUBMIT_LIMIT):
+        folder = submit("campaign")
         wait_for_jobs(folder)
     assert count_runs(folder) == 12
     assert (folder / "report.html").exists()
     assert poll(60, lambda: measure_queue_use(folder).num_started == 12)
     assert measure_queue_use(folder).num_waits == 3
 
+    run_toy(read_command("README.md", "logger=wandb"))
+    assert count_runs(Path("outputs")) == 1 + 6 + 12 + 1
+    assert list(wandb_server.exit_codes.values()) == [0]
+
 
 @pytest.mark.release
-def test_the_study_finishes_and_grows_without_an_idle_job(slurm, readme):
+def test_the_study_finishes_and_grows_without_an_idle_job(slurm, submit):
     search = ["runtime.seed=1,2", "optim.lr=0.01", "--search", "optim.lr=0.01:0.02", "--no-speedup"]
     with slurm.limited(SUBMIT_LIMIT):
-        folder = readme("tune", *search)
+        folder = submit("tune", *search)
         wait_for_jobs(folder)
         assert json.loads((folder / "comparison.json").read_text())["finished"]
         assert poll(60, lambda: measure_queue_use(folder).num_started == count_runs(folder))
@@ -87,9 +109,9 @@ def test_the_study_finishes_and_grows_without_an_idle_job(slurm, readme):
     assert poll(60, lambda: measure_queue_use(folder).num_started == count_runs(folder))
 
 
-def test_status_explains_a_job_that_never_starts(readme, monkeypatch, capsys):
+def test_status_explains_a_job_that_never_starts(submit, monkeypatch, capsys):
     monkeypatch.setenv("SBATCH_PARTITION", "gpuonly")
-    folder = readme("train", "hydra.launcher.gres=null", "hydra.launcher.detach=true")
+    folder = submit("train", "hydra.launcher.gres=null", "hydra.launcher.detach=true")
     assert poll(60, lambda: {row.reason for row in query_queue(read_manifest(folder))} == {"QOSMinGRES"})
     capsys.readouterr()
     assert main(["status", "outputs", "--watch"]) == 1
