@@ -194,7 +194,7 @@ def add_arms(parser: ArgumentParser) -> None:
 
 
 def add_labels(parser: ArgumentParser) -> None:
-    """Add `--label`. Pass `args.label` to `labels.rename_runs` or `study.rename_recipes`."""
+    """Add `--label`. Pass `args.label` to `labels.rename_runs` or `recipe_set.rename_recipes`."""
     help_text = "rename a recipe or a part of its label, as in cautious=C-AdamW; repeatable"
     parser.add_argument("--label", action="append", default=[], metavar="OLD=NEW", help=help_text)
 

@@ -26,7 +26,7 @@ from llama_c4.commands.comparison_options import (
     add_table_options,
     check_format,
     get_table_options,
-    load_study,
+    load_recipe_set,
     load_table,
 )
 from llama_c4.config.errors import CheckpointError, ConfigError, UserError
@@ -74,10 +74,10 @@ def run(args: Namespace) -> int:
     from llama_c4.studies.comparable_runs import read_comparable_runs
     from llama_c4.studies.comparison import Comparison, build_table, comparison_to_json, format_text
     from llama_c4.studies.descriptions import condense_table
+    from llama_c4.studies.recipe_set import rename_recipes
     from llama_c4.studies.report.private_paths import hide_paths
     from llama_c4.studies.results.evaluations import TASKS_FOLDER
     from llama_c4.studies.results.run_summary import find_run_folders, skip_superseded
-    from llama_c4.studies.study import rename_recipes
     from llama_c4.studies.table_formats import print_table, render_table
     from llama_c4.studies.task_comparison import (
         TaskComparison,
@@ -97,12 +97,12 @@ def run(args: Namespace) -> int:
         return _compare_only_tasks(args, paths)
 
     _check_run_options(args, paths)
-    study = load_table(args, paths)
-    if study is None:
-        study = read_comparable_runs(paths, pool_code=args.pool_code, cache_dir=args.cache, ema=args.ema)
-    (study,) = rename_recipes([study], args.label)
+    recipe_set = load_table(args, paths)
+    if recipe_set is None:
+        recipe_set = read_comparable_runs(paths, pool_code=args.pool_code, cache_dir=args.cache, ema=args.ema)
+    (recipe_set,) = rename_recipes([recipe_set], args.label)
     # `tie` is the equivalence margin, and `noise` a known standard deviation of the loss across seeds.
-    comparison = Comparison(replace(study, sd=args.noise, paired=args.paired), args.tie, args.speedup)
+    comparison = Comparison(replace(recipe_set, sd=args.noise, paired=args.paired), args.tie, args.speedup)
     if args.format:
         results = build_table(comparison)
         if args.format != "csv":
@@ -151,7 +151,7 @@ def _check_run_options(args: Namespace, paths: Sequence[Path]) -> None:
 
 def _estimate_optima(args: Namespace, paths: Sequence[Path]) -> int:
     from llama_c4.studies.optima import estimate_optima, format_optima, optima_to_json, tabulate_optima
-    from llama_c4.studies.study import rename_recipes
+    from llama_c4.studies.recipe_set import rename_recipes
     from llama_c4.studies.table_formats import print_table
 
     given = {"--tasks": args.tasks, "--cache": args.cache, "--ema": args.ema, "--speedup": args.speedup}
@@ -159,9 +159,9 @@ def _estimate_optima(args: Namespace, paths: Sequence[Path]) -> int:
     if flags := [flag for flag, value in given.items() if value]:
         raise ConfigError(f"{', '.join(flags)}: cannot be combined with --over. Remove one of them.")
 
-    study = load_study(args, paths, over=args.over)
-    (study,) = rename_recipes([study], args.label)
-    result = estimate_optima(study, args.over, equivalence_margin=args.tie)
+    recipe_set = load_recipe_set(args, paths, over=args.over)
+    (recipe_set,) = rename_recipes([recipe_set], args.label)
+    result = estimate_optima(recipe_set, args.over, equivalence_margin=args.tie)
     for warning in result.warnings:
         logger.warning(warning)
     if args.format:

@@ -13,7 +13,7 @@ from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.studies.loss_table.options import MAX_RUNS, TableOptions
 
 if TYPE_CHECKING:
-    from llama_c4.studies.study import Study
+    from llama_c4.studies.recipe_set import RecipeSet
 
 RUNS_OR_TABLE_HELP = (
     "run folders, folders that contain runs, an exported study, or one loss table (CSV, TSV or JSON Lines)"
@@ -42,21 +42,21 @@ def get_table_options(args: Namespace) -> dict[str, Any]:
     return {name: value for name, value in given.items() if name.endswith(("_column", "_table_runs"))}
 
 
-def load_study(args: Namespace, paths: Sequence[Path], **options: Any) -> Study:
+def load_recipe_set(args: Namespace, paths: Sequence[Path], **options: Any) -> RecipeSet:
     """Read a command's loss table or run folders; see `load_table`."""
+    from llama_c4.studies.recipe_set import RecipeSet
     from llama_c4.studies.results.run_summary import read_folders
-    from llama_c4.studies.study import Study
 
-    study = load_table(args, paths, **options)
-    if study is None:
-        study = Study.from_runs(read_folders(paths, pool_code=args.pool_code))
-    return replace(study, sd=args.noise)
+    recipe_set = load_table(args, paths, **options)
+    if recipe_set is None:
+        recipe_set = RecipeSet.from_runs(read_folders(paths, pool_code=args.pool_code))
+    return replace(recipe_set, sd=args.noise)
 
 
-def load_table(args: Namespace, paths: Sequence[Path], **options: Any) -> Study | None:
+def load_table(args: Namespace, paths: Sequence[Path], **options: Any) -> RecipeSet | None:
     """Read the loss table among a command's paths, or return None if all are folders.
 
-    The caller must print the study's `notes`: they name the skipped rows.
+    The caller must print the result's `notes`: they name the skipped rows.
 
     Args:
         args: Parsed arguments, including those of `add_table_options`.
@@ -67,7 +67,7 @@ def load_table(args: Namespace, paths: Sequence[Path], **options: Any) -> Study 
         DataError: The table is invalid or not the only path, or a table option was given without a table.
     """
     from llama_c4.storage.checkpoint.paths import find_study_table
-    from llama_c4.studies.study import Study
+    from llama_c4.studies.recipe_set import RecipeSet
 
     given = get_table_options(args)
     paths = [find_study_table(path) or path for path in paths]
@@ -77,7 +77,7 @@ def load_table(args: Namespace, paths: Sequence[Path], **options: Any) -> Study 
     if files and args.pool_code:
         raise DataError(f"--pool-code: applies only to run folders, but {files[0]} is a table. Remove the option.")
     if files:
-        return Study.from_table(files[0], TableOptions(**given, **options))
+        return RecipeSet.from_table(files[0], TableOptions(**given, **options))
     if given:
         flags = ", ".join(map(format_flag, given))
         raise DataError(f"{flags}: applies only to a loss table, but {paths[0]} is not a file. Remove the option.")

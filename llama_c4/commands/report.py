@@ -1,4 +1,4 @@
-"""`llama-c4 report`: print a study's summary, or write its report with figures. `card` is the summary's older name."""
+"""`llama-c4 report`: print a summary of runs, or write a report with figures. `card` is the summary's older name."""
 
 from __future__ import annotations
 
@@ -149,12 +149,12 @@ def _write_report(args: Namespace, paths: list[Path], *, is_campaign: bool) -> N
 
 
 def _print_summary(args: Namespace, folder: Path, *, collect: bool) -> None:
-    """Print a study's summary. With `collect`, add the campaign's stages, and write its comparison.json and presets."""
+    """Print the summary. With `collect`, add the campaign's stages, and write its comparison.json and presets."""
     from llama_c4.runtime.atomic_io import format_strict_json
     from llama_c4.studies.descriptions import condense_table
     from llama_c4.studies.question import write_question
-    from llama_c4.studies.report.study_summary import build_table, card_to_json, read_studies, render_markdown
-    from llama_c4.studies.study import rename_recipes
+    from llama_c4.studies.recipe_set import rename_recipes
+    from llama_c4.studies.report.card import build_table, card_to_json, read_recipe_sets, render_markdown
     from llama_c4.studies.table_formats import print_table
 
     if unused := [name for name in args.format if name in FIGURE_FORMATS]:
@@ -166,26 +166,27 @@ def _print_summary(args: Namespace, folder: Path, *, collect: bool) -> None:
     table = load_table(args, [folder])  # None unless the path is a file of final losses
     if args.ask is not None:
         if table is not None:
-            raise ConfigError(f"--ask: {folder} is a table of finished runs. Pass the folder of a planned study.")
+            raise ConfigError(f"--ask: {folder} is a table of finished runs. Pass the folder of planned runs.")
         if table_format or args.noise or args.paired is not None:
             raise ConfigError("--ask: only records the question. Remove --format, --noise, --paired and --unpaired.")
         write_question(folder, args.ask)
         logger.info(f"Question recorded. When the runs have finished: llama-c4 report {quote_path(folder)}")
         return
 
-    studies = [table] if table else read_studies(folder, pool_code=args.pool_code)
-    studies = [replace(study, sd=args.noise, paired=args.paired) for study in rename_recipes(studies, args.label)]
+    recipe_sets = [table] if table else read_recipe_sets(folder, pool_code=args.pool_code)
+    recipe_sets = rename_recipes(recipe_sets, args.label)
+    recipe_sets = [replace(recipe_set, sd=args.noise, paired=args.paired) for recipe_set in recipe_sets]
     if table_format:
-        results = build_table(studies)
+        results = build_table(recipe_sets)
         print_table(results if table_format == "csv" else condense_table(results), table_format)
     elif args.json:
-        print(format_strict_json(card_to_json(folder, studies)))
+        print(format_strict_json(card_to_json(folder, recipe_sets)))
     elif collect:
         from llama_c4.launch.campaign.html_report import collect_overview
 
-        print(render_markdown(folder, studies, *collect_overview(folder)), end="")
+        print(render_markdown(folder, recipe_sets, *collect_overview(folder)), end="")
     else:
-        print(render_markdown(folder, studies), end="")
+        print(render_markdown(folder, recipe_sets), end="")
 
 
 REPORT = Command(

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from llama_c4.commands.command import Command, add_pool_code, parse_positive_nats, resolve_run_path
-from llama_c4.commands.comparison_options import RUNS_OR_TABLE_HELP, add_table_options, load_study
+from llama_c4.commands.comparison_options import RUNS_OR_TABLE_HELP, add_table_options, load_recipe_set
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.log import get_logger
 
@@ -54,14 +54,14 @@ def run(args: Namespace) -> int:
     if args.record and (len(paths) > 1 or paths[0].is_fifo() or paths[0].is_char_device()):
         raise ConfigError("--record: needs one folder or one table file, where the prediction is stored. Pass one.")
 
-    study = load_study(args, paths, has_sizes=True)
-    observations = observe(study)
-    for warning in study.notes:
+    recipe_set = load_recipe_set(args, paths, has_sizes=True)
+    observations = observe(recipe_set)
+    for warning in recipe_set.notes:
         logger.warning(warning)
     if not observations:
         raise DataError(f"{paths[0]}: no run has a final loss yet. Check their progress with `llama-c4 runs`.")
     if args.predict:
-        _print_predictions(args, paths[0], observations, study.runs)
+        _print_predictions(args, paths[0], observations, recipe_set.runs)
     else:
         _print_scores(args, paths, observations)
     return 0

@@ -40,7 +40,7 @@ def run(args: Namespace) -> int:
 def _sync(args: Namespace) -> int:
     from llama_c4.storage.metrics.wandb.run_identity import read_mode
     from llama_c4.storage.metrics.wandb.sink import UploadTimeoutError, rebuild_wandb
-    from llama_c4.studies.recipes import build_study_records
+    from llama_c4.studies.recipes import build_statistics_records
     from llama_c4.studies.task_comparison import build_wandb_summary
 
     if not args.rest:
@@ -54,13 +54,13 @@ def _sync(args: Namespace) -> int:
     mode: Literal["online", "offline"] = "offline" if args.offline or inherited_mode == "offline" else "online"
 
     errors: list[str] = []
-    study_records = build_study_records(runs)
+    statistics_by_run = build_statistics_records(runs)
     for number, run_summary in enumerate(runs, start=1):
         run = run_summary.path
         role = None if run_summary.study_role is None else run_summary.study_role.columns
         try:
             summary = build_wandb_summary(run)
-            wandb_id = rebuild_wandb(run, mode=mode, study=study_records.get(run), summary=summary, role=role)
+            wandb_id = rebuild_wandb(run, mode=mode, statistics=statistics_by_run.get(run), summary=summary, role=role)
             print(f"{run}: W&B run {wandb_id}", flush=True)
         except UploadTimeoutError as error:
             errors.append(str(error))

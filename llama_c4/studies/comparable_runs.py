@@ -1,4 +1,4 @@
-"""Read the run folders of `llama-c4 compare` as one study, rejecting losses that are not comparable."""
+"""Read the run folders of `llama-c4 compare` as one recipe set, rejecting losses that are not comparable."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from llama_c4.storage.checkpoint.paths import is_archived_run, is_hydra_output
 from llama_c4.storage.checkpoint.validation_sums import read_validation_sums
 from llama_c4.studies.descriptions import format_list
 from llama_c4.studies.diagnostics import format_seed
+from llama_c4.studies.recipe_set import RecipeSet
 from llama_c4.studies.results.evaluations import get_results_folder, select_cache_losses
 from llama_c4.studies.results.final_losses import (
     GetLoss,
@@ -28,7 +29,6 @@ from llama_c4.studies.results.run_summary import RunSummary, get_seeds, merge_ru
 from llama_c4.studies.results.validation_tokens import identify_run_validations
 from llama_c4.studies.stats.sampling_error import SamplingError, estimate_sampling_error
 from llama_c4.studies.stats.seed_variance import SeedVariance
-from llama_c4.studies.study import Study
 
 _SUBSET_KEYS = (
     "evaluation.subset_blocks",
@@ -40,7 +40,7 @@ _SUBSET_KEYS = (
 
 def read_comparable_runs(
     paths: Sequence[Path], *, pool_code: bool = False, cache_dir: Path | None = None, ema: bool = False
-) -> Study:
+) -> RecipeSet:
     """Read the final losses of the finished runs in the given folders.
 
     Runs that differ only in their seeds (and with `pool_code`, in their user code) form a recipe. If there is only one
@@ -79,27 +79,28 @@ def read_comparable_runs(
     if not finished:
         raise CheckpointError(f"no run has finished: {skipped[0]}")
 
-    study = Study.from_runs(list(finished.values()), get_loss)
-    if len(study.recipes) == 1:
+    recipe_set = RecipeSet.from_runs(list(finished.values()), get_loss)
+    if len(recipe_set.recipes) == 1:
         groups = []
         for folder_runs in runs_by_path:
             groups.append([finished[run.path] for run in folder_runs if run.path in finished])
-        single = replace(study.recipes[0], label=study.runs[0].name)
-        study = replace(study, recipes=_split_by_folder(paths, groups, get_loss) or [single])
-    study = replace(study, notes=[*skipped, *study.notes, *_describe_repeated_seeds(study.recipes, get_loss)])
+        single = replace(recipe_set.recipes[0], label=recipe_set.runs[0].name)
+        recipe_set = replace(recipe_set, recipes=_split_by_folder(paths, groups, get_loss) or [single])
+    notes = [*skipped, *recipe_set.notes, *_describe_repeated_seeds(recipe_set.recipes, get_loss)]
+    recipe_set = replace(recipe_set, notes=notes)
 
     # Only full-split losses without EMA get a sampling error, and only those on the runs' own cache borrow a variance.
     if ema:
-        return replace(study, source=f"weight EMA, {study.source}")
+        return replace(recipe_set, source=f"weight EMA, {recipe_set.source}")
     if is_subset:
-        return replace(study, source="validation subset")
-    study = replace(study, sampling_error=_read_sampling_error(study.recipes, cache))
+        return replace(recipe_set, source="validation subset")
+    recipe_set = replace(recipe_set, sampling_error=_read_sampling_error(recipe_set.recipes, cache))
     if cache is not None:
-        return replace(study, source=f"{study.source} of {cache.path}")
-    if any(len(recipe.losses) > 1 for recipe in study.recipes):
-        return study
-    borrowed_variance = _estimate_variance_from_siblings(paths, study)
-    return replace(study, borrowed_variance=borrowed_variance, variance_source="the same folder")
+        return replace(recipe_set, source=f"{recipe_set.source} of {cache.path}")
+    if any(len(recipe.losses) > 1 for recipe in recipe_set.recipes):
+        return recipe_set
+    borrowed_variance = _estimate_variance_from_siblings(paths, recipe_set)
+    return replace(recipe_set, borrowed_variance=borrowed_variance, variance_source="the same folder")
 
 
 def _check_ema_losses(runs: Sequence[RunSummary], get_loss: GetLoss) -> None:
@@ -143,9 +144,9 @@ def _describe_repeated_seeds(recipes: Sequence[Recipe], get_loss: GetLoss) -> li
     return warnings
 
 
-def _estimate_variance_from_siblings(paths: Sequence[Path], study: Study) -> SeedVariance | None:
-    """Estimate the variance from sibling run folders whose losses are near the study's best."""
-    if not study.ranking:
+def _estimate_variance_from_siblings(paths: Sequence[Path], recipe_set: RecipeSet) -> SeedVariance | None:
+    """Estimate the variance from sibling run folders whose losses are near the set's best."""
+    if not recipe_set.ranking:
         return None
     folders = {path.resolve().parent for path in paths if (path / "config.yaml").is_file()}
     sibling_runs = []
@@ -154,8 +155,8 @@ def _estimate_variance_from_siblings(paths: Sequence[Path], study: Study) -> See
             sibling = config_file.parent
             if not is_hydra_output(sibling) and not is_archived_run(sibling):
                 sibling_runs.append(read_run(sibling))
-    recipes = find_recipes_near(study.ranking[0].loss, [study.runs[0], *sibling_runs])
-    return Study(recipes).seed_variance
+    recipes = find_recipes_near(recipe_set.ranking[0].loss, [recipe_set.runs[0], *sibling_runs])
+    return RecipeSet(recipes).seed_variance
 
 
 def _check_same_validation_split(runs: Sequence[RunSummary]) -> None:

@@ -1,4 +1,4 @@
-"""Compare every recipe of a study with a reference, as the text, table or JSON of `llama-c4 compare`."""
+"""Compare every recipe of a set with a reference, as the text, table or JSON of `llama-c4 compare`."""
 
 from __future__ import annotations
 
@@ -34,6 +34,7 @@ from llama_c4.studies.descriptions import (
 from llama_c4.studies.diagnostics import find_outliers, format_seed
 from llama_c4.studies.document import Cell, Number, Table
 from llama_c4.studies.json_keys import to_json
+from llama_c4.studies.recipe_set import RecipeSet
 from llama_c4.studies.results.differences import find_recipe_differences, format_differences
 from llama_c4.studies.results.final_losses import Recipe, label_by_settings
 from llama_c4.studies.results.run_summary import RunSummary
@@ -44,7 +45,6 @@ from llama_c4.studies.stats.multiple_comparisons import Contrast, Verdict, order
 from llama_c4.studies.stats.sampling_error import add_sampling_error
 from llama_c4.studies.stats.seed_variance import SeedVariance, sample_variance
 from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN, Difference, pairing_gain
-from llama_c4.studies.study import Study
 from llama_c4.studies.table_formats import render_table
 
 Facts = Iterator[tuple[str, str]]
@@ -59,31 +59,31 @@ _SPEEDUP_COLUMNS = ("speedup", "speedup low", "speedup high")
 
 @dataclass(frozen=True)
 class Comparison:
-    """The comparison of every recipe of a study with a reference recipe.
+    """The comparison of every recipe of a set with a reference recipe.
 
     Attributes:
         equivalence_margin: Smaller loss differences are negligible. In nats per token.
-        baseline: The parts of a label, separated by spaces, that select the baseline of `speedups`. In a study,
-            they may also be parts of the labels that the settings would give.
+        baseline: The parts of a label, separated by spaces, that select the baseline of `speedups`. For the
+            runs of a study, they may also be parts of the labels that the settings would give.
     """
 
-    study: Study
+    recipe_set: RecipeSet
     equivalence_margin: float = DEFAULT_TIE_MARGIN
     baseline: str | None = None
 
     @cached_property
     def recipes(self) -> dict[str, Recipe]:
         """Label → recipe: in the given order if there are two, otherwise by rank, with failures last."""
-        study = self.study
-        ordered = study.best_first if len(study.recipes) > 2 else study.recipes
+        recipe_set = self.recipe_set
+        ordered = recipe_set.best_first if len(recipe_set.recipes) > 2 else recipe_set.recipes
         return {recipe.label: recipe for recipe in ordered}
 
     @cached_property
     def reference(self) -> str:
         """The first recipe if there are two, otherwise the best recipe."""
-        all_have_failures = len(self.recipes) > 2 and not self.study.ranking
+        all_have_failures = len(self.recipes) > 2 and not self.recipe_set.ranking
         if all_have_failures:
-            by_finished_runs = order_by_mean(self.study.samples)
+            by_finished_runs = order_by_mean(self.recipe_set.samples)
             if by_finished_runs:
                 return by_finished_runs[0]
         names = list(self.recipes)
@@ -97,9 +97,9 @@ class Comparison:
             if name == self.reference:
                 continue
             if len(self.recipes) > 2 and self.is_complete(name):
-                contrast = self.study.contrasts.get(name)
+                contrast = self.recipe_set.contrasts.get(name)
             else:
-                contrast = self.study.contrast(self.reference, name)
+                contrast = self.recipe_set.contrast(self.reference, name)
             if contrast:
                 contrasts[name] = contrast
         return contrasts
@@ -132,7 +132,7 @@ class Comparison:
                 f"--speedup {self.baseline!r}: matches {quantifier} recipe. Pass the part of the "
                 f"label that only the baseline's recipes have. The labels are: {names}."
             )
-        return estimate_speedups(self.study, labels)
+        return estimate_speedups(self.recipe_set, labels)
 
     @cached_property
     def size_warnings(self) -> list[str]:
@@ -140,7 +140,7 @@ class Comparison:
         if self.baseline is not None:
             return []
         sizes_by_study: dict[Path, set[str]] = {}
-        for run in self.study.runs:
+        for run in self.recipe_set.runs:
             if role := run.study_role:
                 size = f"{role.size} with twice the tokens" if role.role == LONG else role.size
                 sizes_by_study.setdefault(role.study, set()).add(size)
@@ -153,28 +153,28 @@ class Comparison:
 
     @property
     def warnings(self) -> list[str]:
-        return [*self.size_warnings, *self.study.warnings]
+        return [*self.size_warnings, *self.recipe_set.warnings]
 
     @property
     def seed_variance(self) -> SeedVariance | None:
         """The variance estimate used in the tests; None if a test of two recipes uses only their runs."""
-        return self.study.external_variance if len(self.recipes) == 2 else self.study.finished_runs_variance
+        return self.recipe_set.external_variance if len(self.recipes) == 2 else self.recipe_set.finished_runs_variance
 
     def is_complete(self, name: str) -> bool:
         """Check that neither a recipe nor the reference has failed runs."""
         return not self.count_failed(name) and not self.count_failed(self.reference)
 
     def count_failed(self, name: str) -> int:
-        return len(self.study.losses[name]) - len(self.study.samples.get(name, ()))
+        return len(self.recipe_set.losses[name]) - len(self.recipe_set.samples.get(name, ()))
 
     def summarize(self, name: str) -> tuple[float | None, float | None, float | None]:
         """Compute the mean, standard deviation and median of a recipe's finished runs; None where unknown."""
-        if name not in self.study.samples:
+        if name not in self.recipe_set.samples:
             return None, None, None
-        if self.study.is_mean:  # the input has only each recipe's mean, not individual runs
-            mean = next(iter(self.study.losses[name].values()))
+        if self.recipe_set.is_mean:  # the input has only each recipe's mean, not individual runs
+            mean = next(iter(self.recipe_set.losses[name].values()))
             return mean, self.recipes[name].sd, None
-        losses = self.study.samples[name].values()
+        losses = self.recipe_set.samples[name].values()
         sd = math.sqrt(sample_variance(losses).value) if len(losses) > 1 else None
         return fmean(losses), sd, median(losses)
 
@@ -183,7 +183,7 @@ def build_table(comparison: Comparison) -> Table:
     """Build one row per recipe, with the methods and warnings as notes."""
     reference = comparison.reference
     reference_mean, _, _ = comparison.summarize(reference)
-    worse = {entry.recipe for entry in comparison.study.ranking if entry.may_be_best is False}
+    worse = {entry.recipe for entry in comparison.recipe_set.ranking if entry.may_be_best is False}
     rows: list[list[Cell]] = []
     for name in comparison.recipes:
         mean, sd, _ = comparison.summarize(name)
@@ -200,14 +200,14 @@ def build_table(comparison: Comparison) -> Table:
                 diff = mean - reference_mean
             result = "worse (one run, no CI)" if name in worse else "not tested"
 
-        num_finished = len(comparison.study.samples.get(name, ()))
+        num_finished = len(comparison.recipe_set.samples.get(name, ()))
         counts = [Number(num_finished, "d"), Number(comparison.count_failed(name), "d")]
         numbers = [Number(mean, ".4f"), Number(sd, ".4f"), Number(diff, "+.4f")]
         test_cells = build_contrast_cells(contrast, comparison.contrasts.values())
         rows.append([name, *counts, *numbers, *test_cells, result])
 
     caption = (
-        f"Mean and sd of the final loss ({comparison.study.source}) over n finished runs, in nats per token; "
+        f"Mean and sd of the final loss ({comparison.recipe_set.source}) over n finished runs, in nats per token; "
         f"differences from {reference}; equivalence margin {comparison.equivalence_margin:g}. "
         f"{describe_methods(comparison.contrasts.values())}"
     )
@@ -239,7 +239,7 @@ def _define_speedup(comparison: Comparison) -> str:
 def format_text(comparison: Comparison) -> str:
     """Format the human-readable report."""
     names = list(comparison.recipes)
-    loss_source = comparison.study.source
+    loss_source = comparison.recipe_set.source
     if len(names) == 1:
         lines = [f"{names[0]}, {loss_source}: only one recipe; pass a second recipe to compare"]
         facts = [("loss", _format_summary(comparison, names[0]))]
@@ -263,7 +263,7 @@ def format_text(comparison: Comparison) -> str:
     if comparison.contrasts:
         methods = textwrap.wrap(describe_methods(comparison.contrasts.values()), 96, break_on_hyphens=False)
         facts += [("" if index else "methods", line) for index, line in enumerate(methods)]
-    facts += [("warning", warning) for warning in comparison.study.warnings]
+    facts += [("warning", warning) for warning in comparison.recipe_set.warnings]
 
     fact_rows = [(f"  {label}", escape_control_characters(text)) for label, text in facts]
     lines += align_columns(fact_rows).splitlines()
@@ -272,8 +272,8 @@ def format_text(comparison: Comparison) -> str:
 
 
 def _describe_two_recipes(comparison: Comparison) -> Facts:
-    study = comparison.study
-    losses = study.samples
+    recipe_set = comparison.recipe_set
+    losses = recipe_set.samples
     a, b = comparison.recipes
     for name in (a, b):
         yield "loss", f"{name}: {_format_summary(comparison, name)}"
@@ -295,11 +295,11 @@ def _describe_two_recipes(comparison: Comparison) -> Facts:
         yield "tuning error", describe_tuning_error(contrast)
     yield "test", format_test(contrast)
 
-    if study.sampling_error is not None:
-        interval = format_interval(add_sampling_error(contrast, study.sampling_error))
+    if recipe_set.sampling_error is not None:
+        interval = format_interval(add_sampling_error(contrast, recipe_set.sampling_error))
         level = f"{contrast.confidence:.0%}"
         yield "with eval noise", f"{level} CI {interval}, including the sampling error of the validation text"
-    elif _describe_shared_state(study.runs) and comparison.is_complete(b):
+    elif _describe_shared_state(recipe_set.runs) and comparison.is_complete(b):
         yield "with eval noise", "unknown: no per-batch validation losses; run `llama-c4 evaluate` to add them"
     correlation, _ = pairing_gain(losses[a], losses[b])
     if math.isfinite(correlation):
@@ -323,33 +323,34 @@ def _describe_two_recipes(comparison: Comparison) -> Facts:
 
 
 def _describe_many_recipes(comparison: Comparison) -> Facts:
-    study = comparison.study
-    if len(study.ranking) < 2:
+    recipe_set = comparison.recipe_set
+    if len(recipe_set.ranking) < 2:
         yield "result", "no ranking: fewer than two recipes finished all their runs"
         return
-    if study.runner_up_contrast is None:
+    if recipe_set.runner_up_contrast is None:
         yield "result", _NO_VARIANCE
         return
 
     yield from _describe_seed_variance(comparison)
-    if shared_state := _describe_shared_state(study.runs):
+    if shared_state := _describe_shared_state(recipe_set.runs):
         yield "pairs", shared_state
-    if study.runner_up_contrast.tuning_error:
-        yield "tuning error", f"{study.ranking[1].recipe}: {describe_tuning_error(study.runner_up_contrast)}"
-    yield "detectable effect", describe_power(study.runner_up_contrast)
+    if recipe_set.runner_up_contrast.tuning_error:
+        yield "tuning error", f"{recipe_set.ranking[1].recipe}: {describe_tuning_error(recipe_set.runner_up_contrast)}"
+    yield "detectable effect", describe_power(recipe_set.runner_up_contrast)
 
-    has_new_seeds = bool(study.runs) and all(run.study_role and run.study_role.role != TUNING for run in study.runs)
+    study_roles = [run.study_role for run in recipe_set.runs]
+    has_new_seeds = bool(study_roles) and all(role and role.role != TUNING for role in study_roles)
     advice = "" if has_new_seeds else "; rerun the best on new seeds before reporting it"
-    yield "selection bias", f"{study.selection_bias:.4f} if all recipes were equal{advice}"
+    yield "selection bias", f"{recipe_set.selection_bias:.4f} if all recipes were equal{advice}"
 
     result = "all others are significantly worse"
-    if contenders := study.contenders:
+    if contenders := recipe_set.contenders:
         result = f"not significantly worse: {format_count(len(contenders), 'other recipe')}"
-    if not all(recipe.is_bracketed for recipe in study.recipes):
+    if not all(recipe.is_bracketed for recipe in recipe_set.recipes):
         result += f" ({_NOT_BRACKETED})"
-    scope = "" if len(study.ranking) == len(study.losses) else " of the recipes without failed runs"
+    scope = "" if len(recipe_set.ranking) == len(recipe_set.losses) else " of the recipes without failed runs"
     yield "result", f"{comparison.reference} has the lowest mean{scope}; {result}"
-    yield from _advise(comparison, study.ranking[1].recipe)
+    yield from _advise(comparison, recipe_set.ranking[1].recipe)
 
 
 def _advise(comparison: Comparison, name: str) -> Facts:
@@ -357,29 +358,29 @@ def _advise(comparison: Comparison, name: str) -> Facts:
     contrast = comparison.contrasts.get(name)
     if contrast is None or contrast.verdict(comparison.equivalence_margin) != Verdict.INCONCLUSIVE:
         return
-    study = comparison.study
+    recipe_set = comparison.recipe_set
     pair = (comparison.reference, name)
-    if not study.is_mean:
-        outliers = find_outliers(study.samples, study.seed_variance)
+    if not recipe_set.is_mean:
+        outliers = find_outliers(recipe_set.samples, recipe_set.seed_variance)
         if any(recipe in outliers for recipe in pair):
             return
 
-    num_seeds = min(len(study.samples[recipe]) for recipe in pair)
-    scope = "for the best two, " if len(study.losses) > 2 else ""
+    num_seeds = min(len(recipe_set.samples[recipe]) for recipe in pair)
+    scope = "for the best two, " if len(recipe_set.losses) > 2 else ""
     yield "next", scope + advise_seeds(contrast, num_seeds, comparison.equivalence_margin)
 
 
 def _describe_seed_variance(comparison: Comparison) -> Facts:
     if comparison.seed_variance is not None:
-        yield "sd across seeds", describe_variance(comparison.seed_variance, comparison.study.variance_source)
+        yield "sd across seeds", describe_variance(comparison.seed_variance, comparison.recipe_set.variance_source)
 
 
 def _describe_pairing(comparison: Comparison, diff: Difference) -> str:
-    study = comparison.study
-    a, b = comparison.study.samples.values()
+    recipe_set = comparison.recipe_set
+    a, b = comparison.recipe_set.samples.values()
     seeds = [format_seed(seed) for seed in a if seed in b]
     if not seeds:
-        return "none: only means are known" if study.is_mean else "none: no seed in common"
+        return "none: only means are known" if recipe_set.is_mean else "none: no seed in common"
     num_runs = len(a) + len(b)
     if not diff.num_pairs:
         return f"not used ({format_count(len(seeds), 'shared seed')}): all {num_runs:,} runs are compared unpaired"
@@ -387,7 +388,7 @@ def _describe_pairing(comparison: Comparison, diff: Difference) -> str:
     seed_list = " ".join(seeds[:10])
     if len(seeds) > 10:
         seed_list += " …"
-    shared_state = _describe_shared_state(study.runs) or "matched by seed label"
+    shared_state = _describe_shared_state(recipe_set.runs) or "matched by seed label"
     text = f"{diff.num_pairs} (seeds {seed_list}): {shared_state}"
     num_unmatched = num_runs - 2 * diff.num_pairs
     if num_unmatched:
@@ -448,7 +449,7 @@ def _format_scope(comparison: Comparison, name: str) -> str:
     contrast = comparison.contrasts.get(name)
     if contrast and contrast.difference.num_pairs:
         num_pairs = contrast.difference.num_pairs
-        samples = comparison.study.samples
+        samples = comparison.recipe_set.samples
         if num_pairs < max(len(samples[name]), len(samples[comparison.reference])):
             limits.append(f"{num_pairs} shared seeds only")
     return f" ({', '.join(limits)})" if limits else ""
@@ -456,8 +457,8 @@ def _format_scope(comparison: Comparison, name: str) -> str:
 
 def _format_summary(comparison: Comparison, name: str) -> str:
     """Format a recipe's losses: `mean 3.5644, sd 0.0021, n = 2`."""
-    num_finished = len(comparison.study.samples.get(name, ()))
-    num_runs = len(comparison.study.losses[name])
+    num_finished = len(comparison.recipe_set.samples.get(name, ()))
+    num_runs = len(comparison.recipe_set.losses[name])
     mean, sd, median = comparison.summarize(name)
     values = {"mean": mean, "sd": sd, "median": median if num_finished > 2 else None}
     parts = [f"{label} {value:.4f}" for label, value in values.items() if value is not None]
@@ -470,10 +471,10 @@ def _format_summary(comparison: Comparison, name: str) -> str:
 
 def comparison_to_json(comparison: Comparison) -> dict[str, Any]:
     """Convert a comparison to JSON values at full precision."""
-    study = comparison.study
+    recipe_set = comparison.recipe_set
     seed_variance = comparison.seed_variance
     result: dict[str, Any] = {
-        "measured": study.source,
+        "measured": recipe_set.source,
         "tie": comparison.equivalence_margin,
         "reference": comparison.reference,
         "recipes": [],
@@ -481,30 +482,30 @@ def comparison_to_json(comparison: Comparison) -> dict[str, Any]:
         "noise": None if seed_variance is None else nonfinite_to_none(to_json(seed_variance)),
         "methods": describe_methods(comparison.contrasts.values()),
     }
-    if study.runs:
+    if recipe_set.runs:
         result["differs_in"] = {
             key: dict(zip(comparison.recipes, values, strict=True)) for key, values in comparison.differences.items()
         }
 
     for name in comparison.recipes:
-        runs = study.losses[name]
+        runs = recipe_set.losses[name]
         num_failed = comparison.count_failed(name)
         row: dict[str, Any] = {"recipe": name, "seeds": len(runs), "diverged": num_failed}
         if num_failed:
             row |= {"mean": None, "sd": None, "median": None}
         else:
             row["mean"], row["sd"], row["median"] = comparison.summarize(name)
-        if not study.is_mean:
+        if not recipe_set.is_mean:
             row["losses"] = nonfinite_to_none({format_seed(seed): loss for seed, loss in runs.items()})
 
-        entry = study.entries.get(name)
-        if len(study.losses) > 2 and entry is not None and entry.may_be_best is not None:
+        entry = recipe_set.entries.get(name)
+        if len(recipe_set.losses) > 2 and entry is not None and entry.may_be_best is not None:
             interval = None if entry.gap_low is None else [entry.gap_low, entry.gap_high]
             row |= {"behind_best": interval, "may_be_best": entry.may_be_best}
         if name in comparison.contrasts:
             # Use a separate key if runs failed, so that scripts reading `difference` cannot pick an unstable recipe.
             key = "difference" if comparison.is_complete(name) else "finished_runs_difference"
-            if len(study.losses) == 2:  # the only difference is stored at the top level
+            if len(recipe_set.losses) == 2:  # the only difference is stored at the top level
                 result[key] = _contrast_to_json(comparison, name)
             else:
                 row[key] = _contrast_to_json(comparison, name)
@@ -517,17 +518,17 @@ def comparison_to_json(comparison: Comparison) -> dict[str, Any]:
 
 
 def _contrast_to_json(comparison: Comparison, name: str) -> dict[str, Any]:
-    study = comparison.study
+    recipe_set = comparison.recipe_set
     contrast = comparison.contrasts[name]
     diff = contrast.difference
     values = to_json(diff) | {"t": diff.t, "p": contrast.p, "interval": list(contrast.interval)}
     values |= {"tuning_error": contrast.tuning_error, "confidence": contrast.confidence}
-    if len(study.losses) == 2:
-        values["correlation"], values["pairing_gain"] = pairing_gain(*study.samples.values())
+    if len(recipe_set.losses) == 2:
+        values["correlation"], values["pairing_gain"] = pairing_gain(*recipe_set.samples.values())
         values["could_show"] = contrast.detectable_effect
         values["seeds_for_tie"] = contrast.required_seeds(comparison.equivalence_margin)
         values["interval_on_other_text"] = None
-        if study.sampling_error is not None:
-            values["interval_on_other_text"] = list(add_sampling_error(contrast, study.sampling_error))
+        if recipe_set.sampling_error is not None:
+            values["interval_on_other_text"] = list(add_sampling_error(contrast, recipe_set.sampling_error))
     values["verdict"] = contrast.verdict(comparison.equivalence_margin)
     return nonfinite_to_none(values)

@@ -10,12 +10,12 @@ from typing import Any
 from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_count
 from llama_c4.studies.diagnostics import find_outliers
 from llama_c4.studies.document import Cell, Interval, Number, Table, Text, format_estimate
+from llama_c4.studies.recipe_set import RankingEntry, RecipeSet
 from llama_c4.studies.results.run_summary import SEED_KEY
 from llama_c4.studies.stats.distributions import DEFAULT_CONFIDENCE
 from llama_c4.studies.stats.multiple_comparisons import Contrast, Verdict
 from llama_c4.studies.stats.seed_variance import SeedVariance
 from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN, max_sd_for_significance
-from llama_c4.studies.study import RankingEntry, Study
 from llama_c4.studies.table_formats import format_p
 
 _MAX_LISTED_NAMES = 5
@@ -267,14 +267,14 @@ def format_list(names: Sequence[str]) -> str:
     return text
 
 
-def summarize_ranking(study: Study) -> list[str]:
+def summarize_ranking(recipe_set: RecipeSet) -> list[str]:
     """Summarize a ranking in sentences; a single recipe gives none."""
-    if len(study.ranking) < 2:
+    if len(recipe_set.ranking) < 2:
         return []
-    best, second = study.ranking[:2]
-    if study.seed_variance is None:
+    best, second = recipe_set.ranking[:2]
+    if recipe_set.seed_variance is None:
         seeds = []
-        for runs in study.losses.values():
+        for runs in recipe_set.losses.values():
             seeds += [seed for seed in runs if isinstance(seed, int)]
         last_seed = max(seeds, default=0)
         largest_sd = max_sd_for_significance(second.gap, best.num_seeds, second.num_seeds)
@@ -286,33 +286,33 @@ def summarize_ranking(study: Study) -> list[str]:
         ]
 
     sentences = [f"{best.recipe} is significantly better than all other ranked recipes."]
-    if contenders := study.contenders:
+    if contenders := recipe_set.contenders:
         sentences = [f"{best.recipe} has the lowest mean; not significantly worse: {format_list(contenders)}."]
-        sentences.append(f"For {best.recipe} and {contenders[0]}, {advise_on_contender(study)}.")
+        sentences.append(f"For {best.recipe} and {contenders[0]}, {advise_on_contender(recipe_set)}.")
     sentences.append(
-        f"The lowest of {len(study.ranking)} means has a selection bias of about {study.selection_bias:.4f} "
+        f"The lowest of {len(recipe_set.ranking)} means has a selection bias of about {recipe_set.selection_bias:.4f} "
         "if all recipes are equal: rerun it on new seeds before reporting it."
     )
-    return [*sentences, format_seed_variance(study)]
+    return [*sentences, format_seed_variance(recipe_set)]
 
 
-def advise_on_contender(study: Study) -> str:
+def advise_on_contender(recipe_set: RecipeSet) -> str:
     """Recommend how to decide between the best recipe and the next best that is not significantly worse."""
-    best = study.ranking[0].recipe
-    contender = study.contenders[0]
-    contrast = study.contrasts.get(contender)
-    if contrast is None or find_outliers(study.samples, study.seed_variance).keys() & {best, contender}:
+    best = recipe_set.ranking[0].recipe
+    contender = recipe_set.contenders[0]
+    contrast = recipe_set.contrasts.get(contender)
+    if contrast is None or find_outliers(recipe_set.samples, recipe_set.seed_variance).keys() & {best, contender}:
         return "inspect the runs with outlying or identical losses before adding seeds"
-    if study.verdict(contender) == Verdict.EQUIVALENT:
+    if recipe_set.verdict(contender) == Verdict.EQUIVALENT:
         return f"choose either: they are equivalent within {DEFAULT_TIE_MARGIN:g}"
-    num_seeds = min(len(study.samples[best]), len(study.samples[contender]))
+    num_seeds = min(len(recipe_set.samples[best]), len(recipe_set.samples[contender]))
     return advise_seeds(contrast, num_seeds, DEFAULT_TIE_MARGIN)
 
 
-def format_seed_variance(study: Study) -> str:
+def format_seed_variance(recipe_set: RecipeSet) -> str:
     """State the standard deviation across seeds, which must be known, and its origin."""
-    assert study.seed_variance is not None
-    return f"The sd across seeds is {describe_variance(study.seed_variance, study.variance_source)}."
+    assert recipe_set.seed_variance is not None
+    return f"The sd across seeds is {describe_variance(recipe_set.seed_variance, recipe_set.variance_source)}."
 
 
 def name_hardware(environment: Mapping[str, Any]) -> str | None:

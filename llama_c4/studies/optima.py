@@ -33,6 +33,7 @@ from llama_c4.studies.descriptions import format_ci, format_difference, format_l
 from llama_c4.studies.diagnostics import check_losses
 from llama_c4.studies.document import Cell, Number, Table
 from llama_c4.studies.json_keys import to_json
+from llama_c4.studies.recipe_set import RecipeSet
 from llama_c4.studies.results.final_losses import Recipe, format_evaluate_command
 from llama_c4.studies.results.labels import Settings, find_differing_keys, join_label, label_runs, spell_key
 from llama_c4.studies.results.list_elements import list_elements, split_lists
@@ -53,7 +54,6 @@ from llama_c4.studies.stats.optimum_fit import (
 )
 from llama_c4.studies.stats.seed_variance import SeedVariance, select_non_diverged_recipes
 from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
-from llama_c4.studies.study import Study
 
 _MODEL_SIZE_PATTERN = re.compile(
     r"(\S+\.)?(model_|n_?|num_|d_|hidden_)?(model|size|params|parameters|width|depth|dim|embd|layers?)=.*"
@@ -136,18 +136,18 @@ class Optima:
     warnings: Sequence[str] = ()
 
 
-def estimate_optima(study: Study, key: str, *, equivalence_margin: float = DEFAULT_TIE_MARGIN) -> Optima:
+def estimate_optima(recipe_set: RecipeSet, key: str, *, equivalence_margin: float = DEFAULT_TIE_MARGIN) -> Optima:
     """Estimate the optima of a hyperparameter. Each model size has its own estimate of the seed variance.
 
     Args:
-        study: The runs of a sweep, or a table whose labels contain their settings, such as `lr=0.004 beta2=0.99`.
+        recipe_set: The runs of a sweep, or a table whose labels contain their settings, such as `lr=0.004 beta2=0.99`.
         key: The hyperparameter's dotted key, as it is typed or stored.
         equivalence_margin: In nats per token.
 
     Raises:
         DataError: No two recipes differ only in the hyperparameter, or a table spells one recipe in two ways.
     """
-    recipes = [recipe for recipe in study.recipes if recipe.losses]
+    recipes = [recipe for recipe in recipe_set.recipes if recipe.losses]
 
     # A series maps each value of the hyperparameter to its recipe, with all other settings equal.
     series: dict[Hashable, dict[float, Recipe]] = {}
@@ -160,18 +160,20 @@ def estimate_optima(study: Study, key: str, *, equivalence_margin: float = DEFAU
         group = series.setdefault(identity, {})
         first = group.setdefault(value, recipe)
         if first is not recipe:
-            raise DataError(f"{study.source}: {first.label!r} and {recipe.label!r} are duplicates. Use one spelling.")
+            raise DataError(
+                f"{recipe_set.source}: {first.label!r} and {recipe.label!r} are duplicates. Use one spelling."
+            )
     swept = [group for group in series.values() if len(group) > 1]
     if not swept:
-        raise DataError(f"--over {key}: {_explain_no_sweep(study)}.")
+        raise DataError(f"--over {key}: {_explain_no_sweep(recipe_set)}.")
 
     by_size: dict[Hashable, list[Recipe]] = {}
     for group in series.values():
         by_size.setdefault(_identify_size(group, key), []).extend(group.values())
-    studies = {size: replace(study, recipes=members) for size, members in by_size.items()}
+    recipe_set_by_size = {size: replace(recipe_set, recipes=members) for size, members in by_size.items()}
 
     examples = [next(iter(group.values())) for group in swept]
-    if study.runs:
+    if recipe_set.runs:
         example_runs = [replace(recipe.runs[0], settings=_drop_setting(recipe.settings, key)) for recipe in examples]
         labels = label_runs(example_runs, omit=())
     else:
@@ -180,15 +182,15 @@ def estimate_optima(study: Study, key: str, *, equivalence_margin: float = DEFAU
     responses = []
     used: set[str] = set()
     for label, group in zip(labels, swept, strict=True):
-        size_study = studies[_identify_size(group, key)]
-        responses.append(_estimate(key, label, group, size_study, equivalence_margin))
+        same_size = recipe_set_by_size[_identify_size(group, key)]
+        responses.append(_estimate(key, label, group, same_size, equivalence_margin))
         used.update(recipe.label for recipe in group.values())
 
     problems = []
     for optimum in responses:
         losses = {f"{optimum.label} {optimum.key}={value}".strip(): runs for value, runs in optimum.losses.items()}
-        problems += check_losses(select_non_diverged_recipes(losses), optimum.seed_variance, is_mean=study.is_mean)
-    warnings = [*study.notes, *dict.fromkeys(problems)]
+        problems += check_losses(select_non_diverged_recipes(losses), optimum.seed_variance, is_mean=recipe_set.is_mean)
+    warnings = [*recipe_set.notes, *dict.fromkeys(problems)]
     unused = [escape_control_characters(recipe.label) for recipe in recipes if recipe.label not in used]
     if unused:
         count = format_count(len(unused), "recipe")
@@ -241,34 +243,36 @@ def _fit_size_scaling(key: str, responses: Sequence[Optimum]) -> Transfer | None
     return fit_transfer(minima) if is_size_only else None
 
 
-def _explain_no_sweep(study: Study) -> str:
-    if not any(study.losses.values()):
-        command = format_evaluate_command(study.runs)
+def _explain_no_sweep(recipe_set: RecipeSet) -> str:
+    if not any(recipe_set.losses.values()):
+        command = format_evaluate_command(recipe_set.runs)
         if command:
             return f"no run has a final loss yet. Evaluate the finished runs with `{command}`"
         return "no run has a final loss yet. Check their progress with `llama-c4 runs`"
 
-    settings = [{**recipe.settings, **list_elements(recipe.settings)} for recipe in study.recipes]
-    keys = find_differing_keys(settings) if study.runs else dict.fromkeys(chain.from_iterable(settings))
+    settings = [{**recipe.settings, **list_elements(recipe.settings)} for recipe in recipe_set.recipes]
+    keys = find_differing_keys(settings) if recipe_set.runs else dict.fromkeys(chain.from_iterable(settings))
     numeric_keys = []
     for key in keys:
-        if key != SEED_KEY and any(_get_value(recipe, key) is not None for recipe in study.recipes):
+        if key != SEED_KEY and any(_get_value(recipe, key) is not None for recipe in recipe_set.recipes):
             numeric_keys.append(spell_key(key))
 
     if numeric_keys:
         hint = f"Numeric settings: {', '.join(numeric_keys[:5])}"
-    elif study.runs:
+    elif recipe_set.runs:
         hint = "Run more values first"
     else:
         hint = "Name recipes like lr=0.004"
     return f"no two finished recipes differ only in this numeric setting. {hint}"
 
 
-def _estimate(key: str, label: str, series: Mapping[float, Recipe], study: Study, equivalence_margin: float) -> Optimum:
-    """Fit the optimum of one series. `study` holds all recipes of its model size."""
+def _estimate(
+    key: str, label: str, series: Mapping[float, Recipe], recipe_set: RecipeSet, equivalence_margin: float
+) -> Optimum:
+    """Fit the optimum of one series. `recipe_set` holds all recipes of its model size."""
     losses = {value: series[value].losses for value in sorted(series)}
     scale = choose_scale(key, series)
-    seed_variance = study.stated_variance if study.is_mean else study.seed_variance
+    seed_variance = recipe_set.stated_variance if recipe_set.is_mean else recipe_set.seed_variance
     on_axis = {value: runs for value, runs in losses.items() if value in scale}
     fit = fit_optimum(on_axis, seed_variance, equivalence_margin=equivalence_margin, scale=scale)
     if fit is None:
@@ -279,7 +283,7 @@ def _estimate(key: str, label: str, series: Mapping[float, Recipe], study: Study
     for value, runs in losses.items():
         if value not in scale:
             is_testable = seed_variance and all(map(math.isfinite, runs.values()))
-            off_axis[value] = study.contrast(best.label, series[value].label) if is_testable else None
+            off_axis[value] = recipe_set.contrast(best.label, series[value].label) if is_testable else None
     return Optimum(key, label, losses, scale, seed_variance, fit, off_axis, best.runs)
 
 

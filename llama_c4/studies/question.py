@@ -1,4 +1,4 @@
-"""Preregister the question of a study before its first result, to separate confirmatory from exploratory findings."""
+"""Preregister a research question before the first result, to separate confirmatory from exploratory findings."""
 
 from __future__ import annotations
 
@@ -12,40 +12,38 @@ from llama_c4.studies.results.run_summary import scan
 QUESTION_FILE = "question.json"
 
 
-def write_question(study_dir: Path, question: str) -> None:
-    """Write the question to the study's folder, creating the folder if needed.
+def write_question(folder: Path, question: str) -> None:
+    """Write the question to the folder of the planned runs, creating the folder if needed.
 
     Raises:
-        ConfigError: The question is empty, the study already has a question, or a run already has a final loss.
+        ConfigError: The question is empty, the folder already has a question, or a run already has a final loss.
     """
     if not question.strip():
         raise ConfigError("--ask is empty. Pass a question, such as --ask 'Does beta2 0.999 beat 0.98?'")
-    if (existing := read_question(study_dir)) is not None:
-        raise ConfigError(
-            f"{study_dir}: a question was already registered on {existing['time']}: {existing['question']}"
-        )
-    runs = scan(study_dir) if study_dir.is_dir() else []
+    if (existing := read_question(folder)) is not None:
+        raise ConfigError(f"{folder}: a question was already registered on {existing['time']}: {existing['question']}")
+    runs = scan(folder) if folder.is_dir() else []
     finished = [run for run in runs if run.final_loss is not None]
     if finished:
         raise ConfigError(
-            f"{study_dir}: {finished[0].name} already has a final loss, so it is too late to preregister a question. "
-            f"Use a new folder for the study, such as run.output_dir={quote_path(study_dir)}-2"
+            f"{folder}: {finished[0].name} already has a final loss, so it is too late to preregister a question. "
+            f"Use a new folder, such as run.output_dir={quote_path(folder)}-2"
         )
-    study_dir.mkdir(parents=True, exist_ok=True)
-    write_json(study_dir / QUESTION_FILE, {"question": question.strip(), "time": current_timestamp()})
+    folder.mkdir(parents=True, exist_ok=True)
+    write_json(folder / QUESTION_FILE, {"question": question.strip(), "time": current_timestamp()})
 
 
-def read_question(study_dir: Path) -> dict[str, str] | None:
+def read_question(folder: Path) -> dict[str, str] | None:
     """Read the `question` and its `time`; return None if no question was registered.
 
     Raises:
         CheckpointError: The file is corrupt.
     """
-    if not (study_dir / QUESTION_FILE).is_file():
+    if not (folder / QUESTION_FILE).is_file():
         return None
-    record = read_json(study_dir / QUESTION_FILE)
+    record = read_json(folder / QUESTION_FILE)
     if not isinstance(record, dict) or not {"question", "time"} <= set(record):
         raise CheckpointError(
-            f"{study_dir / QUESTION_FILE}: expected the keys `question` and `time`. Restore or delete the file."
+            f"{folder / QUESTION_FILE}: expected the keys `question` and `time`. Restore or delete the file."
         )
     return record

@@ -12,13 +12,13 @@ from llama_c4.log import get_logger
 from llama_c4.storage.metrics.records import Record, read_settings
 from llama_c4.storage.metrics.wandb.run_identity import STUDY_SECTION, read_run
 from llama_c4.studies.json_keys import to_json
+from llama_c4.studies.recipe_set import RankingEntry, RecipeSet
 from llama_c4.studies.results.final_losses import Recipe, drop_biased_runs, group_by_corpus
 from llama_c4.studies.results.labels import find_differing_keys, find_swept_values, select_label_settings, spell_key
 from llama_c4.studies.results.list_elements import list_elements
 from llama_c4.studies.results.pooling import list_pooling_warnings
 from llama_c4.studies.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, scan
 from llama_c4.studies.results.study_roles import STUDY_COLUMNS
-from llama_c4.studies.study import RankingEntry, Study
 
 logger = get_logger(__name__)
 
@@ -58,7 +58,7 @@ def recipes(folder: str | Path, *, pool_code: bool = False) -> list[dict[str, An
     return build_recipe_rows(runs)
 
 
-def build_study_records(runs: Sequence[RunSummary]) -> dict[Path, Record]:
+def build_statistics_records(runs: Sequence[RunSummary]) -> dict[Path, Record]:
     """Map each run folder to its recipe's statistics, as a W&B record; empty if there is only one run."""
     if len(runs) < 2:
         return {}
@@ -143,9 +143,9 @@ def build_recipe_rows(runs: Sequence[RunSummary]) -> list[dict[str, Any]]:
 
     rows = []
     for corpus, corpus_runs in group_by_corpus(runs).items():
-        study = Study.from_runs(corpus_runs)
-        entries = {entry.recipe: to_json(entry) for entry in study.ranking}
-        for recipe in study.best_first:
+        recipe_set = RecipeSet.from_runs(corpus_runs)
+        entries = {entry.recipe: to_json(entry) for entry in recipe_set.ranking}
+        for recipe in recipe_set.best_first:
             entry = entries.get(recipe.label, {})  # empty if the recipe is not ranked
             recipe_settings = settings[recipe.runs[0].path]
             row: dict[str, Any] = {"recipe": recipe.label, "corpus": corpus}

@@ -26,6 +26,7 @@ from llama_c4.config.formatting import (
     format_percent,
     format_setting,
 )
+from llama_c4.studies.recipe_set import RecipeSet
 from llama_c4.studies.results.final_losses import group_by_corpus, group_by_recipe
 from llama_c4.studies.results.labels import (
     GENERATED_SUFFIX,
@@ -38,7 +39,6 @@ from llama_c4.studies.results.labels import (
 from llama_c4.studies.results.pooling import list_pooling_warnings
 from llama_c4.studies.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, scan
 from llama_c4.studies.results.study_roles import STUDY_COLUMNS
-from llama_c4.studies.study import Study
 from llama_c4.studies.table_formats import escape_for_spreadsheet
 from llama_c4.studies.tuning_errors import build_tuning_columns
 
@@ -307,7 +307,7 @@ def list_footnotes(runs: Sequence[RunSummary], *, width: int) -> list[str]:
     if any(run.evaluated for run in runs):
         footnotes.append("*: not a final loss; measured by `llama-c4 evaluate` on the latest checkpoint")
     if len(group_by_corpus(runs)) == 1:
-        contenders = Study.from_runs(runs).contenders
+        contenders = RecipeSet.from_runs(runs).contenders
         if contenders:
             others = format_count(len(contenders), "other recipe")
             footnotes.append(f"ranking: {others} not significantly worse than the best; see `llama-c4 report`")

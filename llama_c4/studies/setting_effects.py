@@ -1,7 +1,7 @@
 """Estimate the effect of each setting that varies in a set of runs.
 
 Each value of a setting is represented by the recipe with the lowest mean loss among those with that value, so an effect
-is the loss increase that remains after tuning all other settings. `studies.report.study_summary` formats the results.
+is the loss increase that remains after tuning all other settings. `studies.report.card` formats the results.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from llama_c4.studies.json_keys import json_key
+from llama_c4.studies.recipe_set import RankingEntry, RecipeSet
 from llama_c4.studies.results.labels import (
     apply_choices,
     collapse_model_shape,
@@ -23,7 +24,6 @@ from llama_c4.studies.results.labels import (
 from llama_c4.studies.results.run_summary import is_recipe_key
 from llama_c4.studies.scaling.observations import BUDGET_KEYS
 from llama_c4.studies.stats.multiple_comparisons import Verdict
-from llama_c4.studies.study import RankingEntry, Study
 
 _JSON_VERDICTS = {
     Verdict.SIGNIFICANT: "worse",
@@ -47,7 +47,7 @@ class SettingEffect:
         is_far: Whether `recipe` is a single run that is clearly worse, but too far from the best to estimate a CI.
         recipe: The best recipe with this value.
         p: Adjusted p-value of the test of `recipe` against the best recipe.
-        verdict: `worse`, `equal`, `undecided` (inconclusive) or `observed` (no test); see `Study.verdict`.
+        verdict: `worse`, `equal`, `undecided` (inconclusive) or `observed` (no test); see `RecipeSet.verdict`.
     """
 
     setting: str
@@ -62,19 +62,19 @@ class SettingEffect:
     verdict: str
 
 
-def list_effects(study: Study) -> list[SettingEffect]:
+def list_effects(recipe_set: RecipeSet) -> list[SettingEffect]:
     """List the effects of all non-best values of the settings that differ between the ranked recipes."""
-    settings = _collect_settings(study)
-    renames = study.runs[0].renames if study.runs else {}
+    settings = _collect_settings(recipe_set)
+    renames = recipe_set.runs[0].renames if recipe_set.runs else {}
     effects = []
-    for key in _find_varied_keys([settings[entry.recipe] for entry in study.ranking]):
+    for key in _find_varied_keys([settings[entry.recipe] for entry in recipe_set.ranking]):
         best_by_value: dict[str, RankingEntry] = {}
-        for entry in study.ranking:  # sorted best first
+        for entry in recipe_set.ranking:  # sorted best first
             best_by_value.setdefault(format_setting_value(settings[entry.recipe], key), entry)
 
         (best, _), *others = best_by_value.items()
         for value, entry in sorted(others, key=lambda item: item[1].gap):
-            contrast = study.contrasts.get(entry.recipe)
+            contrast = recipe_set.contrasts.get(entry.recipe)
             effects.append(
                 SettingEffect(
                     setting=key,
@@ -86,26 +86,26 @@ def list_effects(study: Study) -> list[SettingEffect]:
                     is_far=contrast is None and entry.may_be_best is False,
                     recipe=entry.recipe,
                     p=entry.p,
-                    verdict=_JSON_VERDICTS[study.verdict(entry.recipe)],
+                    verdict=_JSON_VERDICTS[recipe_set.verdict(entry.recipe)],
                 )
             )
     return effects
 
 
-def find_fixed_settings(study: Study) -> dict[str, str]:
+def find_fixed_settings(recipe_set: RecipeSet) -> dict[str, str]:
     """Find the result-affecting settings that all runs share, with formatted values."""
-    settings = list(_collect_settings(study).values())
+    settings = list(_collect_settings(recipe_set).values())
     varied = set(find_differing_keys(settings))
     return {
         key: format_setting_value(settings[0], key) for key in settings[0] if key not in varied and is_recipe_key(key)
     }
 
 
-def find_boundary_optima(study: Study) -> dict[str, str]:
+def find_boundary_optima(recipe_set: RecipeSet) -> dict[str, str]:
     """Map a numeric setting to `highest` or `lowest`, if that end of its grid significantly beats the rest."""
-    settings = _collect_settings(study)
+    settings = _collect_settings(recipe_set)
     smallest_effects: dict[str, SettingEffect] = {}
-    for effect in list_effects(study):  # sorted by size within each setting
+    for effect in list_effects(recipe_set):  # sorted by size within each setting
         smallest_effects.setdefault(effect.setting, effect)
 
     edges = {}
@@ -114,27 +114,27 @@ def find_boundary_optima(study: Study) -> dict[str, str]:
         numbers = [value for value in values if isinstance(value, (int, float))]
         if effect.verdict != "worse" or len(numbers) < len(values):
             continue
-        best = settings[study.ranking[0].recipe].get(key)
+        best = settings[recipe_set.ranking[0].recipe].get(key)
         if best and best in (min(numbers), max(numbers)):  # a grid cannot be extended below 0
             edges[key] = "highest" if best == max(numbers) else "lowest"
     return edges
 
 
-def locate_in_grid(study: Study, label: str) -> dict[str, str]:
+def locate_in_grid(recipe_set: RecipeSet, label: str) -> dict[str, str]:
     """Map each numeric setting to the position of a recipe's value: `lowest`, `highest` or `inside`.
 
     The value is compared with those of the recipes that differ only in this setting and have finished or diverged. A
     setting without such a recipe is omitted, and so is the value 0, below which no grid can be extended. Recipes of
     another model size or token budget do not count, because these have no optimum.
     """
-    settings = _collect_settings(study)
-    sizes = {recipe.label: recipe.runs[0].num_parameters for recipe in study.recipes if recipe.runs}
+    settings = _collect_settings(recipe_set)
+    sizes = {recipe.label: recipe.runs[0].num_parameters for recipe in recipe_set.recipes if recipe.runs}
 
     def agrees_in(other: Mapping[str, Any], keys: Iterable[str]) -> bool:
         return all(other.get(key) == settings[label].get(key) for key in keys)
 
     tried = []
-    for other_label, losses in study.losses.items():
+    for other_label, losses in recipe_set.losses.items():
         has_same_size = sizes.get(other_label) in (None, sizes.get(label))
         if losses and has_same_size and agrees_in(settings[other_label], BUDGET_KEYS):
             tried.append(settings[other_label])
@@ -157,11 +157,13 @@ def locate_in_grid(study: Study, label: str) -> dict[str, str]:
     return positions
 
 
-def list_diverging_values(study: Study) -> list[str]:
+def list_diverging_values(recipe_set: RecipeSet) -> list[str]:
     """List the values that occur in diverged recipes but in no finished one, such as `optim.lr=0.016`."""
-    settings = _collect_settings(study)
-    finished = [settings[entry.recipe] for entry in study.ranking]
-    diverged = [settings[label] for label, runs in study.losses.items() if not all(map(math.isfinite, runs.values()))]
+    settings = _collect_settings(recipe_set)
+    finished = [settings[entry.recipe] for entry in recipe_set.ranking]
+    diverged = [
+        settings[label] for label, runs in recipe_set.losses.items() if not all(map(math.isfinite, runs.values()))
+    ]
     values = []
     for key in _find_varied_keys([*finished, *diverged]):
         stable = {format_setting_value(recipe, key) for recipe in finished}
@@ -172,18 +174,18 @@ def list_diverging_values(study: Study) -> list[str]:
     return list(dict.fromkeys(values))
 
 
-def _collect_settings(study: Study) -> Mapping[str, Mapping[str, Any]]:
+def _collect_settings(recipe_set: RecipeSet) -> Mapping[str, Mapping[str, Any]]:
     """Map each recipe to its settings.
 
     In a table, the words of a label that are not KEY=VALUE become the setting `recipe`. If the labels do not all have
     the same keys, or if two have the same settings, each whole label is used as the setting `recipe`.
     """
-    if study.runs:
-        named = apply_choices([collapse_model_shape(recipe.settings) for recipe in study.recipes])
-        return dict(zip(study.losses, named, strict=True))
+    if recipe_set.runs:
+        named = apply_choices([collapse_model_shape(recipe.settings) for recipe in recipe_set.recipes])
+        return dict(zip(recipe_set.losses, named, strict=True))
 
     parsed: dict[str, dict[str, Any]] = {}
-    for recipe in study.recipes:
+    for recipe in recipe_set.recipes:
         # A word of the label is stored as a key with the value `...`.
         words = " ".join(key for key, text in recipe.settings.items() if text is ...)
         values: dict[str, Any] = {"recipe": words} if words else {}

@@ -14,11 +14,11 @@ from statistics import fmean, stdev
 
 from llama_c4.config.errors import DataError
 from llama_c4.studies.document import Interval
+from llama_c4.studies.recipe_set import RecipeSet
 from llama_c4.studies.stats.distributions import DEFAULT_CONFIDENCE, t_quantile
 from llama_c4.studies.stats.multiple_comparisons import Contrast
 from llama_c4.studies.stats.scaling import BUDGET_EXPONENT, MIN_SPACING, Z_95, Normal, TooFewRunsError, is_close
 from llama_c4.studies.stats.t_tests import compare_means
-from llama_c4.studies.study import Study
 
 INTERPOLATION_ERROR, EXTRAPOLATION_ERROR = 0.1, 0.2
 """Standard deviation of the model error in ln D*, as a fraction of its distance from the nearer budget."""
@@ -205,32 +205,32 @@ def _compute_z(confidence: float) -> float:
     return Z_95 if confidence == DEFAULT_CONFIDENCE else t_quantile((1 + confidence) / 2, math.inf)
 
 
-def estimate_speedups(study: Study, baseline_labels: Collection[str]) -> dict[str, Speedup]:
-    """Estimate the speedup of every other recipe of a study of runs. At each budget, the best baseline recipe counts.
+def estimate_speedups(recipe_set: RecipeSet, baseline_labels: Collection[str]) -> dict[str, Speedup]:
+    """Estimate the speedup of every other recipe of a set with runs. At each budget, the best baseline recipe counts.
 
     Raises:
         DataError: The baseline has several model sizes, or too few budgets.
     """
-    runs = {recipe.label: recipe.runs[0] for recipe in study.best_first}
+    runs = {recipe.label: recipe.runs[0] for recipe in recipe_set.best_first}
     sizes = sorted({runs[label].num_parameters or 0 for label in baseline_labels} - {0})
     if sizes and not is_close(sizes[0], sizes[-1]):
         raise DataError(f"the baseline has {sizes[0]:,} to {sizes[-1]:,} parameters. Compare one model size at a time.")
 
     budgets = {}
-    for label in study.entries:
+    for label in recipe_set.entries:
         if tokens := runs[label].total_targets:
             budgets[label] = tokens
     # The entries are sorted best first, so in reverse the best recipe of a budget overwrites the others.
     references = {tokens: label for label, tokens in reversed(budgets.items()) if label in baseline_labels}
-    baseline_losses = {tokens: study.losses[label].values() for tokens, label in references.items()}
+    baseline_losses = {tokens: recipe_set.losses[label].values() for tokens, label in references.items()}
 
     # The loop replaces this note for the ranked recipes.
     speedups = {label: Speedup(note="a run diverged") for label in runs if label not in baseline_labels}
     for label, tokens in budgets.items():
         if label in baseline_labels:
             continue
-        losses = study.losses[label].values()
-        contrast = _contrast_with_baseline(study, references, label, tokens) if references else None
+        losses = recipe_set.losses[label].values()
+        contrast = _contrast_with_baseline(recipe_set, references, label, tokens) if references else None
         if contrast is not None:
             speedups[label] = estimate_speedup_from_contrast(baseline_losses, tokens, losses, contrast)
             continue
@@ -242,9 +242,11 @@ def estimate_speedups(study: Study, baseline_labels: Collection[str]) -> dict[st
     return speedups
 
 
-def _contrast_with_baseline(study: Study, references: Mapping[int, str], label: str, tokens: int) -> Contrast | None:
+def _contrast_with_baseline(
+    recipe_set: RecipeSet, references: Mapping[int, str], label: str, tokens: int
+) -> Contrast | None:
     """Test a recipe against the baseline's nearest budget. Other budgets count only if these give no variance."""
     nearest = min(references, key=lambda budget: abs(math.log(budget / tokens)))
-    recipes = [recipe for recipe in study.recipes if recipe.runs[0].total_targets in (tokens, nearest)]
+    recipes = [recipe for recipe in recipe_set.recipes if recipe.runs[0].total_targets in (tokens, nearest)]
     reference = references[nearest]
-    return replace(study, recipes=recipes).contrast(reference, label) or study.contrast(reference, label)
+    return replace(recipe_set, recipes=recipes).contrast(reference, label) or recipe_set.contrast(reference, label)

@@ -65,7 +65,7 @@ def test_extra_gradient_passes_count_in_bytes_and_flops(sync: RunSummary) -> Non
     assert count_flops(sam).per_token == 2 * count_flops(sync).per_token
 
 
-def test_study_without_mixing_has_no_bytes(sync: RunSummary) -> None:
+def test_runs_without_mixing_have_no_bytes(sync: RunSummary) -> None:
     assert count_arm_bytes({"sync": [sync]}) is None
 
 

@@ -8,10 +8,10 @@ from dataclasses import replace
 import pytest
 
 from llama_c4.studies.comparison import Comparison, build_table
-from llama_c4.studies.study import Study
+from llama_c4.studies.recipe_set import RecipeSet
 from tests.fake_runs import always_nan, healthy, write_run
 from tests.studies.compare_command import run_compare
-from tests.studies.fake_studies import write_study
+from tests.studies.fake_recipes import write_recipes
 from tests.studies.stats.published import COSINE, WSD
 
 
@@ -148,7 +148,7 @@ def test_single_seeds_need_a_given_sd(tmp_path, capsys):
 
 def test_single_runs_use_the_variance_of_sibling_folders(tmp_path, capsys):
     for lr, losses in ((0.002, (3.50, 3.505, 3.501)), (0.004, (3.52, 3.521, 3.523)), (0.1, (5, 6, 7))):
-        write_study(tmp_path / f"{lr}", {(("optim.lr", lr),): dict(enumerate(losses))})
+        write_recipes(tmp_path / f"{lr}", {(("optim.lr", lr),): dict(enumerate(losses))})
         for run in (tmp_path / f"{lr}").iterdir():
             run.rename(tmp_path / f"{lr}-{run.name}")
     output = run_compare(capsys, tmp_path / "0.002-run-0-0", tmp_path / "0.004-run-0-0")
@@ -215,6 +215,6 @@ def test_runs_whose_automatic_precisions_differ_cause_a_warning(tmp_path, capsys
 
 
 def test_a_table_names_what_was_measured():
-    study = Study.from_losses({"a": {1: 3.0, 2: 3.1}, "b": {1: 3.2, 2: 3.4}})
-    table = build_table(Comparison(replace(study, source="weight EMA")))
+    recipe_set = RecipeSet.from_losses({"a": {1: 3.0, 2: 3.1}, "b": {1: 3.2, 2: 3.4}})
+    table = build_table(Comparison(replace(recipe_set, source="weight EMA")))
     assert "weight EMA" in table.notes[0]

@@ -18,8 +18,8 @@ from llama_c4.config.errors import DataError
 from llama_c4.config.identity import run_folder
 from llama_c4.run.sweep import plan_sweep
 from llama_c4.studies.optima import estimate_optima
+from llama_c4.studies.recipe_set import RecipeSet
 from llama_c4.studies.results.run_summary import read_run, scan
-from llama_c4.studies.study import Study
 from tests.fake_runs import write_run
 
 GRID = (0.002, 0.0028, 0.004, 0.0056, 0.008)
@@ -88,7 +88,7 @@ def test_optimum_scaling_with_model_size(tmp_path, capsys):
     assert output["size scaling"].startswith("optimum ~ parameters^-0.") and "two points" in output["size scaling"]
     assert all(part in output["transfer"] for part in ("20M", "40M", "Δ loss 0.00"))
     write_grid(tmp_path, parabola(0.004), overrides=("model.num_layers=2", "optim.beta2=0.9"))
-    assert estimate_optima(Study.from_runs(scan(tmp_path)), "optim.lr").size_scaling is None
+    assert estimate_optima(RecipeSet.from_runs(scan(tmp_path)), "optim.lr").size_scaling is None
 
 
 def test_json_output(tmp_path, capsys):
@@ -118,10 +118,10 @@ def test_single_seeds_suggest_more_seeds(tmp_path, capsys):
 def test_zero_decay_is_off_axis_and_beta_uses_a_time_constant_axis(tmp_path):
     write_grid(tmp_path / "a", parabola(0.1), key="optim.weight_decay", values=(0.05, 0.1, 0.2))
     write_grid(tmp_path / "a", lambda _: 3.02, key="optim.weight_decay", values=(0.0,))
-    (decay,) = estimate_optima(Study.from_runs(scan(tmp_path / "a")), "optim.weight_decay").responses
+    (decay,) = estimate_optima(RecipeSet.from_runs(scan(tmp_path / "a")), "optim.weight_decay").responses
     assert decay.off_axis[0].difference.mean == pytest.approx(0.02, abs=0.006)
     write_grid(tmp_path / "b", lambda beta: 3 - beta, key="optim.beta2", values=(0.98, 0.99, 0.995))
-    (beta,) = estimate_optima(replace(Study.from_runs(scan(tmp_path / "b")), sd=0.0001), "optim.beta2").responses
+    (beta,) = estimate_optima(replace(RecipeSet.from_runs(scan(tmp_path / "b")), sd=0.0001), "optim.beta2").responses
     assert beta.values_outside == [0.9975, 0.99875]
 
 
@@ -129,9 +129,9 @@ def test_setting_that_does_not_vary_is_rejected(tmp_path):
     write_grid(tmp_path, parabola(0.004))
     runs = scan(tmp_path)
     with pytest.raises(DataError, match=r"--over optim\.beta2: .*optim\.lr"):
-        estimate_optima(Study.from_runs(runs), "optim.beta2")
+        estimate_optima(RecipeSet.from_runs(runs), "optim.beta2")
     with pytest.raises(DataError, match="final loss"):
-        estimate_optima(Study([]), "optim.lr")
+        estimate_optima(RecipeSet([]), "optim.lr")
 
 
 def test_a_table_of_published_means(tmp_path, capsys):
@@ -207,7 +207,7 @@ def test_run_folders_of_another_size_do_not_share_the_variance(tmp_path):
     write_grid(tmp_path / "b", parabola(0.004, 2.5), values=GRID[:2], seeds=(1,), overrides=("model.num_layers=9",))
     for file in tmp_path.glob("b/*/result.json"):
         file.write_text(json.dumps(json.loads(file.read_text()) | {"num_parameters": 90_000_000}))
-    small, large = estimate_optima(Study.from_runs(scan(tmp_path)), "optim.lr").responses
+    small, large = estimate_optima(RecipeSet.from_runs(scan(tmp_path)), "optim.lr").responses
     assert small.fit.minimum and small.seed_variance.df == 6 and large.seed_variance is None
 
 

@@ -9,10 +9,10 @@ import pytest
 
 from llama_c4.commands.main import main
 from llama_c4.studies.loss_table.options import TableOptions
+from llama_c4.studies.recipe_set import RecipeSet
 from llama_c4.studies.scaling.observations import Observation, Target, select_settings
 from llama_c4.studies.scaling.prediction import Prediction, predict, score
-from llama_c4.studies.study import Study
-from tests.studies.fake_studies import write_study
+from tests.studies.fake_recipes import write_recipes
 
 HEADER = "recipe,parameters,tokens,loss"
 ROWS = ["c4,78914048,1578280960,3.80028", "c4,153677376,3073547520,3.43265"]  # Gadre et al. 2024
@@ -185,8 +185,8 @@ def test_a_missing_size_column_names_its_option(scaling):
 @pytest.mark.parametrize("cell", ["", "NaN"])
 def test_a_row_without_a_learning_rate_is_named(cell, tmp_path):
     (tmp_path / "t.csv").write_text(f"{HEADER},lr\n{ROWS[0]},0.1\n{ROWS[1]},{cell}\n")
-    study = Study.from_table(tmp_path / "t.csv", TableOptions(has_sizes=True))
-    assert [recipe.size.get("lr") for recipe in study.recipes] == [0.1, None] and "line 3" in study.notes[0]
+    recipe_set = RecipeSet.from_table(tmp_path / "t.csv", TableOptions(has_sizes=True))
+    assert [recipe.size.get("lr") for recipe in recipe_set.recipes] == [0.1, None] and "line 3" in recipe_set.notes[0]
 
 
 def test_a_table_of_means_gives_its_sd(scaling):
@@ -228,7 +228,7 @@ def test_native_tables_give_the_predictions_of_their_folder(command, tmp_path, c
     for n, loss in SIZES.items():
         size = (("model.hidden_size", n // 10**5), ("training.total_tokens", 20 * n))
         cells = {(*size, ("optim.beta2", b), ("optim.lr", 0.1)): {1: loss + b, 2: loss + b + 0.01} for b in (0.8, 0.9)}
-        write_study(folder / str(n), cells)
+        write_recipes(folder / str(n), cells)
         for path in folder.glob(f"{n}/*/result.json"):
             path.write_text(json.dumps(json.loads(path.read_text()) | {"num_parameters": n}))
     if command == "export":

@@ -1,4 +1,4 @@
-"""`compare` and `card` on unbalanced, unstable, rounded and large studies, and their output formats."""
+"""`compare` and `card` on unbalanced, unstable, rounded and large recipe sets, and their output formats."""
 
 import csv
 import html
@@ -13,9 +13,9 @@ from markdown_it import MarkdownIt
 
 from llama_c4.commands.main import main
 from llama_c4.studies.diagnostics import find_outliers
+from llama_c4.studies.recipe_set import RecipeSet
 from llama_c4.studies.stats.seed_variance import estimate_moderated_variance
-from llama_c4.studies.study import Study
-from tests.studies.fake_studies import write_study
+from tests.studies.fake_recipes import write_recipes
 from tests.studies.stats.published import WSD
 
 A = dict(enumerate([3.501, 3.499, 3.502, 3.498, 3.504], 1))
@@ -27,12 +27,12 @@ C = dict(enumerate([3.521, 3.518, 3.524, 3.520, 3.519], 1))
 def run(tmp_path, capsys):
     """Run a command on a path or a dict of losses; return stdout, parsed with `--json`, or stderr after an error."""
 
-    def run(command, study, *options, code=0):
-        if isinstance(study, dict):
-            rows = [(name, *item) for name, runs in study.items() for item in runs.items()]
-            with (study := tmp_path / "losses.csv").open("w", newline="") as file:
+    def run(command, table, *options, code=0):
+        if isinstance(table, dict):
+            rows = [(name, *item) for name, runs in table.items() for item in runs.items()]
+            with (table := tmp_path / "losses.csv").open("w", newline="") as file:
                 csv.writer(file).writerows([("recipe", "seed", "loss"), *rows])
-        assert main([command, str(study), *options]) == code
+        assert main([command, str(table), *options]) == code
         out, err = capsys.readouterr()
         return err if code else json.loads(out) if "--json" in options else out
 
@@ -57,9 +57,9 @@ def test_real_runs_give_the_same_answer_however_their_seeds_overlap(run, shared,
 
 
 def test_a_steep_sweep_resolves_its_large_gaps(run, shared):
-    (study,) = run("card", shared / "data/losses/toy_steep_lr.csv", "--json")["studies"]
-    assert study["noise"]["spread_freedom"] >= 7
-    assert [claim["verdict"] for claim in study["claims"] if claim["costs"] > 0.36] == ["worse"] * 6
+    (card,) = run("card", shared / "data/losses/toy_steep_lr.csv", "--json")["studies"]
+    assert card["noise"]["spread_freedom"] >= 7
+    assert [claim["verdict"] for claim in card["claims"] if claim["costs"] > 0.36] == ["worse"] * 6
 
 
 def test_one_unstable_run_is_named_and_does_not_widen_other_intervals(run, shared):
@@ -76,7 +76,7 @@ def test_verdicts_intervals_and_p_values_agree_and_normal_runs_are_not_outliers(
     for _ in range(150):
         sizes = [4, *random.integers(1, 7, random.integers(1, 5))]
         losses = {str(i): dict(enumerate(random.normal(3 + 0.003 * i, 0.003, n))) for i, n in enumerate(sizes)}
-        for entry in Study.from_losses(losses).ranking[1:]:
+        for entry in RecipeSet.from_losses(losses).ranking[1:]:
             assert entry.may_be_best == (entry.gap_low <= 0) == (entry.p >= 0.05)
         flagged += bool(find_outliers(losses, estimate_moderated_variance(losses)))
     assert flagged <= 5
@@ -94,8 +94,8 @@ def test_pairing_can_be_forced(run, command):
 
 @pytest.mark.parametrize("losses", [(3.31, 3.32), (3.512345, 3.523456)])
 def test_identical_losses_get_a_warning_and_no_test(run, losses):
-    study = {name: dict.fromkeys((1, 2, 3), loss) for name, loss in zip("ab", losses, strict=True)}
-    result, (card,) = run("compare", study, "--json"), run("card", study, "--json")["studies"]
+    table = {name: dict.fromkeys((1, 2, 3), loss) for name, loss in zip("ab", losses, strict=True)}
+    result, (card,) = run("compare", table, "--json"), run("card", table, "--json")["studies"]
     assert "difference" not in result and card["claims"][0]["verdict"] == "observed"
     assert len(result["warnings"]) == len(card["warnings"]) == 2
 
@@ -120,29 +120,29 @@ def test_seeds_are_planned_for_the_observed_gap(run, command):
 
 
 def test_finished_runs_are_compared_under_a_separate_key(run):
-    study = {"a": A, "b": B | {10: math.nan}}
-    result = run("compare", study, "--json")
+    table = {"a": A, "b": B | {10: math.nan}}
+    result = run("compare", table, "--json")
     assert "difference" not in result and result["finished_runs_difference"]["mean"] == pytest.approx(0.0082)
-    assert "17%" in result["warnings"][-1] and "finished runs only" in run("compare", study, "--format", "csv")
-    row = run("compare", study | {"c": C}, "--json")["recipes"][-1]
+    assert "17%" in result["warnings"][-1] and "finished runs only" in run("compare", table, "--format", "csv")
+    row = run("compare", table | {"c": C}, "--json")["recipes"][-1]
     assert row["mean"] is None and row["finished_runs_difference"]["mean"] == pytest.approx(0.0082)
 
 
 @pytest.mark.parametrize("command", ["compare", "card"])
 def test_formats_have_the_test_and_escape_names(run, command):
-    study = {"a": A, "b|2*c*<d>_5%": B}
-    *_, row = csv.DictReader(io.StringIO(run(command, study, "--format", "csv")))
+    table = {"a": A, "b|2*c*<d>_5%": B}
+    *_, row = csv.DictReader(io.StringIO(run(command, table, "--format", "csv")))
     numbers = [float(row[key]) for key in ("difference", "95% CI low", "95% CI high", "df", "p")]
     assert numbers == pytest.approx([0.0082, 0.0037, 0.0127, 7.0, 0.0036], rel=0.02) and "Welch" in row["test"]
-    page = MarkdownIt().enable("table").render(run(command, study, "--format", "markdown"))
+    page = MarkdownIt().enable("table").render(run(command, table, "--format", "markdown"))
     assert "<td>b|2*c*&lt;d&gt;_5%</td>" in page and page.count("Welch") == 1
-    assert r"\_5\% &" in run(command, study, "--format", "latex")
-    assert "--format" in run(command, study, "--format", "csv", "--json", code=2)
+    assert r"\_5\% &" in run(command, table, "--format", "latex")
+    assert "--format" in run(command, table, "--format", "csv", "--json", code=2)
 
 
 def test_a_table_and_run_folders_give_the_same_card(run, tmp_path):
     rates = {0.001: A, 0.002: B, 0.004: C}
-    write_study(tmp_path / "runs", {(("optim.lr", lr),): losses for lr, losses in rates.items()})
+    write_recipes(tmp_path / "runs", {(("optim.lr", lr),): losses for lr, losses in rates.items()})
     table = {f"optim.lr={lr}": losses for lr, losses in rates.items()}
     for options in ((), ("--noise", "0.004")):
         from_table, from_runs = (run("card", x, "--format", "csv", *options) for x in (table, tmp_path / "runs"))
@@ -156,12 +156,12 @@ def test_any_recipe_names_and_failures_give_a_card_and_a_comparison(run):
     for _ in range(25):
         chosen = random.choice(names, random.integers(1, 5), replace=False)
         values = [3.1, 3.1, 3.102, 3.105, 4.5, math.nan]
-        study = {name: dict(enumerate(random.choice(values, random.integers(1, 4)))) for name in chosen}
-        study[chosen[0]][0] = 3.1
-        assert "<i>" not in MarkdownIt().render(run("card", study))
-        (card,) = run("card", study, "--json")["studies"]
+        table = {name: dict(enumerate(random.choice(values, random.integers(1, 4)))) for name in chosen}
+        table[chosen[0]][0] = 3.1
+        assert "<i>" not in MarkdownIt().render(run("card", table))
+        (card,) = run("card", table, "--json")["studies"]
         assert bool(card["claims"]) == (len(card["recipes"]) > 1)
-        assert run("compare", study) and len(run("compare", study, "--json")["recipes"]) == len(study)
+        assert run("compare", table) and len(run("compare", table, "--json")["recipes"]) == len(table)
 
 
 def test_a_question_is_rendered_literally(run, tmp_path):
@@ -181,9 +181,9 @@ def test_thousands_of_recipes_get_an_answer(run):
 
 @pytest.mark.parametrize("command", ["compare", "card"])
 def test_means_with_their_sds_give_the_same_tests_as_the_runs(run, tmp_path, command):
-    study = {"a": A, "b": B, "c": {1: 3.511, 2: 3.532, 3: 3.563}}
-    rows = [f"{name},{len(x)},{np.mean([*x.values()])},{np.std([*x.values()], ddof=1)}" for name, x in study.items()]
+    table = {"a": A, "b": B, "c": {1: 3.511, 2: 3.532, 3: 3.563}}
+    rows = [f"{name},{len(x)},{np.mean([*x.values()])},{np.std([*x.values()], ddof=1)}" for name, x in table.items()]
     (tmp_path / "means.csv").write_text("\n".join(["recipe,seeds,loss,sd", *rows]))
-    outputs = (run(command, source, "--format", "csv") for source in (tmp_path / "means.csv", study))
+    outputs = (run(command, source, "--format", "csv") for source in (tmp_path / "means.csv", table))
     from_means, from_runs = ([float(row["p"] or 1) for row in csv.DictReader(io.StringIO(text))] for text in outputs)
     assert from_means == pytest.approx(from_runs)

@@ -12,7 +12,7 @@ from scipy import stats
 from llama_c4.studies.speedup import Speedup, convert_to_time, estimate_speedup, estimate_speedup_from_contrast
 from llama_c4.studies.stats.scaling import Normal, TooFewRunsError
 from tests.studies.compare_command import run_compare
-from tests.studies.fake_studies import write_study
+from tests.studies.fake_recipes import write_recipes
 
 ERROR = 0.0035 / math.sqrt(3)
 BASELINE = {40: Normal(3.452800, ERROR), 80: Normal(3.374770, ERROR)}
@@ -102,7 +102,7 @@ def write_runs(folder, losses, offsets=(-0.002, 0, 0.002)):
         tuple(zip(keys, recipe, strict=True)): {seed: loss + offset for seed, offset in enumerate(offsets)}
         for recipe, loss in losses.items()
     }
-    write_study(folder, cells)
+    write_recipes(folder, cells)
     return folder
 
 
@@ -133,7 +133,7 @@ def test_speedup_of_a_sweep_has_the_error_of_its_test(tmp_path, capsys):
     cells = {}
     for (name, tokens), values in losses.items():
         cells[("optim.name", name), ("training.total_tokens", tokens)] = dict(enumerate(values))
-    write_study(tmp_path, cells)
+    write_recipes(tmp_path, cells)
     (speedup,) = read_speedups(capsys, tmp_path)
     assert speedup["low"] > 1
 

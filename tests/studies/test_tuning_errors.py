@@ -10,11 +10,11 @@ from scipy import stats
 import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.config.errors import CheckpointError, DataError
+from llama_c4.studies.recipe_set import RecipeSet
 from llama_c4.studies.results.run_summary import read_folders, scan
-from llama_c4.studies.study import Study
 from llama_c4.studies.trial import trial
 from tests.studies.compare_command import run_compare
-from tests.studies.fake_studies import write_study
+from tests.studies.fake_recipes import write_recipes
 
 ADAMW = (("optim.name", "adamw"),)
 MUON = (("optim.name", "muon"),)
@@ -44,7 +44,7 @@ def write_json(path, content):
 def legacy(tmp_path):
     """Write a study of version 0.9."""
     folder = tmp_path / "study"
-    write_study(folder / "confirm/20m", LOSSES)
+    write_recipes(folder / "confirm/20m", LOSSES)
     arms = [{"name": arm, "axes": [{"key": "optim.lr", "start": 0.004}]} for arm in SEARCHES]
     write_json(folder / "search.json", {"sizes": [{"stage": "20m", "parameters": 1000}], "arms": arms})
     searched = []
@@ -65,7 +65,7 @@ def legacy(tmp_path):
 def study(tmp_path):
     """Write a study whose comparison has a level of 99%."""
     folder = tmp_path / "study"
-    write_study(folder / "confirm/20m", LOSSES)
+    write_recipes(folder / "confirm/20m", LOSSES)
     write_json(folder / "search.json", {})
     (folder / "stages").mkdir()
     search = {"run": "runs/20m/run-0-42", "stage": "20m", "arm": "adamw", "role": "tuning", "settings": {}, "seed": 42}
@@ -110,7 +110,7 @@ def test_output_labels_the_level_and_advises_no_seeds(study, capsys, command, op
 
 def test_recipes_and_the_piped_listing_agree_with_compare(study, tmp_path, capsys):
     p = read_difference(capsys, study / "confirm/20m")["p"]
-    write_study(study / "runs/20m", {ADAMW: {42: 3.0}})
+    write_recipes(study / "runs/20m", {ADAMW: {42: 3.0}})
     _, row = llama_c4.recipes(study)
     assert [row["behind_low"], row["behind_high"]] == expect_interval(0.99, mean=0.0115)
     assert row["confidence"] == 0.99
@@ -120,7 +120,7 @@ def test_recipes_and_the_piped_listing_agree_with_compare(study, tmp_path, capsy
     difference = read_difference(capsys, table)
     assert difference["interval"] == expect_interval(0.99, mean=0.0115)
     assert difference["p"] == pytest.approx(p)
-    assert len(Study.from_table(table).warnings) == 1  # the skipped tuning run
+    assert len(RecipeSet.from_table(table).warnings) == 1  # the skipped tuning run
 
 
 @pytest.mark.slow
@@ -132,13 +132,13 @@ def test_exported_study_keeps_the_interval(study, tmp_path, capsys, monkeypatch)
 
 
 def test_runs_added_by_hand_share_the_error_of_their_recipe(study, capsys):
-    write_study(study / "confirm/20m", {ADAMW: {9: 3.56}, MUON: {9: 3.55}})
+    write_recipes(study / "confirm/20m", {ADAMW: {9: 3.56}, MUON: {9: 3.55}})
     difference = read_difference(capsys, *study.glob("confirm/20m/*-9"))
     assert difference["tuning_error"] == pytest.approx(TUNING_ERROR)
 
 
 def test_tuning_runs_of_other_settings_are_kept_with_a_warning(study, capsys):
-    write_study(study / "runs/20m", {(("optim.lr", 0.1),): {42: 3.56}})
+    write_recipes(study / "runs/20m", {(("optim.lr", 0.1),): {42: 3.56}})
     result = json.loads(run_compare(capsys, study / "confirm", study / "runs", "--json"))
     assert [row["seeds"] for row in result["recipes"]] == [4, 4, 1]
     assert result["recipes"][1]["difference"]["tuning_error"] == pytest.approx(TUNING_ERROR)
@@ -159,8 +159,8 @@ def test_trial_warns_that_it_lacks_the_tuning_error(study):
 def test_speedup_excludes_one_if_the_difference_is_significant(study, capsys, gain, is_significant):
     shutil.rmtree(study / "confirm")
     muon = {seed: loss + 0.0115 - gain for seed, loss in LOSSES[MUON].items()}
-    write_study(study / "confirm/20m", LOSSES | {MUON: muon})
-    write_study(study / "long/20m", {(("training.total_tokens", 131072),): {1: 3.2}})
+    write_recipes(study / "confirm/20m", LOSSES | {MUON: muon})
+    write_recipes(study / "long/20m", {(("training.total_tokens", 131072),): {1: 3.2}})
     assert (read_difference(capsys, study / "confirm")["verdict"] == "shown") == is_significant
     result = json.loads(run_compare(capsys, study / "confirm", study / "long", "--speedup", "adamw", "--json"))
     (speedup,) = [row["speedup"] for row in result["recipes"] if "speedup" in row]
@@ -191,7 +191,7 @@ def test_invalid_cell_is_an_error(tmp_path, column):
     table = tmp_path / "losses.csv"
     table.write_text(f"recipe,loss,{column}\na,3.1,\nb,3.2,-1\n")
     with pytest.raises(DataError, match=f"line 3: {column}"):
-        Study.from_table(table)
+        RecipeSet.from_table(table)
 
 
 @pytest.mark.parametrize("suffix", [".superseded", ".old-1"])
@@ -199,7 +199,7 @@ def test_archived_runs_count_only_on_their_own(study, tmp_path, capsys, suffix):
     folder = study / "confirm/20m"
     single_runs = sorted(folder.glob("*-1"))
     borrowed = read_difference(capsys, *single_runs)
-    write_study(tmp_path / "other", {ADAMW: {7: 3.5}})
+    write_recipes(tmp_path / "other", {ADAMW: {7: 3.5}})
     archived = (tmp_path / "other/run-0-7").rename(folder / f"run-0-7{suffix}")
     paths = sorted(folder.iterdir())
     assert len(scan(study)) == 8

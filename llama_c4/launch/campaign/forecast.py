@@ -26,6 +26,7 @@ from llama_c4.run.compose import compose_config
 from llama_c4.runtime.atomic_io import read_json, write_json
 from llama_c4.studies.loss_table.recipes import normalize_number
 from llama_c4.studies.loss_table.rows import parse_positive
+from llama_c4.studies.recipe_set import RecipeSet
 from llama_c4.studies.results.run_summary import scan
 from llama_c4.studies.scaling.observations import (
     BUDGET_KEYS,
@@ -47,7 +48,6 @@ from llama_c4.studies.scaling.prediction import (
 )
 from llama_c4.studies.scaling.records import has_started, locate_records, write_record
 from llama_c4.studies.stats.scaling import is_close
-from llama_c4.studies.study import Study
 
 logger = get_logger(__name__)
 
@@ -81,7 +81,7 @@ def _forecast(folder: Path, stage: str, planned: Sequence[PlannedRun]) -> None:
     config_by_recipe = {serialize_recipe(run.recipe): run.config for run in planned}  # one seed of each
     configs = list(config_by_recipe.values())
     runs = scan(folder / "runs", pool_code=True)  # a campaign's runs all have the same code
-    finished = observe(Study.from_runs(runs))
+    finished = observe(RecipeSet.from_runs(runs))
     unlabelled_targets = [build_target(load_config(folder / config)) for config in configs]
     together = assign_recipes([*finished, *unlabelled_targets])
     observations = [run for run in together if isinstance(run, Observation)]

@@ -29,6 +29,7 @@ from llama_c4.studies.descriptions import CAPTION, drop_redundant_columns
 from llama_c4.studies.document import Block, Code, Facts, Paragraph, Section, Span, Table, mark_code, quote_code
 from llama_c4.studies.question import read_question
 from llama_c4.studies.report.answer import describe_bracketing, describe_result, describe_unranked_runs
+from llama_c4.studies.report.card import build_recipe_sets, build_summary
 from llama_c4.studies.report.figures import build_chart_figure
 from llama_c4.studies.report.html import Opening, write_page
 from llama_c4.studies.report.plotting.chart import build_chart
@@ -36,7 +37,6 @@ from llama_c4.studies.report.plotting.predictions import add_predictions
 from llama_c4.studies.report.plotting.selection import build_response_plot, choose_plot
 from llama_c4.studies.report.private_paths import hide_paths
 from llama_c4.studies.report.sections import RANKING_COLUMNS, build_predictions, format_ranking_cells, score_records
-from llama_c4.studies.report.study_summary import build_studies, build_summary
 from llama_c4.studies.results.final_losses import Recipe
 from llama_c4.studies.results.labels import parse_label
 from llama_c4.studies.run_table import sort_by_rank
@@ -67,8 +67,8 @@ def write_campaign_report(folder: Path, out: Path, *, formats: Collection[str] =
             f"{folder}: no run of the campaign has started. See `llama-c4 status {quote_path(folder)}`."
         )
     title = f"Campaign {campaign.definition.name}"
-    studies = [study for study in build_studies(runs, is_campaign=True) if len(study.runs) > 1]
-    summary = Section("Summary", build_summary(studies, read_question(folder))) if studies else None
+    recipe_sets = [recipe_set for recipe_set in build_recipe_sets(runs, is_campaign=True) if len(recipe_set.runs) > 1]
+    summary = Section("Summary", build_summary(recipe_sets, read_question(folder))) if recipe_sets else None
     records = score_records(folder, runs)
     sections = [*build_overview(campaign, stages), build_predictions(records), summary]
     predictions = [score.prediction for record in records for score in record.scores if score.prediction.interval]
@@ -101,13 +101,13 @@ def build_campaign_answer(stages: Sequence[StageResult]) -> Paragraph:
     stage = ranked[-1]
     first_stage = ranked[0]
     significance = assess_results(stages)
-    first_study = replace(significance[first_stage.name].study, recipes=_list_recipes(first_stage))
-    study = replace(significance[stage.name].study, recipes=_list_recipes(stage))
-    result = describe_result(study)
+    first_recipes = replace(significance[first_stage.name].recipe_set, recipes=_list_recipes(first_stage))
+    recipe_set = replace(significance[stage.name].recipe_set, recipes=_list_recipes(stage))
+    result = describe_result(recipe_set)
     if len(ranked) > 1:  # the first stage has the full grid
-        winner = study.ranking[0].recipe
-        if winner in first_study.entries:
-            result += describe_bracketing(first_study, [winner], f" at stage {quote_code(first_stage.name)}")
+        winner = recipe_set.ranking[0].recipe
+        if winner in first_recipes.entries:
+            result += describe_bracketing(first_recipes, [winner], f" at stage {quote_code(first_stage.name)}")
     result += unranked
     for earlier in stages:
         if earlier.changed_runs:
@@ -142,7 +142,7 @@ def build_overview(campaign: Campaign, stages: Sequence[StageResult], *, with_fi
         ("training", format_duration(3600 * cost.training_hours), "summed over all runs"),
         ("time", format_duration(3600 * cost.elapsed_hours), "including startup, evaluation and checkpointing"),
     ]
-    has_intervals = any(significance.study.seed_variance for significance in significance_by_stage.values())
+    has_intervals = any(significance.recipe_set.seed_variance for significance in significance_by_stage.values())
     return [
         Facts(cards),
         *(_build_stage(campaign, s, significance_by_stage[s.name], with_figures) for s in stages if s.runs),

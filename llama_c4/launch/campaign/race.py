@@ -279,5 +279,5 @@ def format_race_forecast(
             yield (
                 f"stages.{name}.promote.seeds: {num_recipes} recipes with {num_first_seeds} seeds give a poor "
                 "estimate of the seed variance, so eliminations will be slow. Start with more seeds, or set "
-                "promote.noise to the standard deviation across seeds from an earlier study, such as 0.0035."
+                "promote.noise to the standard deviation across seeds from earlier runs, such as 0.0035."
             )

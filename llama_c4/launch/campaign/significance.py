@@ -18,10 +18,10 @@ from llama_c4.studies.descriptions import (
     summarize_ranking,
 )
 from llama_c4.studies.json_keys import to_json
+from llama_c4.studies.recipe_set import RankingEntry, RecipeSet, share_variance
 from llama_c4.studies.results.labels import build_run_labels, disambiguate
 from llama_c4.studies.stats.multiple_comparisons import Verdict
 from llama_c4.studies.stats.t_tests import max_sd_for_significance
-from llama_c4.studies.study import RankingEntry, Study, share_variance
 
 
 @dataclass(frozen=True)
@@ -34,18 +34,18 @@ class StageSignificance:
             is missing.
     """
 
-    study: Study
+    recipe_set: RecipeSet
     names: Mapping[str, str]
     decision: str
 
     @property
     def sentences(self) -> list[str]:
         """The text summary: the ranking, the statistical methods, any warnings, and `decision`."""
-        study = self.study
-        sentences = list(summarize_ranking(study))
-        if study.contrasts:
-            sentences.append(describe_methods(study.contrasts.values()))
-        sentences += [f"Warning: {warning}." for warning in study.warnings]
+        recipe_set = self.recipe_set
+        sentences = list(summarize_ranking(recipe_set))
+        if recipe_set.contrasts:
+            sentences.append(describe_methods(recipe_set.contrasts.values()))
+        sentences += [f"Warning: {warning}." for warning in recipe_set.warnings]
         if self.decision:
             sentences.append(self.decision)
         return sentences
@@ -53,13 +53,13 @@ class StageSignificance:
     @property
     def remarks(self) -> list[str]:
         """Notes for the ranking table: the source of the seed variance, if it is borrowed, and `decision`."""
-        variance_note = format_seed_variance(self.study) if self.study.variance_source else ""
+        variance_note = format_seed_variance(self.recipe_set) if self.recipe_set.variance_source else ""
         return [note for note in (variance_note, self.decision) if note]
 
     def find_estimate(self, recipe: Hyperparameters) -> RankingEntry | None:
         """Return a recipe's entry in the ranking, or None if one of its seeds has no loss."""
         label = self.names.get(serialize_recipe(recipe))
-        return None if label is None else self.study.entries.get(label)
+        return None if label is None else self.recipe_set.entries.get(label)
 
     def to_dict(self) -> dict[str, Any]:
         """Convert the findings to JSON values.
@@ -68,11 +68,11 @@ class StageSignificance:
             `places` (the ranking's rows), `noise` (the seed variance), `lender` (the stage that the variance is
             borrowed from, if any) and `said` (the text summary).
         """
-        seed_variance = None if self.study.seed_variance is None else to_strict(to_json(self.study.seed_variance))
+        seed_variance = self.recipe_set.seed_variance
         return {
-            "places": [to_json(entry) for entry in self.study.ranking],
-            "noise": seed_variance,
-            "lender": self.study.variance_source,
+            "places": [to_json(entry) for entry in self.recipe_set.ranking],
+            "noise": None if seed_variance is None else to_strict(to_json(seed_variance)),
+            "lender": self.recipe_set.variance_source,
             "said": self.sentences,
         }
 
@@ -88,16 +88,16 @@ def assess_significance(
         stages: Stage name → its ranking and its promoted recipes.
     """
     recipes_by_stage = {name: _label_recipes(entries) for name, (entries, _) in stages.items()}
-    studies = []
+    recipe_sets = []
     for name, recipes in recipes_by_stage.items():
         losses = {label: entry.losses for label, entry in recipes.items()}
-        studies.append(Study.from_losses(losses, name=f"stage {name}"))
+        recipe_sets.append(RecipeSet.from_losses(losses, name=f"stage {name}"))
 
     results = {}
-    for (name, recipes), study in zip(recipes_by_stage.items(), share_variance(studies), strict=True):
+    for (name, recipes), recipe_set in zip(recipes_by_stage.items(), share_variance(recipe_sets), strict=True):
         names = {serialize_recipe(entry.recipe): label for label, entry in recipes.items()}
         _, promoted = stages[name]
-        results[name] = StageSignificance(study, names, _describe_cutoff(study, recipes, promoted))
+        results[name] = StageSignificance(recipe_set, names, _describe_cutoff(recipe_set, recipes, promoted))
     return results
 
 
@@ -116,7 +116,9 @@ def matches_recipe(partial_recipe: Hyperparameters, recipe: Hyperparameters) -> 
     return all(recipe.get(key) == value for key, value in partial_recipe.items())
 
 
-def _describe_cutoff(study: Study, entries: Mapping[str, RankedRecipe], promoted: Sequence[Hyperparameters]) -> str:
+def _describe_cutoff(
+    recipe_set: RecipeSet, entries: Mapping[str, RankedRecipe], promoted: Sequence[Hyperparameters]
+) -> str:
     """Compare the worst promoted and the best rejected recipe in a sentence; return "" if either is missing."""
     promoted_labels: set[str] = set()
     matching_labels: set[str] = set()
@@ -131,11 +133,11 @@ def _describe_cutoff(study: Study, entries: Mapping[str, RankedRecipe], promoted
 
     worst_promoted = selected[-1]
     best_rejected = rejected[0]
-    promoted_losses = study.losses[worst_promoted]
-    rejected_losses = study.losses[best_rejected]
+    promoted_losses = recipe_set.losses[worst_promoted]
+    rejected_losses = recipe_set.losses[best_rejected]
     gap = fmean(rejected_losses.values()) - fmean(promoted_losses.values())
     text = f"{worst_promoted} was promoted and {best_rejected} was not"
-    contrast = study.contrast(worst_promoted, best_rejected)
+    contrast = recipe_set.contrast(worst_promoted, best_rejected)
     if contrast is None:
         return (
             f"{text}: Δ loss {gap:+.4f}, which would be significant if the sd across seeds were known to be less than "

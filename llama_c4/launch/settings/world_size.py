@@ -2,7 +2,7 @@
 
 A training job has one rank per GPU or, without GPUs, one per task. Each rank is a task, so that SLURM's signals reach
 it. The exception is a single-node job whose runs set `runtime.processes`: it stays one task, which spawns the other
-ranks and shares its `cpus_per_task` with them. Such runs may leave GPUs idle, as in a scaling study.
+ranks and shares its `cpus_per_task` with them. Such runs may leave GPUs idle, as in a scaling experiment.
 """
 
 from __future__ import annotations

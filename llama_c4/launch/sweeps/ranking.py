@@ -8,10 +8,10 @@ from pathlib import Path
 
 from llama_c4.config.formatting import align_columns, escape_control_characters, format_count, quote_path
 from llama_c4.studies.descriptions import format_gap_to_best, format_loss_with_ci
+from llama_c4.studies.recipe_set import RecipeSet
 from llama_c4.studies.results.final_losses import group_by_corpus
 from llama_c4.studies.results.labels import find_swept_values
 from llama_c4.studies.results.run_summary import find_run_folders, merge_runs, read_run
-from llama_c4.studies.study import Study
 
 MAX_ROWS = 5
 
@@ -19,22 +19,22 @@ MAX_ROWS = 5
 def format_sweep_ranking(folders: Sequence[Path]) -> str:
     """Rank the runs in the given folders. Return "" if fewer than two recipes have comparable final losses."""
     runs = merge_runs(read_run(folder) for folder in folders if (folder / "config.yaml").is_file())
-    study = Study.from_runs(runs)
-    if len(group_by_corpus(runs)) > 1 or len(study.ranking) < 2:
+    recipe_set = RecipeSet.from_runs(runs)
+    if len(group_by_corpus(runs)) > 1 or len(recipe_set.ranking) < 2:
         return ""
     rows = [
         (f"  {rank}", escape_control_characters(entry.recipe), format_loss_with_ci(entry), format_gap_to_best(entry))
-        for rank, entry in enumerate(study.ranking[:MAX_ROWS], start=1)
+        for rank, entry in enumerate(recipe_set.ranking[:MAX_ROWS], start=1)
     ]
-    title = f"best {len(rows)} of {len(study.recipes)} recipes, by final validation loss"
-    if all(entry.num_seeds == 1 for entry in study.ranking):
+    title = f"best {len(rows)} of {len(recipe_set.recipes)} recipes, by final validation loss"
+    if all(entry.num_seeds == 1 for entry in recipe_set.ranking):
         title += " (one seed each, so no significance test)"
-    if study.seed_variance:
+    if recipe_set.seed_variance:
         title += " (mean, 95% CI and difference from the best)"
-    if num_unranked := len(study.recipes) - len(study.ranking):
+    if num_unranked := len(recipe_set.recipes) - len(recipe_set.ranking):
         title += f"; {num_unranked} diverged or without a final loss"
 
-    swept = find_swept_values([recipe.settings for recipe in study.recipes])
+    swept = find_swept_values([recipe.settings for recipe in recipe_set.recipes])
     folder = Path(os.path.commonpath([run.path.parent for run in runs]))
     path = quote_path(folder.relative_to(Path.cwd()) if folder.is_relative_to(Path.cwd()) else folder)
     command = f"compare {path}"

@@ -18,9 +18,9 @@ from llama_c4.config.identity import run_folder
 from llama_c4.log import get_logger
 from llama_c4.run.sweep import Job
 from llama_c4.studies.optima import estimate_optima, format_optimum
+from llama_c4.studies.recipe_set import RecipeSet
 from llama_c4.studies.results.final_losses import get_final_loss
 from llama_c4.studies.results.run_summary import SEED_KEY, read_run
-from llama_c4.studies.study import Study
 
 logger = get_logger(__name__)
 
@@ -116,7 +116,7 @@ def extend_grid(jobs: Sequence[Job], key: str, *, may_grow: bool) -> list[list[s
     if stopped:
         logger.info(f"{WIDEN_KEY}: left out {format_count(len(stopped), 'run')} that stopped early")
 
-    analysis = estimate_optima(Study.from_runs(runs), key)
+    analysis = estimate_optima(RecipeSet.from_runs(runs), key)
     new_overrides: list[list[str]] = []
     for optimum in analysis.responses:  # one per combination of the other swept settings
         best_run_folders = {run.path for run in optimum.runs}

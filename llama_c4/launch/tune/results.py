@@ -1,7 +1,7 @@
 """The results of a study: each arm's chosen settings at each stage, and its difference from the baseline.
 
 Losses, differences and speedups come only from the runs on new seeds, and only once all of an arm's at that stage have
-ended. Those runs form one `Study`, so `llama-c4 compare FOLDER/confirm/STAGE` gives the same tests.
+ended. Those runs form one `RecipeSet`, so `llama-c4 compare FOLDER/confirm/STAGE` gives the same tests.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from llama_c4.model.accounting import num_parameters
 from llama_c4.studies.caveats import Caveat, Conditions, compare_conditions, select_model_code, select_training_data
 from llama_c4.studies.communication import ArmBytes, count_arm_bytes
 from llama_c4.studies.ladder_search import SizeResult
+from llama_c4.studies.recipe_set import RecipeSet
 from llama_c4.studies.results.final_losses import Recipe
 from llama_c4.studies.results.pooling import list_pooling_warnings
 from llama_c4.studies.results.run_summary import RunSummary, find_run_folders, read_run
 from llama_c4.studies.speedup import Speedup, estimate_speedup_from_contrast
 from llama_c4.studies.stats.multiple_comparisons import Contrast, Verdict
-from llama_c4.studies.study import Study
 
 ArmVerdict = Literal["better", "worse", "equivalent", "inconclusive", "not bracketed"]
 
@@ -264,7 +264,7 @@ def _list_unplanned_runs(ledger: Ledger, stage: str) -> list[str]:
 
 def compare_arms(
     tuning: Tuning, plan: Plan, outcomes: Outcomes, stage: str, *, reference: str | None = None
-) -> tuple[Study, list[ArmResult]]:
+) -> tuple[RecipeSet, list[ArmResult]]:
     """Test the arms of one stage against a reference, by default the baseline. Does no I/O.
 
     The tests are adjusted for all pairs of confirmed recipes, so they allow choosing the baseline's by these losses.
@@ -284,7 +284,7 @@ def compare_arms(
             Recipe(label, losses, tuning_error=search.tuning_error, confidence=tuning.stages[stage].confidence)
         )
     # A run that failed is no evidence about its recipe, so that recipe has no result instead of a divergence.
-    comparison = Study([recipe for recipe in recipes if len(recipe.losses) == len(runs_by_label[recipe.label])])
+    comparison = RecipeSet([recipe for recipe in recipes if len(recipe.losses) == len(runs_by_label[recipe.label])])
 
     best_labels: dict[str, str] = {}
     for label in comparison.entries:  # the lowest loss first

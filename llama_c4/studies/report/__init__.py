@@ -1,1 +1,1 @@
-"""Render run folders as an HTML report, figures and a one-page Markdown summary (the study card)."""
+"""Render run folders as an HTML report, figures and a one-page Markdown summary (the card)."""

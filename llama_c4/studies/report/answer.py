@@ -1,4 +1,4 @@
-"""State the result of a run or a study in a sentence, with which its report opens.
+"""State the result of a run or a recipe set in a sentence, with which its report opens.
 
 Backticks in the sentences delimit code, so users' text is inserted with `quote_code`.
 """
@@ -12,13 +12,13 @@ from llama_c4.config.formatting import format_compact, format_count, format_inte
 from llama_c4.studies.caveats import compare_recipes, describe_conditions
 from llama_c4.studies.descriptions import format_ci, format_difference, format_interval, format_list
 from llama_c4.studies.document import Block, Paragraph, Span, mark_code, quote_code
+from llama_c4.studies.recipe_set import RecipeSet
 from llama_c4.studies.results.final_losses import get_final_ema_loss, get_final_loss
 from llama_c4.studies.results.labels import spell_key
 from llama_c4.studies.results.run_summary import RunSummary
 from llama_c4.studies.setting_effects import list_effects, locate_in_grid, parse_value
 from llama_c4.studies.stats.multiple_comparisons import Verdict
 from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
-from llama_c4.studies.study import Study
 
 _VERDICTS = {
     Verdict.SIGNIFICANT: "is significantly worse",
@@ -27,17 +27,17 @@ _VERDICTS = {
 }
 
 
-def build_answer(studies: Sequence[Study]) -> list[Block]:
-    """Build a paragraph for each study, with its result and the runs that the result leaves out."""
+def build_answer(recipe_sets: Sequence[RecipeSet]) -> list[Block]:
+    """Build a paragraph for each recipe set, with its result and the runs that the result leaves out."""
     paragraphs: list[Block] = []
-    for study in studies:
-        runs = study.runs
+    for recipe_set in recipe_sets:
+        runs = recipe_set.runs
         if len(runs) == 1:
             text = describe_run(runs[0])
         else:
-            text = describe_result(study)
+            text = describe_result(recipe_set)
             text += describe_unranked_runs(runs)
-        name = Span(f"{study.name}:", "strong") if study.name else ""
+        name = Span(f"{recipe_set.name}:", "strong") if recipe_set.name else ""
         space = " " if name else ""
         paragraphs.append(Paragraph((name, space, mark_code(text)), "answer"))
     return paragraphs
@@ -59,14 +59,14 @@ def describe_run(run: RunSummary) -> str:
     return f"The run has no final loss: its state is {quote_code(run.state)}{progress}.{latest}"
 
 
-def describe_result(study: Study) -> str:
+def describe_result(recipe_set: RecipeSet) -> str:
     """State the best recipe, its difference from the main alternative, and whether their optima are bracketed.
 
     The main alternative is the best recipe with another method, such as another optimizer, or else the second best.
     """
-    if not study.ranking:
+    if not recipe_set.ranking:
         return "No recipe has a final loss for all its seeds."
-    best, *others = study.ranking
+    best, *others = recipe_set.ranking
     interval = ""
     if best.half_width is not None and not others:
         bounds = (best.loss - best.half_width, best.loss + best.half_width)
@@ -74,16 +74,16 @@ def describe_result(study: Study) -> str:
     loss = f"{best.loss:.4f} nats per token ({format_seed_count(best.num_seeds)}{interval})"
     if not others:
         subject = f" of {quote_code(best.recipe)}" if best.recipe else ""
-        return f"The final validation loss{subject} is {loss}.{describe_bracketing(study, [best.recipe])}"
+        return f"The final validation loss{subject} is {loss}.{describe_bracketing(recipe_set, [best.recipe])}"
 
     alternative = None
-    for effect in list_effects(study):
+    for effect in list_effects(recipe_set):
         if isinstance(parse_value(effect.value), str):  # a name, such as `muon`, and not a number
             alternative = effect.recipe
             break
-    rival = study.entries[alternative] if alternative else others[0]
-    if contrast := study.contrasts.get(rival.recipe):
-        verdict = _VERDICTS[study.verdict(rival.recipe) or Verdict.INCONCLUSIVE]
+    rival = recipe_set.entries[alternative] if alternative else others[0]
+    if contrast := recipe_set.contrasts.get(rival.recipe):
+        verdict = _VERDICTS[recipe_set.verdict(rival.recipe) or Verdict.INCONCLUSIVE]
         difference = f"{verdict}: {format_difference(rival.gap)}, {format_ci(contrast)} ({contrast.difference.test})"
     else:
         difference = f"is {rival.gap:.4f} higher, with too few seeds for a confidence interval"
@@ -93,16 +93,16 @@ def describe_result(study: Study) -> str:
         role = "the best alternative" if alternative else "the second best"
         rival_name = f"{role}, {rival_name},"
     result = f"{format_recipe(best.recipe)} has the lowest final validation loss, {loss}; {rival_name} {difference}."
-    for sentence in describe_caveats(study, [rival.recipe]):
+    for sentence in describe_caveats(recipe_set, [rival.recipe]):
         result += f" {sentence}"
     described = [best.recipe, alternative] if alternative else [best.recipe]
-    return result + describe_bracketing(study, described)
+    return result + describe_bracketing(recipe_set, described)
 
 
-def describe_caveats(study: Study, labels: Sequence[str]) -> list[str]:
+def describe_caveats(recipe_set: RecipeSet, labels: Sequence[str]) -> list[str]:
     """State what some ranked recipes have that the best recipe lacks, in one sentence for each distinct difference."""
-    best = study.ranking[0].recipe
-    recipes = {recipe.label: recipe for recipe in study.best_first if recipe.label in (best, *labels)}
+    best = recipe_set.ranking[0].recipe
+    recipes = {recipe.label: recipe for recipe in recipe_set.best_first if recipe.label in (best, *labels)}
     caveats = compare_recipes(recipes, best)
     labels_by_texts: dict[tuple[str, ...], list[str]] = {}
     for label, own_caveats in caveats.items():
@@ -117,13 +117,13 @@ def describe_caveats(study: Study, labels: Sequence[str]) -> list[str]:
     return sentences
 
 
-def describe_bracketing(study: Study, labels: Sequence[str], where: str = "") -> str:
+def describe_bracketing(recipe_set: RecipeSet, labels: Sequence[str], where: str = "") -> str:
     """State whether the tested values surround those of these recipes, in a sentence with a leading space, if any."""
     edges = []
     bracketed_keys = []
     bracketed_labels = set()
     for label in labels:
-        for key, position in locate_in_grid(study, label).items():
+        for key, position in locate_in_grid(recipe_set, label).items():
             setting = quote_code(spell_key(key))
             if position == "inside":
                 bracketed_keys.append(setting)

@@ -15,6 +15,7 @@ from llama_c4.studies.descriptions import format_list
 from llama_c4.studies.document import Block, Bullets, Paragraph, Section, element, to_html, to_markdown
 from llama_c4.studies.question import read_question
 from llama_c4.studies.report.answer import build_answer
+from llama_c4.studies.report.card import build_recipe_sets, build_summary
 from llama_c4.studies.report.figure_files import find_figure_files, format_figure_comment, locate_figures
 from llama_c4.studies.report.figures import build_chart_figure, render_legend_key
 from llama_c4.studies.report.interactive import read_scripts
@@ -37,7 +38,6 @@ from llama_c4.studies.report.sections import (
     build_task_table,
     score_records,
 )
-from llama_c4.studies.report.study_summary import build_studies, build_summary
 from llama_c4.studies.results.dynamics_records import load_dynamics
 from llama_c4.studies.results.final_losses import group_by_corpus
 from llama_c4.studies.results.labels import rename_runs
@@ -54,7 +54,7 @@ MAX_ALERTS = 10
 
 @dataclass(frozen=True, kw_only=True)
 class Opening:
-    """The part of a report that depends on the kind of study. The sections about its runs follow it.
+    """The part of a report that differs between sweeps, studies and campaigns. The sections about its runs follow it.
 
     Attributes:
         answer: The result in a sentence or two, directly below the title.
@@ -99,8 +99,8 @@ def write_report(
 
     question = read_question(run_dirs[0]) if len(run_dirs) == 1 else None
     records = score_records(run_dirs[0], runs) if len(run_dirs) == 1 else []
-    studies = build_studies(runs)
-    compared = [study for study in studies if len(study.runs) > 1]
+    recipe_sets = build_recipe_sets(runs)
+    compared = [recipe_set for recipe_set in recipe_sets if len(recipe_set.runs) > 1]
     summary = Section("Summary", build_summary(compared, question)) if compared else None
 
     title = runs[0].name
@@ -114,7 +114,8 @@ def write_report(
         plot = replace(plot, name=standard_plot.name)
 
     sections = [summary, build_predictions(records)]
-    opening = Opening(title=title, answer=build_answer(studies), charts=[build_chart(plot, runs)], sections=sections)
+    answer = build_answer(recipe_sets)
+    opening = Opening(title=title, answer=answer, charts=[build_chart(plot, runs)], sections=sections)
     write_page(runs, out, opening, formats=formats)
 
 

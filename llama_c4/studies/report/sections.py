@@ -11,6 +11,7 @@ from llama_c4.config.formatting import format_integer
 from llama_c4.storage.metrics.records import read_json
 from llama_c4.studies.descriptions import describe_ranking_table, format_gap_to_best, format_loss_with_ci
 from llama_c4.studies.document import Block, Bullets, Cell, Number, Paragraph, Section, Span, Table
+from llama_c4.studies.recipe_set import RankingEntry, RecipeSet
 from llama_c4.studies.report.figures import build_chart_figure
 from llama_c4.studies.report.plotting.predictions import build_prediction_chart
 from llama_c4.studies.report.private_paths import hide_paths
@@ -35,7 +36,6 @@ from llama_c4.studies.scaling.records import (
     locate_records,
     read_records,
 )
-from llama_c4.studies.study import RankingEntry, Study
 from llama_c4.studies.task_comparison import HEADER, build_score_rows, list_notes, read_run_results
 
 MAX_SETTING_COLUMNS = 3
@@ -47,7 +47,7 @@ def score_records(folder: Path, runs: Sequence[RunSummary]) -> list[ScoredRecord
     """Score the predictions recorded in a folder against its runs."""
     if not folder.is_dir() or not locate_records(folder).is_dir():
         return []
-    observations = observe(Study.from_runs(runs))
+    observations = observe(RecipeSet.from_runs(runs))
     return read_records(folder, observations)
 
 
@@ -78,27 +78,27 @@ def build_seed_table(runs: Sequence[RunSummary]) -> Block:
     has_final_loss = any(get_final_loss(run) is not None for run in runs if not run.is_diverged)
     get_loss = get_final_loss if has_final_loss else get_final_subset_loss
     heading = "final loss" if has_final_loss else "subset loss"
-    study = Study.from_runs(runs, get_loss)
-    if all(entry.num_seeds == 1 for entry in study.ranking):
+    recipe_set = RecipeSet.from_runs(runs, get_loss)
+    if all(entry.num_seeds == 1 for entry in recipe_set.ranking):
         return None
     others = {}
     if any(run.training_sample_loss is not None for run in runs):
-        others["training sample"] = Study.from_runs(runs, lambda run: run.training_sample_loss)
-        others["min subset loss"] = Study.from_runs(runs, lambda run: run.best_subset_loss)
+        others["training sample"] = RecipeSet.from_runs(runs, lambda run: run.training_sample_loss)
+        others["min subset loss"] = RecipeSet.from_runs(runs, lambda run: run.best_subset_loss)
 
     recipes = []
-    for recipe in study.best_first:
+    for recipe in recipe_set.best_first:
         recipes.append({key: value for key, value in recipe.settings.items() if key not in (SEED_KEY, DATA_SEED)})
     setting_columns, settings = build_setting_columns(recipes, runs[0].renames)
     columns = [*setting_columns, (heading, "number"), *RANKING_COLUMNS]
     columns += [(name, "number") for name in (*others, "seeds")]
 
     rows = []
-    for recipe, setting_cells in zip(study.best_first, settings, strict=True):
-        ranking_cells = format_ranking_cells(study.entries.get(recipe.label))
+    for recipe, setting_cells in zip(recipe_set.best_first, settings, strict=True):
+        ranking_cells = format_ranking_cells(recipe_set.entries.get(recipe.label))
         other_losses = [format_loss_with_ci(other.entries.get(recipe.label)) for other in others.values()]
         rows.append([*setting_cells, *ranking_cells, *other_losses, _format_seed_counts(recipe)])
-    caption = describe_ranking_table(study.contrasts.values())
+    caption = describe_ranking_table(recipe_set.contrasts.values())
     return Section("Results across seeds", [Table.from_columns(columns, rows, caption, noun="recipes")])
 
 
@@ -174,7 +174,7 @@ def build_task_table(runs: Sequence[RunSummary]) -> Block:
 def build_samples(runs: Sequence[RunSummary]) -> Block:
     """Show the prompts and continuations of the best recipe that has any, from its first seed and not its luckiest."""
     candidates: list[RunSummary] = []
-    for recipe in Study.from_runs(runs).best_first:
+    for recipe in RecipeSet.from_runs(runs).best_first:
         candidates += sorted(recipe.runs, key=lambda run: str(run.seed))
     for run in candidates:
         record = read_json(run.path / "samples.json", [])

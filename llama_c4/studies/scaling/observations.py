@@ -1,4 +1,4 @@
-"""Arrange a study's final losses by model size and token budget, and match its recipes across sizes."""
+"""Arrange final losses by model size and token budget, and match their recipes across sizes."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from statistics import fmean
 from typing import Any, TypeVar
 
 from llama_c4.config.fields import get_legacy_defaults
+from llama_c4.studies.recipe_set import RecipeSet
 from llama_c4.studies.results.final_losses import Recipe, get_final_loss, is_corpus_key
 from llama_c4.studies.results.labels import Settings, build_run_labels, disambiguate, find_differing_keys
 from llama_c4.studies.results.run_summary import RunSummary, is_recipe_key
 from llama_c4.studies.results.study_roles import LONG, TUNING, StudyRole
-from llama_c4.studies.study import Study
 
 LR_KEY = "optim.lr"
 BUDGET_KEYS = ("training.total_tokens", "training.tokens_per_parameter")
@@ -167,16 +167,16 @@ def assign_recipes(targets: Sequence[T]) -> list[T]:
     ]
 
 
-def observe(study: Study) -> list[Observation]:
+def observe(recipe_set: RecipeSet) -> list[Observation]:
     """Place the recipes that have a final loss, or diverged, by size and budget. A table needs `has_sizes`."""
-    arm_recipes = [recipe for recipe in study.recipes if _list_evidence_roles(recipe)]
+    arm_recipes = [recipe for recipe in recipe_set.recipes if _list_evidence_roles(recipe)]
     if not arm_recipes:
-        observations = _place_recipes(study.recipes)
-        return assign_recipes(observations) if study.runs else observations
+        observations = _place_recipes(recipe_set.recipes)
+        return assign_recipes(observations) if recipe_set.runs else observations
 
-    arms = _observe_arms(study.recipes)
+    arms = _observe_arms(recipe_set.recipes)
     others = []
-    for recipe in study.recipes:
+    for recipe in recipe_set.recipes:
         is_search = all(run.is_tuning for run in recipe.runs)
         if not is_search and not _list_evidence_roles(recipe):
             others.append(recipe)

@@ -240,7 +240,7 @@ def _list_ladders(inputs: Sequence[Observation], target: Target) -> list[tuple[L
     notes = [] if anchor.label == target.label else [f"this recipe has not run yet; predicted as {anchor.label}"]
     ladders: list[tuple[Ladder, list[str]]] = [(_build_ladder(groups[anchor.label]), notes)]
     if not target.settings and len({run.parameters for run in groups[anchor.label]}) > 1:
-        return ladders  # the recipes of a table may come from unrelated studies
+        return ladders  # the recipes of a table may come from unrelated experiments
 
     # Next: another recipe's losses, shifted so that they pass through the anchor.
     neighbours = [run for run in inputs if has_size(run, anchor.parameters, anchor.tokens) and math.isfinite(run.loss)]

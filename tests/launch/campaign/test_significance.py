@@ -71,8 +71,8 @@ SECOND = make_ranking({0.1: [2.5], 0.2: [2.503], 0.5: [2.6]})
 def test_a_single_seed_stage_borrows_the_variance_of_another() -> None:
     results = assess_significance({"first": (FIRST, [{"optim.lr": 0.1}, {"optim.lr": 0.2}]), "second": (SECOND, [])})
     assert "+0.0010" in results["first"].decision and "not significant" in results["first"].decision
-    assert results["second"].study.contenders == ["lr=0.2"]
-    assert results["second"].study.seed_variance == results["first"].study.seed_variance
+    assert results["second"].recipe_set.contenders == ["lr=0.2"]
+    assert results["second"].recipe_set.seed_variance == results["first"].recipe_set.seed_variance
     assert re.search(r"4 recipes.*stage first", results["second"].remarks[0])
     assert results["first"].remarks == results["first"].sentences[-1:]
     prior = (4e-6 + 7e-6) / 2 / math.log(2)  # the median of the four variances, corrected for 2 degrees of freedom

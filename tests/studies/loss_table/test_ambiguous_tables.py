@@ -3,14 +3,14 @@
 import pytest
 
 from llama_c4.config.errors import DataError
-from llama_c4.studies.study import Study
+from llama_c4.studies.recipe_set import RecipeSet
 
 
 @pytest.fixture
 def read(tmp_path):
     def read(rows, header="recipe,seed,loss"):
         (tmp_path / "losses.csv").write_text("\n".join([header, *rows.split()]))
-        table = Study.from_table(tmp_path / "losses.csv")
+        table = RecipeSet.from_table(tmp_path / "losses.csv")
         return {name: len(runs) for name, runs in table.losses.items()}, " ".join(table.notes)
 
     return read
@@ -46,7 +46,7 @@ def test_unequal_training_lengths_are_reported(read):
 @pytest.mark.parametrize(("first", "expected"), [("optimizer", 3.5), ("recipe", 3.0)])
 def test_the_validation_loss_is_preferred_to_a_training_loss(first, expected, tmp_path):
     (tmp_path / "t.csv").write_text(f"{first},seed,loss,eval_loss\na,1,3.0,3.5\nb,1,3.1,3.4")
-    table = Study.from_table(tmp_path / "t.csv")
+    table = RecipeSet.from_table(tmp_path / "t.csv")
     assert list(table.losses["a"].values()) == [expected] and "eval_loss" in table.notes[0]
 
 

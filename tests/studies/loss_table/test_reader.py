@@ -14,10 +14,10 @@ from llama_c4.config.errors import DataError
 from llama_c4.studies.comparable_runs import read_comparable_runs
 from llama_c4.studies.diagnostics import format_seed
 from llama_c4.studies.loss_table.options import MAX_RUNS, TableOptions
+from llama_c4.studies.recipe_set import RecipeSet
 from llama_c4.studies.results.run_summary import scan
 from llama_c4.studies.run_table import format_table_lines, format_tsv, list_footnotes
-from llama_c4.studies.study import Study
-from tests.studies.fake_studies import write_study
+from tests.studies.fake_recipes import write_recipes
 
 PLAIN = "recipe,seed,loss\na,1,3.25\na,2,3.5\nb,1,3.125\nb,2,3.75\n"
 EXPECTED = {"a": {"1": 3.25, "2": 3.5}, "b": {"1": 3.125, "2": 3.75}}
@@ -29,7 +29,7 @@ def read(tmp_path):
     def read(content, over=None, **options):
         path = tmp_path / "t.csv"
         path.write_bytes(content if isinstance(content, bytes) else content.encode())
-        return Study.from_table(path, TableOptions(**options, over=over))
+        return RecipeSet.from_table(path, TableOptions(**options, over=over))
 
     return read
 
@@ -239,7 +239,7 @@ def test_random_tables_round_trip(tmp_path):
                 lr_text, seed_text = (rng.choice(["{:g}", "{:e}", " {:.4f} "]).format(x) for x in (lr, seed))
                 note = "".join(rng.choices('ab,;|"\n\té', k=6))
                 writer.writerow({"lr": lr_text, "seed": seed_text, "loss": loss, "notes": note})
-        table = losses(Study.from_table(path))
+        table = losses(RecipeSet.from_table(path))
         assert len(table) == len({seed for by_seed in table.values() for seed in by_seed}) == 3
         assert {(float(name[3:]), float(s)): x for name in table for s, x in table[name].items()} == runs
 
@@ -258,10 +258,10 @@ def test_corrupt_tables_raise_only_data_errors(read):
 
 
 @pytest.fixture
-def study(tmp_path):
+def sweep(tmp_path):
     """Runs with generated names. Two recipes have disjoint seeds and differ in a setting that names do not show."""
-    folder = tmp_path / "study"
-    write_study(
+    folder = tmp_path / "sweep"
+    write_recipes(
         folder,
         {
             (("optim.lr", 0.002), ("optim.beta1", 0.9)): {1: 3.5, 2: 3.51, 3: None},
@@ -280,10 +280,10 @@ def export(folder):
 
 
 @pytest.mark.parametrize("write", [lambda folder: format_tsv(scan(folder)), export], ids=["runs", "export"])
-def test_native_tables_match_their_folder(read, study, write):
-    text = write(study)
+def test_native_tables_match_their_folder(read, sweep, write):
+    text = write(sweep)
     assert sorted(map(str, losses(read(text)).items())) == sorted(
-        map(str, losses(read_comparable_runs([study])).items())
+        map(str, losses(read_comparable_runs([sweep])).items())
     )
     assert len(read(text).notes) == 1 and "interrupted" in read(text).notes[0]
     for over in ("lr", "optim.lr"):
@@ -291,19 +291,19 @@ def test_native_tables_match_their_folder(read, study, write):
 
 
 @pytest.mark.parametrize("width", [40, 80, 100, 120, 250])
-def test_terminal_listing_groups_runs_like_its_folder(read, study, width):
-    runs = scan(study)
+def test_terminal_listing_groups_runs_like_its_folder(read, sweep, width):
+    runs = scan(sweep)
     table = read(
         "\n".join([*(line.plain for line in format_table_lines(runs, width=width)), *list_footnotes(runs, width=width)])
     )
-    assert list(losses(table).values()) == list(losses(read_comparable_runs([study])).values())
+    assert list(losses(table).values()) == list(losses(read_comparable_runs([sweep])).values())
 
 
 @pytest.mark.parametrize("write", [lambda folder: format_tsv(scan(folder)), export], ids=["runs", "export"])
 def test_native_tables_keep_data_seeds_and_reject_mixed_corpora(read, tmp_path, write):
-    write_study(tmp_path / "a/runs", {(("runtime.data_seed", seed),): {1: 3.0, 2: 3.1} for seed in (None, 7)})
+    write_recipes(tmp_path / "a/runs", {(("runtime.data_seed", seed),): {1: 3.0, 2: 3.1} for seed in (None, 7)})
     assert [set(runs) for runs in losses(read(write(tmp_path / "a/runs"))).values()] == [{"1", "2", "1/7", "2/7"}]
-    write_study(tmp_path / "b/runs", {(("data.name", name),): {1: 3.0} for name in ("c4", "markov")})
+    write_recipes(tmp_path / "b/runs", {(("data.name", name),): {1: 3.0} for name in ("c4", "markov")})
     with pytest.raises(DataError, match="markov"):
         read(write(tmp_path / "b/runs"))
 

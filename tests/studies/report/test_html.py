@@ -332,7 +332,7 @@ def test_report_has_no_absolute_path(name: str, tmp_path: Path, monkeypatch: pyt
 
 
 @pytest.mark.slow
-def test_large_study_states_what_is_omitted(tmp_path: Path) -> None:
+def test_large_sweep_states_what_is_omitted(tmp_path: Path) -> None:
     template = read_run(write_run(tmp_path, "run", updates=1, state="interrupted"))
 
     def run(rate: int) -> RunSummary:

@@ -17,6 +17,7 @@ from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.launch.sweeps.ranking import format_sweep_ranking
 from llama_c4.run.compose import compose_config
 from llama_c4.studies.optima import estimate_optima
+from llama_c4.studies.recipe_set import RecipeSet
 from llama_c4.studies.recipes import build_recipe_rows, select_workspace_settings
 from llama_c4.studies.report.plotting.chart import build_chart
 from llama_c4.studies.report.plotting.selection import build_plot
@@ -27,7 +28,6 @@ from llama_c4.studies.results.labels import rename_runs
 from llama_c4.studies.results.run_summary import Metrics, RunSummary, scan
 from llama_c4.studies.run_table import build_columns
 from llama_c4.studies.setting_effects import list_effects
-from llama_c4.studies.study import Study
 
 FILES = {
     "optim/cautious": "_target_: torch.optim.Adagrad\nlr: 0.01\nweight_decay: 0.05\n",
@@ -128,7 +128,7 @@ def test_an_element_of_a_list_is_a_setting(project: Project):
     runs = scan(project.runs)
     chart = build_chart(build_plot(runs, x="optim.betas.1"), runs)
     assert [series.curve.x.tolist() for series in chart.series] == [values] and not chart.notes
-    (response,) = estimate_optima(Study.from_runs(runs), "optim.betas.1").responses
+    (response,) = estimate_optima(RecipeSet.from_runs(runs), "optim.betas.1").responses
     assert list(response.losses) == values
     assert [row["optim.init_args.betas.1"] for row in build_recipe_rows(runs)] == values
 
@@ -176,7 +176,7 @@ def test_names_change_no_identity_and_survive_saving(project: Project):
 
 def test_effects_name_the_choice(project: Project):
     project.add("optim=adamw", "optim=cautious")
-    (effect,) = list_effects(Study.from_runs(scan(project.runs)))
+    (effect,) = list_effects(RecipeSet.from_runs(scan(project.runs)))
     assert (effect.setting, effect.value, effect.best) == ("optim.name", "cautious", "adamw")
 
 

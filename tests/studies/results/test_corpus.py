@@ -5,7 +5,7 @@ import pytest
 from llama_c4.config.fields import leaves
 from llama_c4.studies.results.final_losses import group_by_corpus, is_corpus_key
 from llama_c4.studies.results.run_summary import scan
-from tests.studies.fake_studies import write_study
+from tests.studies.fake_recipes import write_recipes
 
 
 @pytest.mark.parametrize(
@@ -18,13 +18,13 @@ from tests.studies.fake_studies import write_study
     ],
 )
 def test_only_settings_that_select_the_text_separate_corpora(key, values, num_corpora, tmp_path):
-    write_study(tmp_path, {((key, value),): {1: 3.0} for value in values})
+    write_recipes(tmp_path, {((key, value),): {1: 3.0} for value in values})
     assert len(group_by_corpus(scan(tmp_path))) == num_corpora
 
 
 @pytest.mark.parametrize(("setting", "sizes"), [(("data.padded_rows", False), [2]), (("data.other", "–"), [1, 1])])
 def test_no_run_is_lost_if_only_one_has_a_setting(setting, sizes, tmp_path):
-    write_study(tmp_path, {(("optim.lr", 0.1),): {1: 3.0}, (("optim.lr", 0.2), setting): {1: 3.0}})
+    write_recipes(tmp_path, {(("optim.lr", 0.1),): {1: 3.0}, (("optim.lr", 0.2), setting): {1: 3.0}})
     assert [len(runs) for runs in group_by_corpus(scan(tmp_path)).values()] == sizes
 
 

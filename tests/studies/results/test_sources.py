@@ -16,6 +16,7 @@ from llama_c4.storage.checkpoint.paths import check_path_exists
 from llama_c4.studies.comparable_runs import read_comparable_runs
 from llama_c4.studies.curve_frame import convert_to_seconds
 from llama_c4.studies.document import to_html
+from llama_c4.studies.recipe_set import RecipeSet
 from llama_c4.studies.report.plotting.chart import build_chart
 from llama_c4.studies.report.plotting.curves import extract_curve
 from llama_c4.studies.report.plotting.spec import Layer, Plot
@@ -23,7 +24,6 @@ from llama_c4.studies.report.run_details import build_run_details, build_runs_ta
 from llama_c4.studies.results.differences import diff_runs
 from llama_c4.studies.results.final_losses import group_by_recipe
 from llama_c4.studies.results.run_summary import read_run, scan
-from llama_c4.studies.study import Study
 from tests.fake_runs import BATCH_TOKENS, healthy, write_run
 
 BRANCH_UPDATE = 60
@@ -68,11 +68,11 @@ def test_branches_of_one_trunk_count_as_one_seed(tmp_path):
     folders = [write_child(root, trunk, seed=seed, offset=seed / 100) for seed in (1, 2, 3)]
     for seed in (1, 2, 3):
         write_child(root, trunk, lr=0.002, seed=seed, offset=0.5 + seed / 100)
-    study = read_comparable_runs([root])
-    (loss,) = study.losses["lr=0.001"].values()
+    recipe_set = read_comparable_runs([root])
+    (loss,) = recipe_set.losses["lr=0.001"].values()
     assert loss == pytest.approx(fmean(read_run(folder).final_loss for folder in folders))
-    assert not study.contrasts  # one trunk gives no variance estimate
-    assert ["count as one seed" in warning for warning in study.warnings] == [True]
+    assert not recipe_set.contrasts  # one trunk gives no variance estimate
+    assert ["count as one seed" in warning for warning in recipe_set.warnings] == [True]
 
 
 def test_branches_of_several_trunks_are_one_recipe_paired_by_trunk(tmp_path):
@@ -81,9 +81,9 @@ def test_branches_of_several_trunks_are_one_recipe_paired_by_trunk(tmp_path):
         trunk = write_trunk(tmp_path, index)
         for lr, values in offsets.items():
             write_child(tmp_path / "branches", trunk, lr=lr, offset=values[index])
-    study = read_comparable_runs([tmp_path / "branches"])
-    assert not study.warnings
-    (contrast,) = study.contrasts.values()
+    recipe_set = read_comparable_runs([tmp_path / "branches"])
+    assert not recipe_set.warnings
+    (contrast,) = recipe_set.contrasts.values()
     assert contrast.p == pytest.approx(stats.ttest_rel(*offsets.values()).pvalue)
 
 
@@ -167,7 +167,7 @@ def test_error_rates_when_the_trunk_explains_most_of_the_variance():
     rng, covered, false_positives = np.random.default_rng(0), [], []
     for _ in range(400):
         losses = 3 + 0.003 * (0.95**0.5 * rng.normal(size=2) + 0.05**0.5 * rng.normal(size=(6, 2)))
-        entries = Study.from_losses({str(index): dict(enumerate(row)) for index, row in enumerate(losses)}).ranking
+        entries = RecipeSet.from_losses({str(index): dict(enumerate(row)) for index, row in enumerate(losses)}).ranking
         covered += [abs(entry.loss - 3) <= entry.half_width for entry in entries]
         false_positives.append(not all(entry.may_be_best for entry in entries))
     assert fmean(false_positives) <= 0.05

@@ -19,7 +19,7 @@ from llama_c4.studies.results.final_losses import group_by_recipe
 from llama_c4.studies.results.run_summary import read_folders, scan
 from llama_c4.studies.results.study_roles import read_study_role
 from llama_c4.studies.run_table import format_tsv
-from tests.studies.fake_studies import write_study
+from tests.studies.fake_recipes import write_recipes
 
 ARMS = {"base": ("adamw", 0.01, 0.0), "mine": ("muon", 0.02, -0.1)}
 """Arm → its optimizer, best rate and gain."""
@@ -37,7 +37,7 @@ def add_run(study, size, arm, role, *, factor=1.0, seed=42):
     settings = {"optim.name": optimizer, "optim.lr": factor * best_rate, "model.hidden_size": parameters // 100}
     settings["training.total_tokens"] = tokens
     parent = study / ("runs" if role == "tuning" else role) / size
-    write_study(parent, {tuple(settings.items()): {seed: loss}})
+    write_recipes(parent, {tuple(settings.items()): {seed: loss}})
     run = (parent / f"run-0-{seed}").rename(parent / f"{size}-{optimizer}-{factor}-{tokens}-{seed}")
     (run / "environment.json").write_text(json.dumps({"parameters": parameters}))
     (run / "metrics.jsonl").write_text(json.dumps({"kind": "final_validation", "targets": tokens, "loss": loss}) + "\n")
@@ -74,7 +74,7 @@ def test_labels_are_the_names_of_the_study(study, folder, labels):
 
 
 def test_only_runs_from_elsewhere_are_named_by_their_settings(study, tmp_path):
-    write_study(tmp_path, {(("optim.name", "sgd"),): {1: 5.0}})
+    write_recipes(tmp_path, {(("optim.name", "sgd"),): {1: 5.0}})
     labels = [recipe.label for recipe in group_by_recipe(read_folders([study / "confirm/s", tmp_path]))]
     assert [label.split()[0] for label in labels] == ["base", "mine", "sgd"]
 

@@ -13,7 +13,7 @@ from llama_c4.studies.stats.t_tests import compare_means
 pytestmark = pytest.mark.slow
 
 SD = 0.0035
-PAIR_STUDIES, SWEEP_STUDIES = 2000, 1000
+PAIR_REPEATS, SWEEP_REPEATS = 2000, 1000
 
 
 @pytest.fixture(scope="module")
@@ -26,26 +26,26 @@ def residuals(shared):
     return np.concatenate([(losses - np.mean(losses)) / np.std(losses) for losses in recipes.values()])
 
 
-def simulate(residuals, studies, seeds, *, ratio=1, gap=0, correlation=0, clusters=1):
-    """Yield studies whose last recipe has `ratio` times the sd and is worse by `gap` sd.
+def simulate(residuals, repeats, seeds, *, ratio=1, gap=0, correlation=0, clusters=1):
+    """Yield the losses of recipe sets whose last recipe has `ratio` times the sd and is worse by `gap` sd.
 
     Runs with the same seed are correlated if their recipes are in the same cluster.
     """
     random, width = np.random.default_rng(0), max(map(max, seeds)) + 1
-    seed_effects = random.choice(residuals, (studies, clusters, width))[:, np.arange(len(seeds)) % clusters]
+    seed_effects = random.choice(residuals, (repeats, clusters, width))[:, np.arange(len(seeds)) % clusters]
     errors = correlation**0.5 * seed_effects + (1 - correlation) ** 0.5 * random.choice(residuals, seed_effects.shape)
     errors[:, -1] = ratio * errors[:, -1] + gap
-    for study in (3 + SD * errors).tolist():
-        yield {str(i): {seed: study[i][seed] for seed in recipe_seeds} for i, recipe_seeds in enumerate(seeds)}
+    for losses in (3 + SD * errors).tolist():
+        yield {str(i): {seed: losses[i][seed] for seed in recipe_seeds} for i, recipe_seeds in enumerate(seeds)}
 
 
 def rejection_rate(residuals, seeds, **truth):
-    studies = simulate(residuals, PAIR_STUDIES, seeds, **truth)
-    return np.mean([compare_means(*study.values()).p < 0.05 for study in studies])
+    recipe_sets = simulate(residuals, PAIR_REPEATS, seeds, **truth)
+    return np.mean([compare_means(*losses.values()).p < 0.05 for losses in recipe_sets])
 
 
-def with_simulation_error(rate, studies):
-    return rate + 2.5 * math.sqrt(rate * (1 - rate) / studies)
+def with_simulation_error(rate, repeats):
+    return rate + 2.5 * math.sqrt(rate * (1 - rate) / repeats)
 
 
 # Seeds, the false-positive limit if the second recipe has twice the sd, and the least power at a gap of 2 sd.
@@ -68,8 +68,8 @@ def test_two_recipes(residuals, design):
     truths = ({}, {"correlation": 0.9}, {"ratio": 2}, {"gap": 2})
     equal, correlated, noisy, power = (rejection_rate(residuals, seeds, **truth) for truth in truths)
     print(f"\n| {design} | {equal:.1%} | {correlated:.1%} | {noisy:.1%} | {power:.0%} |")
-    assert max(equal, correlated) <= with_simulation_error(0.05, PAIR_STUDIES)
-    assert noisy <= with_simulation_error(noisy_limit, PAIR_STUDIES)
+    assert max(equal, correlated) <= with_simulation_error(0.05, PAIR_REPEATS)
+    assert noisy <= with_simulation_error(noisy_limit, PAIR_REPEATS)
     assert power >= least_power
 
 
@@ -90,8 +90,8 @@ STATED_LIMITS = {"3 × 3, one with 7 times the sd": 0.07, "2 rates × 3 nearly i
 @pytest.mark.parametrize("design", SWEEPS)
 def test_family_wise_error(residuals, design):
     seeds, truth = SWEEPS[design]
-    studies = simulate(residuals, SWEEP_STUDIES, seeds, **truth)
-    tables = (contrast_with_best(study, estimate_moderated_variance(study)) for study in studies)
+    recipe_sets = simulate(residuals, SWEEP_REPEATS, seeds, **truth)
+    tables = (contrast_with_best(losses, estimate_moderated_variance(losses)) for losses in recipe_sets)
     rate = np.mean([any(contrast.p < 0.05 for contrast in table.values()) for table in tables])
     print(f"\n| {design} | {rate:.1%} |")
-    assert rate <= with_simulation_error(STATED_LIMITS.get(design, 0.05), SWEEP_STUDIES)
+    assert rate <= with_simulation_error(STATED_LIMITS.get(design, 0.05), SWEEP_REPEATS)

@@ -53,8 +53,8 @@ def test_interval_keeps_the_tuning_error_and_the_confidence_level():
 
 @pytest.mark.parametrize("error", [0.1, 1, 10])
 def test_interval_covers_the_true_difference(error):
-    random, studies = np.random.default_rng(3), 2000
-    means, variances = random.normal(0, math.hypot(1, error), studies), random.chisquare(2, studies) / 2
+    random, repeats = np.random.default_rng(3), 2000
+    means, variances = random.normal(0, math.hypot(1, error), repeats), random.chisquare(2, repeats) / 2
     diffs = [Difference(m, math.sqrt(s), 2, 3, 1.0) for m, s in zip(means, variances, strict=True)]
     intervals = [add_sampling_error(Contrast(diff, 2), SamplingError(error, 600)) for diff in diffs]
     assert 0.94 < np.mean([low < 0 < high for low, high in intervals]) < 0.98

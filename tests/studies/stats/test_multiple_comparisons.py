@@ -8,10 +8,10 @@ import pytest
 from scipy import stats
 
 from llama_c4.studies.descriptions import describe_tuning_error
+from llama_c4.studies.recipe_set import RecipeSet
 from llama_c4.studies.results.final_losses import Recipe
 from llama_c4.studies.stats.multiple_comparisons import Contrast, Verdict
 from llama_c4.studies.stats.t_tests import Difference
-from llama_c4.studies.study import Study
 
 
 def build_difference(mean, standard_error=0.002, df=3):
@@ -21,7 +21,7 @@ def build_difference(mean, standard_error=0.002, df=3):
 def build_worked_example(confidence=0.95):
     baseline = Recipe("baseline", {1: 3.56, 2: 3.55, 3: 3.57, 4: 3.54}, tuning_error=0.004164)
     idea = Recipe("idea", {1: 3.5515, 2: 3.5347, 3: 3.5598, 4: 3.528}, tuning_error=0.00112, confidence=confidence)
-    return Study([baseline, idea]).contrast("baseline", "idea")
+    return RecipeSet([baseline, idea]).contrast("baseline", "idea")
 
 
 def test_worked_example():

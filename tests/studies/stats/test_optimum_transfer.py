@@ -38,13 +38,13 @@ def test_noiseless_fit_recovers_the_exponent():
 
 @pytest.mark.slow
 def test_intervals_cover_the_true_exponent_and_cost():
-    random, covered, below, studies = np.random.default_rng(4), 0, 0, 300
-    for _ in range(studies):
+    random, covered, below, repeats = np.random.default_rng(4), 0, 0, 300
+    for _ in range(repeats):
         minima = fit_minima(-0.2, random=random)
         fit = fit_transfer(minima) if all(minima.values()) else None
         covered += fit is None or fit.interval[0] <= -0.2 <= fit.interval[1]
         below += fit is None or 0.03 * (0.2 * math.log(4.5)) ** 2 <= fit.max_loss_increase
-    assert min(covered, below) / studies >= 0.91
+    assert min(covered, below) / repeats >= 0.91
 
 
 def test_there_is_no_slope_without_bounded_optima():

@@ -1,4 +1,4 @@
-"""Seed variance estimates, against independently computed values for published studies and against simulations."""
+"""Seed variance estimates, against independently computed values for published sweeps and against simulations."""
 
 import math
 import tracemalloc
@@ -16,7 +16,7 @@ from llama_c4.studies.stats.seed_variance import (
 from tests.studies.stats.published import COSINE, WSD
 
 
-def test_the_noise_of_published_studies():
+def test_the_noise_of_published_sweeps():
     cosine, wsd = estimate_pooled_variance(COSINE, near=1), estimate_pooled_variance(WSD, near=1)
     assert (cosine.residual_sd, cosine.residual_df) == (pytest.approx(0.00371926, abs=1e-8), 16)
     assert (cosine.sd, cosine.df) == (pytest.approx(0.0035356, abs=1e-7), 18)
@@ -82,10 +82,10 @@ def test_the_prior_has_8_df_on_a_steep_sweep_with_a_single_seed_winner():
 @pytest.mark.slow
 @pytest.mark.parametrize(("recipes", "seeds"), [(15, 2), (15, 3), (40, 3)])
 def test_equal_variances_are_rarely_flagged_as_unequal(recipes, seeds):
-    studies = np.random.default_rng(0).normal(3, 0.003, (200, recipes, seeds)).tolist()
+    sweeps = np.random.default_rng(0).normal(3, 0.003, (200, recipes, seeds)).tolist()
     flags = [
-        estimate_pooled_variance({str(i): dict(enumerate(row)) for i, row in enumerate(study)}).is_uneven
-        for study in studies
+        estimate_pooled_variance({str(i): dict(enumerate(row)) for i, row in enumerate(sweep)}).is_uneven
+        for sweep in sweeps
     ]
     assert np.mean(flags) <= 0.03  # 1% and three standard errors
 

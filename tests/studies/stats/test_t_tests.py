@@ -99,13 +99,13 @@ def test_minimum_detectable_effect():
 
 @pytest.mark.slow
 def test_paired_intervals_have_95_percent_coverage():
-    random, studies, covered = np.random.default_rng(5), 10_000, 0
-    for _ in range(studies):
+    random, repeats, covered = np.random.default_rng(5), 10_000, 0
+    for _ in range(repeats):
         seed_effects = random.normal(0, 0.003, 3)
         a, b = (dict(enumerate((3 + gap + seed_effects + random.normal(0, 0.002, 3)).tolist())) for gap in (0, 0.004))
         low, high = compare_means(a, b).interval()
         covered += low <= 0.004 <= high
-    assert covered / studies == pytest.approx(0.95, abs=0.01)
+    assert covered / repeats == pytest.approx(0.95, abs=0.01)
 
 
 @pytest.mark.parametrize(
@@ -142,16 +142,16 @@ def test_simultaneous_intervals_cover_the_true_differences():
 @pytest.mark.slow
 @pytest.mark.parametrize("recipes", [2, 3, 6])
 def test_two_seed_intervals_cover_with_or_without_a_seed_effect(recipes):
-    random, studies = np.random.default_rng(2), 400
+    random, repeats = np.random.default_rng(2), 400
     for share in (0, 0.5):
         covered = 0
-        for _ in range(studies):
+        for _ in range(repeats):
             seed_effects = random.normal(0, share**0.5, 2)
             drawn = seed_effects + random.normal(0, (1 - share) ** 0.5, (recipes, 2))
             losses = {str(i): dict(enumerate((0.003 * row).tolist())) for i, row in enumerate(drawn)}
             low, high = compare_means(losses["0"], losses["1"], estimate_moderated_variance(losses)).interval()
             covered += low <= 0 <= high
-        assert covered / studies >= 0.93  # two standard errors below 95%
+        assert covered / repeats >= 0.93  # two standard errors below 95%
 
 
 @pytest.mark.parametrize(
@@ -179,7 +179,7 @@ def test_a_clear_seed_effect_keeps_the_pairing_of_unequal_seed_sets():
     assert gap.num_pairs == 4 and gap.p < 1e-4
 
 
-def test_a_study_is_paired_only_if_its_seed_effect_is_clear():
+def test_a_recipe_set_is_paired_only_if_its_seed_effect_is_clear():
     pairs = [
         compare_means(runs["sync 80"], runs["8 workers 80"], estimate_moderated_variance(runs)).num_pairs
         for runs in (WSD, COSINE)

@@ -15,18 +15,18 @@ def test_worked_values():
 
 @pytest.mark.parametrize("truth", [(1, 1, 1), (4, 0, 1), (0.2, 0.2, 1)])
 def test_intervals_cover_the_true_fractions(truth, monkeypatch):
-    # 4,000 samples estimate a 2.5% tail to ±0.25 points, well below the ±1.3 points of 300 studies.
+    # 4,000 samples estimate a 2.5% tail to ±0.25 points, well below the ±1.3 points of 300 repeats.
     monkeypatch.setattr(seed_variance, "_NUM_SAMPLES", 4000)
-    random, covered, studies = np.random.default_rng(1), np.zeros(3), 300
+    random, covered, repeats = np.random.default_rng(1), np.zeros(3), 300
     parts = np.array(truth) / sum(truth)
-    for _ in range(studies):
+    for _ in range(repeats):
         w, d, e = (random.normal(0, np.sqrt(v), size) for v, size in zip(truth, ((5, 1), (1, 5), (5, 5)), strict=True))
         components = estimate_variance_components(3 + w + d + e)
         covered += [
             component.interval[0] <= part <= component.interval[1]
             for component, part in zip(components, parts, strict=True)
         ]
-    assert (covered / studies >= 0.92).all(), covered / studies
+    assert (covered / repeats >= 0.92).all(), covered / repeats
 
 
 def test_too_small_or_nonfinite_input_is_rejected():

@@ -279,7 +279,7 @@ def rebuild_wandb(
     *,
     mode: Literal["online", "offline"],
     seconds: float = REBUILD_SECONDS,
-    study: Record | None = None,
+    statistics: Record | None = None,
     summary: Mapping[str, float | None] | None = None,
     role: Mapping[str, str] | None = None,
 ) -> str:
@@ -296,8 +296,8 @@ def rebuild_wandb(
         run_dir: The run folder.
         mode: online, or offline to write a folder for `wandb sync`.
         seconds: Maximum time to wait for the upload.
-        study: Statistics across seeds, over the runs being rebuilt that share this run's configuration. Logged as the
-            last record.
+        statistics: Statistics across seeds, over the runs being rebuilt that share this run's configuration. Logged
+            as the last record.
         summary: Values to add to the W&B summary, such as task scores.
         role: See `WandbRun.study`.
     Returns:
@@ -321,8 +321,8 @@ def rebuild_wandb(
     run = dataclasses.replace(run, id=first_id, mode=mode, sweep_id=None, parameters={})
     if role is not None:
         run = dataclasses.replace(run, study=dict(role))
-    if study is not None:
-        records.append(study)
+    if statistics is not None:
+        records.append(statistics)
 
     upload = partial(upload_records, run_dir, records=records, seconds=seconds, summary=summary)
     for next_number in itertools.count(2):

@@ -14,6 +14,7 @@ from llama_c4.config.formatting import format_count
 from llama_c4.studies.communication import add_baseline_bytes
 from llama_c4.studies.curve_frame import convert_to_seconds, describe_run
 from llama_c4.studies.descriptions import format_list
+from llama_c4.studies.recipe_set import RecipeSet
 from llama_c4.studies.report.plotting.axis_names import name_setting
 from llama_c4.studies.report.plotting.curves import (
     Band,
@@ -65,7 +66,6 @@ from llama_c4.studies.results.final_losses import (
 from llama_c4.studies.results.labels import rename_label
 from llama_c4.studies.results.run_summary import RunSummary
 from llama_c4.studies.stats.optimum_fit import choose_scale, fit_optimum
-from llama_c4.studies.study import Study
 
 Rows = Mapping[Path, Row]
 
@@ -559,16 +559,16 @@ def _add_bands(means: Sequence[tuple[Series, Points]]) -> list[Series]:
         for run in runs:
             corpus_by_path[run.path] = corpus
 
-    studies: dict[Hashable, dict[Series, Points]] = {}
+    pools: dict[Hashable, dict[Series, Points]] = {}
     for series, y in means:
         if len(y) > 1 and y.size:
-            # `Study` pools the variance of similar final losses. Other metrics have no such rule.
+            # `RecipeSet` pools the variance of similar final losses. Other metrics have no such rule.
             is_pooled = series.layer.field.endswith("loss") and series.runs[0].result.get("status") == "finished"
-            study_key = (series.layer, corpus_by_path[series.runs[0].path]) if is_pooled else series
-            studies.setdefault(study_key, {})[series] = y
+            pool_key = (series.layer, corpus_by_path[series.runs[0].path]) if is_pooled else series
+            pools.setdefault(pool_key, {})[series] = y
 
     half_widths: dict[Series, Points] = {}
-    for values_by_series in studies.values():
+    for values_by_series in pools.values():
         widths = compute_half_widths(list(values_by_series.values()))
         half_widths.update(zip(values_by_series, widths, strict=True))
     has_variance = any(np.nan_to_num(width).any() for width in half_widths.values())
@@ -654,34 +654,34 @@ def _fill_response(
     layer = line.layer
     is_loss = layer.field.endswith("loss")
 
-    def build_study(members: Sequence[RunSummary]) -> Study:
+    def build_recipe_set(members: Sequence[RunSummary]) -> RecipeSet:
         recipes = []
         for recipe, seeds in split_by_recipe(members).items():
             recipes.append(Recipe.from_runs(recipe, seeds, lambda run: get_final_value(run, layer)))
-        return Study(recipes)
+        return RecipeSet(recipes)
 
-    # As in `compare`, a corpus is one study. Fits and size ladders estimate the seed variance per model size.
+    # As in `compare`, a corpus is one recipe set. Fits and size ladders estimate the seed variance per model size.
     def select_alike(members: Sequence[RunSummary], *keys: str) -> list[RunSummary]:
         levels = {get_level(rows[run.path], keys) for run in members}
         return [run for run in runs if get_level(rows[run.path], keys) in levels]
 
-    losses = {x: build_study(point).losses[point[0].recipe] for x, point in points.items()}  # x → seed → loss
+    losses = {x: build_recipe_set(point).losses[point[0].recipe] for x, point in points.items()}  # x → seed → loss
     means = [np.mean(list(seeds.values())) for seeds in losses.values()]
     curve = Curve(np.array(list(losses)), np.array(means))
 
     half_width = np.full(len(points), np.nan)
     if any(len(seeds) > 1 for seeds in losses.values()):
-        corpus_study = build_study(select_alike(line.runs, "corpus"))
+        corpus_recipes = build_recipe_set(select_alike(line.runs, "corpus"))
         for index, (x, point) in enumerate(points.items()):
             if len(losses[x]) < 2:
                 continue
             if not is_loss:
-                study = build_study(point)
+                recipe_set = build_recipe_set(point)
             elif x_key == "parameters":
-                study = build_study(select_alike(point, "corpus", "parameters"))
+                recipe_set = build_recipe_set(select_alike(point, "corpus", "parameters"))
             else:
-                study = corpus_study
-            half_width[index] = study.half_widths.get(point[0].recipe, np.nan)
+                recipe_set = corpus_recipes
+            half_width[index] = recipe_set.half_widths.get(point[0].recipe, np.nan)
     band = Band.around(curve, half_width) if np.isfinite(half_width).any() else None
     line = replace(line, curve=curve, band=band)
     if not is_loss or not has_optimum or np.isfinite(curve.y).sum() < 2:
@@ -690,7 +690,7 @@ def _fill_response(
     best = int(np.nanargmin(curve.y))
     line = replace(line, best=(curve.x[best], curve.y[best]))
     scale = choose_scale(x_key, losses)
-    variance = build_study(select_alike(line.runs, "corpus", "parameters")).seed_variance
+    variance = build_recipe_set(select_alike(line.runs, "corpus", "parameters")).seed_variance
     fitted_losses = {x: seeds for x, seeds in losses.items() if x in scale}
     fit = fit_optimum(fitted_losses, variance, scale=scale)
     if fit and fit.minimum:

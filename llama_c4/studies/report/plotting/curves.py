@@ -14,11 +14,11 @@ from numpy.typing import NDArray
 
 from llama_c4.config.formatting import format_percent
 from llama_c4.storage.metrics.records import Record
+from llama_c4.studies.recipe_set import RecipeSet
 from llama_c4.studies.report.plotting.palette import NUM_STYLES
 from llama_c4.studies.results.final_losses import group_by_corpus
 from llama_c4.studies.results.labels import build_run_labels, disambiguate, shorten_names
 from llama_c4.studies.results.run_summary import SEED_KEY, RunSummary, get_seeds
-from llama_c4.studies.study import Study
 
 Points = NDArray[np.float64]
 
@@ -106,25 +106,25 @@ class Band:
 def compute_half_widths(recipes: Sequence[Points]) -> list[Points]:
     """Compute the half-widths of the recipes' pointwise 95% CIs, [n] each, from their values, [seeds, n] each.
 
-    The values at the same fraction of each curve form a `Study`. The last intervals are therefore those of `compare`,
-    even if the recipes have different budgets.
+    The values at the same fraction of each curve form a `RecipeSet`. The last intervals are therefore those of
+    `compare`, even if the recipes have different budgets.
     """
     lengths = [values.shape[1] for values in recipes]
     fractions = np.linspace(0, 1, min(MAX_INTERVALS, max(lengths)))
     indices = [np.round(fractions * (length - 1)).astype(int) for length in lengths]  # [recipes, fractions]
 
-    studies = []
+    recipe_sets = []
     for columns in zip(*indices, strict=True):
         losses: dict[str, dict[Hashable, float]] = {}
         for recipe, values in enumerate(recipes):
             seed_values = values[:, columns[recipe]].tolist()
             losses[str(recipe)] = dict(enumerate(seed_values))
-        studies.append(Study.from_losses(losses))
+        recipe_sets.append(RecipeSet.from_losses(losses))
 
     half_widths = []
     for recipe, length in enumerate(lengths):
         # Without any variance, all seeds have the same value.
-        sampled = [study.half_widths.get(str(recipe), 0.0) for study in studies]
+        sampled = [recipe_set.half_widths.get(str(recipe), 0.0) for recipe_set in recipe_sets]
         half_widths.append(np.interp(np.arange(length), indices[recipe], sampled))
     return half_widths
 

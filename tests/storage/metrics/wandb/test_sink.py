@@ -290,8 +290,8 @@ def finished(tmp_path: Path) -> Path:
 
 @pytest.mark.slow
 def test_rebuild_creates_a_complete_run_from_the_records(finished: Path) -> None:
-    study = {"kind": "study", "loss": 3.1, "reach": None, "may_be_best": True}
-    assert rebuild_wandb(finished, mode="offline", study=study) == "abc123-rebuilt"
+    statistics = {"kind": "study", "loss": 3.1, "reach": None, "may_be_best": True}
+    assert rebuild_wandb(finished, mode="offline", statistics=statistics) == "abc123-rebuilt"
     piece = whole_piece(finished)
     assert (piece["run"]["run_id"], piece["run"]["project"], piece["exit"]) == ("abc123-rebuilt", "mine", 0)
     assert list(piece["rows"]) == [21, 42, 63, 64, 65] and float(piece["rows"][42]["train/loss"]) == math.inf

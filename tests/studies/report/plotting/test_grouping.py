@@ -69,7 +69,7 @@ def test_losses_are_compared_on_one_corpus_with_one_vocabulary(tmp_path: Path) -
     }
 
 
-def test_only_the_best_recipes_of_a_large_study_are_plotted(tmp_path: Path) -> None:
+def test_only_the_best_recipes_of_a_large_sweep_are_plotted(tmp_path: Path) -> None:
     template = read_run(write_run(tmp_path, "run", updates=1, state="interrupted"))
 
     def run(rate: int, seed: int) -> RunSummary:

@@ -18,7 +18,7 @@ from llama_c4.studies.report.plotting.spec import LAYOUTS, NARROW_LAYOUT, WIDE_L
 from llama_c4.studies.results.labels import shorten_names
 from llama_c4.studies.results.run_summary import RunSummary, read_run, scan
 from tests.fake_runs import always_nan, healthy, inf_at_60, nan_at_5_to_9, write_run
-from tests.studies.fake_studies import write_study
+from tests.studies.fake_recipes import write_recipes
 
 BY_NAME = {plot.name: plot for plot in PLOTS}
 CROSS = "M -4 4 \nL 4 -4 \nM -4 -4 \nL 4 4"
@@ -235,7 +235,7 @@ def test_missing_glyphs_use_a_fallback_font_or_an_escape(tmp_path: Path) -> None
     ("values", "is_near_one"), [([0.9, 0.99, 0.9999], True), ([0, 0.9, 0.99], True), ([0.7, 0.8, 0.9], False)]
 )
 def test_values_that_crowd_below_one_each_get_a_tick(tmp_path: Path, values: list[float], is_near_one: bool) -> None:
-    write_study(tmp_path, {(("optim.beta2", value),): {1: 3 + value} for value in values})
+    write_recipes(tmp_path, {(("optim.beta2", value),): {1: 3 + value} for value in values})
     runs = scan(tmp_path)
     chart = build_chart(build_plot(runs, x="optim.beta2"), runs)
     assert ("1 − x" in chart.x_label) == is_near_one

@@ -1,4 +1,4 @@
-"""Summarize a study's results and limitations on one page (its card), as a document, a table or JSON.
+"""Summarize the results and limitations of recipe sets on one page (the card), as a document, a table or JSON.
 
 Backticks in the descriptions delimit code, so users' text is inserted with `quote_code`.
 """
@@ -53,6 +53,7 @@ from llama_c4.studies.document import (
 )
 from llama_c4.studies.json_keys import to_json
 from llama_c4.studies.question import read_question
+from llama_c4.studies.recipe_set import RecipeSet, share_variance
 from llama_c4.studies.report.answer import build_answer, describe_caveats, format_recipe, format_seed_count
 from llama_c4.studies.report.private_paths import hide_paths
 from llama_c4.studies.report.sections import build_predictions, score_records
@@ -70,7 +71,6 @@ from llama_c4.studies.setting_effects import (
 )
 from llama_c4.studies.stats.multiple_comparisons import Contrast, Verdict
 from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
-from llama_c4.studies.study import Study, share_variance
 
 MAX_EFFECT_ROWS = 12
 """Maximum number of table rows. The JSON output has all rows."""
@@ -103,8 +103,8 @@ LABELS = {"noise": "sd across seeds", "power": "detectable effect", "search": "s
 """JSON key → its label on the card, for the keys whose label is different."""
 
 
-def read_studies(folder: Path, *, pool_code: bool = False) -> list[Study]:
-    """Read the studies below a folder of runs: one per corpus and, for a campaign, per stage.
+def read_recipe_sets(folder: Path, *, pool_code: bool = False) -> list[RecipeSet]:
+    """Read the recipe sets below a folder of runs: one per corpus and, for a campaign, per stage.
 
     Raises:
         CheckpointError: The folder has neither runs nor a research question registered with `--ask`.
@@ -112,11 +112,11 @@ def read_studies(folder: Path, *, pool_code: bool = False) -> list[Study]:
     runs = scan(folder, pool_code=pool_code)
     if not runs and read_question(folder) is None:
         raise CheckpointError(f"{folder} contains no run folder. Pass a folder with a config.yaml, or its parent.")
-    return build_studies(runs, is_campaign=(folder / "campaign.yaml").is_file())
+    return build_recipe_sets(runs, is_campaign=(folder / "campaign.yaml").is_file())
 
 
-def build_studies(runs: Sequence[RunSummary], *, is_campaign: bool = False) -> list[Study]:
-    """Group runs into studies with comparable losses. Campaign stages are sorted by start time."""
+def build_recipe_sets(runs: Sequence[RunSummary], *, is_campaign: bool = False) -> list[RecipeSet]:
+    """Group runs into recipe sets with comparable losses. Campaign stages are sorted by start time."""
     if is_campaign:
         runs = sorted(runs, key=lambda run: str(run.lineage[0].get("time")) if run.lineage else "")
     corpora = group_by_corpus(runs)
@@ -134,47 +134,47 @@ def build_studies(runs: Sequence[RunSummary], *, is_campaign: bool = False) -> l
         if corpus_by_path:
             name_parts.append(corpus_by_path[run.path])
         groups.setdefault(", ".join(name_parts), []).append(run)
-    studies = [Study.from_runs(group, name=name) for name, group in groups.items()]
-    return studies if corpus_by_path else share_variance(studies)  # seed variance depends on the corpus
+    recipe_sets = [RecipeSet.from_runs(group, name=name) for name, group in groups.items()]
+    return recipe_sets if corpus_by_path else share_variance(recipe_sets)  # seed variance depends on the corpus
 
 
 # --- prose ------------------------------------------------------------------------------------------------------------
 
 
-def _describe_study(study: Study) -> Iterator[tuple[str, str]]:
+def _list_findings(recipe_set: RecipeSet) -> Iterator[tuple[str, str]]:
     """Yield (JSON key, description) pairs in page order."""
-    if study.ranking:
-        yield "best", _describe_best(study)
-        if caveats := _list_caveats(study):
+    if recipe_set.ranking:
+        yield "best", _describe_best(recipe_set)
+        if caveats := _list_caveats(recipe_set):
             yield "caveats", " ".join(caveats).removesuffix(".")
-        yield "next", "; ".join(_suggest_next_steps(study))
-        yield "noise", _describe_seed_variance(study)
-    if runner_up := study.runner_up_contrast:
+        yield "next", "; ".join(_suggest_next_steps(recipe_set))
+        yield "noise", _describe_seed_variance(recipe_set)
+    if runner_up := recipe_set.runner_up_contrast:
         if runner_up.tuning_error:
             sentence = describe_tuning_error(runner_up).removesuffix(".")
-            yield "tuning error", f"{format_recipe(study.ranking[1].recipe)} against the best. {sentence}"
+            yield "tuning error", f"{format_recipe(recipe_set.ranking[1].recipe)} against the best. {sentence}"
         yield "power", describe_power(runner_up)
-        yield "search", _describe_selection_bias(study)
-    if study.contrasts:
-        yield "methods", describe_methods(study.contrasts.values()).removesuffix(".")
-    if not study.runs:
+        yield "search", _describe_selection_bias(recipe_set)
+    if recipe_set.contrasts:
+        yield "methods", describe_methods(recipe_set.contrasts.values()).removesuffix(".")
+    if not recipe_set.runs:
         return
-    first_runs = [recipe.runs[0] for recipe in study.best_first]
+    first_runs = [recipe.runs[0] for recipe in recipe_set.best_first]
     differences = format_differences(find_recipe_differences(first_runs))
     if differences:
         yield "differences", "best recipe first, " + "; ".join(map(quote_code, differences))
-    yield "held fixed, so not tested", _describe_fixed_settings(study)
-    yield "missing", _describe_missing_runs(study)
-    yield "cost", _describe_cost(study)
-    yield "made by", _describe_provenance(study)
+    yield "held fixed, so not tested", _describe_fixed_settings(recipe_set)
+    yield "missing", _describe_missing_runs(recipe_set)
+    yield "cost", _describe_cost(recipe_set)
+    yield "made by", _describe_provenance(recipe_set)
 
 
-def _list_caveats(study: Study) -> list[str]:
-    return describe_caveats(study, list(study.entries)) if study.ranking else []
+def _list_caveats(recipe_set: RecipeSet) -> list[str]:
+    return describe_caveats(recipe_set, list(recipe_set.entries)) if recipe_set.ranking else []
 
 
-def _describe_best(study: Study) -> str:
-    best, *others = study.ranking
+def _describe_best(recipe_set: RecipeSet) -> str:
+    best, *others = recipe_set.ranking
     interval = ""
     if best.half_width is not None:
         bounds = (best.loss - best.half_width, best.loss + best.half_width)
@@ -183,12 +183,12 @@ def _describe_best(study: Study) -> str:
     text = f"{format_recipe(best.recipe)} with {best.loss:.4f} nats per token{interval}, {seeds}"
     if not others:
         return f"{text}. No other recipe has finished, so nothing is compared"
-    if study.seed_variance is None:
+    if recipe_set.seed_variance is None:
         return f"{text}. The differences are not tested"
 
     labels: dict[Verdict, list[str]] = {verdict: [] for verdict in Verdict}
     for entry in others:
-        verdict = study.verdict(entry.recipe) or Verdict.INCONCLUSIVE
+        verdict = recipe_set.verdict(entry.recipe) or Verdict.INCONCLUSIVE
         labels[verdict].append(format_recipe(entry.recipe))
     if labels[Verdict.EQUIVALENT]:
         text += f". Equivalent: {format_list(labels[Verdict.EQUIVALENT])}"
@@ -199,41 +199,41 @@ def _describe_best(study: Study) -> str:
     return text
 
 
-def _suggest_next_steps(study: Study) -> Iterator[str]:
+def _suggest_next_steps(recipe_set: RecipeSet) -> Iterator[str]:
     """Yield suggestions for further runs."""
-    for key, end in find_boundary_optima(study).items():
+    for key, end in find_boundary_optima(recipe_set).items():
         direction = "higher" if end == "highest" else "lower"
         yield f"the loss is still decreasing at the {end} {quote_code(spell_key(key))}: try {direction} values"
-    best = study.ranking[0]
-    if len(study.ranking) < 2:
+    best = recipe_set.ranking[0]
+    if len(recipe_set.ranking) < 2:
         yield "run a second recipe for comparison"
-    elif study.runner_up_contrast is None:
+    elif recipe_set.runner_up_contrast is None:
         yield "run the best recipes again with other seeds, such as `runtime.seed=43,44`"
-    elif not study.contenders:
+    elif not recipe_set.contenders:
         yield f"rerun {format_recipe(best.recipe)} on new seeds before reporting its loss"
     else:
-        yield (
-            f"for {format_recipe(best.recipe)} and {format_recipe(study.contenders[0])}, {advise_on_contender(study)}"
-        )
+        contender = recipe_set.contenders[0]
+        yield f"for {format_recipe(best.recipe)} and {format_recipe(contender)}, {advise_on_contender(recipe_set)}"
 
 
-def _describe_seed_variance(study: Study) -> str:
-    if study.seed_variance is None:
+def _describe_seed_variance(recipe_set: RecipeSet) -> str:
+    if recipe_set.seed_variance is None:
         return "unknown, because no recipe has two seeds with different losses"
-    text = describe_variance(study.seed_variance, study.variance_source and quote_code(study.variance_source))
-    if study.seed_variance.is_uneven:
+    source = recipe_set.variance_source and quote_code(recipe_set.variance_source)
+    text = describe_variance(recipe_set.seed_variance, source)
+    if recipe_set.seed_variance.is_uneven:
         text += ". Variances differ between recipes (Bartlett's test, p < 0.01)"
     return text
 
 
-def _describe_selection_bias(study: Study) -> str:
-    best, *others = study.ranking
+def _describe_selection_bias(recipe_set: RecipeSet) -> str:
+    best, *others = recipe_set.ranking
     text = (
-        f"the lowest of {len(study.ranking):,} means is about {study.selection_bias:.4f} too low if all recipes "
-        "are equal"
+        f"the lowest of {len(recipe_set.ranking):,} means is about {recipe_set.selection_bias:.4f} too low if all "
+        "recipes are equal"
     )
-    shared_seeds = {seed for entry in others for seed in study.losses[entry.recipe]}
-    extra_seed_losses = [loss for seed, loss in study.losses[best.recipe].items() if seed not in shared_seeds]
+    shared_seeds = {seed for entry in others for seed in recipe_set.losses[entry.recipe]}
+    extra_seed_losses = [loss for seed, loss in recipe_set.losses[best.recipe].items() if seed not in shared_seeds]
     if not 0 < len(extra_seed_losses) < best.num_seeds:
         return text
     return (
@@ -242,8 +242,8 @@ def _describe_selection_bias(study: Study) -> str:
     )
 
 
-def _describe_fixed_settings(study: Study) -> str:
-    fixed_settings = find_fixed_settings(study)
+def _describe_fixed_settings(recipe_set: RecipeSet) -> str:
+    fixed_settings = find_fixed_settings(recipe_set)
     keys = []
     for key in IMPORTANT_KEYS:
         # The name `custom` is the same for all classes, so only a shared class is held fixed.
@@ -254,7 +254,7 @@ def _describe_fixed_settings(study: Study) -> str:
     listed_keys = keys[:MAX_FIXED_SETTINGS]
 
     parts = []
-    sizes = {run.num_parameters for run in study.runs if run.num_parameters is not None}
+    sizes = {run.num_parameters for run in recipe_set.runs if run.num_parameters is not None}
     if len(sizes) == 1:
         parts.append(f"{format_compact(sizes.pop())} parameters")
     parts += [_format_override(key, fixed_settings[key]) for key in listed_keys]
@@ -264,47 +264,47 @@ def _describe_fixed_settings(study: Study) -> str:
     return ", ".join(parts)
 
 
-def _list_missing_runs(study: Study) -> list[RunSummary]:
+def _list_missing_runs(recipe_set: RecipeSet) -> list[RunSummary]:
     """List the runs without a finite final loss."""
     missing = []
-    for run in study.runs:
+    for run in recipe_set.runs:
         loss = get_final_loss(run)
         if loss is None or not math.isfinite(loss):
             missing.append(run)
     return missing
 
 
-def _describe_missing_runs(study: Study) -> str:
-    runs = [f"{quote_code(run.name)} {run.state.replace('`', '')}" for run in _list_missing_runs(study)]
+def _describe_missing_runs(recipe_set: RecipeSet) -> str:
+    runs = [f"{quote_code(run.name)} {run.state.replace('`', '')}" for run in _list_missing_runs(recipe_set)]
     text = "none"
     if runs:
-        text = f"{len(runs)} of {format_count(len(study.runs), 'run')}: {format_list(runs)}"
-        diverging_values = [quote_code(value) for value in list_diverging_values(study)]
+        text = f"{len(runs)} of {format_count(len(recipe_set.runs), 'run')}: {format_list(runs)}"
+        diverging_values = [quote_code(value) for value in list_diverging_values(recipe_set)]
         if diverging_values:
             text += f". No recipe with {format_list(diverging_values)} has finished"
-    if command := format_evaluate_command(study.runs):
+    if command := format_evaluate_command(recipe_set.runs):
         text += f". Finished runs get their final loss from {quote_code(command)}"
     return text
 
 
-def _describe_cost(study: Study) -> str:
+def _describe_cost(recipe_set: RecipeSet) -> str:
     def seconds(runs: Sequence[RunSummary]) -> float:
         return sum(run.seconds("elapsed_seconds") or 0 for run in runs)
 
-    total = seconds(study.runs)
-    text = f"{format_count(len(study.runs), 'run')}, {format_duration(total)} in total"
-    worse_recipes = [recipe for recipe in study.recipes if study.verdict(recipe.label) == Verdict.SIGNIFICANT]
+    total = seconds(recipe_set.runs)
+    text = f"{format_count(len(recipe_set.runs), 'run')}, {format_duration(total)} in total"
+    worse_recipes = [recipe for recipe in recipe_set.recipes if recipe_set.verdict(recipe.label) == Verdict.SIGNIFICANT]
     seconds_on_worse = sum(seconds(recipe.runs) for recipe in worse_recipes)
     if seconds_on_worse:
         text += f", {seconds_on_worse / total:.0%} of it on significantly worse recipes"
     return text
 
 
-def _describe_provenance(study: Study) -> str:
+def _describe_provenance(recipe_set: RecipeSet) -> str:
     commits = set()
     caches = set()
     times: list[str] = []
-    for run in study.runs:
+    for run in recipe_set.runs:
         commit = _format_commit(run.environment.get("git") or {})
         commits.add(quote_code(commit))
         cache_identity = str(run.environment.get("cache_identity") or "unknown")
@@ -323,30 +323,30 @@ def _format_commit(git: Mapping[str, Any]) -> str:
     return f"{commit}+changes" if git.get("dirty") else commit
 
 
-def _list_contrasts(studies: Sequence[Study]) -> list[Contrast]:
+def _list_contrasts(recipe_sets: Sequence[RecipeSet]) -> list[Contrast]:
     contrasts: list[Contrast] = []
-    for study in studies:
-        contrasts += study.contrasts.values()
+    for recipe_set in recipe_sets:
+        contrasts += recipe_set.contrasts.values()
     return contrasts
 
 
-def _describe_table(studies: Sequence[Study]) -> str:
+def _describe_table(recipe_sets: Sequence[RecipeSet]) -> str:
     return (
         "Each row compares the best recipe that has this value with the best recipe overall, in nats per token. The "
-        f"{name_intervals(_list_contrasts(studies))}s (confidence intervals) are simultaneous. Equivalent means "
+        f"{name_intervals(_list_contrasts(recipe_sets))}s (confidence intervals) are simultaneous. Equivalent means "
         f"that a difference is not significant, and shown to be within ±{DEFAULT_TIE_MARGIN:g}."
     )
 
 
-def _list_columns(study: Study) -> list[tuple[str, str]]:
-    interval = name_intervals(study.contrasts.values())
+def _list_columns(recipe_set: RecipeSet) -> list[tuple[str, str]]:
+    interval = name_intervals(recipe_set.contrasts.values())
     numbers = [(heading, "number") for heading in ("Δ loss", interval, LEVEL_COLUMN, "df", "p", "n")]
     return [("tested value", ""), ("best value", ""), *numbers, ("result", "")]
 
 
-def _format_row(study: Study, effect: SettingEffect) -> tuple[Text, ...]:
+def _format_row(recipe_set: RecipeSet, effect: SettingEffect) -> tuple[Text, ...]:
     """Format an effect for `_list_columns`."""
-    contrast = study.contrasts.get(effect.recipe)
+    contrast = recipe_set.contrasts.get(effect.recipe)
     interval = format_interval(contrast.interval) if contrast else "unknown"
     df = contrast.difference.df if contrast else None
     return (
@@ -354,7 +354,7 @@ def _format_row(study: Study, effect: SettingEffect) -> tuple[Text, ...]:
         Span(effect.best),
         format_difference(effect.loss_increase),
         interval,
-        build_level_cell(contrast, study.contrasts.values()),
+        build_level_cell(contrast, recipe_set.contrasts.values()),
         Number(df, ".1f"),
         Number(effect.p, "p"),
         str(effect.num_seeds),
@@ -386,47 +386,47 @@ def _format_override(key: str, value: str) -> str:
 # --- output formats ---------------------------------------------------------------------------------------------------
 
 
-def build_table(all_studies: Sequence[Study]) -> Table:
-    """Build one row per non-best value of each setting, with each study's methods and warnings as notes."""
+def build_table(recipe_sets: Sequence[RecipeSet]) -> Table:
+    """Build one row per non-best value of each setting, with each set's methods and warnings as notes."""
     rows: list[list[Cell]] = []
-    notes = [_describe_table(all_studies)]
-    all_contrasts = _list_contrasts(all_studies)
-    for study in all_studies:
-        contrasts = study.contrasts
-        for effect in list_effects(study):
+    notes = [_describe_table(recipe_sets)]
+    all_contrasts = _list_contrasts(recipe_sets)
+    for recipe_set in recipe_sets:
+        contrasts = recipe_set.contrasts
+        for effect in list_effects(recipe_set):
             numbers = Number(effect.num_seeds, "d"), Number(effect.loss_increase, "+.4f")
             test = build_contrast_cells(contrasts.get(effect.recipe), all_contrasts)
             rows.append(
-                [study.name, effect.setting, effect.value, effect.best, *numbers, *test, _format_result(effect)]
+                [recipe_set.name, effect.setting, effect.value, effect.best, *numbers, *test, _format_result(effect)]
             )
-        texts = [describe_methods(contrasts.values()), *(f"Warning: {warning}" for warning in study.warnings)]
-        texts += [sentence.replace("`", "") for sentence in _list_caveats(study)]
-        if missing := _list_missing_runs(study):
+        texts = [describe_methods(contrasts.values()), *(f"Warning: {warning}" for warning in recipe_set.warnings)]
+        texts += [sentence.replace("`", "") for sentence in _list_caveats(recipe_set)]
+        if missing := _list_missing_runs(recipe_set):
             texts.append(f"Warning: {format_count(len(missing), 'run')} without a final loss")
-        notes += [f"{study.name}: {text}" if study.name else text for text in texts]
+        notes += [f"{recipe_set.name}: {text}" if recipe_set.name else text for text in texts]
 
     test_columns = list_test_columns(all_contrasts)
     header = ["study", "setting", "value", "best value", "n", "difference", *test_columns, "result"]
-    has_names = any(study.name for study in all_studies)
+    has_names = any(recipe_set.name for recipe_set in recipe_sets)
     return Table(header, rows, notes).drop_columns([] if has_names else ["study"])
 
 
-def build_summary(all_studies: Sequence[Study], question: Mapping[str, str] | None = None) -> list[Block]:
-    """Build each study's table of effects and list of findings, followed by the preregistered question, if any."""
+def build_summary(recipe_sets: Sequence[RecipeSet], question: Mapping[str, str] | None = None) -> list[Block]:
+    """Build each set's table of effects and list of findings, followed by the preregistered question, if any."""
     blocks: list[Block] = []
-    for study in all_studies:
-        effects = list_effects(study)
-        rows = [_format_row(study, effect) for effect in effects[:MAX_EFFECT_ROWS]]
+    for recipe_set in recipe_sets:
+        effects = list_effects(recipe_set)
+        rows = [_format_row(recipe_set, effect) for effect in effects[:MAX_EFFECT_ROWS]]
         num_omitted = len(effects) - len(rows)
         notes = [f"{format_count(num_omitted, 'more row')} in the --json output."] if num_omitted else []
 
-        items = [(LABELS.get(name, name), mark_code(f"{text}.")) for name, text in _describe_study(study)]
-        items += [("warning", warning) for warning in study.warnings]
+        items = [(LABELS.get(name, name), mark_code(f"{text}.")) for name, text in _list_findings(recipe_set)]
+        items += [("warning", warning) for warning in recipe_set.warnings]
         findings = Bullets([(Span(label, "strong"), ": ", text) for label, text in items])
         table = None
         if rows:
-            table = drop_redundant_columns(Table.from_columns(_list_columns(study), rows, *notes))
-        blocks.append(Section(study.name, [table, findings]))
+            table = drop_redundant_columns(Table.from_columns(_list_columns(recipe_set), rows, *notes))
+        blocks.append(Section(recipe_set.name, [table, findings]))
 
     if question is None:
         text = (
@@ -435,20 +435,20 @@ def build_summary(all_studies: Sequence[Study], question: Mapping[str, str] | No
         )
     else:
         text = f"Preregistered on {question['time'][:10]}, before the first result: {question['question']}"
-    has_tables = any(list_effects(study) for study in all_studies)
-    caption = Paragraph(_describe_table(all_studies), "muted") if has_tables else None
+    has_tables = any(list_effects(recipe_set) for recipe_set in recipe_sets)
+    caption = Paragraph(_describe_table(recipe_sets), "muted") if has_tables else None
     return [*blocks, caption, Paragraph(text, "muted")]
 
 
-def render_markdown(folder: Path, all_studies: Sequence[Study] | None = None, *sections: Block) -> str:
-    """Render the card of a folder, or of studies already read from it, and further sections. It is deterministic."""
-    all_studies = read_studies(folder) if all_studies is None else all_studies
-    runs = [run for study in all_studies for run in study.runs]
+def render_markdown(folder: Path, recipe_sets: Sequence[RecipeSet] | None = None, *sections: Block) -> str:
+    """Render the card of a folder, or of recipe sets read from it, and further sections. It is deterministic."""
+    recipe_sets = read_recipe_sets(folder) if recipe_sets is None else recipe_sets
+    runs = [run for recipe_set in recipe_sets for run in recipe_set.runs]
     records = score_records(folder, runs)
-    answer = build_answer(all_studies) or [Paragraph("No run has started yet.")]
+    answer = build_answer(recipe_sets) or [Paragraph("No run has started yet.")]
     blocks = [
         *answer,
-        *build_summary(all_studies, read_question(folder)),
+        *build_summary(recipe_sets, read_question(folder)),
         build_predictions(records, with_figure=False),
         *sections,
         Paragraph(("Generated by ", Span(f"llama-c4 report {quote_path(folder)}"), ".")),
@@ -457,30 +457,30 @@ def render_markdown(folder: Path, all_studies: Sequence[Study] | None = None, *s
     return to_markdown(hide_paths(Section(title, blocks)))
 
 
-def card_to_json(folder: Path, all_studies: Sequence[Study] | None = None) -> dict[str, Any]:
+def card_to_json(folder: Path, recipe_sets: Sequence[RecipeSet] | None = None) -> dict[str, Any]:
     """Convert the card to JSON values; a loss that is not finite becomes null."""
-    all_studies = read_studies(folder) if all_studies is None else all_studies
-    runs = [run for study in all_studies for run in study.runs]
+    recipe_sets = read_recipe_sets(folder) if recipe_sets is None else recipe_sets
+    runs = [run for recipe_set in recipe_sets for run in recipe_set.runs]
     return {
         "folder": str(folder),
         "question": read_question(folder),
-        "studies": [_study_to_json(study) for study in all_studies],
+        "studies": [_recipe_set_to_json(recipe_set) for recipe_set in recipe_sets],
         "predictions": records_to_json(score_records(folder, runs)),
     }
 
 
-def _study_to_json(study: Study) -> dict[str, Any]:
-    seed_variance = study.seed_variance
+def _recipe_set_to_json(recipe_set: RecipeSet) -> dict[str, Any]:
+    seed_variance = recipe_set.seed_variance
     losses = {}
-    if not study.is_mean:
-        for label, loss_by_seed in study.losses.items():
+    if not recipe_set.is_mean:
+        for label, loss_by_seed in recipe_set.losses.items():
             losses[label] = nonfinite_to_none({str(seed): loss for seed, loss in loss_by_seed.items()})
     return {
-        "name": study.name,
+        "name": recipe_set.name,
         "noise": seed_variance and nonfinite_to_none(to_json(seed_variance)),
-        "recipes": [to_json(entry) for entry in study.ranking],
+        "recipes": [to_json(entry) for entry in recipe_set.ranking],
         "losses": losses,
-        "claims": [to_json(effect) for effect in list_effects(study)],
-        "facts": dict(_describe_study(study)),
-        "warnings": study.warnings,
+        "claims": [to_json(effect) for effect in list_effects(recipe_set)],
+        "facts": dict(_list_findings(recipe_set)),
+        "warnings": recipe_set.warnings,
     }

@@ -1,4 +1,4 @@
-"""Studies of runs that lack a final loss say what is missing and how to get it."""
+"""Analyses of runs that lack a final loss say what is missing and how to get it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Fake run folders of a finished study, with only settings and final losses."""
+"""Fake run folders of recipes and their seeds, with only settings and final losses."""
 
 import json
 from collections.abc import Mapping
@@ -10,7 +10,7 @@ import yaml
 SETTINGS = {"data.name": "sample", "optim.name": "adamw", "training.total_tokens": 65536, "model.context_length": 256}
 
 
-def write_study(folder: Path, cells: Mapping[tuple[tuple[str, Any], ...], Mapping[int, float | None]]) -> None:
+def write_recipes(folder: Path, cells: Mapping[tuple[tuple[str, Any], ...], Mapping[int, float | None]]) -> None:
     """Write a run for every loss.
 
     Args:

@@ -1,4 +1,4 @@
-"""Every command reads the same runs as the same study."""
+"""Every command reads the same runs as the same recipe set."""
 
 import json
 import math
@@ -11,14 +11,14 @@ import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.launch.campaign.definition import parse_definition
 from llama_c4.studies.descriptions import format_interval
+from llama_c4.studies.recipe_set import RecipeSet
 from llama_c4.studies.results.final_losses import Recipe
 from llama_c4.studies.setting_effects import list_effects
 from llama_c4.studies.stats.multiple_comparisons import Contrast
 from llama_c4.studies.stats.t_tests import Difference
-from llama_c4.studies.study import Study
 from tests.launch.campaign.slots import pretend
 from tests.launch.campaign.small_campaign import run_through
-from tests.studies.fake_studies import write_study
+from tests.studies.fake_recipes import write_recipes
 
 A, B = (3.5012, 3.5075, 3.5041), (3.5168, 3.5237, 3.5199)
 
@@ -40,7 +40,7 @@ def run_json(capsys):
     ],
 )
 def test_runs_with_different_data_orders_are_paired_by_seed(key, values, tmp_path, run_json):
-    write_study(tmp_path, {((key, value),): dict(enumerate(x)) for value, x in zip(values, (A, B), strict=True)})
+    write_recipes(tmp_path, {((key, value),): dict(enumerate(x)) for value, x in zip(values, (A, B), strict=True)})
     expected = pytest.approx(list(stats.ttest_rel(B, A).confidence_interval()))
     assert run_json("card", tmp_path)["studies"][0]["claims"][0]["interval"] == expected
     assert run_json("compare", tmp_path)["difference"]["interval"] == expected
@@ -89,7 +89,7 @@ def test_every_command_gives_the_same_interval(num_recipes, tmp_path, monkeypatc
 
 
 def test_a_single_run_far_from_the_only_other_recipe_has_an_interval_everywhere(tmp_path, run_json):
-    write_study(tmp_path, {(("optim.lr", 0.1),): dict(enumerate(A)), (("optim.lr", 0.2),): {7: 3.7}})
+    write_recipes(tmp_path, {(("optim.lr", 0.1),): dict(enumerate(A)), (("optim.lr", 0.2),): {7: 3.7}})
     expected = pytest.approx(list(stats.ttest_ind([3.7], A).confidence_interval()))
     assert run_json("compare", tmp_path)["difference"]["interval"] == expected
     assert run_json("card", tmp_path)["studies"][0]["claims"][0]["interval"] == expected
@@ -112,5 +112,5 @@ def test_equivalent_means_not_significant_and_within_the_margin(mean, error, num
 @pytest.mark.parametrize(("gap", "sd", "verdict"), [(0.002, 0.0005, "worse"), (0.0001, 0.0028, "equal")])
 def test_summary_judges_equivalence_as_compare_does(gap, sd, verdict):
     recipes = [Recipe(name, {1: loss, 2: loss}, {"optim.name": name}) for name, loss in (("a", 3), ("b", 3 + gap))]
-    (effect,) = list_effects(Study(recipes, sd=sd))
+    (effect,) = list_effects(RecipeSet(recipes, sd=sd))
     assert effect.verdict == verdict

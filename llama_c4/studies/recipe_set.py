@@ -1,4 +1,4 @@
-"""`Study`: comparable final losses by recipe and seed, from runs or a table, with their ranking and significance tests.
+"""`RecipeSet`: comparable final losses by recipe and seed, from runs or a table, with their ranking and tests.
 
 Every command takes its intervals from here. Runs of different recipes are paired if they have the same seed.
 """
@@ -71,17 +71,17 @@ class RankingEntry:
 
 
 @dataclass(frozen=True)
-class Study:
+class RecipeSet:
     """Recipes whose losses are comparable. Results are computed on first use; change options with `replace`.
 
     Attributes:
-        name: Label that distinguishes the study from others, such as a campaign's stage; may be empty.
+        name: Label that distinguishes the set from others, such as a campaign's stage; may be empty.
         source: The validation split or subset, or the table's file name. It is a value in the JSON output.
         notes: Warnings from reading the runs or the table, one sentence each.
         is_mean: Whether each loss is a copy of its recipe's mean, so that `losses` gives no variance.
         sd: Known standard deviation (sd) across seeds, which replaces any estimate.
         paired: Force paired (True) or unpaired (False) tests; None chooses per test.
-        borrowed_variance: An estimate from other runs, for a study in which no recipe has several seeds.
+        borrowed_variance: An estimate from other runs, for a set in which no recipe has several seeds.
         variance_source: Name of the runs that `borrowed_variance` comes from.
         sampling_error: Sampling error from the validation text; known only for a comparison of two recipes.
     """
@@ -98,7 +98,7 @@ class Study:
     sampling_error: SamplingError | None = None
 
     @classmethod
-    def from_runs(cls, runs: Sequence[RunSummary], get_loss: GetLoss = get_final_loss, *, name: str = "") -> Study:
+    def from_runs(cls, runs: Sequence[RunSummary], get_loss: GetLoss = get_final_loss, *, name: str = "") -> RecipeSet:
         """Group runs by recipe. `get_loss` returns a run's loss, or None if it has none.
 
         Raises:
@@ -108,13 +108,13 @@ class Study:
         return cls(recipes, name, notes=list_pooling_warnings(runs))
 
     @classmethod
-    def from_table(cls, path: Path, options: TableOptions | None = None) -> Study:
+    def from_table(cls, path: Path, options: TableOptions | None = None) -> RecipeSet:
         """Read a loss table; see `read_table`."""
         recipes, is_mean, notes = read_table(path, options or TableOptions())
         return cls(recipes, source=path.name, notes=notes, is_mean=is_mean)
 
     @classmethod
-    def from_losses(cls, losses: Losses, *, name: str = "") -> Study:
+    def from_losses(cls, losses: Losses, *, name: str = "") -> RecipeSet:
         """Wrap label → seed → loss."""
         return cls([Recipe(label, runs) for label, runs in losses.items()], name)
 
@@ -351,15 +351,15 @@ class Study:
         return [*self.notes, *list_tuning_warnings(self.recipes), *loss_warnings]
 
 
-def rename_recipes(studies: Sequence[Study], options: Sequence[str]) -> list[Study]:
-    """Apply the values of `--label` to studies of runs or tables. Raises the ConfigError of `parse_renames`."""
+def rename_recipes(recipe_sets: Sequence[RecipeSet], options: Sequence[str]) -> list[RecipeSet]:
+    """Apply the values of `--label` to recipes of runs or tables. Raises the ConfigError of `parse_renames`."""
     if not options:
-        return list(studies)
-    labels = [recipe.label for study in studies for recipe in study.recipes]
-    by_settings = [replace(study, recipes=label_by_settings(study.recipes)) for study in studies]
-    setting_labels = [recipe.label for study in by_settings for recipe in study.recipes]
+        return list(recipe_sets)
+    labels = [recipe.label for recipe_set in recipe_sets for recipe in recipe_set.recipes]
+    by_settings = [replace(recipe_set, recipes=label_by_settings(recipe_set.recipes)) for recipe_set in recipe_sets]
+    setting_labels = [recipe.label for recipe_set in by_settings for recipe in recipe_set.recipes]
     if refers_to_settings(options, labels, setting_labels):
-        studies = by_settings
+        recipe_sets = by_settings
         labels = setting_labels
     renames = parse_renames(options, labels)
 
@@ -372,16 +372,18 @@ def rename_recipes(studies: Sequence[Study], options: Sequence[str]) -> list[Stu
             settings[new_key] = text
         return replace(recipe, label=rename_label(recipe.label, renames), runs=runs, settings=settings)
 
-    return [replace(study, recipes=list(map(rename, study.recipes))) for study in studies]
+    return [replace(recipe_set, recipes=list(map(rename, recipe_set.recipes))) for recipe_set in recipe_sets]
 
 
-def share_variance(studies: Sequence[Study]) -> list[Study]:
-    """Give each study without a variance estimate the estimate that has the most degrees of freedom."""
-    estimates = [(study.seed_variance, study.name) for study in studies if study.seed_variance]
+def share_variance(recipe_sets: Sequence[RecipeSet]) -> list[RecipeSet]:
+    """Give each set without a variance estimate the estimate that has the most degrees of freedom."""
+    estimates = [(recipe_set.seed_variance, recipe_set.name) for recipe_set in recipe_sets if recipe_set.seed_variance]
     if not estimates:
-        return list(studies)
+        return list(recipe_sets)
     seed_variance, name = max(estimates, key=lambda estimate: estimate[0].df)
     return [
-        study if study.seed_variance else replace(study, borrowed_variance=seed_variance, variance_source=name)
-        for study in studies
+        recipe_set
+        if recipe_set.seed_variance
+        else replace(recipe_set, borrowed_variance=seed_variance, variance_source=name)
+        for recipe_set in recipe_sets
     ]

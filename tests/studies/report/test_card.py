@@ -1,4 +1,4 @@
-"""The study card: effects, limitations and suggestions."""
+"""The card: effects, limitations and suggestions."""
 
 import json
 import math
@@ -9,9 +9,9 @@ from markdown_it import MarkdownIt
 
 from llama_c4.commands.main import main
 from llama_c4.studies.document import to_html
-from llama_c4.studies.report.study_summary import build_summary, card_to_json, read_studies, render_markdown
+from llama_c4.studies.report.card import build_summary, card_to_json, read_recipe_sets, render_markdown
 from llama_c4.studies.setting_effects import find_boundary_optima, list_diverging_values, list_effects
-from tests.studies.fake_studies import write_study
+from tests.studies.fake_recipes import write_recipes
 from tests.studies.stats.published import COSINE
 
 SEEDS = (42, 43, 44)
@@ -36,13 +36,13 @@ CELLS = {
 
 
 @pytest.fixture
-def study(tmp_path):
-    write_study(tmp_path / "rates", CELLS)
+def sweep(tmp_path):
+    write_recipes(tmp_path / "rates", CELLS)
     return tmp_path / "rates"
 
 
-def test_effects_give_the_loss_increase_of_each_value(study):
-    (summary,) = read_studies(study)
+def test_effects_give_the_loss_increase_of_each_value(sweep):
+    (summary,) = read_recipe_sets(sweep)
     effects = {(effect.setting, effect.value): effect for effect in list_effects(summary)}
     assert {key: effect.verdict for key, effect in effects.items()} == {
         ("optim.lr", "0.002"): "worse",
@@ -55,9 +55,9 @@ def test_effects_give_the_loss_increase_of_each_value(study):
     assert slow.interval[0] < slow.loss_increase < slow.interval[1]
 
 
-def test_card_states_its_limitations(study):
-    text = render_markdown(study)
-    assert render_markdown(study) == text
+def test_card_states_its_limitations(sweep):
+    text = render_markdown(sweep)
+    assert render_markdown(sweep) == text
     assert "exploratory" in text
     assert "Inconclusive: `beta2=0.98 lr=0.005`. All other" in text
     assert "highest `optim.beta2`: try higher" in text
@@ -67,15 +67,15 @@ def test_card_states_its_limitations(study):
 
 def test_inconclusive_result_suggests_more_seeds(tmp_path):
     workers = {(("topology.num_workers", n),): COSINE[f"{name} 80"] for n, name in {1: "sync", 4: "4 workers"}.items()}
-    write_study(tmp_path, workers)
+    write_recipes(tmp_path, workers)
     text = render_markdown(tmp_path)
     assert "20 seeds per recipe" in text
     assert "try lower" not in text and "try higher" not in text
 
 
 def test_single_seeds_are_not_tested(tmp_path):
-    write_study(tmp_path, {lr(0.002): runs(4.7), lr(0.004): runs(4.6)})
-    (summary,) = read_studies(tmp_path)
+    write_recipes(tmp_path, {lr(0.002): runs(4.7), lr(0.004): runs(4.6)})
+    (summary,) = read_recipe_sets(tmp_path)
     assert [effect.verdict for effect in list_effects(summary)] == ["observed"]
     assert "| not tested |" in render_markdown(tmp_path)
 
@@ -86,8 +86,8 @@ def test_zero_is_not_a_grid_boundary_and_diverging_values_are_listed(tmp_path):
 
     cells = {cell(0): runs(4.6, 4.601, 4.602), cell(0.1): runs(4.603, 4.604, 4.605)}
     cells |= {cell(0.2): runs(4.61, 4.611, 4.612), cell(9.0): runs(math.nan)}
-    write_study(tmp_path, cells | {cell(0.1, momentum=0.5): runs(4.9)})  # the others predate this setting
-    (summary,) = read_studies(tmp_path)
+    write_recipes(tmp_path, cells | {cell(0.1, momentum=0.5): runs(4.9)})  # the others predate this setting
+    (summary,) = read_recipe_sets(tmp_path)
     assert (find_boundary_optima(summary), list_diverging_values(summary)) == ({}, ["optim.weight_decay=9.0"])
     assert [
         (effect.interval, effect.verdict) for effect in list_effects(summary) if effect.setting == "optim.momentum"
@@ -96,7 +96,7 @@ def test_zero_is_not_a_grid_boundary_and_diverging_values_are_listed(tmp_path):
 
 
 def test_single_recipe_suggests_a_second_recipe_not_more_seeds(tmp_path):
-    write_study(tmp_path, {lr(0.004): runs(4.601, 4.606, 4.602)})
+    write_recipes(tmp_path, {lr(0.004): runs(4.601, 4.606, 4.602)})
     text = render_markdown(tmp_path)
     assert "second recipe" in text
     assert "other seeds, such as" not in text
@@ -104,21 +104,21 @@ def test_single_recipe_suggests_a_second_recipe_not_more_seeds(tmp_path):
 
 def test_variance_is_not_shared_across_corpora(tmp_path):
     other = [(*lr(rate), ("data.name", "c4")) for rate in (0.002, 0.004)]
-    write_study(tmp_path, CELLS | {other[0]: runs(3.7), other[1]: runs(3.6)})
-    known, unknown = read_studies(tmp_path)
+    write_recipes(tmp_path, CELLS | {other[0]: runs(3.7), other[1]: runs(3.6)})
+    known, unknown = read_recipe_sets(tmp_path)
     assert known.seed_variance is not None
     assert unknown.seed_variance is None
 
 
 def test_extra_seeds_of_the_best_recipe_are_reported(tmp_path):
-    write_study(tmp_path, CELLS | {lr(0.004): {**CELLS[lr(0.004)], 7: 4.600, 8: 4.602}})
+    write_recipes(tmp_path, CELLS | {lr(0.004): {**CELLS[lr(0.004)], 7: 4.600, 8: 4.602}})
     assert "4.6010 (mean of 2 seeds)" in render_markdown(tmp_path)
 
 
-def test_json_output_is_strict(study, capsys):
-    assert main(["card", str(study), "--json"]) == 0
+def test_json_output_is_strict(sweep, capsys):
+    assert main(["card", str(sweep), "--json"]) == 0
     card = json.loads(capsys.readouterr().out)
-    assert card == json.loads(json.dumps(card_to_json(study)))
+    assert card == json.loads(json.dumps(card_to_json(sweep)))
     assert card["studies"][0]["claims"][0]["verdict"] == "worse"
     assert list(card["studies"][0]["losses"].values())[4] == {"42": 4.9, "43": None, "44": 5.0}
 
@@ -130,25 +130,25 @@ def test_question_must_be_registered_before_the_first_result(tmp_path, capsys):
     assert re.search(r"No run .*started", render_markdown(folder))
     assert main(["card", str(folder), "--ask", "Another one?"]) == 2
     assert "already registered" in capsys.readouterr().err
-    write_study(folder, CELLS)
+    write_recipes(folder, CELLS)
     assert "Does `&lt;b&gt;0.004&lt;/b&gt;` win | or not?" in MarkdownIt().render(render_markdown(folder))
-    assert "<b>" not in to_html(*build_summary(read_studies(folder), {"time": "2026-01-01", "question": "<b>?"}))
-    write_study(tmp_path / "done", CELLS)
+    assert "<b>" not in to_html(*build_summary(read_recipe_sets(folder), {"time": "2026-01-01", "question": "<b>?"}))
+    write_recipes(tmp_path / "done", CELLS)
     assert main(["card", str(tmp_path / "done"), "--ask", "Too late?"]) == 2
     assert "final loss" in capsys.readouterr().err
 
 
 def test_user_text_is_escaped(tmp_path):
-    write_study(tmp_path, {(("optim.name", "a|b`<i>"),): runs(1, 2), (("optim.name", "c"),): runs(3, 4)})
+    write_recipes(tmp_path, {(("optim.name", "a|b`<i>"),): runs(1, 2), (("optim.name", "c"),): runs(3, 4)})
     assert r"| `` a\|b`<i> `` |" in render_markdown(tmp_path)
-    assert "<i>" not in to_html(*build_summary(read_studies(tmp_path)))
+    assert "<i>" not in to_html(*build_summary(read_recipe_sets(tmp_path)))
 
 
 @pytest.mark.parametrize("options", [[], ["--json"], ["--format", "latex", "--noise", "0.01"]])
-def test_report_without_out_prints_the_card(study, options, capsys):
-    assert main(["card", str(study), *options]) == 0
+def test_report_without_out_prints_the_card(sweep, options, capsys):
+    assert main(["card", str(sweep), *options]) == 0
     card = capsys.readouterr().out
-    assert main(["report", str(study), *options]) == 0
+    assert main(["report", str(sweep), *options]) == 0
     assert capsys.readouterr().out == card and "0.008" in card
 
 
@@ -156,10 +156,10 @@ def test_report_without_out_prints_the_card(study, options, capsys):
     "options",
     ["--json --out r.html", "--unpaired --out r.md", "--format csv --out r.html", "--format pdf", "other-folder"],
 )
-def test_options_of_the_other_output_are_rejected(study, options, capsys, monkeypatch):
-    monkeypatch.chdir(study)
+def test_options_of_the_other_output_are_rejected(sweep, options, capsys, monkeypatch):
+    monkeypatch.chdir(sweep)
     assert main(["report", ".", *options.split()]) == 2
-    assert options.split()[0] in capsys.readouterr().err and not list(study.glob("r.*"))
+    assert options.split()[0] in capsys.readouterr().err and not list(sweep.glob("r.*"))
 
 
 def grid(**losses_by_optimizer):
@@ -192,7 +192,7 @@ def grid(**losses_by_optimizer):
     ],
 )
 def test_summary_opens_with_the_result(cells, expected, tmp_path):
-    write_study(tmp_path, cells)
+    write_recipes(tmp_path, cells)
     assert re.search(expected, render_markdown(tmp_path).split("\n\n")[1])
 
 
@@ -200,7 +200,7 @@ def test_summary_opens_with_the_result(cells, expected, tmp_path):
 def test_model_size_and_token_budget_have_no_optimum(key, tmp_path):
     losses = {1: 4.7, 2: 4.6, 4: 4.8}
     cells = {((key, n), ("optim.lr", rate)): runs(loss - n / 100) for n in (16, 32) for rate, loss in losses.items()}
-    write_study(tmp_path, cells)
+    write_recipes(tmp_path, cells)
     for path in tmp_path.glob("*/result.json"):
         size = 2 if "hidden_size: 32" in path.with_name("config.yaml").read_text() else 1
         path.write_text(json.dumps(json.loads(path.read_text()) | {"num_parameters": size}))
