@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from llama_c4.studies.communication import count_arm_bytes
-from llama_c4.studies.report.plotting.chart import build_chart
+from llama_c4.studies.report.plotting.chart_builder import build_chart
 from llama_c4.studies.report.plotting.encoding import format_level
 from llama_c4.studies.report.plotting.flops import count_flops
 from llama_c4.studies.report.plotting.selection import build_plot

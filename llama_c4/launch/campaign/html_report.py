@@ -32,7 +32,7 @@ from llama_c4.studies.report.answer import describe_bracketing, describe_result,
 from llama_c4.studies.report.card import build_recipe_sets, build_summary
 from llama_c4.studies.report.figures import build_chart_figure
 from llama_c4.studies.report.html import Opening, write_page
-from llama_c4.studies.report.plotting.chart import build_chart
+from llama_c4.studies.report.plotting.chart_builder import build_chart
 from llama_c4.studies.report.plotting.predictions import add_predictions
 from llama_c4.studies.report.plotting.selection import build_response_plot, choose_plot
 from llama_c4.studies.report.private_paths import hide_paths

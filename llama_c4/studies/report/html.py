@@ -20,7 +20,8 @@ from llama_c4.studies.report.figure_files import find_figure_files, format_figur
 from llama_c4.studies.report.figures import build_chart_figure, render_legend_key
 from llama_c4.studies.report.interactive import read_scripts
 from llama_c4.studies.report.plotting.catalog import LOSS_PLOT, TRAIN_LOSS_PLOT, select_plots
-from llama_c4.studies.report.plotting.chart import Chart, build_chart
+from llama_c4.studies.report.plotting.chart import Chart
+from llama_c4.studies.report.plotting.chart_builder import build_chart
 from llama_c4.studies.report.plotting.curves import select_plotted_runs
 from llama_c4.studies.report.plotting.palette import DARK_COLORS, LIGHT_COLORS
 from llama_c4.studies.report.plotting.selection import choose_plot

@@ -19,7 +19,8 @@ from llama_c4.studies.document import Paragraph
 from llama_c4.studies.report.html import Opening, render_page, write_page, write_report
 from llama_c4.studies.report.plotting import render
 from llama_c4.studies.report.plotting.catalog import PLOTS, TRAIN_LOSS_PLOT
-from llama_c4.studies.report.plotting.chart import Chart, build_chart
+from llama_c4.studies.report.plotting.chart import Chart
+from llama_c4.studies.report.plotting.chart_builder import build_chart
 from llama_c4.studies.report.run_details import build_runs_table
 from llama_c4.studies.results.run_summary import RunSummary, read_run, scan
 from tests.fake_runs import healthy, write_run

@@ -19,7 +19,7 @@ from llama_c4.run.compose import compose_config
 from llama_c4.studies.optima import estimate_optima
 from llama_c4.studies.recipe_set import RecipeSet
 from llama_c4.studies.recipes import build_recipe_rows, select_workspace_settings
-from llama_c4.studies.report.plotting.chart import build_chart
+from llama_c4.studies.report.plotting.chart_builder import build_chart
 from llama_c4.studies.report.plotting.selection import build_plot
 from llama_c4.studies.report.run_details import build_runs_table
 from llama_c4.studies.results.differences import diff_runs

@@ -17,7 +17,7 @@ from llama_c4.studies.comparable_runs import read_comparable_runs
 from llama_c4.studies.curve_frame import convert_to_seconds
 from llama_c4.studies.document import to_html
 from llama_c4.studies.recipe_set import RecipeSet
-from llama_c4.studies.report.plotting.chart import build_chart
+from llama_c4.studies.report.plotting.chart_builder import build_chart
 from llama_c4.studies.report.plotting.curves import extract_curve
 from llama_c4.studies.report.plotting.spec import Layer, Plot
 from llama_c4.studies.report.run_details import build_run_details, build_runs_table

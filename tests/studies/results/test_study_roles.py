@@ -11,7 +11,7 @@ import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.run.loggers import open_sinks
 from llama_c4.studies.recipes import select_workspace_settings
-from llama_c4.studies.report.plotting.chart import build_chart
+from llama_c4.studies.report.plotting.chart_builder import build_chart
 from llama_c4.studies.report.plotting.request import PlotRequest, chart_folders
 from llama_c4.studies.report.plotting.selection import build_plot
 from llama_c4.studies.results.differences import diff_runs

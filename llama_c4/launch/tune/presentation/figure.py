@@ -18,9 +18,10 @@ from llama_c4.launch.tune.presentation.tables import Names, name_arms, name_budg
 from llama_c4.launch.tune.presentation.view import read_view
 from llama_c4.launch.tune.results import TuningResults, read_runs
 from llama_c4.launch.tune.size_names import describe_size
-from llama_c4.studies.report.plotting.chart import Chart, add_curves, start_series
+from llama_c4.studies.report.plotting.chart import Chart, start_series
 from llama_c4.studies.report.plotting.curves import group_by_line
 from llama_c4.studies.report.plotting.notes import describe_omissions
+from llama_c4.studies.report.plotting.progress_curves import add_curves
 from llama_c4.studies.report.plotting.request import PlotRequest, chart_runs, check_has_data
 from llama_c4.studies.report.plotting.selection import build_plot, resolve_x_alias
 from llama_c4.studies.report.plotting.spec import PROGRESS_LABELS

@@ -1,10 +1,10 @@
-"""Find the settings that a set of runs sweeps, and map them to colours, dashes and the labels of `results.labels`."""
+"""Find the settings that a set of runs sweeps, group the runs by them, and map them to colours, dashes and labels."""
 
 from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -13,7 +13,15 @@ from llama_c4.config.fields import leaves
 from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_compact, format_setting
 from llama_c4.config.identity import CHOICES_KEY
 from llama_c4.studies.curve_frame import SETTINGS_COLUMN, to_column
-from llama_c4.studies.report.plotting.palette import DASHES, MARKERS, LineStyle, get_line_style, get_ordered_style
+from llama_c4.studies.report.plotting.palette import (
+    DASHES,
+    MARKERS,
+    NUM_HUES,
+    LineStyle,
+    get_line_style,
+    get_ordered_style,
+)
+from llama_c4.studies.report.plotting.spec import Plot
 from llama_c4.studies.results.labels import (
     STUDY_KEYS,
     Settings,
@@ -21,16 +29,19 @@ from llama_c4.studies.results.labels import (
     select_effective_groups,
     select_label_settings,
 )
-from llama_c4.studies.results.run_summary import defines_recipe
+from llama_c4.studies.results.run_summary import RunSummary, defines_recipe
 from llama_c4.studies.results.study_roles import STUDY_COLUMNS
 from llama_c4.studies.scaling.observations import BUDGET_KEYS
 
 Row = Mapping[str, Any]
 """The columns of one run; see `curve_frame.describe_run`."""
+Rows = Mapping[Path, Row]
+"""Run folder → its columns."""
 Level = tuple[Any, ...]
 """A run's values of some columns; `...` if it has no such setting."""
 Legend = Sequence[tuple[LineStyle, str]]
 
+SIZE_COLUMNS = ("model", "size")
 _IDENTITY_COLUMNS = ("run", "path", "seed", "state", "parameters", *STUDY_COLUMNS)
 _TEXT_COLUMNS = ("run", "path", "state", "role", "corpus", "line")
 """The columns whose values need no key in a legend."""
@@ -56,6 +67,27 @@ def list_levels(rows: Iterable[Row], keys: Sequence[str]) -> list[Level]:
 
     levels = {get_level(row, keys) for row in rows}
     return sorted(levels, key=lambda level: [order(value) for value in level])
+
+
+def order_levels(rows: Sequence[Row], keys: Sequence[str]) -> list[Level]:
+    """List the distinct values of some columns. If the first names models, as in `s` and `m`, they ascend in size."""
+    levels = list_levels(rows, keys)
+    if not keys or keys[0] not in SIZE_COLUMNS:
+        return levels
+    sizes: dict[Hashable, float] = {}
+    for row in rows:
+        name = get_level(row, keys)[0]
+        sizes[name] = min(sizes.get(name, math.inf), row["parameters"] or math.inf)
+    return sorted(levels, key=lambda level: sizes[level[0]])
+
+
+def group_by_level(runs: Sequence[RunSummary], rows: Rows, keys: Sequence[str]) -> list[list[RunSummary]]:
+    """Group runs by some columns, in the order of their values, so that no figure depends on the runs' ranking."""
+    levels = order_levels([rows[run.path] for run in runs], keys)
+    groups: dict[Level, list[RunSummary]] = {level: [] for level in levels}
+    for run in sorted(runs, key=lambda run: run.path):
+        groups[get_level(rows[run.path], keys)].append(run)
+    return list(groups.values())
 
 
 def find_varying_keys(rows: Sequence[Row]) -> list[str]:
@@ -181,6 +213,22 @@ def format_level(keys: Sequence[str], level: Level) -> str:
     ordered += [key for key in values if "." not in key or key.endswith(".name")]
     ordered += [key for key in values if key not in ordered]
     return format_label({key: value for key, value in values.items() if value is not ...}, ordered)
+
+
+def choose_hue_and_style(plot: Plot, recipes: Sequence[Row], swept: list[str]) -> tuple[list[str], list[str]]:
+    """Choose the columns that colours and dashes follow. Of two swept settings, that with more values gets colours."""
+    if plot.hue or plot.style:
+        hue_keys = [plot.hue] if plot.hue else []
+        style_keys = [plot.style] if plot.style else []
+        return hue_keys, style_keys
+    if len(swept) == 2 and plot.x != "parameters":
+        style, hue = sorted(swept, key=lambda key: len(list_levels(recipes, [key])))
+        if len(list_levels(recipes, [style])) <= len(DASHES):
+            return [hue], [style]
+    is_crowded = plot.is_response and plot.x != "parameters" and len(list_levels(recipes, swept)) > NUM_HUES
+    if is_crowded:
+        return swept[:1], []
+    return swept, []
 
 
 def assign_styles(rows: Sequence[Row], hue: Sequence[str], style: Sequence[str]) -> tuple[list[LineStyle], Legend]:

@@ -9,6 +9,7 @@ from llama_c4.config.identity import OVERRIDES_KEY
 from llama_c4.studies.descriptions import format_list, name_hardware
 from llama_c4.studies.report.plotting.encoding import Row, determines, find_varying_keys
 from llama_c4.studies.report.plotting.flops import count_flops
+from llama_c4.studies.results.final_losses import group_by_recipe
 from llama_c4.studies.results.run_summary import RunSummary
 
 
@@ -18,6 +19,18 @@ def describe_omissions(omissions: Iterable[tuple[str, str]]) -> list[str]:
     for reason, name in omissions:
         names_by_reason.setdefault(reason, {})[name] = None
     return [f"Not shown ({reason}): {format_list(list(names))}." for reason, names in names_by_reason.items()]
+
+
+def name_omitted(runs: Sequence[RunSummary], shown: Sequence[RunSummary]) -> str:
+    """Name the recipes of the runs that are not shown, in parentheses."""
+    omitted = {run.path for run in runs} - {run.path for run in shown}
+    if not omitted:
+        return ""
+    labels = []
+    for recipe in group_by_recipe(runs):
+        if recipe.label and any(run.path in omitted for run in recipe.runs):
+            labels.append(recipe.label)
+    return f" ({format_list(labels)})" if labels else ""
 
 
 def explain_missing_curve(run: RunSummary, x: str) -> str:

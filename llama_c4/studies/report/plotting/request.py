@@ -9,7 +9,8 @@ from pathlib import Path
 
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.log import get_logger
-from llama_c4.studies.report.plotting.chart import Chart, build_chart
+from llama_c4.studies.report.plotting.chart import Chart
+from llama_c4.studies.report.plotting.chart_builder import build_chart
 from llama_c4.studies.report.plotting.selection import build_plot
 from llama_c4.studies.results.dynamics_records import load_dynamics
 from llama_c4.studies.results.labels import rename_runs

@@ -10,8 +10,8 @@ from llama_c4.storage.metrics.records import EMA_LOSS
 from llama_c4.studies.curve_frame import describe_run
 from llama_c4.studies.report.plotting.axis_names import name_setting, spell_out
 from llama_c4.studies.report.plotting.catalog import LOSS_PLOT, PLOTS, TRAIN_LOSS_PLOT
-from llama_c4.studies.report.plotting.chart import get_final_value
 from llama_c4.studies.report.plotting.encoding import Row, find_swept_keys, is_number, list_levels
+from llama_c4.studies.report.plotting.responses import get_final_value
 from llama_c4.studies.report.plotting.spec import PROGRESS_LABELS, Layer, Plot
 from llama_c4.studies.results.final_losses import get_final_loss
 from llama_c4.studies.results.run_summary import RunSummary

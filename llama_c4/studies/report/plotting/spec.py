@@ -1,4 +1,4 @@
-"""Declarative figure specifications. `catalog.py` defines the figures, and `chart.py` turns them into data."""
+"""Declarative figure specifications. `catalog.py` defines the figures, and `chart_builder.py` turns them into data."""
 
 from __future__ import annotations
 

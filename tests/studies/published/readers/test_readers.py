@@ -18,7 +18,7 @@ from llama_c4.launch.sweeps.cost_forecast import read_throughputs
 from llama_c4.studies.published.readers.nanogpt_fullbatch import translate_statistics
 from llama_c4.studies.recipes import recipes
 from llama_c4.studies.report.plotting.catalog import TRAIN_LOSS_PLOT, select_plots
-from llama_c4.studies.report.plotting.chart import build_chart
+from llama_c4.studies.report.plotting.chart_builder import build_chart
 from llama_c4.studies.report.plotting.render import render_svg
 from llama_c4.studies.report.plotting.spec import WIDE_LAYOUT
 from llama_c4.studies.results.dynamics_records import load_dynamics

@@ -19,7 +19,8 @@ from llama_c4.commands.main import main
 from llama_c4.config.stored import load_config
 from llama_c4.model.accounting import num_parameters
 from llama_c4.studies.comparable_runs import read_comparable_runs
-from llama_c4.studies.report.plotting.chart import Chart, build_chart
+from llama_c4.studies.report.plotting.chart import Chart
+from llama_c4.studies.report.plotting.chart_builder import build_chart
 from llama_c4.studies.report.plotting.render import render_figure, render_svg
 from llama_c4.studies.report.plotting.selection import build_plot
 from llama_c4.studies.report.plotting.spec import WIDE_LAYOUT

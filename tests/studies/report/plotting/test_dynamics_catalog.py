@@ -11,7 +11,7 @@ import pytest
 
 from llama_c4.studies.report.html import write_report
 from llama_c4.studies.report.plotting.catalog import select_plots
-from llama_c4.studies.report.plotting.chart import build_chart
+from llama_c4.studies.report.plotting.chart_builder import build_chart
 from llama_c4.studies.report.plotting.dynamics_catalog import DYNAMICS_PLOTS
 from llama_c4.studies.report.plotting.render import render_figure_file, render_svg
 from llama_c4.studies.report.plotting.spec import NARROW_LAYOUT, WIDE_LAYOUT, Plot

@@ -11,7 +11,7 @@ import matplotlib
 import pytest
 
 from llama_c4.studies.report.plotting.catalog import PLOTS, select_plots
-from llama_c4.studies.report.plotting.chart import build_chart
+from llama_c4.studies.report.plotting.chart_builder import build_chart
 from llama_c4.studies.report.plotting.render import render_figure, render_figure_file, render_svg, select_font_families
 from llama_c4.studies.report.plotting.selection import build_plot
 from llama_c4.studies.report.plotting.spec import LAYOUTS, NARROW_LAYOUT, WIDE_LAYOUT, Plot

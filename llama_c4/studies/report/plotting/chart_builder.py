@@ -1,0 +1,157 @@
+"""Build a chart from a figure's specification and runs: select the runs, group them into lines and style these."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+
+from llama_c4.config.formatting import format_count
+from llama_c4.studies.curve_frame import describe_run
+from llama_c4.studies.report.plotting.axis_names import name_setting
+from llama_c4.studies.report.plotting.chart import Chart, Series, start_series
+from llama_c4.studies.report.plotting.curves import combine_sort_keys, group_by_line, label_lines, select_plotted_runs
+from llama_c4.studies.report.plotting.encoding import (
+    SIZE_COLUMNS,
+    Legend,
+    Row,
+    Rows,
+    add_implied_keys,
+    apply_names,
+    assign_styles,
+    choose_hue_and_style,
+    find_swept_keys,
+    format_level,
+    get_level,
+    group_by_level,
+)
+from llama_c4.studies.report.plotting.notes import describe_hidden_settings, describe_losers, name_omitted
+from llama_c4.studies.report.plotting.progress_curves import add_curves
+from llama_c4.studies.report.plotting.responses import add_responses, get_final_value
+from llama_c4.studies.report.plotting.spec import PROGRESS_LABELS, Plot
+from llama_c4.studies.results.final_losses import drop_biased_runs, group_by_corpus, group_by_recipe, split_by_recipe
+from llama_c4.studies.results.labels import rename_label
+from llama_c4.studies.results.run_summary import RunSummary
+
+
+def build_chart(plot: Plot, runs: Sequence[RunSummary]) -> Chart:
+    """Compute a figure's data. Only runs that differ in nothing but their seeds are averaged."""
+    num_runs = len(runs)
+    runs = drop_biased_runs(runs)
+    corpora = group_by_corpus(runs)
+    columns = {}
+    for corpus, corpus_runs in corpora.items():
+        for run in corpus_runs:
+            columns[run.path] = describe_run(run) | {"corpus": corpus}
+    rows = apply_names(columns)
+
+    # Decide which columns the x axis, the panels, the colours and the dashes follow.
+    x_keys = [plot.x] if plot.is_response else []
+    mapped = [key for key in (*x_keys, plot.hue, plot.style, plot.column) if key]
+    panels = [plot.column] if plot.column else []
+    if plot.selects_best and len(corpora) > 1:  # losses on different corpora cannot compete
+        panels.append("corpus")
+    shown, notes = _select_runs(plot, runs, rows)
+    if len(runs) < num_runs:
+        notes.append(f"Not shown: {format_count(num_runs - len(runs), 'tuning run')} of recipes that have new seeds.")
+    recipes = _list_recipes(shown, rows)
+    swept = find_swept_keys(recipes, [*mapped, *panels])
+    hue, style = choose_hue_and_style(plot, recipes, swept)
+    if not (plot.hue or plot.style):
+        hue = add_implied_keys(recipes, hue, [*mapped, *panels, *style])
+        style = add_implied_keys(recipes, style, [*mapped, *panels, *hue])
+    named = [*mapped, *panels, *hue, *style]  # the keys that a reader of the figure can see
+
+    # Of the recipes that the figure does not distinguish, keep the best.
+    if plot.selects_best:
+        best: list[RunSummary] = []
+        for rivals in group_by_level(shown, rows, named):
+            best_runs = min(split_by_recipe(rivals).values(), key=combine_sort_keys)
+            best.extend(best_runs)
+        optimized = [key for key in swept if key not in (*hue, *style)]
+        notes += describe_losers(shown, best, optimized)
+        if len(best) < len(shown):
+            named += optimized
+        shown = best
+    # `add_responses` names the settings that change along a line.
+    compared = group_by_level(shown, rows, x_keys)
+    notes += describe_hidden_settings([_list_recipes(group, rows) for group in compared], named)
+
+    groups = group_by_level(shown, rows, [*panels, *hue, *style])
+    if plot.is_response:
+        lines = groups
+    else:
+        ordered = [run for group in groups for run in group]
+        lines = group_by_line(ordered, lambda run: get_level(rows[run.path], mapped))
+    series, legend = _style_lines(lines, rows, hue, style, panels, is_split=len(lines) > len(groups))
+    x_name = PROGRESS_LABELS.get(plot.x) or name_setting(plot.x)
+    chart = Chart(plot, series, legend, x_name, notes=notes)
+
+    if plot.is_response:
+        return _rename_chart(add_responses(chart, runs, rows), runs)
+    chart = replace(chart, is_x_shared=plot.column not in SIZE_COLUMNS)  # a small model's curves are much shorter
+    return add_curves(_rename_chart(chart, runs))
+
+
+def _list_recipes(runs: Sequence[RunSummary], rows: Rows) -> list[Row]:
+    row_by_recipe = {run.recipe: rows[run.path] for run in runs}
+    return list(row_by_recipe.values())
+
+
+def _style_lines(
+    lines: list[list[RunSummary]], rows: Rows, hue: list[str], style: list[str], panels: list[str], *, is_split: bool
+) -> tuple[list[Series], Legend]:
+    """Build an empty series per line. `is_split`: a recipe has runs that cannot be averaged, such as a diverged one."""
+    names = label_lines(lines) if is_split else [""] * len(lines)
+    line_rows = [{**rows[runs[0].path], "line": name} for runs, name in zip(lines, names, strict=True)]
+    if is_split and not (hue or style):
+        hue = ["line"]
+    styles, legend = assign_styles(line_rows, hue, style)
+
+    label_keys = [*hue, *style]
+    series = []
+    for runs, row, line_style in zip(lines, line_rows, styles, strict=True):
+        label = row["line"] if is_split else format_level(label_keys, get_level(row, label_keys))
+        panel = format_level(panels, get_level(row, panels))
+        series.append(start_series(label, line_style, runs, panel))
+    return series, legend
+
+
+def _rename_chart(chart: Chart, runs: Sequence[RunSummary]) -> Chart:
+    """Apply `--label` to a styled chart, so that it changes no colour."""
+    renames = runs[0].renames if runs else {}
+    if not renames:
+        return chart
+    # A tick has `mup32` for `width=mup32`, and with `--hue` a legend has only a part of a recipe's label.
+    short = {}
+    for old, new in renames.items():
+        if match := re.fullmatch(r"\w+=([^\d\s]\S*)", old):  # the value is a name, not a number
+            short[match[1]] = new
+    renamed = {recipe.runs[0].recipe: recipe.label for recipe in group_by_recipe(runs)}
+    for series in chart.series:
+        labels = {renamed[run.recipe] for run in series.runs}
+        is_one_renamed_recipe = len(labels) == 1 and labels <= set(renames.values())
+        if is_one_renamed_recipe and series.label not in ("", series.layer.label):
+            short[series.label] = labels.pop()
+    return chart.map_text(lambda text: rename_label(text, {**short, **renames}))
+
+
+def _select_runs(plot: Plot, runs: Sequence[RunSummary], rows: Rows) -> tuple[list[RunSummary], list[str]]:
+    """Select the runs that a figure can show, and describe those that it omits or that ended early."""
+    if plot.is_response:
+        shown = []
+        for run in runs:
+            if get_final_value(run, plot.layers[0]) is not None and rows[run.path].get(plot.x) is not None:
+                shown.append(run)
+        missing = "a final value"
+        if any(row.get(plot.x) is None for row in rows.values()):
+            missing += f" or {plot.x}"
+        omitted = format_count(len(runs) - len(shown), "run")
+        note = f"Not shown: {omitted} without {missing}{name_omitted(runs, shown)}."
+    else:
+        shown = list(runs) if plot.selects_best else select_plotted_runs(runs)
+        note = f"Only the best recipes are shown ({len(shown)} of {len(runs):,} runs)."
+    notes = [note] if len(shown) < len(runs) else []
+    if num_stopped := sum(run.is_stopped_early for run in shown):
+        notes.append(f"{format_count(num_stopped, 'run')} stopped early.")
+    return shown, notes
