@@ -98,7 +98,8 @@ def test_library_is_imported_only_by_its_adapter(library: str) -> None:
 
 def test_training_code_does_not_import_hydra() -> None:
     users = {str(f.relative_to(PACKAGE)) for f in FILES if {"hydra", "omegaconf"} & find_imports(f)}
-    allowed = ("config/", "launch/", "commands/", "run/hydra/", "api")
+    source_config_files = ("run/sources/arguments.py", "run/sources/repeated_files.py", "run/sources/settings.py")
+    allowed = ("config/", "launch/", "commands/", "run/hydra/", "api", *source_config_files)
     assert [user for user in users if not user.startswith(allowed)] == []
 
 
