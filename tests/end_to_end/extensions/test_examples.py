@@ -74,6 +74,9 @@ def test_example_runs_as_documented(name, installed, warm_installed, demo_cache,
         command = [sys.executable, *arguments]
         process = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
     assert process.returncode == 0, process.stdout + process.stderr
+    if name == "plain_loop":  # it writes no run folder
+        assert "update 4/4: validation loss" in process.stdout
+        return
 
     folders = [path.parent for path in tmp_path.glob("outputs/*/result.json")]
     assert len(folders) == (2 if name == "app" else 1)
