@@ -47,7 +47,7 @@ def test_every_snippet_does_its_task(tmp_path: Path, warm_python: Path, monkeypa
     assert re.search(r"lion is .*significantly .* adamw", output) and Path("outputs/tuned/report.html").is_file()
     assert re.search(r"^Lion & \$2\$", Path("table.tex").read_text(), re.MULTILINE)
     assert all(Path(name).read_bytes().startswith(b"%PDF") for name in FIGURES)
-    assert re.search(r"no_decay vs\. lion|lion vs\. no_decay", output)
+    assert re.search(r"tuned, no_decay .* lion\.", output)
     assert re.search(r"lion.*: [\d.]+x, 95% CI", output) and "critical batch size: " in output
     assert len(re.findall(r"epoch-\d+ .* of outputs/caches/code", output)) == 4
     assert re.search(r"tuned, mix90 .* mix70.* has other training data\.", output)
