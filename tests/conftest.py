@@ -18,6 +18,7 @@ from types import SimpleNamespace
 import pytest
 from hypothesis import HealthCheck, settings
 
+from llama_c4.runtime.stop_signals import STOP_SIGNALS
 from tests.built_wheel import wheel
 from tests.checkout import ROOT
 from tests.emulated_gpu.machine import EmulatedGpus
@@ -237,6 +238,15 @@ def _collect_garbage() -> Iterator[None]:
     """Free a test's reference cycles before the next test. Only young objects are scanned, which is fast."""
     yield
     gc.collect(1)
+
+
+@pytest.fixture(autouse=True)
+def _restore_stop_signals() -> Iterator[None]:
+    """Restore the handlers: a stopped command ignores further signals, and later tests' children would inherit that."""
+    handlers = {number: signal.getsignal(number) for number in STOP_SIGNALS}
+    yield
+    for number, handler in handlers.items():
+        signal.signal(number, handler)
 
 
 @pytest.fixture(autouse=True)
