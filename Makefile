@@ -34,10 +34,11 @@ $(INSTALLED): pyproject.toml constraints.txt $(if $(realpath $(BIN)/python),,rei
 # Repeats the installation if .venv was moved, or if its interpreter was removed, as by an upgrade of the system.
 .PHONY: reinstall
 
-# Compiling skips a third of the sources, which are rarely imported, and may fail on templates that are not valid Python.
+# pip uses one core, so the other compiles the packages that are already installed; the rest compile on import. Errors of
+# compileall are ignored, because some packages have templates that are not valid Python.
 $(SETUP): $(INSTALLED)
-	$(PIP) --no-compile -e '.[dev]'
-	$(BIN)/python -m compileall -qq -j 0 -x '/tests/|/transformers/models/' .venv/lib || true
+	$(BIN)/python -m compileall -qq -x /tests/ llama_c4 .venv/lib/*/site-packages/*/ & \
+	$(PIP) --no-compile -e '.[dev]' && wait
 	@touch $@
 
 demo: $(INSTALLED)  ## prepare data, train, write a report and generate text; offline, in minutes on two CPU cores
