@@ -115,6 +115,7 @@ def test_boundary_indivisible_among_workers_is_rejected() -> None:
         build_plan(training(total_tokens=48, epoch_tokens=48), num_parameters=1, context_length=4, num_workers=3)
 
 
+@pytest.mark.slow
 @given(total=st.integers(1, 400), epoch=st.integers(4, 400), batch=st.integers(1, 9))
 def test_updates_tile_the_stream_and_every_epoch_ends_once(total: int, epoch: int, batch: int) -> None:
     config = training(total_tokens=total, epoch_tokens=epoch, batch_tokens=4 * batch)

@@ -131,12 +131,14 @@ def _first_part(alignment: AlignmentMeasurement, folder: Path) -> Path:
     return sorted(folder.glob("*.parts/*/progress.json"))[0]
 
 
+@pytest.mark.slow
 def test_identical_batches_have_zero_noise(tmp_path: Path) -> None:
     scalars = read_scalars(run_measurement(build_measurement(RepeatedStream()), tmp_path, METADATA))
     assert (scalars["noise/form"], scalars["noise/norm"], scalars["noise/curvature"]) == (0, 0, None)
     assert scalars["random/curvature"] is not None and scalars["noise/gradient_norm"] > 0
 
 
+@pytest.mark.slow
 def test_result_is_independent_of_hvp_batch_size(tmp_path: Path) -> None:
     results = [
         read_scalars(run_measurement(build_measurement(size=size), tmp_path / str(size), METADATA)) for size in (4, 22)
@@ -150,6 +152,7 @@ def test_wrong_target_count_raises(tmp_path: Path) -> None:
         run_measurement(build_measurement(TinyStream(ignored=0.3)), tmp_path, METADATA)
 
 
+@pytest.mark.slow
 def test_standard_errors_match_repeated_trials() -> None:
     rng = np.random.default_rng(0)
     squares = rng.uniform(1, 3, size=(1500, 30))

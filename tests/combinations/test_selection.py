@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.combinations.checks import CHECKS
 from tests.combinations.covering import list_levels, list_main_levels, list_missing, list_pairs
 from tests.combinations.features import Row, is_supported
@@ -20,6 +22,7 @@ def test_fixed_selection_has_every_check() -> None:
     assert {check for _, check in list_cases(None)} == set(CHECKS)
 
 
+@pytest.mark.slow
 def test_a_seed_gives_every_level_and_supported_pair() -> None:
     pairs = [pair for pair in list_pairs(list_main_levels()) if is_supported(pair)]
     assert list_missing(list_resumed_rows(1), list_levels() + pairs) == []

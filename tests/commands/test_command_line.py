@@ -150,11 +150,13 @@ def test_an_expected_error_is_printed_without_a_traceback(
 IMPORT_HANDLER = f"from {run_with_error_handling.__module__} import {run_with_error_handling.__name__} as handle"
 
 
+@pytest.mark.slow
 def test_an_unexpected_error_keeps_its_traceback() -> None:
     done = run("-c", f"{IMPORT_HANDLER}; handle(lambda: 1 // 0)")
     assert done.returncode == 1 and "ZeroDivisionError" in done.stderr and "Traceback" in done.stderr
 
 
+@pytest.mark.slow
 def test_a_closed_pipe_prints_no_traceback() -> None:
     code = f"{IMPORT_HANDLER}; exit(handle(lambda: print('x' * 1_000_000) or 0))"
     command = f'{sys.executable} -c "{code}" | true; exit ${{PIPESTATUS[0]}}'
@@ -192,6 +194,7 @@ def test_composing_a_config_imports_no_heavy_library() -> None:
     assert run("-c", code).stdout.strip() == "set()"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("args", "module"), [([str(ROOT / "train.py")], "hydra"), (["-m", "llama_c4", "runs"], "argcomplete")]
 )
@@ -202,6 +205,7 @@ def test_ctrl_c_during_imports_prints_no_traceback(args: list[str], module: str,
     assert (done.returncode, done.stdout, done.stderr) == (130, "", "")
 
 
+@pytest.mark.slow
 def test_help_and_completion_do_not_even_import_hydra() -> None:
     code = (
         "import sys; from llama_c4.commands.main import main; main(['train', '--help']);"
@@ -227,6 +231,7 @@ def completions(line: str) -> list[str]:
     return [word.strip() for word in run("-m", "llama_c4", env=env).stdout.split("\n") if word.strip()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
@@ -251,6 +256,7 @@ def test_completion_offers_choices_from_config_dirs(tmp_path: Path) -> None:
         assert run(str(ROOT / "train.py"), "-sc", f"query={shell}", env=asked).stdout == "experiment=mine\n"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("bash") is None, reason="needs bash")
 def test_the_completion_script_is_valid_bash() -> None:
     script = run("-m", "llama_c4", "completion", "bash").stdout
@@ -299,6 +305,7 @@ def test_every_argument_has_help():
     assert undocumented == []
 
 
+@pytest.mark.slow
 def test_output_survives_an_ascii_terminal(monkeypatch):
     monkeypatch.setenv("PYTHONIOENCODING", "ascii")
     result = subprocess.run([sys.executable, "-m", "llama_c4", "train", "--help"], capture_output=True, check=True)

@@ -21,6 +21,7 @@ def list_files(folder: Path) -> dict[Path, bytes]:
     return {path.relative_to(folder): path.read_bytes() for path in files}
 
 
+@pytest.mark.slow
 def test_all_examples_are_copied_and_the_printed_commands_compose(capsys, monkeypatch):
     assert main(["examples", "my ideas/first"]) == 0
     assert list_files(Path("my ideas/first")) == list_files(ROOT / "examples")

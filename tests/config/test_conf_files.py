@@ -61,6 +61,7 @@ def test_config_dir_provides_choices_for_every_group(
     assert [job[-1] for job in expand_sweep([argument, "experiment=glob(m*)"])] == ["experiment=mine"]
 
 
+@pytest.mark.slow
 def test_a_file_that_has_changed_is_read_again(folder: Path) -> None:
     overrides = ["--config-dir=my conf", "experiment=mine"]
     assert compose_config(overrides).optim.lr == 0.25
@@ -88,6 +89,7 @@ def test_missing_directory_or_file_is_named(argument: str, parts: list[str], fol
     assert [part for part in parts if part not in str(caught.value)] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "command"),
     [
@@ -109,11 +111,13 @@ def test_a_file_in_the_local_conf_folder_gets_a_hint(name, command, tmp_path, mo
     assert f"{path}, add --config-dir conf" in "".join(capsys.readouterr()) + caplog.text
 
 
+@pytest.mark.slow
 def test_file_path_as_choice_suggests_the_choice_name(folder: Path) -> None:
     with pytest.raises(ConfigError, match=r" experiment=mine$"):
         compose_config(["--config-dir=my conf", "experiment=my conf/experiment/mine.yaml"])
 
 
+@pytest.mark.slow
 def test_file_with_a_reserved_name_is_rejected(folder: Path) -> None:
     (folder / "model" / "50m.yaml").write_bytes((ROOT / "conf/model/50m.yaml").read_bytes())
     assert compose_config(["--config-dir=my conf", "experiment=mine"])
@@ -123,6 +127,7 @@ def test_file_with_a_reserved_name_is_rejected(folder: Path) -> None:
     assert compose_config(["--config-dir=my conf", "experiment=mine"])  # does not select the shadowed file
 
 
+@pytest.mark.slow
 def test_commands_use_config_dirs_and_repeat_them_in_hints(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["train", "--config-dir", "my conf", "experiment=mine", "training.batch_tokens=4096"]) == 2
     assert "llama-c4 prepare '--config-dir=my conf' experiment=mine" in capsys.readouterr().err
@@ -171,6 +176,7 @@ SAVED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("saved", SAVED)
 def test_headers_and_encodings_are_accepted(saved: str, folder: Path) -> None:
     (folder / "experiment" / "mine.yaml").write_bytes(SAVED[saved])
@@ -185,6 +191,7 @@ def test_unsupported_encoding_is_reported(folder: Path) -> None:
             compose_config(["--config-dir=my conf", "experiment=mine"])
 
 
+@pytest.mark.slow
 def test_pasted_no_break_space_is_named(folder: Path) -> None:
     for text, part in {
         TEXT.replace("lr:", "lr\u00a0:"): "optim.lr<NO-BREAK SPACE>: unknown",
@@ -198,6 +205,7 @@ def test_pasted_no_break_space_is_named(folder: Path) -> None:
         find_and_load_definition(folder / "mine.yaml")
 
 
+@pytest.mark.slow
 def test_the_search_path_may_name_the_built_in_packages(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("llama_c4.conf", "llama_c4.sweeps"):
         monkeypatch.delitem(sys.modules, name, raising=False)

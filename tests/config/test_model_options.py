@@ -52,6 +52,7 @@ def test_head_dim_allows_heads_that_do_not_divide_the_width() -> None:
     assert compose_config(["model=20m", "model.num_heads=6", "model.head_dim=64"]).model.num_heads == 6
 
 
+@pytest.mark.slow
 def test_custom_model_receives_arguments_that_are_named_like_the_options() -> None:
     overrides = ["model._target_=mine.Model", "model.head_dim=null", "model.qk_norm=true", "model.n_kv_heads=2"]
     config = compose_config(["model=20m", *overrides], runs_user_code=False)

@@ -70,6 +70,7 @@ def test_starting_choice_provides_the_keys_of_variants_without_a_file(group: str
 CHOICES = [(g, c) for g, choices in group_choices().items() for c in choices if g != "sweep"]  # sweeps are many runs
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("group", "choice"), CHOICES)
 def test_every_choice_makes_a_valid_configuration(group: str, choice: str) -> None:
     config = compose_config([f"{group}={choice}", *COMPANIONS.get((group, choice), [])])
@@ -82,6 +83,7 @@ def test_schema_sections_match_the_config_groups() -> None:
     assert (not_chosen, not_in_schema) == ({"run"}, {"loader", "logger", "recipe", "experiment", "sweep", "control"})
 
 
+@pytest.mark.slow
 def test_the_three_kinds_partition_the_settings() -> None:
     config = compose_config(["optim=accum_adamw", "lr_schedule=linear", "data=markov"])
     kinds = [select_settings(config, kind) for kind in ("recipe", "machine", "observation")]

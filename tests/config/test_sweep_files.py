@@ -66,6 +66,7 @@ def select_covering_jobs(jobs: list[list[str]]) -> list[list[str]]:
     return chosen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
 def test_sweep_has_the_expected_number_of_runs(name: str) -> None:
     assert len(list_jobs(name)) == RUNS[name]
@@ -111,6 +112,7 @@ def test_sweep_budgets_give_valid_training_plans(name: str) -> None:
         assert plan.num_updates > 1
 
 
+@pytest.mark.slow
 def test_whole_updates_give_the_published_budgets() -> None:
     published = {20: 408_027_136, 40: 816_185_344, 80: 1_632_239_616, 120: 2_448_424_960, 160: 3_264_610_304}
     for name in (f"wsd_{mode}_20m_h{ratio}" for mode in ("sync", "packed8") for ratio in published):
@@ -124,6 +126,7 @@ def test_whole_updates_give_the_published_budgets() -> None:
         assert plan.total_targets == published[int(name.rsplit("h", 1)[1])], name
 
 
+@pytest.mark.slow
 def test_small_batches_have_the_published_updates_and_warm_up() -> None:
     published = {16: (49_816, 2_496), 32: (24_908, 1_248), 64: (12_454, 624), 128: (6_227, 312)}
     for sequences, (updates, warmup) in published.items():
@@ -135,6 +138,7 @@ def test_small_batches_have_the_published_updates_and_warm_up() -> None:
         assert (plan.batch_sequences, config.lr_schedule.warmup_steps) == (sequences, warmup)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("batch", "lrs"),
     {16: (0.25, 0.5, 1, 2, 3), 32: (0.5, 1, 2, 3, 4), 64: (1, 2, 3, 4, 6), 128: (2, 3, 4, 6, 8)}.items(),
@@ -153,6 +157,7 @@ def test_small_batches_have_the_published_topology_and_unclipped_grid(batch, lrs
         assert sorted({float(job[key]) for job in jobs}) == pytest.approx(sorted(values), abs=1e-8)
 
 
+@pytest.mark.slow
 def test_adaptive_consensus_sweep_crosses_two_graphs_with_on_and_off() -> None:
     topologies = [job.config.topology for job in plan_sweep(["+sweep=adaptive_consensus_20m_32k"])[::3]]
     assert all(isinstance(t, PackedConfig) for t in topologies)
@@ -162,6 +167,7 @@ def test_adaptive_consensus_sweep_crosses_two_graphs_with_on_and_off() -> None:
     assert actual == [(name, ac) for name in ("one_peer_exponential", "complete") for ac in (None, (0.25, 2))]
 
 
+@pytest.mark.slow
 def test_overrides_replace_axes_and_values_of_the_file() -> None:
     jobs = plan_sweep(["sweep=sync_20m_128k", "optim.lr=0.001", "model=50m", "training.batch_tokens=65536"])
     assert len(jobs) == 9

@@ -50,6 +50,7 @@ def test_every_value_round_trips(value: object) -> None:
     assert back == tree and repr(back) == repr(tree)
 
 
+@pytest.mark.slow
 @given(st.one_of(st.floats(allow_nan=False, allow_infinity=False), NUMBER_LIKE, WORDS, st.integers(), st.booleans()))
 def test_other_readers_see_the_same_value(value: object) -> None:
     text = write_tree({"key": value})

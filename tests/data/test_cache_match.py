@@ -61,6 +61,7 @@ def test_every_difference_is_listed(
         check_cache(cache, replace(data, **changes), vocab_size=vocab_size)
 
 
+@pytest.mark.slow
 def test_different_corpus_is_rejected(data: C4FilesConfig, tmp_path: Path) -> None:
     cache = run(data)
     sample = {key: value for key, value in vars(data).items() if key not in ("name", "files", "validation_files")}

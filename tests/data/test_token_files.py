@@ -60,6 +60,7 @@ def read_rows(cache: TokenCache) -> list[list[int]]:
     return cache.train.read(0, cache.train.num_tokens).reshape(-1, LENGTH + 1).tolist()
 
 
+@pytest.mark.slow
 def test_files_are_packed_one_by_one_in_the_order_of_their_names(folder: Path) -> None:
     cache = prepare_cache(folder, "data.train_tokens=100000")
     files = [read_tokens(folder / f"fineweb_train_00000{i}.bin") for i in (1, 2)]
@@ -73,6 +74,7 @@ def test_files_are_packed_one_by_one_in_the_order_of_their_names(folder: Path) -
     assert cache.validation.read(0, 31).tolist() == validation[:31].tolist() and cache.validation.num_tokens == 31
 
 
+@pytest.mark.slow
 def test_extended_cache_keeps_its_rows_and_each_is_read_once(folder: Path) -> None:
     short = prepare_cache(folder)
     prefix = read_rows(short)
@@ -149,6 +151,7 @@ def test_missing_files_and_wrong_begin_token_are_reported(folder: Path) -> None:
         prepare_cache(folder, "data.files=null")
 
 
+@pytest.mark.slow
 def test_fixed_set_round_trips_through_the_published_layout(folder: Path) -> None:
     fixed = folder.parent / "dataset"
     config = build_config(folder, "data.fixed_tokens=120")

@@ -28,6 +28,7 @@ def test_error_converges_at_the_stated_order() -> None:
         assert math.log2(coarse / fine) == pytest.approx(order, abs=0.2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("dtype", "order", "bound"),
     [(torch.float64, 2, 2e-5), (torch.float64, 4, 1e-9), (torch.float32, 2, 3e-4), (torch.float32, 4, 1e-4)],
@@ -78,6 +79,7 @@ def test_weights_gradients_and_rng_are_unchanged(order: int) -> None:
     assert all(p.grad is None for p in objective.parameters)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:relative_step")
 def test_operator_noise_reveals_rounding_error() -> None:
     """A step that is far too small for float32 breaks symmetry, which `operator_noise` detects."""
@@ -93,6 +95,7 @@ def test_operator_noise_reveals_rounding_error() -> None:
     assert coarse.asymmetry < fine.asymmetry / 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("dtype", "step"), [(torch.float32, 1e-6), (torch.float32, 1.0), (torch.float64, 1e-15), (torch.float64, 0.03)]
 )
@@ -101,6 +104,7 @@ def test_an_inaccurate_step_warns(dtype: torch.dtype, step: float) -> None:
         assert error(dtype, relative_step=step) > 3e-3
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("error::RuntimeWarning")
 def test_the_usable_steps_depend_on_the_precision() -> None:
     assert error(torch.float64, relative_step=1e-6) < 1e-8

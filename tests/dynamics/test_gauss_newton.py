@@ -32,6 +32,7 @@ def dense_gauss_newton(model: nn.Module) -> Tensor:
     return total / probe_set.num_targets
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float64, 1e-10), (torch.float32, 2e-6)])
 def test_products_match_dense_matrix(dtype: torch.dtype, tolerance: float) -> None:
     expected = dense_gauss_newton(trained_llama())

@@ -32,6 +32,7 @@ class Diagonal(Dense):
         return self.matrix * vector
 
 
+@pytest.mark.slow
 def test_extremes_match_dense_hessian() -> None:
     operator = DoubleBackward(Objective(trained_llama(), ragged_set()))
     with operator.graphs_kept():
@@ -45,6 +46,7 @@ def test_extremes_match_dense_hessian() -> None:
         assert float(vector.norm()) == pytest.approx(1, rel=1e-12)
 
 
+@pytest.mark.slow
 def test_float32_products_give_the_top_to_six_digits() -> None:
     operator = DoubleBackward(Objective(trained_llama(torch.float32), ragged_set()))
     extremes, _ = extreme_eigenvalues(operator, bottom=0)

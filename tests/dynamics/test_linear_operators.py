@@ -33,6 +33,7 @@ def test_block_matches_dense_hessian() -> None:
     assert not operator.embed(vector)[~inside].any()
 
 
+@pytest.mark.slow
 def test_block_eigenvalues_interlace() -> None:
     layout, matrix = FlatLayout.from_model(trained_llama()), dense_hessian()
     for names in by_layer(layout).values():

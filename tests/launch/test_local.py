@@ -96,6 +96,7 @@ def test_a_stage_waits_for_the_end_or_the_success_of_another(cluster: type[Clust
     assert len(rows(folder, "runs", 0)) == 1 and len(rows(folder, "selects", 0)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cluster", CLUSTERS)
 def test_a_diverged_job_is_not_rerun(cluster: type[Cluster], folder: Path) -> None:
     arrays = [make_array("a", 2, "one_diverges", slots=2)]
@@ -305,6 +306,7 @@ def test_cancelling_from_another_host_is_rejected_and_changes_nothing(folder: Pa
     cluster.cancel(folder, arrays)
 
 
+@pytest.mark.slow
 def test_a_process_that_fails_at_startup_is_not_restarted(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

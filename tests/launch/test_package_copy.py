@@ -19,6 +19,7 @@ ACTIVATION = "F.silu(self.w_gate(x))"
 BROKEN = "raise RuntimeError('the next idea')"
 
 
+@pytest.mark.slow
 def test_copy_has_only_the_packages_files_and_is_repaired(tmp_path):
     store_package_copy(tmp_path)
     copy = tmp_path / locate_package_copy()

@@ -10,6 +10,7 @@ from llama_c4.run.compose import compose_config
 from llama_c4.run.hydra.description import describe_job
 
 
+@pytest.mark.slow
 def test_copied_variables_survive_an_interrupted_update(tmp_path, monkeypatch):
     monkeypatch.setenv("LAB", "north")
     config, config_file = compose_config([]), tmp_path / "configs/000.yaml"

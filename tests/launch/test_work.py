@@ -16,6 +16,8 @@ from tests.checkout import ROOT
 from tests.launch.job_arrays import wait_until
 from tests.launch.units import calls
 
+pytestmark = pytest.mark.slow
+
 Run = Callable[..., int]
 
 
@@ -44,7 +46,6 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
     return run
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("launcher", ["debug", "local"])
 def test_units_run_once_and_a_repeated_command_prints_the_results_again(
     launcher: str, run: Run, tmp_path: Path, capfd: pytest.CaptureFixture[str]
@@ -73,7 +74,6 @@ def test_only_failed_units_are_reported_and_rerun(run: Run, tmp_path: Path, caps
     assert [calls(tmp_path, name) for name in ("a", "b", "c", "d", "last")] == [1, 2, 2, 1, 1]
 
 
-@pytest.mark.slow
 def test_a_unit_stopped_by_a_signal_is_rerun_by_the_next_command(run: Run, tmp_path: Path) -> None:
     assert run("works", "is_stopped_once", "works", launcher="local", num_jobs=1) == EXIT_STOPPED
     assert [calls(tmp_path, name) for name in ("a", "b", "c", "last")] == [1, 1, 0, 0]
@@ -81,7 +81,6 @@ def test_a_unit_stopped_by_a_signal_is_rerun_by_the_next_command(run: Run, tmp_p
     assert [calls(tmp_path, name) for name in ("a", "b", "c", "last")] == [1, 2, 1, 1]
 
 
-@pytest.mark.slow
 def test_detached_jobs_run_to_the_last_stage_and_are_listed(
     run: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -148,6 +148,7 @@ def test_decay_is_decoupled_from_the_gradient(name: str) -> None:
         assert (is_decayed | (decayed == 0)).all() and is_decayed.double().mean() > 0.25
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*NAMES, *TORCH])
 def test_resume_after_any_update_is_bitwise_exact(name: str) -> None:
     optim, expected_model = (torch_optim_config if name in TORCH else optim_config)(name), tiny_llama()
@@ -308,6 +309,7 @@ def test_half_precision_parameters_are_rejected(name: str, dtype: torch.dtype) -
         build_optimizer(optim_config(name), tiny_llama().to(dtype), kernel="auto")
 
 
+@pytest.mark.slow
 @every_optimizer
 def test_short_training_reduces_the_loss(name: str) -> None:
     optim = compose_config([f"optim={name}"]).optim

@@ -102,6 +102,7 @@ def test_order_of_entries_does_not_matter() -> None:
     ]  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optim", ["optim=sgd", "optim._target_=torch.optim.SGD"])
 def test_group_with_its_own_rate_trains_if_the_main_rate_is_zero(optim: str) -> None:
     config = compose_config([optim, "optim.lr=0", "optim.groups.norm.lr=0.2", "lr_schedule=constant"])

@@ -136,6 +136,7 @@ def test_wsd_decay_equals_its_formula_on_the_last_tenth() -> None:
         assert at(wsd(), update) == pytest.approx(1 - ((update - 900) / 100) ** 0.5, abs=1e-12)
 
 
+@pytest.mark.slow
 @given(
     warmup=st.integers(0, 30),
     total=st.integers(1, 60),
@@ -186,6 +187,7 @@ def test_every_configured_schedule_has_a_builder() -> None:
     assert set(SCHEDULES) == {CosineConfig, WsdConfig, LinearConfig, ConstantConfig}
 
 
+@pytest.mark.slow
 def test_last_extensible_target_is_where_the_budget_starts_to_matter() -> None:
     def last(config: Any) -> int | None:
         return max_tokens_for_extension(config, batch_tokens=B, total_targets=1000 * B)

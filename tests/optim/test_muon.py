@@ -170,6 +170,7 @@ def test_momentum_warms_up_holds_and_cools_down_linearly() -> None:
     )
 
 
+@pytest.mark.slow
 def test_slow_momentum_is_used_from_engage_step() -> None:
     never, at_2 = (trained(optim_config("anvil", f"optim.engage_step={step}"), range(2)) for step in ("null", "2"))
     assert all(torch.equal(p, at_2.get_parameter(key)) for key, p in never.named_parameters())

@@ -55,6 +55,7 @@ def test_per_worker_list_is_rejected_for_custom_optimizers(name: str) -> None:
         compose_config(["topology=packed4_awc", f"optim={name}", "optim.lr=[0.1,0.1,0.1,0.1]"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_identity_mixing_matches_independent_runs(name: str) -> None:
     lists, optim = per_worker_settings(name), optim_config(name)
@@ -99,6 +100,7 @@ def test_padding_stays_zero(name: str) -> None:
         assert not storage[:, ~used].any()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "option"), [("adamw", "beta2=0.5"), ("heavy_ball", "momentum=0.2")])
 def test_parameter_groups_match_independent_runs_and_resume_standalone(name: str, option: str) -> None:
     groups = ["embedding.lr=0.002", "norm.weight_decay=0.3", "up.pattern=*.w_up.*", "up.lr_ratio=3", f"up.{option}"]

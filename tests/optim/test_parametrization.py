@@ -82,6 +82,7 @@ def test_base_size_is_bit_identical(recipe: str) -> None:
     torch.testing.assert_close(*weights, rtol=0, atol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_tied", [True, False])
 @pytest.mark.parametrize("base_depth", [None, 2])
 def test_folded_factors_match_explicit_multipliers(is_tied: bool, base_depth: int | None) -> None:
@@ -211,6 +212,7 @@ def test_optimizer_that_merges_groups_is_rejected() -> None:
         read_settings(compose(*SHAPE, *SCALED, f"optim._target_={__name__}.MergesGroups"))
 
 
+@pytest.mark.slow
 def test_subclass_gets_factors_by_role_and_must_keep_the_scale_of_a_tied_head() -> None:
     overrides = (*SHAPE, *ADAMW, "model._target_=tests.optim.extended_llama.Extended", "model.tie_embeddings=false")
     config = compose(*overrides, *SCALED)
@@ -233,6 +235,7 @@ def test_subclass_with_a_tied_head_gets_the_weights_and_settings_of_the_built_in
     torch.testing.assert_close(*(build(config.model).state_dict() for config in (subclass, built_in)), rtol=0, atol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recipe", ["optim=adamw", "recipe=modern"])
 def test_packed_worker_takes_the_steps_of_a_single_model(recipe: str) -> None:
     config = compose(*SHAPE, *SCALED, recipe, "optim.groups.norm.eps=0.1")

@@ -184,6 +184,7 @@ def test_muon_norm_ball_has_one_radius_per_bank_matrix() -> None:
     assert largest == pytest.approx([ratio * 1.5**0.5 for ratio in BANKS["mlp_bank"]])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32])
 def test_resume_after_any_update_is_bitwise_exact(dtype: torch.dtype) -> None:
     optim, uninterrupted = speedrun(*EARLY), speedrun_parameters(dtype)

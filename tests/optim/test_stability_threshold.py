@@ -28,6 +28,7 @@ def final(form: str, beta: float, curvature: float, *, updates: int) -> float:
     return abs(float(x.detach()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("form", "beta"),
     [("sgd", 0.0), ("heavy_ball", 0.0), ("heavy_ball", 0.5), ("heavy_ball", 0.9), ("nesterov", 0.5), ("nesterov", 0.9)],

@@ -80,6 +80,7 @@ PACKED_PRESETS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.parametrize("choice", PACKED_PRESETS)
 def test_packed_topology_sets_its_recipe_and_budget(choice: str, order: int) -> None:
@@ -93,6 +94,7 @@ def test_packed_topology_sets_its_recipe_and_budget(choice: str, order: int) -> 
     assert (o.eps, o.weight_decay, o.grad_clip, c.runtime.seed) == (1e-8, 0.1, 1.0, 42)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("choice", PACKED_PRESETS)
 @pytest.mark.parametrize("size", ["50m", "90m", "250m", "500m", "tiny"])
 def test_other_sizes_keep_their_own_recipe_when_packed(size: str, choice: str) -> None:
@@ -125,6 +127,7 @@ def test_packed_budget_is_divisible_among_eight_workers(size: str) -> None:
     assert (training.total_tokens, training.epoch_tokens) == (total * length, -(-epoch // 8) * 8 * length)
 
 
+@pytest.mark.slow
 def test_independent_workers_keep_the_recipe_of_the_size() -> None:
     solo, workers = compose_config(["model=50m"]), compose_config(["model=50m", "topology=identity"])
     assert (workers.optim, workers.training, workers.runtime) == (solo.optim, solo.training, solo.runtime)
@@ -175,6 +178,7 @@ def test_overriding_one_key_of_a_section_keeps_the_other() -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "overrides",
     [
@@ -196,6 +200,7 @@ def test_the_packed_demo_has_the_recipe_and_the_budget_of_the_demo(overrides: li
     assert packed.data == demo.data
 
 
+@pytest.mark.slow
 def test_packed_demo_is_packed_by_default() -> None:
     assert compose_config(["experiment=demo_packed"]).topology == compose_config(["topology=packed4_awc"]).topology
     assert compose_config(["topology=sync", "experiment=demo_packed"]).topology.name == "sync"
@@ -220,6 +225,7 @@ def test_overrides_take_precedence_over_the_model_preset(
     assert (c.optim.lr, c.optim.beta2, c.training.batch_tokens) == (lr, beta2, batch_tokens)
 
 
+@pytest.mark.slow
 def test_value_override_takes_precedence_over_every_group() -> None:
     c = compose_config(["runtime=cpu", "training.micro_batch_size=9", "experiment=demo", "lr_schedule.warmup_steps=5"])
     assert (c.training.micro_batch_size, c.lr_schedule.warmup_steps) == (9, 5)
@@ -301,6 +307,7 @@ def test_quotes_keep_a_comma_in_a_text() -> None:
     assert compose_config(["run.name='a,b'"]).run.name == "a,b"
 
 
+@pytest.mark.slow
 def test_tilde_is_expanded_in_paths(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", "/home/someone")
     matrix = ["topology=packed4_awc", "topology.name=matrix", "topology.matrix_file=~/w.json"]
@@ -389,6 +396,7 @@ def test_old_saved_config_gets_the_backward_compatible_value(tmp_path: Path) -> 
         load_config(tmp_path, ["evaluation.per_worker=true"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", ["cosine", "linear"])
 def test_saved_config_without_any_added_setting_keeps_its_meaning(schedule: str, tmp_path: Path) -> None:
     config = compose_config(["experiment=demo", f"lr_schedule={schedule}", "evaluation.samples=0"])

@@ -58,6 +58,7 @@ def store(config, state="interrupted"):
     (folder / "status.json").write_text(json.dumps({"state": state, "run_id": "0"}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("overrides", "identity"), IDENTITIES.items())
 def test_run_with_a_legacy_preset_resumes(overrides, identity):
     config = compose_config(overrides)
@@ -66,6 +67,7 @@ def test_run_with_a_legacy_preset_resumes(overrides, identity):
     assert recipe_identity(apply_legacy_presets(config, overrides)) == identity != recipe_identity(config)
 
 
+@pytest.mark.slow
 def test_finished_run_keeps_its_legacy_preset_unless_restarted():
     overrides = ["experiment=demo"]
     store_legacy_run(overrides, "finished")
@@ -103,12 +105,14 @@ def test_runs_keep_a_default_that_was_corrected(overrides, default, released_ide
     assert CORRECTED_OVERRIDES[default] in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_run_of_the_first_release_keeps_its_preset_and_its_decay():
     store_legacy_run(["experiment=demo", "optim=normuon", OLD_DECAY])
     config = compose("experiment=demo", "optim=normuon")
     assert (config.optim.decay_version, config.model.init_std) == (1, 0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("axis", ["runtime.seed=1,2", "runtime.threads=1,2"])
 def test_an_interrupted_sweep_keeps_its_decay_in_unstarted_and_added_jobs(axis):
     released = [job.config for job in plan_sweep(["optim=normuon", OLD_DECAY, axis])]
@@ -119,6 +123,7 @@ def test_an_interrupted_sweep_keeps_its_decay_in_unstarted_and_added_jobs(axis):
     assert added[1].config.optim.decay_version == 1
 
 
+@pytest.mark.slow
 def test_runs_with_different_decay_rules_both_resume_and_are_never_pooled(tmp_path):
     store(compose_config(["optim=normuon", "runtime.seed=1", OLD_DECAY]))
     store(compose_config(["optim=normuon", "runtime.seed=2"]))
@@ -143,6 +148,7 @@ def test_a_campaign_keeps_its_frozen_decay(tmp_path):
     assert load_config(folder / "stages/only/configs/000.yaml").optim.decay_version == 1
 
 
+@pytest.mark.slow
 def test_a_custom_normuon_file_needs_no_decay_version(tmp_path):
     (tmp_path / "optim").mkdir()
     settings = "name: normuon\nmomentum: 0.95\nmomentum_warmup_steps: 300\nweight_decay: 1.2\n"
@@ -153,6 +159,7 @@ def test_a_custom_normuon_file_needs_no_decay_version(tmp_path):
     assert compose(*overrides).optim.decay_version == 1
 
 
+@pytest.mark.slow
 def test_compose_and_cfg_show_and_log_the_values_that_a_run_resumes_with(capsys):
     store_legacy_run(["experiment=demo"])
     assert llama_c4.compose("experiment=demo").training.batch_tokens == 8192
@@ -161,6 +168,7 @@ def test_compose_and_cfg_show_and_log_the_values_that_a_run_resumes_with(capsys)
     assert output.out == "8192\n" and output.err.count("training.batch_tokens") == 2
 
 
+@pytest.mark.slow
 def test_a_new_seed_keeps_the_decay_rule_of_its_recipe():
     store_legacy_run(["optim=normuon", "optim.decay_version=1", "runtime.seed=1"], "finished")
     assert llama_c4.compose("optim=normuon", "runtime.seed=2").optim.decay_version == 1

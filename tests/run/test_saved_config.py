@@ -55,6 +55,7 @@ def test_settings_of_the_earlier_attempt_are_dropped() -> None:
     assert compose_config([SAVED]) == compose_config(["lr_schedule=constant", "run.name=mine"])
 
 
+@pytest.mark.slow
 def test_overrides_give_new_runs_their_own_folders() -> None:
     saved = save("model=50m")
     assert compose_config([SAVED, "training.total_updates=1000"]) == compose_config(
@@ -85,6 +86,7 @@ def test_saved_text_is_not_interpolated() -> None:
     assert compose_config([SAVED]).run.output_dir == "${oc.env:HOME}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "flags",
     [
@@ -123,6 +125,7 @@ def test_other_uses_get_a_hint(arguments: str, hint: str, capsys: pytest.Capture
     assert hint in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flag", ["--config-dir", "--config-path"])
 def test_primary_config_gets_the_steps_to_an_experiment(flag: str, capsys: pytest.CaptureFixture[str]) -> None:
     Path("conf/experiment").mkdir(parents=True)

@@ -20,6 +20,7 @@ def _isolated_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr("llama_c4.launch.workload.check_runs", with_tokens)
 
 
+@pytest.mark.slow
 def test_each_job_equals_the_single_run() -> None:
     train = Recorder()
     assert run_sweep(["model=50m", "optim.lr=1e-3,2e-3", "run.on_finished=skip"], train=train) == 0
@@ -28,6 +29,7 @@ def test_each_job_equals_the_single_run() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_a_key_that_only_some_jobs_enable_is_null_in_the_others() -> None:
     jobs = plan_sweep(["parametrization=standard,mup,completep", "model.base_width=80,160", "+model.base_depth=4"])
     models = [job.config.model for job in jobs]
@@ -41,6 +43,7 @@ def test_a_key_that_only_some_jobs_enable_is_null_in_the_others() -> None:
         plan_sweep(["parametrization=standard,mup", "model.base_width=80", "model.base_depth=4"])
 
 
+@pytest.mark.slow
 def test_sweep_writes_no_files_and_keeps_the_working_directory(tmp_path: Path) -> None:
     run_sweep(["optim.lr=1,2"], train=Recorder())
     assert list(tmp_path.rglob("*")) == [tmp_path / "outputs"] and Path.cwd() == tmp_path
@@ -54,6 +57,7 @@ def test_number_like_names_stay_text_in_every_job() -> None:
     assert {c.logging.wandb.tags for c in train.seen} == {("123e456", "12e4567")}
 
 
+@pytest.mark.slow
 def test_each_list_is_one_sweep_value() -> None:
     train = Recorder()
     assert (
@@ -80,6 +84,7 @@ def test_swept_topologies_set_their_recipes() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_nullable_section_can_be_swept() -> None:
     consensus = "topology.adaptive_consensus=null,{start_frac:0.5,p:1},{start_frac:0,p:2}"
     jobs = plan_sweep(["topology=packed4_awc", consensus, "topology.name=complete,one_peer_ring"])
@@ -105,6 +110,7 @@ def test_failed_jobs_are_named_and_the_others_run(capsys: pytest.CaptureFixture[
         assert f"job {number} (optim.lr={number + 1}): {reason}" in summary
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", [75, 130])
 def test_a_signal_that_stops_a_job_stops_the_sweep_with_its_code(code: int) -> None:
     train = Recorder({2.0: code})
@@ -120,6 +126,7 @@ def test_invalid_job_rejects_the_sweep_before_any_job_runs() -> None:
     assert text.count("runtime.treads=2") == 1 and "every job: runtime.treads=2" in text
 
 
+@pytest.mark.slow
 def test_an_error_of_many_jobs_starts_with_its_reason() -> None:
     with pytest.raises(ConfigError) as caught:
         run_sweep(["optim.lr=1,-1", "runtime.seed=1,2,3,4"], train=Recorder())
@@ -161,6 +168,7 @@ def test_jobs_of_one_recipe_get_name_suffixes() -> None:
     assert [job.config.run.name for job in jobs] == [f"{label}-runtime.threads_1", f"{label}-runtime.threads_2"]
 
 
+@pytest.mark.slow
 def test_sweep_without_axes_has_one_job() -> None:
     train = Recorder()
     assert run_sweep([], train=train) == 0 and len(train.seen) == 1

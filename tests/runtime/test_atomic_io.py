@@ -62,6 +62,7 @@ def test_existing_folder_is_never_replaced(tmp_path: Path) -> None:
         raise AssertionError("the block must not be entered")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", ["os.fsync", "os.replace", "os.rename"])
 def test_kill_at_any_system_call_leaves_a_complete_file(call: str, tmp_path: Path) -> None:
     path = tmp_path / "status.json"

@@ -17,6 +17,7 @@ from tests.command_line import quiet_environment
 from tests.runtime.work import add, failing, killed
 
 
+@pytest.mark.slow
 def test_result_is_returned_or_none_if_killed() -> None:
     assert run_in_child_process(add, 2, 3) == 5
     assert run_in_child_process(killed) is None
@@ -27,6 +28,7 @@ def test_child_exception_is_reraised() -> None:
         run_in_child_process(failing)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM, signal.SIGINT])
 def test_child_and_its_descendants_exit_with_the_parent(how: signal.Signals, tmp_path: Path) -> None:
     begun = tmp_path / "begun"

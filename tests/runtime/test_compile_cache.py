@@ -82,6 +82,7 @@ def test_later_process_reuses_compiled_kernels(tmp_path: Path) -> None:
     assert ".main.cpp" not in log.read_text()
 
 
+@pytest.mark.slow
 @needs_linux
 def test_only_complete_and_portable_files_are_shared(tmp_path: Path) -> None:
     write = """
@@ -101,6 +102,7 @@ share_compiled_code()
     assert list(get_root(tmp_path).iterdir()) == []
 
 
+@pytest.mark.slow
 def test_cache_of_killed_process_is_removed_and_live_cache_is_kept(tmp_path: Path) -> None:
     killed, living = (start(tmp_path, "private.mkdir(exist_ok=True); print(flush=True); input()") for _ in range(2))
     caches = []

@@ -97,6 +97,7 @@ def test_outside_of_the_main_thread_only_the_deadline_counts() -> None:
     assert seen == [True] and signal.getsignal(signal.SIGTERM) is before
 
 
+@pytest.mark.slow
 def test_repeated_sigterm_does_not_change_the_exit_code() -> None:
     code = (
         "import sys, time\nfrom llama_c4.runtime.stop_signals import StopRequest\n"

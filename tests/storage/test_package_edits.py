@@ -13,6 +13,7 @@ from llama_c4.storage.package_edits import list_differing_files, read_recorded_d
 from tests.package_state import format_diff, set_package
 
 
+@pytest.mark.slow
 def test_diff_restores_edited_new_and_deleted_modules_and_omits_other_files(tmp_path):
     def git(*arguments, text=None):
         settings = ["-c", "user.name=n", "-c", "user.email=e@example.org", "-c", "commit.gpgsign=false"]

@@ -68,6 +68,7 @@ SWEEP = {
 """Published means over three seeds, by learning rate and beta2."""
 
 
+@pytest.mark.slow
 def test_nine_of_36_recipes_are_not_significantly_worse_than_the_best(tmp_path, capsys):
     lines = [f"{lr} {b},3,{loss}" for lr, means in SWEEP.items() for b, loss in zip(BETA2, means, strict=True)]
     path = tmp_path / "sweep.csv"
@@ -117,6 +118,7 @@ def write_recipe(folder, *, lr, seeds, worse=0.0, overrides=(), **kwargs):
     return folder
 
 
+@pytest.mark.slow
 def test_runs_that_differ_in_their_seeds_are_one_recipe(tmp_path, capsys):
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3))
     write_recipe(tmp_path, lr=0.004, seeds=(1, 2, 3), worse=0.02)
@@ -155,6 +157,7 @@ def test_single_runs_use_the_variance_of_sibling_folders(tmp_path, capsys):
     assert re.search(r"2 recipes.*same folder.*df = 4", output) and "lr=0.004 is significantly worse" in output
 
 
+@pytest.mark.slow
 def test_unfinished_and_diverged_runs_are_reported(tmp_path, capsys):
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2))
     write_recipe(tmp_path, lr=0.004, seeds=(1, 2))
@@ -166,6 +169,7 @@ def test_unfinished_and_diverged_runs_are_reported(tmp_path, capsys):
     assert "finished runs only" in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("override", ["loader=v1", "model.context_length=128"])
 def test_runs_with_different_data_orders_are_paired_and_labelled(override, tmp_path, capsys):
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3))
@@ -173,6 +177,7 @@ def test_runs_with_different_data_orders_are_paired_and_labelled(override, tmp_p
     assert re.search(r"3 \(seeds 1 2 3\).*different data settings", run_compare(capsys, tmp_path))
 
 
+@pytest.mark.slow
 def test_different_budgets_are_not_called_a_different_data_order(tmp_path, capsys):
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3))
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3), worse=0.02, overrides=("training.total_tokens=1966080",))

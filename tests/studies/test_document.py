@@ -22,6 +22,7 @@ from llama_c4.studies.document import (
 )
 
 
+@pytest.mark.slow
 def test_escaped_text_renders_literally():
     renderer, rng = MarkdownIt("commonmark").enable(["table", "strikethrough"]), random.Random(0)
     fragments = [*"\\`*_[]()<>|~&#-+=!. \n1a", "<unk>", "&amp;", "1. ", "---", "[1, 2]", ": "]

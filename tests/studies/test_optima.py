@@ -91,6 +91,7 @@ def test_optimum_scaling_with_model_size(tmp_path, capsys):
     assert estimate_optima(RecipeSet.from_runs(scan(tmp_path)), "optim.lr").size_scaling is None
 
 
+@pytest.mark.slow
 def test_json_output(tmp_path, capsys):
     write_grid(tmp_path, parabola(0.004))
     assert main(["response", str(tmp_path), "--over", "optim.lr", "--json"]) == 0
@@ -104,6 +105,7 @@ def test_json_output(tmp_path, capsys):
     assert len(response["losses"]["0.004"]) == 3
 
 
+@pytest.mark.slow
 def test_single_seeds_suggest_more_seeds(tmp_path, capsys):
     write_grid(tmp_path, parabola(0.004), seeds=(7,))
     assert main(["response", str(tmp_path), "--over", "optim.lr"]) == 0
@@ -173,6 +175,7 @@ def respond(tmp_path, capsys):
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", ["model=90m", "90M", "n_layer=12"])
 def test_single_seeds_of_a_larger_model_leave_the_other_intervals_unchanged(respond, size):
     lines = table_lines("lr={}", GRID)
@@ -181,12 +184,14 @@ def test_single_seeds_of_a_larger_model_leave_the_other_intervals_unchanged(resp
     assert large["noise"] is None and large["interval"] is None
 
 
+@pytest.mark.slow
 def test_each_model_size_has_its_own_variance(respond):
     lines = table_lines("size=20M lr={}", GRID, sd=0.003) + table_lines("size=90M lr={}", GRID, floor=3.0)
     small, large = respond(lines)["responses"]
     assert small["noise"]["spread"] == pytest.approx(3 * large["noise"]["spread"])
 
 
+@pytest.mark.slow
 def test_reported_sds_are_pooled_within_each_size(respond):
     sizes = [("20M", 3.5, 0.004), ("90M", 3.0, 0.001)]
     lines = [f"{size} lr={lr},3,{parabola(0.004, floor)(lr)},{sd}" for size, floor, sd in sizes for lr in GRID]
@@ -194,6 +199,7 @@ def test_reported_sds_are_pooled_within_each_size(respond):
     assert [response["noise"]["spread"] for response in responses] == pytest.approx([0.004, 0.001])
 
 
+@pytest.mark.slow
 def test_an_outlying_run_is_named(respond):
     assert "lr=0.008" in " ".join(respond([*table_lines("lr={}", GRID), "lr=0.008,4,3.81234"])["warnings"])
 
@@ -202,6 +208,7 @@ def test_a_sweep_in_which_every_run_diverged_has_no_optimum(respond):
     assert respond(["lr=1,1,nan", "lr=2,1,nan"])["responses"][0]["best"] is None
 
 
+@pytest.mark.slow
 def test_run_folders_of_another_size_do_not_share_the_variance(tmp_path):
     write_grid(tmp_path / "a", parabola(0.004), values=GRID[::2])
     write_grid(tmp_path / "b", parabola(0.004, 2.5), values=GRID[:2], seeds=(1,), overrides=("model.num_layers=9",))
@@ -211,12 +218,14 @@ def test_run_folders_of_another_size_do_not_share_the_variance(tmp_path):
     assert small.fit.minimum and small.seed_variance.df == 6 and large.seed_variance is None
 
 
+@pytest.mark.slow
 def test_spellings_of_one_recipe_are_merged(respond):
     plain, other = table_lines("lr={} wd=1", GRID), table_lines("wd=1 lr={:.1e}", GRID)
     mixed = [other[index] if index % 3 == 2 else line for index, line in enumerate(plain)]
     assert respond(mixed)["responses"] == respond(plain)["responses"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("key", "first"), [("log2lr", -10), ("shift", -2), ("log2_batch", 0)])
 def test_signed_values_and_logarithms_use_a_linear_axis(respond, key, first):
     exponents = range(first, first + 5)
@@ -225,6 +234,7 @@ def test_signed_values_and_logarithms_use_a_linear_axis(respond, key, first):
     assert [linear["optimum"], *linear["interval"]] == pytest.approx(np.log2([log["optimum"], *log["interval"]]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("key", "limit"), [("beta2", 1.0), ("clip", math.inf)])
 def test_a_value_off_the_axis_is_compared_with_the_best(respond, key, limit):
     (response,) = respond(table_lines(key + "={}", [0.9, 0.94, 0.96, 0.975, limit]), key)["responses"]
@@ -232,6 +242,7 @@ def test_a_value_off_the_axis_is_compared_with_the_best(respond, key, limit):
     assert response["off_axis"][str(limit)]["difference"] == pytest.approx(0.024, abs=0.003)
 
 
+@pytest.mark.slow
 def test_unused_recipes_are_named(respond):
     unused = ["lr=auto", "lr=nan", "baseline", "lr=0.1 wd=3"]
     warnings = respond(table_lines("lr={}", GRID) + table_lines("{}", unused))["warnings"]

@@ -26,6 +26,7 @@ def sweep(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.slow
 def test_row_has_settings_mean_and_interval(sweep: Path) -> None:
     best, second, diverged = llama_c4.recipes(sweep)
     assert [row["optim.lr"] for row in (best, second, diverged)] == [0.001, 0.002, 0.5]

@@ -53,6 +53,7 @@ def test_no_line_is_wider_than_the_terminal(outputs: Path, width: int) -> None:
     assert max(map(len, render_lines(outputs, width))) <= width
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("width", WIDTHS)
 def test_every_column_is_shown_or_listed_as_hidden(outputs: Path, width: int) -> None:
     lines = render_lines(outputs, width)
@@ -73,6 +74,7 @@ def test_a_name_is_never_broken(tmp_path: Path, name: str) -> None:
     assert f"{healthy(120) + 0.06:.4f}" in " ".join(render_lines(tmp_path, 80))
 
 
+@pytest.mark.slow
 def test_names_that_differ_only_in_hash_show_their_differing_settings(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -140,6 +142,7 @@ def test_markup_and_control_codes_in_names_are_escaped(tmp_path: Path) -> None:
     assert "[red]x\\x1b[2J" in render_lines(tmp_path, 140)[1]
 
 
+@pytest.mark.slow
 def test_footnote_counts_the_contenders(tmp_path: Path) -> None:
     losses = {
         (0.001, 1): 0.0,

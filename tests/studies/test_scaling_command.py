@@ -56,6 +56,7 @@ def test_toy_sizes_are_uncalibrated(scaling):
     assert "95%" not in output
 
 
+@pytest.mark.slow
 def test_a_record_is_written_once_and_scored_on_reading(scaling, tmp_path):
     scaling(ROWS, *TARGET, "--record")
     (path,) = tmp_path.glob("predictions/losses.csv/*.json")

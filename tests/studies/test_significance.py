@@ -140,6 +140,7 @@ def test_formats_have_the_test_and_escape_names(run, command):
     assert "--format" in run(command, table, "--format", "csv", "--json", code=2)
 
 
+@pytest.mark.slow
 def test_a_table_and_run_folders_give_the_same_card(run, tmp_path):
     rates = {0.001: A, 0.002: B, 0.004: C}
     write_recipes(tmp_path / "runs", {(("optim.lr", lr),): losses for lr, losses in rates.items()})

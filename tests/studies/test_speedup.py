@@ -23,6 +23,7 @@ def curve(tokens):
     return 3 + 2 * tokens**-0.4
 
 
+@pytest.mark.slow
 def test_one_longer_run_keeps_the_coverage_if_seeds_are_shared():
     generator = np.random.default_rng(0)
     num_covered = 0
@@ -114,6 +115,7 @@ def read_speedups(capsys, *args):
     return [row["speedup"] for row in rows if "speedup" in row]
 
 
+@pytest.mark.slow
 def test_compare_uses_the_best_baseline_of_each_budget_in_every_format(tmp_path, capsys):
     others = {("adamw", 8000, 0.02): 3.39, ("adamw", 4000, 0.02): math.nan, ("sgd", 4000, 0.01): math.nan}
     args = write_runs(tmp_path, LOSSES | others), "--noise", 0.0035
@@ -138,6 +140,7 @@ def test_speedup_of_a_sweep_has_the_error_of_its_test(tmp_path, capsys):
     assert speedup["low"] > 1
 
 
+@pytest.mark.slow
 def test_compare_needs_a_variance_for_the_interval(tmp_path, capsys):
     (single,) = read_speedups(capsys, write_runs(tmp_path / "one", LOSSES, offsets=[0]))
     (estimated,) = read_speedups(capsys, write_runs(tmp_path / "three", LOSSES), "--unpaired")

@@ -59,6 +59,7 @@ def compare(capsys: pytest.CaptureFixture[str]) -> Any:
     return run
 
 
+@pytest.mark.slow
 def test_two_runs_are_paired_on_their_largest_common_evaluation(runs, compare):
     from scipy.stats import ttest_rel
 
@@ -75,6 +76,7 @@ def test_two_runs_are_paired_on_their_largest_common_evaluation(runs, compare):
     assert "item sampling, not seed variance" in compare(*runs)
 
 
+@pytest.mark.slow
 def test_checkpoints_folders_and_files_can_be_compared(runs, compare):
     early = runs[0] / "checkpoints" / "epoch-0001"
     early.mkdir(parents=True)
@@ -86,6 +88,7 @@ def test_checkpoints_folders_and_files_can_be_compared(runs, compare):
     assert compare(runs[0], file, "--format", "csv").startswith("task,metric,a,b,")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("size", "changes", "message"),
     [
@@ -103,6 +106,7 @@ def test_different_evaluations_are_rejected(runs, compare, size, changes, messag
     assert message in compare(*runs)  # the losses are still compared
 
 
+@pytest.mark.slow
 def test_seed_variance_overrules_a_narrow_item_interval(tmp_path, compare):
     from scipy.stats import ttest_rel
 
@@ -135,6 +139,7 @@ def test_tasks_option_may_precede_the_runs(runs, compare):
     assert "inconclusive" in compare("--tasks", "quiz", *runs)
 
 
+@pytest.mark.slow
 def test_missing_or_corrupt_results_give_one_error(runs, compare):
     file = add_result(runs[0], DIFFICULTY)
     assert "at least two runs" in compare(*runs, "--tasks", code=2)

@@ -94,6 +94,7 @@ def test_dropped_change_stays_dropped_and_counts_once(baseline, write, capsys):
     assert len(read_changes(baseline)) == 2
 
 
+@pytest.mark.slow
 def test_python_api_matches_the_json_output(baseline, write, capsys):
     change = write("change", [3.38])
     result = llama_c4.trial(str(baseline), change)
@@ -116,12 +117,14 @@ def test_kept_change_becomes_the_baseline_with_less_power(baseline, write):
     assert llama_c4.trial(kept, write("next", [3.36], first=43))["baseline"]["runs"] == 4  # unchanged
 
 
+@pytest.mark.slow
 def test_dropped_changes_are_excluded_from_the_variance(baseline, write):
     assert llama_c4.trial(baseline, write("noisy", [3.38, 3.42]))["verdict"] == "drop"
     write("baseline", [3.4], first=58)
     assert llama_c4.trial(baseline, write("other", [3.5]))["noise"]["freedom"] == 16
 
 
+@pytest.mark.slow
 def test_given_noise_is_used(write, capsys):
     single, change = write("one run", [3.4]), write("change", [3.3])
     assert "--noise" in run_trial(capsys, single, change, code=2)
@@ -130,6 +133,7 @@ def test_given_noise_is_used(write, capsys):
     assert "runs=5" in run_trial(capsys, single, change, "--runs", "5", code=2)
 
 
+@pytest.mark.slow
 def test_paired_seeds_keep_a_small_gain_despite_a_poor_first_seed(write):
     losses = 3.4 + np.array([0.02, -0.01, 0.0, 0.01, -0.02, 0.005, -0.005, 0.0])
     baseline, verdicts = write("baseline", losses, first=1), []
@@ -141,16 +145,19 @@ def test_paired_seeds_keep_a_small_gain_despite_a_poor_first_seed(write):
     assert [result["gain"], *result["test"]["interval"]] == pytest.approx([0.0122, 0.01191, 0.01249], abs=1e-5)
 
 
+@pytest.mark.slow
 def test_all_finished_runs_count(baseline, write):
     result = llama_c4.trial(baseline, write("change", [3.401, 3.39, 3.388, 3.389, 3.391, 3.387]))
     assert (result["verdict"], result["runs"]) == ("keep", 6)
 
 
+@pytest.mark.slow
 def test_next_seed_pairs_with_the_baseline(baseline, write):
     result = llama_c4.trial(baseline, write("change", [3.38], first=1))
     assert llama_c4.compose(*result["words"]).runtime.seed == 42
 
 
+@pytest.mark.slow
 def test_confirmation_needs_new_seeds(baseline, write, capsys):
     losses = [3.38 + error for error in SEED_ERRORS[:10]]
     change = write("change", losses[:4], first=1)
@@ -240,6 +247,7 @@ def test_history_is_full_after_100_changes(baseline, write, capsys):
     run_trial(capsys, baseline, baseline.parent / "last", code=11)
 
 
+@pytest.mark.slow
 def test_corrupt_history_is_rejected(baseline, write, capsys):
     for text in ("{", "{}", '{"against": [{}], "changes": []}'):
         (baseline.parent / trial_history.HISTORY_FILE).write_text(text)
@@ -251,6 +259,7 @@ def test_corrupt_history_is_rejected(baseline, write, capsys):
 # --- unusable runs ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_change_that_diverged_is_dropped(baseline, write, capsys, tmp_path):
     write_run(tmp_path / "wild", "wild-42", loss=always_nan)
     assert run_trial(capsys, baseline, tmp_path / "wild", code=12) == f"drop: {tmp_path / 'wild'} diverged\n"
@@ -258,6 +267,7 @@ def test_a_change_that_diverged_is_dropped(baseline, write, capsys, tmp_path):
     assert "baseline run diverged" in run_trial(capsys, tmp_path / "wild", baseline, code=2)
 
 
+@pytest.mark.slow
 def test_stopped_run_is_resumed_first(baseline, capsys, tmp_path):
     write_run(tmp_path / "change", "half", updates=60, state="interrupted", lr=0.002)
     output = run_trial(capsys, baseline, tmp_path / "change", code=11)
@@ -281,6 +291,7 @@ def test_incomparable_runs_are_rejected(baseline, write, capsys, tmp_path):
     assert "found 2" in run_trial(capsys, baseline, tmp_path / "two", code=2)
 
 
+@pytest.mark.slow
 def test_single_run_folder_is_accepted_as_a_change(baseline, write, capsys, tmp_path):
     run_dir = (write("change", [3.3]) / "change-42").rename(tmp_path / "alone")
     assert "1 more seed" in run_trial(capsys, baseline, run_dir, code=11)

@@ -194,6 +194,7 @@ def test_invalid_cell_is_an_error(tmp_path, column):
         RecipeSet.from_table(table)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".superseded", ".old-1"])
 def test_archived_runs_count_only_on_their_own(study, tmp_path, capsys, suffix):
     folder = study / "confirm/20m"

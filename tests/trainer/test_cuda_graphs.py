@@ -171,6 +171,7 @@ def test_lane_state_includes_queued_micro_step() -> None:
     assert expected["accumulated"] is not None and bitwise_equal(actual, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optim", [adamw(), accum_adamw()])
 def test_observer_sees_the_same_updates_with_and_without_graphs(optim: Any) -> None:
     seen = []
@@ -244,6 +245,7 @@ def failing_capture(work: Callable[[], None], pool: Any) -> Callable[[], None]:
         raise RuntimeError("operation failed due to a previous error during capture")
 
 
+@pytest.mark.slow
 def test_failed_capture_falls_back_to_eager_and_logs_once() -> None:
     messages: list[str] = []
     engine, plain = sync_engine(partial(GraphedSyncEngine, record=failing_capture)), sync_engine()
@@ -318,6 +320,7 @@ def custom_engine(optimizer_class: Any, engine_class: Any = SyncEngine) -> Any:
     return engine_class(model, optimizer, tiny_runtime(), grad_clip=None, micro_batch_shape=(3, T))
 
 
+@pytest.mark.slow
 def test_custom_optimizer_may_keep_the_gradients_of_a_replay() -> None:
     outputs: list[Tensor] = []
 

@@ -76,6 +76,7 @@ def test_training_matches_a_plain_loop_in_float64(name: str, overrides: list[str
     torch.testing.assert_close(engine.model.state_dict(), module.state_dict(), rtol=0, atol=1e-10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overrides", [[], ["model.uses_state=false", *use_accumulator("int64")]])
 def test_a_new_engine_after_every_micro_batch_matches_one_engine_bitwise(overrides: list[str]) -> None:
     (engine, plan), (resumed, _) = (build("Stateful", *overrides) for _ in range(2))

@@ -79,6 +79,7 @@ def gossip_engine(**runtime: Any) -> Any:
     return packed_engine(model, packed_config(), kernel="fused", precision="float32", local_batch=1, **runtime)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_asynchronous", [True, False])
 @pytest.mark.parametrize(("engine_of", "size"), [(sync_engine, 2), (gossip_engine, 4)])
 def test_no_host_sync_between_log_records_on_asynchronous_device(
@@ -149,6 +150,7 @@ def test_optimizer_that_cannot_skip_steps_is_checked_immediately() -> None:
         train_on(engine, 0)
 
 
+@pytest.mark.slow
 def test_undetected_divergence_is_never_checkpointed() -> None:
     engine = sync_engine(is_asynchronous=True)
     loop = Recorder(engine, stop_at=lambda event: event == "blocks 12+4")

@@ -148,6 +148,7 @@ def test_plain_sum_matches_sync_engine_bitwise(dtype: torch.dtype) -> None:
     assert bitwise_equal(weights(engine.evaluation_model()), weights(other.evaluation_model()))
 
 
+@pytest.mark.slow
 def test_fixed_point_run_is_independent_of_micro_batch_order() -> None:
     runs = {}
     for name in ("float32", "int64"):

@@ -38,6 +38,7 @@ def exact(terms: Sequence[Sequence[Tensor]]) -> list[Tensor]:
     return [torch.stack([t[i].double() for t in terms]).sum(0) for i in range(len(PARAMETERS))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "of_terms", "of_sum"), [("float32", N, 0), ("compensated", 2, 0), ("float64", 1e-5, 1), ("int64", 1e-3, 1)]
 )
@@ -51,6 +52,7 @@ def test_the_error_is_within_its_bound(name: str, of_terms: float, of_sum: float
         assert bool(((actual.double() - true).abs() <= bound).all())
 
 
+@pytest.mark.slow
 def test_a_plain_sum_depends_on_the_order_and_fixed_point_does_not() -> None:
     terms = gradients()
     for name, is_order_independent in (("float32", False), ("int64", True)):

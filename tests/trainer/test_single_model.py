@@ -34,6 +34,7 @@ def test_hook_sees_the_unclipped_mean_gradient_and_the_learning_rate(modifies: b
     assert seen[0][1] == 0.02 and len(seen) == PLAN.num_updates
 
 
+@pytest.mark.slow
 def test_read_only_hook_changes_no_number() -> None:
     plain, hooked = (llama_engine(tiny_llama(dtype=torch.float32), adamw(), kernel="fused") for _ in range(2))
     hooked.attach(hooks=step_hooks(lambda update: hooked.model.embedding.weight.grad.zero_()))

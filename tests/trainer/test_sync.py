@@ -148,6 +148,7 @@ def _clone(tree: Any) -> Any:
     return tree.clone() if isinstance(tree, Tensor) else tree
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kernel", ["fused", "foreach", "plain"])
 def test_norm_scales_move_at_a_small_learning_rate_in_float32(kernel: str) -> None:
     engine = tiny_engine(model=TinyModel(dtype=torch.float32), kernel=kernel, precision="float32")

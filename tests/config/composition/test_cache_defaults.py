@@ -45,6 +45,7 @@ def test_cache_without_source_paths_uses_its_tokenizer_copy(tmp_path: Path) -> N
     assert data.files == "c4-train.00000-of-00001.json.gz"
 
 
+@pytest.mark.slow
 def test_hub_and_custom_caches_provide_their_settings(tmp_path: Path) -> None:
     source = {"kind": "c4", "dataset": "a/b", "dataset_config": "de", "revision": "a" * 40}
     tokenizer = {**TOKENIZER, "origin": "c/d", "revision": "b" * 40}
@@ -72,6 +73,7 @@ def test_overrides_take_precedence_over_the_cache(tmp_path: Path) -> None:
     assert compose_config([cache_override, "data=sample"]).data.name == "sample"
 
 
+@pytest.mark.slow
 def test_shard_size_always_comes_from_the_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cache_override = write_manifest(tmp_path / "a", MARKOV)
     assert compose_config([cache_override, "data.shard_tokens=9"]).data.shard_tokens == 64
@@ -110,6 +112,7 @@ def write_user_config(folder: Path, name: str, text: str) -> str:
     return f"--config-dir={folder}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "text", "choice"),
     [
@@ -142,6 +145,7 @@ def test_settings_in_the_file_that_names_the_cache_take_precedence(tmp_path: Pat
     assert compose_config([*overrides, other]).model.vocab_size == 500  # the file names a different cache
 
 
+@pytest.mark.slow
 def test_cache_dir_that_interpolates_settings_provides_no_defaults(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -33,12 +33,14 @@ def test_arguments_are_swept() -> None:
     assert [job.config.optim.init_args for job in jobs] == [{"betas": [0.9, 0.95]}, {"betas": [0.9, 0.99]}]
 
 
+@pytest.mark.slow
 def test_both_spellings_give_the_identity_of_earlier_releases() -> None:
     hydra_style = compose_config(["optim._target_=anywhere.Lion", "optim.lr=0.001", "+optim.betas=[0.9,0.95]"])
     assert hydra_style == compose_config([*LION, BETAS])
     assert recipe_identity(hydra_style).startswith("d8d64a32c19d")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text",
     [
@@ -58,6 +60,7 @@ def test_overrides_in_either_spelling_win_over_a_file(tmp_path: Path, text: str,
     assert (optim.class_path, optim.init_args) == ("a.New", {"betas": 3, "inner": {"x": 5, "y": 2}})
 
 
+@pytest.mark.slow
 def test_a_custom_model_keeps_the_sizes_and_preset_of_an_experiment() -> None:
     demo, config = compose_config(["experiment=demo"]), compose_config(["experiment=demo", *MODEL])
     assert (config.optim, config.data, config.training) == (demo.optim, demo.data, demo.training)
@@ -74,6 +77,7 @@ def test_a_selected_model_file_keeps_them_too(tmp_path: Path, choice: str) -> No
     assert config == compose_config(["experiment=demo", *MODEL])
 
 
+@pytest.mark.slow
 def test_a_target_replaces_the_settings_of_a_users_experiment(tmp_path: Path, capsys) -> None:
     (tmp_path / "experiment").mkdir()
     (tmp_path / "experiment/mine.yaml").write_text("lr_schedule: {warmup_steps: 7, warmup_fraction: null}")
@@ -84,6 +88,7 @@ def test_a_target_replaces_the_settings_of_a_users_experiment(tmp_path: Path, ca
     assert compose_config([*overrides, "lr_schedule=custom", "~lr_schedule.warmup_steps"]).lr_schedule.init_args == {}
 
 
+@pytest.mark.slow
 def test_a_plain_hydra_file_selects_a_model(tmp_path: Path) -> None:
     (tmp_path / "model").mkdir()
     (tmp_path / "model/table.yaml").write_text("_target_: torch.nn.Embedding\nnum_embeddings: 5\nembedding_dim: 3")
@@ -112,11 +117,13 @@ def test_selecting_the_custom_optimizer_is_optional() -> None:
     assert compose_config(["optim=custom", "optim._target_=a.B"]) == compose_config(["optim._target_=a.B"])
 
 
+@pytest.mark.slow
 def test_a_data_target_does_not_use_the_default_cache() -> None:
     config = compose_config(["data._target_=my.Texts", "data.column=text"])
     assert config == compose_config(["data=custom", "data.class_path=my.Texts", "data.init_args.column=text"])
 
 
+@pytest.mark.slow
 def test_only_callbacks_that_affect_training_are_part_of_the_recipe() -> None:
     callback = ["+callbacks.a._target_=my.A", "+callbacks.a.every=2"]
     assert recipe_identity(compose_config(callback)) == recipe_identity(compose_config([]))
@@ -168,6 +175,7 @@ def test_errors_are_reported_before_the_class_is_imported(overrides: list[str], 
     assert message in str(caught.value)
 
 
+@pytest.mark.slow
 def test_null_target_selects_the_built_in_class() -> None:
     built_in, custom = (job.config for job in plan_sweep(["optim._target_=null,anywhere.Lion"]))
     assert recipe_identity(built_in) == recipe_identity(compose_config([]))

@@ -11,6 +11,8 @@ from llama_c4.launch.api_arguments import to_run_config
 from tests.config.composition.input_files import write_tokenizer
 from tests.config.composition.plain_hydra import compose_plain
 
+pytestmark = pytest.mark.slow
+
 TOY = (
     "model=tiny data=markov model.num_layers=1 model.context_length=16 model.vocab_size=64 data.train_tokens=4096 "
     "data.validation_tokens=256 training.batch_tokens=64 training.micro_batch_size=4 training.total_updates=4 "
@@ -18,7 +20,6 @@ TOY = (
 )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "overrides",
     [
@@ -62,7 +63,6 @@ def test_a_replaced_default_is_reported(capsys):
     assert "warmup_steps=7 replaces lr_schedule.warmup_fraction=0.05" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_a_token_cache_provides_its_defaults(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     llama_c4.prepare(compose_plain(TOY))
@@ -71,7 +71,6 @@ def test_a_token_cache_provides_its_defaults(tmp_path, monkeypatch):
     assert config == llama_c4.compose(*overrides.split()) and config.data.name == "markov"
 
 
-@pytest.mark.slow
 def test_a_tokenizer_replaces_only_defaults_and_reports_them(tmp_path, caplog):
     write_tokenizer(tmp_path / "mine", config={"eos_token_id": 320})
     command = f"data.tokenizer={tmp_path}/mine/"

@@ -38,6 +38,7 @@ def sizes(config: RunConfig) -> tuple[int | None, int, int]:
     return config.data.fixed_tokens, config.training.batch_tokens, plan.num_updates
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", group_choices()["control"])
 def test_control_is_derived_from_the_overridden_full_batch_run(name: str) -> None:
     config = compose_config([*RUN, f"control={name}"])
@@ -62,6 +63,7 @@ def test_control_scales_logging_and_drops_token_losses_on_fresh_data() -> None:
     assert (fresh.logging.log_every, fresh.dynamics.token_losses) == (1, None)
 
 
+@pytest.mark.slow
 def test_batch_size_override_applies_to_the_control() -> None:
     ladder = plan_sweep([*RUN, "control=compute_matched", "training.batch_tokens=2048,4096,16384"])
     assert [sizes(job.config) for job in ladder] == [(FULL, b, UPDATES * FULL // b) for b in (2048, 4096, 16384)]
@@ -96,6 +98,7 @@ def test_invalid_control_file_names_the_file_and_each_key() -> None:
     assert "budget=VALUE" in missing and "bugdet: unknown" in unknown
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("overrides", "measured", "policy"),
     [
@@ -113,6 +116,7 @@ def test_controls_of_the_archived_run_record_only_metrics_unless_asked(overrides
     assert (list_measured_dynamics(config.dynamics), config.training.checkpoint_policy) == (measured, policy)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overrides", [["control=none"], ["control=step_matched", "dynamics=archive"]])
 def test_the_archive_remains_for_the_run_itself_and_on_request(overrides) -> None:
     assert compose_config(["experiment=speedrun_full_batch", *overrides]).dynamics.gradients == 1

@@ -30,6 +30,7 @@ def write_config(folder, name, text):
     return f"--config-dir={folder}"
 
 
+@pytest.mark.slow
 def test_compose_preserves_the_callers_hydra(tmp_path):
     write_config(tmp_path, "app", "answer: 42")
     write_config(tmp_path, "experiment/broken", "optim: [")
@@ -57,6 +58,7 @@ def test_a_file_in_a_subfolder_extends_a_choice_of_its_group(tmp_path):
     assert llama_c4.compose(folder, "lr_schedule=paper/a") == llama_c4.compose("lr_schedule.warmup_fraction=0.1")
 
 
+@pytest.mark.slow
 def test_integers_may_be_written_in_scientific_notation(tmp_path):
     folder = write_config(tmp_path, "experiment/lab", "training: {total_tokens: 1e9}")
     expected = repr(llama_c4.compose("training.total_tokens=1000000000").training)
@@ -66,6 +68,7 @@ def test_integers_may_be_written_in_scientific_notation(tmp_path):
         llama_c4.compose("training.total_tokens=1.25e1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "overrides",
     [["model=50m", "topology=packed4_awc"], ["experiment=full_batch", "control=fresh", "training.total_updates=10"]],
@@ -125,6 +128,7 @@ def test_custom_groups_and_variables_feed_settings(tmp_path):
         llama_c4.compose(*overrides, "+cluster=lab", "cluster.scrach=x")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("override", ["+seed=1", "+lr=0.1", "+trainig.total_tokens=1", "note=x", "+cluster=headless"])
 def test_extra_keys_that_look_like_settings_are_rejected(override, tmp_path):
     folder = write_config(tmp_path, "cluster/headless", "optim: {lr: 0.1}")
@@ -132,6 +136,7 @@ def test_extra_keys_that_look_like_settings_are_rejected(override, tmp_path):
         llama_c4.compose(folder, override)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "override",
     ["experiment=lab", "+hydra.sweeper.params.optim.lr=1,2,3", "hydra.sweeper.params={optim.lr:'1,2,3'}"],
@@ -153,6 +158,7 @@ def test_a_file_selects_hydras_logging(tmp_path):
     assert compose_hydra([folder, "experiment=lab"]).hydra.job_logging.root.handlers == ["console"]
 
 
+@pytest.mark.slow
 def test_overrides_of_the_run_folder_beat_a_file_but_not_each_other(tmp_path):
     overrides = [write_config(tmp_path, "experiment/lab", "hydra.run.dir: logs/a"), "experiment=lab"]
     assert run_folder(llama_c4.compose(*overrides, "run.name=b")) == Path("logs/b")
@@ -160,6 +166,7 @@ def test_overrides_of_the_run_folder_beat_a_file_but_not_each_other(tmp_path):
         llama_c4.compose("hydra.run.dir=a", "run.name=b")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("version", "parent"), [("0.1.0 (a5199e5a6c7c)", "outputs"), (llama_c4.__version__, "logs")])
 def test_runs_started_while_hydras_directories_were_ignored_stay_in_place(version, parent, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -177,6 +184,7 @@ def test_a_seed_that_only_names_folders_is_rejected():
         plan_sweep(["+seed=1,2", "hydra.sweep.subdir=seed${seed}"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("directory", ["logs/${now:%S%f}/${optim.lr}", "logs/${vars.time}"])
 def test_the_printed_override_resumes_a_timestamped_sweep(directory, monkeypatch, capsys):
     folders = []
@@ -194,6 +202,7 @@ def test_the_printed_override_resumes_a_timestamped_sweep(directory, monkeypatch
     assert folders[0] == folders[1] != folders[2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("resources", "parent"), [({}, "outputs"), ({"gres": None}, "logs")])
 def test_sweeps_queued_while_hydras_directories_were_ignored_stay_in_place(resources, parent, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

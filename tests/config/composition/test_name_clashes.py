@@ -33,6 +33,7 @@ def compose(*overrides):
     return compose_config(["--config-dir=conf", *overrides])
 
 
+@pytest.mark.slow
 def test_the_users_file_gives_the_run_that_it_would_under_another_name(caplog):
     path = write("topology/custom", TOPOLOGY)
     write("topology/ring", TOPOLOGY)
@@ -47,6 +48,7 @@ def test_the_users_file_gives_the_run_that_it_would_under_another_name(caplog):
     assert str(path) in message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "defaults", "override"),
     [
@@ -62,6 +64,7 @@ def test_the_users_other_files_select_it(name, defaults, override):
     assert (optim.name, optim.lr) == ("sgd", 0.25)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "override"),
     [("optim/muon_modern", "recipe=modern"), ("optim/custom", "optim=soap"), ("optim/_matrix", "optim=muon")],
@@ -72,24 +75,28 @@ def test_built_in_files_still_include_each_other(name, override, caplog):
     assert f"not using {path}" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_file_that_lists_its_own_name_extends_the_built_in_file(caplog):
     write("optim/muon_modern", "defaults: [muon_modern, _self_]\nlr: 0.25\n")
     assert compose("optim=muon_modern").optim == compose_config(["optim=muon_modern", "optim.lr=0.25"]).optim
     assert len(caplog.messages) == 1
 
 
+@pytest.mark.slow
 def test_the_users_model_does_not_get_the_preset_of_the_built_in_model():
     text = (ROOT / "conf/model/20m.yaml").read_text()
     write("model/custom", text)
     assert compose("model=custom").optim == compose_config(["model=20m"]).optim
 
 
+@pytest.mark.slow
 def test_an_unchanged_copy_counts_as_the_built_in_file(caplog):
     write("optim/muon_modern", (ROOT / "conf/optim/muon_modern.yaml").read_text())
     assert compose("optim=muon_modern") == compose_config(["optim=muon_modern"])
     assert caplog.messages == []
 
 
+@pytest.mark.slow
 def test_a_file_that_is_added_later_is_noticed():
     Path("conf").mkdir()
     assert compose("optim=muon_modern").optim.name == "muon"
@@ -103,6 +110,7 @@ def test_an_error_names_the_users_file_as_it_is_spelled():
         compose("optim=soap")
 
 
+@pytest.mark.slow
 def test_a_sweep_and_info_select_the_users_file(capsys):
     write("optim/soap", OPTIMIZER)
     jobs = plan_sweep(["--config-dir=conf", "optim=adamw,soap"])

@@ -13,6 +13,8 @@ from llama_c4.launch.api_arguments import to_run_config
 from llama_c4.run.compose import compose_config
 from tests.config.composition.input_files import MARKOV, write_manifest
 
+pytestmark = pytest.mark.slow
+
 FILES = {
     "experiment/cache": "data: {cache_dir: cache}\nmodel: {vocab_size: 320}",
     "experiment/size": "model: {vocab_size: 320}",
@@ -69,7 +71,6 @@ def test_values_that_a_source_may_replace(project, overrides, kept, inherited):
     assert kept <= keys and inherited.isdisjoint(keys)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("has_hydra_node", "vocab_size"), [(True, 32000), (False, 70)])
 def test_a_dict_config_keeps_a_default_only_if_hydra_recorded_it(project, monkeypatch, has_hydra_node, vocab_size):
     monkeypatch.chdir(project)

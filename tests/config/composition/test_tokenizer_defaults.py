@@ -96,6 +96,7 @@ def test_settings_that_already_fit_the_tokenizer_are_kept() -> None:
     assert derive("data.tokenizer=mine/", f"model.vocab_size={SIZE}")[1] == "</s>"
 
 
+@pytest.mark.slow
 def test_settings_in_a_file_apply_only_to_the_tokenizer_of_that_file() -> None:
     write_tokenizer(Path("a"))
     write_tokenizer(Path("b"), config={"eos_token_id": 320})

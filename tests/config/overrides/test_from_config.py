@@ -42,6 +42,7 @@ def test_overrides_round_trip_to_the_same_config(command: list[str]) -> None:
     assert dataclasses.replace(again, run=config.run) == config
 
 
+@pytest.mark.slow
 def test_model_size_defaults_are_omitted() -> None:
     assert to_overrides(compose_config(["model=50m"])) == [
         *("model=50m", "optim=adamw", "lr_schedule=cosine", "data=c4", "loader=v2", "trainer=stochastic"),
@@ -49,6 +50,7 @@ def test_model_size_defaults_are_omitted() -> None:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "topology", ["packed4_awc", "packed4_atc", "packed8_awc", "adaptive_consensus", "identity", "diloco"]
 )

@@ -36,6 +36,7 @@ def test_hydra_parses_quoted_sweep_and_list_items_unchanged(words: list[str]) ->
     assert PARSER.parse_override(f"a={quote_text('[' + ', '.join(words) + ']')}").value() == words
 
 
+@pytest.mark.slow
 @given(st.lists(BARE, min_size=1, max_size=3))
 def test_quoting_is_idempotent(words: list[str]) -> None:
     once = quote_text(",".join(words))

@@ -40,6 +40,7 @@ def test_explicit_null_alternative_is_still_accepted() -> None:
     assert compose_config(["training.tokens_per_parameter=null", "training.total_tokens=8192"]) == short
 
 
+@pytest.mark.slow
 def test_a_tokenizer_without_revisions_displaces_the_one_of_the_preset(tmp_path: Path) -> None:
     assert compose_config(["data.tokenizer=my.json"]) == compose_config(
         ["data.tokenizer=my.json", "data.tokenizer_revision=null"]
@@ -72,6 +73,7 @@ def test_generated_overrides_omit_displaced_keys() -> None:
     assert overrides[-2:] == ["lr_schedule.warmup_fraction=0.5", "training.total_tokens=8192"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "overrides", "expected"),
     [
@@ -90,6 +92,7 @@ def test_file_displaces_the_alternative_of_the_file_it_extends(
     assert given(config, "the budget") == expected
 
 
+@pytest.mark.slow
 def test_two_alternatives_in_one_file_are_rejected(tmp_path: Path) -> None:
     (tmp_path / "experiment").mkdir()
     (tmp_path / "experiment" / "mine.yaml").write_text("training: {total_updates: 5, total_tokens: 5120}\n")

@@ -103,6 +103,7 @@ def test_batches_are_contiguous_int64(stream: ShuffledStream) -> None:
     assert batch.targets.is_contiguous()
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(st.lists(st.integers(1, SEQUENCES), min_size=1), st.booleans(), st.integers(0, 3))
 def test_order_is_independent_of_prefetch_and_batch_size(
@@ -143,6 +144,7 @@ def test_resume_from_any_cursor_continues_the_stream(cache: TokenCache, prefetch
         resumed.close()
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(st.lists(st.integers(0, SEQUENCES - 1), max_size=12), st.booleans())
 def test_random_access_matches_sequential_access(cache: TokenCache, positions: list[int], prefetch: bool) -> None:

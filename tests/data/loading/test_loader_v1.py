@@ -64,6 +64,7 @@ def test_order_matches_the_definition(cache: TokenCache, prefetch: bool) -> None
     assert reader_threads() == []
 
 
+@pytest.mark.slow
 def test_resume_from_any_cursor_continues_the_stream(cache: TokenCache) -> None:
     whole = read_sequence_indices(open_stream(cache), 0, SEQUENCES)
     for cursor in range(SEQUENCES):

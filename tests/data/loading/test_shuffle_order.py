@@ -68,6 +68,7 @@ sizes = st.fixed_dictionaries(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(sizes, st.integers(0, 2**32))
 def test_v2_stream_is_the_seeded_permutation_of_each_group_in_file_order(sizes: dict[str, int], seed: int) -> None:
@@ -79,6 +80,7 @@ def test_v2_stream_is_the_seeded_permutation_of_each_group_in_file_order(sizes: 
     assert stream(order) == expected
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(sizes)
 def test_v2_uses_every_full_sequence_of_an_exhausted_source(sizes: dict[str, int]) -> None:
@@ -88,6 +90,7 @@ def test_v2_uses_every_full_sequence_of_an_exhausted_source(sizes: dict[str, int
     assert stream(order)[: unfinished.capacity] == stream(unfinished)
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(sizes, st.integers(0, 200))
 def test_v2_extending_the_cache_keeps_the_stream_prefix(sizes: dict[str, int], more: int) -> None:

@@ -34,6 +34,7 @@ def read_tokens(cache: TokenCache, split: str = "train") -> np.ndarray:
     return whole.read(0, whole.num_tokens)
 
 
+@pytest.mark.slow
 def test_training_split_is_packed_and_validation_stays_a_stream(data: C4FilesConfig) -> None:
     packed, stream = run(data, **PACKED), run(data, cache_dir=f"{data.cache_dir}-stream")
     assert packed.eos_id is not None

@@ -80,11 +80,13 @@ def test_process_count_follows_the_cgroup_cpu_limit(
     assert process_counts == [3]
 
 
+@pytest.mark.slow
 def test_zero_shuffle_buffer_keeps_file_order(data: C4FilesConfig) -> None:
     cache = run(data, shuffle_documents=0)
     assert documents_of(read_tokens(cache), cache.eos_id or 0) == [ids(text(seed)) for seed in range(60)]
 
 
+@pytest.mark.slow
 def test_the_manifest_counts_documents_tokens_and_bytes(data: C4FilesConfig) -> None:
     cache = run(data)
     assert (cache.train.num_documents, cache.validation.num_documents) == (60, 5)
@@ -122,6 +124,7 @@ def test_the_bytes_do_not_depend_on_the_number_of_processes(
     assert shard_bytes(caches[0]) == shard_bytes(caches[1])
 
 
+@pytest.mark.slow
 def test_identity_depends_on_content_and_settings_but_not_location(tmp_path: Path) -> None:
     data = write_corpus(tmp_path / "a")
     same, more = write_corpus(tmp_path / "b"), write_corpus(tmp_path / "c", documents=61)

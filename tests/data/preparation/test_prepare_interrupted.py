@@ -146,6 +146,7 @@ def test_preparation_resumes_after_a_corrupt_archive_is_repaired(
     assert shard_bytes(run(data)) == expected
 
 
+@pytest.mark.slow
 def test_preparation_resumes_after_a_hub_outage(data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch) -> None:
     shared = {key: value for key, value in vars(data).items() if key not in ("name", "files", "validation_files")}
     pinned = C4Config(name="c4", dataset="allenai/c4", dataset_config="en", revision="0" * 40, **shared)

@@ -41,6 +41,7 @@ def sizes(cache: TokenCache) -> dict[str, tuple[int, int | None]]:
     return {split.name: (split.num_documents, split.text_bytes) for split in (cache.train, cache.validation)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LAYOUTS)
 def test_preset_corpus_gets_a_held_out_split(tmp_path: Path, name: str) -> None:
     LAYOUTS[name](tmp_path / "copy")
@@ -53,6 +54,7 @@ def test_preset_corpus_gets_a_held_out_split(tmp_path: Path, name: str) -> None:
     check_cache(cache, data, vocab_size=VOCABULARY)
 
 
+@pytest.mark.slow
 def test_any_dataset_is_prepared_given_its_text_field(tmp_path: Path) -> None:
     write(tmp_path / "copy" / "train.parquet", range(100), {"title": "x"}, text_field="body")
     with pytest.raises(DataError, match=r"no validation split.* data.holdout_every=100"):
@@ -63,6 +65,7 @@ def test_any_dataset_is_prepared_given_its_text_field(tmp_path: Path) -> None:
     assert (cache.train.num_documents, cache.validation.num_documents) == (90, 10)
 
 
+@pytest.mark.slow
 def test_latest_commit_is_recorded_and_pinned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The dataset name is not a folder, so it is looked up on the Hub, which is replaced by a local copy."""
     import datasets

@@ -85,6 +85,7 @@ CARD = """configs:
 """
 
 
+@pytest.mark.slow
 @both_sources
 @pytest.mark.parametrize(
     ("card", "names"),
@@ -110,6 +111,7 @@ def test_repository_matches_load_dataset(source: tuple[str, ...], card: str, nam
     assert prepare(*source).identity == cache.identity
 
 
+@pytest.mark.slow
 @both_sources
 def test_saved_dataset_dict_keeps_its_splits(source: tuple[str, ...]) -> None:
     splits = {name: datasets.Dataset.from_dict({"text": texts(name)}) for name in ("test", "val", "train", "extra")}
@@ -121,6 +123,7 @@ def test_saved_dataset_dict_keeps_its_splits(source: tuple[str, ...]) -> None:
         assert decode(cache) == [texts("train"), texts("test")]
 
 
+@pytest.mark.slow
 @both_sources
 def test_saved_dataset_is_read_without_its_metadata(source: tuple[str, ...]) -> None:
     datasets.Dataset.from_dict({"text": texts("a"), "id": range(20)}).save_to_disk("in")
@@ -137,6 +140,7 @@ def test_arrow_file_format_is_read() -> None:
     assert decode(prepare(*FILES)) == [texts("a")[1:], texts("a")[:1]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "source",
     [
@@ -149,6 +153,7 @@ def test_globs_do_not_train_on_held_out_files(source: tuple[str, ...]) -> None:
     assert decode(prepare(*source)) == [texts("train.jsonl"), texts("dev.jsonl")]
 
 
+@pytest.mark.slow
 def test_files_that_datasets_ignores_are_reported(capsys: Capture) -> None:
     write_rows("boats.jsonl", "train_journeys.jsonl")
     assert prepare(*HUB, "data.holdout_every=10").train.num_documents == 18
@@ -156,6 +161,7 @@ def test_files_that_datasets_ignores_are_reported(capsys: Capture) -> None:
     assert prepare(*FILES).train.num_documents == 38
 
 
+@pytest.mark.slow
 def test_edited_local_dataset_is_rejected() -> None:
     write_rows("train.jsonl", "val.jsonl")
     cache = prepare(*HUB)
@@ -168,6 +174,7 @@ def test_edited_local_dataset_is_rejected() -> None:
     assert "train.jsonl" in find_source_changes(cache, compose_config([*BASE, *HUB]).data)[0]
 
 
+@pytest.mark.slow
 def test_legacy_cache_of_a_newer_dataset_warns(capsys: Capture) -> None:
     write_rows("train.jsonl", "val.jsonl")
     (prepare(*HUB).path / PROVENANCE_FILE).unlink()
@@ -185,6 +192,7 @@ def test_split_names_can_be_disabled() -> None:
         check_cache(cache, compose_config([*BASE, *FILES]).data, vocab_size=260)
 
 
+@pytest.mark.slow
 def test_legacy_cache_keeps_its_split_and_warns(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
     write_rows("train.jsonl", "dev.jsonl")
     with monkeypatch.context() as patch:
@@ -237,6 +245,7 @@ def test_overlap_matches_a_set_comparison(monkeypatch: pytest.MonkeyPatch) -> No
         assert overlap == overlap_module.Overlap(len(train), len(validation), len(shared), share)
 
 
+@pytest.mark.slow
 def test_single_text_is_split_by_lines_or_at_its_tail(capsys: Capture) -> None:
     lines = ["漢" * number for number in range(1, 21)]
     Path("in/input.txt").write_text("\n".join(lines), "utf-8")
@@ -253,6 +262,7 @@ def test_single_text_is_split_by_lines_or_at_its_tail(capsys: Capture) -> None:
         prepare(*FILES, "data.holdout_fraction=0.1", "data.cache_dir=other")
 
 
+@pytest.mark.slow
 def test_nanogpt_folder_is_read_as_a_stream() -> None:
     tokens = np.random.default_rng(0).integers(60, size=1000, dtype=np.uint16)
     tokens[:900].tofile("in/train.bin")
@@ -302,6 +312,7 @@ def test_llmc_shards_have_any_prefix(location: str, capsys: Capture) -> None:
     assert "102 of 136 tokens read (75.0%); data.longest_document=null" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_packed_cache_is_not_extended_with_another_tokenizer(monkeypatch: pytest.MonkeyPatch) -> None:
     write_rows("a.jsonl", rows=["first", "zzz yyy xxx " * 3, *texts("a", 50)])
     prepare(*FILES, "data.longest_document=8", "data.train_tokens=50")
@@ -310,6 +321,7 @@ def test_packed_cache_is_not_extended_with_another_tokenizer(monkeypatch: pytest
         prepare(*FILES, "data.longest_document=8")
 
 
+@pytest.mark.slow
 @both_sources
 def test_hub_cache_snapshot_of_symbolic_links_is_read(source: tuple[str, ...]) -> None:
     Path("in/README.md").write_text(f"---\n{CARD}---\n")
@@ -322,6 +334,7 @@ def test_hub_cache_snapshot_of_symbolic_links_is_read(source: tuple[str, ...]) -
     assert read_provenance(cache.path)["skipped_files"].keys() == {"README.md", "c.jsonl"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "names", "resumes"), [(FILES, "ab", True), (HUB, "ab", True), (FILES, ("train", "val"), False)]
 )

@@ -15,6 +15,7 @@ from llama_c4.data.sources.sample import SampleSource, pack_paragraphs
 from llama_c4.run.compose import compose_config
 
 
+@pytest.mark.slow
 @given(text=st.text(alphabet="aé漢. ?\n", max_size=200), limit=st.integers(4, 40))
 def test_packing_keeps_every_word_and_no_document_is_too_long(text: str, limit: int) -> None:
     documents = list(pack_paragraphs(text, limit))
@@ -67,6 +68,7 @@ def test_the_settings_identify_the_texts() -> None:
     assert other["text_sha256"] != settings["text_sha256"]
 
 
+@pytest.mark.slow
 def test_reading_the_package_does_not_import_it() -> None:
     code = (
         "import sys; from llama_c4.data.sources.sample import _find_speech_files; _find_speech_files();"

@@ -26,6 +26,7 @@ def test_an_additional_training_file_does_not_displace_the_corpus():
     assert select_by_name(names, explicit=False).train == ["corpus.txt", "extra_train.txt"]
 
 
+@pytest.mark.slow
 def test_prepare_warns_about_an_ambiguous_name_and_an_unused_separator(tmp_path, capsys):
     (tmp_path / "wiki").mkdir()
     for name in ("Val_Kilmer", *range(30)):

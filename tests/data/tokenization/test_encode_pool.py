@@ -58,6 +58,7 @@ def test_in_flight_batches_are_bounded_and_early_stop_leaves_no_worker() -> None
     assert children() == []
 
 
+@pytest.mark.slow
 def test_worker_crash_reaches_the_caller_and_stops_the_pool() -> None:
     invalid = Document(b"\xff", ReadSnapshot())  # not UTF-8: no source gives such a text
     with (
@@ -68,6 +69,7 @@ def test_worker_crash_reaches_the_caller_and_stops_the_pool() -> None:
     assert children() == []
 
 
+@pytest.mark.slow
 @needs_linux
 def test_a_killed_process_is_a_clear_error() -> None:
     with (

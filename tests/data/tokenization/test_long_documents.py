@@ -45,6 +45,7 @@ def test_sample_limits_apply_inside_long_documents_only(monkeypatch: pytest.Monk
     assert list(map(len, sample("".join(random.Random(0).choices("ACGT", k=200_000))))) == [1024] * 4
 
 
+@pytest.mark.slow
 def test_text_without_whitespace_is_encoded_losslessly_with_a_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -63,6 +64,7 @@ def test_text_without_whitespace_is_encoded_losslessly_with_a_warning(
     assert "00002-of-01024.json.gz: document 63" in warning
 
 
+@pytest.mark.slow
 def test_batches_encoded_in_the_main_process_keep_their_order(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(encode_pool, "MAX_WORKER_BYTES", 100)
     texts = ["a", text(1), "b", text(2), "c"]
@@ -71,6 +73,7 @@ def test_batches_encoded_in_the_main_process_keep_their_order(monkeypatch: pytes
         assert [tokenizer().decode(batch.tokens) for batch in batches] == texts
 
 
+@pytest.mark.slow
 def test_chunked_json_strings_match_the_standard_parser(monkeypatch: pytest.MonkeyPatch) -> None:
     def parse(line: bytes, threshold: int) -> bytes | None:
         monkeypatch.setattr(long_json, "LONG_STRING_BYTES", threshold)
@@ -89,6 +92,7 @@ def test_chunked_json_strings_match_the_standard_parser(monkeypatch: pytest.Monk
         assert parse(corrupt, 20) == parse(corrupt, 10**9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["long.txt", "long.jsonl"])
 def test_reading_never_decodes_a_whole_document(tmp_path: Path, name: str) -> None:
     content, path = "😀" + ("word " * 40 + "\n") * 40_000 + "end", tmp_path / name

@@ -53,6 +53,7 @@ def test_cache_uses_and_records_non_special_added_tokens(data: C4FilesConfig) ->
     assert load_cached_tokenizer(cache.path, cache.manifest["tokenizer"]).is_whole
 
 
+@pytest.mark.slow
 def test_legacy_cache_is_extended_without_added_tokens(data: C4FilesConfig, capsys: pytest.CaptureFixture[str]) -> None:
     whole = prepare_without_added_tokens(data, cache_dir=f"{data.cache_dir}-whole")
     old = prepare_without_added_tokens(data, train_tokens=1100)
@@ -81,6 +82,7 @@ def test_tokenizer_with_a_bom_is_stored_as_plain_utf8(data: C4FilesConfig, form:
     check_cache(cache, data, vocab_size=V)
 
 
+@pytest.mark.slow
 def test_legacy_cache_with_a_bom_stays_valid(data: C4FilesConfig) -> None:
     Path(data.tokenizer).write_bytes(WITH_BOM["UTF-8 with a mark"])
     with pytest.MonkeyPatch.context() as patch:
@@ -103,6 +105,7 @@ def size(content: bytes) -> int:
     return len(json.loads(content)["model"]["vocab"])
 
 
+@pytest.mark.slow
 def test_unknown_token_fraction_is_reported(tmp_path: Path) -> None:
     data = cyrillic(tmp_path, documents=20)
     cache = run(data, size(bert()))
@@ -112,6 +115,7 @@ def test_unknown_token_fraction_is_reported(tmp_path: Path) -> None:
     assert describe_cache(run(write_corpus(tmp_path / "other"), 320)).endswith(" validation tokens")
 
 
+@pytest.mark.slow
 def test_too_many_unknown_tokens_are_rejected_early(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data = cyrillic(tmp_path, documents=3000)
     message = rf"{data.tokenizer}: \d\d% of the first ([\d,]+) tokens are unknown.* data.tokenizer=train"
@@ -124,6 +128,7 @@ def test_too_many_unknown_tokens_are_rejected_early(tmp_path: Path, monkeypatch:
     assert 5000 <= tokens_checked[1] < tokens_checked[0]
 
 
+@pytest.mark.slow
 def test_lossy_tokenizer_warns(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     data = write_corpus(tmp_path)
     Path(data.tokenizer).write_bytes(byte_level_with_a_gap())

@@ -47,6 +47,7 @@ def encode_ids(tokenizer: Tokenizer, texts: list[str]) -> list[list[int]]:
 TOKENIZERS = {name: Tokenizer(form(), eos_token=EOS, name=name) for name, form in FORMS.items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 @settings(max_examples=100, deadline=None)
 @given(parts=st.lists(st.sampled_from([*SPACES, *LETTERS, *SIGNS]) | st.text(max_size=3), max_size=14))

@@ -51,6 +51,7 @@ def test_any_text_matches_the_library(form: str, pieces: list[str]) -> None:
     assert words.encode([mixed, mixed + " a"]) == library([mixed, mixed + " a"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("frame", ["a{0}b", "a{0} b", "{0}{0} ", "a \n{0}\n b"])
 def test_every_character_matches_the_library_in_any_position(form: str, frame: str) -> None:

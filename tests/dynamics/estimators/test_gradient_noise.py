@@ -28,6 +28,7 @@ def simulate_updates(
     return results
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("micro_batches", "targets", "plug_in", "count"),
     [(8, 64, 465, 2000), (32, 64, 1457, 1000), (8, 1024, 3111, 1000), (64, 1024, 4648, 400), (4096, 1024, 4995, 20)],
@@ -45,6 +46,7 @@ def test_ratio_of_means_is_unbiased_where_plug_in_estimate_saturates(
     assert plain == pytest.approx(plug_in, rel=0.03)
 
 
+@pytest.mark.slow
 def test_mean_of_ratios_is_biased_for_small_batches() -> None:
     ratios = [scale.trace / scale.squared_gradient for scale, _ in simulate_updates(8, 64, count=2000)]
     assert abs(np.mean(ratios) - TRUE_SCALE) > 0.1 * TRUE_SCALE
@@ -64,6 +66,7 @@ def test_standard_errors_match_repeated_trials() -> None:
     assert observed == pytest.approx(np.mean([a.error for a in averages]), rel=0.6)
 
 
+@pytest.mark.slow
 def test_ragged_micro_batches_match_explicit_loops() -> None:
     """With g_i the mean over w_i targets, `trace` estimates the per-target covariance trace for any w_i."""
     rng, counts = np.random.default_rng(0), np.array([1, 2, 5, 9, 3])

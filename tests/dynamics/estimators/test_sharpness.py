@@ -100,6 +100,7 @@ def test_adamw_with_a_fixed_preconditioner_diverges_just_above_one(factor: float
     assert (float(x[0].detach().abs()) < 1) == settles
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["sgd", "heavy_ball", "nesterov"])
 def test_descent_diverges_just_above_one(form: str) -> None:
     matrix = torch.tensor([[3.0, 1.0], [1.0, 2.0]], dtype=torch.float64)

@@ -96,6 +96,7 @@ def test_measurement_has_no_side_effects_or_leaks(everything: DynamicsConfig, tm
     assert sizes[0] == sizes[1]
 
 
+@pytest.mark.slow
 def test_event_triggers_extra_statistics(tmp_path: Path) -> None:
     overrides = ["dynamics.norms=3", "dynamics.on_event=[line]", "dynamics.loss_spike=1"]
     engine, recorder = measured_engine(compose_config(overrides).dynamics, tmp_path)

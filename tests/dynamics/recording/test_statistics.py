@@ -71,6 +71,7 @@ def test_curvature_matches_dense_hessian(products: type[Hessian], error: float) 
     assert result["curv/update_error"] > 0
 
 
+@pytest.mark.slow
 def test_layer_interaction_matches_dense_hessian() -> None:
     context, hessian = build_context(), dense_hessian()
     result, u = measure_blocks(context).scalars, context.weight_delta
@@ -178,6 +179,7 @@ def test_probe_set_noise_matches_explicit_loops() -> None:
     assert result.arrays["micro/targets"].tolist() == [w for w, _ in terms]
 
 
+@pytest.mark.slow
 def test_every_error_key_extends_a_value_key() -> None:
     result = (
         measure_blocks(context := build_context()).scalars

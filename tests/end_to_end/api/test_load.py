@@ -20,6 +20,8 @@ from llama_c4.run.loading.inference import LoadedRun, load
 from llama_c4.storage.checkpoint.weights import load_weights
 from tests.micro_run import micro_overrides, remove_tokenizer, text_overrides
 
+pytestmark = pytest.mark.slow
+
 EPOCHS = ["training.total_tokens=512", "training.epoch_tokens=512"]
 PACKED = [
     "topology=packed4_awc",
@@ -88,7 +90,6 @@ def test_generate_command_matches_the_python_api(run: LoadedRun, capfd: pytest.C
     assert capfd.readouterr().out == "\n"
 
 
-@pytest.mark.slow
 def test_report_shows_the_final_text_samples(run: LoadedRun, tmp_path: Path) -> None:
     stored = json.loads(Path("outputs/micro/samples.json").read_text())
     validation = TokenCache.open("cache").validation
@@ -194,7 +195,6 @@ def test_invalid_arguments_give_a_one_line_error(
     assert fragment in output.err and output.err.count("\n") == 1 and not output.out
 
 
-@pytest.mark.slow
 def test_model_trained_on_synthetic_data_cannot_generate(
     micro_cache: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

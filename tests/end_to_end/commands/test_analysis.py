@@ -32,6 +32,8 @@ from tests.end_to_end.packed.runs import GOSSIP, packed_overrides
 from tests.end_to_end.runs import records
 from tests.micro_run import micro_overrides
 
+pytestmark = pytest.mark.slow
+
 SMALL = ["model.hidden_size=4", "model.num_heads=1", "model.intermediate_size=4", "runtime.precision=float64"]
 ALIGNMENT = "analysis.measures=[alignment]"
 SPLIT = [ALIGNMENT, "analysis.directions_at_once=3", "analysis.random_samples=5", "analysis.batch_size=4"]
@@ -101,7 +103,6 @@ def run_dir(overrides: list[str]) -> Path:
     return Path(config.run.output_dir) / "micro"
 
 
-@pytest.mark.slow
 def test_quadratic_forms_match_plain_autograd(overrides: list[str], run_dir: Path) -> None:
     assert main(["analyse", str(run_dir), *SPLIT]) == 0
     record, reference = read_latest_result(run_dir), Reference(overrides, run_dir)
@@ -115,7 +116,6 @@ def test_quadratic_forms_match_plain_autograd(overrides: list[str], run_dir: Pat
     assert "consensus/form" not in record and record["num_targets"] == reference.targets.numel()
 
 
-@pytest.mark.slow
 def test_packed_run_uses_the_mean_weights_and_per_worker_batches(micro_cache: Path, tmp_path: Path) -> None:
     overrides = [*packed_overrides(micro_cache, tmp_path, GOSSIP), *SMALL]
     assert run_training(compose_config(overrides)) == 0
@@ -151,7 +151,6 @@ def relative_sharpness(
     return float(torch.linalg.eigvalsh(scaled)[-1]) * lr * (1 - optim.beta1) / (2 + 2 * optim.beta1)
 
 
-@pytest.mark.slow
 def test_curvature_matches_the_explicit_hessian_and_saved_optimizer(overrides: list[str], run_dir: Path) -> None:
     assert main(["analyse", str(run_dir), *PROBE, *PRECISE]) == 0
     record, reference, config = (
@@ -187,7 +186,6 @@ def test_curvature_matches_the_explicit_hessian_and_saved_optimizer(overrides: l
     )
 
 
-@pytest.mark.slow
 def test_stability_threshold_uses_the_moments_of_each_worker(micro_cache: Path, tmp_path: Path) -> None:
     from llama_c4.analysis.curvature import build_threshold
 
@@ -210,7 +208,6 @@ def test_stability_threshold_uses_the_moments_of_each_worker(micro_cache: Path, 
         assert ("sharpness/relative" in read_latest_result(tmp_path / "micro", "curvature")) == has_threshold
 
 
-@pytest.mark.slow
 def test_sign_descent_reports_sharpness_in_its_norm(micro: list[str], tmp_path: Path) -> None:
     args = [*micro, *SMALL, "optim=sign", "training.total_tokens=560", "logging.progress=off"]
     assert run_training(compose_config(args)) == 0
@@ -219,7 +216,6 @@ def test_sign_descent_reports_sharpness_in_its_norm(micro: list[str], tmp_path: 
     assert record["sharpness/norm"] > 0 and "sharpness/relative" not in record
 
 
-@pytest.mark.slow
 def test_finite_differences_match_the_exact_curvature(run_dir: Path) -> None:
     def analyse(*args: str) -> dict[str, Any]:
         assert main(["analyse", str(run_dir), "--at", "15", *ROUGH, *args]) == 0
@@ -230,7 +226,6 @@ def test_finite_differences_match_the_exact_curvature(run_dir: Path) -> None:
     assert differences["curv/probe_grad"] == pytest.approx(exact["curv/probe_grad"], rel=1e-5)
 
 
-@pytest.mark.slow
 def test_line_probe_matches_the_measurement_during_training(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     rows = [from_line(line) for line in (run_dir / "dynamics" / "scalars.jsonl").read_bytes().splitlines()]
     (row,) = (row for row in rows if row["update"] == 11)
@@ -248,7 +243,6 @@ def test_line_probe_matches_the_measurement_during_training(run_dir: Path, capsy
     assert "update 21" in error and "--at" in error
 
 
-@pytest.mark.slow
 def test_saved_probe_set_is_used_unless_it_does_not_fit_the_model(
     run_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -264,7 +258,6 @@ def test_saved_probe_set_is_used_unless_it_does_not_fit_the_model(
     assert main(["analyse", str(run_dir), *ROUGH, f"analysis.probe_set={tmp_path / 'other'}"]) != 0
 
 
-@pytest.mark.slow
 def test_results_are_reused_and_new_settings_add_a_file(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     args = [ALIGNMENT, "analysis.noise_samples=1", "analysis.random_samples=2", "analysis.updates=1"]
     assert main(["analyse", str(run_dir), "--at", "all", *args]) == 0

@@ -210,6 +210,7 @@ def finished(micro: list[str], tmp_path: Path) -> Path:
     return tmp_path / "runs" / "micro"
 
 
+@pytest.mark.slow
 def test_corrupt_checkpoint_is_rejected_with_its_name(
     finished: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

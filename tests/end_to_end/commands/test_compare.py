@@ -33,6 +33,7 @@ def runs(micro_cache, tmp_path_factory):
     return folder
 
 
+@pytest.mark.slow
 def test_runs_with_the_same_seed_are_paired_across_packs(runs, capsys):
     capsys.readouterr()
     assert main(["compare", str(runs)]) == 0
@@ -45,6 +46,7 @@ def test_runs_with_the_same_seed_are_paired_across_packs(runs, capsys):
     )
 
 
+@pytest.mark.slow
 def test_evaluate_restores_the_validation_sampling_error(runs, capsys):
     def row():
         capsys.readouterr()

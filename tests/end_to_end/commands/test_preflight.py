@@ -18,6 +18,7 @@ from llama_c4.tools.profiling.records import BENCHMARKS_FILE, add_record
 from tests.launch.campaign.slots import write_run
 
 
+@pytest.mark.slow
 def test_valid_run_prints_its_estimate_and_writes_nothing(
     micro: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -35,6 +36,7 @@ def test_an_optimizer_that_needs_ranks_passes_only_with_them(micro: list[str]) -
     assert main(["preflight", *overrides]) == 2
 
 
+@pytest.mark.slow
 def test_a_gpu_that_torch_cannot_use_does_not_give_its_time_to_the_cpu(
     micro: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -67,6 +69,7 @@ def test_settings_tuned_for_another_machine_are_rejected(micro: list[str], tmp_p
         check_tuning(tuned, runtime)
 
 
+@pytest.mark.slow
 def test_finished_run_is_rejected_but_skipped_in_a_sweep(micro: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     write_run(compose_config([*micro, "optim.lr=1e-3", "run.name=a-0.001"]), 3.0)
     assert main(["preflight", *micro, "optim.lr=1e-3", "run.name=a-0.001"]) == 2

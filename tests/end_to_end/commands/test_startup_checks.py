@@ -19,6 +19,8 @@ from tests.end_to_end.runs import StopAt
 from tests.micro_run import BUDGET, DATA, SHAPE, micro_overrides
 from tests.model.source_edits import SQUARED_RELU, edit_llama
 
+pytestmark = pytest.mark.slow
+
 RUN = Path("runs", "micro")
 SHORT = ["training.total_tokens=560", "logging.progress=off"]
 LONG_SEQUENCES = ["model.context_length=1024", *(f"training.{key}_tokens=1024" for key in ("total", "epoch", "batch"))]
@@ -110,7 +112,6 @@ def read_tree():
     return {path: path.is_file() and path.read_bytes() for path in Path().rglob("*")}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_preflight_rejects_what_train_rejects(name, case, capsys):
     prepare, overrides, fragment = CASES[name]
@@ -123,7 +124,6 @@ def test_preflight_rejects_what_train_rejects(name, case, capsys):
     assert fragment in errors[0] and errors[0] == errors[1] and read_tree() == before
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["parameter name", "short validation split", "full disk"])
 def test_sweeps_and_campaigns_reject_it_before_any_job(name, case, capsys):
     prepare, overrides, fragment = CASES[name]
@@ -149,7 +149,6 @@ def test_setting_that_the_launcher_rejects_is_found_before_any_restart(case, cap
     assert read_tree() == before
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("launcher", ["debug", "slurm"])
 def test_dry_run_reports_an_edited_model_for_any_launcher(launcher, case, capsys):
     edit_llama(case.monkeypatch, *SQUARED_RELU)
@@ -163,7 +162,6 @@ def test_dry_run_reports_an_edited_model_for_any_launcher(launcher, case, capsys
     assert "would be rejected" not in output and warnings.count("fused_llama.py") == 1
 
 
-@pytest.mark.slow
 def test_little_disk_space_is_a_warning_if_a_checkpoint_fits(case, capsys):
     set_free_bytes(case.monkeypatch, 60_000)  # a checkpoint has 43 kB
     for command, name in (("preflight", "a"), ("train", "b")):

@@ -139,6 +139,7 @@ def test_cancel_signals_no_process_that_does_not_hold_the_lock(case, tmp_path, c
     assert bystander.returncode == 0
 
 
+@pytest.mark.slow
 def test_ended_runs_are_not_resumed_and_only_finished_runs_are_ranked(tmp_path, capsys):
     write_run(tmp_path, "finished", loss=lambda update: 4.0)
     result = write_run(tmp_path, "early", lr=0.1, loss=lambda update: 3.0) / "result.json"

@@ -50,6 +50,7 @@ def test_the_stack_at_the_step_has_the_documented_files(command, other_command, 
     assert entered[first_shared:] == documented[first_shared:]
 
 
+@pytest.mark.slow
 def test_an_update_enters_the_documented_files(micro, monkeypatch):
     package, entered, finish = Path(llama_c4.__file__).parent, set(), Progress.finish
 

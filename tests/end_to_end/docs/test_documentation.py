@@ -108,6 +108,7 @@ def test_every_page_and_image_is_linked() -> None:
     assert {path for path in (ROOT / "docs").rglob("*") if path.is_file()} - linked == set()
 
 
+@pytest.mark.slow
 def test_the_package_names_only_existing_pages() -> None:
     files = [*ROOT.glob("llama_c4/**/*.py"), *ROOT.glob("conf/**/*.yaml"), *ROOT.glob("sweeps/**/*.yaml")]
     named = {name for file in files for name in re.findall(r"\bdocs/[\w/]+\.md", file.read_text())}

@@ -240,6 +240,7 @@ def test_wandb_sweeps_have_valid_parameters() -> None:
                 assert train_main([f"--{key}={value}", "--cfg", "job"]) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("document", "text"), LAUNCHER_FILES)
 def test_documented_launcher_files_are_valid(document: str, text: str, tmp_path: Path) -> None:
     (tmp_path / "hydra/launcher").mkdir(parents=True)

@@ -27,6 +27,7 @@ SGD = [
 ]  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "losses",
     [

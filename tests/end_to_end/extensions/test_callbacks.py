@@ -32,6 +32,7 @@ def run(micro):
     return train
 
 
+@pytest.mark.slow
 def test_an_observer_sees_the_run_and_leaves_it_unchanged(run):
     plain, observed = run("plain"), run("observed", TRACER)
     assert_same(final_parts(plain), final_parts(observed))

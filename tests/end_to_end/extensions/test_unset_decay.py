@@ -21,6 +21,7 @@ def test_a_preset_or_an_override_chooses_the_decay(overrides: list[str]) -> None
     assert not vars(compose_config(overrides).optim)["is_decay_unset"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("line", "is_unset"), [("", True), ("weight_decay: 0.0", False)])
 def test_a_file_chooses_the_decay(tmp_path: Path, line: str, is_unset: bool) -> None:
     (tmp_path / "optim").mkdir()

@@ -20,6 +20,8 @@ from llama_c4.storage.metrics.records import from_line
 from llama_c4.storage.metrics.wandb.sink import build_log_item
 from tests.end_to_end.runs import StopAt
 
+pytestmark = pytest.mark.slow
+
 event_accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
 plugin_event_accumulator = pytest.importorskip("tensorboard.backend.event_processing.plugin_event_accumulator")
 
@@ -41,7 +43,6 @@ def assert_events_match_records(folder: Path) -> dict[str, list[tuple[int, float
     return events
 
 
-@pytest.mark.slow
 def test_resume_after_lost_updates_repeats_no_step(micro, tmp_path):
     config, folder = compose_config([*micro, "logger=tensorboard", "dynamics.norms=1"]), tmp_path / "runs" / "micro"
     assert run_training(config, stop=StopAt(14)) == 75
@@ -55,7 +56,6 @@ def test_resume_after_lost_updates_repeats_no_step(micro, tmp_path):
     assert [event.step for event in running_reader.Reload().Tensors("train/loss")] == list(range(2, 21, 2))
 
 
-@pytest.mark.slow
 def test_logger_enabled_on_resume_has_the_full_history(micro, tmp_path):
     folder = tmp_path / "runs" / "micro"
     assert run_training(compose_config(micro), stop=StopAt(30)) == 75
@@ -64,7 +64,6 @@ def test_logger_enabled_on_resume_has_the_full_history(micro, tmp_path):
     assert_events_match_records(folder)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("overrides", "num_runs"),
     [
@@ -105,7 +104,6 @@ def test_campaign_preset_keeps_both_loggers(tmp_path):
     assert compose_config([f"--config-dir={group.parent}", "experiment=best"]) == load_config(saved)
 
 
-@pytest.mark.slow
 def test_files_without_the_key_load_and_identities_do_not_change(tmp_path):
     default, enabled = compose_config([]), compose_config(["logger=tensorboard"])
     assert recipe_identity(default) == recipe_identity(enabled)

@@ -19,6 +19,8 @@ from tests.checkout import ROOT
 from tests.command_line import quiet_environment
 from tests.end_to_end.packed.runs import GOSSIP, packed_overrides, run
 
+pytestmark = pytest.mark.slow
+
 # Runs the commands from stdin in one fresh interpreter. The function calls of each include those of the imports.
 SCRIPT = """
 import contextlib, cProfile, io, json, sys
@@ -126,7 +128,6 @@ def assert_rejected_early(outcome: Outcome, *fragments: str) -> None:
     assert outcome["calls"] < 2_000_000, outcome
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_invalid_setting_is_rejected_early_with_one_message(mistake: str, outcomes: dict[str, Outcome]) -> None:
     _, *fragments = MISTAKES[mistake]
@@ -151,7 +152,6 @@ def test_nonexistent_worker_is_rejected_early(checkpoint: str, command: str, out
     assert_rejected_early(outcomes[f"{command} {checkpoint}"], "--worker=4", "topology.num_workers=4", "0 to 3")
 
 
-@pytest.mark.slow
 def test_settings_suggested_for_insufficient_memory_fit(
     micro_cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -169,7 +169,6 @@ def test_settings_suggested_for_insufficient_memory_fit(
     assert train_main([*overrides, *hint.groups()]) == 0
 
 
-@pytest.mark.slow
 def test_epoch_not_divisible_among_workers_is_rejected(
     micro_cache: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -64,6 +64,7 @@ def test_diverging_lane_does_not_affect_other_lanes(micro_cache: Path, solo: Pat
     assert train_pack(together) == {"a": 0, "bad": 1, "b": 0}, "finished and diverged runs are not retrained"
 
 
+@pytest.mark.slow
 def test_all_lanes_may_diverge(micro_cache: Path, tmp_path: Path) -> None:
     lanes = {name: [f"optim.lr={lr}", "optim.grad_clip=null"] for name, lr in (("x", "1e300"), ("y", "1e299"))}
     assert train_pack(jobs(micro_cache, tmp_path, lanes=lanes)) == {"x": 1, "y": 1}
@@ -104,6 +105,7 @@ def test_stop_that_kills_the_compiler_interrupts_every_lane(
     assert train_pack(together) == dict.fromkeys(LANES, 0)
 
 
+@pytest.mark.slow
 def test_out_of_memory_error_names_the_micro_batch_size(
     micro_cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

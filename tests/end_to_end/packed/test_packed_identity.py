@@ -19,6 +19,8 @@ from llama_c4.storage.checkpoint.weights import load_weights
 from tests.end_to_end.packed.runs import GOSSIP, IDENTITY, SEPARATE, packed_overrides, result, rows, run
 from tests.end_to_end.runs import assert_same, final_parts, records
 
+pytestmark = pytest.mark.slow
+
 RECIPES = {
     "optim.lr": (0.002, 0.008, 0.004),
     "optim.beta1": (0.9, 0.5, 0.95),
@@ -39,7 +41,6 @@ def format_list(values: tuple[float | None, ...]) -> str:
     return f"[{','.join(map(format_value, values))}]"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("streams", ["separate", "shared"])
 @pytest.mark.parametrize("extra", [[], ACCUMULATED, ["optim=accum_adamw", "optim.window=3"], ["loader=v1"]])
 def test_each_worker_matches_its_solo_run(streams: str, extra: list[str], micro_cache: Path, tmp_path: Path) -> None:
@@ -86,7 +87,6 @@ def diverged_run(micro_cache: Path, tmp_path_factory: pytest.TempPathFactory) ->
     return runs / "micro"
 
 
-@pytest.mark.slow
 def test_diverged_worker_is_frozen_and_reported_while_others_continue(
     diverged_run: Path, micro_cache: Path, tmp_path: Path
 ) -> None:
@@ -109,7 +109,6 @@ def test_diverged_worker_is_frozen_and_reported_while_others_continue(
     assert sorted(ours) == [0, 2] and all(torch.equal(ours[0][key], theirs[0][key]) for key in theirs[0])
 
 
-@pytest.mark.slow
 def test_commands_exclude_a_diverged_worker(
     diverged_run: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -132,7 +131,6 @@ def test_commands_exclude_a_diverged_worker(
     assert all(tensor.abs().max() < 10 for tensor in weights.values())
 
 
-@pytest.mark.slow
 def test_divergence_first_seen_in_validation_does_not_stop_other_workers(diverging: list[str], tmp_path: Path) -> None:
     overrides = [*diverging, "training.epoch_tokens=32", "training.total_tokens=320"]  # every update ends an epoch
     assert train_main(overrides) == 0
@@ -157,7 +155,6 @@ def test_divergence_first_seen_in_final_validation_is_reported(diverging: list[s
     assert main(["evaluate", str(tmp_path / "runs" / "micro")]) == 0
 
 
-@pytest.mark.slow
 def test_run_with_diverged_worker_resumes_bitwise(diverging: list[str], diverged_run: Path, tmp_path: Path) -> None:
     overrides, attempts = [*diverging, "run.name=stopped"], 1
     while run(overrides, stop_at=7)[0] == 75:
@@ -167,7 +164,6 @@ def test_run_with_diverged_worker_resumes_bitwise(diverging: list[str], diverged
     assert_same(final_parts(tmp_path / "runs" / "stopped"), final_parts(diverged_run))
 
 
-@pytest.mark.slow
 def test_epoch_checkpoint_averages_only_active_workers(diverging: list[str], tmp_path: Path) -> None:
     overrides = [*diverging, "training.checkpoint_policy=interval", "training.checkpoint_every_epochs=2"]
     assert train_main(overrides) == 0

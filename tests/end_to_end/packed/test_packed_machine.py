@@ -21,6 +21,8 @@ from tests.compiler import needs_compiler
 from tests.end_to_end.packed.runs import GOSSIP, IDENTITY, SEPARATE, packed_overrides, result, rows, run
 from tests.storage.metrics.wandb.files import whole_piece
 
+pytestmark = pytest.mark.slow
+
 SEPARATE_4 = [*IDENTITY, "topology.num_workers=4", "topology.streams=separate", "runtime.seed=[42,5,42,7]"]
 
 
@@ -64,7 +66,6 @@ def baseline(micro_cache: Path, tmp_path_factory: pytest.TempPathFactory) -> Pat
     return runs / "micro"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("machine", MACHINES)
 def test_runtime_settings_change_only_rounding(machine: str, baseline: Path, micro_cache: Path, tmp_path: Path) -> None:
     changes, rel = MACHINES[machine]
@@ -76,7 +77,6 @@ def test_runtime_settings_change_only_rounding(machine: str, baseline: Path, mic
     assert {tensor.dtype for tensor in stored.weights.values()} == {torch.float32}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("topology", [[*IDENTITY, "topology.num_workers=3"], SEPARATE])
 def test_independent_workers_resume_with_another_micro_batch_size(
     topology: list[str], micro_cache: Path, tmp_path: Path
@@ -94,7 +94,6 @@ def merge_update_rows(piece: dict[str, Any], update: int) -> dict[str, Any]:
     return {key: v for row in piece["rows"].values() if row["global_step"] == update for key, v in row.items()}
 
 
-@pytest.mark.slow
 def test_wandb_receives_every_metric(micro_cache: Path, tmp_path: Path) -> None:
     pytest.importorskip("wandb")
     overrides = [*packed_overrides(micro_cache, tmp_path / "runs", GOSSIP), "evaluation.per_worker=true"]
@@ -111,7 +110,6 @@ def test_wandb_receives_every_metric(micro_cache: Path, tmp_path: Path) -> None:
     assert {"train/worker_003_loss", "train/mixing_gamma", "consensus/consensus_distance/norm.weight"} <= set(last)
 
 
-@pytest.mark.slow
 def test_wandb_accepts_a_diverged_worker(micro_cache: Path, tmp_path: Path) -> None:
     pytest.importorskip("wandb")
     diverging = [
@@ -127,7 +125,6 @@ def test_wandb_accepts_a_diverged_worker(micro_cache: Path, tmp_path: Path) -> N
     assert math.isfinite(merge_update_rows(piece, 20)["train/loss"])
 
 
-@pytest.mark.slow
 def test_progress_bar_and_log_show_the_loss_of_active_workers(micro_cache: Path, tmp_path: Path) -> None:
     diverging = ["optim.lr=[0.004,3e18,0.004]", "optim.grad_clip=null", "lr_schedule.warmup_steps=0"]
     overrides = packed_overrides(micro_cache, tmp_path / "runs", [*IDENTITY, "topology.num_workers=3"])

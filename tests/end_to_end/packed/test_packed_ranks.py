@@ -35,6 +35,8 @@ from tests.end_to_end.packed.runs import ADAPTIVE, GOSSIP, IDENTITY, result, row
 from tests.release_tier import mark_release
 from tests.warm_start import WarmStart
 
+pytestmark = pytest.mark.slow
+
 ACCUMULATE = "training.micro_batch_size=1"
 # Ten epochs of five updates, the last of which has half the batch size.
 FIFTY_UPDATES = {
@@ -45,7 +47,6 @@ FIFTY_UPDATES = {
 SEPARATE = [*IDENTITY, "topology.streams=separate", "runtime.seed=[42,5,42,7]"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", mark_release(FIFTY_UPDATES, "atc", "diloco"))
 def test_one_two_and_four_processes_agree_after_fifty_updates(
     name: str, micro_cache: Path, tmp_path: Path, warm: WarmStart
@@ -64,7 +65,6 @@ def test_one_two_and_four_processes_agree_after_fifty_updates(
         assert waits == sorted(waits) and 0 < waits[-1] < training[-1]["training_seconds"]
 
 
-@pytest.mark.slow
 def test_checkpoints_move_between_the_simulation_and_any_world_size(
     micro_cache: Path, tmp_path: Path, warm: WarmStart
 ) -> None:
@@ -93,7 +93,6 @@ def test_checkpoints_move_between_the_simulation_and_any_world_size(
         assert_close(load_file(tmp_path / "awc" / file), load_file(tmp_path / "awc-whole" / file), str(file))
 
 
-@pytest.mark.slow
 def test_sources_trunks_and_shared_streams_work_across_ranks(
     micro_cache: Path, tmp_path: Path, warm: WarmStart
 ) -> None:
@@ -118,7 +117,6 @@ def test_sources_trunks_and_shared_streams_work_across_ranks(
     assert_close(trunks[0]["engine"], trunks[1]["engine"])
 
 
-@pytest.mark.slow
 def test_divergence_between_agreement_points_ends_all_ranks_like_the_simulation(
     micro_cache: Path, tmp_path: Path, warm: WarmStart
 ) -> None:
@@ -150,7 +148,6 @@ def train_with_a_held_rank(ranks: Ranks, overrides: list[str], marker: Path) -> 
         return run_training(compose_config(overrides))
 
 
-@pytest.mark.slow
 def test_ranks_advance_while_a_rank_that_is_not_their_peer_is_held(
     micro_cache: Path, tmp_path: Path, warm: WarmStart
 ) -> None:

@@ -150,6 +150,7 @@ def build_run_runtime(run: Path) -> Any:
     return build_runtime(load_config(run).runtime)
 
 
+@pytest.mark.slow
 def test_epoch_checkpoint_files_can_be_evaluated_unless_corrupt(
     finished: dict[str, Path], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -231,6 +232,7 @@ def test_evaluating_the_subset_gives_the_validation_record(
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["awc", "shared", "separate"])
 def test_evaluating_one_worker_reproduces_its_loss(
     name: str, finished: dict[str, Path], capsys: pytest.CaptureFixture[str]
@@ -242,6 +244,7 @@ def test_evaluating_one_worker_reproduces_its_loss(
         assert f"worker {worker})" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_gossip_loss_is_the_loss_of_the_mean_weights(
     finished: dict[str, Path],
 ) -> None:
@@ -272,6 +275,7 @@ def test_mean_is_evaluated_as_a_plain_model_at_the_evaluation_batch_size(
 # --- export to Hugging Face -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("worker", [None, 0, 2])
 def test_exported_mean_or_worker_has_the_same_logits_in_transformers(
     worker: int | None, finished: dict[str, Path], tmp_path: Path, capsys: pytest.CaptureFixture[str]

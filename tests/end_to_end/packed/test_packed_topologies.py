@@ -12,6 +12,8 @@ from llama_c4.commands.train import train_main
 from llama_c4.storage.checkpoint.weights import load_weights
 from tests.end_to_end.packed.runs import GOSSIP, packed_overrides, rows, run
 
+pytestmark = pytest.mark.slow
+
 HALF = [[0.5, 0.5, 0.0], [0.0, 0.5, 0.5], [0.5, 0.0, 0.5]]
 
 
@@ -24,7 +26,6 @@ def topology_overrides(name: str, workers: int, cache: Path, folder: Path, *extr
     return packed_overrides(cache, folder / "runs", topology, workers=workers, epochs=2)
 
 
-@pytest.mark.slow
 def test_complete_graph_equalizes_workers_with_atc_but_not_awc(micro_cache: Path, tmp_path: Path) -> None:
     for scheme in ("awc", "atc"):
         overrides = topology_overrides("complete", 4, micro_cache, tmp_path, f"topology.scheme={scheme}")
@@ -51,7 +52,6 @@ def test_single_worker_matches_an_unpacked_run(topology: list[str], micro_cache:
         torch.testing.assert_close(weights[name], expected, rtol=1e-10, atol=1e-12)
 
 
-@pytest.mark.slow
 def test_resuming_with_a_changed_matrix_file_is_rejected(
     micro_cache: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

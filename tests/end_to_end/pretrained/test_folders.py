@@ -161,6 +161,7 @@ def test_a_long_context_is_a_limit_and_not_the_evaluation_length(folder: Path) -
         open_run(folder, ["evaluation.context_length=40961"])
 
 
+@pytest.mark.slow
 def test_generation_starts_with_bos_and_stops_at_any_eos(folder: Path) -> None:
     edit_json(folder / "config.json", bos_token_id=100)
     run = load(folder)

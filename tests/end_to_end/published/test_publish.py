@@ -57,6 +57,7 @@ def published(run: Path) -> Path:
     return path
 
 
+@pytest.mark.slow
 def test_checksums_cover_all_files_and_the_card_has_front_matter(published: Path) -> None:
     sums = dict(reversed(line.split("  ", 1)) for line in (published / "SHA256SUMS").read_text().splitlines())
     files = {str(f.relative_to(published)) for f in published.rglob("*") if f.is_file()}
@@ -68,6 +69,7 @@ def test_checksums_cover_all_files_and_the_card_has_front_matter(published: Path
     assert "| updates | 4 |" in text and "`full_batch/gradients`" in text and "posthoc_curvature" not in text
 
 
+@pytest.mark.slow
 def test_token_losses_match_the_fixed_set_and_the_training_loss(published: Path) -> None:
     tokens = open_fixed_set(published / "dataset", verify=True).tokens
     losses = [np.load(published / "full_batch" / "token_losses" / f"step_{step:06d}.npy") for step in (0, 2)]
@@ -78,6 +80,7 @@ def test_token_losses_match_the_fixed_set_and_the_training_loss(published: Path)
     )
 
 
+@pytest.mark.slow
 def test_stored_updates_sum_to_the_checkpoint_difference(published: Path) -> None:
     path = published / "full_batch"
     first, last = (load_file(path / "checkpoints" / f"step_{step:06d}" / "model.safetensors") for step in (2, 4))
@@ -88,6 +91,7 @@ def test_stored_updates_sum_to_the_checkpoint_difference(published: Path) -> Non
     assert json.loads((path / "config.json").read_text())["data"]["fixed_tokens"] == 560
 
 
+@pytest.mark.slow
 def test_reconstructed_weights_are_exported_with_an_error_bound(
     run: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -143,6 +147,7 @@ def test_run_published_without_resume_state_evaluates_but_cannot_resume(
     assert "without a checkpoint" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_removed_checkpoint_is_skipped(
     published: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -156,6 +161,7 @@ def test_removed_checkpoint_is_skipped(
     assert re.search(r"part .*no weights", capsys.readouterr().err)
 
 
+@pytest.mark.slow
 def test_published_run_resumes_bit_exactly(run: Path, published: Path, tmp_path: Path) -> None:
     copy = tmp_path / "theirs" / "full_batch"
     shutil.copytree(published / "full_batch", copy)
@@ -173,6 +179,7 @@ def test_published_run_resumes_bit_exactly(run: Path, published: Path, tmp_path:
     assert {path: path.read_bytes() for path in copy.rglob("*") if path.is_file()} == before
 
 
+@pytest.mark.slow
 def test_documented_curvature_example_matches_finite_differences(
     published: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -274,6 +281,7 @@ def test_published_run_generates_without_the_token_cache(
     assert main(["generate", "sent"]) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("subfolder", ["", "run"], ids=["run", "study"])
 def test_names_render_literally_in_exported_cards(run: Path, tmp_path: Path, subfolder: str) -> None:
     name = "<unk> 2*lr*wd [a](b) \N{ROCKET}"
@@ -284,6 +292,7 @@ def test_names_render_literally_in_exported_cards(run: Path, tmp_path: Path, sub
     assert card.data.pretty_name == name and f"<h1>{html.escape(name)}</h1>" in rendered and "<unk>" not in rendered
 
 
+@pytest.mark.slow
 def test_invalid_dataset_exports_are_rejected(run: Path, published: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for args, reason in (
         ([str(run), "--to", str(published)], "already exists"),

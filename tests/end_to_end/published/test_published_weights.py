@@ -58,6 +58,7 @@ def weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Tensor
     return state_dict
 
 
+@pytest.mark.slow
 def test_every_published_checkpoint_loads(weights: dict[str, Tensor]) -> None:
     for path, factor in (("theirs", 2.0), ("theirs/full_batch/checkpoints/step_000005", 1.0)):
         model = load(path, device="cpu").model
@@ -68,6 +69,7 @@ def test_every_published_checkpoint_loads(weights: dict[str, Tensor]) -> None:
             assert torch.equal(tensor, expected * factor if name == "scalars" else expected), name
 
 
+@pytest.mark.slow
 def test_republished_weights_replace_the_converted_checkpoint(weights: dict[str, Tensor]) -> None:
     file = Path("theirs/full_batch/checkpoints/step_000005/model.safetensors")
     load(file.parent, device="cpu")
@@ -81,6 +83,7 @@ def converted_steps() -> list[int]:
     return sorted(int(path.stem[-8:]) for path in Path("outputs").rglob("*.pt"))
 
 
+@pytest.mark.slow
 def test_only_requested_checkpoints_are_converted(weights: dict[str, Tensor]) -> None:
     with pytest.raises(CheckpointError, match=r"update 7.*5, 10"):
         resolve_published_run(Path("theirs"), at=[7])
@@ -93,11 +96,13 @@ def test_only_requested_checkpoints_are_converted(weights: dict[str, Tensor]) ->
     assert converted_steps() == [5, 10]  # without its source, the conversion is the only copy
 
 
+@pytest.mark.slow
 def test_analyse_converts_the_requested_checkpoint(weights: dict[str, Tensor]) -> None:
     assert main(["analyse", "theirs", "--at", "5"]) == 2  # stops at the missing token cache
     assert converted_steps() == [5]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "subject"),
     [(["generate", "--worker", "1"], "worker"), (["evaluate"], "token cache"), (["analyse"], "token cache")],
@@ -122,6 +127,7 @@ def test_weights_with_another_forward_pass_are_rejected(weights: dict[str, Tenso
         load("theirs")
 
 
+@pytest.mark.slow
 def test_published_update_is_read_with_native_names_and_shapes(weights: dict[str, Tensor]) -> None:
     change = {name: torch.randn_like(tensor) for name, tensor in weights.items() if name != "value_embeds"}
     stored = {name.removesuffix(".weight"): tensor for name, tensor in to_published_format(change).items()}
@@ -132,6 +138,7 @@ def test_published_update_is_read_with_native_names_and_shapes(weights: dict[str
     assert all(torch.equal(update[name], tensor.bfloat16()) for name, tensor in change.items())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("missing", ["value_embeds", "scalars", None])
 def test_error_bound_names_the_parameters_that_it_excludes(
     weights: dict[str, Tensor], caplog: pytest.LogCaptureFixture, missing: str | None
@@ -145,6 +152,7 @@ def test_error_bound_names_the_parameters_that_it_excludes(
     assert re.findall(r"excluding (.*) \(", line) == ([missing] if missing else [])
 
 
+@pytest.mark.slow
 def test_speedrun_weights_between_checkpoints_are_exported_as_safetensors(weights: dict[str, Tensor]) -> None:
     (updates := Path("theirs/full_batch/updates")).mkdir()
     for step in (5, 6, 7):  # checkpoint 10 is nearer to update 8, but no stored updates lead there
@@ -183,6 +191,7 @@ def test_gpt2_tokens_use_the_tokenizer_from_the_hub(tmp_path: Path, monkeypatch:
         model_tokenizer.find_tokenizer(compose_config(["experiment=speedrun"]), weights)
 
 
+@pytest.mark.slow
 def test_another_model_is_rejected_with_its_first_difference(
     weights: dict[str, Tensor], capsys: pytest.CaptureFixture[str]
 ) -> None:

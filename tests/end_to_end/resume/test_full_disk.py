@@ -27,6 +27,8 @@ from tests.end_to_end.runs import assert_same, final_parts, records
 from tests.micro_run import micro_overrides
 from tests.warm_start import WarmStart
 
+pytestmark = pytest.mark.slow
+
 PAGE = 4096
 NO_SPACE = "No space left on device"
 UNKNOWN_FREE_SPACE = (
@@ -81,7 +83,6 @@ def reference_run(micro_cache: Path, tmp_path_factory: pytest.TempPathFactory) -
     return runs / "micro"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("pages", [0, 3, 8, 40, 80])
 def test_run_fails_cleanly_on_a_full_disk_and_resumes(
     pages: int, micro: list[str], reference_run: Path, small_disk: Path, monkeypatch: pytest.MonkeyPatch, capsys
@@ -108,7 +109,6 @@ def test_run_fails_cleanly_on_a_full_disk_and_resumes(
     assert_same(final_parts(folder), final_parts(reference_run))
 
 
-@pytest.mark.slow
 def test_no_measurement_is_lost_on_a_full_disk(
     micro: list[str], small_disk: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch
 ) -> None:
@@ -153,7 +153,6 @@ def build_pack_args(cache: Path, runs: Path) -> list[str]:
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("pages", [30, 80])
 def test_pack_reports_a_full_disk_once_and_resumes(
     pages: int, micro_cache: Path, reference_pack: Path, small_disk: Path, train: Command
@@ -186,7 +185,6 @@ def assert_consistent_after_failure(folder: Path, stderr: str, *, free_pages: in
     assert all(json.loads(file.read_text()) for file in folder.glob("*.json"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("folder_exists", [False, True])
 def test_read_only_run_folder_is_rejected(
     folder_exists: bool, micro: list[str], small_disk: Path, capsys: pytest.CaptureFixture[str]
@@ -245,7 +243,6 @@ def reference_shards(corpus: list[str], tmp_path_factory: pytest.TempPathFactory
     return {path.name: path.read_bytes() for path in cache.glob("*.bin")}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("pages", [0, 1, 2, 4, 8, 19, 20, 40])
 def test_preparation_resumes_after_the_reported_shards(
     pages: int,
@@ -270,7 +267,6 @@ def test_preparation_resumes_after_the_reported_shards(
     assert len(untouched) == num_shards and (bool(untouched) or pages < 8)
 
 
-@pytest.mark.slow
 def test_preparation_resumes_after_moving_to_another_disk(
     corpus: list[str],
     reference_shards: dict[str, bytes],
@@ -316,7 +312,6 @@ def memoize(renderer: Callable[..., object]) -> Callable[..., object]:
     return render_once
 
 
-@pytest.mark.slow
 def test_failed_report_leaves_the_previous_report_intact(
     reference_run: Path, small_disk: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -338,7 +333,6 @@ def test_failed_report_leaves_the_previous_report_intact(
     assert main(["report", str(reference_run), "--out", str(other)]) == 0
 
 
-@pytest.mark.slow
 def test_fixed_set_and_dataset_export_leave_no_files_on_a_full_disk(
     micro: list[str], tmp_path: Path, small_disk: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

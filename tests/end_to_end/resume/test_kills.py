@@ -19,6 +19,8 @@ from tests.end_to_end.resume.fork_server import ForkServer
 from tests.end_to_end.runs import assert_same, final_parts, records
 from tests.micro_run import micro_overrides
 
+pytestmark = pytest.mark.slow
+
 LONGER = ["training.total_tokens=8000", "training.rescue.every_minutes=0.001", "logging.progress=off"]
 SAVE_ALWAYS = "training.rescue.every_minutes=0"
 
@@ -30,7 +32,6 @@ def uninterrupted(micro_cache: Path, tmp_path_factory: pytest.TempPathFactory) -
     return runs / "micro"
 
 
-@pytest.mark.slow
 def test_repeatedly_killed_run_resumes_from_its_latest_checkpoint(
     micro: list[str], uninterrupted: Path, tmp_path: Path, start: Start
 ) -> None:
@@ -93,7 +94,6 @@ def test_signal_during_training_saves_a_checkpoint_and_the_run_resumes(
     assert len((folder / "lineage.jsonl").read_text().splitlines()) == 2
 
 
-@pytest.mark.slow
 def test_signal_interrupts_the_final_evaluation(micro: list[str], tmp_path: Path, start: Start) -> None:
     folder, overrides = tmp_path / "runs" / "micro", [*micro, "training.total_tokens=560"]
     process = start(*overrides, "evaluation.batch_size=1", pauses_at=folder / "final.pt")
@@ -105,7 +105,6 @@ def test_signal_interrupts_the_final_evaluation(micro: list[str], tmp_path: Path
     assert json.loads((folder / "result.json").read_text())["num_targets"] == 999
 
 
-@pytest.mark.slow
 def test_concurrent_attempts_never_share_a_run_folder(micro: list[str], tmp_path: Path, start: Start) -> None:
     first, second = start(*micro, *LONGER), start(*micro, *LONGER)
     codes = sorted([first.wait(), second.wait()])

@@ -12,6 +12,8 @@ from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
 
+pytestmark = pytest.mark.slow
+
 SHORT = ["training.total_tokens=1120", "logging.progress=off"]
 
 
@@ -59,7 +61,6 @@ def test_missing_result_is_written_again_from_the_final_checkpoint(micro, tmp_pa
     assert main(["train", *micro, *SHORT]) == 0 and json.loads(result.read_text())["loss"] == loss
 
 
-@pytest.mark.slow
 def test_run_whose_records_lag_or_are_missing_resumes_to_the_same_result(micro, tmp_path):
     runs = tmp_path / "runs"
     assert main(["train", *micro, *SHORT]) == 0

@@ -21,6 +21,8 @@ from llama_c4.training_plan import Update
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
 from tests.micro_run import micro_overrides
 
+pytestmark = pytest.mark.slow
+
 TWO_EPOCHS = "training.total_tokens=1120"
 
 
@@ -51,7 +53,6 @@ def assert_equal_runs(a: Path, b: Path) -> None:
     assert_same(final_parts(a), final_parts(b))
 
 
-@pytest.mark.slow
 def test_resume_from_every_stop_check_is_exact(micro: list[str], tmp_path: Path) -> None:
     micro = [*micro, TWO_EPOCHS]
     num_checks = run([*micro, "run.name=reference"])[1]
@@ -80,7 +81,6 @@ VARIANTS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_repeated_resume_is_exact_in_each_variant(
     variant: str, micro: list[str], micro_cache: Path, tmp_path: Path
@@ -134,7 +134,6 @@ def test_checkpoint_policy_selects_the_files_and_keeps_the_loss(
     assert records(folder) == records(uninterrupted)
 
 
-@pytest.mark.slow
 def test_on_finished_rejects_skips_or_restarts_a_finished_run(micro: list[str], tmp_path: Path) -> None:
     assert run(micro)[0] == 0
     with pytest.raises(CheckpointError, match="on_finished=skip"):
@@ -147,7 +146,6 @@ def test_on_finished_rejects_skips_or_restarts_a_finished_run(micro: list[str], 
     assert (tmp_path / "runs" / "micro.old-1" / "result.json").exists()
 
 
-@pytest.mark.slow
 def test_resume_flag_ignores_a_saved_restart_setting(
     micro: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -164,7 +162,6 @@ def test_resume_flag_ignores_a_saved_restart_setting(
     assert str(tmp_path / "runs" / "micro.old-1") in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_longer_constant_schedule_suggests_an_extension(micro: list[str]) -> None:
     flat = [*micro, "lr_schedule=constant", "lr_schedule.warmup_steps=2"]
     assert run([*flat, TWO_EPOCHS])[0] == 0
@@ -175,7 +172,6 @@ def test_longer_constant_schedule_suggests_an_extension(micro: list[str]) -> Non
 WSD = ["lr_schedule=wsd", "lr_schedule.warmup_steps=2"]  # 2,016 of 2,240 targets at the peak, then the decay
 
 
-@pytest.mark.slow
 def test_wsd_extended_before_its_decay_equals_a_longer_run(micro: list[str], tmp_path: Path) -> None:
     long = [*micro, *WSD, "training.total_tokens=4480"]
     assert run([*long, "run.name=long"])[0] == 0
@@ -184,7 +180,6 @@ def test_wsd_extended_before_its_decay_equals_a_longer_run(micro: list[str], tmp
     assert_equal_runs(tmp_path / "runs" / "micro", tmp_path / "runs" / "long")
 
 
-@pytest.mark.slow
 def test_wsd_in_its_decay_can_be_resumed_but_not_extended(micro: list[str], tmp_path: Path) -> None:
     short = [*micro, *WSD]
     assert run([*short, "run.name=reference"])[0] == 0
@@ -204,7 +199,6 @@ def test_different_recipe_is_rejected_with_the_changed_keys(micro: list[str]) ->
         run([*micro, "optim.lr=0.001"])
 
 
-@pytest.mark.slow
 def test_out_of_memory_error_suggests_a_smaller_micro_batch(
     micro: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:

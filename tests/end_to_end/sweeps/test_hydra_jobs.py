@@ -30,6 +30,8 @@ from tests.command_line import quiet_environment
 from tests.end_to_end import hydra_lab
 from tests.end_to_end.hydra_lab import RECORDER, read_events, write_experiment
 
+pytestmark = pytest.mark.slow
+
 lab = hydra_lab.lab
 RUN = Path("runs/micro")
 GRID = ["run.name=null", "optim.lr=0.001,0.002"]
@@ -68,7 +70,6 @@ def check_everything_applied(run):
     assert read_yaml(run / "config.yaml").items() <= read_yaml(run / ".hydra/config.yaml").items()
 
 
-@pytest.mark.slow
 def test_a_single_run_applies_everything_and_restores_the_process(lab, capsys):
     assert main(["train", *lab, "run.name=plain"]) == 0
     handler = logging.FileHandler("caller.log", mode="w")
@@ -91,7 +92,6 @@ def test_a_single_run_applies_everything_and_restores_the_process(lab, capsys):
     assert log.count(" parameters, ") == capsys.readouterr().out.count(" parameters, ") == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("launcher", ["basic", "debug", pytest.param("local", marks=pytest.mark.slow)])
 def test_the_jobs_of_a_sweep_apply_everything(lab, launcher, warm_jobs):
     assert main(["train", "-m", *write_experiment(EVERYTHING), f"hydra/launcher={launcher}", *lab, *GRID]) == 0
@@ -116,7 +116,6 @@ def test_a_slurm_job_applies_everything(slurm, lab):
     assert hydra_id.removesuffix("_0") == slurm_id
 
 
-@pytest.mark.slow
 def test_the_runs_of_a_campaign_apply_everything(lab):
     folder, experiment = write_experiment(EVERYTHING)
     overrides = [experiment, *(text for text in lab if not text.startswith("run.")), "hydra.verbose=lab"]
@@ -135,7 +134,6 @@ def test_the_runs_of_a_campaign_apply_everything(lab):
     assert "renamed" in load_job(Path("study_runs/stages/a/configs/000.yaml")).settings
 
 
-@pytest.mark.slow
 def test_packed_jobs_get_their_own_files_and_events(lab, monkeypatch):
     monkeypatch.setattr("llama_c4.launch.sweeps.in_process.plan_packs", lambda runs: [runs])
     pickler = "+hydra.callbacks.pickle._target_=hydra.experimental.callbacks.PickleJobInfoCallback"
@@ -151,7 +149,6 @@ def test_packed_jobs_get_their_own_files_and_events(lab, monkeypatch):
         assert load_config(run / ".hydra/config.yaml") == load_config(run)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("override", "key"),
     [
@@ -165,7 +162,6 @@ def test_packed_jobs_reject_settings_that_one_process_cannot_share(lab, override
     assert key in capsys.readouterr().err and not Path("runs").exists()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", [[], ["-m", "hydra/launcher=debug"]], ids=["single", "submitted"])
 @pytest.mark.parametrize(
     "overrides",
@@ -190,7 +186,6 @@ def test_invalid_settings_are_rejected_before_any_work(lab, mode, overrides, cap
     assert not Path("runs").exists() and logging.root.handlers == handlers
 
 
-@pytest.mark.slow
 def test_the_files_show_extra_nodes_but_no_secrets(lab, monkeypatch):
     monkeypatch.setenv("LAB_TOKEN", "s3cr3t")
     experiment = write_experiment(EVERYTHING + "base_lr: 0.003\noptim: {lr: '${base_lr}'}")
@@ -203,7 +198,6 @@ def test_the_files_show_extra_nodes_but_no_secrets(lab, monkeypatch):
     assert not [path for path, (content, _) in read_files(RUN).items() if b"s3cr3t" in content]
 
 
-@pytest.mark.slow
 def test_a_job_sees_the_timestamp_of_its_command(lab):
     stamp = "t${now:%S_%f}"
     assert main(["train", "-m", "hydra/launcher=debug", *lab, f"run.name={stamp}", f"+note={stamp}", RECORDER]) == 0
@@ -211,7 +205,6 @@ def test_a_job_sees_the_timestamp_of_its_command(lab):
     assert event["note"] == Path(event["output_dir"]).name
 
 
-@pytest.mark.slow
 def test_only_a_run_that_trains_writes_into_its_folder(lab):
     command = ["train", *write_experiment(EVERYTHING), *lab]
     assert main(["train", *lab, STOP]) == 75
@@ -230,7 +223,6 @@ def test_only_a_run_that_trains_writes_into_its_folder(lab):
     check_everything_applied(RUN)
 
 
-@pytest.mark.slow
 def test_resume_keeps_the_files_and_executes_nothing_from_them(lab, capsys):
     assert main(["train", *write_experiment(EVERYTHING), *lab, STOP]) == 75
     assert [(event["status"], event["value"]) for event in read_events("job_end")] == [("FAILED", "StoppedError")]
@@ -246,7 +238,6 @@ def test_a_diverged_run_returns_infinity(lab):
     assert read_events("job_end")[0]["value"] == read_loss(RUN) == math.inf
 
 
-@pytest.mark.slow
 def test_colorlog_writes_its_file_into_the_run_folder(lab):
     pytest.importorskip("hydra_plugins.hydra_colorlog")
     assert main(["train", *lab, "hydra/job_logging=colorlog", "hydra/hydra_logging=colorlog"]) == 0
@@ -259,7 +250,6 @@ def test_the_python_api_writes_overrides_that_reproduce_the_run(lab):
     assert llama_c4.compose(*overrides, "run.output_dir=runs", "run.name=micro") == config
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("subdir", [".hydra", "hydra"])
 def test_the_output_directory_of_a_calling_application_can_be_the_run_folder(lab, subdir):
     (RUN / subdir).mkdir(parents=True)
@@ -272,14 +262,12 @@ def test_the_output_directory_of_a_calling_application_can_be_the_run_folder(lab
     assert list(find_run_folders(Path("runs"))) == [RUN]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", [[], ["-m"]], ids=["single", "sweep"])
 def test_a_custom_optimizer_can_use_the_output_directory(lab, mode):
     assert main(["train", *mode, *lab, *CUSTOM, "hydra.job.chdir=true"]) == 0
     assert (RUN / "rank0").read_text() == f"{RUN.absolute()} None"
 
 
-@pytest.mark.slow
 def test_variables_are_set_before_torch_and_reach_every_rank(lab):
     settings = ["hydra.job.chdir=true", "+hydra.job.env_set.LAB=${oc.env:LAB}b", "runtime.processes=2", RECORDER]
     command = [sys.executable, "-m", "llama_c4", "train", *lab, *CUSTOM, *settings]
@@ -289,14 +277,12 @@ def test_variables_are_set_before_torch_and_reach_every_rank(lab):
     assert (RUN / "rank0").read_text() == (RUN / "rank1").read_text() == f"{RUN.absolute()} ab"
 
 
-@pytest.mark.slow
 def test_a_variable_that_torch_has_already_read_causes_a_warning(lab, capsys):
     pytest.importorskip("torch")
     assert main(["train", *lab, "+hydra.job.env_set.OMP_NUM_THREADS=7"]) == 0
     assert "hydra.job.env_set.OMP_NUM_THREADS=7" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_a_submitted_job_needs_neither_the_config_folder_nor_the_environment(lab, monkeypatch):
     monkeypatch.setenv("LAB_TOKEN", "s3cr3t")
     settings = ["hydra.job.env_copy=[LAB_TOKEN]", "+hydra.job.env_set.NODE=${oc.env:LAB_NODE}"]

@@ -21,6 +21,8 @@ from tests.launch.slurm.fake_slurm import FakeSlurm
 from tests.launch.slurm.submissions import row
 from tests.micro_run import UNSTABLE
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("hydra_plugins.hydra_optuna_sweeper")
 pytest.importorskip("hydra_plugins.hydra_joblib_launcher")
 
@@ -50,7 +52,6 @@ def count_attempts():
     return [len(path.read_text().splitlines()) for path in Path("runs").glob("*/lineage.jsonl")]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("launcher", ["basic", "packed", "debug", "submitit_local", "joblib hydra.launcher.n_jobs=1"])
 @pytest.mark.usefixtures("warm_jobs")
 def test_a_search_survives_divergence_and_resumes_with_every_launcher(launcher, micro):
@@ -63,7 +64,6 @@ def test_a_search_survives_divergence_and_resumes_with_every_launcher(launcher, 
     assert list(Path().iterdir()) == [Path("runs")]
 
 
-@pytest.mark.slow
 def test_a_detached_search_submits_each_batch_once(micro, tmp_path, monkeypatch):
     slurm = FakeSlurm(tmp_path)
     slurm.install()
@@ -92,7 +92,6 @@ def test_a_search_runs_on_a_real_slurm(slurm, micro, tmp_path, monkeypatch):
     assert count_attempts() == [1, 1]
 
 
-@pytest.mark.slow
 def test_preflight_and_missing_data_write_nothing(micro, capsys):
     assert len(read_sweep([*micro, *SEARCH, "hydra.sweeper.n_trials=37"]).jobs) == 37
     assert main(["preflight", "-m", *micro, *SEARCH]) == 0
@@ -100,7 +99,6 @@ def test_preflight_and_missing_data_write_nothing(micro, capsys):
     assert "llama-c4 prepare" in capsys.readouterr().err and not list(Path().iterdir())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("launcher", ["basic", "joblib hydra.launcher.n_jobs=2"])
 def test_a_grid_reports_failures_and_fires_each_callback_once(launcher, micro, train, tmp_path):
     Path("recorder.py").write_text(CALLBACK)
@@ -114,7 +112,6 @@ def test_a_grid_reports_failures_and_fires_each_callback_once(launcher, micro, t
     assert {path.name for path in Path().iterdir()} <= {"recorder.py", "__pycache__", "events", "runs"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("send", "number", "code"),
     [(os.kill, signal.SIGTERM, 75), pytest.param(os.killpg, signal.SIGINT, 130, marks=pytest.mark.release)],
@@ -165,7 +162,6 @@ def test_unusable_plugin_settings_are_rejected_by_name(overrides, capsys):
     assert overrides.partition("=")[0] in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_another_application_is_unaffected_and_its_task_is_never_skipped():
     Path("app.py").write_text(
         "import sys, hydra\n"

@@ -130,6 +130,7 @@ def test_a_changed_value_takes_effect_or_is_rejected_by_name(lab, name, source, 
         assert case.effect(output)
 
 
+@pytest.mark.slow
 def test_a_null_output_subdir_writes_no_hydra_files(lab):
     assert train_main([*lab, "hydra.output_subdir=null"]) == 0
     assert not list(Path("runs").rglob("hydra.yaml"))

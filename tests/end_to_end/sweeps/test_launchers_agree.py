@@ -18,6 +18,8 @@ from tests.end_to_end.runs import StopAt
 from tests.micro_run import micro_overrides
 from tests.model.source_edits import SQUARED_RELU, edit_llama
 
+pytestmark = pytest.mark.slow
+
 LAUNCHERS = {
     "basic": [],
     "packed": ["hydra/launcher=packed"],
@@ -107,7 +109,6 @@ EVERY_LAUNCHER = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("launch", EVERY_LAUNCHER, indirect=True)
 def test_repeated_command_acts_on_the_state_of_each_run(launch):
     lrs = [lr for lr, _, _ in SCENARIOS.values()]
@@ -128,7 +129,6 @@ def test_repeated_command_acts_on_the_state_of_each_run(launch):
     assert [describe_change(folders[lr], attempts[lr]) for lr in restarted] == ["started, kept the old folder"] * 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("launch", EVERY_LAUNCHER, indirect=True)
 def test_edited_code_is_refused_and_then_restarts(launch, capsys, monkeypatch):
     module = Path(f"hook_of_{launch.name}.py")
@@ -147,7 +147,6 @@ def test_edited_code_is_refused_and_then_restarts(launch, capsys, monkeypatch):
         assert describe_change(folder, attempts) == "started, kept the old folder"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("launch", ["basic", "packed", "debug"], indirect=True)
 def test_edit_of_the_built_in_model_trains_with_one_warning(launch, monkeypatch, capsys):
     edit_llama(monkeypatch, *SQUARED_RELU)
@@ -159,7 +158,6 @@ def test_edit_of_the_built_in_model_trains_with_one_warning(launch, monkeypatch,
     assert [text.count("fast_path") for text in environments] == [1, 1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("launch", ["basic", "debug", "campaign"], indirect=True)
 def test_run_that_was_extended_afterwards_does_not_block_the_others(launch):
     lrs, constant = [1e-3, 2e-3], ["lr_schedule=constant", "lr_schedule.warmup_steps=2"]
@@ -179,7 +177,6 @@ def test_unfinished_restart_says_how_to_resume(launch, capsys):
     assert "without run.on_finished=restart" in capsys.readouterr().err.splitlines()[-1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("launch", ["campaign"], indirect=True)
 def test_copied_campaign_does_not_train_into_the_original(launch, capsys):
     assert launch([1e-3]) == 0

@@ -20,6 +20,8 @@ from tests.command_line import Command, Start
 from tests.end_to_end.runs import assert_same, final_parts, records
 from tests.micro_run import UNSTABLE
 
+pytestmark = pytest.mark.slow
+
 
 def with_name(overrides: list[str], name: str) -> list[str]:
     return [*(o for o in overrides if not o.startswith("run.name=")), f"run.name={name}"]
@@ -29,7 +31,6 @@ def count_skipped_runs(stdout: str) -> int:
     return len(re.findall(r"already finished.*loss \d", stdout))
 
 
-@pytest.mark.slow
 def test_second_job_of_a_sweep_equals_a_single_run(micro: list[str], tmp_path: Path, train: Command) -> None:
     sweep = train("-m", *with_name(micro, "sweep-${optim.lr}"), "optim.lr=1e-3,2e-3")
     single = train(*with_name(micro, "single"), "optim.lr=2e-3")
@@ -39,7 +40,6 @@ def test_second_job_of_a_sweep_equals_a_single_run(micro: list[str], tmp_path: P
     assert_same(final_parts(runs / "sweep-0.002"), final_parts(runs / "single"))
 
 
-@pytest.mark.slow
 def test_sweep_continues_after_a_failed_job_and_skips_finished_runs(
     micro: list[str], tmp_path: Path, train: Command
 ) -> None:
@@ -61,7 +61,6 @@ def test_counts_of_one_are_singular(micro: list[str], capsys: pytest.CaptureFixt
         assert set(re.findall(rf" 1 ({noun}s?)\b", stdout)) == {noun}
 
 
-@pytest.mark.slow
 def test_diverged_job_is_ranked_last_and_the_other_jobs_finish(
     micro: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -98,7 +97,6 @@ def test_diverged_job_is_ranked_last_and_the_other_jobs_finish(
     assert count_skipped_runs(stdout) == 2 and "1 of 3 jobs" in stderr
 
 
-@pytest.mark.slow
 def test_unexpected_error_writes_a_traceback_to_the_run_log(
     micro: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -117,7 +115,6 @@ def parse_suggested_commands(text: str) -> list[list[str]]:
     return [shlex.split(part)[1:] for part in text.split("`") if part.startswith("llama-c4 ")]
 
 
-@pytest.mark.slow
 def test_missing_caches_are_reported_before_the_first_job_with_one_command_each(
     micro: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -138,7 +135,6 @@ def test_missing_caches_are_reported_before_the_first_job_with_one_command_each(
     assert main(["preflight", "-m", *overrides]) == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "overrides",
     [
@@ -157,7 +153,6 @@ def test_prepare_command_for_a_sweep_file_describes_a_single_run(
     assert name == "prepare" and compose_config(args).data.name == "sample" and not list(tmp_path.iterdir())
 
 
-@pytest.mark.slow
 def test_cache_is_opened_once_and_finished_runs_do_not_need_it(
     micro: list[str],
     micro_cache: Path,
@@ -181,7 +176,6 @@ def test_cache_is_opened_once_and_finished_runs_do_not_need_it(
     assert f"data.cache_dir={tmp_path / 'cache'}" in preparation and not (tmp_path / "runs" / "sweep-0.003").exists()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("signum", "code"), [(signal.SIGTERM, 75), (signal.SIGINT, 130)])
 def test_signal_stops_the_sweep_and_the_same_command_resumes_it(
     signum: int, code: int, micro: list[str], tmp_path: Path, start: Start, train: Command
@@ -194,7 +188,6 @@ def test_signal_stops_the_sweep_and_the_same_command_resumes_it(
     assert train(*args).returncode == 0 and (tmp_path / "runs" / "sweep-0.002" / "result.json").is_file()
 
 
-@pytest.mark.slow
 def test_paths_are_relative_to_the_working_directory_in_runs_and_sweeps(
     micro: list[str], tmp_path: Path, train: Command
 ) -> None:

@@ -23,6 +23,8 @@ from llama_c4.studies.report.html import write_report
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
 from tests.end_to_end.training.recorded_dynamics import EVERYTHING, measured, without_times
 
+pytestmark = pytest.mark.slow
+
 SHORT = ["training.total_tokens=336", "training.epoch_tokens=280", "evaluation.full_at_end=false"]
 WHOLE_SET = [
     *("trainer=full_batch", "training.total_updates=null", "training.epoch_updates=null", "data.fixed_tokens=112"),
@@ -45,7 +47,6 @@ def read_log(run_dir: Path) -> str:
     return (run_dir / "run.log").read_text()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("batch", [WHOLE_SET, SMALL_BATCHES], ids=["full batch", "small batches"])
 def test_statistics_do_not_change_training_and_survive_stops(
     batch: list[str], micro: list[str], tmp_path: Path
@@ -67,7 +68,6 @@ def test_statistics_do_not_change_training_and_survive_stops(
     assert "scalars.jsonl" not in read_log(runs / "micro"), "no warning about missing rows"
 
 
-@pytest.mark.slow
 def test_eigenvalue_search_resumes_across_short_attempts(micro: list[str], tmp_path: Path) -> None:
     """The search polls for a stop before each HVP, and a resumed run continues it."""
     runs = tmp_path / "runs"
@@ -84,7 +84,6 @@ def test_eigenvalue_search_resumes_across_short_attempts(micro: list[str], tmp_p
     assert_same(final_parts(runs / "micro"), final_parts(runs / "plain"))
 
 
-@pytest.mark.slow
 def test_rows_without_a_checkpoint_are_set_aside_even_with_dynamics_off(micro: list[str], tmp_path: Path) -> None:
     assert run([*micro, *WHOLE_SET, "dynamics=basic"], stop_at=9) == 75
     for state in (tmp_path / "runs" / "micro" / "rescue").glob("*.pt"):
@@ -95,7 +94,6 @@ def test_rows_without_a_checkpoint_are_set_aside_even_with_dynamics_off(micro: l
     assert (tmp_path / "runs/micro/dynamics.old-1/scalars.jsonl").read_bytes() == rows
 
 
-@pytest.mark.slow
 def test_dynamics_can_be_toggled_between_attempts(micro: list[str], tmp_path: Path) -> None:
     assert run([*micro, *WHOLE_SET, "run.name=plain"]) == 0
     plain = tmp_path / "runs" / "plain" / "final.pt"
@@ -106,7 +104,6 @@ def test_dynamics_can_be_toggled_between_attempts(micro: list[str], tmp_path: Pa
     assert_same(final_parts(tmp_path / "runs" / "micro"), final_parts(plain.parent))
 
 
-@pytest.mark.slow
 def test_deleted_measurements_are_reported_on_resume_and_in_the_report(micro: list[str], tmp_path: Path) -> None:
     overrides, folder = [*micro, *WHOLE_SET, "dynamics.norms=1"], tmp_path / "runs" / "micro"
     assert run(overrides, stop_at=9) == 75
@@ -147,7 +144,6 @@ def test_full_batch_gradient_noise_comes_from_its_micro_batches(micro: list[str]
     assert (units["loss"], unit["gns/b_simple"], unit["norm/grad"]) == ("nats/target", "targets", "nats/target")
 
 
-@pytest.mark.slow
 def test_crash_right_after_a_row_does_not_duplicate_it(
     micro: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

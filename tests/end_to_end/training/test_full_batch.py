@@ -51,6 +51,7 @@ def micro_batch_files(folder: Path) -> dict[str, list[list[float]]]:
     return arrays_by_file
 
 
+@pytest.mark.slow
 def test_first_update_matches_one_pass_over_the_whole_set(micro: list[str], tmp_path: Path) -> None:
     config = compose_config([*micro, *WHOLE, *EXACT])
     assert run_training(config) == 0
@@ -101,6 +102,7 @@ def test_epoch_that_ends_inside_a_pass_is_rejected(micro: list[str]) -> None:
         build_run_plan(compose_config([*micro, *SET, "training.epoch_tokens=320"]))
 
 
+@pytest.mark.slow
 def test_minibatch_run_on_a_fixed_set_logs_its_passes(micro: list[str], tmp_path: Path) -> None:
     config = compose_config([*micro, "data.fixed_tokens=320", "logging.progress=off"])
     assert run_training(config) == 0

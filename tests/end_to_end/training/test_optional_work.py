@@ -11,6 +11,7 @@ from llama_c4.dynamics.recording.statistics import STATISTICS, Statistic
 from tests.end_to_end.runs import assert_same, final_parts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "code"), [(Exception("invalid prefix"), 0), (BaseException("panic"), 0), (KeyboardInterrupt(), 130)]
 )

@@ -155,6 +155,7 @@ def test_branches_are_rejected(tree: dict[str, Any], tmp_path: Path) -> None:
         compose_candidates(parse(tree), tmp_path)
 
 
+@pytest.mark.slow
 def test_all_candidates_are_composed_and_a_shared_error_is_reported_once(tree: dict[str, Any], tmp_path: Path) -> None:
     tree["overrides"].append("optim.typo=1")
     tree["stages"]["first"]["axes"]["optim.weight_decay"] = [0, -1]
@@ -206,6 +207,7 @@ def test_a_candidate_has_no_redundant_overrides(published: CampaignDefinition, t
     )
 
 
+@pytest.mark.slow
 def test_two_recipes_that_are_the_same_run_are_rejected(tree: dict[str, Any], tmp_path: Path) -> None:
     tree["stages"]["first"]["axes"] = {"optim": ["adamw", "adamw_b2_098"], "optim.lr": [0.001]}
     tree["overrides"] = ["model=tiny", "data=markov"]
@@ -214,6 +216,7 @@ def test_two_recipes_that_are_the_same_run_are_rejected(tree: dict[str, Any], tm
         compose_candidates(parse(tree), tmp_path)
 
 
+@pytest.mark.slow
 def test_runs_without_a_final_loss_are_rejected(tree: dict[str, Any], tmp_path: Path) -> None:
     tree["overrides"].append("evaluation.full_at_end=false")
     with pytest.raises(ConfigError, match=r"stages\.first: evaluation\.full_at_end=false leaves no loss"):

@@ -23,6 +23,8 @@ from tests.launch.campaign.small_campaign import run_through, states
 from tests.micro_run import BUDGET, DATA, SHAPE
 from tests.warm_start import Started, WarmStart
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def micro_tree(micro_cache: Path) -> dict[str, Any]:
@@ -111,7 +113,6 @@ def num_files(folder: Path) -> int:
     return sum(len(files) for _, _, files in os.walk(folder))
 
 
-@pytest.mark.slow
 def test_a_signal_stops_the_campaign_and_the_same_command_resumes_it(
     micro_tree: dict[str, Any], tmp_path: Path, warm: WarmStart
 ) -> None:
@@ -126,7 +127,6 @@ def test_a_signal_stops_the_campaign_and_the_same_command_resumes_it(
     assert states(open_campaign(folder))["third"] == ["succeeded"] * 2
 
 
-@pytest.mark.slow
 def test_only_a_dry_run_needs_no_launcher(
     micro_tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -141,7 +141,6 @@ def test_only_a_dry_run_needs_no_launcher(
     assert list(Path().iterdir()) == [Path("micro.yaml")]
 
 
-@pytest.mark.slow
 def test_a_dry_run_prints_the_plan_and_writes_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -169,7 +168,6 @@ def test_a_dry_run_prints_the_plan_and_writes_nothing(
     ]
 
 
-@pytest.mark.slow
 def test_a_campaign_without_a_token_cache_is_rejected_before_anything_is_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

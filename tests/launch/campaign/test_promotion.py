@@ -119,6 +119,7 @@ def test_per_worker_lists_and_null_break_ties_too() -> None:
 LOSS = st.one_of(st.sampled_from([3.0, 3.5, math.nan, math.inf]), st.none(), st.floats(2, 4))
 
 
+@pytest.mark.slow
 @given(st.lists(LOSS, min_size=1, max_size=8), st.randoms(use_true_random=False), st.integers(1, 4))
 def test_the_order_in_which_runs_end_changes_nothing(losses: list[float | None], random: Any, top: int) -> None:
     outcomes = [make_outcome(x, lr=0.001 * (i + 1), decay=0.1) for i, x in enumerate(losses)]

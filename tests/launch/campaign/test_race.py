@@ -199,6 +199,7 @@ def test_every_report_includes_the_interim_analyses(
     assert line in to_html(*build_overview(campaign, read_results(campaign)))
 
 
+@pytest.mark.slow
 def test_the_decision_does_not_depend_on_the_order_of_runs() -> None:
     rule = Promotion(top=2, seeds=(3,))
     stages = {**COSINE, **{f"wsd {name}": losses for name, losses in WSD.items()}}

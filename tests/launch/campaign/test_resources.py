@@ -73,6 +73,7 @@ def test_a_custom_group_can_select_the_launcher():
     assert select_work_launcher(launcher, None).resources.partition == "low" and others == ["runtime.threads=1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "key"), [("runtime: {seed: 42}", "runtime.seed"), ("  - override /optim: sgd", "sgd")]
 )
@@ -90,6 +91,7 @@ def test_an_experiment_of_the_campaign_can_select_the_launcher():
     assert campaign.launcher == "slurm" and [array.resources.num_gpus for array in campaign.arrays] == [1, 0, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("overrides", "key"),
     [

@@ -31,6 +31,8 @@ from tests.launch.campaign.slots import pretend
 from tests.launch.campaign.small_campaign import run_through, set_up, states
 from tests.mounts import read_only_view
 
+pytestmark = pytest.mark.slow
+
 
 def fate(config: RunConfig, stage: str, starts: int) -> float | str:
     """Two tied best recipes, one that diverges, and one whose first attempt fails."""
@@ -60,13 +62,11 @@ def test_the_comparison_has_every_run_the_ranking_and_the_cost(campaign: Campaig
     assert tree["cost"]["runs"] == 12 and tree["cost"]["targets"] == 11 * 1000 + 400
 
 
-@pytest.mark.slow
 def test_the_cost_counts_runs_that_failed(campaign: Campaign) -> None:
     cost = compute_cost(read_results(campaign)[:1])
     assert (cost.runs, cost.targets, round(3600 * cost.training_hours)) == (6, 5400, 8)
 
 
-@pytest.mark.slow
 def test_the_printed_ranking_explains_ties_and_missing_runs(
     campaign: Campaign, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -86,7 +86,6 @@ def test_the_status_lists_every_job(campaign: Campaign, capsys: pytest.CaptureFi
     assert sum(line.startswith("second ") for line in text.splitlines()) == 5  # its summary and four slots
 
 
-@pytest.mark.slow
 def test_the_best_loss_is_that_of_the_latest_stage(
     definition: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -96,7 +95,6 @@ def test_the_best_loss_is_that_of_the_latest_stage(
     assert "best so far at stage third: 4.0010" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_a_late_run_is_reported_and_changes_no_decision(campaign: Campaign, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["resume", str(campaign.folder)]) == 1  # a diverged run is not rerun
     lines = capsys.readouterr().out.splitlines()
@@ -105,7 +103,6 @@ def test_a_late_run_is_reported_and_changes_no_decision(campaign: Campaign, caps
     assert late.rank == 1 and late.loss == 2.0
 
 
-@pytest.mark.slow
 def test_a_cancelled_campaign_can_be_resumed(
     definition: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -118,7 +115,6 @@ def test_a_cancelled_campaign_can_be_resumed(
     assert {state for job_states in states(campaign).values() for state in job_states} == {"succeeded"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_owner", [True, False])
 def test_a_campaign_below_a_folder_is_resumed_only_for_its_owner(
     is_owner: bool, campaign: Campaign, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -133,7 +129,6 @@ def test_a_campaign_below_a_folder_is_resumed_only_for_its_owner(
     assert "failed" not in states(campaign)["first"]
 
 
-@pytest.mark.slow
 def test_the_page_shows_rankings_responses_heat_maps_and_presets(campaign: Campaign, tmp_path: Path) -> None:
     out = tmp_path / "page.html"
     write_campaign_report(campaign.folder, out)
@@ -152,14 +147,12 @@ def test_the_page_escapes_run_messages(campaign: Campaign) -> None:
     assert "<img" not in text and "\x1b" not in text and "&lt;img src=x&gt; \\x1b[2J" in text
 
 
-@pytest.mark.slow
 def test_the_report_command_recognizes_a_campaign(campaign: Campaign, tmp_path: Path) -> None:
     assert main(["report", str(campaign.folder), "--out", str(tmp_path / "r.html")]) == 0
     page = (tmp_path / "r.html").read_text()
     assert "Campaign test" in page and "Winner at the last stage, third" in page
 
 
-@pytest.mark.slow
 def test_report_without_out_collects_and_card_only_reads(
     campaign: Campaign, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -168,7 +161,6 @@ def test_report_without_out_collects_and_card_only_reads(
     assert "### Stage third" in capsys.readouterr().out and len(list((campaign.folder / "presets").iterdir())) == 5
 
 
-@pytest.mark.slow
 def test_a_read_only_campaign_has_a_report_and_a_status(
     campaign: Campaign, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -180,14 +172,12 @@ def test_a_read_only_campaign_has_a_report_and_a_status(
     assert "Campaign test" in (tmp_path / "r.html").read_text() and not (campaign.folder / "comparison.json").exists()
 
 
-@pytest.mark.slow
 def test_a_campaign_without_a_run_has_no_page(definition: CampaignDefinition, tmp_path: Path) -> None:
     set_up(definition, tmp_path / "c", launcher="debug")
     with pytest.raises(CheckpointError, match=r"no run .*started"):
         write_campaign_report(tmp_path / "c", tmp_path / "page.html")
 
 
-@pytest.mark.slow
 def test_an_undecided_stage_has_no_presets_and_stale_ones_are_removed(campaign: Campaign) -> None:
     collect(campaign.folder)
     assert len(list((campaign.folder / "presets").glob("*.yaml"))) == 5
@@ -197,7 +187,6 @@ def test_an_undecided_stage_has_no_presets_and_stale_ones_are_removed(campaign: 
     assert names == ["test-second-1", "test-second-2", "test-third-1"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("with_experiment", [False, True])
 def test_a_preset_reproduces_the_winning_recipe(
     with_experiment: bool, tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch

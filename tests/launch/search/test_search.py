@@ -159,11 +159,13 @@ def test_a_crash_ends_the_search_unless_it_is_tolerated(capsys):
     assert len(train.lrs) == 5 and train.lrs[2] == train.lrs[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [DivergedError("nan"), TrainingError("disk full")])
 def test_a_search_without_a_finite_loss_fails(error):
     assert search(Objective({0: error}), 1, LR, "hydra.sweeper.max_failure_rate=1") == 1
 
 
+@pytest.mark.slow
 def test_sigterm_outside_training_exits_with_75():
     assert search(lambda config, work: signal.raise_signal(signal.SIGTERM), 2, LR) == 75
 
@@ -238,6 +240,7 @@ def test_random_text_choices_reach_the_sweeper_unchanged():
         assert [getattr(value, "text", value) for value in parser.parse_override(argument).value().list] == texts
 
 
+@pytest.mark.slow
 def test_a_function_defines_the_search_space():
     Path("my_space.py").write_text("def suggest(config, trial):\n    trial.suggest_float('optim.lr', 0.1, 0.2)")
     train = Objective()
@@ -304,6 +307,7 @@ def test_invalid_settings_are_rejected_before_any_work(override):
     assert not list(Path().iterdir())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overrides", [[], [LR, GRID], [LR, "hydra.sweeper.storage=study.db"]])
 def test_an_unusable_space_or_storage_is_a_config_error(overrides):
     train = Objective()

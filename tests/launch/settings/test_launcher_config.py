@@ -120,6 +120,7 @@ def test_other_launchers_reject_slurm_settings(launcher, override):
         select_launcher([f"hydra/launcher={launcher}", override])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("path", "override", "text"), LAB_FILES)
 def test_lab_files_work_unchanged_and_the_command_line_wins(path, override, text):
     write_config(path, text)
@@ -131,6 +132,7 @@ def test_lab_files_work_unchanged_and_the_command_line_wins(path, override, text
     assert not {"gres", "mem-per-cpu"} & set(options)
 
 
+@pytest.mark.slow
 def test_overrides_correct_a_file_and_reach_its_interpolations(monkeypatch):
     monkeypatch.setenv("CORES", "6")
     text = "defaults: [submitit_slurm]\ntasks_per_node: 0\nqos: ${.partition}\ncpus_per_task: ${oc.env:CORES}\n"
@@ -142,6 +144,7 @@ def test_overrides_correct_a_file_and_reach_its_interpolations(monkeypatch):
     assert resources.additional_parameters == {"nice": 3}
 
 
+@pytest.mark.slow
 def test_a_launcher_file_wins_over_defaults_but_not_over_an_experiment():
     write_config("hydra/launcher/lab", OVERRIDES + "  sweep: {dir: scratch}\nruntime: {threads: 3, seed: 5}")
     write_config("experiment/seed", "runtime: {seed: 6}")
@@ -170,6 +173,7 @@ def test_the_older_launcher_keeps_its_defaults_and_its_manifests(fake):
     assert read_manifest(Path("sweep"))[0].resources == resources
 
 
+@pytest.mark.slow
 def test_resources_must_not_depend_on_a_swept_value():
     overrides = ["hydra/launcher=submitit_slurm", "hydra.launcher.gpus_per_node=${runtime.processes}"]
     assert read_sweep([*overrides, "runtime.processes=2", "optim.lr=0.1,0.2"]).launch.num_gpus == 2
@@ -191,6 +195,7 @@ def test_gpus_are_counted_however_they_are_requested(setting, count, capsys):
     assert (f"hydra.launcher.{setting.split('=')[0]}=" in capsys.readouterr().err) == ((count or 0) > 1)
 
 
+@pytest.mark.slow
 def test_settings_win_over_sbatch_variables_and_dependencies_combine(fake, monkeypatch):
     for name in ("GRES", "GPUS", "MEM_PER_NODE", "RESERVATION", "ACCOUNT"):
         monkeypatch.setenv(f"SBATCH_{name}", "1")
@@ -213,6 +218,7 @@ def test_checks_before_submission_use_the_typed_names(fake, capsys):
     assert not fake.scripts()
 
 
+@pytest.mark.slow
 def test_max_num_timeout_counts_only_timeouts(fake):
     SlurmCluster().submit(Path("sweep"), [build_array(read("max_num_timeout=1"), 1)])
     exceeded = []
@@ -252,6 +258,7 @@ def test_analyses_apply_or_reject_the_rest_of_a_launcher_file():
             select_work_launcher(split_launcher_overrides(["--config-dir=lab", override], on)[0], on)
 
 
+@pytest.mark.slow
 def test_random_settings_are_rejected_or_survive_storage_as_single_line_options():
     rng = random.Random(0)
     names = [*LAUNCH_FIELDS, *ALIASES, "a.b", 3]

@@ -77,6 +77,7 @@ def read_command_line(settings):
     return read(*overrides, f"environment={environment}", f"additional_parameters={options}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "source",
     [read_launcher_file, read_experiment, read_launch_section, read_user_defaults, read_campaign, read_command_line],
@@ -87,6 +88,7 @@ def test_every_source_keeps_values_as_typed(source):
     assert resources.use_srun is False and resources.environment == {"any": {"UMASK": "0022", "MODE": "on"}}
 
 
+@pytest.mark.slow
 def test_the_batch_script_has_the_typed_times_and_codes(fake):
     text = "{account: 0123, timeout_min: 12:00:00, additional_parameters: {begin: 22:00, time-min: 1:30:00}}"
     SlurmCluster().submit(Path("sweep"), [build_array(read_launcher_file(text))])
@@ -94,6 +96,7 @@ def test_the_batch_script_has_the_typed_times_and_codes(fake):
     assert fake.scripts()[0].items() >= expected.items()
 
 
+@pytest.mark.slow
 def test_random_number_like_text_is_unchanged():
     rng = random.Random(0)
     parts = ["0", "1", "7", "9", "00", "59", ":", ".", "_", "e", "x", "-"]
@@ -106,6 +109,7 @@ def test_random_number_like_text_is_unchanged():
         assert {option: str(value) for option, value in resources.additional_parameters.items()} == options
 
 
+@pytest.mark.slow
 def test_variables_anchors_and_lists_keep_their_text_and_run_settings_their_numbers():
     launcher = "{<<: {qos: 1_0}, account: '${project}', srun_args: [--time, 1:30:00], comment: '${optim.lr}'}"
     write_config("experiment/night", f"project: 0123\noptim: {{lr: 1e-3}}\nhydra: {{launcher: {launcher}}}")
@@ -115,6 +119,7 @@ def test_variables_anchors_and_lists_keep_their_text_and_run_settings_their_numb
     assert (resources.comment, sweep.jobs[0].config.optim.lr) == ("0.001", 0.001)
 
 
+@pytest.mark.slow
 def test_an_overridden_value_stays_overridden_and_an_ambiguous_value_is_rejected():
     write_config("hydra/launcher/night", "defaults: [submitit_slurm]\ntimeout_min: 1:30")
     assert read_lab("hydra/launcher=night", "hydra.launcher.timeout_min=90").time == "90"
@@ -125,6 +130,7 @@ def test_an_overridden_value_stays_overridden_and_an_ambiguous_value_is_rejected
         read_lab("hydra/launcher=night", "experiment=same")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setting", "message"),
     [

@@ -76,6 +76,7 @@ def test_the_threads_of_the_requested_cores_stay_within_the_qos(per_user, per_jo
     assert choose_cpus(Site(make_array("a", 1, "note", **resources).resources, {}, None)) == cpus
 
 
+@pytest.mark.slow
 def test_the_cpu_share_is_used_for_the_check_and_the_submission(fake: FakeSlurm, tmp_path: Path) -> None:
     fake.set_output("scontrol", SITE.format(most="UNLIMITED", rule="(null)"))
     array = make_array("a", 1, "note", gpus=2)

@@ -113,6 +113,7 @@ def write_order(folder: Path, predecessors: Sequence[JobRef | None]) -> None:
     write_json(JobPaths(folder, "a", 0).plan, {"runs": runs})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_jobs_are_queued_once_and_start_in_order_within_the_parallel_limit(
     seed: int, queue: Queue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -184,6 +185,7 @@ def test_other_sweeps_rely_on_deferred_jobs_only_while_a_command_waits(queue: Qu
     assert states(SlurmCluster(), long, [array]) == {"a": ["succeeded"] * 3}
 
 
+@pytest.mark.slow
 def test_a_top_up_outlasts_brief_errors_and_reports_lasting_errors(queue: Queue, tmp_path: Path) -> None:
     arrays = [make_array("a", 4, "note")]
     SlurmCluster().submit(tmp_path, arrays)

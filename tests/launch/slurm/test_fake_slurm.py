@@ -37,6 +37,7 @@ def folder(tmp_path: Path) -> Path:
 # --- arrays -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_large_stage_is_split_into_chunks_within_its_parallel_limit(fake: FakeSlurm, folder: Path) -> None:
     SlurmCluster().submit(folder, [make_array("a", 10, "note", parallel=2)])
     arrays = [(s["array"], s.get("dependency")) for s in fake.scripts()]
@@ -46,6 +47,7 @@ def test_a_large_stage_is_split_into_chunks_within_its_parallel_limit(fake: Fake
     assert [call for call in fake.calls("scontrol") if "release" in call] == ["release 1", "release 2", "release 3"]
 
 
+@pytest.mark.slow
 def test_only_the_given_settings_are_passed_to_sbatch(fake: FakeSlurm, folder: Path) -> None:
     SlurmCluster().submit(folder, [make_array("a", 2, "note")])
     optional = {"account", "partition", "qos", "constraint", "gpus-per-node", "cpus-per-task", "mem", "time", "wckey"}
@@ -69,6 +71,7 @@ def test_arrays_cover_every_job_once_within_the_parallel_limit(num_jobs: int, pa
         assert predecessor is None or (predecessor < number and share == parts[predecessor][1])
 
 
+@pytest.mark.slow
 def test_the_smaller_array_size_limit_applies(fake: FakeSlurm, folder: Path) -> None:
     parameters = "SchedulerParameters = bf_interval=2,max_array_tasks=3,defer\n"
     fake.set_output("scontrol", f"MaxArraySize            = 1001\n{parameters}")
@@ -82,6 +85,7 @@ def test_the_default_array_size_applies_if_scontrol_fails(fake: FakeSlurm, folde
     assert [s["array"] for s in fake.scripts()] == ["0-9%10"]
 
 
+@pytest.mark.slow
 def test_stages_depend_on_the_jobs_of_earlier_stages(fake: FakeSlurm, folder: Path) -> None:
     arrays = [
         make_array("a", 3, "note"),
@@ -101,6 +105,7 @@ def test_stages_depend_on_the_jobs_of_earlier_stages(fake: FakeSlurm, folder: Pa
     assert states(SlurmCluster(), folder, arrays) == {"a": ["pending"] * 3, "b": ["pending"], "c": ["pending"] * 2}
 
 
+@pytest.mark.slow
 def test_a_partly_resubmitted_array_is_awaited_by_task(fake: FakeSlurm, folder: Path) -> None:
     a, b = make_array("a", 3, "note"), make_array("b", 1, "note", after=("a",), condition="succeeded")
     SlurmCluster().submit(folder, [a])
@@ -117,6 +122,7 @@ def test_a_partly_resubmitted_array_is_awaited_by_task(fake: FakeSlurm, folder: 
 # --- commands that fail -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_nothing_is_submitted_while_squeue_fails(fake: FakeSlurm, folder: Path) -> None:
     arrays = [make_array("a", 2, "note")]
     make_folders(folder, "a")
@@ -130,6 +136,7 @@ def test_nothing_is_submitted_while_squeue_fails(fake: FakeSlurm, folder: Path) 
     assert len(fake.scripts()) == 1 and [s.step for s in read_manifest(folder)] == ["abandoned", "submitted"]
 
 
+@pytest.mark.slow
 def test_a_rejection_quotes_sbatch_and_can_be_retried(fake: FakeSlurm, folder: Path) -> None:
     fake.fails("sbatch", "sbatch: error: invalid partition specified: nope")
     with pytest.raises(TrainingError, match="invalid partition specified: nope"):
@@ -139,6 +146,7 @@ def test_a_rejection_quotes_sbatch_and_can_be_retried(fake: FakeSlurm, folder: P
     assert [s.step for s in read_manifest(folder)] == ["abandoned", "submitted"]
 
 
+@pytest.mark.slow
 def test_an_unreleased_array_is_cancelled_and_resubmitted(fake: FakeSlurm, folder: Path) -> None:
     arrays = [make_array("a", 2, "note", max_array_size=10)]
     fake.fails("scontrol", *["Unable to contact slurm controller"] * scheduler.MAX_ATTEMPTS)
@@ -151,6 +159,7 @@ def test_an_unreleased_array_is_cancelled_and_resubmitted(fake: FakeSlurm, folde
     assert [(s.step, s.job) for s in read_manifest(folder)] == [("abandoned", None), ("submitted", "2")]
 
 
+@pytest.mark.slow
 def test_a_partial_submission_lists_the_missing_jobs_and_can_be_completed(fake: FakeSlurm, folder: Path) -> None:
     arrays = [make_array("a", 10, "note"), make_array("b", 1, "note", after=("a",))]
     fake.fails("sbatch", "", "Job violates accounting/QOS policy")
@@ -198,6 +207,7 @@ def outside(monkeypatch: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
     return monkeypatch
 
 
+@pytest.mark.slow
 def test_user_filters_hide_no_job(fake: FakeSlurm, folder: Path, outside: pytest.MonkeyPatch) -> None:
     arrays = [make_array("a", 1, "note")]
     for name in ("SQUEUE_PARTITION", "SQUEUE_FEDERATION", "SACCT_LOCAL", "SCANCEL_STATE", "SCONTROL_LOCAL"):
@@ -241,6 +251,7 @@ def test_sbatch_defaults_apply_to_the_check_and_the_submission(
     assert fake.variables("test-only") == fake.variables("sbatch") == expected and dict(os.environ) == before
 
 
+@pytest.mark.slow
 def test_jobs_are_managed_on_the_cluster_they_were_submitted_to(
     fake: FakeSlurm, folder: Path, outside: pytest.MonkeyPatch
 ) -> None:
@@ -326,6 +337,7 @@ def test_a_failing_squeue_does_not_mark_jobs_as_failed(fake: FakeSlurm, folder: 
     assert status.state == "unknown" and "squeue" in status.reason
 
 
+@pytest.mark.slow
 def test_waiting_follows_a_preempted_job_to_its_end(
     fake: FakeSlurm,
     folder: Path,
@@ -352,6 +364,7 @@ def test_waiting_gives_up_on_a_job_that_left_the_queue_without_a_result(folder: 
     assert state(folder, single) == "unknown"
 
 
+@pytest.mark.slow
 def test_a_preempted_job_that_is_not_requeued_is_reported_and_resubmitted(
     fake: FakeSlurm, folder: Path, single: list[JobArray]
 ) -> None:
@@ -454,6 +467,7 @@ def test_a_preempted_job_is_requeued_unless_cancelled_in_the_grace_period(
     assert requeue("5", pause_seconds=0) == "" and fake.calls("scontrol").count("requeue 5") == calls
 
 
+@pytest.mark.slow
 def test_a_failed_requeue_is_reported_with_a_hint(fake: FakeSlurm) -> None:
     fake.fails("scontrol", *["Requested operation is presently disabled"] * 20)
     message = requeue("5", pause_seconds=0)
@@ -480,6 +494,7 @@ def test_a_job_that_failed_during_startup_points_to_the_slurm_log(fake: FakeSlur
     assert "; see" not in first.reason and second.reason.endswith(f"; see {slurm_log}")
 
 
+@pytest.mark.slow
 def test_queued_jobs_keep_their_settings_and_a_detached_command_reports_final_states(
     fake: FakeSlurm, folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

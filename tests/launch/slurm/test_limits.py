@@ -64,6 +64,7 @@ def test_a_time_above_the_partition_limit_or_below_the_signal_delay_is_rejected(
     assert fake.scripts() == []
 
 
+@pytest.mark.slow
 def test_sbatch_defaults_for_partition_and_time_are_checked(fake: FakeSlurm, monkeypatch: pytest.MonkeyPatch) -> None:
     fake.set_output("scontrol", PARTITIONS)
     monkeypatch.delenv("SLURM_JOB_ID", raising=False)
@@ -74,6 +75,7 @@ def test_sbatch_defaults_for_partition_and_time_are_checked(fake: FakeSlurm, mon
     assert "SBATCH_TIMELIMIT=3-0:" in check_arrays([make_array("a", 1, "note")])[0]
 
 
+@pytest.mark.slow
 def test_the_error_of_sbatch_test_only_is_reported(fake: FakeSlurm) -> None:
     fake.fails("test-only", "sbatch: error: invalid partition specified: nope")
     arrays = [make_array("a", 2, "note", partition="nope", cpus=3, gpus=1, mem="4G"), make_array("b", 1, "note")]
@@ -86,6 +88,7 @@ def test_the_error_of_sbatch_test_only_is_reported(fake: FakeSlurm) -> None:
     assert error.endswith("Unable to contact slurm controller")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("reason", "resources", "is_rejected"),
     [
@@ -135,6 +138,7 @@ def test_jobs_without_a_gpu_get_a_hint_if_nodes_have_gpus(
     assert ("hydra.launcher.gpus_per_node=1" in capsys.readouterr().out) == has_hint
 
 
+@pytest.mark.slow
 def test_a_qos_may_exceed_the_partition_time_limit(fake: FakeSlurm, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("SLURM_JOB_ID", raising=False)
     fake.set_output("scontrol", PARTITIONS)
@@ -161,6 +165,7 @@ def test_a_run_longer_than_all_its_attempts_is_rejected(hours: float, fits: bool
     assert error is None if fits else error is not None and "time=60" in error and "restarts=1" in error
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("resources", "message"),
     [

@@ -66,6 +66,7 @@ def test_sbatch_variables_are_kept(fake: FakeSlurm, monkeypatch: pytest.MonkeyPa
     assert choose(build_array()) == (None, None)
 
 
+@pytest.mark.slow
 def test_defaults_yield_to_rules_that_only_sbatch_knows(fake: FakeSlurm) -> None:
     fake.set_output("scontrol", SITE.format(partition="", select="CR_CORE_MEMORY"))
     fake.fails("test-only", "--mem is not allowed", "at most 4 hours", "--mem is not allowed")

@@ -58,6 +58,7 @@ def run_attempt(fake: FakeSlurm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     return run
 
 
+@pytest.mark.slow
 def test_the_third_stall_fails_the_job_and_preemptions_do_not_count(run_attempt: RunAttempt, fake: FakeSlurm) -> None:
     for details in (WARNED, PREEMPTED, TIMED_OUT, PREEMPTED, REQUEUED, NO_RESPONSE):
         assert run_attempt(details).state == "stopped"
@@ -67,6 +68,7 @@ def test_the_third_stall_fails_the_job_and_preemptions_do_not_count(run_attempt:
     assert fake.calls("scontrol").count("requeue 1") == num_requeues
 
 
+@pytest.mark.slow
 def test_progress_resets_the_count(run_attempt: RunAttempt) -> None:
     states = [run_attempt(WARNED).state for _ in range(2)]
     states.append(run_attempt(WARNED, count_progress).state)

@@ -143,6 +143,7 @@ def test_pending_local_jobs_are_active_only_with_a_driver(tmp_path):
         assert cluster.find_active(tmp_path, array) == {0, 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_jobs_lists_each_folder_below_an_output_directory_once(submit, layout, capsys):
     submit("1,2", layout)

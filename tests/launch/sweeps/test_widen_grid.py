@@ -71,6 +71,7 @@ def test_the_number_of_extensions_is_limited(capsys: pytest.CaptureFixture[str])
     assert last.startswith("optim.lr: optimum below 0.001") and "0.0005" in last and "more job" not in last
 
 
+@pytest.mark.slow
 def test_a_grid_stops_growing_at_invalid_runs(capsys: pytest.CaptureFixture[str]) -> None:
     overrides = ["training.batch_tokens=1024,1536", "training.total_tokens=4096", "training.epoch_tokens=4096"]
     small = ["model=tiny", "model.context_length=256", "training.micro_batch_size=1", "lr_schedule.warmup_steps=0"]

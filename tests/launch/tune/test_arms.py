@@ -161,6 +161,7 @@ def test_only_a_named_budget_that_differs_from_the_baselines_setting_is_an_arms_
     assert stage.own_tokens == {"own": 10 * 5168}  # its own parameters, as in `train`
 
 
+@pytest.mark.slow
 def test_differences_omit_the_settings_that_come_with_an_optimizer():
     study = configure(arms=["base=", "idea=optim=muon optim.momentum=0.9"]).study
     assert study.list_differences("idea") == ["optim.momentum: absent → 0.9", "optim.name: adamw → muon"]
@@ -223,6 +224,7 @@ def test_stored_run_is_the_run_that_its_overrides_compose(tmp_path):
     assert config.logging.wandb.group == "tune-modern-adamw/size-1@long"
 
 
+@pytest.mark.slow
 def test_only_the_baseline_has_a_long_run_and_it_has_twice_the_tokens():
     templates = configure("optim=adamw,sgd", "training.total_tokens=1280").study.templates
     assert templates["size-1", "adamw"].changes[LONG_CHANGE].settings["training.total_tokens"] == 2560

@@ -115,6 +115,7 @@ def test_search_of_the_rate_alone_ignores_interactions():
         assert trainer.finish(trainer.define(interactions=True)) == trainer.finish(trainer.define())
 
 
+@pytest.mark.slow
 def test_training_all_rates_in_advance_does_not_change_the_plan():
     for trainer in draw_synthetic(cliff, 5):
         tuning = trainer.define()

@@ -39,6 +39,7 @@ def list_warnings(config: RunConfig) -> list[str]:
     return [warning for plan in plans if isinstance(plan, CustomPlan) for warning in run_trial(plan, "auto")]
 
 
+@pytest.mark.slow
 def test_constructor_without_lr_finds_it_in_the_groups() -> None:
     config = compose("RatesInGroups", "optim.groups.norm.lr=0.5")
     assert [group["lr"] for group in build(config).param_groups] == [0.01, 0.5]
@@ -84,6 +85,7 @@ def test_target_that_discards_the_decays_of_its_groups_gets_a_warning(name: str,
     assert list_warnings(compose(name)) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "overrides", "expected"),
     [
@@ -99,6 +101,7 @@ def test_total_steps_is_passed_only_if_it_is_required_and_unset(name: str, overr
     assert (describe_trunk(config) is None) == (expected == NUM_UPDATES)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["optim", "optim.groups.matrix"])
 def test_run_that_passes_its_length_neither_shares_a_trunk_nor_extends(key: str) -> None:
     assert f"{key}.total_steps" in str(find_obstacle(compose("RequiresLength", "lr_schedule=wsd", key=key)))
@@ -106,6 +109,7 @@ def test_run_that_passes_its_length_neither_shares_a_trunk_nor_extends(key: str)
         check_config(compose("RequiresLength", "lr_schedule=constant", "training.extend=true", key=key))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "overrides",
     [["trainer=full_batch", "data.fixed_tokens=32"], ["topology=packed4_awc", "training.micro_batch_size=1"]],

@@ -133,6 +133,7 @@ def test_resumes_exactly_from_checkpoint_files(name: str) -> None:
     assert classify(f"{CLASSES}.{name}", num_updates=6, resume_after=(3, 8)).startswith("exact")
 
 
+@pytest.mark.slow
 def test_suggested_overrides_for_a_matrix_optimizer_work() -> None:
     with pytest.raises(ConfigError) as caught:
         check(custom(f"{CLASSES}.NeedsMatrices"))

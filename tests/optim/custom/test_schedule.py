@@ -42,6 +42,7 @@ def test_a_function_or_class_gives_a_multiplier():
     assert compute_lrs(f"{__name__}.Linear", "floor=0.25") == [0.5 * max(0.25, 1 - i / 10) for i in range(10)]
 
 
+@pytest.mark.slow
 def test_a_torch_scheduler_receives_the_length_of_the_run():
     expected = [0.1 + 0.4 * (1 + math.cos(math.pi * i / 10)) / 2 for i in range(10)]
     assert compute_lrs("torch.optim.lr_scheduler.CosineAnnealingLR", "eta_min=0.1") == pytest.approx(

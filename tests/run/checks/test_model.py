@@ -20,6 +20,7 @@ def list_warnings(name: str, *overrides: str) -> list[str]:
     return list(check_custom_model(config, runtime).notes[len(runtime.notes) :])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "overrides"),
     [

@@ -40,6 +40,7 @@ def test_disk_space_is_that_of_the_prepared_shards(micro_cache):
     assert f"about {format_memory(shard_bytes)} of disk" in read_error(*SHAPE, *DATA, *BUDGET)
 
 
+@pytest.mark.slow
 def test_figures_without_a_basis_are_omitted():
     other_corpus = read_error("data=fineweb_edu")
     assert "of disk" in other_corpus and "minute" not in other_corpus

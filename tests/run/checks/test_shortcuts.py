@@ -121,6 +121,7 @@ def check(config):
     return checked, checked.notes[len(runtime.notes) :]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "overrides",
     [
@@ -137,6 +138,7 @@ def test_unchanged_subclass_keeps_every_shortcut(overrides):
     assert build_run_model(config, runtime).module.can_use_fast_path()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cls", "shortcut", "expected"),
     [
@@ -155,6 +157,7 @@ def test_only_the_wrong_shortcut_is_turned_off(cls, shortcut, expected):
     assert expected in warnings[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cls", "expected"), [(llama_variants.RunningMean, {"recompute"}), (llama_variants.ALiBi, set())]
 )
@@ -187,24 +190,28 @@ def test_debug_run_does_not_use_unchecked_activation_checkpointing():
     assert not build_run_model(config, runtime).module.recompute
 
 
+@pytest.mark.slow
 def test_model_that_needs_the_cast_and_its_full_length_passes():
     runtime, warnings = check(compose(NeedsCastAndFullLength, "model.context_length=32", "model.document_end=2"))
     assert warnings == ()
     assert not runtime.disabled_shortcuts
 
 
+@pytest.mark.slow
 def test_model_that_cannot_be_compared_uses_its_modules():
     runtime, warnings = check(compose(IgnoresSeed))
     assert "fast_path" in runtime.disabled_shortcuts
     assert "same seed" in warnings[0]
 
 
+@pytest.mark.slow
 def test_gradient_that_depends_on_the_scale_of_the_loss_is_reported():
     runtime, (warning,) = check(compose(ClampsGradient))
     assert "norm.weight" in warning
     assert not runtime.disabled_shortcuts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("override", ["model.document_end=2", "model.window_blocks=[1]", "runtime.recompute=true"])
 def test_ignored_setting_is_reported(override):
     _, (warning,) = check(compose(CallsLayersDirectly, *MASKS, override))

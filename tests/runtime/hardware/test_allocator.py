@@ -37,12 +37,14 @@ def count_page_faults(choice: str, device: str) -> int:
     return int(done.stdout)
 
 
+@pytest.mark.slow
 @glibc
 def test_retained_pages_are_not_faulted_in_again() -> None:
     assert count_page_faults("retain", "cuda") < 2_048
     assert count_page_faults("auto", "cpu") < 2_048
 
 
+@pytest.mark.slow
 @glibc
 def test_default_and_auto_on_gpu_leave_heap_unchanged() -> None:
     # Huge pages, if enabled, cover 512 pages per fault. By default glibc returns every block to the kernel.

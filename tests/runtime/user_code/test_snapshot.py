@@ -32,6 +32,7 @@ def snapshot(target: str) -> Snapshot:
     return result
 
 
+@pytest.mark.slow
 def test_targets_of_all_sections_are_listed() -> None:
     overrides = ["model._target_=a.Model", "+model.block._target_=a.Block", "optim._target_=b.Optimizer"]
     overrides += ["+optim.groups.head._target_=b.Second", "+aux_losses.z._target_=c.Loss"]

@@ -100,6 +100,7 @@ def test_only_one_of_two_concurrent_claims_succeeds(tmp_path: Path) -> None:
     winner.wait()
 
 
+@pytest.mark.slow
 def test_lock_probe_does_not_make_a_claim_fail(tmp_path: Path) -> None:
     claim(tmp_path / "demo").release()
     reader = subprocess.Popen([sys.executable, "-c", PROBE_LOCK, str(tmp_path / "demo/.lock")], stdout=subprocess.PIPE)
@@ -224,6 +225,7 @@ def test_status_is_written_at_each_change_and_not_at_each_call(tmp_path: Path) -
         assert (read_status(folder.path)["state"], read_status(folder.path)["update"]) == ("evaluating", 99)
 
 
+@pytest.mark.slow
 def test_concurrent_reader_always_sees_a_complete_status(tmp_path: Path) -> None:
     states = ["training", "evaluating"]
     with claim(tmp_path / "demo") as folder:

@@ -148,6 +148,7 @@ def bar(width: int, **changes: Any) -> str:
     return render_bar(width=width, plan=PLAN, seconds_left=4000.0, **({"phase": "training"} | fields | changes)).plain
 
 
+@pytest.mark.slow
 @given(
     width=st.integers(1, 250),
     targets=st.integers(0, PLAN.total_targets),

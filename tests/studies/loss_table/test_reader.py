@@ -227,6 +227,7 @@ def test_command_line_options_apply_to_a_pipe_and_are_rejected_for_folders(tmp_p
     assert "--loss-column" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_random_tables_round_trip(tmp_path):
     rng, path = random.Random(0), tmp_path / "t.csv"
     for _ in range(60):

@@ -55,6 +55,7 @@ def test_effects_give_the_loss_increase_of_each_value(sweep):
     assert slow.interval[0] < slow.loss_increase < slow.interval[1]
 
 
+@pytest.mark.slow
 def test_card_states_its_limitations(sweep):
     text = render_markdown(sweep)
     assert render_markdown(sweep) == text
@@ -115,6 +116,7 @@ def test_extra_seeds_of_the_best_recipe_are_reported(tmp_path):
     assert "4.6010 (mean of 2 seeds)" in render_markdown(tmp_path)
 
 
+@pytest.mark.slow
 def test_json_output_is_strict(sweep, capsys):
     assert main(["card", str(sweep), "--json"]) == 0
     card = json.loads(capsys.readouterr().out)
@@ -144,6 +146,7 @@ def test_user_text_is_escaped(tmp_path):
     assert "<i>" not in to_html(*build_summary(read_recipe_sets(tmp_path)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--json"], ["--format", "latex", "--noise", "0.01"]])
 def test_report_without_out_prints_the_card(sweep, options, capsys):
     assert main(["card", str(sweep), *options]) == 0

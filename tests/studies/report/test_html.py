@@ -70,10 +70,12 @@ def page_of_all(tmp_path_factory: pytest.TempPathFactory) -> str:
     return out.read_text()
 
 
+@pytest.mark.slow
 def test_every_tag_is_closed_in_its_order(page_of_all: str) -> None:
     assert Reader(page_of_all).open == []
 
 
+@pytest.mark.slow
 def test_page_loads_no_external_resources(page_of_all: str) -> None:
     reader = Reader(page_of_all)
     references = [
@@ -88,6 +90,7 @@ def test_page_loads_no_external_resources(page_of_all: str) -> None:
     assert re.search(r"script-src( 'sha256-[\w+/=]+'){2}$", policy)
 
 
+@pytest.mark.slow
 def test_summary_has_the_key_metrics(page_of_all: str) -> None:
     text = Reader(page_of_all).text
     assert f"{healthy(120) + 0.06:.4f}" in text
@@ -104,6 +107,7 @@ def test_summary_has_the_key_metrics(page_of_all: str) -> None:
     assert [phrase for phrase in labels if phrase not in text] == []
 
 
+@pytest.mark.slow
 def test_diverged_and_unfinished_runs_are_flagged(page_of_all: str) -> None:
     text = Reader(page_of_all).text
     assert re.search(r"bad diverged.{,20}ranked last.{,30}gradient norm", text)
@@ -117,6 +121,7 @@ def test_failure_message_is_shown(tmp_path: Path) -> None:
     assert "run failed: the disk is full" in Reader(render_without_figures(folder)).text
 
 
+@pytest.mark.slow
 def test_only_settings_that_differ_are_columns_of_the_table(page_of_all: str) -> None:
     table = page_of_all.split("<h2>Runs</h2>")[1].split("</table>")[0]
     headings = re.findall(r"<th[^>]*>([^<]*)</th>", table)
@@ -130,6 +135,7 @@ def test_a_setting_that_one_run_lacks_is_a_difference(tmp_path: Path) -> None:
     assert [key for key in build_runs_table(scan(tmp_path), {}).header if "." in key] == ["packed.num_workers"]
 
 
+@pytest.mark.slow
 def test_settings_environment_and_attempts_are_shown(page_of_all: str) -> None:
     text = Reader(page_of_all).text
     assert "Attempts: 4" in text
@@ -191,6 +197,7 @@ def write_figures(out: Path, run_dir: Path, names: list[str], formats: tuple[str
         write_page([], out, Opening(title="study", charts=charts), formats=formats)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["r.html", "r.md"])
 def test_rewriting_updates_or_removes_only_the_earlier_reports_figures(name: str, tmp_path: Path) -> None:
     figures = tmp_path / "r_figures"
@@ -273,6 +280,7 @@ def test_folder_or_image_as_output_is_rejected_before_drawing(tmp_path: Path) ->
     assert sorted(f.name for f in tmp_path.iterdir()) == ["r.html", "run"]
 
 
+@pytest.mark.slow
 def test_the_loss_of_a_later_evaluation_is_shown_as_such(tmp_path: Path) -> None:
     folder = write_run(tmp_path, "stopped", updates=50, state="interrupted")
     (folder / "evaluations.jsonl").write_text('{"scope": "full", "update": 50, "loss": 4.25, "perplexity": 70.1}\n')
@@ -294,6 +302,7 @@ def test_pdf_and_svg_figures_are_written_with_the_pngs(tmp_path: Path) -> None:
     assert {"loss.png", "loss.pdf", "loss.svg"} <= names and len(names) == 18
 
 
+@pytest.mark.slow
 def test_each_corpus_has_its_own_best_run(tmp_path: Path) -> None:
     folders = [
         write_run(tmp_path, "chain", overrides=("data=markov",), loss=lambda update: healthy(update) - 1),
@@ -305,6 +314,7 @@ def test_each_corpus_has_its_own_best_run(tmp_path: Path) -> None:
     assert re.search(r"Best of 2 [^:]*sample[^:]*4,096: text-a", text)
 
 
+@pytest.mark.slow
 def test_seed_table_has_the_differing_settings_and_cis(tmp_path: Path) -> None:
     folders = [
         write_run(tmp_path, f"{lr}-{seed}", lr=lr, seed=seed, loss=lambda update, s=seed: healthy(update) + s / 100)

@@ -92,11 +92,13 @@ def test_labels_are_the_choices_and_overrides_that_differ(project: Project, comm
     assert project.add(*commands) == labels
 
 
+@pytest.mark.slow
 def test_a_target_is_not_named_after_the_file_that_it_replaces(project: Project):
     adamw, custom = project.add("optim=adamw", "optim._target_=torch.optim.Adagrad")
     assert adamw.startswith("adamw ") and custom == "optim=Adagrad"
 
 
+@pytest.mark.slow
 def test_a_name_with_equal_settings_is_no_difference(project: Project):
     project.write("optim/twin", "defaults: [adamw]\n")
     commands = ["optim=adamw optim.lr=0.1 runtime.precision=float32", "optim=twin optim.lr=0.2 runtime=cpu"]
@@ -121,6 +123,7 @@ def test_a_legend_has_the_labels_of_the_table(project: Project, commands: list[s
     assert sorted(list_legend(scan(project.runs))) == sorted(labels)
 
 
+@pytest.mark.slow
 def test_an_element_of_a_list_is_a_setting(project: Project):
     values = [0.9, 0.99, 0.999]
     commands = [f"optim._target_=torch.optim.NAdam optim.betas=[0.9,0.5] optim.betas.1={value}" for value in values]
@@ -133,12 +136,14 @@ def test_an_element_of_a_list_is_a_setting(project: Project):
     assert [row["optim.init_args.betas.1"] for row in build_recipe_rows(runs)] == values
 
 
+@pytest.mark.slow
 def test_an_edited_file_keeps_its_name_and_shows_the_edit(project: Project):
     project.add("optim=adamw", "optim=cautious")
     project.write("optim/cautious", FILES["optim/cautious"].replace("0.05", "0.25"))
     assert project.add("optim=cautious")[1:] == ["cautious weight_decay=0.05", "cautious weight_decay=0.25"]
 
 
+@pytest.mark.slow
 def test_an_edit_of_a_shared_file_is_not_attributed_to_another_choice(project: Project):
     project.add("experiment=wiki optim=adamw")
     project.write("experiment/wiki", "training: {batch_tokens: 131072}\n")
@@ -146,6 +151,7 @@ def test_an_edit_of_a_shared_file_is_not_attributed_to_another_choice(project: P
     assert first.startswith("adamw ") and second.startswith("cautious ") and first.split()[1:] != second.split()[1:]
 
 
+@pytest.mark.slow
 def test_seeds_with_different_spellings_share_a_name(project: Project):
     commands = ("optim.beta2=0.95 runtime.seed=1", "optim=adamw_b2_095 runtime.seed=2", "optim=cautious")
     assert project.add(*commands) == ["adamw_b2_095", "cautious"]
@@ -153,12 +159,14 @@ def test_seeds_with_different_spellings_share_a_name(project: Project):
     assert select_workspace_settings(scan(project.runs))["group_by"] == ["optim.name"]  # W&B has both spellings
 
 
+@pytest.mark.slow
 def test_older_runs_keep_their_labels(project: Project):
     old = project.add("optim=adamw", "optim=cautious", is_old=True)
     assert old[1].startswith("optim=Adagrad lr=0.01") and not any(run.choices for run in scan(project.runs))
     assert project.add("optim=cautious optim.lr=0.5")[0].startswith("adamw lr=")
 
 
+@pytest.mark.slow
 def test_names_change_no_identity_and_survive_saving(project: Project):
     named, spelled = llama_c4.compose("optim=adamw_b2_095"), llama_c4.compose("optim.beta2=0.95")
     assert named == spelled and (recipe_identity(named), run_folder(named)) == (
@@ -174,18 +182,21 @@ def test_names_change_no_identity_and_survive_saving(project: Project):
         compose_config(["run.choices=[a]"])
 
 
+@pytest.mark.slow
 def test_effects_name_the_choice(project: Project):
     project.add("optim=adamw", "optim=cautious")
     (effect,) = list_effects(RecipeSet.from_runs(scan(project.runs)))
     assert (effect.setting, effect.value, effect.best) == ("optim.name", "cautious", "adamw")
 
 
+@pytest.mark.slow
 def test_label_renames_choices_and_parts(project: Project):
     project.add("+width=mup32 optim.lr=0.1", "+width=sp64 optim.lr=0.2")
     runs = rename_runs(scan(project.runs), [r"mup32=$\mu$P", "lr=0.2=η=0.2"])
     assert [recipe.label for recipe in group_by_recipe(runs)] == [r"$\mu$P lr=0.1", "width=sp64 η=0.2"]
 
 
+@pytest.mark.slow
 def test_compare_applies_label_and_rejects_bad_names(project: Project, capsys: pytest.CaptureFixture[str]):
     project.add("optim=adamw", "optim=cautious")
     command = ["compare", str(project.runs), "--format", "latex", "--label"]
@@ -196,6 +207,7 @@ def test_compare_applies_label_and_rejects_bad_names(project: Project, capsys: p
         assert message in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_summary_applies_label_and_fixes_no_other_setting(project: Project, capsys: pytest.CaptureFixture[str]):
     def summarize(*options: str) -> str:
         assert main(["report", str(project.runs), "--json", *options]) == 0
@@ -215,12 +227,14 @@ def test_label_renames_the_methods_of_a_table(tmp_path: Path, capsys: pytest.Cap
         assert "Ours" in text and "muon" not in text
 
 
+@pytest.mark.slow
 def test_the_run_table_shows_the_names(project: Project):
     project.add("+width=mup32", "+width=sp64")
     runs = rename_runs(scan(project.runs), ["mup32=muP"])
     assert [build_columns(runs)[-1].value(run) for run in runs] == ["muP", "width=sp64"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("commands", "next_command"),
     [
@@ -240,6 +254,7 @@ def test_a_ranking_is_short_and_names_the_next_command(
     assert lines[-1:] == ([f"next: llama-c4 {next_command}"] if next_command else [])
 
 
+@pytest.mark.slow
 def test_the_tables_of_a_report_show_the_names(project: Project):
     project.add("+width=mup32", "+width=sp64")
     runs = rename_runs(scan(project.runs), ["mup32=muP"])

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from llama_c4.runtime.user_code.record import add_versions
 from llama_c4.runtime.user_code.snapshot import Snapshot
 from llama_c4.studies.results.final_losses import group_by_recipe
@@ -23,6 +25,7 @@ def group_seeds(folder: Path) -> list[list[object]]:
     return [[run.seed for run in recipe.runs] for recipe in group_by_recipe(scan(folder))]
 
 
+@pytest.mark.slow
 def test_accepted_edits_link_versions_transitively(tmp_path: Path) -> None:
     for seed, versions in enumerate(["a", "c", "ab", "bc", "d", ""]):
         write(tmp_path, seed, *versions)

@@ -194,6 +194,7 @@ def test_lineage_has_every_attempt(tmp_path: Path) -> None:
     assert [line["update"] for line in read(tmp_path, starts=(0, 33, 64, 90)).lineage] == [0, 33, 64, 90]
 
 
+@pytest.mark.slow
 def test_a_scan_finds_runs_at_any_depth_and_nothing_else(outputs: Path) -> None:
     write_run(outputs / "sweep" / "of lr", "deep")
     export = outputs / "lr-0.004" / "checkpoints" / "epoch-0001"

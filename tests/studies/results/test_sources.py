@@ -63,6 +63,7 @@ def write_child(root, parent, *, lr=0.001, seed=42, offset=0.0, kind="branch", u
     return folder
 
 
+@pytest.mark.slow
 def test_branches_of_one_trunk_count_as_one_seed(tmp_path):
     trunk, root = write_trunk(tmp_path, 1), tmp_path / "branches"
     folders = [write_child(root, trunk, seed=seed, offset=seed / 100) for seed in (1, 2, 3)]
@@ -75,6 +76,7 @@ def test_branches_of_one_trunk_count_as_one_seed(tmp_path):
     assert ["count as one seed" in warning for warning in recipe_set.warnings] == [True]
 
 
+@pytest.mark.slow
 def test_branches_of_several_trunks_are_one_recipe_paired_by_trunk(tmp_path):
     offsets = {0.001: [0.0, 0.3, -0.2], 0.002: [0.011, 0.308, -0.187]}
     for index in range(3):
@@ -92,6 +94,7 @@ def test_a_branch_of_a_branch_has_the_seed_of_the_root(tmp_path):
     assert read_run(write_child(tmp_path, branch, seed=3, update=90)).pairing_seed == 1
 
 
+@pytest.mark.slow
 def test_labels_name_the_trunk_and_the_branch_point(tmp_path):
     root = tmp_path / "branches"
     for seed in (1, 2):
@@ -112,6 +115,7 @@ def test_different_trunks_with_one_name_are_different_recipes(tmp_path):
     assert len(group_by_recipe(scan(tmp_path / "branches"))) == 2
 
 
+@pytest.mark.slow
 def test_seeds_of_an_initialized_run_are_independent_given_its_source(tmp_path):
     for trunk in (write_trunk(tmp_path, 1), write_trunk(tmp_path, 2)):
         for seed in (1, 2, 3):
@@ -153,6 +157,7 @@ def test_the_time_of_a_branch_continues_that_of_its_trunk(tmp_path, caplog):
     assert "trunk" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_branch_has_the_names_of_its_trunk(tmp_path):
     trunk = write_run(tmp_path, "trunk", overrides=("optim=adamw_b2_099",))
     branch = write_child(tmp_path, trunk)
@@ -198,6 +203,7 @@ def test_comparing_the_loss_of_a_transformers_folder_suggests_evaluate(tmp_path)
         read_comparable_runs([tmp_path, write_trunk(tmp_path / "runs", 1)])
 
 
+@pytest.mark.slow
 def test_a_figure_has_one_line_per_recipe_and_one_curve_per_trunk(tmp_path):
     for index in (1, 2):
         trunk = write_trunk(tmp_path, index)

@@ -79,6 +79,7 @@ def test_only_runs_from_elsewhere_are_named_by_their_settings(study, tmp_path):
     assert [label.split()[0] for label in labels] == ["base", "mine", "sgd"]
 
 
+@pytest.mark.slow
 def test_options_may_name_the_settings_of_an_arm(study, capsys):
     def compare(*options):
         assert main(["compare", str(study / "confirm/s"), str(study / "long/s"), "--json", *options]) == 0
@@ -174,6 +175,7 @@ def test_scaling_predicts_each_arm_at_the_same_budget(study, capsys):
     assert mine["lr"] == pytest.approx(2 * base["lr"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_inside", [False, True])
 def test_an_unplanned_run_does_not_change_the_predictions_of_the_arms(study, tmp_path, capsys, is_inside):
     def predict(*folders):

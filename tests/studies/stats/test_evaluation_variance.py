@@ -25,6 +25,7 @@ def test_runs_without_common_segments_give_no_estimate():
     assert estimate_sampling_error([a], [np.array([[63.0], [20]])]) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", [1, 8], ids=["independent", "autocorrelated"])
 def test_error_matches_the_sd_across_texts(length):
     random, segments, differences, errors = np.random.default_rng(7), 960, [], []

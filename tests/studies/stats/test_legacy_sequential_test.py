@@ -65,6 +65,7 @@ def check_table(row, random, streams, alone):
     assert powers == pytest.approx(kept, abs=2 + 150 / math.sqrt(alone))
 
 
+@pytest.mark.slow
 def test_a_simulated_row_of_the_table():
     check_table(PUBLISHED[-1], np.random.default_rng(1), streams=500, alone=2000)
 
@@ -111,6 +112,7 @@ def simulate_changing_baseline(random, streams, runs, freedom, every):
     return has_false_positive.mean()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("runs", "freedom", "every"), [(16, 60, 20), (8, None, 10)])
 def test_error_rate_holds_while_the_baseline_changes(runs, freedom, every):
     assert simulate_changing_baseline(np.random.default_rng(3), 4000, runs, freedom, every) <= 0.05 + 2 * math.sqrt(

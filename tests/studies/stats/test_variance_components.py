@@ -13,6 +13,7 @@ def test_worked_values():
     assert [component.fraction for component in components] == pytest.approx([0.8, 0.2, 0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("truth", [(1, 1, 1), (4, 0, 1), (0.2, 0.2, 1)])
 def test_intervals_cover_the_true_fractions(truth, monkeypatch):
     # 4,000 samples estimate a 2.5% tail to ±0.25 points, well below the ±1.3 points of 300 repeats.

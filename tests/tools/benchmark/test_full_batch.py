@@ -8,6 +8,7 @@ from llama_c4.tools.benchmark import full_batch
 from tests.tools.benchmark.commands import Compare
 
 
+@pytest.mark.slow
 def test_accumulators_are_compared_with_a_plain_pass(compare: Compare) -> None:
     args = "--model tiny --context-length 16 --micro-batch-size 1 --rounds 1 --warmup 1"
     lines, record = compare(full_batch, args, "--accumulators", "float32,int64")

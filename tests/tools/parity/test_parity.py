@@ -55,6 +55,7 @@ def test_wrong_shortcut_of_a_subclass_fails(
     assert verdicts(capsys.readouterr().out)["subclass"] == "NO"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("factor", [1.001, float("nan")])
 def test_wrong_kernel_fails_only_its_own_cases(
     factor: float, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -99,6 +100,7 @@ def test_unsupported_overrides_are_rejected(capsys: pytest.CaptureFixture[str]) 
 ONLY_COMPILED = [f"--skip={group}" for group in CASE_GROUPS if group != "compiled"]
 
 
+@pytest.mark.slow
 def test_a_broken_compiler_fails_with_its_reason(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path
 ) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from io import BytesIO
 
+import pytest
 from matplotlib.figure import Figure
 from matplotlib.image import imread
 
@@ -28,6 +29,7 @@ def test_prediction_matches_updates_that_follow_the_noise_scale() -> None:
     assert list(predicted) == list(measured) == [33.0, 6.0]
 
 
+@pytest.mark.slow
 def test_a_figure_is_a_png() -> None:
     image = imread(
         BytesIO(render_custom_png("title", partial(draw_sharpness, runs={"a": [SharpnessPoint(1, 2.0, 0.5)]})))

@@ -44,6 +44,7 @@ def test_slow_candidate_times_out() -> None:
     assert results["run"]["status"] == "time_out" and "0.5" in results["run"]["reason"]
 
 
+@pytest.mark.slow
 def test_child_processes_are_killed_before_next_candidate(tmp_path: Path) -> None:
     results = run_interleaved(
         dict.fromkeys("AB", partial(candidates.spawn_lock_holder, tmp_path / "lock")), limit_seconds=600

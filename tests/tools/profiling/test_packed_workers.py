@@ -52,6 +52,7 @@ def test_packed_and_sequential_workers_match_and_are_recorded(
     assert records.with_name("benchmark-packed.png").read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.slow
 def test_table_shows_median_speedup_and_failures() -> None:
     def measured(rates: list[float], loss: float) -> Result:
         parts = dict.fromkeys(("forward_backward", "clip", "mix", "optimizer", "rest"), 0.001)
@@ -71,6 +72,7 @@ def test_table_shows_median_speedup_and_failures() -> None:
     assert render_packed_figure({4: rows}).startswith(b"\x89PNG")
 
 
+@pytest.mark.slow
 def test_changing_worker_count_keeps_the_global_batch() -> None:
     config = compose_config(SMALLEST)
     assert [replace_num_workers(config, n).training.micro_batch_size for n in (1, 2, 4)] == [12, 6, 3]

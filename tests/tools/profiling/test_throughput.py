@@ -53,6 +53,7 @@ def out_of_memory(reason: str = "out of memory") -> Result:
     return {"status": "device_memory", "reason": reason}
 
 
+@pytest.mark.slow
 def test_batch_doubles_until_out_of_memory(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -86,6 +87,7 @@ def test_max_batch_is_a_lower_bound_after_other_failures(
         assert "≥ 4" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_recipe_that_never_fits_does_not_stop_the_others(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

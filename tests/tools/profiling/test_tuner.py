@@ -155,6 +155,7 @@ def test_preset_contains_all_machine_settings(monkeypatch: pytest.MonkeyPatch, t
     assert tuned.evaluation.batch_size == 8 and not any("seed" in item for item in saved)
 
 
+@pytest.mark.slow
 def test_preset_falls_back_to_user_config_folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr(conf_files.os, "access", lambda *_: False)
@@ -180,6 +181,7 @@ def test_preset_changes_results_only_by_rounding(monkeypatch: pytest.MonkeyPatch
     )
 
 
+@pytest.mark.slow
 def test_suggested_command_keeps_the_recipe() -> None:
     overrides = ["model=20m", "training.batch_tokens=65536", "runtime=cpu", "runtime.threads=2"]
     tuned_overrides = tuner.build_tuned_overrides(overrides)
@@ -203,6 +205,7 @@ def test_best_candidate_must_also_win_the_rerun(monkeypatch: pytest.MonkeyPatch)
         assert [tried.settings for tried in written] == [fastest.settings, baseline.settings]
 
 
+@pytest.mark.slow
 def test_an_interrupted_search_keeps_the_best_so_far(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     rates = iter((10.0, 20.0))
 
@@ -342,6 +345,7 @@ def test_figure_handles_rejected_candidates_and_unknown_memory() -> None:
         assert render_tuning_figure(candidates).startswith(b"\x89PNG")
 
 
+@pytest.mark.slow
 def test_extra_setting_is_kept_only_above_min_speedup(monkeypatch: pytest.MonkeyPatch) -> None:
     def candidate(overrides: list[str], settings: tuner.Settings, protocol: TimingProtocol) -> CandidateResult:
         gains = {"chunked": 1.1, "plain": 1.01, None: 1.0}
@@ -414,6 +418,7 @@ def test_all_failure_reasons_are_reported(monkeypatch: pytest.MonkeyPatch) -> No
         tune(SMALLEST, PROTOCOL, tune_extra_settings=False, budget_minutes=1, on_result=lambda tried: None)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")
 def test_missing_device_fails_before_first_candidate(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["benchmark", "model=tiny", "runtime=gpu"]) == 2

@@ -8,6 +8,7 @@ from llama_c4.run.compose import compose_config
 from tests.trainer.decentralized.toy_runs import ATC, assert_same_training
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 64])  # a worker has three sequences
 def test_any_micro_batch_size_matches_the_default(size: int) -> None:
     assert_same_training(f"{ATC} training.micro_batch_size={size}", ATC)

@@ -186,6 +186,7 @@ def test_dense_round_rejects_a_different_number_of_workers() -> None:
         Dense(np.eye(2)).matrix(3)
 
 
+@pytest.mark.slow
 def test_graphs_do_not_import_torch() -> None:
     code = "import sys, llama_c4.trainer.decentralized.graphs; print('torch' not in sys.modules)"
     process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=ROOT)

@@ -61,6 +61,7 @@ def compare(
     assert_workers_equal(engine, workers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [1, 2, 3, 4, 6, 8])
 @pytest.mark.parametrize("name", REFERENCE_TOPOLOGIES)
 @pytest.mark.parametrize("scheme", ["awc", "atc"])
@@ -71,6 +72,7 @@ def test_updates_match_reference(scheme: str, name: str, n: int) -> None:
     compare(engine, workers, lambda n, t, i, j: weight(name, n, t, i, j), scheme=scheme)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OTHER_TOPOLOGIES)
 @pytest.mark.parametrize("scheme", ["awc", "atc"])
 @pytest.mark.parametrize("n", [2, 4])
@@ -87,6 +89,7 @@ def test_other_topologies_mix_by_their_matrices(scheme: str, name: str, n: int) 
     compare(packed_engine(model, config), workers, entry, scheme=scheme)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["awc", "atc"])
 @pytest.mark.parametrize(
     ("attention", "loss", "kernel"), [("auto", "chunked", "fused"), ("reference", "plain", "foreach")]
@@ -116,6 +119,7 @@ def test_ignored_targets_weak_mixing_and_clipping_match_reference_with_every_ker
     )
 
 
+@pytest.mark.slow
 def test_per_worker_hyperparameters_match_reference() -> None:
     recipes = {
         "lr": (0.01, 0.02, 0.005),
@@ -148,6 +152,7 @@ def test_single_worker_matches_sync_engine(optim: Any, scheme: str) -> None:
         torch.testing.assert_close(packed.worker_weights(0)[name], p.detach(), rtol=1e-12, atol=1e-14)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optim", [adamw, accum_adamw])
 def test_identity_mixing_matches_independent_runs(optim: Any) -> None:
     changes = {"lr": (0.01, 0.03), "beta1": (0.9, 0.5), "weight_decay": (0.0, 0.3), "grad_clip": (None, 0.1)}
@@ -226,6 +231,7 @@ class OperationCounter(TorchDispatchMode):
         return func(*args, **(kwargs or {}))
 
 
+@pytest.mark.slow
 def test_editing_the_arena_equals_loading_weights_and_adds_no_work() -> None:
     edited, loaded = (packed_engine(packed_llama(4), packed_config()) for _ in range(2))
     counts = []

@@ -92,6 +92,7 @@ def flatten(weights: Weights) -> Tensor:
     return torch.cat([tensor.flatten() for tensor in weights.values()])
 
 
+@pytest.mark.slow
 def test_sparse_average_matches_separate_models() -> None:
     rule = select_rule(f"{EXAMPLES}.sparse_average", fraction=0.3)
     run = ToyRun(f"{rule} {COMPLETE} {BETAS} runtime.seed=5")
@@ -107,6 +108,7 @@ def test_sparse_average_matches_separate_models() -> None:
     assert_matches_loop(run, communicate)
 
 
+@pytest.mark.slow
 def test_des_loc_matches_separate_models() -> None:
     def communicate(workers: list[Worker], step: int) -> None:
         weights = average([worker.x() for worker in workers])
@@ -124,6 +126,7 @@ def test_des_loc_matches_separate_models() -> None:
     assert_matches_loop(ToyRun(f"{rule} {COMPLETE} {BETAS}"), communicate)
 
 
+@pytest.mark.slow
 def test_sparse_loco_matches_separate_models() -> None:
     rule = select_rule(f"{EXAMPLES}.sparse_loco", outer_lr=0.8, decay=0.9, density=0.2)
     run = ToyRun(f"{rule} {ROUNDS} {BETAS}")

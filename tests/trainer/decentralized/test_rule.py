@@ -193,6 +193,7 @@ def test_trial_accepts_a_rule_without_changing_the_global_generator(name: str) -
     assert torch.equal(torch.get_rng_state(), before)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("graph", "arguments", "expected"),
     [
@@ -216,6 +217,7 @@ def test_records_have_the_latest_metrics(perturbed: ToyRun) -> None:
     assert perturbed.outcomes[-1].details()["rule_number"] == 2.5
 
 
+@pytest.mark.slow
 def test_rule_with_its_own_period_meets_all_peers() -> None:
     length = "training.total_updates=6 training.epoch_updates=6"
     assert_same_training(f"{select('mixes_every_second_update')} {length}", f"{ATC} topology.local_steps=2 {length}")
@@ -253,12 +255,14 @@ def test_null_target_selects_the_built_in_update() -> None:
     assert recipe_identity(compose_toy(select_rule("null"))) == recipe_identity(compose_toy(ATC))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", [{}, {"columns": 1}])
 def test_overrides_reproduce_a_rule(arguments: dict[str, int]) -> None:
     config = compose_toy(select("send", **arguments))
     assert compose_config(to_overrides(config)).topology == config.topology
 
 
+@pytest.mark.slow
 def test_file_may_give_the_rule_in_its_stored_form(tmp_path: Path) -> None:
     (tmp_path / "experiment").mkdir()
     text = "# @package _global_\ntopology: {rule: {class_path: my.rule, init_args: {rate: 2}}}"

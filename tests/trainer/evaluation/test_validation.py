@@ -54,6 +54,7 @@ def test_loss_is_the_mean_over_targets_for_any_batch_size(split: TokenSplit, bat
     assert result.loss == pytest.approx(losses.mean(), rel=1e-13)
 
 
+@pytest.mark.slow
 def test_batch_sizes_agree_in_float32(tmp_path: Path) -> None:
     split = write_cache(tmp_path / "cache", validation=small_tokens(4003), shard_tokens=1000).validation
     losses = [evaluate(TinyModel(), split, indices=range(1001), batch_size=size).loss for size in (1, 7, 128)]
@@ -258,6 +259,7 @@ def test_model_that_sees_later_tokens_is_reported_as_a_leak(tmp_path: Path) -> N
     assert evaluate(Chain(leaky=True), split, indices=range(100)).loss < 0.5
 
 
+@pytest.mark.slow
 def test_sampling_noise_is_not_reported_as_a_leak(tmp_path: Path) -> None:
     probabilities = (0.8, 0.2)
     below = 0

@@ -208,6 +208,7 @@ def test_killed_wandb_process_causes_one_warning(tmp_path: Path, name: str) -> N
     assert len(run.messages) == 1 and "llama-c4 wandb sync" in run.messages[0]
 
 
+@pytest.mark.slow
 def test_missing_wandb_package_causes_an_install_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "wandb.py").write_text("raise ImportError('no module named wandb')")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
@@ -236,6 +237,7 @@ def test_missing_api_key_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert "No API key configured" in run.wait_for_message()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "reason"),
     [
@@ -389,6 +391,7 @@ def test_workspace_charts_use_documented_fields(wandb_server: WandbServer, capsy
             assert kind == chart["xAxis"].split("/")[0]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Pydantic V1 style")
 def test_sweep_workspace_compares_runs_by_the_swept_settings(tmp_path: Path, wandb_server: WandbServer) -> None:
     pytest.importorskip("wandb_workspaces")
@@ -558,6 +561,7 @@ def test_wandb_sync_gives_a_deleted_run_a_new_id_and_uploads_the_others(
     assert find_current_id(finished, run_id="abc123", project="mine") == "abc123-rebuilt-2"
 
 
+@pytest.mark.slow
 def test_wandb_sync_names_its_timeout_and_does_not_wait_again_for_each_run(
     finished: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

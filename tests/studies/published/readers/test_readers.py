@@ -228,6 +228,7 @@ def test_published_throughput_does_not_enter_forecasts() -> None:
     assert read_throughputs(Path("runs")) == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("batch_tokens", "is_log"), [(10, False), (1000, True)])
 def test_very_different_budgets_share_a_logarithmic_x_axis(batch_tokens: int, is_log: bool) -> None:
     for size in (1, batch_tokens):

@@ -80,6 +80,7 @@ def list_texts(svg: str) -> list[str]:
     return [element.text or "" for element in root.iter() if element.tag.endswith("text")]
 
 
+@pytest.mark.slow
 def test_a_sweep_shows_the_final_loss_the_best_rates_and_the_diverged_run(sweep: list[RunSummary]) -> None:
     chart = chart_of(sweep)
     assert chart.x_label == "learning rate (log scale)" and chart.symbols == {"○": "best tested", "×": "diverged"}
@@ -238,6 +239,7 @@ def test_curves_has_one_row_per_run_and_record(folder: Path) -> None:
     assert (row.tokens, row.step, row.time) == pytest.approx((30 * BATCH_TOKENS, 30, 30 * 0.09))
 
 
+@pytest.mark.slow
 def test_renaming_keeps_the_colours(folder: Path) -> None:
     before, after = chart_of(scan(folder)), chart_of(rename_runs(scan(folder), ["adamw=Z"]))
     assert after.legend == [(before.legend[0][0], "Z"), before.legend[1]]

@@ -94,5 +94,6 @@ def test_corrupt_arrays_are_reported_and_the_rest_is_drawn(run: RunSummary, tmp_
     assert "update_00000031.npz" in page and "moving average" in page and 'id="stability"' in page
 
 
+@pytest.mark.slow
 def test_the_threshold_is_drawn_and_named(run: RunSummary) -> None:
     assert ">edge of stability</text>" in render_svg(build_chart(BY_NAME["stability"], [run]), WIDE_LAYOUT)

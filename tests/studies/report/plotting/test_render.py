@@ -206,6 +206,7 @@ def sweep(tmp_path: Path) -> list[RunSummary]:
     ]
 
 
+@pytest.mark.slow
 def test_svg_file_is_one_column_wide_with_legend_text(sweep: list[RunSummary]) -> None:
     text = render_figure_file(build_chart(BY_NAME["loss"], sweep), "svg").decode()
     assert 'width="252pt"' in text
