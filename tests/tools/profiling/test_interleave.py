@@ -52,6 +52,7 @@ def test_child_processes_are_killed_before_next_candidate(tmp_path: Path) -> Non
     assert [result["status"] for result in results.values()] == ["measured", "measured"]
 
 
+@pytest.mark.slow
 def test_fresh_processes_are_collected_per_round(tmp_path: Path) -> None:
     lock = partial(candidates.spawn_lock_holder, tmp_path / "lock")
     results = run_interleaved_fresh({"lock": lock, "diverging": candidates.diverge}, rounds=2)
