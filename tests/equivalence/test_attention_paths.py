@@ -94,7 +94,6 @@ def test_weights_load_strictly_across_implementations() -> None:
     torch.testing.assert_close(reference(tokens), fused(tokens), rtol=0, atol=1e-12)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("order", [1, 2])
 def test_reference_path_passes_gradcheck_of_both_orders(order: int) -> None:
     config = llama_config(vocab_size=5, hidden_size=4, intermediate_size=6, context_length=3)
@@ -137,7 +136,6 @@ def test_hessian_vector_product_equals_finite_differences_of_gradients() -> None
     assert (difference - exact).norm() < 1e-6 * exact.norm()
 
 
-@pytest.mark.slow
 def test_curvature_of_a_model_trained_with_fused_attention_equals_its_dense_hessian() -> None:
     trained = tiny_llama(attention="auto", loss="chunked")
     tokens, targets = batch(2, 4)
@@ -268,7 +266,6 @@ def test_bfloat16_stays_within_the_usual_error_of_float32(attention: str) -> Non
     assert 1e-5 < (bfloat16[1] - float32[1]).norm() / float32[1].norm() < 0.05
 
 
-@pytest.mark.slow
 def test_fused_path_is_as_accurate_in_bfloat16_as_the_reference() -> None:
     config = llama_config(vocab_size=200, context_length=32, num_layers=2, hidden_size=64, intermediate_size=176)
     tokens, targets = batch(4, 32, vocabulary=200)
@@ -283,7 +280,6 @@ def test_fused_path_is_as_accurate_in_bfloat16_as_the_reference() -> None:
     assert errors["auto"] < 1.25 * errors["reference"]
 
 
-@pytest.mark.slow
 def test_gradients_are_bitwise_reproducible() -> None:
     torch.use_deterministic_algorithms(True)
     config = llama_config(vocab_size=64, context_length=128, num_layers=2, hidden_size=32, intermediate_size=96)

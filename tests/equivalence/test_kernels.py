@@ -39,7 +39,6 @@ def run_reference_loop(optim: Any) -> tuple[list[float], dict[str, Tensor]]:
     return losses, weights(model)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kernel", ["auto", "foreach", "plain"])
 def test_every_kernel_matches_the_reference_loop(kernel: str) -> None:
     optim = adamw(grad_clip=0.5)
@@ -51,14 +50,12 @@ def test_every_kernel_matches_the_reference_loop(kernel: str) -> None:
         torch.testing.assert_close(p, expected[name], rtol=1e-9, atol=1e-10)
 
 
-@pytest.mark.slow
 def test_accum_adamw_with_window_1_matches_the_reference_loop() -> None:
     expected_losses, _ = run_reference_loop(optim := accum_adamw(window=1))
     outcomes = run_plan(llama_engine(tiny_llama(), optim), PLAN)
     assert [float(o.loss) for o in outcomes] == pytest.approx(expected_losses, rel=1e-11)
 
 
-@pytest.mark.slow
 def test_repeated_run_in_one_process_is_bitwise_identical() -> None:
     states = []
     for _ in range(2):

@@ -120,7 +120,6 @@ def test_memory_estimate_accounts_for_activation_checkpointing(
     assert 5 / 6 < estimate / measured < upper_bound, (estimate, measured)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("batch_workers", [True, False])
 def test_packed_memory_estimate_covers_batched_and_sequential_workers(
     batch_workers: bool,
@@ -156,7 +155,6 @@ def test_memory_estimate_includes_document_masks(precision: str, monkeypatch: py
     assert 5 / 6 < estimate / measured < 7 / 6, (estimate, measured)
 
 
-@pytest.mark.slow
 def test_run_estimate_includes_accumulators_and_dynamics_vectors() -> None:
     def vectors(*overrides: str) -> float:
         config = compose_config(["model=20m", *overrides])
@@ -189,7 +187,6 @@ def test_accumulator_sizes_match_the_estimate(name: str) -> None:
     assert sum(tensor.nbytes for tensor in sums) == 1000 * accounting.ACCUMULATOR_BYTES[name]
 
 
-@pytest.mark.slow
 def test_accounting_does_not_import_torch() -> None:
     code = "import sys, llama_c4.model.accounting; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

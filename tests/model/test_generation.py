@@ -79,7 +79,6 @@ def generate(llama: Llama, text: list[int], **sampling: Any) -> list[int]:
     return list(generate_tokens(llama, text, Sampling(**sampling), eos_id=END, runtime=tiny_runtime()))
 
 
-@pytest.mark.slow
 def test_greedy_decoding_matches_full_passes_and_restarts_from_half_the_context() -> None:
     llama = model()
     with torch.no_grad():
@@ -94,14 +93,12 @@ def test_greedy_decoding_matches_full_passes_and_restarts_from_half_the_context(
     assert generate(llama, [3, 5], tokens=3 * T, temperature=0) == text[2:]
 
 
-@pytest.mark.slow
 def test_generation_stops_at_the_end_token() -> None:
     llama = model()
     samples = [generate(llama, [3], tokens=200, temperature=1.0, top_k=None, seed=seed) for seed in range(5)]
     assert any(len(sample) < 200 for sample in samples) and all(END not in sample for sample in samples)
 
 
-@pytest.mark.slow
 def test_generation_is_seeded_and_leaves_grad_mode_and_rng_unchanged() -> None:
     llama, state = model(), torch.get_rng_state()
     first, same, other = (generate(llama, [3], tokens=10, temperature=2.0, seed=seed) for seed in (1, 1, 2))
@@ -111,7 +108,6 @@ def test_generation_is_seeded_and_leaves_grad_mode_and_rng_unchanged() -> None:
     assert torch.is_grad_enabled()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("temperature", "top_k"), [(1.0, None), (0.5, None), (2.0, 3)])
 def test_sampled_frequencies_match_the_probabilities(temperature: float, top_k: int | None) -> None:
     logits = torch.tensor([0.3, -1.0, 2.0, 1.0, 0.0])

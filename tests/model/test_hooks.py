@@ -30,7 +30,6 @@ def list_parameterized(model: nn.Module) -> list[nn.Module]:
     return [m for m in model.modules() if list(m.parameters()) and not isinstance(m, nn.ModuleList)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("workers", [None, 2])
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_single_hook_fires_once_on_any_module(kind: str, workers: int | None) -> None:

@@ -65,7 +65,6 @@ def test_seed_determines_the_weights_regardless_of_dtype() -> None:
     assert not torch.equal(built(seed=1).embedding.weight, built(seed=2).embedding.weight)
 
 
-@pytest.mark.slow
 def test_constructor_needs_only_the_sizes_and_initializes_from_the_global_generator() -> None:
     config = build_llama_config(num_layers=8, hidden_size=320, num_heads=5, intermediate_size=896)
     assert config == compose_config(["model=20m", "data=markov"]).model

@@ -167,7 +167,6 @@ def test_heads_are_repeated_off_the_cpu_where_no_fused_kernel_supports_gqa(
     assert attention.fused_attention(q, k, k, mask).shape[1] == expected_heads
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["all", "all, documents"])
 def test_hessian_vector_products_match_the_reference(name: str) -> None:
     model = build(OPTIONS[name], loss="plain")
@@ -177,7 +176,6 @@ def test_hessian_vector_products_match_the_reference(name: str) -> None:
         assert_close(differentiate(model.loss_sum(TOKENS, TARGETS), model.parameters(), twice=True), expected)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fast", [False, True])
 def test_packed_workers_match_independent_models(fast: bool) -> None:
     packed = build(ALL, seed=[0, 1], num_workers=2)

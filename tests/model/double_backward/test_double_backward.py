@@ -45,7 +45,6 @@ def test_swiglu_value_and_derivatives_are_correct() -> None:
     )
 
 
-@pytest.mark.slow
 def test_loss_value_and_derivatives_are_correct(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(loss.CHUNK_ROWS, "cpu", 3)
     hidden, weight = draw(7, 4), draw(6, 4, seed=1)

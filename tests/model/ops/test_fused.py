@@ -90,7 +90,6 @@ def test_epsilon_is_inside_the_square_root() -> None:
         torch.testing.assert_close(form(x, scale, 3e-6), expected, rtol=1e-12, atol=0)
 
 
-@pytest.mark.slow
 def test_folded_scales_are_as_accurate_in_bfloat16_as_unfolded_scales() -> None:
     """Compare gradients with float64. The GPU backend runs on CPU here, possibly with emulated bfloat16."""
     config = llama_config(context_length=64, hidden_size=64, intermediate_size=160, num_layers=3, init_std=0.1)

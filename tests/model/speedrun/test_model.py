@@ -59,7 +59,6 @@ def curvature_along_gradient(model: Speedrun) -> float:
     return float(sum((a * b).sum() for a, b in zip(along, fixed, strict=True)) / sum(x.square().sum() for x in fixed))
 
 
-@pytest.mark.slow
 def test_losses_and_derivatives_match_the_independent_implementation() -> None:
     model = golden_model()
     losses = model.token_losses(TOKENS[:-1], TOKENS[1:])
@@ -87,7 +86,6 @@ def test_all_implementations_give_the_same_gradients(form: str) -> None:
     torch.testing.assert_close(grads, expected, rtol=1e-10, atol=1e-12)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("recompute", [False, True])
 def test_double_backward_backend_gives_the_same_curvature(recompute: bool) -> None:
     model = golden_model(attention="auto", loss="chunked")
@@ -168,7 +166,6 @@ def test_segment_cap_is_ignored_beyond_the_context_length() -> None:
     assert not torch.equal(model.token_losses(TOKENS[:-1], TOKENS[1:]), uncapped.token_losses(TOKENS[:-1], TOKENS[1:]))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("length", "window"), [(40, 5), (700, 130), (1000, 300)])
 def test_sliced_attention_matches_dense_mask(length: int, window: int) -> None:
     random = torch.Generator().manual_seed(1)
