@@ -1,11 +1,12 @@
 """A whole training run in one plain PyTorch loop. Start reading here.
 
     llama-c4 prepare experiment=demo
-    python plain_loop.py experiment=demo optim.lr=3e-3
+    python examples/plain_loop.py experiment=demo optim.lr=3e-3
 
 It takes the overrides of `llama-c4 train` and reaches the same losses, up to rounding. It trains the Llama with AdamW
-on one CPU or GPU, and rejects the settings of other features. It has no run folder, checkpoints, logs, ranks or
-divergence check. Its imports from llama_c4's submodules are internal, and may change in a later version.
+on one CPU or GPU, and rejects overrides of other features; it assumes that the defaults in conf/ are unedited. It has
+no run folder, checkpoints, logs, ranks or divergence check. Its imports from llama_c4's submodules are internal, and
+may change in a later version.
 """
 
 import math

@@ -98,7 +98,7 @@ def add_config_dir(parser: ArgumentParser) -> None:
 
 def add_saved_config(parser: ArgumentParser) -> None:
     """Add `--config-path` and `--config-name`. The file that they select is prepended to the overrides."""
-    help_text = "use a saved config instead of the config groups: a run folder, an exported study's configs/, or a file"
+    help_text = "use a saved config instead of the config groups: a run folder, an export's configs/, or a file"
     parser.add_argument(CONFIG_PATH, "-cp", metavar="PATH", help=help_text)
     name_help = "the saved config in --config-path or --config-dir; default: config"
     parser.add_argument("--config-name", "-cn", metavar="NAME", help=name_help)

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from llama_c4.studies.recipe_set import RecipeSet
 
 RUNS_OR_TABLE_HELP = (
-    "run folders, folders that contain runs, an exported study, or one loss table (CSV, TSV or JSON Lines)"
+    "run folders, folders that contain runs, their export, or one loss table (CSV, TSV or JSON Lines)"
 )
 
 
