@@ -163,8 +163,9 @@ def rehearse(arguments: Sequence[str], folder: Path) -> list[str]:
 
 
 def main() -> None:
-    if sys.argv[1:3] == ["-u", "-m"]:  # a job, which has started this script in place of the interpreter
-        sys.argv = sys.argv[3:]
+    # A job starts this script in place of the interpreter, with `-u [COPY OF THE PACKAGE -u] -m MODULE ARGUMENTS`.
+    if sys.argv[1:2] == ["-u"]:
+        del sys.argv[: sys.argv.index("-m") + 1]
         with mock.patch("llama_c4.launch.entry.import_run_training", lambda: train_by_formula):
             runpy.run_module(sys.argv[0], run_name="__main__")
         return

@@ -13,7 +13,7 @@ from llama_c4.launch.job_folder import find_job_folders
 from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.paths import JobPaths, count_planned_jobs
 from llama_c4.launch.slurm.job_states import query_queue
-from scripts.rehearse_cluster import measure_queue_use, read_cluster_commands, read_command, wait_for_jobs
+from scripts.rehearse_cluster import measure_queue_use, read_cluster_commands, read_command, rehearse, wait_for_jobs
 from tests.launch.slurm.processes import poll
 from tests.micro_run import DATA
 
@@ -107,6 +107,13 @@ def test_the_study_finishes_and_grows_without_an_idle_job(slurm, submit):
     assert len(comparison["results"]) == 9
     assert "sgd" in (folder / "report.html").read_text()
     assert poll(60, lambda: measure_queue_use(folder).num_started == count_runs(folder))
+
+
+@pytest.mark.release
+def test_the_rehearsal_runs_the_sweep_at_full_size(slurm, tmp_path, monkeypatch):
+    monkeypatch.setenv("SBATCH_PARTITION", "strict")
+    rehearse(read_cluster_commands()["train"], tmp_path / "train")
+    assert count_runs(tmp_path) == 6
 
 
 def test_status_explains_a_job_that_never_starts(submit, monkeypatch, capsys):
