@@ -3,10 +3,10 @@
     llama-c4 prepare experiment=demo
     python examples/plain_loop.py experiment=demo optim.lr=3e-3
 
-It takes the overrides of `llama-c4 train` and reaches the same losses, up to rounding. It trains the Llama with AdamW
-on one CPU or GPU, and rejects overrides of other features; it assumes that the defaults in conf/ are unedited. It has
-no run folder, checkpoints, logs, ranks or divergence check. Its imports from llama_c4's submodules are internal, and
-may change in a later version.
+It takes the overrides of `llama-c4 train` and reaches the same validation losses, up to rounding. It trains the Llama
+with AdamW on one CPU or GPU, and rejects overrides of other features; it assumes that the defaults in conf/ are
+unedited. It has no run folder, checkpoints, logs, ranks or divergence check. Its imports from llama_c4's submodules are
+internal, and may change in a later version. To try your own optimizer, give `llama-c4 train` its `optim._target_`.
 """
 
 import math
@@ -55,7 +55,7 @@ def train(overrides: list[str]) -> None:
     scales = [p for p in model.parameters() if p.ndim < 2]
     groups = [{"params": matrices, "weight_decay": optim.weight_decay}, {"params": scales, "weight_decay": 0.0}]
     optimizer = torch.optim.AdamW(groups, betas=(optim.beta1, optim.beta2), eps=optim.eps)
-    get_lr = build_lr_function(optim, config.lr_schedule, plan)
+    get_lr = build_lr_function(optim, config.lr_schedule, plan)  # the loop sets every group's rate from this
     max_norm = math.inf if optim.grad_clip is None else optim.grad_clip
 
     # Validation during training always reads the same random subset of the split.
@@ -91,7 +91,7 @@ def train(overrides: list[str]) -> None:
 
         if update.number % config.logging.log_every == 0:  # `llama-c4 train` logs the mean since its last record
             print(f"update {update.number}/{plan.num_updates}: training loss {loss_sum / num_tokens:.6f}, lr {lr:.2e}")
-        if update.ends_epoch:
+        if update.ends_epoch:  # a virtual epoch, which is the evaluation interval
             validation_loss = validate(model, cache.validation, subset, config, runtime)
             print(f"update {update.number}/{plan.num_updates}: validation loss {validation_loss:.6f}")
     stream.close()
@@ -144,6 +144,8 @@ def reject_unsupported_settings(config) -> None:
 
 
 if __name__ == "__main__":
+    if any(argument.startswith("-") for argument in sys.argv[1:]):  # --help, or another of Hydra's flags
+        sys.exit(__doc__)
     try:
         train(sys.argv[1:])
     except llama_c4.UserError as error:  # invalid settings or missing data
