@@ -23,6 +23,7 @@ class SkipIfMissing:
             log_once(
                 logger.warning,
                 f"torch {torch.__version__} lacks the private name {error.name}, so llama_c4 takes a plain path, which "
-                "can be slower and need more memory. Update llama_c4, or install a torch version from docs/troubleshooting.md.",
+                "can be slower and need more memory. Update llama_c4, or install a supported torch; see "
+                "docs/troubleshooting.md.",
             )
         return isinstance(error, AttributeError)
