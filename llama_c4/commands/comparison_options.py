@@ -15,9 +15,7 @@ from llama_c4.studies.loss_table.options import MAX_RUNS, TableOptions
 if TYPE_CHECKING:
     from llama_c4.studies.recipe_set import RecipeSet
 
-RUNS_OR_TABLE_HELP = (
-    "run folders, folders that contain runs, their export, or one loss table (CSV, TSV or JSON Lines)"
-)
+RUNS_OR_TABLE_HELP = "run folders, folders that contain runs, their export, or one loss table (CSV, TSV or JSON Lines)"
 
 
 def add_table_options(parser: ArgumentParser, *, has_sizes: bool = False) -> None:
