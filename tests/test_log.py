@@ -22,16 +22,19 @@ def test_status_goes_to_stdout_and_problems_to_stderr_by_default():
     assert run() == (["50% done"], ["warning: careful", "failed"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("level", "stderr"), [("WARNING", ["warning: careful", "failed"]), ("CRITICAL", [])])
 def test_a_level_set_before_the_import_silences_messages(level, stderr):
     assert run(f"logging.getLogger('llama_c4').setLevel('{level}')") == ([], stderr)
 
 
+@pytest.mark.slow
 def test_an_application_console_handler_receives_each_message_once():
     stdout, stderr = run("logging.basicConfig(format='app %(message)s')")
     assert (stdout, stderr) == ([], ["app 50% done", "app careful", "app failed"])
 
 
+@pytest.mark.slow
 def test_a_file_handler_also_receives_progress_and_leaves_the_console_unchanged(tmp_path):
     path = tmp_path / "app.log"
     before = f"logging.basicConfig(filename={str(path)!r}, format='%(message)s')"

@@ -164,6 +164,7 @@ def test_standard_errors_match_repeated_trials() -> None:
     assert math.isnan(summarize([1.0], [1.0]).form_error) and summarize([0.0], [0.0]).curvature is None
 
 
+@pytest.mark.slow
 def test_quadratic_forms_match_with_cached_graphs() -> None:
     from llama_c4.dynamics.objective import Objective, ProbeSet
 

@@ -34,6 +34,7 @@ def test_all_examples_are_copied_and_the_printed_commands_compose(capsys, monkey
     assert baseline == "adamw" and llama_c4.compose(*shared, f"optim={example}").optim.custom_class
 
 
+@pytest.mark.slow
 def test_the_readme_shows_the_example_files_and_the_printed_commands(capsys):
     readme = (ROOT / "README.md").read_text()
     ((name, text),) = re.findall(r"^```yaml\n# (\S+)\n(.*?)^```", readme, re.MULTILINE | re.DOTALL)

@@ -10,6 +10,7 @@ from llama_c4.run.compose import compose_config
 from llama_c4.run.legacy_presets import apply_legacy_presets
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("override", "size"),
     [

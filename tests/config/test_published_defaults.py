@@ -54,6 +54,7 @@ def test_evaluation_takes_1024_blocks_of_seed_12345_at_epochs_and_all_at_the_end
     assert (evaluation.batch_size, evaluation.full_at_end) == (128, True)
 
 
+@pytest.mark.slow
 def test_the_gpu_recipe_has_eight_threads_bfloat16_and_compiles() -> None:
     runtime = compose_config(["runtime=gpu"]).runtime
     assert (runtime.threads, runtime.precision, runtime.compile, runtime.device) == (8, "bfloat16", True, "cuda")

@@ -54,6 +54,7 @@ def test_every_setting_is_recipe_machine_or_observation(key: str) -> None:
     assert {leaf.kind for leaf in leaves()[key]} <= {"recipe", "machine", "observation"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("group", "tag"), VARIANTS)
 def test_every_variant_can_be_selected(group: str, tag: str) -> None:
     config = compose_config([*format_variant_overrides(group, tag).split(), *COMPANIONS.get((group, tag), [])])
@@ -95,6 +96,7 @@ def test_the_three_kinds_partition_the_settings() -> None:
     assert sorted(key for kind in kinds for key in kind) == sorted(set(expected) - later - {"callbacks"})  # it is empty
 
 
+@pytest.mark.slow
 def test_packed_settings_are_partitioned_with_and_without_optional_sections() -> None:
     kinds = ("recipe", "machine", "observation")
     configs = [compose_config([f"topology={choice}"]) for choice in ("packed4_awc", "adaptive_consensus", "diloco")]

@@ -176,11 +176,13 @@ def test_overrides_replace_axes_and_values_of_the_file() -> None:
     }
 
 
+@pytest.mark.slow
 def test_sweep_file_needs_multirun() -> None:
     with pytest.raises(ConfigError, match=r"sweep=demo_lr.*optim.lr, runtime.seed.* -m"):
         compose_config(["+sweep=demo_lr"])
 
 
+@pytest.mark.slow
 def test_unknown_sweep_lists_the_choices() -> None:
     with pytest.raises(ConfigError, match=r"sweep=demo_lt: .*demo_packed.*did you mean sweep=demo_lr"):
         plan_sweep(["+sweep=demo_lt"])

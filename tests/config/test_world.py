@@ -108,6 +108,7 @@ def test_step_meets_on_its_first_node(export: Export, tmp_path: Path) -> None:
     assert read_master_address() == ("other", 5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("override", "message"),
     [

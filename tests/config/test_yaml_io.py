@@ -91,6 +91,7 @@ def test_value_that_does_not_match_its_tag_is_rejected(text: str, tmp_path: Path
         read_tree(path)
 
 
+@pytest.mark.slow
 def test_a_pyyaml_without_libyaml_writes_and_reads_the_same() -> None:
     tree = {"group": {"lr": 1e-05, "text": "1e-5", "none": None, "names": ["on", "é: 'x'", ""], "flag": True}}
     code = f"""

@@ -123,6 +123,7 @@ def format_command(changes: Mapping[str, Any]) -> str:
     return " ".join(["llama-c4 prepare model=tiny", *(f"{key}={value}" for key, value in changes.items())])
 
 
+@pytest.mark.slow
 def test_suggested_command_prepares_enough_tokens(data: C4FilesConfig) -> None:
     cache = run(data, train_tokens=1100)
     needed = 180
@@ -159,6 +160,7 @@ def test_hub_cache_is_extended_without_extra_overrides(data: C4FilesConfig) -> N
     assert "`llama-c4 prepare model=tiny`, or set" in error
 
 
+@pytest.mark.slow
 def test_exhausted_corpus_error_suggests_a_budget_that_fits(data: C4FilesConfig) -> None:
     cache = run(data)
     error = find_capacity_error(cache, data, needed_sequences=10_000, context_length=T)

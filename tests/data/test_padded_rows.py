@@ -39,6 +39,7 @@ def test_both_splits_have_one_truncated_document_per_row(tmp_path: Path) -> None
         assert batch.num_targets == cache.train.num_targets == cache.validation.num_targets == 68
 
 
+@pytest.mark.slow
 def test_extension_from_the_middle_of_a_row_gives_the_same_shards(tmp_path: Path) -> None:
     data = write_texts(tmp_path, TEXTS)
     assert run(data, train_tokens=30).train.num_documents == 4

@@ -100,6 +100,7 @@ def test_extended_cache_keeps_its_rows_and_each_is_read_once(folder: Path) -> No
     assert count >= 80 and rows[:count] != shuffled and sorted(rows[:count]) == sorted(shuffled)
 
 
+@pytest.mark.slow
 def test_unpacked_stream_supports_any_context_length(folder: Path) -> None:
     cache = prepare_cache(folder, "data.longest_document=null", "data.train_tokens=2000")
     files = np.concatenate([read_tokens(folder / f"fineweb_train_00000{i}.bin") for i in (1, 2)])
@@ -107,6 +108,7 @@ def test_unpacked_stream_supports_any_context_length(folder: Path) -> None:
     assert cache.train.num_sequences(7) == 1999 // 7
 
 
+@pytest.mark.slow
 def test_changed_row_settings_or_files_are_rejected(folder: Path) -> None:
     cache = prepare_cache(folder)
     with pytest.raises(DataError, match=r"10 tokens.*model.context_length=10"):
@@ -139,6 +141,7 @@ def test_invalid_file_error_has_its_name_and_a_hint(folder: Path, index: int, va
         prepare_cache(folder)
 
 
+@pytest.mark.slow
 def test_missing_files_and_wrong_begin_token_are_reported(folder: Path) -> None:
     with pytest.raises(DataError, match=r"no token 12.*data.document_begin=12"):
         prepare_cache(folder, "data.document_begin=12", "model.document_begin=12")

@@ -55,6 +55,7 @@ def test_no_tensor_moves_by_more_than_the_relative_step() -> None:
     assert max(moves) == pytest.approx(1e-3)
 
 
+@pytest.mark.slow
 def test_a_zero_tensor_leaves_the_step_usable() -> None:
     """Without `floor_rms`, an all-zero projection would make ε zero."""
     model = trained_llama()
@@ -70,6 +71,7 @@ def test_zero_direction_gives_zero() -> None:
     assert not FiniteDifferences(objective)(torch.zeros(objective.size, dtype=torch.float64)).any()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [2, 4])
 def test_weights_gradients_and_rng_are_unchanged(order: int) -> None:
     objective = Objective(trained_llama(torch.float32), ragged_set())

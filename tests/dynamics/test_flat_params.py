@@ -13,6 +13,7 @@ from tests.dynamics.cases import trained_llama
 from tests.tiny_llama import llama_config
 
 
+@pytest.mark.slow
 def test_flatten_round_trips() -> None:
     model = trained_llama()
     layout = FlatLayout.from_model(model)

@@ -15,6 +15,7 @@ from tests.dynamics.cases import Quadratic, dense_hessian, ragged_set, relative_
 EXACT = [DoubleBackward]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", EXACT)
 @pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float64, 1e-10), (torch.float32, 2e-6)])
 def test_products_match_dense_hessian(form: type, dtype: torch.dtype, tolerance: float) -> None:
@@ -25,6 +26,7 @@ def test_products_match_dense_hessian(form: type, dtype: torch.dtype, tolerance:
         assert relative_error(product, dense_hessian() @ vector.double()) < tolerance
 
 
+@pytest.mark.slow
 def test_products_match_dense_hessian_with_activation_checkpointing() -> None:
     model = trained_llama()
     model.recompute = True
@@ -36,6 +38,7 @@ def test_products_match_dense_hessian_with_activation_checkpointing() -> None:
     assert relative_error(product, dense_hessian() @ vector) < 1e-10
 
 
+@pytest.mark.slow
 def test_cached_graphs_give_bit_identical_products() -> None:
     operator = DoubleBackward(Objective(trained_llama(), ragged_set()))
     vectors = [random_direction(operator, 0, index) for index in range(3)]

@@ -77,6 +77,7 @@ def test_degenerate_spectrum_has_no_spurious_eigenvalues(dtype: torch.dtype) -> 
     assert ones == pytest.approx([1.0] * len(ones), rel=0, abs=error) and len(ones) <= 3
 
 
+@pytest.mark.slow
 def test_long_iteration_has_no_spurious_eigenvalues() -> None:
     """Long after convergence, each top eigenvalue still appears once and the basis is orthonormal."""
     values = torch.tensor([100, 99.9, -3, *torch.linspace(0, 1, 1000).tolist()], dtype=torch.float64)
@@ -131,6 +132,7 @@ def test_saved_iteration_resumes_bit_exactly() -> None:
         Lanczos(operator, start, capacity=5).load_state_dict(first.state_dict())
 
 
+@pytest.mark.slow
 def test_warm_start_saves_products_and_finds_new_eigenvalues() -> None:
     rng = torch.Generator().manual_seed(3)
     values = torch.cat([torch.rand(300, generator=rng), torch.tensor([1.2, 1.3])]).double()

@@ -42,6 +42,7 @@ def test_the_hint_needs_runs_that_could_train_concurrently(
     assert capsys.readouterr().err.count(HINT) == num_hints
 
 
+@pytest.mark.slow
 def test_jobs_in_this_process_give_the_hint(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     make_folders(tmp_path, "a")
     (tmp_path / "run.yaml").write_text(to_yaml(compose_config([])))

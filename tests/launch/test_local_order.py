@@ -52,6 +52,7 @@ def plan_runs(folder: Path, name: str, tokens_per_parameter: Sequence[int], afte
     write_json(plan_file(folder, name), {"runs": runs})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("slots", "expected"), [(4, ["search 0", "confirm 1", "confirm 3", "confirm 0"]), (1, ["confirm 0"])]
 )

@@ -29,6 +29,7 @@ def with_groups(name: str, groups: str, *overrides: str) -> Any:
     return optim_config(name, "optim.lr=0.01", *to_overrides(groups), *overrides)
 
 
+@pytest.mark.slow
 def test_adamw_with_groups_matches_hand_written_torch_groups() -> None:
     groups = "embedding.lr=0.03 embedding.beta2=0.5 matrix.lr_ratio=0.5 q.pattern=[*.wq.*,norm.*] q.weight_decay=0.4"
     model, expected = trained(with_groups("adamw", f"{groups} q.eps=0.1"), range(5), kernel="fused"), tiny_llama()
@@ -50,6 +51,7 @@ def test_adamw_with_groups_matches_hand_written_torch_groups() -> None:
     torch.testing.assert_close(weights(model), weights(expected), rtol=1e-12, atol=1e-14)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BUILT_IN)
 def test_group_trains_like_a_run_with_its_settings(name: str) -> None:
     key, model = "layers.0.ffn.w_down.weight", tiny_llama()
@@ -61,12 +63,14 @@ def test_group_trains_like_a_run_with_its_settings(name: str) -> None:
     assert bitwise_equal(actual, weights(trained(optim_config(name), [0])) | {key: weights(model)[key]})
 
 
+@pytest.mark.slow
 def test_group_rate_replaces_the_ratio_of_a_matrix_optimizers_adamw() -> None:
     expected = trained(optim_config("normuon", "optim.embedding.lr_ratio=3", "optim.embedding.beta2=0.7"), range(3))
     actual = trained(with_groups("normuon", "embedding.lr_ratio=3 embedding.beta2=0.7"), range(3))
     torch.testing.assert_close(weights(actual), weights(expected), rtol=1e-13, atol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["adamw", "muon"])
 def test_second_optimizer_updates_only_its_group_and_resumes(name: str) -> None:
     optim = with_groups(name, "norm._target_=torch.optim.RMSprop norm.alpha=0.5 norm.lr_ratio=2")
@@ -87,6 +91,7 @@ def test_second_optimizer_updates_only_its_group_and_resumes(name: str) -> None:
         compute_stability_scale(resumed, list(model.parameters()))
 
 
+@pytest.mark.slow
 def test_order_of_entries_does_not_matter() -> None:
     settings = ["matrix.lr_ratio=2", "b.pattern=*.wq.* b.lr_ratio=3", "a.role=matrix a.pattern=*.ffn* a.lr_ratio=4"]
     layouts = []
@@ -155,6 +160,7 @@ def test_invalid_group_is_rejected(name: str, groups: str, fragments: list[str])
     assert all(fragment in str(caught.value) for fragment in fragments), caught.value
 
 
+@pytest.mark.slow
 def test_packing_needs_equal_groups_and_no_second_optimizer() -> None:
     second = to_overrides("norm._target_=torch.optim.SGD")
     assert compute_pack_key(compose_config(second)) is None

@@ -154,6 +154,7 @@ def test_every_schedule_stays_within_0_and_1_and_falls_after_warm_up(
             assert multiplier(at + 1) <= multiplier(at)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("num_updates", "multipliers"),
     [

@@ -43,6 +43,7 @@ def test_only_layer_matrices_are_orthogonalized(name: str) -> None:
     assert sum(role == "matrix" for role in roles.values()) == 7
 
 
+@pytest.mark.slow
 @rules_with_adamw
 def test_embedding_and_norms_have_separate_learning_rates(name: str) -> None:
     start, no_decay = tiny_llama(), ["optim.embedding.weight_decay=0", "optim.weight_decay=0"]
@@ -70,6 +71,7 @@ def test_down_lr_ratio_scales_only_down_projections(name: str) -> None:
         torch.testing.assert_close(moved[1], factor * moved[0], rtol=1e-9, atol=1e-13)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kernel", ["auto", "plain"])
 @pytest.mark.parametrize(("rule", "key", "version"), [("anvil", "version", 2), ("normuon", "decay_version", 1)])
 def test_earlier_rule_versions_work_and_reject_each_others_state(
@@ -97,6 +99,7 @@ def test_normuon_decays_a_square_matrix_at_the_published_rate() -> None:
     torch.testing.assert_close(weight.detach(), before * (1 - 0.0006348))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("adjust_lr", ["original", "match_rms_adamw"])
 def test_muon_matches_torch_up_to_bfloat16_rounding(adjust_lr: str) -> None:
     overrides = [f"optim.adjust_lr={adjust_lr}", "optim.orthogonalize_in=bfloat16"]

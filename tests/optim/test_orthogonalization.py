@@ -61,6 +61,7 @@ def test_anvil_matches_worked_values() -> None:
     ].diag().tolist() == pytest.approx(list(expected.values()), abs=6e-11)
 
 
+@pytest.mark.slow
 def test_the_largest_intermediate_of_anvil_is_small() -> None:
     sigma = torch.linspace(0, 1 / 1.05, 400_001, dtype=torch.float64)
     assert max(float(s.abs().max()) for s in composite(ANVIL_COEFFICIENTS, sigma)) == pytest.approx(1.532, abs=1e-3)

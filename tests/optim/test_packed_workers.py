@@ -69,6 +69,7 @@ def test_identity_mixing_matches_independent_runs(name: str) -> None:
         assert_same_weights(packed.worker_weights(lane), solo)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_lane_resumes_standalone_and_in_a_pack(name: str) -> None:
     optim = optim_config(name)

@@ -60,6 +60,7 @@ def draw_tokens(vocab_size: int, *shape: int) -> Tensor:
     return torch.randint(vocab_size, shape, generator=torch.Generator().manual_seed(0))
 
 
+@pytest.mark.slow
 def test_worked_values_from_20m_to_90m(monkeypatch: pytest.MonkeyPatch) -> None:
     config = compose("model=90m", "parametrization=completep", "model.base_width=320", "model.base_depth=8", *ADAMW)
     settings = read_settings(config)
@@ -71,6 +72,7 @@ def test_worked_values_from_20m_to_90m(monkeypatch: pytest.MonkeyPatch) -> None:
         assert model.get_parameter(name).mean().item() == pytest.approx(std, rel=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recipe", ["optim=adamw", "recipe=modern"])
 def test_base_size_is_bit_identical(recipe: str) -> None:
     weights, optim = [], compose(recipe).optim
@@ -229,6 +231,7 @@ class Unchanged(Llama):
     pass
 
 
+@pytest.mark.slow
 def test_subclass_with_a_tied_head_gets_the_weights_and_settings_of_the_built_in_model() -> None:
     built_in, subclass = (compose(*SHAPE, *SCALED, *extra) for extra in ([], [f"model._target_={__name__}.Unchanged"]))
     assert read_settings(subclass) == read_settings(built_in)

@@ -144,6 +144,7 @@ def numpy_anvil(x: np.ndarray, gradients: list[np.ndarray], lrs: list[float], m:
     return x
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kernel", ["auto", "plain"])
 def test_each_matrix_of_a_bank_matches_numpy(kernel: str) -> None:
     start, model = speedrun_parameters(), speedrun_parameters()

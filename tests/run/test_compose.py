@@ -116,6 +116,7 @@ def test_adaptive_consensus_begins_at_half_of_the_updates_with_power_one() -> No
     assert compose_config(["topology=packed4_awc"]).topology.adaptive_consensus is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [*PRESETS, "tiny"])
 def test_packed_budget_is_divisible_among_eight_workers(size: str) -> None:
     solo = compose_config([f"model={size}"])

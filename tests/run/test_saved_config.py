@@ -68,6 +68,7 @@ def test_overrides_give_new_runs_their_own_folders() -> None:
     assert run_folder(other) == run_folder(compose_config(["model=50m", "runtime.seed=1"]))
 
 
+@pytest.mark.slow
 def test_edited_code_gets_a_warning(tmp_path, monkeypatch, caplog) -> None:
     monkeypatch.syspath_prepend(tmp_path)
     Path("edited_schedule.py").write_text("def constant(step):\n    return 1.0\n")
@@ -79,6 +80,7 @@ def test_edited_code_gets_a_warning(tmp_path, monkeypatch, caplog) -> None:
     assert "since run was trained (lr_schedule._target_=edited_schedule.constant: edited_schedule.py)" in caplog.text
 
 
+@pytest.mark.slow
 def test_saved_text_is_not_interpolated() -> None:
     save()
     file = Path("run/config.yaml")

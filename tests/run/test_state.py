@@ -78,6 +78,7 @@ ACTIONS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("status", "has_checkpoint", "overrides", "actions"), ACTIONS)
 def test_action_follows_from_the_folder_and_the_settings(folder, status, has_checkpoint, overrides, actions):
     store(folder, status, has_checkpoint=has_checkpoint)
@@ -197,6 +198,7 @@ def test_refusal_names_the_ways_to_continue_and_changes_nothing(folder, status, 
     assert read_files(folder) == before
 
 
+@pytest.mark.slow
 def test_restart_keeps_every_old_folder_and_logs_its_path(folder, capsys):
     config, ids = configure(on_finished="restart"), []
     for _ in range(3):

@@ -66,6 +66,7 @@ def test_each_list_is_one_sweep_value() -> None:
     assert [c.training.checkpoint_epochs for c in train.seen] == [(1, 2), (1, 3)]
 
 
+@pytest.mark.slow
 def test_each_per_worker_list_is_one_sweep_value() -> None:
     packed = ["topology=packed4_awc", "topology.num_workers=2", "training.micro_batch_size=64"]
     jobs = plan_sweep([*packed, "optim.lr=[1e-3,2e-3],[3e-3,4e-3],5e-3", "optim.beta1=[0.9,0.95]"])
@@ -74,6 +75,7 @@ def test_each_per_worker_list_is_one_sweep_value() -> None:
     assert len({build_run_label(job.config) for job in jobs}) == 3
 
 
+@pytest.mark.slow
 def test_swept_topologies_set_their_recipes() -> None:
     jobs = plan_sweep(["topology=sync,packed4_awc,adaptive_consensus"])
     assert [job.config.topology.name for job in jobs] == ["sync", "one_peer_exponential", "one_peer_exponential"]
@@ -92,6 +94,7 @@ def test_nullable_section_can_be_swept() -> None:
     assert sections[0] is None and [(a.start_frac, a.p) for a in sections[1:]] == [(0.5, 1), (0, 2)]
 
 
+@pytest.mark.slow
 def test_sweep_skips_finished_runs_by_default() -> None:
     assert {job.config.run.on_finished for job in plan_sweep(["optim.lr=1,2"])} == {"skip"}
     assert {job.config.run.on_finished for job in plan_sweep(["optim.lr=1,2", "run.on_finished=restart"])} == {
@@ -162,6 +165,7 @@ def test_run_name_may_interpolate_swept_keys() -> None:
     assert [job.config.run.name for job in jobs] == ["same-0.001", "same-0.002"]
 
 
+@pytest.mark.slow
 def test_jobs_of_one_recipe_get_name_suffixes() -> None:
     jobs = plan_sweep(["runtime.threads=1,2"])
     label = build_run_label(compose_config([]))

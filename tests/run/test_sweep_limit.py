@@ -32,6 +32,7 @@ def test_an_oversized_campaign_is_rejected(tmp_path):
         find_and_load_definition(tmp_path / "large.yaml")
 
 
+@pytest.mark.slow
 def test_the_limit_can_be_raised(monkeypatch):
     monkeypatch.setenv("LLAMA_C4_MAX_JOBS", "10001")
     assert len(expand_sweep(["runtime.seed=range(10001)"])) == 10001

@@ -119,6 +119,7 @@ def test_cache_of_killed_process_is_removed_and_live_cache_is_kept(tmp_path: Pat
     assert not caches[1].parent.exists()
 
 
+@pytest.mark.slow
 def test_world_writable_root_is_not_used(tmp_path: Path) -> None:
     get_root(tmp_path).mkdir()
     get_root(tmp_path).chmod(0o777)
@@ -139,6 +140,7 @@ def test_shared_cache_is_cleared_above_its_size_limit(tmp_path: Path, monkeypatc
         assert old.exists() is is_kept
 
 
+@pytest.mark.slow
 def test_default_torch_cache_is_not_used(tmp_path: Path) -> None:
     lines = run_script(
         tmp_path,
@@ -156,6 +158,7 @@ def test_user_cache_is_left_unchanged(tmp_path: Path, monkeypatch: pytest.Monkey
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_cache_is_not_shared_without_file_locks(tmp_path: Path) -> None:
     no_locks = """
 import errno, fcntl

@@ -13,6 +13,7 @@ from llama_c4.runtime.process_state import restore_process_state
 from llama_c4.studies.results import pooling
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("overrides", "capability", "has_bfloat16", "expected"),
     [

@@ -33,6 +33,7 @@ def write_table(
 # --- tables -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_two_recipes(tmp_path, capsys):
     pair = {"sync": WSD["sync 160"], "8 workers": WSD["8 workers 160"]}
     path = write_table(tmp_path / "wsd.csv", pair)
@@ -42,6 +43,7 @@ def test_two_recipes(tmp_path, capsys):
     assert (diff["mean"], diff["p"]) == (pytest.approx(0.015171, abs=1e-6), pytest.approx(0.00150933, abs=1e-8))
 
 
+@pytest.mark.slow
 def test_published_cosine_sweeps(tmp_path, capsys):
     at_80 = {name: runs for name, runs in COSINE.items() if name.endswith("80")}
     del at_80["8 workers 80"]
@@ -128,6 +130,7 @@ def test_runs_that_differ_in_their_seeds_are_one_recipe(tmp_path, capsys):
     assert "lr=0.004 is significantly worse" in output
 
 
+@pytest.mark.slow
 def test_checkpoint_and_evaluation_settings_do_not_split_a_recipe(tmp_path, capsys):
     write_recipe(tmp_path, lr=0.002, seeds=(1,))
     write_recipe(
@@ -136,11 +139,13 @@ def test_checkpoint_and_evaluation_settings_do_not_split_a_recipe(tmp_path, caps
     assert "one recipe" in run_compare(capsys, tmp_path)
 
 
+@pytest.mark.slow
 def test_the_same_run_twice(tmp_path, capsys):
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2))
     assert re.search(r"difference.*exactly 0", run_compare(capsys, tmp_path, tmp_path))
 
 
+@pytest.mark.slow
 def test_single_seeds_need_a_given_sd(tmp_path, capsys):
     write_recipe(tmp_path, lr=0.002, seeds=(1,))
     write_recipe(tmp_path, lr=0.004, seeds=(1,), worse=0.02)
@@ -186,6 +191,7 @@ def test_different_budgets_are_not_called_a_different_data_order(tmp_path, capsy
     assert "same initial weights, different token budgets" in run_compare(capsys, tmp_path)
 
 
+@pytest.mark.slow
 def test_different_model_shapes_share_only_the_data(tmp_path, capsys):
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3))
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3), worse=0.02, overrides=("model.num_layers=2",))
@@ -199,6 +205,7 @@ def test_different_validation_splits_are_rejected(tmp_path, capsys):
     assert "validation splits" in run_compare(capsys, tmp_path, code=2)
 
 
+@pytest.mark.slow
 def test_subset_loss_is_not_compared_with_a_full_loss(tmp_path, capsys):
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2))
     other = write_run(tmp_path, "other", lr=0.004)
@@ -212,6 +219,7 @@ def test_subset_loss_is_not_compared_with_a_full_loss(tmp_path, capsys):
     assert re.search(r"subset.*one recipe", run_compare(capsys, other))
 
 
+@pytest.mark.slow
 def test_runs_whose_automatic_precisions_differ_cause_a_warning(tmp_path, capsys):
     for lr, precision in ((0.001, "float32"), (0.002, "bfloat16")):
         run = write_run(tmp_path, f"lr{lr}", lr=lr)

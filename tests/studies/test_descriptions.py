@@ -106,6 +106,7 @@ def test_long_name_lists_are_truncated() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_seed_table_counts_diverged_and_unfinished_runs(tmp_path: Path) -> None:
     for lr in (0.001, 0.002):
         for seed in (1, 2):

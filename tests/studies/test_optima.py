@@ -127,6 +127,7 @@ def test_zero_decay_is_off_axis_and_beta_uses_a_time_constant_axis(tmp_path):
     assert beta.values_outside == [0.9975, 0.99875]
 
 
+@pytest.mark.slow
 def test_setting_that_does_not_vary_is_rejected(tmp_path):
     write_grid(tmp_path, parabola(0.004))
     runs = scan(tmp_path)
@@ -204,6 +205,7 @@ def test_an_outlying_run_is_named(respond):
     assert "lr=0.008" in " ".join(respond([*table_lines("lr={}", GRID), "lr=0.008,4,3.81234"])["warnings"])
 
 
+@pytest.mark.slow
 def test_a_sweep_in_which_every_run_diverged_has_no_optimum(respond):
     assert respond(["lr=1,1,nan", "lr=2,1,nan"])["responses"][0]["best"] is None
 

@@ -32,6 +32,7 @@ def run_json(capsys):
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("key", "values"),
     [
@@ -88,6 +89,7 @@ def test_every_command_gives_the_same_interval(num_recipes, tmp_path, monkeypatc
         assert (tmp_path / f"{name}.html").read_text().count(format_interval(expected)) == 3
 
 
+@pytest.mark.slow
 def test_a_single_run_far_from_the_only_other_recipe_has_an_interval_everywhere(tmp_path, run_json):
     write_recipes(tmp_path, {(("optim.lr", 0.1),): dict(enumerate(A)), (("optim.lr", 0.2),): {7: 3.7}})
     expected = pytest.approx(list(stats.ttest_ind([3.7], A).confidence_interval()))

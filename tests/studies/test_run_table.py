@@ -27,6 +27,7 @@ def render_lines(folder: Path, width: int) -> list[str]:
     return [line.plain.rstrip() for line in format_table_lines(sort_by_rank(scan(folder)), width=width)]
 
 
+@pytest.mark.slow
 def test_runs_are_sorted_by_loss_then_unfinished_then_diverged(outputs: Path) -> None:
     order = [run.name for run in sort_by_rank(scan(outputs))]
     assert order == ["lr-0.004", "resumed", "lr-0.008", "torn", "unfinished", "nan-5-9", "all-nan", "inf"]
@@ -38,6 +39,7 @@ def test_a_diverged_run_is_last_even_with_the_smallest_final_loss(tmp_path: Path
     assert [run.name for run in sort_by_rank(scan(tmp_path))] == ["begun", "lucky"]
 
 
+@pytest.mark.slow
 def test_table_shows_every_run_state(outputs: Path) -> None:
     rows = {line.split()[0]: line for line in render_lines(outputs, 140)[1:]}
     assert "finished" in rows["lr-0.004"]
@@ -48,6 +50,7 @@ def test_table_shows_every_run_state(outputs: Path) -> None:
     assert f"{healthy(120) + 0.06:.4f}" in rows["lr-0.004"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("width", WIDTHS)
 def test_no_line_is_wider_than_the_terminal(outputs: Path, width: int) -> None:
     assert max(map(len, render_lines(outputs, width))) <= width
@@ -166,6 +169,7 @@ def test_corrupt_files_are_named_below_the_table(tmp_path: Path) -> None:
     assert "status.json" in list_footnotes(scan(tmp_path), width=140)[-1]
 
 
+@pytest.mark.slow
 def test_piped_output_is_tsv_in_full_precision(outputs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     print_runs(outputs)
     head, *rows = [line.split("\t") for line in capsys.readouterr().out.splitlines()]
@@ -230,6 +234,7 @@ def test_a_run_without_a_single_number_still_has_a_row(tmp_path: Path) -> None:
     assert [r.name for r in sort_by_rank(scan(tmp_path))] == ["empty", "nothing but nan"]
 
 
+@pytest.mark.slow
 def test_runs_with_equal_names_are_listed_by_path(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     for parent, name in [("a", "seed1"), ("b", "seed1"), ("b", "seed2")]:

@@ -39,6 +39,7 @@ def run(tmp_path, capsys):
     return run
 
 
+@pytest.mark.slow
 def test_one_shared_seed_does_not_discard_the_other_runs(run):
     for options in ((), ("--noise", "0.0035")):
         gap = run("compare", {"a": A, "b": B}, "--json", *options)["difference"]
@@ -82,6 +83,7 @@ def test_verdicts_intervals_and_p_values_agree_and_normal_runs_are_not_outliers(
     assert flagged <= 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["compare", "card"])
 def test_pairing_can_be_forced(run, command):
     three = {name: WSD[name] for name in ("sync 160", "8 workers 160", "sync 120")}
@@ -119,6 +121,7 @@ def test_seeds_are_planned_for_the_observed_gap(run, command):
     assert re.search(r"0\.2 .* 4 seeds", text) and "test once" in text
 
 
+@pytest.mark.slow
 def test_finished_runs_are_compared_under_a_separate_key(run):
     table = {"a": A, "b": B | {10: math.nan}}
     result = run("compare", table, "--json")
@@ -128,6 +131,7 @@ def test_finished_runs_are_compared_under_a_separate_key(run):
     assert row["mean"] is None and row["finished_runs_difference"]["mean"] == pytest.approx(0.0082)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["compare", "card"])
 def test_formats_have_the_test_and_escape_names(run, command):
     table = {"a": A, "b|2*c*<d>_5%": B}
@@ -165,6 +169,7 @@ def test_any_recipe_names_and_failures_give_a_card_and_a_comparison(run):
         assert run("compare", table) and len(run("compare", table, "--json")["recipes"]) == len(table)
 
 
+@pytest.mark.slow
 def test_a_question_is_rendered_literally(run, tmp_path):
     question = "Is <unk> better at 2*lr*wd?"
     run("card", tmp_path / "s", "--ask", question)
@@ -180,6 +185,7 @@ def test_thousands_of_recipes_get_an_answer(run):
     assert result["noise"]["spread"] == pytest.approx(0.0035, rel=0.03) and not result["noise"]["is_uneven"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["compare", "card"])
 def test_means_with_their_sds_give_the_same_tests_as_the_runs(run, tmp_path, command):
     table = {"a": A, "b": B, "c": {1: 3.511, 2: 3.532, 3: 3.563}}

@@ -128,6 +128,7 @@ def test_compare_uses_the_best_baseline_of_each_budget_in_every_format(tmp_path,
     assert "speedup" not in run_compare(capsys, *args)
 
 
+@pytest.mark.slow
 def test_speedup_of_a_sweep_has_the_error_of_its_test(tmp_path, capsys):
     """The seeds shift all losses alike, so only the paired test shows the difference."""
     losses = {("adamw", 4000): (3.43, 3.45, 3.47), ("adamw", 8000): (3.23, 3.25, 3.27)}
@@ -149,6 +150,7 @@ def test_compare_needs_a_variance_for_the_interval(tmp_path, capsys):
     assert estimated["low"] < known["low"] < known["high"] < estimated["high"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("args", "named"),
     [(["muon"], "8,000 tokens"), (["lion"], "muon"), ([""], "every"), (["adamw", "--over", "optim.lr"], "--speedup")],

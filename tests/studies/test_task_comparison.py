@@ -124,6 +124,7 @@ def test_seed_variance_overrules_a_narrow_item_interval(tmp_path, compare):
     assert output["warnings"] == ["unevaluated has no task results; it is left out"]
 
 
+@pytest.mark.slow
 def test_runs_of_a_study_give_one_warning_about_the_tuning_error(tmp_path, compare):
     (tmp_path / "stages").mkdir()
     (tmp_path / "search.json").write_text("{}")
@@ -133,6 +134,7 @@ def test_runs_of_a_study_give_one_warning_about_the_tuning_error(tmp_path, compa
     assert "tuning error" in warning
 
 
+@pytest.mark.slow
 def test_tasks_option_may_precede_the_runs(runs, compare):
     for run in runs:
         add_result(run, DIFFICULTY)
@@ -169,6 +171,7 @@ def test_report_command_includes_the_tasks(runs, tmp_path):
     assert "<h2>Downstream tasks</h2>" in (tmp_path / "report.html").read_text()
 
 
+@pytest.mark.slow
 def test_equal_scores_across_seeds_give_no_seed_interval(tmp_path, compare):
     for lr in (0.004, 0.002):
         for seed in (1, 2, 3):

@@ -97,6 +97,7 @@ def test_intervals_of_version_0_9_are_corrected(legacy, capsys):
     assert read_difference(capsys, legacy / "confirm/20m")["interval"] == expect_interval(0.95)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["compare", "report"])
 @pytest.mark.parametrize("options", [[], ["--format", "markdown"]])
 def test_output_labels_the_level_and_advises_no_seeds(study, capsys, command, options):
@@ -108,6 +109,7 @@ def test_output_labels_the_level_and_advises_no_seeds(study, capsys, command, op
     assert "seeds per recipe" not in text
 
 
+@pytest.mark.slow
 def test_recipes_and_the_piped_listing_agree_with_compare(study, tmp_path, capsys):
     p = read_difference(capsys, study / "confirm/20m")["p"]
     write_recipes(study / "runs/20m", {ADAMW: {42: 3.0}})
@@ -131,12 +133,14 @@ def test_exported_study_keeps_the_interval(study, tmp_path, capsys, monkeypatch)
     assert read_difference(capsys, tmp_path / "export")["interval"] == expect_interval(0.99)
 
 
+@pytest.mark.slow
 def test_runs_added_by_hand_share_the_error_of_their_recipe(study, capsys):
     write_recipes(study / "confirm/20m", {ADAMW: {9: 3.56}, MUON: {9: 3.55}})
     difference = read_difference(capsys, *study.glob("confirm/20m/*-9"))
     assert difference["tuning_error"] == pytest.approx(TUNING_ERROR)
 
 
+@pytest.mark.slow
 def test_tuning_runs_of_other_settings_are_kept_with_a_warning(study, capsys):
     write_recipes(study / "runs/20m", {(("optim.lr", 0.1),): {42: 3.56}})
     result = json.loads(run_compare(capsys, study / "confirm", study / "runs", "--json"))
@@ -145,6 +149,7 @@ def test_tuning_runs_of_other_settings_are_kept_with_a_warning(study, capsys):
     assert "no tuning error is included for 1 recipe" in result["warnings"][0]
 
 
+@pytest.mark.slow
 def test_unrecorded_runs_give_a_warning(study, capsys):
     write_json(study / "losses.json", {"runs": []})
     assert "no tuning error is included for 2 recipes" in run_compare(capsys, study / "confirm")
@@ -155,6 +160,7 @@ def test_trial_warns_that_it_lacks_the_tuning_error(study):
     assert any("tuning error" in warning for warning in result["warnings"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("gain", "is_significant"), [(0.013, False), (0.015, True)])
 def test_speedup_excludes_one_if_the_difference_is_significant(study, capsys, gain, is_significant):
     shutil.rmtree(study / "confirm")

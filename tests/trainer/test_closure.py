@@ -49,6 +49,7 @@ def list_updates(ignored: float = IGNORED) -> list[tuple[Any, float]]:
     return [(TinyStream(ignored=ignored).batch(5 * t, 5), LR * (1 - t / 8)) for t in range(8)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_graphed", [False, True])
 def test_sam_matches_a_plain_loop(is_graphed: bool) -> None:
     capture = FakeCapture()
@@ -76,6 +77,7 @@ def test_sam_matches_a_plain_loop(is_graphed: bool) -> None:
     assert capture.count == (5 if is_graphed else 0)
 
 
+@pytest.mark.slow
 def test_sophia_matches_a_plain_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     draws = []  # (probabilities, labels) of each pass
 
@@ -133,6 +135,7 @@ class CountingModel(TinyModel):
         return super().forward(tokens)
 
 
+@pytest.mark.slow
 def test_closure_repeats_the_gradient_and_loss_and_leaves_the_buffers() -> None:
     model, losses = CountingModel(), []
 

@@ -347,6 +347,7 @@ class AssignsData(torch.optim.SGD):
             p.data = p.data - 0.01 * p.grad
 
 
+@pytest.mark.slow
 def test_optimizer_that_moves_the_parameters_ends_the_replays() -> None:
     capture, messages = FakeCapture(), list[str]()
     engine = custom_engine(AssignsData, partial(GraphedSyncEngine, record=capture))

@@ -40,6 +40,7 @@ def use_accumulator(name: str) -> list[str]:
     return [*FULL_BATCH, f"trainer.accumulator={name}"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "overrides"),
     [
@@ -108,6 +109,7 @@ def test_every_micro_batch_draws_a_new_dropout_mask_without_touching_the_global_
     assert_same(get_rng_state(), before)
 
 
+@pytest.mark.slow
 def test_the_initial_weights_depend_only_on_the_seed() -> None:
     first, wide, other = (
         build("Irregular", override)[0].model.state_dict()

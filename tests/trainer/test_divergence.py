@@ -113,6 +113,7 @@ def poison(engine: Any) -> dict[str, Tensor]:
     return {name: p.detach().clone() for name, p in live.items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine_of", [sync_engine, gossip_engine])
 def test_deferred_error_matches_immediate_error_on_every_read(engine_of: Callable[..., Any]) -> None:
     engine, reference = engine_of(is_asynchronous=True), engine_of()

@@ -164,6 +164,7 @@ def test_fixed_point_run_is_independent_of_micro_batch_order() -> None:
     assert runs == {"float32": False, "int64": True}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "done"), [*product(ACCUMULATORS, ([0], [0, 1, 2])), ("int64", [3, 1])])
 def test_resume_between_micro_batches_is_bitwise_exact(name: str, done: list[int]) -> None:
     uninterrupted, first, second = (build_engine(name, dtype=torch.float32) for _ in range(3))

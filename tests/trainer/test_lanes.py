@@ -42,6 +42,7 @@ def train(engine: Any, updates: range, *, lane: int | None = None, half: bool = 
         engine.apply(0.02, update_at(t, 4))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_inside_update", [False, True])
 @pytest.mark.parametrize("optim", OPTIMS)
 @pytest.mark.parametrize("lane", [0, 1])
@@ -57,6 +58,7 @@ def test_lane_resumes_as_standalone_run(lane: int, optim: Any, is_inside_update:
         torch.testing.assert_close(packed.worker_weights(lane)[name], p.detach(), rtol=1e-12, atol=1e-14)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_inside_update", [False, True])
 @pytest.mark.parametrize("optim", OPTIMS)
 @pytest.mark.parametrize("updates", [0, 3])
@@ -75,6 +77,7 @@ def test_standalone_runs_resume_in_a_pack(updates: int, optim: Any, is_inside_up
             torch.testing.assert_close(packed.worker_weights(lane)[name], p.detach(), rtol=1e-12, atol=1e-13)
 
 
+@pytest.mark.slow
 def test_lane_state_has_the_keys_of_a_standalone_run() -> None:
     packed, standalone = build_pack(adamw), standalone_engine(adamw, 0)
     train(packed, range(2))

@@ -74,6 +74,7 @@ def test_learning_rate_is_taken_at_the_targets_consumed_after_the_update() -> No
     assert recorder.lrs == pytest.approx([0.01 * sequences / 20 for sequences in (4, 8, 10, 14, 18, 20)], rel=1e-14)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optim", [adamw(), accum_adamw(window=3), adamw(grad_clip=None)])
 @pytest.mark.parametrize("first_sequence", range(0, 20, 2))
 def test_resume_after_any_micro_step_is_bitwise_exact(first_sequence: int, optim: Any) -> None:
@@ -93,6 +94,7 @@ def test_resume_after_any_micro_step_is_bitwise_exact(first_sequence: int, optim
     assert bitwise_equal(second.saved[-1][1], uninterrupted.saved[-1][1])
 
 
+@pytest.mark.slow
 def test_resume_without_accumulated_gradient_differs() -> None:
     uninterrupted, first = (
         Recorder(tiny_engine()),
@@ -160,6 +162,7 @@ def test_stop_after_last_micro_step_defers_the_optimizer_step() -> None:
     assert recorder.events == ["sequences 0+2", "rescue?", "sequences 2+2", "rescue 0.2"]
 
 
+@pytest.mark.slow
 def test_resume_with_a_different_micro_batch_size() -> None:
     uninterrupted = Recorder(tiny_engine())
     run(uninterrupted, Progress())

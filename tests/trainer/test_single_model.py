@@ -19,6 +19,7 @@ from tests.trainer.recorders import step_hooks
 PLAN = tiny_plan(batch_tokens=12)  # dividing by 12 rounds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("modifies", [False, True])
 def test_hook_sees_the_unclipped_mean_gradient_and_the_learning_rate(modifies: bool) -> None:
     engine, reference, seen = llama_engine(tiny_llama(), adamw(grad_clip=1e-3)), tiny_llama(), list[Any]()
@@ -43,6 +44,7 @@ def test_read_only_hook_changes_no_number() -> None:
     assert bitwise_equal(weights(hooked.model), weights(plain.model))
 
 
+@pytest.mark.slow
 def test_norm_clipping_and_step_use_modified_gradients() -> None:
     engine, before = llama_engine(tiny_llama(), adamw(grad_clip=2.0)), weights(tiny_llama())
 
@@ -56,6 +58,7 @@ def test_norm_clipping_and_step_use_modified_gradients() -> None:
     assert [name for name, p in weights(engine.model).items() if not torch.equal(p, before[name])] == ["norm.weight"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("removed_by_hook", [True, False])
 def test_update_without_gradients_is_skipped_even_if_its_loss_is_not_finite(removed_by_hook: bool) -> None:
     engine = llama_engine(tiny_llama(), adamw())

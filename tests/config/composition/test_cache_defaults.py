@@ -22,6 +22,7 @@ TEXT = {
 }
 
 
+@pytest.mark.slow
 def test_cache_dir_is_enough_for_a_markov_cache(tmp_path: Path) -> None:
     config = compose_config([write_manifest(tmp_path / "a", MARKOV), "model=tiny"])
     data = config.data
@@ -30,6 +31,7 @@ def test_cache_dir_is_enough_for_a_markov_cache(tmp_path: Path) -> None:
     assert (data.shard_tokens, config.model.vocab_size, config.model.hidden_size) == (64, 500, 128)
 
 
+@pytest.mark.slow
 def test_cache_dir_is_equivalent_to_the_full_data_overrides(tmp_path: Path) -> None:
     paths = {"files": "texts", "validation_files": None, "tokenizer": "/my/tokenizer.json"}
     cache_override = write_manifest(tmp_path / "a", TEXT, **paths)
@@ -65,6 +67,7 @@ def test_hub_and_custom_caches_provide_their_settings(tmp_path: Path) -> None:
     assert (data.class_path, data.init_args, data.tokenizer) == ("my.Texts", {"n": 3}, "train")
 
 
+@pytest.mark.slow
 def test_overrides_take_precedence_over_the_cache(tmp_path: Path) -> None:
     cache_override = write_manifest(tmp_path / "a", MARKOV)
     config = compose_config([cache_override, "data.successors=4", "model.vocab_size=600"])

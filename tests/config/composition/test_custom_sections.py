@@ -28,6 +28,7 @@ def test_arguments_are_saved_and_part_of_the_recipe(tmp_path: Path) -> None:
     assert build_run_label(config).startswith("20m-lion-lr0.001-wd0-s42-")
 
 
+@pytest.mark.slow
 def test_arguments_are_swept() -> None:
     jobs = plan_sweep([*LION, f"{BETAS},[0.9,0.99]"])
     assert [job.config.optim.init_args for job in jobs] == [{"betas": [0.9, 0.95]}, {"betas": [0.9, 0.99]}]
@@ -113,6 +114,7 @@ def test_schedule_free_selects_a_constant_schedule_unless_another_is_chosen() ->
     assert compose_config(["optim=schedule_free", "lr_schedule=wsd"]).lr_schedule.name == "wsd"
 
 
+@pytest.mark.slow
 def test_selecting_the_custom_optimizer_is_optional() -> None:
     assert compose_config(["optim=custom", "optim._target_=a.B"]) == compose_config(["optim._target_=a.B"])
 

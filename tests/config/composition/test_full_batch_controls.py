@@ -49,6 +49,7 @@ def test_control_is_derived_from_the_overridden_full_batch_run(name: str) -> Non
     assert config.evaluation.sampled_train_tokens == FULL  # the same sample for all
 
 
+@pytest.mark.slow
 def test_control_is_the_same_with_a_budget_in_targets() -> None:
     targets = ["training.total_updates=null", f"training.total_tokens={UPDATES * FULL}"]
     for name in ("compute_matched", "step_matched", "fresh_3x"):
@@ -69,6 +70,7 @@ def test_batch_size_override_applies_to_the_control() -> None:
     assert [sizes(job.config) for job in ladder] == [(FULL, b, UPDATES * FULL // b) for b in (2048, 4096, 16384)]
 
 
+@pytest.mark.slow
 def test_a_control_is_saved_as_an_ordinary_run(tmp_path: Path) -> None:
     config = compose_config([*RUN, "control=fresh"])
     (tmp_path / "config.yaml").write_text(to_yaml(config))
@@ -76,6 +78,7 @@ def test_a_control_is_saved_as_an_ordinary_run(tmp_path: Path) -> None:
     assert "control:" not in to_yaml(config)  # it remains only as a name in run.choices
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("overrides", "message"),
     [

@@ -213,6 +213,7 @@ def test_sweeps_queued_while_hydras_directories_were_ignored_stay_in_place(resou
     assert plan_sweep([folder, "experiment=lab"])[0].config.run.output_dir == parent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [

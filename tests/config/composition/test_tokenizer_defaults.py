@@ -83,6 +83,7 @@ def test_a_local_preparation_does_not_contact_the_hub(monkeypatch: pytest.Monkey
     assert not requests
 
 
+@pytest.mark.slow
 def test_explicit_settings_win_and_survive_conversion_to_overrides() -> None:
     write_tokenizer(Path("mine"), config={"eos_token_id": 320})
     overrides = ["data.tokenizer=mine/", "data.eos_token=</s>", "model.vocab_size=32000"]
@@ -106,6 +107,7 @@ def test_settings_in_a_file_apply_only_to_the_tokenizer_of_that_file() -> None:
     assert derive("--config-dir=.", "experiment=mine", "data.tokenizer=b/")[1:3] == ("<end>", SIZE)
 
 
+@pytest.mark.slow
 def test_a_hydra_application_gets_the_same_settings() -> None:
     write_tokenizer(Path("mine"), config={"eos_token_id": 320})
     overrides = ["data=sample", "data.tokenizer=mine/"]

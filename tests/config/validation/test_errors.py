@@ -257,6 +257,7 @@ def test_arbitrary_overrides_compose_or_raise_config_error(overrides: list[str])
         assert isinstance(compose_config(overrides), RunConfig)
 
 
+@pytest.mark.slow
 def test_errors_of_every_kind_are_reported_together() -> None:
     overrides = [
         "no_equals",
@@ -285,12 +286,14 @@ def test_rules_ignore_values_that_are_already_invalid() -> None:
     assert [message.split(":")[0] for message in caught.value.messages] == ["training.total_tokens=many"]
 
 
+@pytest.mark.slow
 def test_unknown_choice_causes_no_errors_for_its_keys() -> None:
     with pytest.raises(ConfigError) as caught:
         compose_config(["lr_schedule=wds", "lr_schedule.decay_fraction=0.1", "data=smaple", "data.document_bytes=9"])
     assert len(caught.value.messages) == 2
 
 
+@pytest.mark.slow
 def test_unknown_topology_causes_no_errors_for_dependent_keys() -> None:
     with pytest.raises(ConfigError) as caught:
         workers = ["topology.num_workers=5", "topology.adaptive_consensus=null", "optim.lr=[1,2,3,4,5]"]

@@ -46,6 +46,7 @@ def read_sequence_indices(stream: ShuffledStream, first: int, count: int) -> lis
     return sequences.tolist()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prefetch", [False, True])
 def test_order_matches_the_definition(cache: TokenCache, prefetch: bool) -> None:
     stream = open_stream(cache, prefetch=prefetch)
@@ -73,12 +74,14 @@ def test_resume_from_any_cursor_continues_the_stream(cache: TokenCache) -> None:
         )
 
 
+@pytest.mark.slow
 def test_seeds_differ_and_no_seed_is_file_order(cache: TokenCache) -> None:
     streams = [read_sequence_indices(open_stream(cache, seed=seed), 0, SEQUENCES) for seed in (None, 0, 1)]
     assert streams[0] == list(range(SEQUENCES))
     assert len(set(map(tuple, streams))) == 3
 
 
+@pytest.mark.slow
 def test_order_depends_on_the_budget_so_a_changed_budget_is_rejected(cache: TokenCache) -> None:
     long, short = open_stream(cache), open_stream(cache, total_sequences=20)
     assert short.capacity == 20

@@ -116,6 +116,7 @@ def test_v2_without_seed_keeps_the_order_of_the_files() -> None:
     assert stream(group_order(seed=None)) == list(range(28))
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(
     st.integers(1, 400),

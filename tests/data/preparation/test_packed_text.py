@@ -56,6 +56,7 @@ def test_target_counts_packed_tokens_and_extension_appends_rows(data: C4FilesCon
     assert longer.ancestors == {short.identity: len(prefix)}
 
 
+@pytest.mark.slow
 def test_packed_and_unpacked_caches_are_not_interchangeable(data: C4FilesConfig) -> None:
     packed, stream = run(data, **PACKED), run(data, cache_dir=f"{data.cache_dir}-stream")
     for cache, other, message in (

@@ -102,6 +102,7 @@ def test_the_manifest_counts_documents_tokens_and_bytes(data: C4FilesConfig) -> 
     ]
 
 
+@pytest.mark.slow
 def test_empty_documents_are_kept_and_bad_rows_counted_per_file(tmp_path: Path) -> None:
     data = write_corpus(tmp_path)
     name = "c4-train.00002-of-01024.json.gz"
@@ -142,6 +143,7 @@ def test_identity_depends_on_content_and_settings_but_not_location(tmp_path: Pat
     assert len(others) == 4
 
 
+@pytest.mark.slow
 def test_matching_cache_is_reused_without_workers_or_writes(
     data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -153,6 +155,7 @@ def test_matching_cache_is_reused_without_workers_or_writes(
     assert {path: path.stat().st_mtime_ns for path in [again.path, *again.path.iterdir()]} == before
 
 
+@pytest.mark.slow
 def test_missing_source_locations_are_written_by_the_next_prepare(data: C4FilesConfig) -> None:
     cache = run(data)
     locations_file = cache.path / "places.json"
@@ -161,11 +164,13 @@ def test_missing_source_locations_are_written_by_the_next_prepare(data: C4FilesC
     assert run(data).identity == cache.identity and locations_file.read_bytes() == content
 
 
+@pytest.mark.slow
 def test_one_process_needs_no_pool(data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(encode_pool.subprocess, "Popen", None)
     assert run(data).train.num_documents == 60
 
 
+@pytest.mark.slow
 def test_reuse_hashes_every_shard(data: C4FilesConfig) -> None:
     shard = run(data).train.shards[3].path
     content = bytearray(shard.read_bytes())
@@ -199,6 +204,7 @@ def test_split_ends_with_the_document_that_reaches_the_target(data: C4FilesConfi
     assert run(data).train.complete  # which extends it
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", [(1200, None), (300, 700, 1500, None), (1000, 1001, 1900), (4000, None)])
 def test_extended_cache_matches_a_cache_prepared_at_once(data: C4FilesConfig, steps: tuple[int | None, ...]) -> None:
     earlier: list[TokenCache] = []
@@ -215,6 +221,7 @@ def test_extended_cache_matches_a_cache_prepared_at_once(data: C4FilesConfig, st
             assert extended.ancestors[cache.identity] == cache.train.num_tokens
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first_limit", [1000, math.inf])
 def test_extension_keeps_the_shuffle_byte_limit(
     data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch, first_limit: float
@@ -235,6 +242,7 @@ def test_larger_cache_is_left_unchanged(data: C4FilesConfig) -> None:
     assert run(data, train_tokens=1500).identity == run(data, train_tokens=400, validation_tokens=3).identity
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "difference"),
     [
@@ -252,6 +260,7 @@ def test_cache_with_different_settings_is_rejected(
         run(data, **changes)
 
 
+@pytest.mark.slow
 def test_different_tokenizer_of_equal_size_is_rejected(data: C4FilesConfig) -> None:
     run(data)
     other = train_tokenizer([text(seed) for seed in range(9, 60)], vocab_size=VOCAB_SIZE, eos_token=EOS)
@@ -263,6 +272,7 @@ def test_different_tokenizer_of_equal_size_is_rejected(data: C4FilesConfig) -> N
         run(data)
 
 
+@pytest.mark.slow
 def test_smaller_vocab_size_is_rejected(data: C4FilesConfig) -> None:
     for _ in range(2):  # before there is a cache, and with one
         with pytest.raises(DataError, match=r"320.*model\.vocab_size=|vocab_size: 320 .*cache.* 300"):
@@ -270,6 +280,7 @@ def test_smaller_vocab_size_is_rejected(data: C4FilesConfig) -> None:
         run(data)
 
 
+@pytest.mark.slow
 def test_new_files_extend_a_partial_cache_but_not_a_complete_cache(tmp_path: Path) -> None:
     data = write_corpus(tmp_path)
     part, whole = run(data, train_tokens=400), run(data, cache_dir=f"{tmp_path}/whole")
@@ -295,6 +306,7 @@ def test_changed_corpus_is_detected_on_extension(tmp_path: Path) -> None:
         run(data)
 
 
+@pytest.mark.slow
 def test_modified_cached_tokenizer_is_detected(data: C4FilesConfig) -> None:
     cache = run(data)
     (cache.path / "tokenizer.json").write_bytes(tokenizer().data + b" ")
@@ -317,6 +329,7 @@ def test_early_failure_leaves_no_working_folder(data: C4FilesConfig) -> None:
     assert not Path(data.cache_dir + ".partial").exists()
 
 
+@pytest.mark.slow
 def test_cache_smaller_than_one_sequence_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(DataError, match=r"too few .*model.context_length=100000"):
         prepare(
@@ -328,6 +341,7 @@ def test_cache_smaller_than_one_sequence_is_rejected(tmp_path: Path) -> None:
         )
 
 
+@pytest.mark.slow
 def test_unrelated_folder_is_never_overwritten(data: C4FilesConfig) -> None:
     Path(data.cache_dir).mkdir()
     (Path(data.cache_dir) / "precious").touch()
@@ -337,6 +351,7 @@ def test_unrelated_folder_is_never_overwritten(data: C4FilesConfig) -> None:
     assert run(data).train.num_documents == 60
 
 
+@pytest.mark.slow
 def test_token_budget_limits_a_hub_corpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     import datasets
 
@@ -355,6 +370,7 @@ def test_token_budget_limits_a_hub_corpus(tmp_path: Path, monkeypatch: pytest.Mo
         prepare(other, vocab_size=VOCAB_SIZE, context_length=8, train_tokens_needed=900, progress=False)
 
 
+@pytest.mark.slow
 def test_tokenizer_is_trained_only_on_the_training_split(data: C4FilesConfig) -> None:
     cache = run(data, tokenizer="train")
     expected = train_tokenizer([text(seed) for seed in range(60)], vocab_size=VOCAB_SIZE, eos_token=EOS)
@@ -378,6 +394,7 @@ def test_markov_cache_of_a_different_length_is_rejected(tmp_path: Path) -> None:
         prepare(markov(tmp_path, 3000), vocab_size=64, context_length=8, train_tokens_needed=9, progress=False)
 
 
+@pytest.mark.slow
 def test_cache_has_two_bytes_per_token_plus_metadata(data: C4FilesConfig) -> None:
     cache = run(data)
     tokens = cache.train.num_tokens + cache.validation.num_tokens

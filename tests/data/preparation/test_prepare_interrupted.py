@@ -78,6 +78,7 @@ def test_preparation_resumes_from_any_shard(data: C4FilesConfig) -> None:
         cache.path.rename(f"{data.cache_dir}-{number}")
 
 
+@pytest.mark.slow
 def test_interrupted_extension_keeps_the_old_cache_and_resumes(data: C4FilesConfig) -> None:
     expected = expected_bytes(data)
     old = run(data, train_tokens=1100)
@@ -91,6 +92,7 @@ def test_interrupted_extension_keeps_the_old_cache_and_resumes(data: C4FilesConf
     assert not get_partial_path(Path(data.cache_dir)).exists()
 
 
+@pytest.mark.slow
 def test_different_settings_discard_interrupted_work(data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         stop_before_shard(3, patch, Stopped())
@@ -100,6 +102,7 @@ def test_different_settings_discard_interrupted_work(data: C4FilesConfig, monkey
     assert shard_bytes(cache) == shard_bytes(run(data, shuffle_seed=7, cache_dir=f"{data.cache_dir}-fresh"))
 
 
+@pytest.mark.slow
 def test_missing_corpus_keeps_the_interrupted_work(data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         stop_before_shard(3, patch, Stopped())
@@ -111,6 +114,7 @@ def test_missing_corpus_keeps_the_interrupted_work(data: C4FilesConfig, monkeypa
     assert shard_bytes(run(data)) == expected_bytes(data)
 
 
+@pytest.mark.slow
 def test_corrupt_shard_in_the_working_folder_is_detected(data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         stop_before_shard(3, patch, Stopped())
@@ -121,6 +125,7 @@ def test_corrupt_shard_in_the_working_folder_is_detected(data: C4FilesConfig, mo
     assert shard_bytes(run(data)) == expected_bytes(data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["truncated", "flipped"])
 def test_preparation_resumes_after_a_corrupt_archive_is_repaired(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, damage: str
@@ -178,6 +183,7 @@ def test_preparation_resumes_after_a_hub_outage(data: C4FilesConfig, monkeypatch
     assert kept and all((cache.path / name).stat().st_mtime_ns == written for name, written in kept.items())
 
 
+@pytest.mark.slow
 def test_shards_from_a_replaced_archive_are_discarded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data = write_corpus(tmp_path, files=1)
     with monkeypatch.context() as patch:
@@ -188,6 +194,7 @@ def test_shards_from_a_replaced_archive_are_discarded(tmp_path: Path, monkeypatc
     assert shard_bytes(run(data)) == expected_bytes(data)
 
 
+@pytest.mark.slow
 def test_a_full_disk_is_a_clear_error_and_the_file_is_closed(
     data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -332,6 +339,7 @@ def test_a_second_sigterm_does_no_harm(large: tuple[C4FilesConfig, dict[str, byt
     assert process.returncode == 75
 
 
+@pytest.mark.slow
 def test_sigterm_handler_is_restored(data: C4FilesConfig) -> None:
     before = signal.getsignal(signal.SIGTERM)
     run(data)
@@ -357,6 +365,7 @@ def test_sigterm_handler_is_restored_after_a_sigterm(data: C4FilesConfig, monkey
     assert signal.getsignal(signal.SIGTERM) is before
 
 
+@pytest.mark.slow
 def test_the_environment_is_restored(data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TOKENIZERS_PARALLELISM", "0")
     run(data)

@@ -58,6 +58,7 @@ def sized(count: int) -> Iterator[Document]:
         yield Document(f"{number}".ljust(10 + number * 7 % 81).encode(), ReadSnapshot())
 
 
+@pytest.mark.slow
 def test_byte_limit_bounds_the_buffer_and_loses_no_document() -> None:
     read: list[int] = []
 

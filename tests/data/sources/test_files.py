@@ -49,6 +49,7 @@ def test_folder_is_read_in_natural_order_with_documents_held_out(tmp_path: Path)
     assert splits == {"train": ["ten", "first", "deep"], "validation": ["two", "second"]}
 
 
+@pytest.mark.slow
 def test_named_validation_files_are_never_training_text(tmp_path: Path) -> None:
     write(tmp_path, a_txt="a", b_txt="b", held_txt="held")
     for location in (tmp_path, f"{tmp_path}/*.txt"):
@@ -58,6 +59,7 @@ def test_named_validation_files_are_never_training_text(tmp_path: Path) -> None:
         texts(f"data.files={tmp_path}/held.txt", f"data.validation_files={tmp_path}/held.txt")
 
 
+@pytest.mark.slow
 def test_missing_data_is_reported_before_tokenizer_training(tmp_path: Path) -> None:
     cache_override = f"data.cache_dir={tmp_path}/cache"
 
@@ -75,6 +77,7 @@ def test_missing_data_is_reported_before_tokenizer_training(tmp_path: Path) -> N
     assert not list(tmp_path.glob("cache*"))
 
 
+@pytest.mark.slow
 def test_preparation_reports_skipped_rows_and_matches_its_config(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

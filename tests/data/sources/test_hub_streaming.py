@@ -70,6 +70,7 @@ def read(fake: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, waits: list[
     return [document.text.decode() for document in build_c4().documents("train", ReadProgress())]
 
 
+@pytest.mark.slow
 def test_the_pinned_revision_is_streamed(monkeypatch: pytest.MonkeyPatch) -> None:
     fake = FakeHub(rows_that_break({}))
     assert read(fake, monkeypatch) == EXPECTED
@@ -188,6 +189,7 @@ def test_stopping_early_closes_the_stream(monkeypatch: pytest.MonkeyPatch) -> No
     assert closed == [True]
 
 
+@pytest.mark.slow
 def test_offline_mode_fails_immediately_with_a_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(datasets.config, "HF_HUB_OFFLINE", True)
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)

@@ -133,6 +133,7 @@ def test_saved_dataset_is_read_without_its_metadata(source: tuple[str, ...]) -> 
         prepare(*source, "data.holdout_every=2")
 
 
+@pytest.mark.slow
 def test_arrow_file_format_is_read() -> None:
     table = pyarrow.table({"text": texts("a")})
     with ipc.new_file("in/a.arrow", table.schema) as writer:
@@ -183,6 +184,7 @@ def test_legacy_cache_of_a_newer_dataset_warns(capsys: Capture) -> None:
     assert "val.jsonl is newer" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_split_names_can_be_disabled() -> None:
     write_rows("a.jsonl", "blood_test.jsonl")
     cache = prepare(*FILES, "data.split_by_name=false")
@@ -208,6 +210,7 @@ def test_legacy_cache_keeps_its_split_and_warns(monkeypatch: pytest.MonkeyPatch,
     assert "(dev.jsonl)" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_resuming_does_not_reuse_an_outdated_validation_split() -> None:
     write_rows("train.jsonl")
     with pytest.MonkeyPatch.context() as patch, pytest.raises(ZeroDivisionError):
@@ -217,6 +220,7 @@ def test_resuming_does_not_reuse_an_outdated_validation_split() -> None:
     assert decode(prepare(*FILES)) == [texts("train.jsonl"), texts("val.jsonl")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("packing", ["null", "8"])
 def test_duplicates_across_splits_are_rejected(packing: str, capsys: Capture) -> None:
     write_rows("a.jsonl", rows=texts("a", 50))
@@ -230,6 +234,7 @@ def test_duplicates_across_splits_are_rejected(packing: str, capsys: Capture) ->
     assert ("data.longest_document=null" in report) == (packing != "null")
 
 
+@pytest.mark.slow
 def test_overlap_matches_a_set_comparison(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(overlap_module, "_CHUNK_BYTES", 6)
     rng = random.Random(0)

@@ -23,6 +23,7 @@ def transitions(tokens: np.ndarray, vocab_size: int) -> np.ndarray:
     return counts / counts.sum()
 
 
+@pytest.mark.slow
 def test_a_token_is_followed_by_its_successors_with_their_probabilities() -> None:
     chain = MarkovChain(vocab_size=32, successors=4, seed=7)
     joint = transitions(sample(chain), 32)
@@ -33,6 +34,7 @@ def test_a_token_is_followed_by_its_successors_with_their_probabilities() -> Non
     assert np.abs(joint - expected).max() < 5 * np.sqrt(expected.max() / (1 << 19))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("vocab_size", "successors"), [(64, 4), (17, 17), (50, 1), (2, 2)])
 def test_entropy_rate_matches_the_sampled_entropy(vocab_size: int, successors: int) -> None:
     chain = MarkovChain(vocab_size=vocab_size, successors=successors, seed=3)
@@ -55,6 +57,7 @@ def test_the_stationary_distribution_is_uniform_from_the_first_token_on() -> Non
     assert np.abs(np.bincount(firsts, minlength=4) - 100).max() < 5 * np.sqrt(75)
 
 
+@pytest.mark.slow
 def test_the_chain_reaches_every_token() -> None:
     for vocab_size, successors in ((64, 1), (64, 2), (65, 3)):
         assert len(np.unique(sample(MarkovChain(vocab_size=vocab_size, successors=successors, seed=0)))) == vocab_size

@@ -41,6 +41,7 @@ def build_sample(*, holdout_every: int) -> SampleSource:
     return SampleSource(compose_config(["data=sample", f"data.holdout_every={holdout_every}"]).data)
 
 
+@pytest.mark.slow
 def test_whole_speeches_are_held_out_and_the_splits_share_none() -> None:
     corpus = build_sample(holdout_every=20)
     train, validation = (
@@ -61,6 +62,7 @@ def test_corpus_is_read_as_page_sized_documents() -> None:
     assert corpus.files("validation") is None
 
 
+@pytest.mark.slow
 def test_the_settings_identify_the_texts() -> None:
     settings = build_sample(holdout_every=20).settings()
     assert settings["text_sha256"] == "25fbfb6b09a4e4980fe168dcc320786140c0c616ed2fc2ad78b8e32c6164c964"

@@ -36,6 +36,7 @@ def test_training_on_pieces_gives_the_same_tokenizer(monkeypatch: pytest.MonkeyP
     assert whole == cut
 
 
+@pytest.mark.slow
 def test_sample_limits_apply_inside_long_documents_only(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(text_pieces, "SAMPLE_BYTES", 50_000)
     monkeypatch.setattr(text_pieces, "LONG_DOCUMENT_BYTES", 100_000)

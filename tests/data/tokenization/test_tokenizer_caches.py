@@ -46,6 +46,7 @@ def prepare_without_added_tokens(data: C4FilesConfig, **changes: Any) -> TokenCa
         return run(data, **changes)
 
 
+@pytest.mark.slow
 def test_cache_uses_and_records_non_special_added_tokens(data: C4FilesConfig) -> None:
     cache = run(data)
     assert V - 1 in cache.train.read(0, cache.train.num_tokens)
@@ -72,6 +73,7 @@ WITH_BOM = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", WITH_BOM)
 def test_tokenizer_with_a_bom_is_stored_as_plain_utf8(data: C4FilesConfig, form: str) -> None:
     Path(data.tokenizer).write_bytes(WITH_BOM[form])

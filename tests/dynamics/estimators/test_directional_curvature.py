@@ -33,6 +33,7 @@ def test_an_eigenvector_has_cosine_one() -> None:
     assert curvature_along(Dense(dense_hessian()), 3 * vectors[:, -1]).normalised == pytest.approx(float(values[-1]))
 
 
+@pytest.mark.slow
 def test_block_and_cross_terms_sum_to_total() -> None:
     objective, matrix = Objective(trained_llama(), ragged_set()), dense_hessian()
     layout, u = objective.layout, random_direction(objective, 0)
@@ -56,6 +57,7 @@ def test_zero_direction_gives_nan() -> None:
     assert math.isnan(result.normalised) and math.isnan(result.cosine)
 
 
+@pytest.mark.slow
 def test_curvature_has_split_half_error() -> None:
     model = trained_llama()
     u = random_direction(Objective(model, ragged_set()), 0)

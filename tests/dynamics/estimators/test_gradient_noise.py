@@ -52,6 +52,7 @@ def test_mean_of_ratios_is_biased_for_small_batches() -> None:
     assert abs(np.mean(ratios) - TRUE_SCALE) > 0.1 * TRUE_SCALE
 
 
+@pytest.mark.slow
 def test_standard_errors_match_repeated_trials() -> None:
     results = [scale for scale, _ in simulate_updates(64, 1024, count=400)]
     traces = [scale.trace for scale in results]

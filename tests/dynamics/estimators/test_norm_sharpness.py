@@ -24,6 +24,7 @@ def symmetric(size: int, seed: int) -> Tensor:
     return matrix + matrix.T
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_signs_find_the_best_corner_of_an_indefinite_matrix(seed: int) -> None:
     matrix = symmetric(10, seed)
@@ -34,6 +35,7 @@ def test_signs_find_the_best_corner_of_an_indefinite_matrix(seed: int) -> None:
     assert all(value <= best + 1e-12 for value in result.starts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_spectral_balls_find_the_best_orthogonal_matrices(seed: int) -> None:
     """Two 2 × 2 orthogonal matrices, each a rotation with or without a reflection."""

@@ -59,6 +59,7 @@ def test_norms_and_cosines_with_and_without_decay() -> None:
     assert result["secant/slope"] == pytest.approx(float(g.sum()), rel=1e-9, abs=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("products", "error"), [(DoubleBackward, 1e-9), (FiniteDifferences, 1e-5)])
 def test_curvature_matches_dense_hessian(products: type[Hessian], error: float) -> None:
     context, hessian = replace(build_context(), hessian=products), dense_hessian()
@@ -84,6 +85,7 @@ def test_layer_interaction_matches_dense_hessian() -> None:
     assert single - result["line/interaction"] == pytest.approx(measure_line(context).scalars["line/change"], rel=1e-9)
 
 
+@pytest.mark.slow
 def test_short_line_probe_matches_gradient_and_hessian() -> None:
     context, hessian = build_context(length=1e-3), dense_hessian()
     result, g, u = measure_line(context).scalars, context.snapshot.gradient, context.weight_delta
@@ -168,6 +170,7 @@ def test_spectrum_matches_dense_hessian_and_resumes(monkeypatch: pytest.MonkeyPa
     )
 
 
+@pytest.mark.slow
 def test_probe_set_noise_matches_explicit_loops() -> None:
     context = build_context()
     result, total = measure_noise(context), context.snapshot.gradient
@@ -206,6 +209,7 @@ def test_singular_values_are_averaged_over_layers() -> None:
     assert result.arrays["spec/sv/weight/layers.0.attention.wq.weight"][0] == pytest.approx(largest, rel=1e-12)
 
 
+@pytest.mark.slow
 def test_bank_singular_values_cover_only_used_matrices() -> None:
     context, model = build_context(), tiny_speedrun()
     random = torch.randn(sum(p.numel() for p in model.parameters()), dtype=torch.float64)
@@ -223,6 +227,7 @@ def test_bank_singular_values_cover_only_used_matrices() -> None:
     assert result.scalars["spec/sv/weight/largest/mlp_bank"] == pytest.approx(sum(largest) / 22, rel=1e-12)
 
 
+@pytest.mark.slow
 def test_a_step_of_pure_decay_has_no_rest_although_bank_matrices_are_frozen() -> None:
     model, context = tiny_speedrun(), build_context()
     config = compose_config(["optim=muon", "optim.weight_decay=0.5"]).optim

@@ -41,6 +41,7 @@ NAMES = [
 """The public API. Names may be added but never removed."""
 
 
+@pytest.mark.slow
 def test_public_names_exist_and_are_imported_lazily() -> None:
     code = "import sys; known = {*sys.modules, *sys.stdlib_module_names}; import llama_c4; "
     code += "print(*{name.split('.')[0] for name in sys.modules} - known)"

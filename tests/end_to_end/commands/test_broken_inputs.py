@@ -110,6 +110,7 @@ def copied_cache(micro: list[str], micro_cache: Path, tmp_path: Path) -> tuple[l
     return [*micro, f"data.cache_dir={cache}"], cache
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "damage", [missing, incomplete, truncated_shard, missing_shard, edited_manifest, empty_manifest]
 )
@@ -122,6 +123,7 @@ def test_unusable_cache_is_rejected_with_its_path(
     assert not (cache.parent / "runs").exists()
 
 
+@pytest.mark.slow
 def test_verify_detects_an_altered_shard(
     copied_cache: tuple[list[str], Path], capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -189,6 +191,7 @@ BROKEN_JSON = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", BROKEN_JSON)
 def test_invalid_tokenizer_is_rejected_and_leaves_no_cache(
     kind: str, texts: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]

@@ -52,6 +52,7 @@ def evaluate(path: Path, *args: str, run: Path) -> dict[str, Any]:
 # --- evaluate ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("state", "name"), [(".", "final.pt"), ("final.pt", "final.pt"), ("checkpoints/epoch-0004", "epoch-0004")]
 )
@@ -66,6 +67,7 @@ def test_evaluating_the_final_checkpoint_reproduces_the_result(
     assert f"loss {result['loss']:.6f}" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_corrupt_checkpoint_is_reported_and_an_older_checkpoint_used(
     finished: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -81,6 +83,7 @@ def test_corrupt_checkpoint_is_reported_and_an_older_checkpoint_used(
         assert str(run / "checkpoints" / "epoch-0002") in output.out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("state", "epoch"), [(".", 4), ("checkpoints/epoch-0002", 2), ("checkpoints/epoch-0004", 4)])
 def test_subset_evaluation_reproduces_the_epoch_validation(state: str, epoch: int, finished: Path) -> None:
     record = evaluate(finished / state, "--subset", run=finished)
@@ -89,6 +92,7 @@ def test_subset_evaluation_reproduces_the_epoch_validation(state: str, epoch: in
     assert {key: record[key] for key in same} == {key: logged[key] for key in same}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch_size", [1, 7, 100])
 def test_evaluation_batch_size_changes_the_loss_only_by_rounding(batch_size: int, finished: Path) -> None:
     record = evaluate(finished, f"evaluation.batch_size={batch_size}", run=finished)
@@ -96,6 +100,7 @@ def test_evaluation_batch_size_changes_the_loss_only_by_rounding(batch_size: int
     assert record["loss"] == pytest.approx(json.loads((finished / "result.json").read_text())["loss"], rel=1e-6)
 
 
+@pytest.mark.slow
 def test_long_evaluation_reports_progress(
     finished: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -195,6 +200,7 @@ def test_run_files_agree_on_run_id_and_identities(finished: Path, micro_cache: P
     assert result["run"] == "micro" and 0 < result["entropy_floor"] < result["loss"]
 
 
+@pytest.mark.slow
 def test_every_field_of_results_and_evaluations_is_documented(finished: Path) -> None:
     documented = set(re.findall(r"`([^`\s]+)`", (ROOT / "docs/appendix/formats.md").read_text(encoding="utf-8")))
     written = set(json.loads((finished / "result.json").read_text())) | set(evaluate(finished, run=finished))
@@ -230,6 +236,7 @@ def test_commands_find_a_run_by_its_listed_name(
     assert capsys.readouterr().err.startswith((f"{name}: ", f"{name} "))
 
 
+@pytest.mark.slow
 def test_missing_run_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     for command in (["evaluate"], ["analyse"], ["export", "--to", "x"]):
         assert main([*command, "no/such/run"]) == 2

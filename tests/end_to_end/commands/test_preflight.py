@@ -61,6 +61,7 @@ def test_all_errors_are_reported_together(
         assert fragment in error
 
 
+@pytest.mark.slow
 def test_settings_tuned_for_another_machine_are_rejected(micro: list[str], tmp_path: Path) -> None:
     config = compose_config(micro)
     machine_key = describe_tuning_setup(config, runtime := build_runtime(config.runtime))

@@ -100,6 +100,7 @@ def test_evaluation_jobs_match_the_direct_command(outputs: Path, capsys: pytest.
     assert [evaluations(outputs / name) for name in ("a", "b")] == [2 * records for records in expected]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("args", "message"),
     [
@@ -120,12 +121,14 @@ def test_invalid_arguments_are_rejected_before_submission(
     assert message in capsys.readouterr().err and not (outputs / "jobs").exists()
 
 
+@pytest.mark.slow
 def test_unwritable_run_is_rejected_before_submission(outputs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (outputs / "b" / "dynamics").touch()
     assert main(["analyse", "outputs/a", "outputs/b", *SHORT, "--on", "local"]) == 2
     assert "outputs/b/dynamics" in capsys.readouterr().err and not (outputs / "jobs").exists()
 
 
+@pytest.mark.slow
 def test_unwritable_jobs_folder_is_rejected(outputs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (outputs / "jobs").touch()
     assert main(["evaluate", "outputs/a", "--on", "debug"]) == 2

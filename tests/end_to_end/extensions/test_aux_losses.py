@@ -107,6 +107,7 @@ def test_a_per_token_loss_ignores_padding():
     assert not model.weight.grad[2].any()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "expected"), [("detached", "no gradient"), ("per_logit", r"\[3, 16, 64\]")])
 def test_a_result_that_cannot_be_used_stops_the_run_before_the_first_update(micro, name, expected):
     config = compose_config([*micro, *SGD, f"aux_losses.a._target_={PLUGINS}.{name}"])

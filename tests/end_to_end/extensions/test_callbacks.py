@@ -75,6 +75,7 @@ def test_state_that_on_train_start_creates_is_restored(run):
     assert "warning: callbacks.average" in (forgetful / "run.log").read_text()
 
 
+@pytest.mark.slow
 def test_state_that_cannot_be_saved_stops_the_run_before_the_first_update(run, tmp_path):
     with pytest.raises(TrainingError, match=r"state_dict\(\).lock"):
         run("micro", f"callbacks.a._target_={PLUGINS}.Unsaveable")

@@ -151,6 +151,7 @@ def test_runs_started_separately_resume_as_a_pack(micro_cache: Path, solo: Path,
         assert_same_run(tmp_path / "packed" / label, solo / label)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lanes", [LANES, {"a": LANES["a"]}])
 def test_rejected_pack_leaves_no_folder(lanes: dict[str, list[str]], micro_cache: Path, tmp_path: Path, capsys) -> None:
     together = jobs(micro_cache, tmp_path / "packed", "training.total_tokens=22400", lanes=lanes)

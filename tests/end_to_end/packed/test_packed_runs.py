@@ -24,6 +24,8 @@ from llama_c4.storage.checkpoint.weights import load_weights
 from tests.checkout import ROOT
 from tests.end_to_end.packed.runs import ADAPTIVE, GOSSIP, IDENTITY, SEPARATE, packed_overrides, result, rows
 
+pytestmark = pytest.mark.slow
+
 EXPORTING = ["training.checkpoint_policy=interval", "training.checkpoint_every_epochs=2"]
 TOPOLOGIES = {
     "awc": [*GOSSIP, *ADAPTIVE],
@@ -150,7 +152,6 @@ def build_run_runtime(run: Path) -> Any:
     return build_runtime(load_config(run).runtime)
 
 
-@pytest.mark.slow
 def test_epoch_checkpoint_files_can_be_evaluated_unless_corrupt(
     finished: dict[str, Path], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -232,7 +233,6 @@ def test_evaluating_the_subset_gives_the_validation_record(
     }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["awc", "shared", "separate"])
 def test_evaluating_one_worker_reproduces_its_loss(
     name: str, finished: dict[str, Path], capsys: pytest.CaptureFixture[str]
@@ -244,7 +244,6 @@ def test_evaluating_one_worker_reproduces_its_loss(
         assert f"worker {worker})" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_gossip_loss_is_the_loss_of_the_mean_weights(
     finished: dict[str, Path],
 ) -> None:
@@ -275,7 +274,6 @@ def test_mean_is_evaluated_as_a_plain_model_at_the_evaluation_batch_size(
 # --- export to Hugging Face -------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("worker", [None, 0, 2])
 def test_exported_mean_or_worker_has_the_same_logits_in_transformers(
     worker: int | None, finished: dict[str, Path], tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -328,7 +326,6 @@ EXTRA_FIGURES = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", EXTRA_FIGURES)
 def test_report_shows_the_workers(name: str, finished: dict[str, Path], tmp_path: Path) -> None:
     assert main(["report", str(finished[name]), "--out", str(tmp_path / "r.html")]) == 0
@@ -339,7 +336,6 @@ def test_report_shows_the_workers(name: str, finished: dict[str, Path], tmp_path
     assert "packed; losses" in page and "nan" not in page.split("<h2>Details")[0]
 
 
-@pytest.mark.slow
 def test_report_and_run_list_mix_packed_and_single_model_runs(
     finished: dict[str, Path], micro: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -137,6 +137,7 @@ def test_a_broken_folder_gets_one_clear_error(message: str, folder: Path) -> Non
     assert str(folder) in str(caught.value) and "\n" not in str(caught.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [
@@ -151,6 +152,7 @@ def test_redundant_tensors_that_agree_are_accepted(changes: Any, folder: Path) -
     assert torch.equal(load(folder).model.embedding.weight, embedding)
 
 
+@pytest.mark.slow
 def test_a_long_context_is_a_limit_and_not_the_evaluation_length(folder: Path) -> None:
     edit_json(folder / "config.json", max_position_embeddings=40960)
     (folder / "config.yaml").write_text("model: written by another program")
@@ -172,6 +174,7 @@ def test_generation_starts_with_bos_and_stops_at_any_eos(folder: Path) -> None:
     assert load(folder).generate(tokens=20, temperature=0) == ""
 
 
+@pytest.mark.slow
 def test_a_model_without_a_tokenizer_loads_but_cannot_generate(folder: Path) -> None:
     (folder / "tokenizer.json").unlink()
     run = load(folder)

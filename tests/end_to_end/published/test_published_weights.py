@@ -115,12 +115,14 @@ def test_foreign_settings_are_not_parsed_as_our_configuration(
     assert subject in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_path_outside_the_checkpoints_is_not_the_published_run(weights: dict[str, Tensor]) -> None:
     nested_run = Path("theirs/full_batch/outputs/demo")
     nested_run.mkdir(parents=True)
     assert resolve_published_run(nested_run) == nested_run
 
 
+@pytest.mark.slow
 def test_weights_with_another_forward_pass_are_rejected(weights: dict[str, Tensor]) -> None:
     Path("theirs/full_batch/config.json").write_text('{"tied_embed": false}')
     with pytest.raises(CheckpointError, match="tied_embed=False"):
@@ -206,6 +208,7 @@ def test_another_model_is_rejected_with_its_first_difference(
         assert re.search(reason, capsys.readouterr().err)
 
 
+@pytest.mark.slow
 def test_published_run_without_weights_is_rejected_with_its_path(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

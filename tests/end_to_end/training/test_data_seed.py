@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 import torch
 
 from llama_c4.config.identity import build_run_label, recipe_identity
@@ -13,6 +14,7 @@ from llama_c4.runtime.device_and_precision import build_runtime
 from tests.micro_run import micro_overrides
 
 
+@pytest.mark.slow
 def test_data_order_can_have_a_separate_seed(micro_cache: Path, tmp_path: Path) -> None:
     def start(*overrides: str) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the initial weights and the first batch."""

@@ -88,6 +88,7 @@ def test_stochastic_trainer_with_the_whole_set_as_batch_matches(micro: list[str]
     assert [row["loss"] for row in full] == pytest.approx([row["loss"] for row in sync], rel=1e-14)
 
 
+@pytest.mark.slow
 def test_micro_batch_size_is_part_of_the_recipe_only_for_full_batch(micro: list[str]) -> None:
     def identity(*overrides: str) -> str:
         return recipe_identity(compose_config([*micro, *overrides]))

@@ -35,6 +35,7 @@ def run(micro):
     return train
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_average_matches_a_float64_recursion_and_torch(dtype):
     torch.manual_seed(0)

@@ -68,6 +68,7 @@ FIRST = make_ranking(
 SECOND = make_ranking({0.1: [2.5], 0.2: [2.503], 0.5: [2.6]})
 
 
+@pytest.mark.slow
 def test_a_single_seed_stage_borrows_the_variance_of_another() -> None:
     results = assess_significance({"first": (FIRST, [{"optim.lr": 0.1}, {"optim.lr": 0.2}]), "second": (SECOND, [])})
     assert "+0.0010" in results["first"].decision and "not significant" in results["first"].decision

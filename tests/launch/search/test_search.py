@@ -231,6 +231,7 @@ def test_aliases_and_globs_pass_through_the_sweeper():
     assert points == {(0.99, 10), (0.99, 20), (0.999, 10), (0.999, 20)}
 
 
+@pytest.mark.slow
 def test_random_text_choices_reach_the_sweeper_unchanged():
     rng, parser = random.Random(0), OverridesParser.create()
     for _ in range(40):

@@ -69,6 +69,7 @@ SCRIPT_LINES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("setting", "expected"), SCRIPT_LINES.items())
 def test_each_key_reaches_the_batch_script(setting, expected, fake):
     SlurmCluster().submit(Path("sweep"), [build_array(read(setting))])
@@ -154,11 +155,13 @@ def test_a_launcher_file_wins_over_defaults_but_not_over_an_experiment():
     assert sweep.launch.submitit_folder == str(Path("scratch/.submitit/%j").absolute())
 
 
+@pytest.mark.slow
 def test_both_spellings_of_one_setting_must_agree():
     with pytest.raises(ConfigError, match=r"timeout_min=5.*launch.time=6"):
         select_launcher(["hydra/launcher=slurm", "hydra.launcher.timeout_min=5", "launch.time=6"])
 
 
+@pytest.mark.slow
 def test_the_older_launcher_keeps_its_defaults_and_its_manifests(fake):
     resources = read(launcher="slurm")
     assert build_arguments(resources) == ["--nodes=1", "--ntasks-per-node=1", "--requeue"]
@@ -208,6 +211,7 @@ def test_settings_win_over_sbatch_variables_and_dependencies_combine(fake, monke
     assert [script["dependency"] for script in fake.scripts()] == ["afterok:77", "afterany:1,afterok:77"]
 
 
+@pytest.mark.slow
 def test_checks_before_submission_use_the_typed_names(fake, capsys):
     (error,) = SlurmCluster().check_arrays([build_array(read("timeout_min=1", "max_num_timeout=0"))])
     assert "hydra.launcher.timeout_min=1" in error and "hydra.launcher.signal_delay_s=120" in error
@@ -286,6 +290,7 @@ def test_older_overrides_are_interpolated(monkeypatch):
     assert (resources.account, resources.setup) == ("lab1", ("cd ${HOME}",))
 
 
+@pytest.mark.slow
 def test_resources_cannot_follow_a_swept_value_through_a_variable():
     overrides = ["hydra/launcher=submitit_slurm", "+n=${runtime.threads}", "hydra.launcher.cpus_per_task=${n}"]
     with pytest.raises(ConfigError, match="cpus_per_task=2"):

@@ -83,6 +83,7 @@ def test_launch_overrides_are_not_part_of_a_run_config() -> None:
             compose_config([override])
 
 
+@pytest.mark.slow
 def test_the_basic_launcher_rejects_launch_overrides(capsys: pytest.CaptureFixture[str]) -> None:
     assert train_main(["-m", "launch.gpus=1", "optim.lr=1e-3,2e-3"]) == 2
     assert "hydra/launcher=submitit_slurm" in capsys.readouterr().err

@@ -48,6 +48,7 @@ def test_cores_are_proportional_to_gpus_unless_set_elsewhere(
     assert choose_cpus(Site(make_array("a", 1, "note", **resources).resources, environ, None)) == cpus
 
 
+@pytest.mark.slow
 def test_the_partition_limit_and_the_site_default_apply(fake: FakeSlurm) -> None:
     requested = make_array("a", 1, "note", gpus=2).resources
     site = SITE.format(most="48", rule="(null)")

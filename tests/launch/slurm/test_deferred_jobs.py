@@ -145,6 +145,7 @@ def test_jobs_are_queued_once_and_start_in_order_within_the_parallel_limit(
     assert sorted(task.key for task in queue.tasks) == sorted(keys)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("outcome", "expected"), [("FAILED", "cancelled"), ("", "deferred")])
 def test_a_deferred_stage_does_not_start_after_a_failed_or_lost_dependency(
     outcome: str, expected: str, queue: Queue, tmp_path: Path

@@ -79,6 +79,7 @@ def test_the_smaller_array_size_limit_applies(fake: FakeSlurm, folder: Path) -> 
     assert [s.get("array") for s in fake.scripts()] == ["0-2%3", "0-2%3", None]
 
 
+@pytest.mark.slow
 def test_the_default_array_size_applies_if_scontrol_fails(fake: FakeSlurm, folder: Path) -> None:
     fake.fails("scontrol", "Unable to contact slurm controller")
     SlurmCluster().submit(folder, [make_array("a", 10, "note")])
@@ -225,6 +226,7 @@ DEFAULTS = {"SBATCH_ACCOUNT": "lab", "SBATCH_PARTITION": "gpu", "SBATCH_GRES": "
 IGNORED = {"SBATCH_WAIT": "1", "SBATCH_ARRAY_INX": "0-9", "SBATCH_EXPORT": "NONE", "SLURM_NTASKS": "4"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("extra", "resources", "expected"),
     [
@@ -286,6 +288,7 @@ def state(folder: Path, arrays: list[JobArray]) -> str:
     return SlurmCluster().read_statuses(folder, arrays)[0].state
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("recorded", "queued", "accounted", "expected"),
     [
@@ -329,6 +332,7 @@ def test_the_record_takes_precedence_over_squeue_and_squeue_over_sacct(
     assert state(folder, single) == expected
 
 
+@pytest.mark.slow
 def test_a_failing_squeue_does_not_mark_jobs_as_failed(fake: FakeSlurm, folder: Path, single: list[JobArray]) -> None:
     record(folder, "a", 0, "running")
     fake.fails("squeue", "Unable to contact slurm controller")
@@ -377,6 +381,7 @@ def test_a_preempted_job_that_is_not_requeued_is_reported_and_resubmitted(
     assert len(fake.scripts()) == 2
 
 
+@pytest.mark.slow
 def test_a_cancellation_is_remembered_without_accounting(fake: FakeSlurm, folder: Path, single: list[JobArray]) -> None:
     fake.set_output("squeue", row(folder, "1", "PENDING", "Resources"))
     SlurmCluster().cancel(folder, single)

@@ -77,6 +77,7 @@ def test_defaults_yield_to_rules_that_only_sbatch_knows(fake: FakeSlurm) -> None
     assert choose(build_array()) == ("100000M", "360")
 
 
+@pytest.mark.slow
 def test_a_site_that_rejects_requeueing_is_found_before_submitting_and_accepts_no_restarts(fake, tmp_path):
     fake.fails("test-only", "sbatch: error: --requeue is not supported")
     (error,) = check_arrays([make_array("a", 1, "note")])
@@ -88,6 +89,7 @@ def test_a_site_that_rejects_requeueing_is_found_before_submitting_and_accepts_n
     assert "requeue" not in fake.scripts()[0]
 
 
+@pytest.mark.slow
 def test_the_manifest_keeps_the_default_and_older_manifests_have_none(fake: FakeSlurm, tmp_path: Path) -> None:
     SlurmCluster().submit(tmp_path, [build_array()])
     assert fake.scripts()[0]["time"] == "360"

@@ -112,6 +112,7 @@ def test_memory_counts_only_a_ranks_share_of_the_batch() -> None:
     assert forecast_memory(32) == forecast_memory(4) > forecast_memory(2)
 
 
+@pytest.mark.slow
 def test_throughputs_come_from_finished_runs_at_any_depth(tmp_path: Path) -> None:
     base = ["model=tiny", "data=markov", f"run.output_dir={tmp_path / 'a' / 'b'}"]
     write_run(compose_config([*base, "run.name=good"]), 3.0)
@@ -121,6 +122,7 @@ def test_throughputs_come_from_finished_runs_at_any_depth(tmp_path: Path) -> Non
     assert read_throughputs(tmp_path / "nothing") == {}
 
 
+@pytest.mark.slow
 def test_a_checkpoint_holds_weights_two_moments_and_mid_update_gradients() -> None:
     config = compose_config(["model=20m"])
     assert (

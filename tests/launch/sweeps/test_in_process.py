@@ -50,6 +50,7 @@ def labels(packs: list[list[PackJob]]) -> list[list[str]]:
 SIX = [f"optim.lr={lr}e-3 runtime.seed={seed}" for seed in (1, 2) for lr in (1, 2, 3)]
 
 
+@pytest.mark.slow
 def test_different_shapes_and_batches_are_packed_separately(tmp_path: Path) -> None:
     varied = jobs(tmp_path, "optim.lr=1e-3", "model.num_layers=2", "optim.lr=2e-3", "training.micro_batch_size=2")
     assert labels(plan_packs(varied, estimate=small)) == [["r0", "r2"], ["r1"], ["r3"]]
@@ -66,17 +67,20 @@ def test_data_parallel_runs_are_not_packed_together(tmp_path: Path) -> None:
     assert labels(plan_packs(two, estimate=small)) == [["r0"], ["r1"]]
 
 
+@pytest.mark.slow
 def test_a_small_pack_needs_no_trial(tmp_path: Path) -> None:
     assert labels(plan_packs(jobs(tmp_path, *SIX[:5]), estimate=small, measure=killed)) == [
         ["r0", "r1", "r2", "r3", "r4"]
     ]
 
 
+@pytest.mark.slow
 def test_an_oversized_pack_is_halved(tmp_path: Path) -> None:
     halves = [["r0", "r1", "r2"], ["r3", "r4", "r5"]]
     assert labels(plan_packs(jobs(tmp_path, *SIX), estimate=large, measure=large)) == halves
 
 
+@pytest.mark.slow
 def test_a_pack_is_halved_again_if_its_trial_needs_too_much_memory(tmp_path: Path) -> None:
     quarters = [["r0", "r1"], ["r2"], ["r3", "r4"], ["r5"]]
     assert labels(plan_packs(jobs(tmp_path, *SIX), estimate=large, measure=larger_than_estimated)) == quarters
@@ -87,6 +91,7 @@ def test_a_killed_trial_counts_as_not_fitting(tmp_path: Path) -> None:
     assert labels(plan_packs(two, estimate=lambda config: 0.9, measure=killed)) == [["r0"], ["r1"]]
 
 
+@pytest.mark.slow
 def test_memory_is_estimated_and_measured_on_this_machine(tmp_path: Path) -> None:
     from llama_c4.config.pack import build_pack_config
 

@@ -43,6 +43,7 @@ def test_tuning_error_keeps_equal_arms_at_a_cliff_from_being_called_different():
     assert figures["without tau"] < 0.85
 
 
+@pytest.mark.slow
 def test_real_gain_is_found():
     num_found = 0
     for trainer in draw_synthetic(bowl, 40, num_sizes=1):
@@ -61,6 +62,7 @@ def plan_rounds(trainer, tuning):
     return plans
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("compute_excess", "num_axes", "options"),
     [
@@ -82,6 +84,7 @@ def test_budget_is_never_exceeded(compute_excess, num_axes, options):
     assert num_cut_short > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("compute_excess", "num_axes", "options"),
     [

@@ -46,6 +46,7 @@ def test_constructor_without_lr_finds_it_in_the_groups() -> None:
     assert list_warnings(config) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kernel", ["auto", "plain"])
 def test_muon_class_without_lr_keeps_the_default_of_its_adam_part(kernel: str) -> None:
     groups = build(compose("MuonWithOwnAdam", decay=0.1), kernel).param_groups
@@ -63,6 +64,7 @@ def test_function_receives_the_decay_of_its_groups(role: str, overrides: list[st
     assert list_warnings(config) == []
 
 
+@pytest.mark.slow
 def test_groups_keep_their_own_decay() -> None:
     config = compose("copy_groups", "optim.groups.embedding.weight_decay=0.5", decay=0.1)
     optimizer = build(config)
@@ -71,6 +73,7 @@ def test_groups_keep_their_own_decay() -> None:
     assert list_warnings(config) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "fragment"),
     [

@@ -103,6 +103,7 @@ def test_module_is_found_in_the_working_directory(tmp_path: Path, monkeypatch: p
     assert type(build_optimizer(custom("own_descent.Own"), tiny_llama(), kernel="auto")).__name__ == "Own"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kernel", ["auto", "plain", "foreach"])
 def test_adamw_by_class_path_matches_built_in_adamw(kernel: str) -> None:
     overrides = ["optim.weight_decay=0.1", "optim.init_args.betas=[0.9,0.98]"]
@@ -141,6 +142,7 @@ def test_suggested_overrides_for_a_matrix_optimizer_work() -> None:
     assert len(overrides) == 3 and check(custom(f"{CLASSES}.NeedsMatrices", *overrides)) == []
 
 
+@pytest.mark.slow
 def test_class_that_needs_large_tensors_is_tested_on_them() -> None:
     assert check(custom(f"{CLASSES}.NeedsLargeTensors"), Llama(llama_config(hidden_size=64), device="meta")) == []
 
@@ -150,10 +152,12 @@ def test_error_with_large_tensors_is_reported() -> None:
         check(custom(f"{CLASSES}.FailsForTwoReasons"), Llama(llama_config(hidden_size=64), device="meta"))
 
 
+@pytest.mark.slow
 def test_trial_passes_a_required_closure() -> None:
     assert check(custom(f"{CLASSES}.TakesSecondGradient")) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "fragment"), [("AdaptsLr", "resets"), ("IgnoresLr", "no effect"), ("flatten_with_fixed_lr", "optim.lr")]
 )
@@ -162,6 +166,7 @@ def test_class_that_does_not_follow_the_schedule_gets_a_warning(name: str, fragm
     assert name in warning and fragment in warning
 
 
+@pytest.mark.slow
 def test_trial_changes_neither_the_model_nor_the_global_generators() -> None:
     optim, model = custom(f"{CLASSES}.Noisy"), tiny_llama()
     before = get_rng_state()
@@ -214,6 +219,7 @@ def test_saved_attribute_cannot_replace_a_method() -> None:
         load_optimizer_state(optimizer, model, saved | {"attributes": {"direction": 1}})
 
 
+@pytest.mark.slow
 def test_lost_state_is_detected_at_a_small_learning_rate() -> None:
     with pytest.raises(ConfigError, match="would differ"):
         check(custom(f"{CLASSES}.HidesMomentum", "optim.lr=1e-6"), tiny_llama(dtype=torch.float32))

@@ -50,6 +50,7 @@ def test_a_torch_scheduler_receives_the_length_of_the_run():
     )
 
 
+@pytest.mark.slow
 def test_schedulers_can_be_combined():
     linear = "{_target_:torch.optim.lr_scheduler.LinearLR,_partial_:true,start_factor:0.5,total_iters:2}"
     decay = "{_target_:torch.optim.lr_scheduler.ExponentialLR,_partial_:true,gamma:0.5}"

@@ -35,6 +35,7 @@ def _eight_gigabytes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory_fit, "read_total_memory", lambda device: 8 * 2**30)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("overrides", "precision", "expected"),
     [

@@ -61,6 +61,7 @@ def test_an_unusable_model_is_rejected_with_the_reason(name: str, overrides: lis
         list_warnings(name, *overrides)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "overrides", "expected"),
     [

@@ -35,6 +35,7 @@ def test_cost_of_c4_is_that_of_the_manual(model, gib, minutes):
     assert DEMO in error
 
 
+@pytest.mark.slow
 def test_disk_space_is_that_of_the_prepared_shards(micro_cache):
     shard_bytes = sum(path.stat().st_size for path in Path(micro_cache).glob("*.bin"))
     assert f"about {format_memory(shard_bytes)} of disk" in read_error(*SHAPE, *DATA, *BUDGET)

@@ -183,6 +183,7 @@ def test_gpu_run_keeps_the_correct_shortcuts(cls, expected):
     assert runtime.disabled_shortcuts == expected
 
 
+@pytest.mark.slow
 def test_debug_run_does_not_use_unchecked_activation_checkpointing():
     config = compose(llama_variants.ValueResidual, "runtime.recompute=true", "run.debug=true")
     runtime, (warning,) = check(config)

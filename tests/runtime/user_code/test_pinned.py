@@ -39,6 +39,7 @@ def snapshot(project):
         del sys.modules[name]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["edited", "deleted"])
 def test_pinned_modules_keep_their_behaviour_names_source_and_record(project, snapshot, change):
     if change == "edited":

@@ -49,6 +49,7 @@ def test_targets_of_all_sections_are_listed() -> None:
     }
 
 
+@pytest.mark.slow
 def test_imports_are_followed_without_running_them(project: Project) -> None:
     project.write("lab/__init__.py", "raise SystemExit")
     project.write("lab/net.py", "import json, yaml, llama_c4\nfrom .parts import block\ndef f():\n    import lazy")
@@ -144,6 +145,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_notebook", [False, True])
 def test_a_class_in_a_script_or_notebook_includes_only_what_it_uses(
     project: Project, monkeypatch: pytest.MonkeyPatch, is_notebook: bool

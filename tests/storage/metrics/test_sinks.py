@@ -91,6 +91,7 @@ for update in range(10**9):
 """
 
 
+@pytest.mark.slow
 def test_killed_writer_leaves_complete_rows_in_order(tmp_path: Path) -> None:
     path = tmp_path / "metrics.jsonl"
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}

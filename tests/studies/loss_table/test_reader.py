@@ -215,6 +215,7 @@ def test_reading_stops_at_the_size_limit_which_can_be_raised(read):
     assert len(table.losses["a"]) == MAX_RUNS + 1
 
 
+@pytest.mark.slow
 def test_command_line_options_apply_to_a_pipe_and_are_rejected_for_folders(tmp_path, capsys):
     reader, writer = os.pipe()
     os.write(writer, (WITH_STATUS.replace("recipe,seed,loss,State", "arm,rep,nll,end") + "c,1,1,crash").encode())
@@ -280,6 +281,7 @@ def export(folder):
     return (folder.parent / "export" / "runs.jsonl").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", [lambda folder: format_tsv(scan(folder)), export], ids=["runs", "export"])
 def test_native_tables_match_their_folder(read, sweep, write):
     text = write(sweep)
@@ -291,6 +293,7 @@ def test_native_tables_match_their_folder(read, sweep, write):
         assert {f"{over}=0.004", "beta1=0.9"} in [set(name.split()) for name in read(text, over).losses]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("width", [40, 80, 100, 120, 250])
 def test_terminal_listing_groups_runs_like_its_folder(read, sweep, width):
     runs = scan(sweep)
@@ -300,6 +303,7 @@ def test_terminal_listing_groups_runs_like_its_folder(read, sweep, width):
     assert list(losses(table).values()) == list(losses(read_comparable_runs([sweep])).values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", [lambda folder: format_tsv(scan(folder)), export], ids=["runs", "export"])
 def test_native_tables_keep_data_seeds_and_reject_mixed_corpora(read, tmp_path, write):
     write_recipes(tmp_path / "a/runs", {(("runtime.data_seed", seed),): {1: 3.0, 2: 3.1} for seed in (None, 7)})

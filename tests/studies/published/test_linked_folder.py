@@ -38,6 +38,7 @@ def write_foreign(folder: Path) -> Path:
     return folder
 
 
+@pytest.mark.slow
 def test_published_run_reads_like_the_original() -> None:
     run = write_run(Path("runs"), "one")
     (run / "final.pt").unlink()  # an empty file

@@ -41,6 +41,7 @@ def sweep(tmp_path):
     return tmp_path / "rates"
 
 
+@pytest.mark.slow
 def test_effects_give_the_loss_increase_of_each_value(sweep):
     (summary,) = read_recipe_sets(sweep)
     effects = {(effect.setting, effect.value): effect for effect in list_effects(summary)}
@@ -81,6 +82,7 @@ def test_single_seeds_are_not_tested(tmp_path):
     assert "| not tested |" in render_markdown(tmp_path)
 
 
+@pytest.mark.slow
 def test_zero_is_not_a_grid_boundary_and_diverging_values_are_listed(tmp_path):
     def cell(decay, **settings):
         return (("optim.weight_decay", decay), *((f"optim.{name}", value) for name, value in settings.items()))
@@ -111,6 +113,7 @@ def test_variance_is_not_shared_across_corpora(tmp_path):
     assert unknown.seed_variance is None
 
 
+@pytest.mark.slow
 def test_extra_seeds_of_the_best_recipe_are_reported(tmp_path):
     write_recipes(tmp_path, CELLS | {lr(0.004): {**CELLS[lr(0.004)], 7: 4.600, 8: 4.602}})
     assert "4.6010 (mean of 2 seeds)" in render_markdown(tmp_path)

@@ -114,6 +114,7 @@ def test_diverged_and_unfinished_runs_are_flagged(page_of_all: str) -> None:
     assert "interrupted (no process)" in text
 
 
+@pytest.mark.slow
 def test_failure_message_is_shown(tmp_path: Path) -> None:
     folder = write_run(tmp_path, "run", updates=50, state="failed")
     status = json.loads((folder / "status.json").read_text()) | {"message": "the disk is full"}
@@ -143,6 +144,7 @@ def test_settings_environment_and_attempts_are_shown(page_of_all: str) -> None:
     assert leaves()["optim.weight_decay"][0].doc.replace("\n", " ") in text
 
 
+@pytest.mark.slow
 def test_all_run_text_is_escaped(tmp_path: Path) -> None:
     folder = write_run(tmp_path / "runs", "run")
     for name in ("status.json", "environment.json", "result.json"):
@@ -209,6 +211,7 @@ def test_rewriting_updates_or_removes_only_the_earlier_reports_figures(name: str
     assert read_files(figures) == expected
 
 
+@pytest.mark.slow
 def test_rewriting_a_page_of_version_0_9_removes_the_figures_that_it_showed(tmp_path: Path) -> None:
     out = tmp_path / "r.html"
     write_figures(out, write_run(tmp_path, "old"), ["speedup"])
@@ -359,6 +362,7 @@ def test_large_sweep_states_what_is_omitted(tmp_path: Path) -> None:
     assert "llama-c4 report RUN" in page_text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["=1+1", "-x", "@x", "日本 $HOME"])
 def test_reproduction_command_quotes_any_run_name(tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)

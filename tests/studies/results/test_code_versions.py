@@ -34,6 +34,7 @@ def test_accepted_edits_link_versions_transitively(tmp_path: Path) -> None:
     assert len(group_by_recipe(scan(tmp_path, pool_code=True))) == 1
 
 
+@pytest.mark.slow
 def test_runs_with_the_same_code_have_no_code_setting(tmp_path: Path) -> None:
     write(tmp_path, 0, "a")
     write(tmp_path, 1, "a")
@@ -41,6 +42,7 @@ def test_runs_with_the_same_code_have_no_code_setting(tmp_path: Path) -> None:
     assert not any("optim._code_" in run.settings for run in runs) and list_code_warnings(runs) == []
 
 
+@pytest.mark.slow
 def test_only_callbacks_that_affect_training_distinguish_recipes(tmp_path: Path) -> None:
     callback = "+callbacks.c._target_=mine.Class"
     write_run(tmp_path, "s0", seed=0)

@@ -34,6 +34,7 @@ def add_run(root: Path, name: str, *, lr: float = 0.1, seed: int = 1, source: st
     return str(root / name)
 
 
+@pytest.mark.slow
 def test_diff_lists_settings_code_data_and_versions(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     runs = add_run(tmp_path, "a"), add_run(tmp_path, "b", lr=0.2, seed=2, source="x = '\x1b[2J'", version="2")
     assert main(["diff", *runs, "--json"]) == 0
@@ -51,6 +52,7 @@ def test_diff_lists_settings_code_data_and_versions(tmp_path: Path, capsys: pyte
     assert "\x1b" not in text and "no differences" not in text
 
 
+@pytest.mark.slow
 def test_diff_reports_equal_runs_and_missing_copies(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     runs = add_run(tmp_path, "a"), add_run(tmp_path, "b")
     assert main(["diff", *runs]) == 0
@@ -63,6 +65,7 @@ def test_diff_reports_equal_runs_and_missing_copies(tmp_path: Path, capsys: pyte
     assert "not a run folder" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_diff_names_the_selected_config_files(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     runs = [str(write_run(tmp_path, name, overrides=(f"optim={name}",))) for name in ("adamw", "sgd")]
     assert main(["diff", *runs]) == 0

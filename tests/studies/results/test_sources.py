@@ -89,6 +89,7 @@ def test_branches_of_several_trunks_are_one_recipe_paired_by_trunk(tmp_path):
     assert contrast.p == pytest.approx(stats.ttest_rel(*offsets.values()).pvalue)
 
 
+@pytest.mark.slow
 def test_a_branch_of_a_branch_has_the_seed_of_the_root(tmp_path):
     branch = write_child(tmp_path, write_trunk(tmp_path, 1), seed=2)
     assert read_run(write_child(tmp_path, branch, seed=3, update=90)).pairing_seed == 1
@@ -108,6 +109,7 @@ def test_labels_name_the_trunk_and_the_branch_point(tmp_path):
     }
 
 
+@pytest.mark.slow
 def test_different_trunks_with_one_name_are_different_recipes(tmp_path):
     for index, lr in enumerate((0.004, 0.008)):
         trunk = write_run(tmp_path / str(index), "trunk", lr=lr)
@@ -135,6 +137,7 @@ def test_branches_with_a_corrupt_origin_stay_dependent(tmp_path):
     assert [len(recipe.losses) for recipe in group_by_recipe(runs)] == [1]
 
 
+@pytest.mark.slow
 def test_the_line_of_a_branch_starts_on_its_parent(tmp_path):
     write_child(tmp_path, write_trunk(tmp_path, 1), offset=0.5)
     branch, _ = scan(tmp_path)
@@ -146,6 +149,7 @@ def test_the_line_of_a_branch_starts_on_its_parent(tmp_path):
     assert f"after update {BRANCH_UPDATE}" in to_html(build_run_details([branch]))
 
 
+@pytest.mark.slow
 def test_the_time_of_a_branch_continues_that_of_its_trunk(tmp_path, caplog):
     trunk = write_trunk(tmp_path, 1)
     branch = write_child(tmp_path, trunk)
@@ -179,6 +183,7 @@ def test_error_rates_when_the_trunk_explains_most_of_the_variance():
     assert fmean(covered) == pytest.approx(0.86, abs=0.01)
 
 
+@pytest.mark.slow
 def test_the_table_of_runs_names_each_trunk(tmp_path):
     trunks = [write_trunk(tmp_path, seed) for seed in (1, 2)]
     for trunk in trunks:

@@ -93,6 +93,7 @@ def test_options_may_name_the_settings_of_an_arm(study, capsys):
     assert first.startswith("AdamW") and second.startswith("muon fast")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("folders", "options", "is_mixed"),
     [
@@ -127,6 +128,7 @@ def test_legends_name_the_arms(study, folder, x):
     assert not chart.notes
 
 
+@pytest.mark.slow
 def test_diff_the_run_table_and_wandb_name_the_roles(study):
     runs = scan(study)
     by_name = {run.name: run for run in runs}
@@ -166,6 +168,7 @@ def test_the_confirmation_in_curves_averages_to_the_table(study):
     assert frame.groupby("label").role.nunique().max() == 1
 
 
+@pytest.mark.slow
 def test_scaling_predicts_each_arm_at_the_same_budget(study, capsys):
     assert main(["scaling", str(study), "--predict", "parameters=4000", "--json"]) == 0
     base, mine = json.loads(capsys.readouterr().out)["predictions"]
@@ -190,6 +193,7 @@ def test_an_unplanned_run_does_not_change_the_predictions_of_the_arms(study, tmp
     assert predict(study).items() <= predictions.items()
 
 
+@pytest.mark.slow
 def test_scaling_matches_the_arms_of_a_piped_listing(study, tmp_path, capsys):
     table = tmp_path / "runs.tsv"
     table.write_text(format_tsv(scan(study / "confirm")))

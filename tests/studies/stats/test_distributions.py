@@ -17,6 +17,7 @@ from llama_c4.studies.stats.distributions import (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("groups", "df"), [(2, 3), (3, 1), (6, 7.5), (24, 200), (3600, 10), (6, math.inf)])
 def test_tukey_matches_the_studentized_range(groups, df):
     critical = tukey_critical(groups, df)

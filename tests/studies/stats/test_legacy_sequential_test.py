@@ -132,6 +132,7 @@ def test_a_change_is_judged_after_one_two_and_four_runs():
     assert rule.judge([]) == rule.judge([]) and rule.judge([]).missing_runs == 1
 
 
+@pytest.mark.slow
 def test_more_runs_per_change_detect_smaller_gains():
     noise = SeedVariance.from_sd(NOISE, 60)
     default, larger = (LegacyRule.plan(3, 16, noise, max_runs=runs, changes=100, risk=0.05) for runs in (4, 12))

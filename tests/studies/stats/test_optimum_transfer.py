@@ -53,6 +53,7 @@ def test_there_is_no_slope_without_bounded_optima():
     assert fit_transfer(minima | {SIZES[1]: replace(minima[SIZES[1]], interval=(None, 0.005))}) is None
 
 
+@pytest.mark.slow
 def test_the_interval_allows_for_optima_that_deviate_from_the_line():
     rng, template, covered = np.random.default_rng(0), fit_minima(0)[SIZES[0]], 0
     for _ in range(1000):

@@ -13,6 +13,7 @@ from llama_c4.tools.benchmark.output_head import CANDIDATES, Head
 from tests.tools.benchmark.commands import Compare
 
 
+@pytest.mark.slow
 def test_losses_match_float64_and_missing_ones_are_reported(monkeypatch: pytest.MonkeyPatch, compare: Compare) -> None:
     def missing() -> output_head.HeadLoss:
         raise ImportError("no kernels of others here")

@@ -77,6 +77,7 @@ def test_table_ends_with_totals_and_throughput_bound() -> None:
     assert total.split() == ["4.00", "1.00", "1000.00", "3", "all"] and bound == "at most 1,000 tokens/s"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")
 @pytest.mark.parametrize(
     ("override", "expected"), [("model=tiny", "no CUDA device"), ("model=none", "model=none")], ids=["no GPU", "typo"]

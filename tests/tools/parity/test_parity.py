@@ -116,6 +116,7 @@ def test_a_broken_compiler_fails_with_its_reason(
     assert f"0 passed, 3 failed, {num_cases - 3} skipped" in output
 
 
+@pytest.mark.slow
 def test_a_case_that_runs_out_of_memory_is_skipped(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -117,6 +117,7 @@ def test_unsupported_recipe_is_rejected_before_measuring(override: str, key: str
     assert not (tmp_path / "records").exists()
 
 
+@pytest.mark.slow
 def test_micro_batch_size_applies_per_packed_worker() -> None:
     training = replace_micro_batch_size(compose_config(["topology=packed4_awc"]), 8).training
     assert (training.micro_batch_size, training.batch_tokens) == (8, 4 * 8 * 1024)

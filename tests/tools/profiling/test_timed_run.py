@@ -13,6 +13,7 @@ from llama_c4.training_plan import Update
 from tests.micro_run import DATA, SHAPE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("accumulator", ACCUMULATORS)
 def test_full_batch_trains_with_every_accumulator(accumulator: str) -> None:
     overrides = ["trainer=full_batch", f"trainer.accumulator={accumulator}", "data.fixed_tokens=512"]

@@ -101,6 +101,7 @@ def test_candidate_above_memory_limit_is_not_started(monkeypatch: pytest.MonkeyP
     assert result["status"] == "host_memory" and "; not started" in result["reason"]
 
 
+@pytest.mark.slow
 def test_fastest_candidate_within_memory_limit_wins(monkeypatch: pytest.MonkeyPatch) -> None:
     rates = {4: (10.0, 0.5), 8: (30.0, 0.95), 16: (20.0, 0.9), 32: (30.0, 0.8, 1)}
 
@@ -140,6 +141,7 @@ def test_overrides_and_recipe_micro_batches_are_not_varied(monkeypatch: pytest.M
     ]
 
 
+@pytest.mark.slow
 def test_preset_contains_all_machine_settings(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     (tmp_path / "runtime").mkdir()
     monkeypatch.setattr(tuner, "list_tuned_paths", lambda: [tmp_path / "runtime" / "tuned.yaml"])
@@ -288,6 +290,7 @@ def test_data_parallel_run_is_rejected() -> None:
         tune([*SMALLEST, "runtime.processes=2"], PROTOCOL, tune_extra_settings=False, budget_minutes=1, on_result=print)
 
 
+@pytest.mark.slow
 def test_budget_reserves_time_for_rerun_and_reports_skipped_candidates(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -317,6 +320,7 @@ def test_budget_reserves_time_for_rerun_and_reports_skipped_candidates(
     assert "6 other candidates" in output and "--budget-minutes=1" in output and "1.00x" in output
 
 
+@pytest.mark.slow
 def test_utilization_reference_times_only_matmuls(tmp_path: Path) -> None:
     class Operations(TorchDispatchMode):
         names: ClassVar[list[str]] = []

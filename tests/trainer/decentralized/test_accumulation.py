@@ -19,6 +19,7 @@ def test_micro_batch_size_is_not_part_of_the_identity() -> None:
     assert recipe_identity(accumulating) == recipe_identity(compose_config([ATC]))
 
 
+@pytest.mark.slow
 def test_overrides_keep_a_size_that_equals_the_preset() -> None:
     config = compose_config([ATC, "training.batch_tokens=262144", "training.micro_batch_size=32"])
     assert "training.micro_batch_size=32" in to_overrides(config)

@@ -157,6 +157,7 @@ def test_matchings_depend_only_on_seed_and_update() -> None:
     assert topology.phase(19) == 0 and topology.cycle is None
 
 
+@pytest.mark.slow
 def test_all_matchings_of_four_workers_are_equally_likely() -> None:
     partners = [peers(4, t)[0] for t in range(3000)]
     counts = [partners.count(partner) for partner in (1, 2, 3)]

@@ -96,6 +96,7 @@ def test_sparse_graph_advances_once_per_round(outer: OuterConfig | None, gamma: 
     assert_matches(engine, [worker.model for worker in workers])
 
 
+@pytest.mark.slow
 def test_unit_rate_without_momentum_and_local_steps_is_atc_bitwise() -> None:
     engines = [build("one_peer_ring", steps=1, outer=outer) for outer in (OuterConfig(lr=1, momentum=0), None)]
     for engine in engines:

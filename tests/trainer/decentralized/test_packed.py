@@ -137,6 +137,7 @@ def test_per_worker_hyperparameters_match_reference() -> None:
             compare(engine, workers, lambda n, t, i, j, name=name: weight(name, n, t, i, j), scheme=scheme)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optim", [adamw(grad_clip=0.5), accum_adamw(window=2), accum_adamw(window=1)])
 @pytest.mark.parametrize("scheme", ["awc", "atc"])
 def test_single_worker_matches_sync_engine(optim: Any, scheme: str) -> None:
@@ -172,6 +173,7 @@ def test_identity_mixing_matches_independent_runs(optim: Any) -> None:
             torch.testing.assert_close(packed.worker_weights(i)[name], p.detach(), rtol=1e-12, atol=1e-14)
 
 
+@pytest.mark.slow
 def test_complete_averaging_makes_workers_equal() -> None:
     for scheme in ("atc", "awc"):
         engine = packed_engine(packed_llama(4, seed=[1, 2, 3, 4]), packed_config("complete", 4, scheme=scheme))
@@ -197,6 +199,7 @@ def test_moments_are_not_mixed_and_padding_stays_zero() -> None:
     assert not torch.equal(moments[0], moments[1])
 
 
+@pytest.mark.slow
 def test_editing_a_moment_changes_the_next_step() -> None:
     engines = [packed_engine(packed_llama(2), packed_config("identity", 2)) for _ in range(2)]
     for t in range(2):
@@ -261,6 +264,7 @@ def poison(engine: PackedEngine, worker: int) -> None:
         engine.worker_weights(worker)["norm.weight"].fill_(math.nan)
 
 
+@pytest.mark.slow
 def test_without_mixing_diverged_worker_is_frozen_and_others_continue() -> None:
     engine = packed_engine(packed_llama(3, seed=[1, 2, 3]), packed_config("identity", 3))
     healthy = packed_engine(packed_llama(3, seed=[1, 2, 3]), packed_config("identity", 3))

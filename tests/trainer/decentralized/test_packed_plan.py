@@ -24,12 +24,14 @@ def test_packed_20m_run_has_the_published_counts(topology: str) -> None:
     assert plan.total_sequences - plan.boundaries[-2] == 9_752
 
 
+@pytest.mark.slow
 def test_adaptive_consensus_preset_has_four_times_the_updates_and_the_same_targets() -> None:
     plan = build_run_plan(compose_config(["model=20m", "topology=adaptive_consensus"]))
     # An epoch is 311.5 updates of 32 blocks, and the last epoch 304.75, so each ends with a shorter update.
     assert (plan.total_targets, plan.num_epochs, plan.num_updates) == (408_068_096, 40, 39 * 312 + 305)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", PACKED)
 @pytest.mark.parametrize("model", ["20m", "50m", "90m", "250m", "500m"])
 def test_every_update_of_every_preset_divides_among_the_workers(model: str, topology: str) -> None:
@@ -72,6 +74,7 @@ def test_both_suggestions_for_an_indivisible_boundary_work() -> None:
     assert plan.num_epochs == 40 and all(boundary % 4 == 0 for boundary in plan.boundaries)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("streams", ["shared", "separate"])
 def test_independent_workers_have_the_plan_of_one_model(streams: str) -> None:
     seeds = ["runtime.seed=[1,2,3,4]"] if streams == "separate" else []

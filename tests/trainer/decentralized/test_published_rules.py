@@ -62,6 +62,7 @@ def test_limit_of_a_rule_is_a_built_in_method(name: str) -> None:
     assert_same_training(f"{rule} {common}", f"{built_in} {common}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["update_correction", "gradient_tracking", "choco", "streaming_diloco", "demo"])
 def test_rule_with_state_passes_the_trial(name: str) -> None:
     check_config(compose_toy(select_rule(f"{OTHERS}.{name}")))

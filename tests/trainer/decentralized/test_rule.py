@@ -186,7 +186,8 @@ def test_mistake_is_rejected_before_training(overrides: str) -> None:
         check_config(compose_toy(overrides))
 
 
-@pytest.mark.parametrize("name", ["perturb", pytest.param("needs_many_columns", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["perturb", "needs_many_columns"])
 def test_trial_accepts_a_rule_without_changing_the_global_generator(name: str) -> None:
     before = torch.get_rng_state()
     check_config(compose_toy(select(name)))
@@ -213,6 +214,7 @@ def perturbed() -> ToyRun:
     return ToyRun(select("perturb")).train()
 
 
+@pytest.mark.slow
 def test_records_have_the_latest_metrics(perturbed: ToyRun) -> None:
     assert perturbed.outcomes[-1].details()["rule_number"] == 2.5
 

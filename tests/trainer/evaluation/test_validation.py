@@ -252,6 +252,7 @@ def test_the_true_model_of_a_uniform_chain_reaches_the_floor_and_passes(tmp_path
     assert result.loss == pytest.approx(math.log(2), abs=1e-6)
 
 
+@pytest.mark.slow
 def test_model_that_sees_later_tokens_is_reported_as_a_leak(tmp_path: Path) -> None:
     split = chain_split(tmp_path, 401, seed=0)
     with pytest.raises(TrainingError, match=r"after update 5 is 0\.\d+ .*entropy .*0\.693147.*leak"):
@@ -286,6 +287,7 @@ def test_the_bound_is_five_standard_errors_of_the_target_losses(split: TokenSpli
         measure()
 
 
+@pytest.mark.slow
 def test_variance_is_estimated_only_if_the_loss_is_below_the_floor(tmp_path: Path) -> None:
     split = chain_split(tmp_path, 401, seed=0)
     assert count_forward_passes(split, floor=0.5) == 34  # 100 sequences in batches of 3

@@ -85,6 +85,7 @@ def test_run_of_an_earlier_release_keeps_its_project_and_id(folder, monkeypatch)
     assert resolve(folder, "logging.wandb.mode=online").address == ("lab", "llama-c4", "abc")
 
 
+@pytest.mark.slow
 def test_commands_for_runs_of_earlier_releases_omit_their_wandb_defaults():
     saved = compose_config(["logging.wandb.mode=off", "logging.wandb.project=llama-c4"])
     assert to_overrides(saved) == to_overrides(compose_config([]))

@@ -316,6 +316,7 @@ def test_rebuild_of_a_corrupt_folder_names_the_file(finished: Path, name: str) -
         rebuild_wandb(finished, mode="offline")
 
 
+@pytest.mark.slow
 def test_failed_rebuild_raises(finished: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     script(finished, monkeypatch, "import json; print(json.dumps({'failed': 'UsageError: no key'}))")
     with pytest.raises(TrainingError, match="UsageError: no key"):

@@ -77,6 +77,7 @@ def losses(run: RunSummary, kind: str) -> list[tuple[int, int, float]]:
     return [(row["update"], row["targets"], row["loss"]) for row in run.get_records(kind)]
 
 
+@pytest.mark.slow
 def test_folders_in_the_writers_formats_give_the_expected_values() -> None:
     root = Path(__file__).with_name("example_runs")
     runs = scan(root)

@@ -88,6 +88,7 @@ def test_a_sweep_shows_the_final_loss_the_best_rates_and_the_diverged_run(sweep:
     np.testing.assert_array_equal(chart.series[1].curve.y, [3.1, 3.15, math.nan])
 
 
+@pytest.mark.slow
 def test_colours_and_dashes_follow_the_settings_in_any_order(sweep: list[RunSummary]) -> None:
     for runs in (sweep, sweep[::-1]):
         styles = {s.label: (s.style.colour, bool(s.style.dashes)) for s in chart_of(runs, x="tokens").series}
@@ -143,6 +144,7 @@ def test_the_fitted_optimum_of_a_symmetric_sweep_is_its_centre(make: Any) -> Non
     assert series.optimum[0] == pytest.approx(0.004, rel=0.01)
 
 
+@pytest.mark.slow
 def test_two_numeric_settings_give_a_heat_map(make: Any) -> None:
     losses = {(lr, decay): 3 + 100 * lr + decay for lr in RATES for decay in (0, 0.01)} | {(0.004, 0.01): math.nan}
     chart = chart_of([make(loss, {"optim.lr": lr, "optim.weight_decay": wd}) for (lr, wd), loss in losses.items()])
@@ -209,6 +211,7 @@ def test_a_line_joins_each_recipe_across_sizes(make: Any) -> None:
     assert [label for _, label in chart.legend] == ["lr=0.001", "lr=0.002", "other recipes"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("x", ["tokens", "time", "optim"])
 def test_every_recipe_has_a_band_that_ends_in_the_interval_of_compare(folder: Path, x: str) -> None:
     chart = chart_of(scan(folder), x=x)
@@ -229,6 +232,7 @@ def test_other_metrics_get_a_t_interval_of_the_values_in_curves(folder: Path) ->
     assert series.band.high - series.curve.y == pytest.approx(expected)
 
 
+@pytest.mark.slow
 def test_curves_has_one_row_per_run_and_record(folder: Path) -> None:
     frame = llama_c4.curves([folder / "adamw1", str(folder / "sgd2")])
     assert frame.groupby(["run", "label", "seed", "optim", "recipe", "optim.lr"]).size().to_dict() == {

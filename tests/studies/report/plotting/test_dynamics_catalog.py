@@ -29,6 +29,7 @@ def run(tmp_path: Path) -> RunSummary:
     return load_dynamics(read_run(folder))
 
 
+@pytest.mark.slow
 def test_run_without_measurements_has_no_dynamics_figures(tmp_path: Path, run: RunSummary) -> None:
     plain = load_dynamics(read_run(write_run(tmp_path, "plain")))
     assert not set(select_plots([plain])) & set(DYNAMICS_PLOTS)

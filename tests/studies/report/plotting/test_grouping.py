@@ -16,6 +16,7 @@ from llama_c4.studies.run_table import sort_by_rank
 from tests.fake_runs import write_run
 
 
+@pytest.mark.slow
 def test_diverged_unfinished_and_repeated_runs_get_separate_lines(tmp_path: Path) -> None:
     write_run(tmp_path, "a", seed=0)
     write_run(tmp_path, "b", seed=1)
@@ -54,6 +55,7 @@ def test_preset_model_is_labelled_by_name(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_losses_are_compared_on_one_corpus_with_one_vocabulary(tmp_path: Path) -> None:
     write_run(tmp_path, "text-a")
     write_run(tmp_path, "text-b", overrides=("data.cache_dir=elsewhere", "data.shard_tokens=4096"))

@@ -55,6 +55,7 @@ def test_runs_in_every_state_give_valid_pngs_1200_pixels_wide(outputs: Path) -> 
         assert struct.unpack(">I", data[16:20]) == (1200,)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plot", [BY_NAME["loss"], BY_NAME["grad_norm"]], ids=lambda plot: plot.name)
 @pytest.mark.parametrize("loss", [nan_at_5_to_9, always_nan, inf_at_60])
 def test_values_that_are_not_finite_are_marked_on_log_axes(
@@ -65,6 +66,7 @@ def test_values_that_are_not_finite_are_marked_on_log_axes(
     assert ("×", "diverged") in build_chart(plot, [run]).symbols.items()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plot", PLOTS, ids=lambda plot: plot.name)
 def test_healthy_run_has_no_nonfinite_marker(tmp_path: Path, plot: Plot) -> None:
     run = read(tmp_path, healthy)
@@ -72,6 +74,7 @@ def test_healthy_run_has_no_nonfinite_marker(tmp_path: Path, plot: Plot) -> None
     assert build_chart(plot, [run]).symbols == {}
 
 
+@pytest.mark.slow
 def test_a_gradient_norm_of_zero_is_marked_below_the_log_axis(tmp_path: Path) -> None:
     folder = write_run(tmp_path, "run", updates=2, state="interrupted")
     record = json.loads((folder / "metrics.jsonl").read_text().splitlines()[0]) | {"grad_norm": 0.0}
@@ -88,12 +91,14 @@ def test_run_with_few_or_no_updates_can_be_drawn(tmp_path: Path, plot: Plot, upd
     assert build_chart(plot, [run]).x_label in render_svg(build_chart(plot, [run]), NARROW_LAYOUT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plot", PLOTS, ids=lambda plot: plot.name)
 def test_y_label_is_svg_text(tmp_path: Path, plot: Plot) -> None:
     drawing = render_svg(build_chart(plot, [read(tmp_path, healthy)]), WIDE_LAYOUT)
     assert f">{plot.y_label.removesuffix(')')}" in drawing and ("log scale)</text>" in drawing) == plot.log
 
 
+@pytest.mark.slow
 def test_the_clip_of_the_gradient_norm_is_drawn_and_named(tmp_path: Path) -> None:
     assert ">optim.grad_clip 1.0</text>" in render_svg(
         build_chart(BY_NAME["grad_norm"], [read(tmp_path, healthy)]), WIDE_LAYOUT
@@ -106,6 +111,7 @@ def write_floor(folder: Path, floor: float) -> Path:
     return folder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("floor", "is_drawn"), [(3.0, True), (1.2, False)])
 def test_the_entropy_floor_is_drawn_where_it_is_near_the_curve(tmp_path: Path, floor: float, is_drawn: bool) -> None:
     run = read_run(write_floor(write_run(tmp_path, "run"), floor))
@@ -114,6 +120,7 @@ def test_the_entropy_floor_is_drawn_where_it_is_near_the_curve(tmp_path: Path, f
     ) == is_drawn
 
 
+@pytest.mark.slow
 def test_the_entropy_floor_is_not_drawn_below_runs_on_other_data(tmp_path: Path) -> None:
     folders = [write_run(tmp_path, "chain", overrides=("data=markov",)), write_run(tmp_path, "text")]
     runs = [read_run(write_floor(folders[0], 3.0)), read_run(folders[1])]
@@ -121,6 +128,7 @@ def test_the_entropy_floor_is_not_drawn_below_runs_on_other_data(tmp_path: Path)
     assert "entropy floor" not in render_svg(build_chart(BY_NAME["loss"], runs), WIDE_LAYOUT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS, ids=lambda layout: layout.name)
 def test_inline_svg_uses_css_colour_variables(outputs: Path, layout) -> None:  # type: ignore[no-untyped-def]
     drawing = render_svg(build_chart(BY_NAME["loss"], scan(outputs)), layout)
@@ -128,6 +136,7 @@ def test_inline_svg_uses_css_colour_variables(outputs: Path, layout) -> None:  #
     assert not any(f"{kind}: #" in drawing for kind in ("fill", "stroke"))
 
 
+@pytest.mark.slow
 def test_the_same_runs_give_the_same_drawing(tmp_path: Path) -> None:
     run = read(tmp_path, nan_at_5_to_9)
     assert render_svg(build_chart(BY_NAME["loss"], [run]), WIDE_LAYOUT) == render_svg(
@@ -143,12 +152,14 @@ def test_svg_ids_are_unique_across_figures(tmp_path: Path) -> None:
     assert len(set.union(*identifiers)) == sum(map(len, identifiers))
 
 
+@pytest.mark.slow
 def test_drawing_preserves_rc_params(tmp_path: Path) -> None:
     before = dict(matplotlib.rcParams)
     render_figure_file(build_chart(BY_NAME["loss"], [read(tmp_path, healthy)]), "png")
     assert dict(matplotlib.rcParams) == before
 
 
+@pytest.mark.slow
 def test_user_rc_params_do_not_affect_figures(tmp_path: Path) -> None:
     run = read(tmp_path, healthy)
     with matplotlib.rc_context({"axes.facecolor": "red", "font.size": 40, "text.usetex": True}):
