@@ -72,7 +72,6 @@ def test_a_remote_dataset_gets_the_splits_of_its_local_copy(name, tmp_path, warm
             "HF_HOME": str(tmp_path / "hf"),
             "HF_HUB_OFFLINE": "0",
             "HF_DATASETS_OFFLINE": "0",
-            "HF_HUB_DISABLE_TELEMETRY": "1",
         }
         command = [warm_python, "-c", PREPARE, f"data={name}", f"data.cache_dir={tmp_path / 'cache'}"]
         result = subprocess.run(command, env=environment, capture_output=True, text=True)
