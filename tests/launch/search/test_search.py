@@ -108,7 +108,7 @@ def test_a_stored_study_resumes_without_abandoned_or_repeated_trials(name, capsy
     assert search(train, 6, *overrides) == 0
     assert len(train.lrs) == 7 and train.lrs[3] == train.lrs[4]
     (summary,) = optuna.get_all_study_summaries("sqlite:///study.db")
-    trials = optuna.load_recipe_set(study_name=summary.study_name, storage="sqlite:///study.db").trials
+    trials = optuna.load_study(study_name=summary.study_name, storage="sqlite:///study.db").trials
     assert [trial.state.name for trial in trials] == ["COMPLETE"] * 6
     assert [trial.params["optim.lr"] for trial in trials] == list(dict.fromkeys(train.lrs))
     best = train.configs[train.lrs.index(summary.best_trial.params["optim.lr"])]
