@@ -58,6 +58,7 @@ def test_example_runs_as_documented(name, installed, warm_installed, demo_cache,
     for file in filter(None, (f"{name}.py", YAML_FILES.get(name))):
         (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(EXAMPLES / file, tmp_path / file)
+    (tmp_path / "examples").symlink_to(".")  # the plain loop's command gives its path in a clone
     shutil.copytree(demo_cache, tmp_path / "outputs/caches/sample-4096")
     docstring = ast.get_docstring(ast.parse((EXAMPLES / f"{name}.py").read_text()))
     line = next(line for line in docstring.splitlines() if "llama-c4 train" in line or "python " in line)
