@@ -224,14 +224,15 @@ def test_dragging_zooms_and_a_double_click_resets(opened: Any) -> None:
     move_mouse(opened, "mouseReleased", x + area["width"] / 4, y + 60, clickCount=1, **left)
     wait_for(opened, f"return {span} < {before} / 3")
 
-    def double_click(_: Any) -> bool:
-        """On a busy machine, two clicks may be too far apart to count."""
-        for count in (1, 2):
-            move_mouse(opened, "mousePressed", x, y, clickCount=count, **left)
-            move_mouse(opened, "mouseReleased", x, y, clickCount=count, **left)
-        return opened.execute_script(f"return {span}") > 0.9 * before
-
-    WebDriverWait(opened, 20).until(double_click)
+    # Plotly times clicks by the page's clock, by which a busy machine handles them too far apart. Stop that clock, at a
+    # time long after the drag.
+    opened.execute_script("window.getTime = Date.prototype.getTime")
+    opened.execute_script("const later = Date.now() + 60000; Date.prototype.getTime = () => later")
+    for count in (1, 2):
+        move_mouse(opened, "mousePressed", x, y, clickCount=count, **left)
+        move_mouse(opened, "mouseReleased", x, y, clickCount=count, **left)
+    opened.execute_script("Date.prototype.getTime = window.getTime")
+    wait_for(opened, f"return {span} > 0.9 * {before}")
 
 
 def test_hovering_shows_the_value_and_the_label_as_text(opened: Any) -> None:
