@@ -110,6 +110,16 @@ def bind_target(
     return _bind(key, subject, factory, config.init_args, base=base, reserved=reserved or {}, offered=offered or {})
 
 
+def rejects_argument(key: str, path: str, name: str) -> bool:
+    """Check whether a section's target has neither a parameter of this name nor `**kwargs`. This imports it."""
+    try:
+        factory = import_target(key, path)
+    except ConfigError:  # reported when the target is bound
+        return False
+    parameters = _read_signature(factory).parameters.values()
+    return not any(parameter.name == name or parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
+
+
 def import_target(key: str, path: str, *, base: type = object) -> Callable[..., Any]:
     """Import a class or function from its dotted path.
 
@@ -269,7 +279,7 @@ def _bind(
             reason = _check_unlisted(key, name, factory, has_var_kwargs, reserved)
             if reason:
                 if f"{key}.{name}" in leaves():  # probably set by a file that was written for a built-in choice
-                    reason = f"it is a setting of the built-in choices. Remove it with ~{key}.{name}"
+                    reason = f"it is a setting of the built-in choices. Remove it with '~{key}.{name}'"
                 errors.append(f"{assignment}: {label} has no argument {name}; {reason}")
                 continue
         try:

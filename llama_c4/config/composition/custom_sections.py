@@ -8,7 +8,7 @@ back, and other models may interpolate them.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from functools import cache
 from typing import Any
 
@@ -18,10 +18,20 @@ from llama_c4.config.composition.hydra_files import LoadedFile, read_package
 from llama_c4.config.composition.interpolation import read_unresolved
 from llama_c4.config.conf_files import SHAPE_FIELDS, conf_dir, group_choices, sweeps_dir
 from llama_c4.config.custom_model import needs_llama_config
-from llama_c4.config.dotted_keys import flatten_keys
+from llama_c4.config.dotted_keys import flatten_keys, get_dotted
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import CUSTOM_GROUPS, CUSTOM_VARIANTS, LLAMA_SUBCLASS, RULE_KEY, get_fields, get_variants
+from llama_c4.config.fields import (
+    CUSTOM_GROUPS,
+    CUSTOM_VARIANTS,
+    LLAMA_SUBCLASS,
+    RULE_KEY,
+    get_fields,
+    get_sections,
+    get_variants,
+    leaves,
+)
 from llama_c4.config.formatting import format_value
+from llama_c4.config.instantiate import rejects_argument
 from llama_c4.config.schema import IMPORT_PATH, LlamaConfig, RunConfig, SpeedrunConfig
 from llama_c4.config.yaml_io import read_text
 from llama_c4.log import get_logger, log_once
@@ -241,6 +251,35 @@ def follow_size(config: DictConfig, explicit: Collection[str], *, runs_user_code
         if f"preset.{name}" not in explicit:
             config.preset[name] = value
     return True
+
+
+def list_unknown_arguments(
+    tree: dict[str, Any], applied: Mapping[str, str], files: Mapping[str, LoadedFile]
+) -> list[str]:
+    """List the built-in variants' settings that are left in a custom section whose target does not take them.
+
+    This imports a target only if an override makes such a setting null, or a file that names no target sets it.
+
+    Args:
+        tree: The resolved settings.
+        applied: Dotted key → unparsed value of the overrides.
+        files: Dotted key → the file that sets it.
+    """
+    arguments = []
+    for key in (*files, *applied):
+        group, _, path = key.partition(".")
+        name = path.partition(".")[0]
+        is_setting = key in leaves() or key in get_sections()
+        if group not in CUSTOM_GROUPS or not is_setting or get_dotted(tree, f"{group}.name") not in CUSTOM_VARIANTS:
+            continue
+        section = tree[group]
+        schema = get_variants(get_fields(RunConfig)[group]).get(section["name"])
+        if schema is None or name not in section or name in get_fields(schema):
+            continue
+        is_leftover = applied[key] == "null" if key in applied else f"{group}._target_" not in files[key].settings
+        if is_leftover and rejects_argument(group, str(section.get("_target_")), name):
+            arguments.append(f"{group}.{name}")
+    return list(dict.fromkeys(arguments))
 
 
 @cache

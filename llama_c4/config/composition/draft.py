@@ -16,12 +16,13 @@ from typing import Any, Literal
 from omegaconf import DictConfig, OmegaConf
 
 from llama_c4.config.composition.cache_defaults import SHARD_TOKENS, read_cache_defaults
-from llama_c4.config.composition.custom_sections import SIZE_KEY, follow_size
+from llama_c4.config.composition.custom_sections import SIZE_KEY, follow_size, list_unknown_arguments
 from llama_c4.config.composition.full_batch_controls import apply_control, drop_archive
 from llama_c4.config.composition.interpolation import expand_home, read_unresolved, resolve_settings
 from llama_c4.config.composition.origins import (
     SetBy,
     ValueOrigin,
+    find_setting_files,
     list_kept_from_cache,
     list_kept_from_presets,
     list_kept_from_tokenizer,
@@ -176,7 +177,17 @@ def finish(draft: Draft, inherit: Inherit | None, *, follows_cache: bool = True)
     invalid_keys = {*draft.invalid_keys, *unresolved}
     if took_size:
         fallback["model"] = size | fallback["model"] | {"name": LLAMA_SUBCLASS}
-    run = TreeValidator(tree, applied, fallback, is_saved=False, errors=errors, invalid_keys=invalid_keys).validate()
+    files = find_setting_files(origins)
+    run = TreeValidator(
+        tree,
+        applied,
+        fallback,
+        is_saved=False,
+        errors=errors,
+        invalid_keys=invalid_keys,
+        files={key: file.path for key, file in files.items()},
+        unknown_arguments=list_unknown_arguments(tree, applied, files) if inherit is not None else (),
+    ).validate()
 
     if inherit is not None:
         with reraise_errors(enabled=run.run.debug):

@@ -86,6 +86,16 @@ def list_keys(origins: Sequence[ValueOrigin], *set_by: SetBy) -> set[str]:
     return keys
 
 
+def find_setting_files(origins: Sequence[ValueOrigin]) -> dict[str, LoadedFile]:
+    """Map keys to a file that sets them, except for the built-in files of a key's own group."""
+    files = {}
+    for set_by, keys, file in origins:
+        for key in keys:
+            if file and (set_by is SetBy.USER_FILE or not key.startswith(f"{file.group}.")):
+                files[key] = file
+    return files
+
+
 def list_user_keys(origins: Sequence[ValueOrigin]) -> set[str]:
     """List the keys and groups that the user has set, in an override or in a file, even to their default values."""
     by_user = SetBy.OVERRIDE, SetBy.SKIPPED_OVERRIDE, SetBy.DIFFERENCE, SetBy.DEFAULTS_LIST, SetBy.USER_FILE

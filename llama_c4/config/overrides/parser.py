@@ -267,7 +267,7 @@ def _normalize(text: str, folders: Sequence[Path]) -> Override:
             prefix = prefix[:1]  # Hydra rejects ++ for a group
         return Override(text, key, value.removesuffix(".yaml"), prefix, is_group=True)
 
-    if prefix == "~" and is_schema_key:  # schema keys cannot be deleted, so set it to null
+    if prefix == "~" and is_schema_key:  # validation removes a null key that the selected variant lacks
         return Override(text, key, "null")
     if key.startswith(f"{SWEEP_PARAMS}.") and value[:1] not in "'\"":
         value = to_hydra_value(value)
