@@ -241,3 +241,34 @@ class AdaptsLr(Base):
 class IgnoresLr(Base):
     def step(self, closure: None = None) -> None:  # type: ignore[override]
         pass
+
+
+class LoadsInSetstate(Base):
+    """Computes with references to its float64 state, so `__setstate__` copies the saved state into those tensors."""
+
+    def __init__(self, params: Any, lr: float) -> None:
+        super().__init__(params, lr)
+        self.momenta = {}
+        for group in self.param_groups:
+            for p in group["params"]:
+                self.momenta[p] = torch.zeros_like(p, dtype=torch.float64)
+                self.state[p]["momentum"] = self.momenta[p]
+
+    def __setstate__(self, saved: dict[str, Any]) -> None:
+        for p, entry in saved.pop("state").items():
+            self.momenta[p].copy_(entry["momentum"])
+        super().__setstate__(saved)
+
+    def direction(self, p: torch.Tensor, group: dict[str, Any]) -> Any:
+        return self.momenta[p].lerp_(p.grad.double(), 0.1).to(p.dtype)
+
+
+class ReplacesAdamState(torch.optim.AdamW):
+    """Keeps state without the `step` that the inherited `__setstate__` expects."""
+
+    @torch.no_grad()
+    def step(self, closure: None = None) -> None:  # type: ignore[override]
+        for group in self.param_groups:
+            for p in group["params"]:
+                momentum = self.state[p].setdefault("momentum", torch.zeros_like(p))
+                p.sub_(momentum.lerp_(p.grad, 0.1), alpha=group["lr"])

@@ -108,7 +108,8 @@ def _keep_state_types(optimizer: torch.optim.Optimizer) -> Iterator[None]:
 
     It casts every tensor to the parameter's dtype, and rebuilds every iterable from its items, which corrupts strings
     and drops the length limit of a deque. The hooks pass the state around that step, after the class's own preparation
-    and before its own corrections.
+    and before its own corrections. A custom `__setstate__` receives the state, because it may load it. Those of torch
+    do not: they only migrate old checkpoints, and would reject or convert the state of a subclass.
     """
     if not hasattr(optimizer, "_optimizer_load_state_dict_pre_hooks"):  # a wrapper that skips the base constructor
         yield
@@ -119,9 +120,11 @@ def _keep_state_types(optimizer: torch.optim.Optimizer) -> Iterator[None]:
         indices = [index for group in state_dict["param_groups"] for index in group["params"]]
         parameters = [p for group in optimizer.param_groups for p in group["params"]]
         state = dict(state_dict["state"])
+        setstate_owner = next(base for base in type(optimizer).__mro__ if "__setstate__" in vars(base))
+        destination = withheld if _is_standard(setstate_owner) else state
         for index, p in zip(indices, parameters, strict=False):
             if index in state:
-                withheld[p] = state.pop(index)
+                destination[p] = state.pop(index)  # torch converts only the entries whose key is an index
         return state_dict | {"state": state}
 
     with (

@@ -134,6 +134,20 @@ def test_resumes_exactly_from_checkpoint_files(name: str) -> None:
     assert classify(f"{CLASSES}.{name}", num_updates=6, resume_after=(3, 8)).startswith("exact")
 
 
+@pytest.mark.parametrize("name", ["LoadsInSetstate", "ReplacesAdamState"])
+def test_only_a_custom_setstate_receives_the_saved_state_and_it_is_not_cast(name: str) -> None:
+    optim = custom(f"{CLASSES}.{name}")
+    expected, model = (tiny_llama(dtype=torch.float32) for _ in range(2))
+    first, second = (build_optimizer(optim, m, kernel="auto") for m in (expected, model))
+    step(first, expected, 0)
+    model.load_state_dict(expected.state_dict())
+    load_optimizer_state(second, model, build_named_optimizer_state(first, expected))
+    step(first, expected, 1)
+    step(second, model, 1)
+    assert bitwise_equal(weights(model), weights(expected))
+    assert_same(second.state_dict()["state"], first.state_dict()["state"])
+
+
 @pytest.mark.slow
 def test_suggested_overrides_for_a_matrix_optimizer_work() -> None:
     with pytest.raises(ConfigError) as caught:
