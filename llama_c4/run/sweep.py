@@ -169,7 +169,8 @@ def plan_jobs(
             check(config)
             jobs.append(Job(number, tuple(overrides), label, config, job_nums[number]))
         except ConfigError as error:
-            errors += [(f"job {number} ({label})", message) for message in error.messages]
+            job_name = f"job {number} ({_show_interpolations(label)})"
+            errors += [(job_name, _show_interpolations(message)) for message in error.messages]
     if errors and not labels_errors:
         raise ConfigError(*dict.fromkeys(message for _, message in errors))
     if errors:
@@ -179,6 +180,11 @@ def plan_jobs(
     if old_defaults:
         jobs = [_apply_old_defaults(job, old_defaults) for job in jobs]
     return _assign_unique_folders(jobs)
+
+
+def _show_interpolations(text: str) -> str:
+    r"""Show interpolations as they were typed. Hydra escapes them in a job's overrides: `$\{oc.env\:NAME\}`."""
+    return re.sub(r"\$\\\{(?:\\.|\S)*", lambda match: match[0].replace("\\", ""), text)
 
 
 def _apply_old_defaults(job: Job, old_defaults: set[str]) -> Job:

@@ -129,6 +129,13 @@ def test_invalid_job_rejects_the_sweep_before_any_job_runs() -> None:
     assert text.count("runtime.treads=2") == 1 and "every job: runtime.treads=2" in text
 
 
+def test_error_shows_an_interpolation_as_it_was_typed() -> None:
+    override = "data.cache_dir=${oc.env:LLAMA_C4_UNSET}/cache"
+    with pytest.raises(ConfigError) as caught:
+        run_sweep(["optim.lr=1,2", override], train=Recorder())
+    assert f"every job: {override} has no value" in str(caught.value)
+
+
 @pytest.mark.slow
 def test_an_error_of_many_jobs_starts_with_its_reason() -> None:
     with pytest.raises(ConfigError) as caught:

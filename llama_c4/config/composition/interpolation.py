@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+import omegaconf
 from omegaconf import MISSING, DictConfig, ListConfig, OmegaConf
 from omegaconf.errors import InterpolationToMissingValueError, MissingMandatoryValue, OmegaConfBaseException
 
@@ -30,8 +31,12 @@ _MAX_EXPONENT = 100
 
 def register_resolver() -> None:
     """Make `${calc:EXPRESSION}` available, unless the application has its own resolver of that name."""
-    if not OmegaConf.has_resolver("calc"):
-        OmegaConf.register_new_resolver("calc", lambda expression: calculate(str(expression)))
+    if OmegaConf.has_resolver("calc"):
+        return
+    # OmegaConf 2.4 deprecates `register_new_resolver`, but in 2.3 `register_resolver` is an older, deprecated API.
+    is_old = omegaconf.__version__.startswith("2.3.")
+    register = OmegaConf.register_new_resolver if is_old else OmegaConf.register_resolver
+    register("calc", lambda expression: calculate(str(expression)))
 
 
 def calculate(expression: str) -> float:
@@ -155,6 +160,11 @@ def explain_unresolved(key: str, error: OmegaConfBaseException) -> str:
         return f"{reason}. Write ${{oc.env:NAME}} instead of ${{env:NAME}}."
     if reason.endswith("interpolation type eval"):
         return f"{reason}. For arithmetic, write ${{calc:EXPRESSION}}."
+    if variable := re.search(r"Environment variable '(.*)' not found", reason):
+        return (
+            f"the environment variable {variable[1]} is not set. Variables are read when you run or submit the "
+            f"command, not in its jobs. Export {variable[1]} first, or set {key}=VALUE."
+        )
     if "preset.model." in reason:
         return f"{reason}. A custom model can read the settings of the selected size, such as preset.model.hidden_size."
     if "preset." in reason:

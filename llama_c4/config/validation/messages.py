@@ -84,6 +84,8 @@ def _suggest_fix(leaf: Leaf, value: Any, raw: str | None) -> str:
             return f"Write it in digits: {leaf.key}={int(value)}"
     if isinstance(value, str) and (hint := did_you_mean(value, leaf.choices, prefix=f"{leaf.key}=", capital=True)):
         return hint
+    if value == "" and not leaf.is_list:
+        return f"The value is empty, as from an unset shell variable. Set {leaf.key}=VALUE."
     if is_quoted(value) and not leaf.is_text:
         return QUOTES_HINT
     if leaf.is_list and isinstance(value, (str, int)) and not isinstance(value, bool):

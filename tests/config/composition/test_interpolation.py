@@ -1,8 +1,9 @@
 """The resolver `${calc:…}` evaluates arithmetic and nothing else."""
 
 import pytest
+from omegaconf import OmegaConf
 
-from llama_c4.config.composition.interpolation import calculate
+from llama_c4.config.composition.interpolation import calculate, register_resolver
 from llama_c4.config.errors import ConfigError
 from llama_c4.run.compose import compose_config
 
@@ -41,3 +42,15 @@ def test_setting_is_calculated_from_other_settings():
     assert compose_config(["optim.lr='${calc:0.32 / ${model.hidden_size}}'"]).optim.lr == 0.32 / 320
     with pytest.raises(ConfigError, match=r"optim\.lr.*cannot calculate"):
         compose_config(["optim.lr=${calc:1/0}"])
+
+
+@pytest.mark.filterwarnings("error")
+def test_resolver_is_registered_without_a_deprecation_warning():
+    OmegaConf.clear_resolver("calc")
+    register_resolver()
+    assert OmegaConf.create({"a": "${calc:2 * 3}"}).a == 6
+
+
+def test_unset_variable_error_explains_when_variables_are_read():
+    with pytest.raises(ConfigError, match=r"LLAMA_C4_UNSET is not set.*submit.*Export LLAMA_C4_UNSET"):
+        compose_config(["data.cache_dir=${oc.env:LLAMA_C4_UNSET}/cache"])
