@@ -16,6 +16,7 @@ import itertools
 import json
 import lzma
 import re
+import shlex
 import zlib
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
@@ -25,6 +26,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, cast
 
 from llama_c4.config.errors import DataError, raise_if_disk_failure
+from llama_c4.config.formatting import to_hydra_value
 from llama_c4.data.sources import utf8
 from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile
 from llama_c4.data.sources.json_rows import SkippedRow, extract_value_text, parse_line
@@ -141,7 +143,12 @@ def check_file(path: Path, text_format: TextFormat) -> None:
     with translate_read_errors(path), path.open("rb") as file:
         head = file.read(_HEAD_BYTES)
     if text_format.plain and strip_compression_suffix(path.name).endswith((".csv", ".tsv")):
-        raise DataError(f"{path} is a CSV or TSV table. Save it as parquet or JSON Lines, or use data=hub{_GLOB_HINT}")
+        folder = shlex.quote(f"data.dataset={to_hydra_value(str(path.absolute().parent))}")
+        file_name = shlex.quote(f"data.dataset_files={to_hydra_value(path.name)}")
+        raise DataError(
+            f"{path} is a CSV or TSV table. Save it as parquet or JSON Lines, or pass its folder in place of "
+            f"data.files: `data=hub {folder} {file_name} data.holdout_every=100`{_GLOB_HINT}"
+        )
     if path.suffix == ".bin" and b"\0" in head and not _detect_container(head):
         raise DataError(f"{path} is neither text nor a known archive. For token files, use data=tokens{_GLOB_HINT}")
     if not _detect_container(head):

@@ -147,7 +147,7 @@ def test_separator_line_splits_plain_text(tmp_path: Path) -> None:
         ("a.docx", b"PK\x03\x04\x14\x00", "a zip archive or an office document"),
         ("a.bin", b"\x7fELF\x02\x01\x01\x00\x00", "neither text nor a known archive"),
         ("a.txt", gzip.compress(b"\x7fELF\x02\x01\x01\x00\x00", mtime=0), "binary data"),
-        ("a.csv", b"id,text\n", "table.*parquet"),
+        ("a.csv", b"id,text\n", r"table.*data=hub data.dataset=\S+ data.dataset_files=a.csv data.holdout_every"),
         ("a.csv.gz", gzip.compress(b"id,text\n", mtime=0), "table.*parquet"),
         ("a.jsonl.xz", lzma.compress(b""), "archive of an empty file"),
     ],
