@@ -6,21 +6,25 @@ imported only for a custom model that a version before 0.10 trained.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
 from llama_c4.config.composition.cache_defaults import MANIFEST_FILE
+from llama_c4.config.formatting import quote_path
 from llama_c4.config.pretrained.causal_lm import get_causal_lm_fields
-from llama_c4.config.schema import CustomModelConfig, RunConfig
+from llama_c4.config.schema import CustomModelConfig, RunConfig, WandbConfig
 from llama_c4.log import get_logger
 from llama_c4.run.code_changes import take_run_snapshots
 from llama_c4.runtime.code_version import predates_shortcut_checks, warn_about_stale_modules
+from llama_c4.runtime.file_lookup import exists
 from llama_c4.runtime.legacy_runs import list_legacy_doubts
 from llama_c4.runtime.process_state import undo_after_call
 from llama_c4.runtime.user_code.main_module import MAIN
 from llama_c4.runtime.user_code.snapshot import LLAMA_KEY, list_targets
 from llama_c4.storage.checkpoint.paths import CONFIG_FILE, LINEAGE_FILE, RESULT_FILE, find_run_folder
 from llama_c4.storage.metrics.records import read_json, read_lines, read_settings
+from llama_c4.storage.metrics.wandb.run_identity import REBUILT_FILE, WANDB_FILE, read_variable, resolve_mode
 from llama_c4.storage.package_edits import has_other_package, list_package_edits, read_run_versions
 
 logger = get_logger(__name__)
@@ -59,6 +63,23 @@ def warn_about_reuse(config: RunConfig, folder: Path, *, has_ended: bool) -> Non
     for problem in (_describe_legacy_training(config, folder), *_read_legacy_doubts(folder)):
         if problem:
             _warn_once(f"{action}, but {problem}. To train again, {fix}.", example=folder)
+    if has_ended:
+        _warn_if_not_in_wandb(config.logging.wandb, folder)
+
+
+def _warn_if_not_in_wandb(settings: WandbConfig, folder: Path) -> None:
+    """Name the command that uploads a skipped run, if W&B is on now but has never received that run."""
+    if exists(folder / WANDB_FILE) or exists(folder / REBUILT_FILE.parent):
+        return
+    if resolve_mode(settings) == "off" or read_variable("sweep_id"):  # a sweep agent's trial uploads the run itself
+        return
+    # The upload reads the run's saved config, which lacks the settings of this command.
+    variables = {"WANDB_ENTITY": settings.entity, "WANDB_PROJECT": settings.project, "WANDB_RUN_GROUP": settings.group}
+    prefix = "".join(f"{name}={shlex.quote(value)} " for name, value in variables.items() if value)
+    _warn_once(
+        "reusing a stored result, which is not logged to W&B. To upload all runs in its folder, run "
+        f"`{prefix}llama-c4 wandb sync {quote_path(folder.parent)}`."
+    )
 
 
 def warn_about_legacy_weights(config: RunConfig, path: Path) -> None:

@@ -235,3 +235,26 @@ def test_ended_run_reports_its_outcome(folder, capsys):
     with pytest.raises(DivergedError, match=r"run\.on_finished=restart"):
         skip_run(inspect_run(configure(), in_sweep=True))
     assert read_loss(folder) == math.inf
+
+
+@pytest.mark.parametrize(
+    ("overrides", "marker", "command"),
+    [
+        (("logger=wandb",), None, "`llama-c4 wandb sync outputs`"),
+        (("logger=wandb", "logging.wandb.project=demo"), None, "`WANDB_PROJECT=demo llama-c4 wandb sync outputs`"),
+        (("logger=wandb",), "wandb.json", None),
+        (("logger=wandb",), "wandb/rebuilt.json", None),
+        ((), None, None),
+    ],
+)
+def test_skipped_run_that_wandb_lacks_names_the_upload_command(overrides, marker, command, folder, caplog, monkeypatch):
+    monkeypatch.delenv("WANDB_MODE", raising=False)
+    monkeypatch.setattr("llama_c4.run.reuse_warnings._logged_warnings", set())
+    store(folder, "finished")
+    if marker:
+        (folder / marker).parent.mkdir(exist_ok=True)
+        (folder / marker).touch()
+    state = inspect_run(configure(*overrides, on_finished="skip"))
+    prepare_folder(state)
+    prepare_folder(state)
+    assert caplog.text.count(command or "wandb sync") == (1 if command else 0)
