@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import glob
 from collections import Counter
 from collections.abc import Hashable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
 from llama_c4.config.errors import CheckpointError
-from llama_c4.config.formatting import format_percent
+from llama_c4.config.formatting import format_count, format_percent
 from llama_c4.data.cache import TokenCache
-from llama_c4.storage.checkpoint.paths import is_archived_run, is_hydra_output
+from llama_c4.runtime.file_lookup import exists, list_folder
+from llama_c4.storage.checkpoint.paths import RESULT_FILE, find_tuning_folder, is_archived_run, is_hydra_output
+from llama_c4.storage.checkpoint.run_folder import OLD_LABEL
 from llama_c4.storage.checkpoint.validation_sums import read_validation_sums
 from llama_c4.studies.descriptions import format_list
 from llama_c4.studies.diagnostics import format_seed
@@ -87,6 +90,11 @@ def read_comparable_runs(
         single = replace(recipe_set.recipes[0], label=recipe_set.runs[0].name)
         recipe_set = replace(recipe_set, recipes=_split_by_folder(paths, groups, get_loss) or [single])
     notes = [*skipped, *recipe_set.notes, *_describe_repeated_seeds(recipe_set.recipes, get_loss)]
+    if len(recipe_set.recipes) == 1 and (replaced := _find_replaced_runs(runs)):
+        notes.append(
+            f"skipped {format_count(len(replaced), 'earlier run')} that a restart has renamed, such as {replaced[0]}; "
+            "to compare with such a run, pass its folder too"
+        )
     recipe_set = replace(recipe_set, notes=notes)
 
     # Only full-split losses without EMA get a sampling error, and only those on the runs' own cache borrow a variance.
@@ -101,6 +109,16 @@ def read_comparable_runs(
         return recipe_set
     borrowed_variance = _estimate_variance_from_siblings(paths, recipe_set)
     return replace(recipe_set, borrowed_variance=borrowed_variance, variance_source="the same folder")
+
+
+def _find_replaced_runs(runs: Sequence[RunSummary]) -> list[Path]:
+    """List the other folders (NAME.old-N) that hold a result from before a restart of these runs, except in a study."""
+    folders: list[Path] = []
+    for run in runs:
+        if not find_tuning_folder(run.path):
+            folders += list_folder(run.path.parent, f"{glob.escape(run.path.name)}.{OLD_LABEL}-*")
+    included = {run.path for run in runs}
+    return sorted(folder for folder in folders if folder not in included and exists(folder / RESULT_FILE))
 
 
 def _check_ema_losses(runs: Sequence[RunSummary], get_loss: GetLoss) -> None:

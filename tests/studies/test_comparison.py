@@ -140,6 +140,17 @@ def test_checkpoint_and_evaluation_settings_do_not_split_a_recipe(tmp_path, caps
 
 
 @pytest.mark.slow
+def test_single_recipe_names_the_run_that_a_restart_replaced(tmp_path, capsys):
+    write_recipe(tmp_path, lr=0.004, seeds=(1,))
+    (earlier,) = tmp_path.iterdir()
+    write_recipe(tmp_path, lr=0.002, seeds=(1,))
+    (current,) = set(tmp_path.iterdir()) - {earlier}
+    earlier = earlier.rename(f"{current}.old-1")
+    assert re.search(rf"(?s)only one recipe.*restart.*{re.escape(str(earlier))}", run_compare(capsys, tmp_path))
+    assert "restart has renamed" not in run_compare(capsys, tmp_path, earlier)
+
+
+@pytest.mark.slow
 def test_the_same_run_twice(tmp_path, capsys):
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2))
     assert re.search(r"difference.*exactly 0", run_compare(capsys, tmp_path, tmp_path))
