@@ -304,10 +304,16 @@ def _read_class_defaults(config: RunConfig) -> dict[str, Any]:
 
 
 def build_axes(run: CandidateRun, search: Search) -> list[Axis]:
-    """Build the axes of the searched settings that an arm has, which start from its values at the smallest size."""
-    starts = {key: value for key, value in run.get_settings(search.keys).items() if value is not None}
+    """Build the axes of the searched settings that an arm has, which start from its values at the smallest size.
+
+    A logarithmic search cannot start from 0, so an arm without a weight decay or momentum keeps that value.
+    """
+    starts = {key: value for key, value in run.get_settings(search.keys).items() if value not in (None, 0)}
     if not starts:
-        raise ConfigError(f"has no value for {', '.join(search.keys)}, so it cannot be tuned. Search {LR_KEY} too.")
+        raise ConfigError(
+            f"has no value other than 0 for {', '.join(search.keys)}, so it cannot be tuned. Give it a positive start, "
+            f"or search {LR_KEY} too."
+        )
     multiples = {BATCH_KEY: run.config.model.context_length * (num_workers(run.config.topology) or 1)}
     is_mup = getattr(run.config.model, "parametrization", "standard") != "standard"
     axes = []

@@ -288,7 +288,9 @@ def _check_keys_are_used(
     old_keys = stored.tuning.search.keys if stored else ()
     for key in definition.search.keys:
         if key not in used_keys and key not in old_keys:
-            raise ConfigError(f"{key}: no arm has this setting, or it is null. Give it a start, or do not search it.")
+            raise ConfigError(
+                f"{key}: no arm has this setting, or it is null or 0. Give it a positive start, or do not search it."
+            )
 
 
 def _compose_templates(

@@ -18,6 +18,7 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import parse_path, quote_path
 from llama_c4.config.overrides.aliases import resolve_alias
 from llama_c4.config.overrides.parser import Override, read_overrides, split_override
+from llama_c4.config.yaml_io import read_text
 from llama_c4.launch.campaign.definition import (
     find_and_load_definition,
     find_definition,
@@ -44,6 +45,7 @@ class StudyRequest:
         search: The entries of `Search` that were given.
         listed_keys: The settings and config groups whose lists gave the sizes and arms.
         file: The definition in a campaign file.
+        file_text: That file's text.
     """
 
     name: str
@@ -54,6 +56,7 @@ class StudyRequest:
     search: Mapping[str, Any] = field(default_factory=dict)
     listed_keys: Sequence[str] = ()
     file: CampaignDefinition | None = None
+    file_text: str = ""
 
 
 def read_file_request(file: Path, overrides: Sequence[str]) -> StudyRequest | None:
@@ -81,6 +84,7 @@ def read_file_request(file: Path, overrides: Sequence[str]) -> StudyRequest | No
         arms=tree["arms"],
         search={key: search[key] for key in given_keys},
         file=definition,
+        file_text=read_text(path),
     )
 
 

@@ -12,6 +12,7 @@ from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.yaml_io import read_text, write_tree
+from llama_c4.launch.campaign.candidates import get_settings
 from llama_c4.launch.campaign.definition import load_definition, parse_definition
 from llama_c4.launch.campaign.paths import DEFINITION_FILE
 from llama_c4.launch.campaign.schema import CampaignDefinition
@@ -19,6 +20,7 @@ from llama_c4.launch.tune.changes.file_edits import describe_edits, infer_edits,
 from llama_c4.launch.tune.legacy import convert_search, restore_bounds
 from llama_c4.launch.tune.planner import RunKey, Stage, Tuning
 from llama_c4.launch.tune.templates import (
+    DECAY_KEY,
     LONG_CHANGE,
     Change,
     Template,
@@ -139,11 +141,17 @@ class ComposedStudy:
         return self.templates[key.stage, key.arm].list_overrides(list_change_names(key))
 
     def list_notes(self, arm: str) -> list[str]:
-        """List the statements about the settings that the study has added to an arm."""
+        """List the statements about the settings that the study has added to an arm, or leaves untuned for it."""
         notes: list[str] = []
         for stage in self.tuning.list_stages(arm):
             notes += self.templates[stage, arm].notes
+        notes += [f"keeps {key}=0 untuned, because a search cannot start from 0" for key in self.list_zero_keys(arm)]
         return list(dict.fromkeys(notes))
+
+    def list_zero_keys(self, arm: str) -> list[str]:
+        """List the searched settings that an arm leaves untuned, because its value is 0."""
+        start = self.templates[self.tuning.ladder[0], arm].start
+        return [key for key, value in get_settings(start, self.tuning.search.keys).items() if value == 0]
 
     def list_differences(self, arm: str, reference: str | None = None, *, is_complete: bool = False) -> list[str]:
         """List an arm's differences from another, by default the baseline, as `key: reference's value → value`.
@@ -155,7 +163,7 @@ class ComposedStudy:
     def list_decay_differences(self, arm: str, reference: str | None = None) -> list[str]:
         """List the differences in an unsearched weight decay, which an optimizer's config file can bring unnoticed."""
         differences = self._diff_arms(arm, reference, is_complete=False)
-        return [line for key, line in differences if key == "optim.weight_decay"]
+        return [line for key, line in differences if key == DECAY_KEY and key not in self.tuning.search.keys]
 
     def _diff_arms(self, arm: str, reference: str | None, *, is_complete: bool) -> list[tuple[str, str]]:
         """List the distinct pairs of a key and its line, over all stages."""
@@ -165,10 +173,15 @@ class ComposedStudy:
             if arm not in stage.axes or reference not in stage.axes:
                 continue
             reference_keys = [axis.key for axis in stage.axes[reference]]
-            shared_keys = [axis.key for axis in stage.axes[arm] if axis.key in reference_keys]
+            own_keys = [axis.key for axis in stage.axes[arm]]
+            shared_keys = [key for key in own_keys if key in reference_keys]
             reference_start = self.templates[name, reference].start
             start = self.templates[name, arm].start
-            differences += diff_arms(reference_start, start, shared_keys, is_complete=is_complete).items()
+            lines = diff_arms(reference_start, start, shared_keys, is_complete=is_complete)
+            # The other arm's config has only the start of its search.
+            lines |= {key: f"{key}: tuned → 0" for key in self.list_zero_keys(arm) if key in reference_keys}
+            lines |= {key: f"{key}: 0 → tuned" for key in self.list_zero_keys(reference) if key in own_keys}
+            differences += lines.items()
         return list(dict.fromkeys(differences))
 
 

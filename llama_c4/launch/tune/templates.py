@@ -34,6 +34,7 @@ PLAN_KEYS = (*BUDGET_KEYS, *EPOCH_KEYS, BOUNDARY_KEY)
 DEFAULTED_KEYS = ("optim.lr", "optim.weight_decay", "optim.grad_clip")
 """The settings of a custom optimizer that have a default which its author did not choose."""
 BETAS_KEY = "optim.betas"
+DECAY_KEY = "optim.weight_decay"
 DECOUPLED_KEY = "optim.decoupled_weight_decay"
 INHERITED_KEYS = (*PLAN_KEYS, *DEFAULTED_KEYS, BETAS_KEY, DECOUPLED_KEY)
 """All settings that an arm may take from the baseline. Stored studies have them too, so none may be removed."""

@@ -111,7 +111,8 @@ def test_invalid_arguments_are_rejected(overrides, options, message):
         (["logging.log_every=1,2"], {}, "differ in nothing but searched settings"),
         (["model.hidden_size=32,16"], {}, "ascending order"),
         ([], {"search": [NARROW, "optim.momentum"]}, "optim.momentum: no arm has this setting"),
-        (["optim.weight_decay=0"], {"search": ["optim.weight_decay"]}, "needs a positive start"),
+        (["optim.weight_decay=0"], {"search": ["optim.weight_decay"]}, "no value other than 0"),
+        (["optim.weight_decay=0"], {"search": [NARROW, "optim.weight_decay"]}, "it is null or 0"),
         (["training.total_updates=9"], {"search": ["training.batch_tokens=64:128"]}, "cannot be searched.*token count"),
         (["logging.wandb.group='${optim.lr}-${runtime.seed}'"], {}, "depends on both optim.lr and runtime.seed"),
         (

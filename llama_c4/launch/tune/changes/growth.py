@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -17,6 +18,7 @@ from llama_c4.launch.campaign.definition import check_command_line, parse_defini
 from llama_c4.launch.campaign.paths import DEFINITION_FILE
 from llama_c4.launch.campaign.schema import CampaignDefinition, Search
 from llama_c4.launch.tune.arms import combine_overrides
+from llama_c4.launch.tune.deeper_study import is_edited, list_late_keys
 from llama_c4.launch.tune.request import (
     DEFAULT_ARM,
     SIZE_KEYS,
@@ -74,6 +76,8 @@ class Growth:
         if stored is not None:
             for name in stored.stages:
                 self._seeds[name] = {arm: list(seeds) for arm, seeds in stored.list_arms(name).items()}
+            if request.file is not None and not is_edited(request.file_text):
+                self._omit_late_keys(stored)
             self._merge_search()
             self._push_down_listed_keys()
 
@@ -99,6 +103,25 @@ class Growth:
         check_command_line(self.definition, run_overrides)
         has_other_searches = stored is not None and not _keeps_searches(stored, self.definition)
         self.may_change_searches = self.may_change_recipes or has_other_searches
+
+    def _omit_late_keys(self, stored: CampaignDefinition) -> None:
+        """Remove `list_late_keys` from the request of an unedited deeper.yaml. The stored arms keep their values."""
+        request = self._request
+        starts = {arm: _parse(overrides) for arm, overrides in request.arms.items()}
+        late_keys = list_late_keys(request.search["keys"], starts, stored)
+        if not late_keys:
+            return
+        arms = dict(request.arms)
+        for arm in arms.keys() & stored.arms.keys():
+            others = [text for text in arms[arm] if parse_key(text) not in late_keys]
+            kept = [text for text in (*stored.overrides, *stored.arms[arm]) if parse_key(text) in late_keys]
+            arms[arm] = replace_overrides(others, kept)
+        keys = [key for key in request.search["keys"] if key not in late_keys]
+        self._request = replace(request, arms=arms, search={**request.search, "keys": keys})
+        self.notes.append(
+            f"keeps {', '.join(late_keys)} untuned, as when it started. To search more, use a new --folder, or "
+            f"give this study's --folder with --search {','.join(late_keys)} instead of the file, which supersedes runs"
+        )
 
     def _merge_search(self) -> None:
         """Add the requested seeds, keys and bounds, and replace the other options. A file replaces keys and bounds."""
@@ -194,7 +217,8 @@ class Growth:
     def _split_off_starts(self, overrides: Sequence[str]) -> tuple[list[str], list[str]]:
         """Split an arm's overrides into its starts, including the rates of groups that follow one, and the others."""
         keys = [parse_key(text) for text in overrides]
-        start_keys = set(keys) & set(self._tree["search"]["keys"])
+        zero_keys = {key for key, value in _parse(overrides).items() if value == 0}  # these are not searched
+        start_keys = (set(keys) - zero_keys) & set(self._tree["search"]["keys"])
         if LR_KEY in start_keys:
             start_keys.update(filter(is_group_rate, keys))
         starts = [text for text in overrides if parse_key(text) in start_keys]

@@ -6,6 +6,7 @@ import os
 import shlex
 from collections.abc import Collection, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from itertools import count
 from pathlib import Path
 from statistics import fmean
@@ -27,6 +28,7 @@ from llama_c4.launch.tune.deeper_study import (
     format_deeper_study,
     is_edited,
     list_hydra_overrides,
+    list_late_keys,
     list_missing_arms,
     locate_deeper_study,
     plan_deeper_study,
@@ -99,12 +101,17 @@ def _offer_deeper_study(results: TuningResults, deeper: DeeperStudy, *, hides_fo
     if missing_arms == []:  # the file would undo any corrections of the deeper study
         return Advice("Show or continue the deeper study:", f"llama-c4 tune --folder {quote_path(folder)}")
 
+    if missing_arms is not None:
+        started = load_definition(folder / DEFINITION_FILE)
+        late_keys = list_late_keys(deeper.keys, deeper.settings, started)
+        deeper = replace(deeper, keys=[key for key in deeper.keys if key not in late_keys])
     tuning = sketch_tuning(study.tuning, deeper)
     remaining = list_remaining(tuning, plan_study(tuning, {}))
     if missing_arms is None:
         cost = _describe_cost(results, tuning, remaining)
-        return Advice(f"Tune them in a deeper study {_describe_scope(results, deeper)} ({cost}):", command)
-    further_seeds = _list_further_seeds(tuning, load_definition(folder / DEFINITION_FILE))
+        pronoun = "it" if len(deeper.new_keys) == 1 else "them"
+        return Advice(f"Tune {pronoun} in a deeper study {_describe_scope(results, deeper)} ({cost}):", command)
+    further_seeds = _list_further_seeds(tuning, started)
     remaining = [work for work in remaining if work.arm in missing_arms]
     cost = _describe_cost(results, tuning, [*remaining, *further_seeds])
     text = f"Add {join_words(missing_arms)} to the deeper study ({cost})"
@@ -201,6 +208,8 @@ def _list_untuned(results: TuningResults, deeper: DeeperStudy, names: Names) -> 
             untuned.append(f"{key} (arms differ in nothing else)")
 
     for arm, settings in deeper.settings.items():
+        zero_keys = [key for key in deeper.keys if settings.get(key) == 0]
+        untuned += [f"{names[arm]}'s {key} (a search cannot start from 0)" for key in zero_keys]
         untuned += _list_untuned_parts(names[arm], settings, deeper.keys)
         if results.study.templates[deeper.stage, arm].start.optim.custom_class is not None:
             untuned.append(_describe_other_arguments(names[arm], settings))

@@ -270,3 +270,10 @@ def test_decentralized_arm_takes_the_baselines_tokens_in_whole_sequences_per_wor
     lab.grow("topology=sync,packed4_awc")
     packed = [config.training for config in lab.trained if config.topology.name != "sync"]
     assert {(training.total_tokens, training.epoch_tokens) for training in packed} == {(4096, 1408)}
+
+
+def test_zero_of_a_searched_setting_is_part_of_an_arms_recipe(lab):
+    arms = ["--arm=muon=optim=muon", "--arm=zero=optim.weight_decay=0"]
+    assert lab.start(*arms, "--search=optim.weight_decay=0.05:0.2", "--no-speedup") == 0
+    assert {config.optim.weight_decay for config in lab.grow("--arm=adamw=")} == {0.05, 0.1, 0.2}
+    assert [row["arm"] for row in read_rows()] == ["muon", "zero", "adamw"]

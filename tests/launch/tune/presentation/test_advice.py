@@ -10,6 +10,8 @@ import pytest
 
 from llama_c4.commands.main import main
 from llama_c4.config.identity import recipe_identity
+from llama_c4.launch.campaign.definition import load_definition
+from llama_c4.launch.tune.deeper_study import plan_deeper_study
 from llama_c4.launch.tune.presentation.tables import list_caveats, name_arms
 from llama_c4.launch.tune.results import collect_results
 from llama_c4.launch.tune.storage import read_study
@@ -117,6 +119,81 @@ def test_deeper_study_without_the_rule_keeps_its_runs_and_grows_at_the_offered_c
     assert "search.interactions: false → true" in capsys.readouterr().err
 
 
+def test_arm_without_a_decay_keeps_it_and_is_named_while_the_others_tune_theirs(lab, capsys):
+    lab.best_decay = 0.2
+    assert lab.start("optim=adamw,sgd", "--no-speedup") == 0
+    offer, (command,) = report(capsys)
+    assert "leaves untuned: batch size; warm-up; sgd's optim.weight_decay (a search cannot start from 0)" in offer
+    assert main(command) == 0
+    output = capsys.readouterr().out
+    assert read_cost(output) == read_cost(offer.partition("Tune them")[2])
+    assert "keeps optim.weight_decay=0 untuned" in output
+    assert [row["settings"].get("optim.weight_decay") for row in read_rows("study-deeper")] == [0.2, None]
+    assert {config.optim.weight_decay for config in lab.trained if config.optim.name == "sgd"} == {0}
+
+    outputs = [output]
+    for option in ("--format=markdown", "--format=latex", "--arms=sgd,adamw", "--json"):
+        assert main(["report", "study-deeper", option]) == 0
+        outputs.append(capsys.readouterr().out)
+    for output in outputs:
+        assert "The weight decay of sgd is untuned: it stays 0" in " ".join(output.split())
+        assert "also differs" not in output
+    study = read_study(Path("study-deeper"))
+    assert "optim.weight_decay: tuned → 0" in study.list_differences("sgd")
+    assert "optim.weight_decay: 0 → tuned" in study.list_differences("adamw", "sgd")
+
+
+@pytest.mark.parametrize(
+    ("arms", "new_keys"),
+    [
+        (["", "optim.weight_decay=0", "optim=muon"], ["beta1", "beta2", "momentum"]),
+        (["", "optim.weight_decay=0.2", "optim=sgd"], ["beta1", "beta2"]),
+        (["", "optim.weight_decay=0 optim.beta2=0.999"], ["beta1", "beta2"]),
+        (["", "optim.weight_decay=0 optim.eps=1e-6"], ["beta1", "beta2", "weight_decay"]),
+        (["optim=muon", "optim=sign optim.momentum=0"], ["momentum", "weight_decay"]),
+        (["optim=sign", "optim=sign optim.momentum=0"], []),
+    ],
+)
+def test_deeper_study_searches_next_to_a_zero_unless_only_that_setting_distinguishes_two_arms(lab, arms, new_keys):
+    lab.best_rates = dict.fromkeys([*lab.best_rates, "sign"], 0.01)
+    assert lab.start(*(f"--arm=arm{index}={arm}" for index, arm in enumerate(arms)), "--no-speedup") == 0
+    deeper = plan_deeper_study(collect_results(read_study(Path("study"))))
+    assert deeper.new_keys == [f"optim.{name}" for name in new_keys]
+
+
+def test_rewritten_file_adds_no_search_to_started_arms_unless_it_is_edited(lab, capsys, monkeypatch):
+    def reject_decay(settings, key):
+        return ("sgd", "0") if key == "optim.weight_decay" else None
+
+    lab.best_decay = lab.best_rates["muon"]
+    arms = ["--arm=muon=optim=muon optim.weight_decay=${optim.lr}", "--arm=sgd=optim=sgd"]
+    command = ["tune", "study/deeper.yaml", "--folder", "study-deeper"]
+    with monkeypatch.context() as version_0_14:
+        version_0_14.setattr("llama_c4.launch.tune.deeper_study.explain_unsearchable", reject_decay)
+        assert lab.start(*arms, "--no-speedup") == 0
+        lab.fails = lambda config: config.runtime.seed == 2
+        assert main(command) == 1
+    lab.fails = lambda config: False
+    report(capsys)
+    file = Path("study/deeper.yaml")
+    assert "optim.weight_decay" in load_definition(file).search.keys
+    assert [config.runtime.seed for config in lab.grow(str(file), folder="study-deeper")] == [2, 2]
+    assert "keeps optim.weight_decay untuned, as when it started" in capsys.readouterr().out
+
+    lab.grow("--arm=other=optim=muon optim.grad_clip=2")
+    offer, commands = report(capsys)
+    assert commands == [command]
+    assert main(command) == 0
+    assert read_cost(capsys.readouterr().out) == read_cost(offer.partition("Add other")[2])
+    assert not read_study(Path("study-deeper")).corrections
+    assert not list(Path("study-deeper").glob("*/*/*.superseded"))
+
+    file.write_text(f"{file.read_text()}# edited\n")
+    for argument in (str(file), "--search=optim.weight_decay"):
+        assert lab.tune(argument, "run.code_change=restart", "--dry-run", folder="study-deeper") == 0
+        assert "optim.momentum → optim.lr, optim.momentum, optim.weight_decay" in capsys.readouterr().out
+
+
 def test_file_rejects_lists_and_takes_a_false_rule(lab, capsys):
     assert lab.start("optim=sgd,muon", "--no-speedup") == 0
     for argument, fix in [("optim=adamw,soap", "token budgets"), ("runtime.seed=1,2", "search.seeds")]:
@@ -161,13 +238,13 @@ def test_deeper_study_searches_default_betas_and_omits_what_it_cannot_search(lab
     arms = ["base=", "slow=optim.beta2=0.999", "sign=optim._target_=sign_class.Sign optim.weight_decay=0"]
     assert lab.start(*(f"--arm={arm}" for arm in arms)) == 0
     output, (command,) = report(capsys)
-    assert "optim.weight_decay (a search cannot start from 0, as in sign)" in output
+    assert "sign's optim.weight_decay (a search cannot start from 0)" in output
     assert "optim.beta2 (arms differ in nothing else)" in output
     assert "any other settings of sign's class" in output
     assert main(command) == 0
 
     deeper = read_study(Path("study-deeper"))
-    assert list_keys(deeper, "slow") == ["optim.lr", "optim.beta1"]
+    assert list_keys(deeper, "slow") == ["optim.lr", "optim.beta1", "optim.weight_decay"]
     assert list_keys(deeper, "sign") == ["optim.lr", "optim.betas.0", "optim.betas.1"]
     assert list(deeper.templates["size-1", "sign"].start.optim.init_args["betas"]) == [0.9, 0.99]
     assert not Path("study-deeper/deeper.yaml").exists()
