@@ -3,6 +3,7 @@
 import json
 import re
 import shlex
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from llama_c4.config.identity import run_folder
 from llama_c4.launch.debug import DebugCluster
 from llama_c4.run import reuse_warnings
+from llama_c4.runtime.user_code.snapshot import LLAMA_KEY, ORIGINAL_LLAMA
 from llama_c4.storage import package_edits
 from tests.launch.tune.study_folder import read_rows
 from tests.package_state import format_diff, set_package
@@ -76,6 +78,21 @@ def test_another_commit_restarts_nothing_and_gives_one_warning(study, monkeypatc
     assert study.grow("optim=adamw,sgd", RESTART) == []
     (warning,) = capsys.readouterr().err.splitlines()
     assert "llama_c4 itself" in warning
+
+
+@pytest.mark.parametrize("edited", ["package", "model"])
+def test_edited_clone_is_not_offered_the_baseline_of_the_original(study, monkeypatch, capsys, edited):
+    def is_offered():
+        assert study.start("optim=adamw,muon", "--dry-run", folder="new") == 0
+        return "study has already tuned this baseline" in capsys.readouterr().err
+
+    assert is_offered()
+    if edited == "package":
+        set_package(monkeypatch, "edited", format_diff("edit"))
+    else:
+        llama = replace(ORIGINAL_LLAMA, files={"llama_c4/model/llama.py": "edited"})
+        monkeypatch.setattr("llama_c4.run.code_changes.take_run_snapshots", lambda config: {LLAMA_KEY: llama})
+    assert not is_offered()
 
 
 def test_restart_is_rejected_while_jobs_are_active(study, monkeypatch, capsys):
