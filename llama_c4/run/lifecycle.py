@@ -19,7 +19,6 @@ from llama_c4.data.cache import hash_training_prefix
 from llama_c4.data.loading.loader import SequenceStream
 from llama_c4.dynamics.recording.recorder import DynamicsRecorder
 from llama_c4.model.accounting import num_parameters
-from llama_c4.model.family import get_family
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.run.checkpointing import (
     LoaderState,
@@ -29,7 +28,8 @@ from llama_c4.run.checkpointing import (
 )
 from llama_c4.run.checks.data import RunInputs
 from llama_c4.run.checks.disk_space import keeps_tokenizer
-from llama_c4.run.checks.flops import get_flops_per_token
+from llama_c4.run.checks.edited_llama import get_parameter_counts
+from llama_c4.run.checks.flops import can_change_flops, get_flops_per_token
 from llama_c4.run.checks.optimizer import describe_optimizer
 from llama_c4.run.extensions import CALLBACKS_COMPONENT
 from llama_c4.run.hydra.job import find_active_job
@@ -114,6 +114,7 @@ class Run(Replica):
         self._is_finished = False
         self._start = start
         self._initial_sequences = 0
+        self._run_fields: dict[str, Any] = {}  # what environment.json has besides `environment`
         if start is not None:
             write_origin(folder.path, start.source.origin)
             if start.conventions is not None:
@@ -255,7 +256,7 @@ class Run(Replica):
         trainer = self.config.trainer
         assert trainer.is_full_batch
         max_rechecked = trainer.rechecked_micro_batches
-        if self.callbacks is not None and self.callbacks.may_change_batches:
+        if self.callbacks is not None and self.callbacks.batch_callbacks:
             max_rechecked = 0  # calling the callbacks again would change their state
             if self.progress.sequences:
                 self.logger.message("the recorded losses are not recomputed, because a callback may change the batches")
@@ -303,7 +304,8 @@ class Run(Replica):
 
         splits = self.cache.manifest["splits"]
         partial_splits = {name: split["tokens"] for name, split in splits.items() if not split["complete"]}
-        run_fields = {
+        parameters, non_embedding_parameters = get_parameter_counts(self.config.model, self.runtime)
+        self._run_fields = {
             "run_id": self.folder.run_id,
             "recipe_identity": self._header.recipe_identity,
             "cache_identity": self.cache.identity,
@@ -311,13 +313,17 @@ class Run(Replica):
             "training_prefix": hash_training_prefix(self.cache),
             "validation_identity": identify_validation(self.cache),
             "tokenizer": describe_tokenizer(self.cache),
-            "parameters": num_parameters(self.config.model),
-            "non_embedding_parameters": get_family(self.config.model).num_non_embedding_parameters,
+            "parameters": parameters,
+            "non_embedding_parameters": non_embedding_parameters,
             "flops_per_token": get_flops_per_token(self.config, self.runtime),
-            "has_exact_flops": self.runtime.flops_caveat is None,
+            "has_exact_flops": not can_change_flops(self.config),  # until `_record_final_flops`
             "is_causal": self.runtime.is_causal,
         }
-        self.folder.write_environment(self.environment | run_fields)
+        if self.runtime.counted_parameters is not None:
+            self._run_fields["planned_parameters"] = num_parameters(self.config.model)
+        if self.callbacks is not None and self.callbacks.batch_callbacks:
+            self._run_fields["batch_callbacks"] = self.callbacks.batch_callbacks
+        self.folder.write_environment(self.environment | self._run_fields)
         record_package_diff(self.folder.path)
 
         summary = describe_run(self.config, self.shared, self.folder.path)
@@ -347,6 +353,18 @@ class Run(Replica):
         self.store.finish()
         with self.ranks.rank_zero_work():
             self._write_samples()  # last, so that a kill during sampling does not lose the evaluation
+
+    def _record_final_flops(self, final_flops: int | None, caveat: str | None) -> None:
+        """Add the results of `recount_flops` to environment.json. Until then, the FLOPs count as an estimate."""
+        is_exact = caveat is None and self.runtime.flops_caveat is None
+        final_fields = {"final_flops_per_token": final_flops, "has_exact_flops": is_exact}
+        try:
+            self.folder.write_environment(self.environment | self._run_fields | final_fields)
+        except TrainingError as error:  # the run already has its result
+            caveat = f"the count of the trained model was not saved ({error})"
+        if caveat not in (None, self.runtime.flops_caveat):
+            flops = get_flops_per_token(self.config, self.runtime)
+            self.logger.message(f"{flops:,} FLOPs per token are an estimate: {caveat}")
 
     def _sync_records(self) -> None:
         """Sync the records before the run is marked as ended, because no later attempt would restore them."""
@@ -461,7 +479,7 @@ class Run(Replica):
             "best": None if self.logger.best is None else to_strict(self.logger.best),
             "recipe_identity": self._header.recipe_identity,
             "cache_identity": self.cache.identity,
-            "num_parameters": num_parameters(self.config.model),
+            "num_parameters": self._run_fields["parameters"],
             "run": self.folder.path.name,
             "run_id": self.folder.run_id,
         }

@@ -20,6 +20,7 @@ from llama_c4.data.loading.loader import SequenceStream
 from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.run.build import count_micro_step_sequences
 from llama_c4.run.checkpointing import describe_final_validation
+from llama_c4.run.checks.flops import can_change_flops, recount_flops
 from llama_c4.run.extensions import build_callback_runner
 from llama_c4.run.probes import SharedContext, build_evaluation_probes, select_validated_models
 from llama_c4.run.trunk_rules import describe_trunk
@@ -207,6 +208,9 @@ class Replica:
         except Stopped:
             return self.handle_stop()
         self._write_result(record, batch_loss_sums)
+        if can_change_flops(self.config) and not self.config.run.debug:
+            final_flops, caveat = recount_flops(self.config, self.runtime, self.engine, self.callbacks)
+            self._record_final_flops(final_flops, caveat)
         return 0
 
     def _run_final_validation(self) -> tuple[dict[str, Any], np.ndarray | None]:
@@ -244,6 +248,7 @@ class Replica:
     def _load_checkpoint(self) -> None: ...
     def _verify_reproducibility(self, engine: FullBatchEngine) -> None: ...
     def _write_result(self, record: dict[str, Any], batch_loss_sums: np.ndarray | None) -> None: ...
+    def _record_final_flops(self, final_flops: int | None, caveat: str | None) -> None: ...
 
 
 def _build_agreement_rule(config: RunConfig, ranks: Ranks) -> Callable[[Update], bool] | None:

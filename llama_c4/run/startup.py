@@ -11,19 +11,23 @@ from pathlib import Path
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.formatting import format_count
 from llama_c4.config.param_groups import list_optimizer_classes
-from llama_c4.config.schema import CustomModelConfig, CustomScheduleConfig, RunConfig
+from llama_c4.config.schema import CustomScheduleConfig, RunConfig
 from llama_c4.config.workers import broadcast_to_workers, num_workers
 from llama_c4.config.world import world_size
 from llama_c4.data.cache import describe_cache
 from llama_c4.log import get_logger, log_once
-from llama_c4.model.accounting import num_parameters
 from llama_c4.model.family import get_family
 from llama_c4.optim.lr_schedule import compute_warmup_tokens
 from llama_c4.run.build import build_engine, build_training_stream, check_tuning, resolve_micro_batch_size, set_up_run
 from llama_c4.run.checkpointing import check_latest_checkpoint
 from llama_c4.run.checks.config_and_inputs import collect_errors
 from llama_c4.run.checks.data import RunInputs
-from llama_c4.run.checks.edited_llama import adapt_to_edited_llama, detect_edited_llama
+from llama_c4.run.checks.edited_llama import (
+    adapt_to_edited_llama,
+    detect_edited_llama,
+    get_parameter_counts,
+    warn_about_copied_llama,
+)
 from llama_c4.run.checks.estimate import find_batch_limit, resolve_loss_backend
 from llama_c4.run.checks.flops import count_flops, get_flops_per_token, mark_changed_batches
 from llama_c4.run.checks.memory_fit import check_memory, should_measure_memory
@@ -43,7 +47,7 @@ from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock, is_locked
 from llama_c4.runtime.hardware.matmul import has_fast_bfloat16, prefers_onednn
 from llama_c4.runtime.hardware.memory import release_gpu_memory, release_host_memory
 from llama_c4.runtime.seeding import seed_global_generators
-from llama_c4.runtime.user_code.snapshot import has_edited_llama, list_targets
+from llama_c4.runtime.user_code.snapshot import has_user_model, list_targets
 from llama_c4.storage.checkpoint.json_records import get_source, read_origin
 from llama_c4.storage.checkpoint.run_folder import read_status
 from llama_c4.trainer.engine import Engine
@@ -81,15 +85,16 @@ def set_up_device(
         raise ConfigError(*errors)
 
     runtime = adapt_to_edited_llama(config, runtime)
-    has_user_model = isinstance(config.model, CustomModelConfig) or has_edited_llama(config.model)
+    warn_about_copied_llama(config.model)
+    checks_model = has_user_model(config.model)
     measures_memory = should_measure_memory(config, runtime)
-    runs_user_code = has_user_model or bool(config.aux_losses)
+    runs_user_code = checks_model or bool(config.aux_losses)
     with scratch_job(find_active_job(state.folder)) if runs_user_code else nullcontext():
-        if has_user_model:
+        if checks_model:
             runtime = select_shortcuts(config, runtime)
         if measures_memory:
             config, runtime = fit_to_measured_memory(state.config, runtime, resumed=resumed_folder)
-        if has_user_model:
+        if checks_model:
             runtime = check_model_passes(config, runtime)
         elif config.aux_losses:
             runtime = count_flops(config, runtime)
@@ -221,6 +226,7 @@ def dry_run_startup(state: RunState, inputs: RunInputs | None, *, is_local: bool
     def start() -> None:
         if not is_local:
             detect_edited_llama(state.config.model)
+            warn_about_copied_llama(state.config.model)
             if inputs is not None:
                 check_start(state, inputs, None)
             return
@@ -245,7 +251,7 @@ def describe_run(config: RunConfig, shared: SharedContext, run_dir: Path) -> Ite
     """Yield the lines of the summary, including a warning if the warm-up takes more than half of the run."""
     plan = shared.plan
     runtime = shared.runtime
-    parameters = num_parameters(config.model)
+    parameters, _ = get_parameter_counts(config.model, runtime)
     workers = num_workers(config.topology)
     worker_prefix = "" if workers is None else f"{format_count(workers, 'worker')} of "
     ranks = runtime.ranks

@@ -90,6 +90,8 @@ class Runtime:
     """Replay updates as CUDA graphs. `run.build` resolves `auto`, which depends on the run."""
     disabled_shortcuts: frozenset[str] = frozenset()
     """The keys of `model.custom.SHORTCUTS` that would change the results of a custom or edited model."""
+    counted_parameters: tuple[int, int] | None = None
+    """The number of parameters of an edited Llama, and the number of those in embeddings. None for other models."""
     counted_flops: int | None = None
     """The FLOPs per token of a custom or edited model, or with auxiliary losses. None if they were not counted."""
     flops_caveat: str | None = None

@@ -5,9 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from statistics import fmean
+from typing import Any, Literal, Protocol
 
 from llama_c4.config.fields import get_legacy_defaults
+from llama_c4.config.formatting import format_compact
 from llama_c4.runtime.user_code.snapshot import LLAMA_KEY
 from llama_c4.studies.descriptions import join_words
 from llama_c4.studies.results.final_losses import Recipe
@@ -20,10 +22,12 @@ FLOP_TOLERANCE = 0.05
 _TOKENIZER_KEYS = ("data.tokenizer", "data.tokenizer_revision")
 
 CaveatKind = Literal[
+    "parameters",
     "tokens",
     "flops",
     "extra_passes",
     "data",
+    "batches",
     "source",
     "noncausal",
     "weight_decay",
@@ -49,43 +53,106 @@ class Caveat:
     stage: str | None = None
 
 
+class MeasuredRun(Protocol):
+    """The measurements of a run that a verdict states. See `RunSummary`; a study keeps a copy in its own files."""
+
+    @property
+    def flops_per_token(self) -> int | None: ...
+    @property
+    def final_flops_per_token(self) -> int | None: ...
+    @property
+    def has_exact_flops(self) -> bool: ...
+    @property
+    def passes_per_update(self) -> float: ...
+    @property
+    def batch_callbacks(self) -> Sequence[str] | None: ...
+    @property
+    def training_cache(self) -> Mapping[str, Any] | None: ...
+    @property
+    def is_causal(self) -> bool: ...
+
+
 @dataclass(frozen=True, kw_only=True)
 class Conditions:
     """What a recipe's loss owes to other things than its method. None means unknown.
 
     Attributes:
+        parameters: The size of the trained model.
         tokens: The training tokens of one run.
         flops_per_token: The FLOPs of all forward and backward passes.
+        flop_growth: The FLOPs of the trained model divided by those before training; 1 if they were not counted again.
         extra_passes: The gradient passes that the optimizer adds to an update, on average.
         model_code: The result of `select_model_code`.
+        callbacks: Name → the dotted settings of each callback that affects training.
+        batch_callbacks: The names of the callbacks that can replace batches.
         data: The result of `select_training_data`.
         cache: As `RunSummary.training_cache`. Equal settings can name other text, as after an edit of a file.
         source: Identifies the checkpoint that its runs start from; None for random weights.
     """
 
+    parameters: int | None = None
     tokens: int | None
     flops_per_token: float | None = None
+    flop_growth: float = 1.0
     has_exact_flops: bool = False
     extra_passes: float = 0.0
     model_code: Mapping[str, Any] = field(default_factory=dict)
+    callbacks: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    batch_callbacks: frozenset[str] = frozenset()
     data: Mapping[str, Any]
     cache: Mapping[str, Any] | None = None
     source: str | None = None
     is_causal: bool = True
 
     @classmethod
-    def from_run(cls, run: RunSummary) -> Conditions:
+    def from_measurements(
+        cls,
+        runs: Sequence[MeasuredRun],
+        settings: Mapping[str, Any],
+        *,
+        parameters: int | None,
+        tokens: int | None,
+        source: str | None,
+    ) -> Conditions:
+        """Combine a recipe's dotted settings with the measurements of its seeds. A doubt about one seed counts."""
+        flops = [run.flops_per_token * run.passes_per_update for run in runs if run.flops_per_token]
         return cls(
-            tokens=run.total_targets,
-            flops_per_token=run.flops_per_token and run.flops_per_token * run.passes_per_update,
-            has_exact_flops=run.has_exact_flops,
-            extra_passes=run.passes_per_update - 1,
-            model_code=select_model_code(run.settings),
-            data=select_training_data(run.settings),
-            cache=run.training_cache,
-            source=run.settings.get(SOURCE_KEY),
-            is_causal=run.is_causal,
+            parameters=parameters,
+            tokens=tokens,
+            flops_per_token=fmean(flops) if flops else None,
+            flop_growth=compute_flop_growth(runs),
+            has_exact_flops=all(run.has_exact_flops for run in runs),
+            extra_passes=fmean(run.passes_per_update - 1 for run in runs) if runs else 0.0,
+            model_code=select_model_code(settings),
+            callbacks=_select_callbacks(settings),
+            batch_callbacks=frozenset(name for run in runs for name in run.batch_callbacks or ()),
+            data=select_training_data(settings),
+            cache=runs[0].training_cache if runs else None,
+            source=source,
+            is_causal=all(run.is_causal for run in runs),
         )
+
+    @classmethod
+    def from_runs(cls, runs: Sequence[RunSummary]) -> Conditions:
+        """Read the conditions of a recipe's seeds. Only those with a loss count, if there are any."""
+        finished = [run for run in runs if run.final_loss is not None] or runs
+        first = finished[0]
+        parameters = first.num_parameters
+        if first.has_edited_llama and first.settings.get("model.name") == "llama":
+            parameters = first.edited_parameters  # version 0.14 has recorded the original's count
+        source = first.settings.get(SOURCE_KEY)
+        return cls.from_measurements(
+            finished, first.settings, parameters=parameters, tokens=first.total_targets, source=source
+        )
+
+
+def compute_flop_growth(runs: Sequence[MeasuredRun]) -> float:
+    """Compute the mean ratio of the FLOPs after training to those before it; 1 if no run has both counts."""
+    ratios = []
+    for run in runs:
+        if run.flops_per_token and run.final_flops_per_token is not None:
+            ratios.append(run.final_flops_per_token / run.flops_per_token)
+    return fmean(ratios) if ratios else 1.0
 
 
 def select_training_data(settings: Mapping[str, Any]) -> dict[str, Any]:
@@ -111,6 +178,21 @@ def select_model_code(settings: Mapping[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in settings.items() if key.startswith(tuple(prefixes)) and value is not None}
 
 
+def _select_callbacks(settings: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
+    """Group the dotted settings of the callbacks that affect training by the callback's name."""
+    callbacks: dict[str, dict[str, Any]] = {}
+    for key, value in settings.items():
+        if key.startswith("callbacks."):
+            name = key.split(".")[1]
+            if settings.get(f"callbacks.{name}.affects_training"):
+                callbacks.setdefault(name, {})[key] = value
+    return callbacks
+
+
+def is_other_flop_count(flops: float, reference_flops: float) -> bool:
+    return abs(flops - reference_flops) > FLOP_TOLERANCE * reference_flops
+
+
 def is_other_budget(tokens: int, reference_tokens: int) -> bool:
     return abs(tokens / reference_tokens - 1) > TOKEN_TOLERANCE
 
@@ -118,15 +200,15 @@ def is_other_budget(tokens: int, reference_tokens: int) -> bool:
 def compare_conditions(arm: str, own: Conditions, reference: Conditions, *, stage: str | None = None) -> list[Caveat]:
     """List what an arm has that the reference lacks. Other tokens always come with the ratio of the total FLOPs."""
     texts: dict[CaveatKind, str] = {}
+    has_sizes = own.parameters and reference.parameters
+    if has_sizes and format_compact(own.parameters) != format_compact(reference.parameters):
+        texts["parameters"] = f"{own.parameters:,} parameters instead of {reference.parameters:,}"
     if own.tokens and reference.tokens:
         token_ratio = own.tokens / reference.tokens
         if is_other_budget(own.tokens, reference.tokens):
             texts["tokens"] = f"{_format_ratio(token_ratio)} times the tokens"
-        if own.flops_per_token and reference.flops_per_token:
-            flop_ratio = token_ratio * own.flops_per_token / reference.flops_per_token
-            if "tokens" in texts or abs(flop_ratio - 1) > FLOP_TOLERANCE:
-                qualifier = "" if own.has_exact_flops and reference.has_exact_flops else "an estimated "
-                texts["flops"] = f"{qualifier}{_format_ratio(flop_ratio)} times the FLOPs"
+        if flops_text := _describe_flop_ratio(own, reference, token_ratio, is_required="tokens" in texts):
+            texts["flops"] = flops_text
     if "flops" not in texts and _may_differ_in_flops(own, reference):
         texts["flops"] = "FLOPs that may differ (they are only estimated)"
     if own.extra_passes and not math.isclose(own.extra_passes, reference.extra_passes, rel_tol=FLOP_TOLERANCE):
@@ -135,6 +217,9 @@ def compare_conditions(arm: str, own: Conditions, reference: Conditions, *, stag
 
     if own.data != reference.data or _has_other_text(own.cache, reference.cache):
         texts["data"] = "other training data"
+    batch_callbacks = own.batch_callbacks | reference.batch_callbacks
+    if any(own.callbacks.get(name) != reference.callbacks.get(name) for name in batch_callbacks):
+        texts["batches"] = "tokens and data that may differ (a callback can replace batches)"
     if own.source is None and reference.source is not None:
         texts["source"] = "random initial weights instead of a source checkpoint"
     elif own.source != reference.source:
@@ -149,12 +234,28 @@ def compare_conditions(arm: str, own: Conditions, reference: Conditions, *, stag
 
 def compare_recipes(recipes: Mapping[str, Recipe], reference: str) -> dict[str, list[Caveat]]:
     """Map each recipe's name to what it has that the reference lacks, if anything. A table's recipes have nothing."""
-    runs = {name: recipe.runs[0] for name, recipe in recipes.items() if recipe.runs}
-    if len(runs) < 2:
+    conditions = {name: Conditions.from_runs(recipe.runs) for name, recipe in recipes.items() if recipe.runs}
+    if len(conditions) < 2:
         return {}
-    conditions = Conditions.from_run(runs.pop(reference))
-    caveats = {name: compare_conditions(name, Conditions.from_run(run), conditions) for name, run in runs.items()}
+    reference_conditions = conditions.pop(reference)
+    caveats = {name: compare_conditions(name, own, reference_conditions) for name, own in conditions.items()}
     return {name: own_caveats for name, own_caveats in caveats.items() if own_caveats}
+
+
+def _describe_flop_ratio(
+    own: Conditions, reference: Conditions, token_ratio: float, *, is_required: bool
+) -> str | None:
+    """State the ratio of the total FLOPs if it differs from 1, and both ratios if training has changed it."""
+    if not (own.flops_per_token and reference.flops_per_token):
+        return None
+    ratio = token_ratio * own.flops_per_token / reference.flops_per_token
+    text = f"{_format_ratio(ratio)} times the FLOPs"
+    if reference.flop_growth and is_other_flop_count(own.flop_growth, reference.flop_growth):
+        final_ratio = ratio * own.flop_growth / reference.flop_growth
+        return f"an estimated {text} (or {_format_ratio(final_ratio)} times, if counted after training)"
+    if not is_required and not is_other_flop_count(ratio, 1):
+        return None
+    return text if own.has_exact_flops and reference.has_exact_flops else f"an estimated {text}"
 
 
 def _has_other_text(own: Mapping[str, Any] | None, reference: Mapping[str, Any] | None) -> bool:
@@ -172,7 +273,7 @@ def _may_differ_in_flops(own: Conditions, reference: Conditions) -> bool:
         return has_other_code
     if own.has_exact_flops and reference.has_exact_flops:
         return False
-    return has_other_code or own.has_exact_flops != reference.has_exact_flops
+    return has_other_code or own.callbacks != reference.callbacks or own.has_exact_flops != reference.has_exact_flops
 
 
 def _format_ratio(ratio: float) -> str:

@@ -405,10 +405,10 @@ def _add_caveats(result: dict[str, Any], base: _Arm, variant: _Arm) -> None:
     """Add what the change has that the baseline lacks, such as more tokens, to a result and to its text."""
     runs = merge_runs([*base.runs, *variant.runs])  # only together do runs show other code or another source
     own = [run for run in runs if _get_run_id(run) in variant.losses]
-    reference = next(run for run in runs if _get_run_id(run) in base.losses)
+    reference = [run for run in runs if _get_run_id(run) in base.losses]
     caveats = []
     if own:
-        caveats = compare_conditions(str(variant.folder), Conditions.from_run(own[0]), Conditions.from_run(reference))
+        caveats = compare_conditions(str(variant.folder), Conditions.from_runs(own), Conditions.from_runs(reference))
     result["caveats"] = [asdict(caveat) for caveat in caveats]
     if caveats:
         result["said"] += f"\n  {_format_caveats(caveats)}"

@@ -10,9 +10,11 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.utils.hooks import RemovableHandle
 
 from llama_c4.config.errors import CheckpointError, TrainingError, did_you_mean
 from llama_c4.data.batch import IGNORE_INDEX, Batch
+from llama_c4.model.language_model import list_hook_tables
 from llama_c4.optim.custom.state import KIND, StateCodec, UnsupportedState
 from llama_c4.runtime.compilation import LossFunction
 from llama_c4.runtime.seeding import fork_global_generators
@@ -88,7 +90,7 @@ class CallbackRunner:
 
     Attributes:
         stopped_by: The name of the callback that has set `should_stop`, or None. It is equal on all ranks.
-        may_change_batches: Whether a callback can replace the micro-batches of the plan.
+        batch_callbacks: The names of the callbacks that can replace the micro-batches of the plan.
     """
 
     def __init__(
@@ -122,7 +124,8 @@ class CallbackRunner:
         # The auxiliary losses are a callback too, but they neither stop a run nor modify gradients.
         intervening = [named for named in callbacks if named.affects_training and named.callback is not loss_function]
         self._can_stop = bool(intervening)
-        self.may_change_batches = any(named.find_method("on_micro_batch_start") for named in intervening)
+        self.batch_callbacks = [named.name for named in intervening if named.find_method("on_micro_batch_start")]
+        self._observer_hook_ids: set[int] = set()
         self._checked_attributes: set[tuple[str, str]] = set()
         # (observer, event) → whether it has changed a batch of this update. The flags stay on the device until its end.
         self._batch_edits: dict[tuple[str, str], Tensor | bool] = {}
@@ -206,6 +209,12 @@ class CallbackRunner:
         self._call("on_train_end", self._progress.update, metrics=final_validation)
         self._write_records()
 
+    def remove_observer_hooks(self) -> None:
+        """Remove the hooks of the callbacks that only observe, so that they neither see nor affect later passes."""
+        for hooks in list_hook_tables(self._model):
+            for hook_id in hooks.keys() & self._observer_hook_ids:
+                del hooks[hook_id]
+
     def _call(self, event: str, step: int, *, metrics: Record | None = None) -> None:
         """Call the method named `event`, such as "on_update_end", of every callback that defines it."""
         for named, context in self._callbacks:
@@ -248,8 +257,10 @@ class CallbackRunner:
             if named.affects_training:
                 method(context)
             else:
+                first_hook_id = RemovableHandle.next_id
                 with self._require_unchanged(named, context, event):
                     method(context)
+                self._observer_hook_ids.update(range(first_hook_id, RemovableHandle.next_id))
         self._warn_about_ignored_attributes(named, context)
 
     def _agree_on_stop(self) -> None:

@@ -9,9 +9,13 @@ from typing import Any
 import pytest
 import torch
 from torch import Tensor, nn
+from torch.nn.attention.flex_attention import flex_attention
 
 import llama_c4
 from llama_c4.model.custom import build_custom_model
+from llama_c4.run.build import build_run_model
+from llama_c4.run.checks.flops import count_flops
+from llama_c4.runtime.device_and_precision import build_runtime
 from tests.checkout import ROOT
 from tests.command_line import quiet_environment
 from tests.custom_models import TOY
@@ -80,6 +84,32 @@ def reload_bare_extra_state() -> list[str]:
 
 def test_a_bare_tensor_of_extra_state_returns_to_the_gpu(emulated: EmulatedGpus) -> None:
     assert emulated.call(reload_bare_extra_state) == ["cuda:0", "cuda:0"]
+
+
+class Attending(nn.Module):
+    """One attention over the embeddings, through FlexAttention or SDPA."""
+
+    def __init__(self, vocab_size: int, uses_flex: bool) -> None:
+        super().__init__()
+        self.table = nn.Embedding(vocab_size, vocab_size)
+        self.attend = flex_attention if uses_flex else nn.functional.scaled_dot_product_attention
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        x = self.table(tokens).unsqueeze(1)  # [B, 1, T, V]
+        return self.attend(x, x, x).squeeze(1)
+
+
+def count_attention_flops(uses_flex: bool) -> tuple[int | None, str | None]:
+    shape = ["model.vocab_size=64", "model.context_length=16", f"model.uses_flex={uses_flex}"]
+    config = llama_c4.compose(f"model._target_={__name__}.Attending", *TOY, *GPU, *shape)
+    runtime = build_runtime(config.runtime)
+    runtime = count_flops(config, runtime, build_run_model(config, runtime))
+    return runtime.counted_flops, runtime.flops_caveat
+
+
+@pytest.mark.parametrize("uses_flex", [False, True])
+def test_attention_counts_no_recomputed_scores(emulated: EmulatedGpus, uses_flex: bool) -> None:
+    assert tuple(emulated.call(count_attention_flops, uses_flex)) == (12 * 16 * 64, None)
 
 
 def test_tasks_with_one_visible_gpu_each_get_one_warning(

@@ -1,4 +1,4 @@
-"""Count the training FLOPs of the user's model and auxiliary losses, in two passes over random tokens.
+"""Count the training FLOPs of user code, before and after training, each time in two passes over random tokens.
 
 The count follows `ModelFamily.flops_per_token`: it covers the matmuls and convolutions of the forward and backward
 pass, with attention over all positions and without anything that backward recomputes.
@@ -12,7 +12,7 @@ import math
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -28,7 +28,11 @@ from llama_c4.run.extensions import build_aux_losses, list_batch_callbacks
 from llama_c4.runtime.compilation import LossFunction
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.seeding import fork_global_generators
-from llama_c4.studies.caveats import FLOP_TOLERANCE
+from llama_c4.runtime.torch_modes import preserve_buffers
+from llama_c4.runtime.user_code.snapshot import has_user_model
+from llama_c4.studies.caveats import is_other_flop_count
+from llama_c4.trainer.callback_runner import CallbackRunner
+from llama_c4.trainer.engine import Engine
 
 Shape = Sequence[int]
 
@@ -36,6 +40,12 @@ _ATTENTION_KERNELS = ("flash_attention_for_cpu", "flash_attention", "efficient_a
 _TORCH_NAMESPACES = ("aten", "prim", "prims", "profiler", "c10d", "_c10d_functional")
 _COSTLY_OPERATOR = re.compile(r"(mm|mv)_?$|attention|transformer|rnn|fft|solve|trilinear|cdist")
 """Matches those of torch's own operators whose FLOPs cannot be neglected."""
+
+
+def can_change_flops(config: RunConfig) -> bool:
+    """Check whether user code takes part in training, so that no count holds until the trained model confirms it."""
+    has_callback = any(entry.affects_training for entry in config.callbacks.values())
+    return has_user_model(config.model) or bool(config.aux_losses) or has_callback
 
 
 def count_flops(config: RunConfig, runtime: Runtime, model: LanguageModel | None = None) -> Runtime:
@@ -48,11 +58,44 @@ def count_flops(config: RunConfig, runtime: Runtime, model: LanguageModel | None
         return replace(runtime, flops_caveat="run.debug=true skips the pass that counts them")
     try:
         with fork_global_generators(0, "FLOP count", device=runtime.device):
-            flops, caveat = _count_objective(config, runtime, model)
+            built_in = None
+            if model is None:
+                model = built_in = build_run_model(config, runtime)
+            objective: LossFunction = model.loss_sum
+            if config.aux_losses:
+                objective = build_aux_losses(config, replace(runtime, compile_mode=None), model, model.loss_sum)
+        flops, caveat = _count_objective(config, runtime, objective, model, built_in)
     except Exception as error:  # the code may need real data or a callback; otherwise the run reports the error
-        reason = describe_exception(error).splitlines()[0]
-        return replace(runtime, flops_caveat=f"counting them on random tokens failed with {reason}")
+        return replace(runtime, flops_caveat=f"counting them on random tokens failed with {_summarize(error)}")
     return replace(runtime, counted_flops=flops, flops_caveat=caveat)
+
+
+def recount_flops(
+    config: RunConfig, runtime: Runtime, engine: Engine, callbacks: CallbackRunner | None
+) -> tuple[int | None, str | None]:
+    """Count the FLOPs per token of the trained model. All ranks must call this, as the model may communicate.
+
+    A copy would lack what callbacks have done to the model. The model itself may not survive these passes unchanged,
+    so they must come after everything that the run stores.
+
+    Returns:
+        The count, or None if it has failed, and the reason if the count before training does not hold for the run.
+    """
+    try:
+        runtime.ranks.agree()  # waits until rank 0 has stored the result
+        model = cast("LanguageModel", engine.evaluation_model())
+        objective: LossFunction = model.loss_sum
+        if callbacks is not None:
+            callbacks.remove_observer_hooks()
+            objective = callbacks.loss_function or objective
+        built_in = None if has_user_model(config.model) else build_run_model(config, runtime)
+        with runtime.ranks.extend_timeout(), preserve_buffers(model):
+            flops, caveat = _count_objective(config, runtime, objective, model, built_in)
+    except Exception as error:  # no error of user code, of the device or of another rank may fail a finished run
+        return None, f"counting them on the trained model failed with {_summarize(error)}"
+    if is_other_flop_count(flops, get_flops_per_token(config, runtime)):
+        return flops, f"the trained model needs {flops:,}"
+    return flops, caveat
 
 
 def mark_changed_batches(config: RunConfig, runtime: Runtime) -> Runtime:
@@ -70,36 +113,45 @@ def get_flops_per_token(config: RunConfig, runtime: Runtime) -> int:
     return runtime.counted_flops
 
 
-def _count_objective(config: RunConfig, runtime: Runtime, user_model: LanguageModel | None) -> tuple[int, str | None]:
-    """Count the FLOPs per token of the training loss, and give the reason if that is only an estimate."""
-    model = build_run_model(config, runtime) if user_model is None else user_model
-    model.train()
-    objective: LossFunction = model.loss_sum
-    if config.aux_losses:
-        objective = build_aux_losses(config, replace(runtime, compile_mode=None), model, model.loss_sum)
+def _count_objective(
+    config: RunConfig, runtime: Runtime, objective: LossFunction, model: LanguageModel, built_in: LanguageModel | None
+) -> tuple[int, str | None]:
+    """Count the FLOPs per token of a model's training loss, and give the reason if that is only an estimate.
 
-    def count(batch_size: int) -> tuple[int, set[str]]:
-        tokens = torch.randint(config.model.vocab_size, (batch_size, config.model.context_length)).to(runtime.device)
-        model.zero_grad()  # frees the gradients of an earlier pass
-        flops, uncounted = _count_pass(objective, tokens, runtime)
-        if user_model is None:  # add only the auxiliary terms, so that a term without matmuls leaves the formula
-            model_flops, _ = _count_pass(model.loss_sum, tokens, runtime)
-            flops += get_family(config.model).flops_per_token - model_flops
+    Args:
+        built_in: For a built-in model, an untrained instance. Only the difference from it is added to the formula, so
+            that code without matmuls leaves the formula unchanged.
+    """
+    model.train()
+
+    def count(batch_size: int, seed: int) -> tuple[int, set[str]]:
+        shape = (batch_size, config.model.context_length)
+        with fork_global_generators(seed, "FLOP count", device=runtime.device):
+            tokens = torch.randint(config.model.vocab_size, shape).to(runtime.device)
+            model.zero_grad()  # frees the gradients of an earlier pass
+            flops, uncounted = _count_pass(objective, tokens, runtime)
+            if built_in is not None:
+                built_in_flops, covered = _count_pass(built_in.loss_sum, tokens, runtime)
+                flops += get_family(config.model).flops_per_token - built_in_flops
+                uncounted -= covered
         return flops, uncounted
 
-    flops, uncounted = count(min(2, resolve_micro_batch_size(config)))
+    flops, uncounted = count(min(2, resolve_micro_batch_size(config)), seed=0)
     if uncounted:
         return flops, f"the count may miss work in {', '.join(sorted(uncounted))}"
 
     # Other random numbers reveal a random depth, and a single sequence reveals a fixed cost per pass.
     try:
-        with fork_global_generators(1, "FLOP count", device=runtime.device):
-            other_flops, _ = count(1)
+        other_flops, _ = count(1, seed=1)
     except Exception as error:  # the code may need several sequences
-        return flops, f"a second count, on one sequence, failed with {describe_exception(error).splitlines()[0]}"
-    if abs(other_flops - flops) > FLOP_TOLERANCE * flops:
+        return flops, f"a second count, on one sequence, failed with {_summarize(error)}"
+    if is_other_flop_count(other_flops, flops):
         return flops, f"they depend on the batch size or on random numbers, and a second pass needed {other_flops:,}"
     return flops, None
+
+
+def _summarize(error: Exception) -> str:
+    return describe_exception(error).splitlines()[0]
 
 
 def _count_pass(objective: LossFunction, tokens: Tensor, runtime: Runtime) -> tuple[int, set[str]]:
@@ -171,7 +223,9 @@ def _build_formulas() -> dict[Any, Callable[..., int]]:
         formulas[f"_scaled_dot_product_{kernel}"] = _count_attention
         formulas[f"_scaled_dot_product_{kernel}_backward"] = _count_attention_backward
     aten = torch.ops.aten
-    return {getattr(aten, name): formula for name, formula in formulas.items() if hasattr(aten, name)}
+    by_operator = {getattr(aten, name): formula for name, formula in formulas.items() if hasattr(aten, name)}
+    by_operator[torch.ops.higher_order.flex_attention_backward] = _count_flex_attention_backward
+    return by_operator
 
 
 def _count_attention(query: Shape, key: Shape, value: Shape, *_: Any, **options: Any) -> int:
@@ -180,6 +234,10 @@ def _count_attention(query: Shape, key: Shape, value: Shape, *_: Any, **options:
 
 
 def _count_attention_backward(gradient: Shape, query: Shape, key: Shape, value: Shape, *_: Any, **options: Any) -> int:
+    return 2 * _count_attention(query, key, value)
+
+
+def _count_flex_attention_backward(query: Shape, key: Shape, value: Shape, *_: Any, **options: Any) -> int:
     return 2 * _count_attention(query, key, value)
 
 

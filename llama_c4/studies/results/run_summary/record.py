@@ -312,6 +312,16 @@ class RunSummary:
         return _first_not_none(self.result.get("num_parameters"), self.environment.get("parameters"))
 
     @property
+    def planned_parameters(self) -> int | None:
+        """The number of parameters by the config, on which budgets and forecasts rest. It ignores an edit of Llama."""
+        return _first_not_none(self.environment.get("planned_parameters"), self.num_parameters)
+
+    @property
+    def edited_parameters(self) -> int | None:
+        """The number of parameters of an edit of Llama. None for other models, and for runs before version 0.15."""
+        return self.num_parameters if "planned_parameters" in self.environment else None
+
+    @property
     def subset_loss(self) -> float | None:
         """Latest loss on the validation subset, in nats per token."""
         return self._get_latest("validation", "loss")
@@ -434,8 +444,18 @@ class RunSummary:
 
     @property
     def has_exact_flops(self) -> bool:
-        """False if `flops_per_token` is only an estimate, because user code was not counted, or only in part."""
+        """False if `flops_per_token` is only an estimate, because the counts of user code are incomplete or differ."""
         return self._flop_count[1]
+
+    @property
+    def final_flops_per_token(self) -> int | None:
+        """The count of `flops_per_token` on the trained model. Only finished runs with user code have one."""
+        return self.environment.get("final_flops_per_token")
+
+    @property
+    def batch_callbacks(self) -> list[str] | None:
+        """The names of the callbacks that can replace the run's batches, if it has recorded any."""
+        return self.environment.get("batch_callbacks")
 
     @cached_property
     def _flop_count(self) -> tuple[int | None, bool]:
