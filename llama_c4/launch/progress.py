@@ -313,7 +313,7 @@ def _correct_task(task: Task, run: RunSummary | None) -> Task:
         state = "interrupted"
 
     planned_tokens, planned_parameters = task.size
-    size = (run.total_targets or planned_tokens, run.num_parameters or planned_parameters)
+    size = (run.total_targets or planned_tokens, run.planned_parameters or planned_parameters)
     return replace(task, state=state, size=size)
 
 

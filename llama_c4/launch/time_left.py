@@ -23,8 +23,8 @@ def estimate_seconds_left(tasks: Sequence[Task], runs: Mapping[Path, RunSummary]
     costs: dict[int, list[float]] = {}  # parameters → seconds per token and parameter
     for run in runs.values():
         seconds = run.seconds("elapsed_seconds")
-        if seconds and run.targets and run.num_parameters:
-            costs.setdefault(run.num_parameters, []).append(seconds / run.targets / run.num_parameters)
+        if seconds and run.targets and run.planned_parameters:
+            costs.setdefault(run.planned_parameters, []).append(seconds / run.targets / run.planned_parameters)
 
     durations = []
     for task in tasks:

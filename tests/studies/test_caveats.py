@@ -4,15 +4,20 @@ from dataclasses import replace
 
 import pytest
 
+from llama_c4.launch.tune.timing import Timing
 from llama_c4.studies.caveats import Conditions, compare_conditions, select_model_code, select_training_data
 
-BASE = Conditions(tokens=1000, flops_per_token=100, has_exact_flops=True, data={})
+BASE = Conditions(parameters=30_880, tokens=1000, flops_per_token=100, has_exact_flops=True, data={})
 
 
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [
         ({"tokens": 1005, "flops_per_token": 104}, {}),
+        ({"parameters": 30_896, "flop_growth": 1.04}, {}),
+        ({"parameters": None}, {}),
+        ({"parameters": 294_048}, {"parameters": "294,048 parameters instead of 30,880"}),
+        ({"flop_growth": 4.4}, {"flops": "an estimated 1 times the FLOPs (or 4.4 times, if counted after training)"}),
         ({"flops_per_token": 370}, {"flops": "3.7 times"}),
         ({"flops_per_token": 50, "has_exact_flops": False}, {"flops": "an estimated 0.5 times"}),
         ({"tokens": 500, "flops_per_token": 204}, {"tokens": "0.5 times", "flops": "1.02 times"}),
@@ -47,6 +52,29 @@ def test_equal_estimates_are_stated_only_for_other_model_code(flops):
     for change in ({"model.init_args.loops": 4}, {"model._code_": "abc"}, {"aux_losses.kd.class_path": "lab.Distill"}):
         assert [caveat.kind for caveat in compare_conditions("arm", build(looped | change), build(looped))] == ["flops"]
     assert not compare_conditions("arm", build(looped | {"optim.lr": 0.1}), build(looped))
+
+
+def test_a_batch_callback_is_a_caveat_unless_both_have_it_with_equal_settings():
+    def build(names, **settings):
+        run = Timing(1.0, None, 1, flops_per_token=100, batch_callbacks=names)
+        dotted = {f"callbacks.pool.{key}": value for key, value in {"affects_training": True, **settings}.items()}
+        observer = {"callbacks.log.affects_training": False, "callbacks.log.init_args.names": names}
+        return Conditions.from_measurements([run], dotted | observer, parameters=None, tokens=1000, source=None)
+
+    three = build(["pool"], added=3)
+    assert [caveat.kind for caveat in compare_conditions("arm", build(["pool"], added=1), three)] == [
+        "flops",
+        "batches",
+    ]
+    assert not compare_conditions("arm", three, three)
+    assert not compare_conditions("arm", build(None, added=3), three)  # as version 0.14 has recorded it
+
+
+def test_a_doubt_about_one_seed_counts_for_its_recipe():
+    confirmed = Timing(1.0, None, 1, flops_per_token=100, final_flops_per_token=100, has_exact_flops=True)
+    changed = replace(confirmed, final_flops_per_token=300, has_exact_flops=False, is_causal=False)
+    conditions = Conditions.from_measurements([confirmed, changed], {}, parameters=None, tokens=1000, source=None)
+    assert (conditions.flop_growth, conditions.has_exact_flops, conditions.is_causal) == (2, False, False)
 
 
 def test_extra_passes_are_a_caveat_unless_both_have_them():

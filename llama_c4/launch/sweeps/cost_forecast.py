@@ -301,11 +301,11 @@ def read_throughputs(folder: Path) -> Throughputs:
     for run in runs:
         if run.published is not None:  # measured on someone else's hardware
             continue
-        if run.state.startswith("finished") and run.throughput is not None and run.num_parameters is not None:
+        if run.state.startswith("finished") and run.throughput is not None and run.planned_parameters is not None:
             workers = run.settings.get("topology.num_workers") or 1
             ranks = run.environment.get("processes") or 1
             device = str(run.environment.get("device", "cpu")).partition(":")[0]
-            rates.setdefault((run.num_parameters, int(workers), int(ranks), device), []).append(run.throughput)
+            rates.setdefault((run.planned_parameters, int(workers), int(ranks), device), []).append(run.throughput)
     return rates
 
 

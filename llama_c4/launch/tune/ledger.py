@@ -293,7 +293,7 @@ def write_ledger(study: ComposedStudy, ledger: Ledger, *, is_kept: Callable[[Run
             settings=dict(key.values),
             seed=key.seed,
             outcome=asdict(outcome) if outcome else None,
-            timing=asdict(timing) if timing else None,
+            timing=timing.to_json() if timing else None,
             retry=name in ledger.retried,
             tuning_error=tuning_error,
             confidence=confidence,

@@ -23,7 +23,7 @@ from llama_c4.launch.tune.storage import ComposedStudy
 from llama_c4.launch.tune.templates import locate_runs
 from llama_c4.launch.tune.timing import Timing, estimate_time_speedup
 from llama_c4.model.accounting import num_parameters
-from llama_c4.studies.caveats import Caveat, Conditions, compare_conditions, select_model_code, select_training_data
+from llama_c4.studies.caveats import Caveat, Conditions, compare_conditions
 from llama_c4.studies.communication import ArmBytes, count_arm_bytes
 from llama_c4.studies.ladder_search import SizeResult
 from llama_c4.studies.recipe_set import RecipeSet
@@ -118,6 +118,7 @@ class TuningResults:
         warnings: Doubts about the runs on new seeds, each with its stage, and then about whole arms.
         bytes_note: How the bytes of synchronous arms are counted; empty if they are not.
         view: The arms of a view; empty for the whole study. `study`, `ledger` and `plan` always cover all arms.
+        baseline_parameters: Stage → the size of the baseline's model, which an edit of Llama may have changed.
     """
 
     study: ComposedStudy
@@ -127,6 +128,7 @@ class TuningResults:
     warnings: Sequence[str]
     bytes_note: str = ""
     view: Sequence[str] = ()
+    baseline_parameters: Mapping[str, int | None] = field(default_factory=dict)
 
     @property
     def tuning(self) -> Tuning:
@@ -152,6 +154,10 @@ class TuningResults:
         is_retrying = any(self.ledger.names[key] in self.ledger.retried for key in self.plan.runs)
         return not self.plan.next_runs and not is_retrying
 
+    def get_parameters(self, stage: str) -> int:
+        """Return the size of the model that the baseline has trained at a stage, or else the stage's planned size."""
+        return self.baseline_parameters.get(stage) or self.tuning.stages[stage].parameters
+
     def compute_tuning_cost(self, arm: str) -> float:
         """Compute the cost of an arm's completed searches, in runs of the largest size."""
         cost = 0.0
@@ -174,9 +180,13 @@ def collect_results(study: ComposedStudy, view: Sequence[str] = ()) -> TuningRes
     rows = []
     warnings = []
     bytes_note = ""
+    baseline_parameters = {}
     for stage in study.tuning.stages:
         comparison, all_rows = compare_arms(study.tuning, plan, outcomes, stage, reference=arms[0])
-        row_by_arm = {row.arm: row for row in _add_times(all_rows, ledger, study.tuning.stages[stage])}
+        all_rows = _add_times(all_rows, ledger, study.tuning.stages[stage])
+        all_rows = _add_parameters(study, all_rows)
+        baseline_parameters[stage] = all_rows[0].parameters
+        row_by_arm = {row.arm: row for row in all_rows}
         stage_rows = [row_by_arm[arm] for arm in arms if arm in row_by_arm]
         if not stage_rows:
             continue
@@ -185,16 +195,15 @@ def collect_results(study: ComposedStudy, view: Sequence[str] = ()) -> TuningRes
         bytes_note = communication.note or bytes_note
         evidence = []
         for row in stage_rows:
-            parameters = num_parameters(study.templates[stage, row.arm].start.model)
             caveats = _list_row_caveats(study, row, row_by_arm.get(arms[0]))
             bytes_sent = communication.bytes_sent.get(row.arm)
-            rows.append(replace(row, parameters=parameters, bytes_sent=bytes_sent, caveats=caveats))
+            rows.append(replace(row, bytes_sent=bytes_sent, caveats=caveats))
             evidence += runs_by_arm[row.arm]
         doubts = [*list_pooling_warnings(evidence), *comparison.warnings]
         doubts += _list_unplanned_runs(ledger, stage)
         warnings += [f"{name_stage(study, stage)}: {doubt}" for doubt in doubts]
     warnings += list_mixed_arm_warnings(study, ledger, plan)
-    return TuningResults(study, ledger, plan, rows, warnings, bytes_note, view)
+    return TuningResults(study, ledger, plan, rows, warnings, bytes_note, view, baseline_parameters)
 
 
 def _list_row_caveats(study: ComposedStudy, row: ArmResult, reference: ArmResult | None) -> list[Caveat]:
@@ -210,21 +219,22 @@ def _read_conditions(study: ComposedStudy, row: ArmResult) -> Conditions:
     """Read an arm's conditions from the study's own files, because its run folders may be deleted."""
     config = study.templates[row.stage, row.arm].start
     settings = flatten_keys(asdict(config))
-    flops = []
-    for timing in row.timings:
-        if timing.flops_per_token is not None:
-            flops.append(timing.flops_per_token * (1 + timing.extra_passes_per_update))
-    return Conditions(
-        tokens=study.tuning.stages[row.stage].get_tokens(row.arm),
-        flops_per_token=fmean(flops) if flops else None,
-        has_exact_flops=all(timing.has_exact_flops for timing in row.timings),
-        extra_passes=row.extra_passes_per_update or 0.0,
-        model_code=select_model_code(settings),
-        data=select_training_data(settings),
-        cache=row.timings[0].training_cache if row.timings else None,
-        source=config.training.source_digest,
-        is_causal=all(timing.is_causal for timing in row.timings),
+    tokens = study.tuning.stages[row.stage].get_tokens(row.arm)
+    return Conditions.from_measurements(
+        row.timings, settings, parameters=row.parameters, tokens=tokens, source=config.training.source_digest
     )
+
+
+def _add_parameters(study: ComposedStudy, rows: Sequence[ArmResult]) -> list[ArmResult]:
+    """Add the size of each row's model. That of an edit of Llama comes from any of the stage's runs of that model."""
+    models = {row.arm: study.templates[row.stage, row.arm].start.model for row in rows}
+    sized_rows = []
+    for row in rows:
+        same_model_rows = [row, *(other for other in rows if models[other.arm] == models[row.arm])]
+        counts = [timing.edited_parameters for other in same_model_rows for timing in other.timings]
+        parameters = next(filter(None, counts), None) or num_parameters(models[row.arm])
+        sized_rows.append(replace(row, parameters=parameters))
+    return sized_rows
 
 
 def _add_times(rows: Sequence[ArmResult], ledger: Ledger, stage: Stage) -> list[ArmResult]:

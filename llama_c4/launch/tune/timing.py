@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +14,7 @@ from llama_c4.studies.results.run_summary import read_run
 from llama_c4.studies.speedup import Speedup, convert_to_time
 
 _HARDWARE_CHANGES = ("runtime.device:", "runtime.threads:", "runtime.processes:")
+_OPTIONAL_KEYS = ("final_flops_per_token", "batch_callbacks", "edited_parameters")
 
 
 @dataclass(frozen=True)
@@ -26,7 +27,7 @@ class Timing:
         num_hosts: The number of hosts of its attempts. Only the last attempt records its hardware.
         optimizer_state_bytes: None for a run from before version 0.13.
         extra_passes_per_update: The mean number of calls of the optimizer's closure.
-        flops_per_token: With `has_exact_flops`, `is_causal` and `training_cache`, as in `RunSummary`.
+        flops_per_token: With the remaining fields, as in `RunSummary`.
     """
 
     seconds: float
@@ -38,6 +39,17 @@ class Timing:
     has_exact_flops: bool = False
     is_causal: bool = True
     training_cache: dict[str, Any] | None = None
+    final_flops_per_token: int | None = None
+    batch_callbacks: list[str] | None = None
+    edited_parameters: int | None = None
+
+    @property
+    def passes_per_update(self) -> float:
+        return 1 + self.extra_passes_per_update
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the fields. Unset ones that version 0.14 lacks are omitted, as its queued jobs would reject them."""
+        return {key: value for key, value in asdict(self).items() if value is not None or key not in _OPTIONAL_KEYS}
 
 
 def read_timing(run_dir: Path, recorded: Timing | None) -> Timing | None:
@@ -47,7 +59,8 @@ def read_timing(run_dir: Path, recorded: Timing | None) -> Timing | None:
     if not seconds:
         return None
     attempts = read_lines(run_dir / "lineage.jsonl", [])
-    hardware = name_hardware(read_json(run_dir / "environment.json", []))
+    environment = read_json(run_dir / "environment.json", [])
+    hardware = name_hardware(environment)
     for attempt in attempts:
         if any(change.startswith(_HARDWARE_CHANGES) for change in attempt.get("machine_changes") or ()):
             hardware = None
@@ -55,7 +68,12 @@ def read_timing(run_dir: Path, recorded: Timing | None) -> Timing | None:
     extra_passes = result.get("extra_gradient_passes")
     passes_per_update = extra_passes / result["update"] if extra_passes else 0.0
     # A summary reads all metrics, which is too slow for every step of a study.
-    is_known = recorded is not None and recorded.seconds == seconds and recorded.training_cache is not None
+    is_known = (
+        recorded is not None
+        and recorded.seconds == seconds
+        and recorded.training_cache is not None
+        and recorded.final_flops_per_token == environment.get("final_flops_per_token")  # it follows the result
+    )
     run = recorded if recorded and is_known else read_run(run_dir)
     return Timing(
         seconds=seconds,
@@ -67,6 +85,9 @@ def read_timing(run_dir: Path, recorded: Timing | None) -> Timing | None:
         has_exact_flops=run.has_exact_flops,
         is_causal=run.is_causal,
         training_cache=run.training_cache,
+        final_flops_per_token=run.final_flops_per_token,
+        batch_callbacks=run.batch_callbacks,
+        edited_parameters=run.edited_parameters,
     )
 
 

@@ -65,7 +65,7 @@ from llama_c4.studies.published.layout import copy_run, format_checksum_line, wr
 from llama_c4.studies.recipes import build_recipe_rows
 from llama_c4.studies.results.final_losses import group_by_recipe
 from llama_c4.studies.results.labels import apply_choices, find_differing_keys
-from llama_c4.studies.results.run_summary import ARM_KEY, RunSummary, find_run_folders, scan
+from llama_c4.studies.results.run_summary import ARM_KEY, RunSummary, find_run_folders, read_run, scan
 from llama_c4.studies.tuning_errors import build_tuning_columns
 
 logger = get_logger(__name__)
@@ -89,7 +89,7 @@ def export_run_dataset(run_dir: Path, to: Path) -> int:
     config = load_config(run_dir)
     check_model_selection(config.topology, None, source=run_dir)
     name = choose_subfolder(config)
-    settings = dict(_list_card_settings(config))
+    settings = dict(_list_card_settings(config, read_run(run_dir)))
     card = DatasetCard(
         title=run_dir.absolute().name, run=name, settings=settings, stored_dtype=config.dynamics.stored_dtype
     )
@@ -224,11 +224,11 @@ def _find_nearest_preset(model: ModelConfig) -> str | None:
     return min(distances, key=lambda name: distances[name], default=None)
 
 
-def _list_card_settings(config: RunConfig) -> Iterator[tuple[str, str]]:
+def _list_card_settings(config: RunConfig, run: RunSummary) -> Iterator[tuple[str, str]]:
     """Yield the main settings for the dataset card, as (label, value) pairs."""
     model = config.model
     plan = build_run_plan(config)
-    yield "parameters", f"{num_parameters(model):,}"
+    yield "parameters", f"{run.edited_parameters or num_parameters(model):,}"
     yield "model", f"{get_family(model).describe_shape()}, context {model.context_length}"
     yield "data", config.data.name
     if config.data.fixed_tokens is not None:

@@ -234,13 +234,13 @@ def _place_recipes(recipes: Sequence[Recipe]) -> list[Observation]:
     """Build an observation for each recipe whose size and budget are known, from a table or from one of its runs."""
     observations = []
     for recipe in recipes:
-        run = next((run for run in recipe.runs if run.num_parameters and run.total_targets), None)
+        run = next((run for run in recipe.runs if run.planned_parameters and run.total_targets), None)
         if recipe.size:  # from a table
             parameters = int(recipe.size["parameters"])
             tokens = int(recipe.size["tokens"])
             lr = recipe.size.get("lr")
         elif run and recipe.losses:
-            parameters = count_parameters(run.num_parameters or 0, run.settings)
+            parameters = count_parameters(run.planned_parameters or 0, run.settings)
             tokens = run.total_targets or 0
             lr = run.lr if isinstance(run.lr, (int, float)) and run.lr > 0 else None
         else:

@@ -49,7 +49,7 @@ def has_started(
 ) -> bool:
     """Check whether any run, finished or not, has the size and budget of a prediction."""
     sizes = [(run.parameters, run.tokens) for run in observations]
-    sizes += [(count_parameters(run.num_parameters or 0, run.settings), run.total_targets or 0) for run in runs]
+    sizes += [(count_parameters(run.planned_parameters or 0, run.settings), run.total_targets or 0) for run in runs]
     return any(has_size(prediction, *size) for prediction in predictions for size in sizes)
 
 

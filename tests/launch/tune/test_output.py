@@ -97,7 +97,7 @@ def test_grown_study_keeps_its_warnings(lab, run):
     output = run("tune", "runtime.seed=3", "--folder=study")
     assert f"reuses: {num_runs} runs\n" in output and "training 2 runs\n" in output
     assert "the CIs are 99% at 3.6k parameters" in output
-    assert "wide [a]" in output and "[a] 5,168 parameters instead of 3,632." in output
+    assert "wide [a]" in output and "[a] this arm has 5,168 parameters instead of 3,632" in output
 
 
 def test_unequal_weight_decay_is_stated_before_training_and_with_every_result(lab, run):

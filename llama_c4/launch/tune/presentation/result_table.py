@@ -9,7 +9,7 @@ from string import ascii_lowercase
 
 from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_compact, format_count, format_memory
 from llama_c4.launch.tune.arm_settings import describe_tuned, group_columns, select_key
-from llama_c4.launch.tune.presentation.tables import Names, describe_general_caveats, describe_stage, has_other_size
+from llama_c4.launch.tune.presentation.tables import Names, describe_general_caveats, describe_stage
 from llama_c4.launch.tune.presentation.view import describe_hidden_arms, describe_missing_speedups
 from llama_c4.launch.tune.results import ArmResult, TuningResults
 from llama_c4.launch.tune.size_names import name_size
@@ -139,14 +139,11 @@ def _build_name_cells(
     if _has_budgets(results):
         size += f", {format_compact(stage.tokens)}"
 
-    footnotes = list(remarks)
-    if has_other_size(results, row):
-        footnotes.append(f"{row.parameters:,} parameters instead of {stage.parameters:,}")
-    for footnote in footnotes:
-        marks.setdefault(footnote, _name_mark(len(marks)))
-    if not footnotes:
+    for remark in remarks:
+        marks.setdefault(remark, _name_mark(len(marks)))
+    if not remarks:
         return [size, names[row.arm]]
-    row_marks = sorted(marks[footnote] for footnote in footnotes)
+    row_marks = sorted(marks[remark] for remark in remarks)
     return [size, (names[row.arm], Span(",".join(row_marks), "sup"))]
 
 
@@ -171,7 +168,7 @@ def _describe_sizes(results: TuningResults, names: Names) -> str:
     """Give each size's exact parameter count, and its tokens unless the rows have them."""
     descriptions = []
     for name, stage in results.stages.items():
-        description = f"{name_size(results.study, name)} has {stage.parameters:,} parameters"
+        description = f"{name_size(results.study, name)} has {results.get_parameters(name):,} parameters"
         if not _has_budgets(results):
             description += f" and {format_compact(stage.tokens)} training tokens"
         own_arms = [arm for arm in results.arms if arm in stage.own_tokens]

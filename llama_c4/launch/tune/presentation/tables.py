@@ -16,6 +16,7 @@ from llama_c4.launch.tune.planner import Tuning
 from llama_c4.launch.tune.results import ArmResult, TuningResults
 from llama_c4.launch.tune.size_names import describe_size, name_stage
 from llama_c4.launch.tune.storage import format_corrections
+from llama_c4.launch.tune.templates import DECAY_KEY
 from llama_c4.studies.caveats import Caveat, describe_conditions
 from llama_c4.studies.descriptions import describe_tuning_error, drop_redundant_columns, format_ci, format_difference
 from llama_c4.studies.document import Cell, Number, Table
@@ -65,6 +66,9 @@ def list_caveats(results: TuningResults, names: Names) -> list[Caveat]:
     for arm in results.arms:
         for line in results.study.list_decay_differences(arm, results.reference):
             text = f"{names[arm]} also differs from {names[results.reference]} in {line}."
+            caveats.append(Caveat("weight_decay", text))
+        if DECAY_KEY in results.study.list_zero_keys(arm):
+            text = f"The weight decay of {names[arm]} is untuned: it stays 0, and another value may be better."
             caveats.append(Caveat("weight_decay", text))
 
     rows = select_verdict_rows(results)
@@ -133,21 +137,17 @@ def describe_stage(results: TuningResults, stage: str) -> str:
     """Name a stage in a sentence, as in `size 20m`, and with its tokens if the study has several budgets."""
     tuning = results.tuning
     size = describe_size(results.study, stage)
+    parameters = results.get_parameters(stage)
+    if parameters != tuning.stages[stage].parameters:
+        size += f" ({format_compact(parameters)} parameters with the edit of Llama)"
     if len(tuning.stages) == len(tuning.ladder):
         return size
     return f"{size} and {format_compact(tuning.stages[stage].tokens)} tokens"
 
 
-def has_other_size(results: TuningResults, row: ArmResult) -> bool:
-    """Check whether a row's rounded parameter count differs from the baseline's."""
-    return format_compact(row.parameters) != format_compact(results.tuning.stages[row.stage].parameters)
-
-
 def _describe_verdict(results: TuningResults, names: Names, row: ArmResult) -> str:
     tuned = describe_tuned(results.study, {arm: names[arm] for arm in (results.reference, row.arm)})
     subject = f"At {describe_stage(results, row.stage)}, with {tuned} tuned, {names[row.arm]}"
-    if has_other_size(results, row):
-        subject += f" (which has {format_compact(row.parameters)} parameters)"
     if row.arm == results.reference and row.loss is not None:
         return f"{subject} has a loss of {row.loss:.4f} with {format_recipe(row.settings)}."
     if row.contrast is None:

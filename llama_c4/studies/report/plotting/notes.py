@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Sequence
 
 from llama_c4.config.formatting import format_count
 from llama_c4.config.identity import OVERRIDES_KEY
+from llama_c4.studies.caveats import compute_flop_growth, is_other_flop_count
 from llama_c4.studies.descriptions import format_list, name_hardware
 from llama_c4.studies.report.plotting.encoding import Row, determines, find_varying_keys
 from llama_c4.studies.report.plotting.flops import count_flops
@@ -49,7 +50,9 @@ def describe_flops(runs_by_name: Iterable[tuple[str, RunSummary]]) -> list[str]:
     """State what the FLOPs include, and for which lines they are an estimate."""
     estimated: dict[str, None] = {}
     with_closure: dict[str, None] = {}
+    runs_by_line: dict[str, list[RunSummary]] = {}
     for name, run in runs_by_name:
+        runs_by_line.setdefault(name, []).append(run)
         count = count_flops(run)
         if count is not None and not count.is_exact:
             estimated[name] = None
@@ -60,6 +63,10 @@ def describe_flops(runs_by_name: Iterable[tuple[str, RunSummary]]) -> list[str]:
         notes.append(f"They include the extra gradient passes of {format_list(list(with_closure))}.")
     if estimated:
         notes.append(f"They are only an estimate for {format_list(list(estimated))}.")
+    for name, runs in runs_by_line.items():
+        growth = compute_flop_growth(runs)
+        if is_other_flop_count(growth, 1):
+            notes.append(f"After training, {name} needed {growth:.3g} times the FLOPs per token that the axis assumes.")
     return notes
 
 

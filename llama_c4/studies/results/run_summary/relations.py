@@ -33,6 +33,7 @@ logger = get_logger(__name__)
 
 _ORIGINAL = "original"
 """The code of a Llama without an edit."""
+_PARAMETER_KEYS = ("parameters", "non_embedding_parameters", "planned_parameters")
 _Version = tuple[str, str]  # import path and digest
 
 
@@ -53,6 +54,7 @@ def merge_runs(runs: Iterable[RunSummary], *, pool_code: bool = False) -> list[R
     merged = _relate_runs(merged)
     _warn_about_legacy_seeds(merged)
     merged = _share_recipe_names(merged)
+    merged = _share_edited_parameters(merged)
     return _add_study_names(merged)
 
 
@@ -78,6 +80,24 @@ def _share_recipe_names(runs: Sequence[RunSummary]) -> list[RunSummary]:
         names = names_by_recipe.get(run.recipe, {})
         renamed.append(_with_settings(run, {**run.settings, **names}))
     return renamed
+
+
+def _share_edited_parameters(runs: Sequence[RunSummary]) -> list[RunSummary]:
+    """Replace Llama's parameter count, which an edit's runs of version 0.14 have, by that of a newer run's model."""
+    counted = {_identify_model(run): run for run in runs if run.edited_parameters is not None}
+    shared = []
+    for run in runs:
+        if run.has_edited_llama and run.edited_parameters is None and (other := counted.get(_identify_model(run))):
+            counts = {key: other.environment.get(key) for key in _PARAMETER_KEYS}
+            result = {key: value for key, value in run.result.items() if key != "num_parameters"}
+            run = replace(run, environment={**run.environment, **counts}, result=result)
+        shared.append(run)
+    return shared
+
+
+def _identify_model(run: RunSummary) -> str:
+    settings = [(key, value) for key, value in run.settings.items() if key.startswith("model.")]
+    return repr((sorted(settings), run.code[LLAMA_KEY][-1].digest if run.has_edited_llama else None))
 
 
 def _add_study_names(runs: Sequence[RunSummary]) -> list[RunSummary]:
