@@ -18,7 +18,7 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.log import get_logger, log_once
 from llama_c4.runtime.atomic_io import append_json_line
 from llama_c4.runtime.code_version import warn_about_stale_modules
-from llama_c4.runtime.user_code.llama_files import LLAMA_DIGEST
+from llama_c4.runtime.user_code.llama_files import LLAMA_DIGEST, list_edited_llama_files
 from llama_c4.runtime.user_code.record import (
     CODE_FOLDER,
     add_versions,
@@ -30,6 +30,7 @@ from llama_c4.runtime.user_code.record import (
 )
 from llama_c4.runtime.user_code.snapshot import (
     LLAMA_KEY,
+    LLAMA_TARGET,
     ORIGINAL_LLAMA,
     Snapshot,
     format_target,
@@ -49,6 +50,10 @@ logger = get_logger(__name__)
 
 ACCEPT_HINT = "add run.code_change=accept if the edit does not affect the results"
 RESTART_HINT = "add run.code_change=restart to train again (the old folder is kept), or choose another run.output_dir"
+_COMPARISON_HINT = (
+    "To compare your edit with the original in one study or sweep, copy llama_c4/model/llama.py to mine.py, restore "
+    "the original, and add model._target_=null,mine.Llama (see docs/extending.md)."
+)
 _PACKAGE_CHANGE = "uncommitted edits of "
 _MAX_LISTED_RUNS = 3
 
@@ -153,10 +158,14 @@ def describe_code_changes(changes: Mapping[Path, Sequence[str]], restart_hint: s
     distinct_changes = dict.fromkeys(change for run_changes in changes.values() for change in run_changes)
     listed = "".join(f"\n  {change}" for change in distinct_changes)
     restore_hint = format_restore_hint(folders[0], changes[folders[0]])
-    return (
+    message = (
         f"{names}: the code has changed since training started:{listed}\n"
         f"Restore it ({restore_hint}), {ACCEPT_HINT}, {restart_hint or RESTART_HINT}."
     )
+    has_llama_change = any(change.startswith(format_target(LLAMA_KEY, LLAMA_TARGET)) for change in distinct_changes)
+    if has_llama_change and list_edited_llama_files():
+        message += f"\n{_COMPARISON_HINT}"
+    return message
 
 
 def accept_changes(folder: Path, snapshots: Mapping[str, Snapshot], changes: Sequence[str]) -> None:
