@@ -33,6 +33,7 @@ from llama_c4.config.fields import (
 from llama_c4.config.formatting import format_value
 from llama_c4.config.instantiate import rejects_argument
 from llama_c4.config.schema import IMPORT_PATH, LlamaConfig, RunConfig, SpeedrunConfig
+from llama_c4.config.validation.custom_arguments import is_unset_setting
 from llama_c4.config.yaml_io import read_text
 from llama_c4.log import get_logger, log_once
 
@@ -275,6 +276,8 @@ def list_unknown_arguments(
         section = tree[group]
         schema = get_variants(get_fields(RunConfig)[group]).get(section["name"])
         if schema is None or name not in section or name in get_fields(schema):
+            continue
+        if is_unset_setting(f"{group}.{name}", section[name]):  # never passed to the target
             continue
         is_leftover = applied[key] == "null" if key in applied else f"{group}._target_" not in files[key].settings
         if is_leftover and rejects_argument(group, str(section.get("_target_")), name):

@@ -18,6 +18,8 @@ FILES = {
     "experiment/nested": "optim: {embedding: {lr_ratio: 2, eps: 1e-9}}",
     "experiment/arguments": "optim: {rank: 4, inner: {k: 1}, init_args: {z: 1}}",
     "experiment/heads": "model: {num_kv_heads: 1, rope_scaling: {type: linear, factor: 2}}",
+    "experiment/warmup": "lr_schedule: {warmup_steps: 7}",
+    "lr_schedule/root": "_target_: math.sqrt",
     "experiment/files": "data: {files: corpus}",
 }
 
@@ -41,6 +43,7 @@ def conf(tmp_path):
         ("arguments", "optim=muon"),
         ("heads", "model=speedrun_tiny"),
         ("heads", "model=table"),
+        ("warmup", "lr_schedule=root"),
         ("files", "data=sample"),
     ],
 )
@@ -49,6 +52,7 @@ def test_following_the_error_gives_the_run_without_the_key(conf, experiment, cho
     with pytest.raises(ConfigError) as error:
         compose_config(overrides)
     assert all(f"experiment/{experiment}.yaml" in message for message in error.value.messages)
+    assert "warmup_fraction" not in str(error.value)  # null, because the file sets warmup_steps
     deletions = re.findall(r"'(~[\w.]+)'", str(error.value))
     assert run_folder(compose_config([*overrides, *deletions])) == run_folder(compose_config([conf, choice]))
 
