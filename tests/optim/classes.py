@@ -272,3 +272,12 @@ class ReplacesAdamState(torch.optim.AdamW):
             for p in group["params"]:
                 momentum = self.state[p].setdefault("momentum", torch.zeros_like(p))
                 p.sub_(momentum.lerp_(p.grad, 0.1), alpha=group["lr"])
+
+
+class MigratesGroups(ReplacesAdamState):
+    """Has the usual `__setstate__`, which calls the inherited one and then adds a default."""
+
+    def __setstate__(self, saved: dict[str, Any]) -> None:
+        super().__setstate__(saved)
+        for group in self.param_groups:
+            group.setdefault("amsgrad", False)

@@ -108,8 +108,7 @@ def _keep_state_types(optimizer: torch.optim.Optimizer) -> Iterator[None]:
 
     It casts every tensor to the parameter's dtype, and rebuilds every iterable from its items, which corrupts strings
     and drops the length limit of a deque. The hooks pass the state around that step, after the class's own preparation
-    and before its own corrections. A custom `__setstate__` receives the state, because it may load it. Those of torch
-    do not: they only migrate old checkpoints, and would reject or convert the state of a subclass.
+    and before its own corrections. Only a class that `_loads_in_setstate` gets the state earlier.
     """
     if not hasattr(optimizer, "_optimizer_load_state_dict_pre_hooks"):  # a wrapper that skips the base constructor
         yield
@@ -120,8 +119,7 @@ def _keep_state_types(optimizer: torch.optim.Optimizer) -> Iterator[None]:
         indices = [index for group in state_dict["param_groups"] for index in group["params"]]
         parameters = [p for group in optimizer.param_groups for p in group["params"]]
         state = dict(state_dict["state"])
-        setstate_owner = next(base for base in type(optimizer).__mro__ if "__setstate__" in vars(base))
-        destination = withheld if _is_standard(setstate_owner) else state
+        destination = state if _loads_in_setstate(type(optimizer)) else withheld
         for index, p in zip(indices, parameters, strict=False):
             if index in state:
                 destination[p] = state.pop(index)  # torch converts only the entries whose key is an index
@@ -132,6 +130,16 @@ def _keep_state_types(optimizer: torch.optim.Optimizer) -> Iterator[None]:
         optimizer.register_load_state_dict_post_hook(lambda loaded: loaded.state.update(withheld), prepend=True),
     ):
         yield
+
+
+def _loads_in_setstate(optimizer_class: type) -> bool:
+    """Check whether a class has a custom `__setstate__`, which may load the state, and none of a torch optimizer.
+
+    Those of Adam and torch's other optimizers migrate old checkpoints, and would reject or convert a subclass's state.
+    """
+    owners = [base for base in optimizer_class.__mro__ if "__setstate__" in vars(base)]
+    overriding = [base for base in owners if base is not torch.optim.Optimizer]
+    return bool(overriding) and not any(map(_is_standard, overriding))
 
 
 class StateCodec:

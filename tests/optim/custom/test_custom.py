@@ -134,7 +134,7 @@ def test_resumes_exactly_from_checkpoint_files(name: str) -> None:
     assert classify(f"{CLASSES}.{name}", num_updates=6, resume_after=(3, 8)).startswith("exact")
 
 
-@pytest.mark.parametrize("name", ["LoadsInSetstate", "ReplacesAdamState"])
+@pytest.mark.parametrize("name", ["LoadsInSetstate", "ReplacesAdamState", "MigratesGroups"])
 def test_only_a_custom_setstate_receives_the_saved_state_and_it_is_not_cast(name: str) -> None:
     optim = custom(f"{CLASSES}.{name}")
     expected, model = (tiny_llama(dtype=torch.float32) for _ in range(2))
