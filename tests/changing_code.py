@@ -52,6 +52,13 @@ class AddSequences:
         run.targets = torch.cat([run.targets, run.targets.flip(1)])
 
 
+class ReadBatch:
+    """Only looks at every micro-batch."""
+
+    def on_micro_batch_start(self, run):
+        run.log({"sequences": len(run.tokens)})
+
+
 class BreakModel:
     """Leaves a model whose next pass fails."""
 

@@ -23,7 +23,7 @@ from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.seeding import fork_global_generators
 from llama_c4.storage.metrics.records import BUILT_IN_KINDS, Record
 from llama_c4.trainer.aux_losses import AuxLosses, build_aux_loss
-from llama_c4.trainer.callback import EVENTS, Callback, TrainingContext
+from llama_c4.trainer.callback import EVENTS, TrainingContext
 from llama_c4.trainer.callback_runner import CallbackRunner, NamedCallback
 from llama_c4.trainer.engine import Engine
 from llama_c4.trainer.single_model import SingleModelEngine
@@ -50,19 +50,6 @@ def check_extensions(config: RunConfig) -> None:
                 )
         for name, callback_config in config.callbacks.items():
             _build_callback(name, callback_config)
-
-
-def list_batch_callbacks(config: RunConfig) -> list[str]:
-    """Name the callbacks that may change a micro-batch, without constructing them. A function may return any class."""
-    names = []
-    for name, entry in sorted(config.callbacks.items()):
-        if not entry.affects_training:
-            continue
-        factory = bind_target(f"callbacks.{name}", entry).factory
-        method = getattr(factory, "on_micro_batch_start", Callback.on_micro_batch_start)
-        if not inspect.isclass(factory) or method is not Callback.on_micro_batch_start:
-            names.append(name)
-    return names
 
 
 def build_callback_runner(

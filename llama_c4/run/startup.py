@@ -29,7 +29,7 @@ from llama_c4.run.checks.edited_llama import (
     warn_about_copied_llama,
 )
 from llama_c4.run.checks.estimate import find_batch_limit, resolve_loss_backend
-from llama_c4.run.checks.flops import count_flops, get_flops_per_token, mark_changed_batches
+from llama_c4.run.checks.flops import count_flops, get_flops_per_token
 from llama_c4.run.checks.memory_fit import check_memory, should_measure_memory
 from llama_c4.run.checks.memory_probe import fit_to_measured_memory
 from llama_c4.run.checks.model import check_model_passes, select_shortcuts
@@ -98,7 +98,6 @@ def set_up_device(
             runtime = check_model_passes(config, runtime)
         elif config.aux_losses:
             runtime = count_flops(config, runtime)
-    runtime = mark_changed_batches(config, runtime)
     if runs_user_code:
         release_gpu_memory()  # of the disposable copies, which may be in reference cycles
     warn_of_float32_orthogonalization(state.config, runtime, state.folder)

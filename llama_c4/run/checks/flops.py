@@ -24,7 +24,7 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.model.family import get_family
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.run.build import build_run_model, resolve_micro_batch_size
-from llama_c4.run.extensions import build_aux_losses, list_batch_callbacks
+from llama_c4.run.extensions import build_aux_losses
 from llama_c4.runtime.compilation import LossFunction
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.seeding import fork_global_generators
@@ -66,7 +66,7 @@ def count_flops(config: RunConfig, runtime: Runtime, model: LanguageModel | None
                 objective = build_aux_losses(config, replace(runtime, compile_mode=None), model, model.loss_sum)
         flops, caveat = _count_objective(config, runtime, objective, model, built_in)
     except Exception as error:  # the code may need real data or a callback; otherwise the run reports the error
-        return replace(runtime, flops_caveat=f"counting them on random tokens failed with {_summarize(error)}")
+        return replace(runtime, flops_caveat=f"counting them on random tokens failed with {_describe_briefly(error)}")
     return replace(runtime, counted_flops=flops, flops_caveat=caveat)
 
 
@@ -92,18 +92,12 @@ def recount_flops(
         with runtime.ranks.extend_timeout(), preserve_buffers(model):
             flops, caveat = _count_objective(config, runtime, objective, model, built_in)
     except Exception as error:  # no error of user code, of the device or of another rank may fail a finished run
-        return None, f"counting them on the trained model failed with {_summarize(error)}"
+        return None, f"counting them on the trained model failed with {_describe_briefly(error)}"
     if is_other_flop_count(flops, get_flops_per_token(config, runtime)):
         return flops, f"the trained model needs {flops:,}"
+    if callbacks is not None and callbacks.batch_callbacks:  # both counts assume the planned batches
+        return flops, f"callbacks.{callbacks.batch_callbacks[0]} may change the batches"
     return flops, caveat
-
-
-def mark_changed_batches(config: RunConfig, runtime: Runtime) -> Runtime:
-    """Return the runtime with a caveat if a callback may change the batches, whose planned shape the FLOPs assume."""
-    names = list_batch_callbacks(config)
-    if not names or runtime.flops_caveat is not None:
-        return runtime
-    return replace(runtime, flops_caveat=f"callbacks.{names[0]} may change the batches")
 
 
 def get_flops_per_token(config: RunConfig, runtime: Runtime) -> int:
@@ -144,13 +138,13 @@ def _count_objective(
     try:
         other_flops, _ = count(1, seed=1)
     except Exception as error:  # the code may need several sequences
-        return flops, f"a second count, on one sequence, failed with {_summarize(error)}"
+        return flops, f"a second count, on one sequence, failed with {_describe_briefly(error)}"
     if is_other_flop_count(other_flops, flops):
         return flops, f"they depend on the batch size or on random numbers, and a second pass needed {other_flops:,}"
     return flops, None
 
 
-def _summarize(error: Exception) -> str:
+def _describe_briefly(error: Exception) -> str:
     return describe_exception(error).splitlines()[0]
 
 

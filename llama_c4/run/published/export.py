@@ -228,7 +228,7 @@ def _list_card_settings(config: RunConfig, run: RunSummary) -> Iterator[tuple[st
     """Yield the main settings for the dataset card, as (label, value) pairs."""
     model = config.model
     plan = build_run_plan(config)
-    yield "parameters", f"{run.edited_parameters or num_parameters(model):,}"
+    yield "parameters", f"{run.parameters_with_edit or num_parameters(model):,}"
     yield "model", f"{get_family(model).describe_shape()}, context {model.context_length}"
     yield "data", config.data.name
     if config.data.fixed_tokens is not None:

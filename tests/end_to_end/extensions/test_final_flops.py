@@ -66,6 +66,16 @@ def test_code_around_a_built_in_model_changes_its_formula(overrides, code, chang
     assert read_flops(llama_c4.train(config)) == (formula, formula + change, False)
 
 
+@pytest.mark.parametrize(
+    ("name", "affects_training", "batch_callbacks"),
+    [("AddSequences", True, ["mine"]), ("ReadBatch", False, None)],
+)
+def test_only_a_callback_that_can_replace_batches_is_recorded(overrides, name, affects_training, batch_callbacks):
+    callback = select_callback(name, affects_training=affects_training)
+    run = read_run(llama_c4.train(llama_c4.compose(*overrides, *callback)))
+    assert (run.batch_callbacks, run.has_exact_flops) == (batch_callbacks, batch_callbacks is None)
+
+
 @pytest.mark.usefixtures("warm_ranks")
 def test_two_ranks_count_a_model_that_communicates(overrides, tmp_path, train):
     done = train(*overrides, *DEEPENED, "model.communicates=true", "runtime.processes=2")

@@ -14,7 +14,7 @@ from torch.utils.checkpoint import checkpoint
 from llama_c4.model.family import get_family
 from llama_c4.model.llama import Llama
 from llama_c4.run.build import build_run_model
-from llama_c4.run.checks.flops import count_flops, get_flops_per_token, mark_changed_batches
+from llama_c4.run.checks.flops import count_flops, get_flops_per_token
 from llama_c4.run.compose import compose_config
 from llama_c4.runtime.device_and_precision import build_runtime
 from llama_c4.tools.profiling.protocol import MeasuredRun, TimingProtocol
@@ -182,19 +182,6 @@ def test_without_a_count_the_formula_is_an_estimate(target: str, debug: str, rea
 def test_a_count_that_a_second_pass_does_not_confirm_is_an_estimate(kind: str, size: int, reason: str) -> None:
     flops, caveat = count(f"model._target_={__name__}.Table", f"model.kind={kind}", f"training.micro_batch_size={size}")
     assert reason in caveat and 6 * (WIDTH**2 + HEAD) <= flops < 6 * VOCABULARY**2 * WIDTH
-
-
-@pytest.mark.parametrize(
-    ("name", "affects_training", "is_estimate"),
-    [("MaskTargets", True, True), ("MaskTargets", False, False), ("Rebalance", True, False)],
-)
-def test_a_callback_that_may_change_batches_gives_an_estimate(
-    name: str, affects_training: bool, is_estimate: bool
-) -> None:
-    callback = f"+callbacks.edit={{_target_:tests.combinations.lab.{name},affects_training:{affects_training}}}"
-    config = compose_config([*BASE, callback])
-    runtime = mark_changed_batches(config, build_runtime(config.runtime))
-    assert (runtime.flops_caveat is not None) == is_estimate
 
 
 def test_a_benchmark_uses_the_count() -> None:
