@@ -113,7 +113,6 @@ BROKEN: list[tuple[list[str], list[str]]] = [
     (["topology=hypercube"], ["topology=hypercube", "packed8_awc, sync", "topology.name=complete|one_peer_ring|"]),
     (["topology=packed4"], ["topology=packed4", "did you mean topology=packed4_"]),
     (["topology.num_workers=4"], ["topology.num_workers=4", "topology.name=sync", "topology=packed4_awc"]),
-    (["topology.num_workers=4"], ["topology.num_workers=4", "topology=packed4_awc"]),
     (["preset.packed_epoch_tokens=8"], ["preset.packed_epoch_tokens=8", "training.epoch_tokens"]),
     (["optim.name=lion"], ["optim.name=lion", "adamw, accum_adamw"]),
     (["preset.lr=0.1"], ["preset.lr=0.1", "optim.lr"]),
