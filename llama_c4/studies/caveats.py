@@ -137,12 +137,9 @@ class Conditions:
         """Read the conditions of a recipe's seeds. Only those with a loss count, if there are any."""
         finished = [run for run in runs if run.final_loss is not None] or runs
         first = finished[0]
-        parameters = first.num_parameters
-        if first.has_edited_llama and first.settings.get("model.name") == "llama":
-            parameters = first.edited_parameters  # version 0.14 has recorded the original's count
         source = first.settings.get(SOURCE_KEY)
         return cls.from_measurements(
-            finished, first.settings, parameters=parameters, tokens=first.total_targets, source=source
+            finished, first.settings, parameters=first.trained_parameters, tokens=first.total_targets, source=source
         )
 
 

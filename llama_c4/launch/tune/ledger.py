@@ -180,7 +180,7 @@ def read_ledger(study: ComposedStudy) -> Ledger:
             if entry.outcome is not None:
                 ledger.outcomes[entry.name] = Outcome(**entry.outcome)
             if entry.timing is not None:
-                ledger.timings[entry.name] = Timing(**entry.timing)
+                ledger.timings[entry.name] = Timing(**entry.timing, **(entry.user_code or {}))
             if entry.retry:
                 ledger.retried.add(entry.name)
     for name in dict.fromkeys(ledger.names.values()):
@@ -276,7 +276,7 @@ def write_ledger(study: ComposedStudy, ledger: Ledger, *, is_kept: Callable[[Run
     entries = []
     for key, name in ledger.names.items():
         outcome = ledger.outcomes.get(name)
-        timing = ledger.timings.get(name)
+        timing, user_code = ledger.timings[name].to_json() if name in ledger.timings else (None, None)
         search = plan.get_result(key.stage, key.arm) if key in evidence else None
         tuning_error = None
         confidence = None
@@ -293,7 +293,8 @@ def write_ledger(study: ComposedStudy, ledger: Ledger, *, is_kept: Callable[[Run
             settings=dict(key.values),
             seed=key.seed,
             outcome=asdict(outcome) if outcome else None,
-            timing=timing.to_json() if timing else None,
+            timing=timing,
+            user_code=user_code,
             retry=name in ledger.retried,
             tuning_error=tuning_error,
             confidence=confidence,

@@ -226,13 +226,21 @@ def _read_conditions(study: ComposedStudy, row: ArmResult) -> Conditions:
 
 
 def _add_parameters(study: ComposedStudy, rows: Sequence[ArmResult]) -> list[ArmResult]:
-    """Add the size of each row's model. That of an edit of Llama comes from any of the stage's runs of that model."""
+    """Add the size of each row's model. With an edit of Llama, it is unknown until a run of that model records it."""
     models = {row.arm: study.templates[row.stage, row.arm].start.model for row in rows}
+    counts_by_arm = {}
+    for row in rows:
+        for timing in row.timings:
+            if timing.parameters_with_edit is not None:
+                counts_by_arm[row.arm] = timing.parameters_with_edit
+
     sized_rows = []
     for row in rows:
-        same_model_rows = [row, *(other for other in rows if models[other.arm] == models[row.arm])]
-        counts = [timing.edited_parameters for other in same_model_rows for timing in other.timings]
-        parameters = next(filter(None, counts), None) or num_parameters(models[row.arm])
+        model = models[row.arm]
+        parameters: int | None = num_parameters(model)
+        if counts_by_arm and model.name == "llama":
+            same_model_counts = (count for arm, count in counts_by_arm.items() if models[arm] == model)
+            parameters = counts_by_arm.get(row.arm) or next(same_model_counts, None)
         sized_rows.append(replace(row, parameters=parameters))
     return sized_rows
 

@@ -14,7 +14,7 @@ from llama_c4.studies.results.run_summary import read_run
 from llama_c4.studies.speedup import Speedup, convert_to_time
 
 _HARDWARE_CHANGES = ("runtime.device:", "runtime.threads:", "runtime.processes:")
-_OPTIONAL_KEYS = ("final_flops_per_token", "batch_callbacks", "edited_parameters")
+_USER_CODE_FIELDS = ("final_flops_per_token", "batch_callbacks", "parameters_with_edit")
 
 
 @dataclass(frozen=True)
@@ -41,15 +41,17 @@ class Timing:
     training_cache: dict[str, Any] | None = None
     final_flops_per_token: int | None = None
     batch_callbacks: list[str] | None = None
-    edited_parameters: int | None = None
+    parameters_with_edit: int | None = None
 
     @property
     def passes_per_update(self) -> float:
         return 1 + self.extra_passes_per_update
 
-    def to_json(self) -> dict[str, Any]:
-        """Return the fields. Unset ones that version 0.14 lacks are omitted, as its queued jobs would reject them."""
-        return {key: value for key, value in asdict(self).items() if value is not None or key not in _OPTIONAL_KEYS}
+    def to_json(self) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the fields, split into the `timing` and the `user_code` of a `RunEntry`."""
+        timing = asdict(self)
+        user_code = {key: timing.pop(key) for key in _USER_CODE_FIELDS}
+        return timing, user_code
 
 
 def read_timing(run_dir: Path, recorded: Timing | None) -> Timing | None:
@@ -87,7 +89,7 @@ def read_timing(run_dir: Path, recorded: Timing | None) -> Timing | None:
         training_cache=run.training_cache,
         final_flops_per_token=run.final_flops_per_token,
         batch_callbacks=run.batch_callbacks,
-        edited_parameters=run.edited_parameters,
+        parameters_with_edit=run.parameters_with_edit,
     )
 
 

@@ -47,7 +47,7 @@ def find_recipe_differences(runs: Sequence[RunSummary]) -> dict[str, list[Any]]:
             values[spell_key(key)] = [run_settings.get(key) for run_settings in settings]
 
     sizes = {
-        "parameters": [run.num_parameters for run in runs],
+        "parameters": [run.trained_parameters for run in runs],
         "token budget": [run.total_targets for run in runs],
     }
     for name, counts in sizes.items():

@@ -25,6 +25,8 @@ class RunEntry:
         settings: The values of the searched settings.
         outcome: The fields of `Outcome`, once the run has ended.
         timing: The fields of `Timing`, for a finished run on a new seed.
+        user_code: Its fields about the user's code. Queued jobs of version 0.14 skip this key, but would reject them in
+            `timing`.
         retry: The run is being trained again.
         tuning_error: The tuning error of its settings, in nats, for a run on a new seed that counts.
         confidence: The level of that run's intervals.
@@ -39,6 +41,7 @@ class RunEntry:
     seed: int
     outcome: Mapping[str, Any] | None = None
     timing: Mapping[str, Any] | None = None
+    user_code: Mapping[str, Any] | None = None
     retry: bool = False
     tuning_error: float | None
     confidence: float | None

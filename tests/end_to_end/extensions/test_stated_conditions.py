@@ -28,12 +28,12 @@ ARMS = {
     "base": [],
     "deep": DEEPENED,
     "relu": ["model._target_=examples.squared_relu.SquaredReLU"],
-    "pool": select_callback("AddSequences"),
+    "pool": [*select_callback("AddSequences"), "model.qk_norm=true"],
 }
 # A comparison of runs takes the best recipe as its reference, so either direction may appear.
 STATEMENTS = {
     "flops": r"an estimated [\d.]+ times the FLOPs \(or [\d.]+ times, if counted after training\)",
-    "parameters": r"19,120 parameters instead of 19,632|19,632 parameters instead of 19,120",
+    "parameters": r"19,120 parameters instead of 19,6(32|48)|19,6(32|48) parameters instead of 19,120",
     "batches": r"tokens and data that may differ \(a callback can replace batches\)",
 }
 RUNS = "study/confirm/size-1"
@@ -104,7 +104,7 @@ def test_the_verdict_has_the_measured_figures(trained_study):
 def test_the_statements_outlive_the_runs_and_the_stage_keeps_llamas_count(study):
     shutil.rmtree(study / "confirm")
     results = collect_results(read_study(study))
-    assert [row.parameters for row in results.rows] == [EDITED, EDITED, WITHOUT_GATE, EDITED]
+    assert [row.parameters for row in results.rows] == [EDITED, EDITED, WITHOUT_GATE, EDITED + 16]
     assert results.tuning.stages["size-1"].parameters == PLANNED
     assert not list_missing_statements(run_command("report", "study"))
 
@@ -114,14 +114,37 @@ def test_a_figure_against_flops_gives_the_second_count(study):
     assert chart.notes[-1].startswith("After training, deep at 3.6k parameters needed 2.5 times the FLOPs per token")
 
 
+def store_as_0_14(run):
+    """Give an edit's run the original's parameter count, as version 0.14 has recorded it."""
+    environment = {key: value for key, value in run.environment.items() if key != "planned_parameters"}
+    (run.path / "environment.json").write_text(json.dumps(environment | {"parameters": PLANNED}))
+    (run.path / "result.json").write_text(json.dumps({**run.result, "num_parameters": PLANNED}))
+
+
+def test_an_edits_arms_of_0_14_are_not_compared_by_the_originals_count(study):
+    for run in scan(study / "confirm"):
+        if run.parameters_with_edit and not run.settings.get("model.qk_norm"):
+            store_as_0_14(run)
+    losses = json.loads((study / "losses.json").read_text())
+    for entry in losses["runs"]:
+        del entry["user_code"]
+    (study / "losses.json").write_text(json.dumps(losses))
+
+    rows = collect_results(read_study(study)).rows
+    assert [row.parameters for row in rows] == [None, EDITED, WITHOUT_GATE, EDITED + 16]
+    assert not any(caveat.kind == "parameters" for row in rows for caveat in row.caveats)
+    assert str(PLANNED) not in run_command("compare", RUNS).replace(",", "")
+
+
 def test_an_edits_runs_of_0_14_pool_with_new_seeds(study):
     for run in scan(study / "confirm"):
-        if run.seed == 1 and run.edited_parameters:
-            environment = {key: value for key, value in run.environment.items() if key != "planned_parameters"}
-            (run.path / "environment.json").write_text(json.dumps(environment | {"parameters": PLANNED}))
-            (run.path / "result.json").write_text(json.dumps({**run.result, "num_parameters": PLANNED}))
+        if run.seed == 1 and run.parameters_with_edit:
+            store_as_0_14(run)
 
     runs = [run for run in scan(study / "confirm") if run.settings["model.name"] == "llama"]
-    assert {(run.num_parameters, run.planned_parameters) for run in runs} == {(EDITED, PLANNED)}
+    assert {(run.num_parameters, run.planned_parameters) for run in runs} == {
+        (EDITED, PLANNED),
+        (EDITED + 16, PLANNED + 16),
+    }
     assert len({run.recipe for run in runs}) == len(runs) / 2 == 2
     assert not list_missing_statements(run_command("compare", RUNS))

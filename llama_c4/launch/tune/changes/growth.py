@@ -18,7 +18,7 @@ from llama_c4.launch.campaign.definition import check_command_line, parse_defini
 from llama_c4.launch.campaign.paths import DEFINITION_FILE
 from llama_c4.launch.campaign.schema import CampaignDefinition, Search
 from llama_c4.launch.tune.arms import combine_overrides
-from llama_c4.launch.tune.deeper_study import is_edited, list_late_keys
+from llama_c4.launch.tune.deeper_study import is_edited, list_superseding_keys
 from llama_c4.launch.tune.request import (
     DEFAULT_ARM,
     SIZE_KEYS,
@@ -77,7 +77,7 @@ class Growth:
             for name in stored.stages:
                 self._seeds[name] = {arm: list(seeds) for arm, seeds in stored.list_arms(name).items()}
             if request.file is not None and not is_edited(request.file_text):
-                self._omit_late_keys(stored)
+                self._omit_superseding_keys(stored)
             self._merge_search()
             self._push_down_listed_keys()
 
@@ -104,23 +104,24 @@ class Growth:
         has_other_searches = stored is not None and not _keeps_searches(stored, self.definition)
         self.may_change_searches = self.may_change_recipes or has_other_searches
 
-    def _omit_late_keys(self, stored: CampaignDefinition) -> None:
-        """Remove `list_late_keys` from the request of an unedited deeper.yaml. The stored arms keep their values."""
+    def _omit_superseding_keys(self, stored: CampaignDefinition) -> None:
+        """Remove `list_superseding_keys` from an unedited deeper.yaml's request. The stored arms keep their values."""
         request = self._request
         starts = {arm: _parse(overrides) for arm, overrides in request.arms.items()}
-        late_keys = list_late_keys(request.search["keys"], starts, stored)
-        if not late_keys:
+        superseding_keys = list_superseding_keys(request.search["keys"], starts, stored)
+        if not superseding_keys:
             return
         arms = dict(request.arms)
         for arm in arms.keys() & stored.arms.keys():
-            others = [text for text in arms[arm] if parse_key(text) not in late_keys]
-            kept = [text for text in (*stored.overrides, *stored.arms[arm]) if parse_key(text) in late_keys]
+            others = [text for text in arms[arm] if parse_key(text) not in superseding_keys]
+            kept = [text for text in (*stored.overrides, *stored.arms[arm]) if parse_key(text) in superseding_keys]
             arms[arm] = replace_overrides(others, kept)
-        keys = [key for key in request.search["keys"] if key not in late_keys]
+        keys = [key for key in request.search["keys"] if key not in superseding_keys]
         self._request = replace(request, arms=arms, search={**request.search, "keys": keys})
         self.notes.append(
-            f"keeps {', '.join(late_keys)} untuned, as when it started. To search more, use a new --folder, or "
-            f"give this study's --folder with --search {','.join(late_keys)} instead of the file, which supersedes runs"
+            f"keeps {', '.join(superseding_keys)} untuned, as when it started. To search more, use a new --folder, or "
+            f"give this study's --folder with --search {','.join(superseding_keys)} instead of the file, "
+            "which supersedes runs"
         )
 
     def _merge_search(self) -> None:

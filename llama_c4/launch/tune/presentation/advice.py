@@ -28,8 +28,8 @@ from llama_c4.launch.tune.deeper_study import (
     format_deeper_study,
     is_edited,
     list_hydra_overrides,
-    list_late_keys,
     list_missing_arms,
+    list_superseding_keys,
     locate_deeper_study,
     plan_deeper_study,
     read_deeper_study,
@@ -103,8 +103,8 @@ def _offer_deeper_study(results: TuningResults, deeper: DeeperStudy, *, hides_fo
 
     if missing_arms is not None:
         started = load_definition(folder / DEFINITION_FILE)
-        late_keys = list_late_keys(deeper.keys, deeper.settings, started)
-        deeper = replace(deeper, keys=[key for key in deeper.keys if key not in late_keys])
+        superseding_keys = list_superseding_keys(deeper.keys, deeper.settings, started)
+        deeper = replace(deeper, keys=[key for key in deeper.keys if key not in superseding_keys])
     tuning = sketch_tuning(study.tuning, deeper)
     remaining = list_remaining(tuning, plan_study(tuning, {}))
     if missing_arms is None:

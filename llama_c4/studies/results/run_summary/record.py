@@ -317,9 +317,16 @@ class RunSummary:
         return _first_not_none(self.environment.get("planned_parameters"), self.num_parameters)
 
     @property
-    def edited_parameters(self) -> int | None:
+    def parameters_with_edit(self) -> int | None:
         """The number of parameters of an edit of Llama. None for other models, and for runs before version 0.15."""
         return self.num_parameters if "planned_parameters" in self.environment else None
+
+    @property
+    def trained_parameters(self) -> int | None:
+        """Like `num_parameters`, but None where version 0.14 has recorded the original's count for an edit of Llama."""
+        if self.has_edited_llama and self.settings.get("model.name") == "llama":
+            return self.parameters_with_edit
+        return self.num_parameters
 
     @property
     def subset_loss(self) -> float | None:

@@ -54,7 +54,7 @@ def merge_runs(runs: Iterable[RunSummary], *, pool_code: bool = False) -> list[R
     merged = _relate_runs(merged)
     _warn_about_legacy_seeds(merged)
     merged = _share_recipe_names(merged)
-    merged = _share_edited_parameters(merged)
+    merged = _share_parameter_counts(merged)
     return _add_study_names(merged)
 
 
@@ -82,12 +82,12 @@ def _share_recipe_names(runs: Sequence[RunSummary]) -> list[RunSummary]:
     return renamed
 
 
-def _share_edited_parameters(runs: Sequence[RunSummary]) -> list[RunSummary]:
+def _share_parameter_counts(runs: Sequence[RunSummary]) -> list[RunSummary]:
     """Replace Llama's parameter count, which an edit's runs of version 0.14 have, by that of a newer run's model."""
-    counted = {_identify_model(run): run for run in runs if run.edited_parameters is not None}
+    counted = {_identify_model(run): run for run in runs if run.parameters_with_edit is not None}
     shared = []
     for run in runs:
-        if run.has_edited_llama and run.edited_parameters is None and (other := counted.get(_identify_model(run))):
+        if run.has_edited_llama and run.trained_parameters is None and (other := counted.get(_identify_model(run))):
             counts = {key: other.environment.get(key) for key in _PARAMETER_KEYS}
             result = {key: value for key, value in run.result.items() if key != "num_parameters"}
             run = replace(run, environment={**run.environment, **counts}, result=result)
