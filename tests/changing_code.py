@@ -36,6 +36,13 @@ class Deepen:
             run.model.repeats.fill_(3)
 
 
+class DeepenBriefly:
+    """Triples the depth of `Repeating` for the third update only."""
+
+    def on_update_end(self, run):
+        run.model.repeats.fill_(3 if run.step == 2 else 1)
+
+
 class Freeze:
     """Freezes the layers after the second update, which spares their weights' gradients."""
 

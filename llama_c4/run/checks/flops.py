@@ -44,8 +44,7 @@ _COSTLY_OPERATOR = re.compile(r"(mm|mv)_?$|attention|transformer|rnn|fft|solve|t
 
 def can_change_flops(config: RunConfig) -> bool:
     """Check whether user code takes part in training, so that no count holds until the trained model confirms it."""
-    has_callback = any(entry.affects_training for entry in config.callbacks.values())
-    return has_user_model(config.model) or bool(config.aux_losses) or has_callback
+    return has_user_model(config.model) or bool(config.aux_losses or _list_training_callbacks(config))
 
 
 def count_flops(config: RunConfig, runtime: Runtime, model: LanguageModel | None = None) -> Runtime:
@@ -95,8 +94,8 @@ def recount_flops(
         return None, f"counting them on the trained model failed with {_describe_briefly(error)}"
     if is_other_flop_count(flops, get_flops_per_token(config, runtime)):
         return flops, f"the trained model needs {flops:,}"
-    if callbacks is not None and callbacks.batch_callbacks:  # both counts assume the planned batches
-        return flops, f"callbacks.{callbacks.batch_callbacks[0]} may change the batches"
+    if names := _list_training_callbacks(config):
+        return flops, f"callbacks.{names[0]} may add or skip work that neither count sees"
     return flops, caveat
 
 
@@ -142,6 +141,10 @@ def _count_objective(
     if is_other_flop_count(other_flops, flops):
         return flops, f"they depend on the batch size or on random numbers, and a second pass needed {other_flops:,}"
     return flops, None
+
+
+def _list_training_callbacks(config: RunConfig) -> list[str]:
+    return sorted(name for name, entry in config.callbacks.items() if entry.affects_training)
 
 
 def _describe_briefly(error: Exception) -> str:

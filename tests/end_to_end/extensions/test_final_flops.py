@@ -46,6 +46,11 @@ def test_a_changed_count_is_an_estimate_with_both_figures_also_after_a_resume(ov
     assert read_flops(llama_c4.train(config)) == (SHALLOW, DEEP, False)
 
 
+def test_a_callback_makes_equal_counts_an_estimate(overrides):
+    folder = llama_c4.train(llama_c4.compose(*overrides, REPEATING, *select_callback("DeepenBriefly")))
+    assert read_flops(folder) == (SHALLOW, SHALLOW, False)
+
+
 def test_a_count_is_exact_only_once_the_trained_model_confirms_it(overrides, tmp_path):
     config = llama_c4.compose(*overrides, REPEATING, *select_callback("LogCovariance", affects_training=False))
     assert run_training(config, stop=StopAt(1)) == 75
@@ -68,12 +73,12 @@ def test_code_around_a_built_in_model_changes_its_formula(overrides, code, chang
 
 @pytest.mark.parametrize(
     ("name", "affects_training", "batch_callbacks"),
-    [("AddSequences", True, ["mine"]), ("ReadBatch", False, None)],
+    [("AddSequences", True, ["mine"]), ("ReadBatch", False, None), ("Freeze", True, None)],
 )
 def test_only_a_callback_that_can_replace_batches_is_recorded(overrides, name, affects_training, batch_callbacks):
     callback = select_callback(name, affects_training=affects_training)
     run = read_run(llama_c4.train(llama_c4.compose(*overrides, *callback)))
-    assert (run.batch_callbacks, run.has_exact_flops) == (batch_callbacks, batch_callbacks is None)
+    assert (run.batch_callbacks, run.has_exact_flops) == (batch_callbacks, not affects_training)
 
 
 @pytest.mark.usefixtures("warm_ranks")
