@@ -51,8 +51,8 @@ logger = get_logger(__name__)
 ACCEPT_HINT = "add run.code_change=accept if the edit does not affect the results"
 RESTART_HINT = "add run.code_change=restart to train again (the old folder is kept), or choose another run.output_dir"
 _COMPARISON_HINT = (
-    "To compare your edit with the original in one study or sweep, copy llama_c4/model/llama.py to mine.py, restore "
-    "the original, and add model._target_=null,mine.Llama (see docs/extending.md)."
+    "To compare your edit with the original, copy llama_c4/model/llama.py to mine.py and restore the original. Then "
+    "add --arm mine=model._target_=mine.Llama to a study, or model._target_=null,mine.Llama to a sweep."
 )
 _PACKAGE_CHANGE = "uncommitted edits of "
 _MAX_LISTED_RUNS = 3
