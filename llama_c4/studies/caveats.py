@@ -207,7 +207,8 @@ def compare_conditions(arm: str, own: Conditions, reference: Conditions, *, stag
         if flops_text := _describe_flop_ratio(own, reference, token_ratio, is_required="tokens" in texts):
             texts["flops"] = flops_text
     if "flops" not in texts and _may_differ_in_flops(own, reference):
-        texts["flops"] = "FLOPs that may differ (they are only estimated)"
+        subject = "those of the other recipe" if own.has_exact_flops and reference.flops_per_token else "they"
+        texts["flops"] = f"FLOPs that may differ ({subject} are only estimated)"
     if own.extra_passes and not math.isclose(own.extra_passes, reference.extra_passes, rel_tol=FLOP_TOLERANCE):
         passes = f"{own.extra_passes:.3g} extra gradient {'pass' if own.extra_passes == 1 else 'passes'}"
         texts["extra_passes"] = f"{passes} per update (counted in the time but not in the tokens)"
@@ -216,7 +217,8 @@ def compare_conditions(arm: str, own: Conditions, reference: Conditions, *, stag
         texts["data"] = "other training data"
     batch_callbacks = own.batch_callbacks | reference.batch_callbacks
     if any(own.callbacks.get(name) != reference.callbacks.get(name) for name in batch_callbacks):
-        texts["batches"] = "tokens and data that may differ (a callback can replace batches)"
+        owner = "its" if own.batch_callbacks else "the other recipe's"
+        texts["batches"] = f"tokens and data that may differ ({owner} callback can replace batches)"
     if own.source is None and reference.source is not None:
         texts["source"] = "random initial weights instead of a source checkpoint"
     elif own.source != reference.source:
@@ -249,7 +251,7 @@ def _describe_flop_ratio(
     text = f"{_format_ratio(ratio)} times the FLOPs"
     if reference.flop_growth and is_other_flop_count(own.flop_growth, reference.flop_growth):
         final_ratio = ratio * own.flop_growth / reference.flop_growth
-        return f"an estimated {text} (or {_format_ratio(final_ratio)} times, if counted after training)"
+        return f"an estimated {text} (counted before training; {_format_ratio(final_ratio)} times after it)"
     if not is_required and not is_other_flop_count(ratio, 1):
         return None
     return text if own.has_exact_flops and reference.has_exact_flops else f"an estimated {text}"

@@ -17,7 +17,10 @@ BASE = Conditions(parameters=30_880, tokens=1000, flops_per_token=100, has_exact
         ({"parameters": 30_896, "flop_growth": 1.04}, {}),
         ({"parameters": None}, {}),
         ({"parameters": 294_048}, {"parameters": "294,048 parameters instead of 30,880"}),
-        ({"flop_growth": 4.4}, {"flops": "an estimated 1 times the FLOPs (or 4.4 times, if counted after training)"}),
+        (
+            {"flop_growth": 4.4},
+            {"flops": "an estimated 1 times the FLOPs (counted before training; 4.4 times after it)"},
+        ),
         ({"flops_per_token": 370}, {"flops": "3.7 times"}),
         ({"flops_per_token": 50, "has_exact_flops": False}, {"flops": "an estimated 0.5 times"}),
         ({"tokens": 500, "flops_per_token": 204}, {"tokens": "0.5 times", "flops": "1.02 times"}),
@@ -68,6 +71,13 @@ def test_a_batch_callback_is_a_caveat_unless_both_have_it_with_equal_settings():
     ]
     assert not compare_conditions("arm", three, three)
     assert not compare_conditions("arm", build(None, added=3), three)  # as version 0.14 has recorded it
+
+
+def test_a_doubt_about_the_reference_is_not_attributed_to_the_arm():
+    callbacks = {"pool": {"callbacks.pool.class_path": "a.B"}}
+    pool = replace(BASE, has_exact_flops=False, callbacks=callbacks, batch_callbacks=frozenset(callbacks))
+    assert not any("other recipe" in caveat.text for caveat in compare_conditions("pool", pool, BASE))
+    assert ["other recipe" in caveat.text for caveat in compare_conditions("base", BASE, pool)] == [True, True]
 
 
 def test_a_doubt_about_one_seed_counts_for_its_recipe():

@@ -26,6 +26,17 @@ def list_pooling_warnings(runs: Sequence[RunSummary]) -> list[str]:
             f"no final loss for {format_count(len(stopped), 'run')} that stopped early, such as {stopped[0]}"
         )
 
+    sizes_by_recipe: dict[str, set[int]] = {}
+    for run in runs:
+        if run.parameters_with_edit is not None:
+            sizes_by_recipe.setdefault(run.recipe, set()).add(run.parameters_with_edit)
+    for sizes in sizes_by_recipe.values():
+        if len(sizes) > 1:
+            warnings.append(
+                f"seeds with different parameter counts ({min(sizes):,} and {max(sizes):,}) are pooled, because "
+                "run.code_change=accept has vouched for an edit of Llama. Move one version's runs to another folder"
+            )
+
     for choice in ("auto", "fastest"):
         automatic = (run for run in runs if run.settings.get("runtime.precision") == choice)
         precisions = {run.environment["precision"]: run.name for run in automatic if run.environment.get("precision")}

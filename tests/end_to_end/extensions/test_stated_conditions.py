@@ -32,9 +32,9 @@ ARMS = {
 }
 # A comparison of runs takes the best recipe as its reference, so either direction may appear.
 STATEMENTS = {
-    "flops": r"an estimated [\d.]+ times the FLOPs \(or [\d.]+ times, if counted after training\)",
+    "flops": r"an estimated [\d.]+ times the FLOPs \(counted before training; [\d.]+ times after it\)",
     "parameters": r"19,120 parameters instead of 19,6(32|48)|19,6(32|48) parameters instead of 19,120",
-    "batches": r"tokens and data that may differ \(a callback can replace batches\)",
+    "batches": r"tokens and data that may differ \((its|the other recipe.{1,6}s) callback can replace batches\)",
 }
 RUNS = "study/confirm/size-1"
 TABLE_FORMATS = ("markdown", "csv", "latex")
@@ -98,7 +98,7 @@ def test_the_verdict_has_the_measured_figures(trained_study):
     _, output = trained_study
     assert not list_missing_statements(output)
     assert "At 3.6k parameters (19.6k parameters with the edit of Llama)" in output
-    assert "has an estimated 1 times the FLOPs (or 2.5 times, if counted after training)." in output
+    assert "has an estimated 1 times the FLOPs (counted before training; 2.5 times after it)." in output
 
 
 def test_the_statements_outlive_the_runs_and_the_stage_keeps_llamas_count(study):
@@ -134,6 +134,15 @@ def test_an_edits_arms_of_0_14_are_not_compared_by_the_originals_count(study):
     assert [row.parameters for row in rows] == [None, EDITED, WITHOUT_GATE, EDITED + 16]
     assert not any(caveat.kind == "parameters" for row in rows for caveat in row.caveats)
     assert str(PLANNED) not in run_command("compare", RUNS).replace(",", "")
+
+
+def test_seeds_with_different_parameter_counts_get_a_warning(study):
+    run = next(run for run in scan(study / "confirm") if run.parameters_with_edit == EDITED)
+    assert "different parameter counts" not in run_command("compare", RUNS)
+    (run.path / "result.json").write_text(json.dumps({**run.result, "num_parameters": EDITED + 1}))
+    assert f"different parameter counts ({EDITED:,} and {EDITED + 1:,})" in " ".join(
+        run_command("compare", RUNS).split()
+    )
 
 
 def test_an_edits_runs_of_0_14_pool_with_new_seeds(study):
