@@ -44,7 +44,7 @@ def test_model_and_newton_schulz_get_the_same_precision(monkeypatch, overrides, 
 def test_runs_that_resolved_the_precision_differently_get_a_warning(monkeypatch, choice, second, num_warnings):
     for other_check in ("list_code_warnings", "_list_branch_warnings"):
         monkeypatch.setattr(pooling, other_check, lambda runs: [])
-    common = {"settings": {"runtime.precision": choice}, "is_stopped_early": False}
+    common = {"settings": {"runtime.precision": choice}, "is_stopped_early": False, "parameters_with_edit": None}
     runs = [
         SimpleNamespace(name=name, environment={"precision": precision}, **common)
         for name, precision in (("a", "float32"), ("b", second))

@@ -101,7 +101,7 @@ BROKEN: list[tuple[list[str], list[str]]] = [
     (["run.name=a/b"], ["run.name=a/b", "slash"]),
     (["run.name="], ["run.name=: ", "not empty"]),
     (["data.revision=main"], ["data.revision=main", "40 hexadecimal digits"]),
-    (["lr_schedule.decay_fraction=0.2"], ["lr_schedule.decay_fraction=0.2", "lr_schedule=wsd, lr_schedule=linear"]),
+    (["lr_schedule.decay_fraction=0.2"], ["lr_schedule.decay_fraction=0.2", "lr_schedule=wsd or lr_schedule=linear"]),
     (["lr_schedule=wsd", "lr_schedule.min_lr_ratio=0.1"], ["lr_schedule.min_lr_ratio=0.1", "lr_schedule=cosine"]),
     (["optim.window=3"], ["optim.window=3", "Select optim=accum_adamw"]),
     (["data=markov", "data.tokenizer=x.json"], ["data.tokenizer=x.json", "data=sample"]),
