@@ -216,8 +216,9 @@ def compare_conditions(arm: str, own: Conditions, reference: Conditions, *, stag
     if own.data != reference.data or _has_other_text(own.cache, reference.cache):
         texts["data"] = "other training data"
     batch_callbacks = own.batch_callbacks | reference.batch_callbacks
-    if any(own.callbacks.get(name) != reference.callbacks.get(name) for name in batch_callbacks):
-        owner = "its" if own.batch_callbacks else "the other recipe's"
+    differing_callbacks = {name for name in batch_callbacks if own.callbacks.get(name) != reference.callbacks.get(name)}
+    if differing_callbacks:
+        owner = "its" if differing_callbacks & own.batch_callbacks else "the other recipe's"
         texts["batches"] = f"tokens and data that may differ ({owner} callback can replace batches)"
     if own.source is None and reference.source is not None:
         texts["source"] = "random initial weights instead of a source checkpoint"

@@ -79,6 +79,11 @@ def test_a_doubt_about_the_reference_is_not_attributed_to_the_arm():
     assert not any("other recipe" in caveat.text for caveat in compare_conditions("pool", pool, BASE))
     assert ["other recipe" in caveat.text for caveat in compare_conditions("base", BASE, pool)] == [True, True]
 
+    more_callbacks = {**callbacks, "mix": {"callbacks.mix.class_path": "a.C"}}
+    both = replace(pool, callbacks=more_callbacks, batch_callbacks=frozenset(more_callbacks))
+    texts = {caveat.kind: caveat.text for caveat in compare_conditions("pool", pool, both)}
+    assert "the other recipe's callback" in texts["batches"]
+
 
 def test_a_doubt_about_one_seed_counts_for_its_recipe():
     confirmed = Timing(1.0, None, 1, flops_per_token=100, final_flops_per_token=100, has_exact_flops=True)
