@@ -34,7 +34,7 @@ def list_pooling_warnings(runs: Sequence[RunSummary]) -> list[str]:
         if len(sizes) > 1:
             warnings.append(
                 f"seeds with different parameter counts ({min(sizes):,} and {max(sizes):,}) are pooled, because "
-                "run.code_change=accept has vouched for an edit of Llama. Move one version's runs to another folder"
+                "an edit of Llama was accepted with run.code_change=accept. Move one version's runs to another folder"
             )
 
     for choice in ("auto", "fastest"):
