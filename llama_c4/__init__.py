@@ -14,11 +14,11 @@ if TYPE_CHECKING:
     from llama_c4.analysis.tasks.entry import load_harness_model
     from llama_c4.api import compose, plot, prepare, train, tune
     from llama_c4.config.errors import TrainingError, UserError
+    from llama_c4.results.curve_frame import curves
+    from llama_c4.results.ladder_search import search_ladder
+    from llama_c4.results.recipes import recipes
+    from llama_c4.results.trial import trial
     from llama_c4.run.loading.inference import load
-    from llama_c4.studies.curve_frame import curves
-    from llama_c4.studies.ladder_search import search_ladder
-    from llama_c4.studies.recipes import recipes
-    from llama_c4.studies.trial import trial
     from llama_c4.trainer.callback import Callback, TrainingContext
     from llama_c4.trainer.decentralized.workers import Workers
 
@@ -52,15 +52,15 @@ _MODULE_BY_EXPORT = {
     "UserError": "llama_c4.config.errors",
     "Workers": "llama_c4.trainer.decentralized.workers",
     "compose": "llama_c4.api",
-    "curves": "llama_c4.studies.curve_frame",
+    "curves": "llama_c4.results.curve_frame",
     "load": "llama_c4.run.loading.inference",
     "load_harness_model": "llama_c4.analysis.tasks.entry",
     "plot": "llama_c4.api",
     "prepare": "llama_c4.api",
-    "recipes": "llama_c4.studies.recipes",
-    "search_ladder": "llama_c4.studies.ladder_search",
+    "recipes": "llama_c4.results.recipes",
+    "search_ladder": "llama_c4.results.ladder_search",
     "train": "llama_c4.api",
-    "trial": "llama_c4.studies.trial",
+    "trial": "llama_c4.results.trial",
     "tune": "llama_c4.api",
 }
 

@@ -22,10 +22,13 @@ MOVED = {
     "llama_c4.config.sweep": "llama_c4.run.sweep",
     "llama_c4.dynamics.gauss_newton": "llama_c4.dynamics.hvp",
     "llama_c4.dynamics.probe_files": "llama_c4.dynamics.probe_sets",
-    "llama_c4.launch.campaign.tuning_report": "llama_c4.launch.tune.jobs",
+    "llama_c4.launch.campaign.tuning_report": "llama_c4.tuning.jobs",
+    "llama_c4.launch.tune": "llama_c4.tuning",
     "llama_c4.physics": "llama_c4.tools.physics",
-    "llama_c4.report": "llama_c4.studies.report",
-    "llama_c4.report.ledger": "llama_c4.studies.results.run_summary",
+    "llama_c4.report": "llama_c4.results.report",
+    "llama_c4.report.ledger": "llama_c4.results.runs.run_summary",
+    "llama_c4.studies": "llama_c4.results",
+    "llama_c4.studies.results": "llama_c4.results.runs",
 }
 """Released path → current path. An entry also covers its submodules, and the longest match applies."""
 

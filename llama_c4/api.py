@@ -32,7 +32,7 @@ from llama_c4.runtime.atomic_io import explain_disk_errors
 from llama_c4.runtime.process_state import restore_process_state
 
 if TYPE_CHECKING:
-    from llama_c4.studies.report.plotting.render import PaperFigure
+    from llama_c4.results.report.plotting.render import PaperFigure
 
 logger = get_logger(__name__)
 
@@ -129,7 +129,7 @@ def tune(
         raise ConfigError(
             "tune() takes each override as a separate string: tune('model=20m,50m', 'optim=adamw,muon'), or tune(*LIST)"
         )
-    from llama_c4.launch.tune.command import run_tune
+    from llama_c4.tuning.command import run_tune
 
     config_dirs = [f"{CONFIG_DIR}={path}" for path in list_arguments("config_dir", config_dir)]
     with ExitStack() as stack:
@@ -227,9 +227,9 @@ def plot(
     Raises:
         UserError: An option is invalid, or there is nothing to draw.
     """
-    from llama_c4.launch.figure import plot_folders
-    from llama_c4.studies.report.plotting.render import render_figure
-    from llama_c4.studies.report.plotting.request import PlotRequest, list_label_options
+    from llama_c4.figure import plot_folders
+    from llama_c4.results.report.plotting.render import render_figure
+    from llama_c4.results.report.plotting.request import PlotRequest, list_label_options
 
     labels = list_label_options(label)
     view = [arms] if isinstance(arms, str) else list(arms)

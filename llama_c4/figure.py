@@ -8,13 +8,13 @@ from pathlib import Path
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import escape_control_characters
 from llama_c4.log import get_logger
+from llama_c4.results.latex_text import escape_latex
+from llama_c4.results.report.plotting.chart import Chart
+from llama_c4.results.report.plotting.render import FORMATS, render_figure_file
+from llama_c4.results.report.plotting.request import PlotRequest, chart_folders, limit_y_axis
+from llama_c4.results.report.plotting.spec import PAPER_LAYOUT
 from llama_c4.runtime.atomic_io import atomic_write_files
 from llama_c4.storage.checkpoint.paths import is_tuning_folder
-from llama_c4.studies.latex_text import escape_latex
-from llama_c4.studies.report.plotting.chart import Chart
-from llama_c4.studies.report.plotting.render import FORMATS, render_figure_file
-from llama_c4.studies.report.plotting.request import PlotRequest, chart_folders, limit_y_axis
-from llama_c4.studies.report.plotting.spec import PAPER_LAYOUT
 
 logger = get_logger(__name__)
 
@@ -63,8 +63,8 @@ def _build_chart(folders: Sequence[Path], request: PlotRequest, out: Path | None
             f"{study}: has both tuning runs and runs on new seeds. Plot the study without other folders, or pass "
             f"{study / 'confirm'} (new seeds), {study / 'runs'} (tuning) or one size in them."
         )
-    from llama_c4.launch.tune.presentation.figure import chart_study  # only a study needs Hydra
-    from llama_c4.launch.tune.presentation.view import check_view_output
+    from llama_c4.tuning.presentation.figure import chart_study  # only a study needs Hydra
+    from llama_c4.tuning.presentation.view import check_view_output
 
     if request.arms and out is not None:
         check_view_output(study, out)

@@ -33,11 +33,11 @@ from scipy.interpolate import PchipInterpolator, RegularGridInterpolator
 from scipy.optimize import lsq_linear
 
 from llama_c4.launch.campaign.schema import CampaignDefinition, Search, StageDefinition
-from llama_c4.launch.tune.changes.growth_checks import adjust_confidence
-from llama_c4.launch.tune.planner import Outcome, Plan, RunKey, Stage, Tuning, plan_study
-from llama_c4.launch.tune.results import ArmResult, compare_arms
-from llama_c4.studies.ladder_search import MAX_EXCESS_LOSS, Axis
-from llama_c4.studies.stats.multiple_comparisons import Contrast
+from llama_c4.results.ladder_search import MAX_EXCESS_LOSS, Axis
+from llama_c4.results.stats.multiple_comparisons import Contrast
+from llama_c4.tuning.changes.growth_checks import adjust_confidence
+from llama_c4.tuning.planner import Outcome, Plan, RunKey, Stage, Tuning, plan_study
+from llama_c4.tuning.results import ArmResult, compare_arms
 
 SIZES = {"20m": 20_403_520, "50m": 48_507_392, "90m": 91_605_120}
 """Stage → parameters. Every ladder is priced as these sizes, at equal tokens per parameter."""

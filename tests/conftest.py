@@ -25,6 +25,7 @@ from tests.emulated_gpu.machine import EmulatedGpus
 from tests.fake_runs import outputs
 from tests.hub_guard import forbid_remote_requests
 from tests.launch.slurm.fixtures import (
+    fake,
     slurm,
     slurm_daemons,
     slurm_daemons_without_accounts,
@@ -37,7 +38,15 @@ from tests.storage.metrics.wandb.server import WandbServer
 from tests.warm_start import GC_THRESHOLD, WarmStart
 
 # Fixtures that other modules define.
-__all__ = ["outputs", "slurm", "slurm_daemons", "slurm_daemons_without_accounts", "slurm_without_accounts", "wheel"]
+__all__ = [
+    "fake",
+    "outputs",
+    "slurm",
+    "slurm_daemons",
+    "slurm_daemons_without_accounts",
+    "slurm_without_accounts",
+    "wheel",
+]
 
 
 # pytest shows the values of a failed assertion only in test modules, conftest files and the modules listed here.
@@ -48,7 +57,7 @@ pytest.register_assert_rewrite(
     "tests.end_to_end.training.dynamics_comparison",
     "tests.end_to_end.training.micro_speedrun",
     "tests.end_to_end.training.two_ranks",
-    "tests.studies.compare_command",
+    "tests.results.compare_command",
 )
 
 # Hypothesis uses the same examples on every machine, without time limits.
@@ -94,7 +103,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """Under xdist, schedule short files last, so that the workers finish at about the same time."""
     if hasattr(config, "workerinput"):
         slow = {item.path for item in items if item.get_closest_marker("slow")}
-        items.sort(key=lambda item: (item.path not in slow, item.nodeid.startswith("tests/studies")))
+        items.sort(key=lambda item: (item.path not in slow, item.nodeid.startswith("tests/results")))
 
 
 @pytest.hookimpl(optionalhook=True)

@@ -18,10 +18,10 @@ from llama_c4.config.schema import EvaluationConfig, FullBatchConfig, RunConfig
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.loading.indexed_sequences import read_sequences
 from llama_c4.model.language_model import LanguageModel
+from llama_c4.results.runs.run_summary import read_run
 from llama_c4.run.checks.estimate import build_run_plan
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.torch_modes import preserve_state
-from llama_c4.studies.results.run_summary import read_run
 from llama_c4.trainer.evaluation.validation import Validator
 from llama_c4.trainer.micro_batch_records import read_micro_batches
 from llama_c4.trainer.reproducibility import MAX_DRIFT, select_evenly_spaced

@@ -45,8 +45,8 @@ def add_submission_options(parser: ArgumentParser, kind: str) -> None:
 @exit_on_stop_signal()
 def run(args: Namespace) -> int:
     from llama_c4.launch.campaign.commands import run_campaign
-    from llama_c4.launch.tune.command import run_study
-    from llama_c4.launch.tune.request import read_file_request
+    from llama_c4.tuning.command import run_study
+    from llama_c4.tuning.request import read_file_request
 
     if request := read_file_request(args.path, args.rest):
         return run_study(request, folder=args.folder, launcher_flag=args.on, rates=args.rate, dry_run=args.dry_run)
@@ -66,8 +66,8 @@ def add_folder_argument(parser: ArgumentParser) -> None:
 
 def run_collect(args: Namespace) -> int:
     from llama_c4.launch.campaign.commands import collect
-    from llama_c4.launch.tune.presentation.report import print_results, refresh_results
     from llama_c4.storage.checkpoint.paths import is_tuning_folder
+    from llama_c4.tuning.presentation.report import print_results, refresh_results
 
     if is_tuning_folder(args.path):
         print_results(refresh_results(args.path))

@@ -284,7 +284,7 @@ def resolve_run_path(name: str) -> Path:
             return path
     if not DEFAULT_OUTPUT_DIR.is_dir():
         return given_path
-    from llama_c4.studies.results.run_summary import find_run_folders
+    from llama_c4.results.runs.run_summary import find_run_folders
 
     matches = [str(candidate) for candidate in find_run_folders(DEFAULT_OUTPUT_DIR) if candidate.name == name]
     if len(matches) > 1:
@@ -303,7 +303,7 @@ def reject_tuning_folders(paths: Sequence[Path], *, accepts_all_sizes: bool = Fa
     for path in paths:
         if not is_tuning_folder(path):
             continue
-        from llama_c4.studies.results.study_roles import CONFIRM, suggest_confirmation_folder
+        from llama_c4.storage.study_roles import CONFIRM, suggest_confirmation_folder
 
         evidence = f"the new seeds of one size, such as {suggest_confirmation_folder(path)}"
         if accepts_all_sizes:

@@ -71,15 +71,15 @@ def run(args: Namespace) -> int:
         CheckpointError: A path does not exist or contains no comparable runs.
         DataError: The loss table is invalid, or the losses cannot be compared.
     """
-    from llama_c4.studies.comparable_runs import read_comparable_runs
-    from llama_c4.studies.comparison import Comparison, build_table, comparison_to_json, format_text
-    from llama_c4.studies.descriptions import condense_table
-    from llama_c4.studies.recipe_set import rename_recipes
-    from llama_c4.studies.report.private_paths import hide_paths
-    from llama_c4.studies.results.evaluations import TASKS_FOLDER
-    from llama_c4.studies.results.run_summary import find_run_folders, skip_superseded
-    from llama_c4.studies.table_formats import print_table, render_table
-    from llama_c4.studies.task_comparison import (
+    from llama_c4.results.comparable_runs import read_comparable_runs
+    from llama_c4.results.comparison import Comparison, build_table, comparison_to_json, format_text
+    from llama_c4.results.descriptions import condense_table
+    from llama_c4.results.recipe_set import rename_recipes
+    from llama_c4.results.report.private_paths import hide_paths
+    from llama_c4.results.runs.evaluations import TASKS_FOLDER
+    from llama_c4.results.runs.run_summary import find_run_folders, skip_superseded
+    from llama_c4.results.table_formats import print_table, render_table
+    from llama_c4.results.task_comparison import (
         TaskComparison,
         build_comparison_table,
         compare_tasks,
@@ -150,9 +150,9 @@ def _check_run_options(args: Namespace, paths: Sequence[Path]) -> None:
 
 
 def _estimate_optima(args: Namespace, paths: Sequence[Path]) -> int:
-    from llama_c4.studies.optima import estimate_optima, format_optima, optima_to_json, tabulate_optima
-    from llama_c4.studies.recipe_set import rename_recipes
-    from llama_c4.studies.table_formats import print_table
+    from llama_c4.results.optima import estimate_optima, format_optima, optima_to_json, tabulate_optima
+    from llama_c4.results.recipe_set import rename_recipes
+    from llama_c4.results.table_formats import print_table
 
     given = {"--tasks": args.tasks, "--cache": args.cache, "--ema": args.ema, "--speedup": args.speedup}
     given |= {"--paired": args.paired, "--unpaired": args.paired is False}
@@ -174,9 +174,9 @@ def _estimate_optima(args: Namespace, paths: Sequence[Path]) -> int:
 
 
 def _compare_only_tasks(args: Namespace, paths: Sequence[Path]) -> int:
-    from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
-    from llama_c4.studies.table_formats import print_table
-    from llama_c4.studies.task_comparison import build_comparison_table, compare_tasks
+    from llama_c4.results.stats.t_tests import DEFAULT_TIE_MARGIN
+    from llama_c4.results.table_formats import print_table
+    from llama_c4.results.task_comparison import build_comparison_table, compare_tasks
 
     unused = [name for name in ("noise", "cache", "ema", "speedup") if getattr(args, name)]
     unused += get_table_options(args).keys()

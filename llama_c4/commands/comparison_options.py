@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 from llama_c4.commands.command import format_flag
 from llama_c4.config.errors import ConfigError, DataError
-from llama_c4.studies.loss_table.options import MAX_RUNS, TableOptions
+from llama_c4.results.loss_table.options import MAX_RUNS, TableOptions
 
 if TYPE_CHECKING:
-    from llama_c4.studies.recipe_set import RecipeSet
+    from llama_c4.results.recipe_set import RecipeSet
 
 RUNS_OR_TABLE_HELP = "run folders, folders that contain runs, their export, or one loss table (CSV, TSV or JSON Lines)"
 
@@ -42,8 +42,8 @@ def get_table_options(args: Namespace) -> dict[str, Any]:
 
 def load_recipe_set(args: Namespace, paths: Sequence[Path], **options: Any) -> RecipeSet:
     """Read a command's loss table or run folders; see `load_table`."""
-    from llama_c4.studies.recipe_set import RecipeSet
-    from llama_c4.studies.results.run_summary import read_folders
+    from llama_c4.results.recipe_set import RecipeSet
+    from llama_c4.results.runs.run_summary import read_folders
 
     recipe_set = load_table(args, paths, **options)
     if recipe_set is None:
@@ -64,8 +64,8 @@ def load_table(args: Namespace, paths: Sequence[Path], **options: Any) -> Recipe
     Raises:
         DataError: The table is invalid or not the only path, or a table option was given without a table.
     """
+    from llama_c4.results.recipe_set import RecipeSet
     from llama_c4.storage.checkpoint.paths import find_study_table
-    from llama_c4.studies.recipe_set import RecipeSet
 
     given = get_table_options(args)
     paths = [find_study_table(path) or path for path in paths]

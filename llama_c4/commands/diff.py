@@ -15,8 +15,8 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    from llama_c4.studies.results.differences import diff_runs, format_run_diff
-    from llama_c4.studies.results.run_summary import read_run
+    from llama_c4.results.runs.differences import diff_runs, format_run_diff
+    from llama_c4.results.runs.run_summary import read_run
 
     run_a = read_run(resolve_run_path(args.a))
     run_b = read_run(resolve_run_path(args.b))

@@ -84,7 +84,7 @@ def run(args: Namespace) -> int:
 
 def _expand_folders(paths: Sequence[Path]) -> list[Path]:
     """Replace each folder that contains runs with those runs. Other paths name a run or a checkpoint."""
-    from llama_c4.studies.results.run_summary import find_run_folders, skip_superseded
+    from llama_c4.results.runs.run_summary import find_run_folders, skip_superseded
 
     expanded = []
     for path in skip_superseded(paths):
@@ -98,9 +98,9 @@ def _expand_folders(paths: Sequence[Path]) -> list[Path]:
 
 def _select_runs(folder: Path, run_dirs: Sequence[Path]) -> list[Path]:
     """Select the runs that have weights. Of a whole study, select only those behind its table."""
+    from llama_c4.results.published.linked_folder import is_published
     from llama_c4.storage.checkpoint.paths import list_checkpoints
-    from llama_c4.studies.published.linked_folder import is_published
-    from llama_c4.studies.results.study_roles import CONFIRM, read_study_role
+    from llama_c4.storage.study_roles import CONFIRM, read_study_role
 
     selected = []
     num_by_reason: Counter[str] = Counter()
@@ -183,13 +183,13 @@ def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | 
     with fast_torch_import():
         from llama_c4.config.stored import parse_config
         from llama_c4.data.preparation.progress import PreparationDisplay
+        from llama_c4.results.runs.evaluations import get_results_folder
         from llama_c4.run.loading.evaluation_cache import open_evaluation_cache, split_cache_overrides
         from llama_c4.run.loading.inference import open_run
         from llama_c4.run.probes import select_validated_models
         from llama_c4.runtime.atomic_io import append_json_line, make_folder
         from llama_c4.storage.checkpoint.validation_sums import write_validation_sums
         from llama_c4.storage.metrics.records import to_strict
-        from llama_c4.studies.results.evaluations import get_results_folder
         from llama_c4.trainer.evaluation.probe import ValidationScope, summarize_validation, validate_workers
 
     cache_overrides, run_overrides = split_cache_overrides(overrides)

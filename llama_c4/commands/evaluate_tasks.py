@@ -266,10 +266,10 @@ def _evaluate(
 ) -> str:
     """Score the loaded weights, store the results, and return the text to print."""
     from llama_c4.analysis.tasks.harness_model import HarnessModel
+    from llama_c4.results.runs.evaluations import TASKS_FOLDER, write_result
+    from llama_c4.results.table_formats import render_table
+    from llama_c4.results.task_comparison import build_score_table
     from llama_c4.storage.checkpoint.paths import find_run_folder
-    from llama_c4.studies.results.evaluations import TASKS_FOLDER, write_result
-    from llama_c4.studies.table_formats import render_table
-    from llama_c4.studies.task_comparison import build_score_table
 
     keys = {read_override_key(override) for override in overrides}
     evaluation = run.config.evaluation
@@ -321,8 +321,8 @@ def _can_write(folder: Path) -> bool:
 
 def _update_wandb(run_dir: Path) -> None:
     """Add the run's task results to its W&B run, if it has one. A failure is only a warning."""
+    from llama_c4.results.task_comparison import build_wandb_summary
     from llama_c4.storage.metrics.wandb.sink import update_summary
-    from llama_c4.studies.task_comparison import build_wandb_summary
 
     try:
         update_summary(run_dir, build_wandb_summary(run_dir))

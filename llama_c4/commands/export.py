@@ -114,6 +114,8 @@ def _export_weights(args: Namespace) -> int:
         from llama_c4.config.stored import parse_config, to_yaml
         from llama_c4.config.workers import check_model_selection
         from llama_c4.model.family import get_family
+        from llama_c4.results.runs.pooling import list_legacy_warnings
+        from llama_c4.results.runs.run_summary import read_run
         from llama_c4.run.code_changes import warn_about_omitted_edits
         from llama_c4.run.loading.inference import read_model
         from llama_c4.run.loading.model_tokenizer import find_tokenizer, serialize_tokenizer
@@ -124,8 +126,6 @@ def _export_weights(args: Namespace) -> int:
         from llama_c4.storage.checkpoint.rebuild_weights import rebuild_weights
         from llama_c4.storage.checkpoint.weights import load_weights
         from llama_c4.storage.package_edits import read_exported_code
-        from llama_c4.studies.results.pooling import list_legacy_warnings
-        from llama_c4.studies.results.run_summary import read_run
 
     if has_only_weights(path):
         if update is not None:

@@ -33,8 +33,8 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    from llama_c4.launch.figure import plot_folders
-    from llama_c4.studies.report.plotting.request import PlotRequest
+    from llama_c4.figure import plot_folders
+    from llama_c4.results.report.plotting.request import PlotRequest
 
     mappings = {name: getattr(args, name) for name in _MAPPINGS}
     request = PlotRequest(**mappings, ylim=args.ylim, labels=args.label, pool_code=args.pool_code, arms=args.arms)

@@ -29,7 +29,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    from llama_c4.launch.preflight import run_preflight
+    from llama_c4.commands.preflight_forecast import run_preflight
 
     return run_preflight(
         args.rest, multirun=args.multirun, launcher_flag=args.on, rates=args.rate, measure=args.measure

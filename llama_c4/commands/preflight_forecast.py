@@ -32,10 +32,6 @@ from llama_c4.launch.sweeps.cost_forecast import (
 )
 from llama_c4.launch.sweeps.sweep import read_sweep
 from llama_c4.launch.sweeps.trunk_plan import plan_trunks
-from llama_c4.launch.tune.command import locate_default_folder
-from llama_c4.launch.tune.configure import configure_study
-from llama_c4.launch.tune.forecast import Preview
-from llama_c4.launch.tune.request import read_file_request
 from llama_c4.launch.workload import Workload
 from llama_c4.run.build import describe_tuning_setup, set_up_run
 from llama_c4.run.checks.config_and_inputs import check_config, collect_errors
@@ -57,6 +53,10 @@ from llama_c4.tools.profiling.records import (
     find_recorded_rate,
 )
 from llama_c4.tools.profiling.tuner import run_candidate
+from llama_c4.tuning.command import locate_default_folder
+from llama_c4.tuning.configure import configure_study
+from llama_c4.tuning.forecast import Preview
+from llama_c4.tuning.request import read_file_request
 
 QUICK_BENCHMARK = TimingProtocol(warmup=1, windows=1, updates=3, use_real_data=False, limit_seconds=600)
 """A short benchmark, accurate to one significant digit. Use `llama-c4 benchmark` for precise comparisons."""

@@ -89,10 +89,10 @@ def run(args: Namespace) -> int:
 
 
 def _report_tuning(args: Namespace, folder: Path) -> int:
-    from llama_c4.launch.tune.presentation.report import print_results, refresh_results, write_report
-    from llama_c4.launch.tune.presentation.results_json import results_to_json
-    from llama_c4.launch.tune.presentation.view import check_view_output, read_view
     from llama_c4.runtime.atomic_io import format_strict_json
+    from llama_c4.tuning.presentation.report import print_results, refresh_results, write_report
+    from llama_c4.tuning.presentation.results_json import results_to_json
+    from llama_c4.tuning.presentation.view import check_view_output, read_view
 
     flags = []
     if args.noise is not None:
@@ -142,7 +142,7 @@ def _write_report(args: Namespace, paths: list[Path], *, is_campaign: bool) -> N
 
         write_campaign_report(paths[0], args.out, formats=args.format)
     else:
-        from llama_c4.studies.report.html import write_report
+        from llama_c4.results.report.html import write_report
 
         write_report(paths, args.out, formats=args.format, pool_code=args.pool_code, labels=args.label)
     logger.info(f"wrote {args.out}, and its figures in {args.out.with_suffix('')}_figures")
@@ -150,12 +150,12 @@ def _write_report(args: Namespace, paths: list[Path], *, is_campaign: bool) -> N
 
 def _print_summary(args: Namespace, folder: Path, *, collect: bool) -> None:
     """Print the summary. With `collect`, add the campaign's stages, and write its comparison.json and presets."""
+    from llama_c4.results.descriptions import condense_table
+    from llama_c4.results.question import write_question
+    from llama_c4.results.recipe_set import rename_recipes
+    from llama_c4.results.report.card import build_table, card_to_json, read_recipe_sets, render_markdown
+    from llama_c4.results.table_formats import print_table
     from llama_c4.runtime.atomic_io import format_strict_json
-    from llama_c4.studies.descriptions import condense_table
-    from llama_c4.studies.question import write_question
-    from llama_c4.studies.recipe_set import rename_recipes
-    from llama_c4.studies.report.card import build_table, card_to_json, read_recipe_sets, render_markdown
-    from llama_c4.studies.table_formats import print_table
 
     if unused := [name for name in args.format if name in FIGURE_FORMATS]:
         raise ConfigError(f"--format {unused[0]}: applies only to figures. Add --out report.html.")

@@ -22,7 +22,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    from llama_c4.studies.run_table import print_runs
+    from llama_c4.results.run_table import print_runs
 
     print_runs(args.folder, pool_code=args.pool_code, labels=args.label)
     return 0

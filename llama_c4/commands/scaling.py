@@ -14,8 +14,8 @@ from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.log import get_logger
 
 if TYPE_CHECKING:
-    from llama_c4.studies.results.run_summary import RunSummary
-    from llama_c4.studies.scaling.observations import Observation
+    from llama_c4.results.runs.run_summary import RunSummary
+    from llama_c4.results.scaling.observations import Observation
 
 logger = get_logger(__name__)
 
@@ -43,7 +43,7 @@ def run(args: Namespace) -> int:
         ConfigError: The target is invalid, or its prediction cannot be recorded.
         DataError: The runs do not support any prediction.
     """
-    from llama_c4.studies.scaling.observations import observe
+    from llama_c4.results.scaling.observations import observe
 
     for arg in args.rest:
         if re.match(r"(parameters|tokens|model|training)[\w.]*=", arg) and not Path(arg).exists():
@@ -71,9 +71,9 @@ def _print_predictions(
     args: Namespace, source: Path, observations: Sequence[Observation], runs: Sequence[RunSummary]
 ) -> None:
     from llama_c4.launch.campaign.forecast import parse_targets
+    from llama_c4.results.scaling.prediction import predict_all, score
+    from llama_c4.results.scaling.records import CAVEAT, format_scores, has_started, score_to_json, write_record
     from llama_c4.runtime.atomic_io import format_strict_json
-    from llama_c4.studies.scaling.prediction import predict_all, score
-    from llama_c4.studies.scaling.records import CAVEAT, format_scores, has_started, score_to_json, write_record
 
     targets = parse_targets(args.predict, observations)
     predictions = predict_all(observations, targets, known_sd=args.noise)
@@ -96,10 +96,10 @@ def _print_predictions(
 
 
 def _print_scores(args: Namespace, paths: Sequence[Path], observations: Sequence[Observation]) -> None:
+    from llama_c4.results.scaling import records as output
+    from llama_c4.results.scaling.prediction import back_test, predict
+    from llama_c4.results.scaling.records import read_records
     from llama_c4.runtime.atomic_io import format_strict_json
-    from llama_c4.studies.scaling import records as output
-    from llama_c4.studies.scaling.prediction import back_test, predict
-    from llama_c4.studies.scaling.records import read_records
 
     scores = back_test(observations, known_sd=args.noise)
     records = [record for path in paths for record in read_records(path, observations)]

@@ -18,7 +18,7 @@ from llama_c4.log import get_logger
 from llama_c4.runtime.stop_signals import STOP_EXIT_CODES, exit_on_stop_signal
 
 if TYPE_CHECKING:
-    from llama_c4.launch.progress import Progress
+    from llama_c4.commands.status_progress import Progress
 
 logger = get_logger(__name__)
 
@@ -38,7 +38,7 @@ def add_status_arguments(parser: ArgumentParser) -> None:
 
 
 def show_status(args: Namespace) -> int:
-    from llama_c4.launch.progress import read_progress, watch
+    from llama_c4.commands.status_progress import read_progress, watch
 
     progress = watch(args.path) if args.watch else read_progress(args.path)
     print(progress.format())
@@ -51,7 +51,7 @@ def add_folder_argument(parser: ArgumentParser) -> None:
 
 def cancel(args: Namespace) -> int:
     """Cancel the schedules, and then stop the runs that still have a process. One error does not spare the others."""
-    from llama_c4.launch.progress import read_progress
+    from llama_c4.commands.status_progress import read_progress
     from llama_c4.runtime.folder_lock import LOCK_FILE, stop_holder
 
     progress = _read_own_progress(args)
@@ -172,7 +172,7 @@ def _plan_resumption(progress: Progress, args: Namespace) -> list[Callable[[], i
 
 def _read_own_progress(args: Namespace) -> Progress:
     """Read a folder's progress. Raises ConfigError if its runs are part of active work outside the folder."""
-    from llama_c4.launch.progress import find_enclosing_schedule, read_progress
+    from llama_c4.commands.status_progress import find_enclosing_schedule, read_progress
 
     progress = read_progress(args.path)
     schedule = find_enclosing_schedule(progress)

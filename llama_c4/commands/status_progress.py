@@ -35,15 +35,15 @@ from llama_c4.launch.sweeps.sweep import resume_sweep
 from llama_c4.launch.sweeps.sweep_record import RECORD_PATTERN, RecordedSweep
 from llama_c4.launch.tasks import ACTIVE_STATES, ENDED_STATES, STATES, Schedule, Task
 from llama_c4.launch.time_left import estimate_seconds_left
-from llama_c4.launch.tune.progress import StudyProgress, describe_ended_runs
-from llama_c4.launch.tune.schedule import StudyFolder
-from llama_c4.launch.tune.templates import locate_runs
+from llama_c4.results.runs.final_losses import group_by_corpus, group_by_recipe
+from llama_c4.results.runs.run_summary import LIVE_STATES, RunSummary, find_run_folders, merge_runs, read_run
+from llama_c4.results.stats.multiple_comparisons import order_by_mean
 from llama_c4.runtime.machine_names import name_machine
 from llama_c4.runtime.outcome import NO_RESULT
 from llama_c4.storage.checkpoint.paths import CONFIG_FILE, find_output_files, find_run_folder, is_tuning_folder
-from llama_c4.studies.results.final_losses import group_by_corpus, group_by_recipe
-from llama_c4.studies.results.run_summary import LIVE_STATES, RunSummary, find_run_folders, merge_runs, read_run
-from llama_c4.studies.stats.multiple_comparisons import order_by_mean
+from llama_c4.tuning.progress import StudyProgress, describe_ended_runs
+from llama_c4.tuning.schedule import StudyFolder
+from llama_c4.tuning.templates import locate_runs
 
 POLL_SECONDS = 1.0
 SILENCE_SECONDS = 600.0

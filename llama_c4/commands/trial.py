@@ -48,8 +48,8 @@ def run(args: Namespace) -> int:
     Raises:
         UserError: The runs cannot be compared, or this baseline has reached its limit of tested changes.
     """
-    from llama_c4.studies.table_formats import print_table
-    from llama_c4.studies.trial import tabulate_trial, trial
+    from llama_c4.results.table_formats import print_table
+    from llama_c4.results.trial import tabulate_trial, trial
 
     check_format(args)
     result = trial(

@@ -64,7 +64,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 @exit_on_stop_signal()
 def run(args: Namespace) -> int:
-    from llama_c4.launch.tune.command import run_tune
+    from llama_c4.tuning.command import run_tune
 
     exit_code, _ = run_tune(
         args.rest,

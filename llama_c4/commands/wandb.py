@@ -13,7 +13,7 @@ from llama_c4.config.formatting import format_count
 from llama_c4.log import get_logger
 
 if TYPE_CHECKING:
-    from llama_c4.studies.results.run_summary import RunSummary
+    from llama_c4.results.runs.run_summary import RunSummary
 
 logger = get_logger(__name__)
 
@@ -38,10 +38,10 @@ def run(args: Namespace) -> int:
 
 
 def _sync(args: Namespace) -> int:
+    from llama_c4.results.recipes import build_statistics_records
+    from llama_c4.results.task_comparison import build_wandb_summary
     from llama_c4.storage.metrics.wandb.run_identity import read_mode
     from llama_c4.storage.metrics.wandb.sink import UploadTimeoutError, rebuild_wandb
-    from llama_c4.studies.recipes import build_statistics_records
-    from llama_c4.studies.task_comparison import build_wandb_summary
 
     if not args.rest:
         raise ConfigError("wandb sync: expected run folders, or a folder that contains runs.")
@@ -75,7 +75,7 @@ def _sync(args: Namespace) -> int:
 
 
 def _find_runs(paths: Sequence[str]) -> list[RunSummary]:
-    from llama_c4.studies.results.run_summary import merge_runs, scan, skip_superseded
+    from llama_c4.results.runs.run_summary import merge_runs, scan, skip_superseded
 
     folders = skip_superseded([resolve_run_path(path) for path in paths])
     runs: list[RunSummary] = []
@@ -103,8 +103,8 @@ def _save_workspace(args: Namespace) -> int:
         raise ConfigError(
             f"{project_path}: expected ENTITY/PROJECT. Give both, as in the project's URL, or set WANDB_ENTITY."
         )
+    from llama_c4.results.recipes import select_workspace_settings
     from llama_c4.storage.metrics.wandb.workspace import WORKSPACE_NAME, save_workspace
-    from llama_c4.studies.recipes import select_workspace_settings
 
     runs = _find_runs(paths) if paths else []
     folder_names = [resolve_run_path(arg).resolve().name for arg in paths]

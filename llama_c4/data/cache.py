@@ -103,6 +103,17 @@ def hash_training_prefix(cache: TokenCache) -> str:
     return hashlib.sha256(tokens.tobytes()).hexdigest()
 
 
+def hash_validation_shards(cache: TokenCache) -> str:
+    """Compute a hex SHA-256 of a cache's validation split, from its manifest. It depends on the shard size."""
+    shard_digests = "".join(shard.sha256 for shard in cache.validation.shards)
+    return hashlib.sha256(shard_digests.encode()).hexdigest()
+
+
+def identify_validation(cache: TokenCache) -> str:
+    """Return a key that two caches share only if their validation splits have the same tokens in the same rows."""
+    return f"{hash_validation_shards(cache)}-{cache.vocab_size}-{cache.validation.fixed_context_length or 0}"
+
+
 def get_partial_path(path: Path) -> Path:
     """Return `NAME.partial`, the sibling folder in which a cache is prepared."""
     return path.with_name(path.name + _PARTIAL_SUFFIX)

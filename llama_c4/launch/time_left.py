@@ -8,7 +8,7 @@ from pathlib import Path
 from statistics import median
 
 from llama_c4.launch.tasks import ACTIVE_STATES, Task
-from llama_c4.studies.results.run_summary import RunSummary
+from llama_c4.results.runs.run_summary import RunSummary
 
 
 def estimate_seconds_left(tasks: Sequence[Task], runs: Mapping[Path, RunSummary], *, num_parallel: int) -> float | None:

@@ -10,15 +10,14 @@ from typing import Any, Literal, Protocol
 
 from llama_c4.config.fields import get_legacy_defaults
 from llama_c4.config.formatting import format_compact
+from llama_c4.model.family import FLOP_TOLERANCE, is_other_flop_count
+from llama_c4.results.descriptions import join_words
+from llama_c4.results.runs.final_losses import Recipe
+from llama_c4.results.runs.run_summary import CODE_SUFFIX, SOURCE_KEY, RunSummary, is_recipe_key
 from llama_c4.runtime.user_code.snapshot import LLAMA_KEY
-from llama_c4.studies.descriptions import join_words
-from llama_c4.studies.results.final_losses import Recipe
-from llama_c4.studies.results.run_summary import CODE_SUFFIX, SOURCE_KEY, RunSummary, is_recipe_key
 
 TOKEN_TOLERANCE = 0.01
 """Budgets count as equal within this fraction, because they are rounded to sequences or updates."""
-FLOP_TOLERANCE = 0.05
-"""FLOPs count as equal within this fraction, which is the accuracy of their count."""
 _TOKENIZER_KEYS = ("data.tokenizer", "data.tokenizer_revision")
 
 CaveatKind = Literal[
@@ -184,10 +183,6 @@ def _select_callbacks(settings: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
             if settings.get(f"callbacks.{name}.affects_training"):
                 callbacks.setdefault(name, {})[key] = value
     return callbacks
-
-
-def is_other_flop_count(flops: float, reference_flops: float) -> bool:
-    return abs(flops - reference_flops) > FLOP_TOLERANCE * reference_flops
 
 
 def is_other_budget(tokens: int, reference_tokens: int) -> bool:

@@ -11,9 +11,9 @@ from dataclasses import dataclass, replace
 from itertools import chain
 from statistics import fmean
 
+from llama_c4.results.runs.run_summary import Metrics, RunSummary
 from llama_c4.runtime.distributed.traffic import count_all_reduce_bytes
 from llama_c4.storage.metrics.records import Record
-from llama_c4.studies.results.run_summary import Metrics, RunSummary
 
 
 @dataclass(frozen=True)

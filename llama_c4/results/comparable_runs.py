@@ -11,15 +11,11 @@ from pathlib import Path
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import format_count, format_percent
 from llama_c4.data.cache import TokenCache
-from llama_c4.runtime.file_lookup import exists, list_folder
-from llama_c4.storage.checkpoint.paths import RESULT_FILE, find_tuning_folder, is_archived_run, is_hydra_output
-from llama_c4.storage.checkpoint.run_folder import OLD_LABEL
-from llama_c4.storage.checkpoint.validation_sums import read_validation_sums
-from llama_c4.studies.descriptions import format_list
-from llama_c4.studies.diagnostics import format_seed
-from llama_c4.studies.recipe_set import RecipeSet
-from llama_c4.studies.results.evaluations import get_results_folder, select_cache_losses
-from llama_c4.studies.results.final_losses import (
+from llama_c4.results.descriptions import format_list
+from llama_c4.results.diagnostics import format_seed
+from llama_c4.results.recipe_set import RecipeSet
+from llama_c4.results.runs.evaluations import get_results_folder, select_cache_losses
+from llama_c4.results.runs.final_losses import (
     GetLoss,
     Recipe,
     find_recipes_near,
@@ -28,10 +24,14 @@ from llama_c4.studies.results.final_losses import (
     get_final_subset_loss,
     group_by_corpus,
 )
-from llama_c4.studies.results.run_summary import RunSummary, get_seeds, merge_runs, read_folder, read_run
-from llama_c4.studies.results.validation_tokens import identify_run_validations
-from llama_c4.studies.stats.sampling_error import SamplingError, estimate_sampling_error
-from llama_c4.studies.stats.seed_variance import SeedVariance
+from llama_c4.results.runs.run_summary import RunSummary, get_seeds, merge_runs, read_folder, read_run
+from llama_c4.results.runs.validation_tokens import identify_run_validations
+from llama_c4.results.stats.sampling_error import SamplingError, estimate_sampling_error
+from llama_c4.results.stats.seed_variance import SeedVariance
+from llama_c4.runtime.file_lookup import exists, list_folder
+from llama_c4.storage.checkpoint.paths import RESULT_FILE, find_tuning_folder, is_archived_run, is_hydra_output
+from llama_c4.storage.checkpoint.run_folder import OLD_LABEL
+from llama_c4.storage.checkpoint.validation_sums import read_validation_sums
 
 _SUBSET_KEYS = (
     "evaluation.subset_blocks",

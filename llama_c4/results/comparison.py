@@ -14,9 +14,8 @@ from typing import Any
 from llama_c4.config.errors import DataError
 from llama_c4.config.fields import get_legacy_defaults, leaves
 from llama_c4.config.formatting import align_columns, escape_control_characters, format_count
-from llama_c4.storage.metrics.records import nonfinite_to_none
-from llama_c4.studies.caveats import Caveat, compare_recipes, describe_conditions
-from llama_c4.studies.descriptions import (
+from llama_c4.results.caveats import Caveat, compare_recipes, describe_conditions
+from llama_c4.results.descriptions import (
     advise_seeds,
     build_contrast_cells,
     describe_methods,
@@ -31,21 +30,22 @@ from llama_c4.studies.descriptions import (
     format_test,
     list_test_columns,
 )
-from llama_c4.studies.diagnostics import find_outliers, format_seed
-from llama_c4.studies.document import Cell, Number, Table
-from llama_c4.studies.json_keys import to_json
-from llama_c4.studies.recipe_set import RecipeSet
-from llama_c4.studies.results.differences import find_recipe_differences, format_differences
-from llama_c4.studies.results.final_losses import Recipe, label_by_settings
-from llama_c4.studies.results.run_summary import RunSummary
-from llama_c4.studies.results.study_roles import LONG, TUNING, suggest_confirmation_folder
-from llama_c4.studies.speedup import Speedup, estimate_speedups
-from llama_c4.studies.stats.distributions import DEFAULT_CONFIDENCE
-from llama_c4.studies.stats.multiple_comparisons import Contrast, Verdict, order_by_mean
-from llama_c4.studies.stats.sampling_error import add_sampling_error
-from llama_c4.studies.stats.seed_variance import SeedVariance, sample_variance
-from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN, Difference, pairing_gain
-from llama_c4.studies.table_formats import render_table
+from llama_c4.results.diagnostics import find_outliers, format_seed
+from llama_c4.results.document import Cell, Number, Table
+from llama_c4.results.json_keys import to_json
+from llama_c4.results.recipe_set import RecipeSet
+from llama_c4.results.runs.differences import find_recipe_differences, format_differences
+from llama_c4.results.runs.final_losses import Recipe, label_by_settings
+from llama_c4.results.runs.run_summary import RunSummary
+from llama_c4.results.speedup import Speedup, estimate_speedups
+from llama_c4.results.stats.distributions import DEFAULT_CONFIDENCE
+from llama_c4.results.stats.multiple_comparisons import Contrast, Verdict, order_by_mean
+from llama_c4.results.stats.sampling_error import add_sampling_error
+from llama_c4.results.stats.seed_variance import SeedVariance, sample_variance
+from llama_c4.results.stats.t_tests import DEFAULT_TIE_MARGIN, Difference, pairing_gain
+from llama_c4.results.table_formats import render_table
+from llama_c4.storage.metrics.records import nonfinite_to_none
+from llama_c4.storage.study_roles import LONG, TUNING, suggest_confirmation_folder
 
 Facts = Iterator[tuple[str, str]]
 """(label, text) rows of the report."""

@@ -8,15 +8,15 @@ from dataclasses import replace
 from typing import Any
 
 from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_count
-from llama_c4.studies.diagnostics import find_outliers
-from llama_c4.studies.document import Cell, Interval, Number, Table, Text, format_estimate
-from llama_c4.studies.recipe_set import RankingEntry, RecipeSet
-from llama_c4.studies.results.run_summary import SEED_KEY
-from llama_c4.studies.stats.distributions import DEFAULT_CONFIDENCE
-from llama_c4.studies.stats.multiple_comparisons import Contrast, Verdict
-from llama_c4.studies.stats.seed_variance import SeedVariance
-from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN, max_sd_for_significance
-from llama_c4.studies.table_formats import format_p
+from llama_c4.results.diagnostics import find_outliers
+from llama_c4.results.document import Cell, Interval, Number, Table, Text, format_estimate
+from llama_c4.results.recipe_set import RankingEntry, RecipeSet
+from llama_c4.results.runs.run_summary import SEED_KEY
+from llama_c4.results.stats.distributions import DEFAULT_CONFIDENCE
+from llama_c4.results.stats.multiple_comparisons import Contrast, Verdict
+from llama_c4.results.stats.seed_variance import SeedVariance
+from llama_c4.results.stats.t_tests import DEFAULT_TIE_MARGIN, max_sd_for_significance
+from llama_c4.results.table_formats import format_p
 
 _MAX_LISTED_NAMES = 5
 """Maximum number of names in a sentence. The rest are summarized as a count."""

@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from statistics import fmean, median
 from typing import Any
 
-from llama_c4.studies.stats.distributions import f_tail, t_tail
-from llama_c4.studies.stats.multiple_comparisons import order_by_mean
-from llama_c4.studies.stats.seed_variance import (
+from llama_c4.results.stats.distributions import f_tail, t_tail
+from llama_c4.results.stats.multiple_comparisons import order_by_mean
+from llama_c4.results.stats.seed_variance import (
     NEAR_BEST_MARGIN,
     PRETEST_LEVEL,
     Losses,
@@ -21,7 +21,7 @@ from llama_c4.studies.stats.seed_variance import (
     Variance,
     sample_variance,
 )
-from llama_c4.studies.stats.t_tests import infer_rounding_step
+from llama_c4.results.stats.t_tests import infer_rounding_step
 
 MAX_WARNINGS = 3
 """Maximum number of warnings of each kind. Any others are summarized as a count."""

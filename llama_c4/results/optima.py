@@ -28,18 +28,17 @@ from llama_c4.config.formatting import (
 )
 from llama_c4.config.overrides.from_config import format_override, to_overrides
 from llama_c4.config.stored import load_config
-from llama_c4.storage.metrics.records import nonfinite_to_none
-from llama_c4.studies.descriptions import format_ci, format_difference, format_list, format_test
-from llama_c4.studies.diagnostics import check_losses
-from llama_c4.studies.document import Cell, Number, Table
-from llama_c4.studies.json_keys import to_json
-from llama_c4.studies.recipe_set import RecipeSet
-from llama_c4.studies.results.final_losses import Recipe, format_evaluate_command
-from llama_c4.studies.results.labels import Settings, find_differing_keys, join_label, label_runs, spell_key
-from llama_c4.studies.results.list_elements import list_elements, split_lists
-from llama_c4.studies.results.run_summary import DATA_SEED, SEED_KEY, RunSummary
-from llama_c4.studies.stats.multiple_comparisons import Contrast
-from llama_c4.studies.stats.optimum_fit import (
+from llama_c4.results.descriptions import format_ci, format_difference, format_list, format_test
+from llama_c4.results.diagnostics import check_losses
+from llama_c4.results.document import Cell, Number, Table
+from llama_c4.results.json_keys import to_json
+from llama_c4.results.recipe_set import RecipeSet
+from llama_c4.results.runs.final_losses import Recipe, format_evaluate_command
+from llama_c4.results.runs.labels import Settings, find_differing_keys, join_label, label_runs, spell_key
+from llama_c4.results.runs.list_elements import list_elements, split_lists
+from llama_c4.results.runs.run_summary import DATA_SEED, SEED_KEY, RunSummary
+from llama_c4.results.stats.multiple_comparisons import Contrast
+from llama_c4.results.stats.optimum_fit import (
     LACK_OF_FIT,
     LOG_SCALE,
     POWER_LAW_SD,
@@ -52,8 +51,9 @@ from llama_c4.studies.stats.optimum_fit import (
     fit_optimum,
     fit_transfer,
 )
-from llama_c4.studies.stats.seed_variance import SeedVariance, select_non_diverged_recipes
-from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
+from llama_c4.results.stats.seed_variance import SeedVariance, select_non_diverged_recipes
+from llama_c4.results.stats.t_tests import DEFAULT_TIE_MARGIN
+from llama_c4.storage.metrics.records import nonfinite_to_none
 
 _MODEL_SIZE_PATTERN = re.compile(
     r"(\S+\.)?(model_|n_?|num_|d_|hidden_)?(model|size|params|parameters|width|depth|dim|embd|layers?)=.*"

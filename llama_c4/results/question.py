@@ -6,8 +6,8 @@ from pathlib import Path
 
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.formatting import current_timestamp, quote_path
+from llama_c4.results.runs.run_summary import scan
 from llama_c4.runtime.atomic_io import read_json, write_json
-from llama_c4.studies.results.run_summary import scan
 
 QUESTION_FILE = "question.json"
 

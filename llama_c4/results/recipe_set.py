@@ -14,26 +14,26 @@ from statistics import fmean
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.formatting import format_count
-from llama_c4.studies.diagnostics import check_losses, drop_failed_runs
-from llama_c4.studies.json_keys import json_key
-from llama_c4.studies.loss_table.options import TableOptions
-from llama_c4.studies.loss_table.reader import read_table
-from llama_c4.studies.results.final_losses import GetLoss, Recipe, get_final_loss, group_by_recipe, label_by_settings
-from llama_c4.studies.results.labels import parse_renames, refers_to_settings, rename_label
-from llama_c4.studies.results.pooling import list_pooling_warnings
-from llama_c4.studies.results.run_summary import RunSummary
-from llama_c4.studies.stats.distributions import t_quantile
-from llama_c4.studies.stats.multiple_comparisons import Contrast, Verdict, compute_selection_bias, order_by_mean
-from llama_c4.studies.stats.sampling_error import SamplingError
-from llama_c4.studies.stats.seed_variance import (
+from llama_c4.results.diagnostics import check_losses, drop_failed_runs
+from llama_c4.results.json_keys import json_key
+from llama_c4.results.loss_table.options import TableOptions
+from llama_c4.results.loss_table.reader import read_table
+from llama_c4.results.runs.final_losses import GetLoss, Recipe, get_final_loss, group_by_recipe, label_by_settings
+from llama_c4.results.runs.labels import parse_renames, refers_to_settings, rename_label
+from llama_c4.results.runs.pooling import list_pooling_warnings
+from llama_c4.results.runs.run_summary import RunSummary
+from llama_c4.results.stats.distributions import t_quantile
+from llama_c4.results.stats.multiple_comparisons import Contrast, Verdict, compute_selection_bias, order_by_mean
+from llama_c4.results.stats.sampling_error import SamplingError
+from llama_c4.results.stats.seed_variance import (
     NEAR_BEST_MARGIN,
     Losses,
     SeedVariance,
     estimate_moderated_variance,
     pool_reported_sds,
 )
-from llama_c4.studies.stats.t_tests import compare_means, drop_identical_runs
-from llama_c4.studies.tuning_errors import add_tuning_errors, list_tuning_warnings
+from llama_c4.results.stats.t_tests import compare_means, drop_identical_runs
+from llama_c4.results.tuning_errors import add_tuning_errors, list_tuning_warnings
 
 
 @dataclass(frozen=True)

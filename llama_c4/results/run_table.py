@@ -26,9 +26,9 @@ from llama_c4.config.formatting import (
     format_percent,
     format_setting,
 )
-from llama_c4.studies.recipe_set import RecipeSet
-from llama_c4.studies.results.final_losses import group_by_corpus, group_by_recipe
-from llama_c4.studies.results.labels import (
+from llama_c4.results.recipe_set import RecipeSet
+from llama_c4.results.runs.final_losses import group_by_corpus, group_by_recipe
+from llama_c4.results.runs.labels import (
     GENERATED_SUFFIX,
     apply_choices,
     label_runs,
@@ -36,11 +36,11 @@ from llama_c4.studies.results.labels import (
     rename_runs,
     strip_recipe_hash,
 )
-from llama_c4.studies.results.pooling import list_pooling_warnings
-from llama_c4.studies.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, scan
-from llama_c4.studies.results.study_roles import STUDY_COLUMNS
-from llama_c4.studies.table_formats import escape_for_spreadsheet
-from llama_c4.studies.tuning_errors import build_tuning_columns
+from llama_c4.results.runs.pooling import list_pooling_warnings
+from llama_c4.results.runs.run_summary import DATA_SEED, SEED_KEY, RunSummary, scan
+from llama_c4.results.table_formats import escape_for_spreadsheet
+from llama_c4.results.tuning_errors import build_tuning_columns
+from llama_c4.storage.study_roles import STUDY_COLUMNS
 
 COLUMN_GAP = 2
 """Number of spaces between columns."""

@@ -1,7 +1,7 @@
 """Estimate the effect of each setting that varies in a set of runs.
 
 Each value of a setting is represented by the recipe with the lowest mean loss among those with that value, so an effect
-is the loss increase that remains after tuning all other settings. `studies.report.card` formats the results.
+is the loss increase that remains after tuning all other settings. `results.report.card` formats the results.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from llama_c4.studies.json_keys import json_key
-from llama_c4.studies.recipe_set import RankingEntry, RecipeSet
-from llama_c4.studies.results.labels import (
+from llama_c4.results.json_keys import json_key
+from llama_c4.results.recipe_set import RankingEntry, RecipeSet
+from llama_c4.results.runs.labels import (
     apply_choices,
     collapse_model_shape,
     find_differing_keys,
@@ -21,9 +21,9 @@ from llama_c4.studies.results.labels import (
     label_sort_key,
     rename_value,
 )
-from llama_c4.studies.results.run_summary import is_recipe_key
-from llama_c4.studies.scaling.observations import BUDGET_KEYS
-from llama_c4.studies.stats.multiple_comparisons import Verdict
+from llama_c4.results.runs.run_summary import is_recipe_key
+from llama_c4.results.scaling.observations import BUDGET_KEYS
+from llama_c4.results.stats.multiple_comparisons import Verdict
 
 _JSON_VERDICTS = {
     Verdict.SIGNIFICANT: "worse",

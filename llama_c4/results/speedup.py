@@ -13,12 +13,12 @@ from itertools import combinations
 from statistics import fmean, stdev
 
 from llama_c4.config.errors import DataError
-from llama_c4.studies.document import Interval
-from llama_c4.studies.recipe_set import RecipeSet
-from llama_c4.studies.stats.distributions import DEFAULT_CONFIDENCE, t_quantile
-from llama_c4.studies.stats.multiple_comparisons import Contrast
-from llama_c4.studies.stats.scaling import BUDGET_EXPONENT, MIN_SPACING, Z_95, Normal, TooFewRunsError, is_close
-from llama_c4.studies.stats.t_tests import compare_means
+from llama_c4.results.document import Interval
+from llama_c4.results.recipe_set import RecipeSet
+from llama_c4.results.stats.distributions import DEFAULT_CONFIDENCE, t_quantile
+from llama_c4.results.stats.multiple_comparisons import Contrast
+from llama_c4.results.stats.scaling import BUDGET_EXPONENT, MIN_SPACING, Z_95, Normal, TooFewRunsError, is_close
+from llama_c4.results.stats.t_tests import compare_means
 
 INTERPOLATION_ERROR, EXTRAPOLATION_ERROR = 0.1, 0.2
 """Standard deviation of the model error in ln D*, as a fraction of its distance from the nearer budget."""

@@ -11,9 +11,9 @@ from functools import partial
 from itertools import zip_longest
 
 from llama_c4.config.formatting import align_columns, escape_control_characters
-from llama_c4.studies.document import Interval, Number, Span, Table, Text, to_markdown
-from llama_c4.studies.latex_text import escape_latex
-from llama_c4.studies.table_layout import (
+from llama_c4.results.document import Interval, Number, Span, Table, Text, to_markdown
+from llama_c4.results.latex_text import escape_latex
+from llama_c4.results.table_layout import (
     Page,
     break_cell,
     choose_widths,

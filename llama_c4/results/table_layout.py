@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from llama_c4.config.formatting import escape_control_characters
-from llama_c4.studies.document import Interval, Span, Table, Text
+from llama_c4.results.document import Interval, Span, Table, Text
 
 Measure = Callable[[Text], float]
 """Returns the width of a line."""

@@ -17,10 +17,9 @@ import numpy as np
 from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.config.formatting import escape_control_characters, format_count
 from llama_c4.log import get_logger
-from llama_c4.storage.checkpoint.paths import find_run_folder
-from llama_c4.studies.descriptions import format_interval
-from llama_c4.studies.document import Cell, Number, Table
-from llama_c4.studies.results.evaluations import (
+from llama_c4.results.descriptions import format_interval
+from llama_c4.results.document import Cell, Number, Table
+from llama_c4.results.runs.evaluations import (
     TASKS_FOLDER,
     Score,
     TaskResult,
@@ -28,13 +27,14 @@ from llama_c4.studies.results.evaluations import (
     read_results,
     select_largest,
 )
-from llama_c4.studies.results.final_losses import drop_biased_runs, group_by_recipe, group_by_seed
-from llama_c4.studies.results.labels import choose_naming, parse_renames, rename_label
-from llama_c4.studies.results.pooling import list_pooling_warnings
-from llama_c4.studies.results.run_summary import RunSummary, merge_runs, read_run, scan
-from llama_c4.studies.stats.sampling_error import Ratio, estimate_difference
-from llama_c4.studies.stats.t_tests import compare_means
-from llama_c4.studies.tuning_errors import list_omission_warnings
+from llama_c4.results.runs.final_losses import drop_biased_runs, group_by_recipe, group_by_seed
+from llama_c4.results.runs.labels import choose_naming, parse_renames, rename_label
+from llama_c4.results.runs.pooling import list_pooling_warnings
+from llama_c4.results.runs.run_summary import RunSummary, merge_runs, read_run, scan
+from llama_c4.results.stats.sampling_error import Ratio, estimate_difference
+from llama_c4.results.stats.t_tests import compare_means
+from llama_c4.results.tuning_errors import list_omission_warnings
+from llama_c4.storage.checkpoint.paths import find_run_folder
 
 logger = get_logger(__name__)
 

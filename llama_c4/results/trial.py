@@ -18,17 +18,17 @@ from llama_c4.config.errors import CheckpointError, ConfigError, DataError
 from llama_c4.config.formatting import escape_control_characters, format_count, quote_path
 from llama_c4.config.overrides.from_config import format_override, to_overrides
 from llama_c4.config.stored import load_config
-from llama_c4.studies.caveats import Caveat, Conditions, compare_conditions, describe_conditions
-from llama_c4.studies.descriptions import format_difference, format_interval
-from llama_c4.studies.document import Cell, Number, Table
-from llama_c4.studies.results.final_losses import find_recipes_near, get_final_loss, group_by_corpus, group_by_recipe
-from llama_c4.studies.results.pooling import list_pooling_warnings, list_version_warnings
-from llama_c4.studies.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, merge_runs, read_run, scan
-from llama_c4.studies.stats.legacy_sequential_test import FAMILY_WISE_ALPHA, MAX_CHANGES, RUNS_PER_CHANGE, LegacyRule
-from llama_c4.studies.stats.seed_variance import SeedVariance, estimate_pooled_variance
-from llama_c4.studies.stats.sequential_test import Decision, GainTest, SequentialRule, decide_unpaired
-from llama_c4.studies.trial_history import HISTORY_FILE, BaselineRecord, ChangeRecord, TrialHistory, open_history
-from llama_c4.studies.tuning_errors import list_omission_warnings
+from llama_c4.results.caveats import Caveat, Conditions, compare_conditions, describe_conditions
+from llama_c4.results.descriptions import format_difference, format_interval
+from llama_c4.results.document import Cell, Number, Table
+from llama_c4.results.runs.final_losses import find_recipes_near, get_final_loss, group_by_corpus, group_by_recipe
+from llama_c4.results.runs.pooling import list_pooling_warnings, list_version_warnings
+from llama_c4.results.runs.run_summary import DATA_SEED, SEED_KEY, RunSummary, merge_runs, read_run, scan
+from llama_c4.results.stats.legacy_sequential_test import FAMILY_WISE_ALPHA, MAX_CHANGES, RUNS_PER_CHANGE, LegacyRule
+from llama_c4.results.stats.seed_variance import SeedVariance, estimate_pooled_variance
+from llama_c4.results.stats.sequential_test import Decision, GainTest, SequentialRule, decide_unpaired
+from llama_c4.results.trial_history import HISTORY_FILE, BaselineRecord, ChangeRecord, TrialHistory, open_history
+from llama_c4.results.tuning_errors import list_omission_warnings
 
 MIN_CONFIRM_SEEDS = 3
 RECOMMENDED_BASELINE_RUNS = 16

@@ -16,12 +16,12 @@ from typing import Annotated, Any
 from pydantic import BeforeValidator, TypeAdapter, ValidationError, with_config
 
 from llama_c4.config.errors import CheckpointError
+from llama_c4.results.json_keys import json_key, to_json
+from llama_c4.results.stats.legacy_sequential_test import FAMILY_WISE_ALPHA, MAX_CHANGES, LegacyRule, Verdict
+from llama_c4.results.stats.sequential_test import SequentialRule
 from llama_c4.runtime.atomic_io import read_json, write_json
 from llama_c4.runtime.file_lookup import exists
 from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
-from llama_c4.studies.json_keys import json_key, to_json
-from llama_c4.studies.stats.legacy_sequential_test import FAMILY_WISE_ALPHA, MAX_CHANGES, LegacyRule, Verdict
-from llama_c4.studies.stats.sequential_test import SequentialRule
 
 HISTORY_FILE = "trials.json"
 

@@ -15,7 +15,7 @@ from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError
 from llama_c4.config.formatting import format_bytes
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import num_workers
-from llama_c4.data.cache import hash_training_prefix
+from llama_c4.data.cache import hash_training_prefix, identify_validation
 from llama_c4.data.loading.loader import SequenceStream
 from llama_c4.dynamics.recording.recorder import DynamicsRecorder
 from llama_c4.model.accounting import num_parameters
@@ -60,7 +60,6 @@ from llama_c4.storage.metrics.records import EMA_LOSS, STOPPED_EARLY, to_strict
 from llama_c4.storage.metrics.sinks import Display, JsonlSink, StatusDisplay
 from llama_c4.storage.metrics.throughput import PeakMemory, TrainingClock
 from llama_c4.storage.package_edits import get_package_digests, record_package_diff
-from llama_c4.studies.results.validation_tokens import identify_validation
 from llama_c4.trainer.callback_runner import STOPPED_BY
 from llama_c4.trainer.engine import Engine
 from llama_c4.trainer.full_batch import FullBatchEngine

@@ -23,7 +23,7 @@ from llama_c4.storage.metrics.wandb.run_identity import (
     save_run,
 )
 from llama_c4.storage.metrics.wandb.sink import WandbSink
-from llama_c4.studies.results.study_roles import read_study_role
+from llama_c4.storage.study_roles import read_study_role
 
 
 def check_loggers(logging: LoggingConfig, *, resumes: bool = False) -> None:

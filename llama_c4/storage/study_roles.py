@@ -8,7 +8,7 @@ from pathlib import Path
 from llama_c4.config.errors import CheckpointError
 from llama_c4.runtime.atomic_io import read_json
 from llama_c4.storage.checkpoint.paths import find_tuning_folder
-from llama_c4.studies.results.study_losses import read_run_entries
+from llama_c4.storage.study_losses import read_run_entries
 
 STUDY_COLUMNS = ("arm", "size", "role")
 CONFIRM = "confirm"

@@ -14,12 +14,12 @@ from typing import Any
 from llama_c4.config.dotted_keys import flatten_elements
 from llama_c4.config.identity import select_settings
 from llama_c4.config.schema import RunConfig
-from llama_c4.launch.tune.storage import ComposedStudy
-from llama_c4.launch.tune.templates import DECAY_KEY, Template
-from llama_c4.studies.descriptions import join_words
-from llama_c4.studies.report.plotting.axis_names import name_setting
-from llama_c4.studies.scaling.observations import LR_KEY
-from llama_c4.studies.stats.optimum_fit import TIME_CONSTANT_SCALE, choose_scale
+from llama_c4.results.descriptions import join_words
+from llama_c4.results.report.plotting.axis_names import name_setting
+from llama_c4.results.scaling.observations import LR_KEY
+from llama_c4.results.stats.optimum_fit import TIME_CONSTANT_SCALE, choose_scale
+from llama_c4.tuning.storage import ComposedStudy
+from llama_c4.tuning.templates import DECAY_KEY, Template
 
 _DEFAULT_NOTE = re.compile(r"keeps its class's default (\w+)=(.+)")
 _OWN_KEY = re.compile(r"optim\.\w+(\.\d+)?")

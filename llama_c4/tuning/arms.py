@@ -23,10 +23,19 @@ from llama_c4.config.validation.dependent_keys import DEPENDENT_KEYS, unset_disa
 from llama_c4.config.workers import num_workers
 from llama_c4.launch.campaign.candidates import NO_LOSS_ERROR, CandidateRun, compose_candidate
 from llama_c4.launch.campaign.schema import CampaignDefinition, Search
-from llama_c4.launch.tune.arm_settings import describe_class_defaults
-from llama_c4.launch.tune.planner import LONG_FACTOR, Role
-from llama_c4.launch.tune.request import parse_key
-from llama_c4.launch.tune.templates import (
+from llama_c4.log import get_logger, log_once
+from llama_c4.results.caveats import is_other_budget
+from llama_c4.results.ladder_search import Axis
+from llama_c4.results.runs.run_summary import SEED_KEY
+from llama_c4.results.scaling.observations import LR_KEY
+from llama_c4.results.stats.scaling import MUP_LR_SLOPE
+from llama_c4.run.checks.config_and_inputs import check_config
+from llama_c4.run.checks.estimate import build_run_plan, find_batch_limit
+from llama_c4.runtime.torch_import import fast_torch_import, preload_dynamo
+from llama_c4.tuning.arm_settings import describe_class_defaults
+from llama_c4.tuning.planner import LONG_FACTOR, Role
+from llama_c4.tuning.request import parse_key
+from llama_c4.tuning.templates import (
     BETAS_KEY,
     BOUNDARY_KEY,
     BUDGET_KEYS,
@@ -41,15 +50,6 @@ from llama_c4.launch.tune.templates import (
     name_change,
     name_group,
 )
-from llama_c4.log import get_logger, log_once
-from llama_c4.run.checks.config_and_inputs import check_config
-from llama_c4.run.checks.estimate import build_run_plan, find_batch_limit
-from llama_c4.runtime.torch_import import fast_torch_import, preload_dynamo
-from llama_c4.studies.caveats import is_other_budget
-from llama_c4.studies.ladder_search import Axis
-from llama_c4.studies.results.run_summary import SEED_KEY
-from llama_c4.studies.scaling.observations import LR_KEY
-from llama_c4.studies.stats.scaling import MUP_LR_SLOPE
 
 logger = get_logger(__name__)
 

@@ -21,19 +21,6 @@ from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.job_arrays import JobArray, JobStatus, load_cluster
 from llama_c4.launch.monitor import wait_or_detach
 from llama_c4.launch.sweeps.cost_forecast import Forecast, read_throughputs
-from llama_c4.launch.tune.changes.file_edits import describe_edits
-from llama_c4.launch.tune.changes.reuse import CODE_CHANGE_KEY
-from llama_c4.launch.tune.configure import ConfiguredStudy, configure_study
-from llama_c4.launch.tune.forecast import Preview
-from llama_c4.launch.tune.ledger import read_ledger
-from llama_c4.launch.tune.presentation.report import print_summary, store_results
-from llama_c4.launch.tune.progress import ProgressLogger, StudyProgress
-from llama_c4.launch.tune.request import StudyRequest, parse_file_request, parse_request
-from llama_c4.launch.tune.results import collect_results
-from llama_c4.launch.tune.rounds import build_arrays, read_assignments, read_queue
-from llama_c4.launch.tune.size_names import name_size, name_stage
-from llama_c4.launch.tune.storage import ComposedStudy, read_definition_file, read_study
-from llama_c4.launch.tune.submission import check_active_jobs, submit_study
 from llama_c4.log import get_logger
 from llama_c4.run.checks.config_and_inputs import collect_errors
 from llama_c4.run.code_changes import find_code_changes
@@ -41,6 +28,19 @@ from llama_c4.runtime.file_lookup import is_file
 from llama_c4.runtime.stop_signals import EXIT_STOPPED
 from llama_c4.storage.checkpoint.paths import SEARCH_FILE
 from llama_c4.storage.metrics.console import shorten_displays
+from llama_c4.tuning.changes.file_edits import describe_edits
+from llama_c4.tuning.changes.reuse import CODE_CHANGE_KEY
+from llama_c4.tuning.configure import ConfiguredStudy, configure_study
+from llama_c4.tuning.forecast import Preview
+from llama_c4.tuning.ledger import read_ledger
+from llama_c4.tuning.presentation.report import print_summary, store_results
+from llama_c4.tuning.progress import ProgressLogger, StudyProgress
+from llama_c4.tuning.request import StudyRequest, parse_file_request, parse_request
+from llama_c4.tuning.results import collect_results
+from llama_c4.tuning.rounds import build_arrays, read_assignments, read_queue
+from llama_c4.tuning.size_names import name_size, name_stage
+from llama_c4.tuning.storage import ComposedStudy, read_definition_file, read_study
+from llama_c4.tuning.submission import check_active_jobs, submit_study
 
 logger = get_logger(__name__)
 

@@ -19,23 +19,23 @@ from llama_c4.launch.campaign.resources import CommandOverrides, configure_launc
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.settings.launcher_config import LAUNCHER_GROUP
 from llama_c4.launch.tasks import measure_size
-from llama_c4.launch.tune.arms import StageComposer, build_axes, label_errors, select_data_overrides
-from llama_c4.launch.tune.changes import growth_checks
-from llama_c4.launch.tune.changes.corrections import CorrectionFinder
-from llama_c4.launch.tune.changes.file_edits import check_edits_are_kept
-from llama_c4.launch.tune.changes.growth import Growth, replace_overrides
-from llama_c4.launch.tune.ledger import derive_plan, read_ledger
-from llama_c4.launch.tune.planner import Outcomes, RunKey, Stage, Tuning
-from llama_c4.launch.tune.request import StudyRequest
-from llama_c4.launch.tune.rounds import Queue, read_queue
-from llama_c4.launch.tune.size_names import is_numbered
-from llama_c4.launch.tune.storage import ComposedStudy, Correction, read_definition_file, read_study
-from llama_c4.launch.tune.templates import LONG_CHANGE
+from llama_c4.results.caveats import is_other_budget
+from llama_c4.results.ladder_search import Axis
 from llama_c4.run.hydra.settings import check_jobs, is_job_setting
 from llama_c4.run.sweep import check_sizes
 from llama_c4.runtime.file_lookup import is_file
-from llama_c4.studies.caveats import is_other_budget
-from llama_c4.studies.ladder_search import Axis
+from llama_c4.tuning.arms import StageComposer, build_axes, label_errors, select_data_overrides
+from llama_c4.tuning.changes import growth_checks
+from llama_c4.tuning.changes.corrections import CorrectionFinder
+from llama_c4.tuning.changes.file_edits import check_edits_are_kept
+from llama_c4.tuning.changes.growth import Growth, replace_overrides
+from llama_c4.tuning.ledger import derive_plan, read_ledger
+from llama_c4.tuning.planner import Outcomes, RunKey, Stage, Tuning
+from llama_c4.tuning.request import StudyRequest
+from llama_c4.tuning.rounds import Queue, read_queue
+from llama_c4.tuning.size_names import is_numbered
+from llama_c4.tuning.storage import ComposedStudy, Correction, read_definition_file, read_study
+from llama_c4.tuning.templates import LONG_CHANGE
 
 Starts = Mapping[str, Mapping[str, CandidateRun]]
 """Stage → arm → the run from which its other runs differ."""

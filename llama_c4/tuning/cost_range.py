@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from llama_c4.config.formatting import format_duration
 from llama_c4.launch.sweeps.cost_forecast import format_device_hours
-from llama_c4.launch.tune.planner import Remaining, Tuning, bound_total
+from llama_c4.tuning.planner import Remaining, Tuning, bound_total
 
 
 def format_run_range(tuning: Tuning, remaining: Sequence[Remaining]) -> str:

@@ -22,19 +22,19 @@ from llama_c4.launch.campaign.definition import parse_definition
 from llama_c4.launch.campaign.paths import CLUSTER_FILE
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.settings.launcher_config import LAUNCHER_GROUP
-from llama_c4.launch.tune.arm_settings import is_beta, list_main_keys, read_class_defaults, read_settings
-from llama_c4.launch.tune.arms import select_data_overrides
-from llama_c4.launch.tune.planner import Plan, RunKey, Tuning
-from llama_c4.launch.tune.request import parse_key
-from llama_c4.launch.tune.results import TuningResults
-from llama_c4.launch.tune.rounds import read_queue
-from llama_c4.launch.tune.storage import ComposedStudy
-from llama_c4.launch.tune.templates import BUDGET_KEYS, PLAN_KEYS, is_group_rate
+from llama_c4.results.ladder_search import Axis
+from llama_c4.results.runs.run_summary import SEED_KEY, is_recipe_key
 from llama_c4.run.hydra.settings import is_job_setting
 from llama_c4.runtime.atomic_io import write_text
 from llama_c4.runtime.file_lookup import is_file
-from llama_c4.studies.ladder_search import Axis
-from llama_c4.studies.results.run_summary import SEED_KEY, is_recipe_key
+from llama_c4.tuning.arm_settings import is_beta, list_main_keys, read_class_defaults, read_settings
+from llama_c4.tuning.arms import select_data_overrides
+from llama_c4.tuning.planner import Plan, RunKey, Tuning
+from llama_c4.tuning.request import parse_key
+from llama_c4.tuning.results import TuningResults
+from llama_c4.tuning.rounds import read_queue
+from llama_c4.tuning.storage import ComposedStudy
+from llama_c4.tuning.templates import BUDGET_KEYS, PLAN_KEYS, is_group_rate
 
 DEEPER_STUDY = "deeper"
 """The stem of the deeper study's file, and the suffix of its name and folder."""

@@ -12,33 +12,33 @@ from llama_c4.config.formatting import format_count
 from llama_c4.launch.campaign.driver import has_other_tokens
 from llama_c4.launch.job_arrays import JobArray
 from llama_c4.launch.sweeps.cost_forecast import Forecast, format_forecast
-from llama_c4.launch.tune.arm_settings import is_class_default
-from llama_c4.launch.tune.changes.growth import NEW_FOLDER_HINT
-from llama_c4.launch.tune.changes.reuse import plan_reuse
-from llama_c4.launch.tune.configure import ConfiguredStudy
-from llama_c4.launch.tune.cost_range import format_run_range, format_time_range
-from llama_c4.launch.tune.ladder_settings import (
-    describe_ladder_settings,
-    list_equalizing_arguments,
-    list_ladder_settings,
-)
-from llama_c4.launch.tune.ledger import Ledger, derive_plan, read_ledger, recover_runs
-from llama_c4.launch.tune.mixed_arms import list_mixed_arm_warnings
-from llama_c4.launch.tune.planner import ROLES, Remaining, Tuning, list_remaining
-from llama_c4.launch.tune.progress import PURPOSES
-from llama_c4.launch.tune.request import DEFAULT_ARM
-from llama_c4.launch.tune.rounds import REPORT_CALL, TRAIN_CALL, read_stage_resources
-from llama_c4.launch.tune.size_names import name_stage
-from llama_c4.launch.tune.storage import ComposedStudy, format_corrections
-from llama_c4.launch.tune.templates import LONG_CHANGE, name_group
-from llama_c4.launch.tune.validation_check import list_validation_errors
 from llama_c4.launch.workload import Workload
+from llama_c4.results.runs.run_summary import read_run
 from llama_c4.run.code_changes import collect_code
 from llama_c4.run.state import RunState
 from llama_c4.run.sweep import Job
 from llama_c4.runtime.user_code.main_module import MAIN
 from llama_c4.storage.package_edits import has_other_package
-from llama_c4.studies.results.run_summary import read_run
+from llama_c4.tuning.arm_settings import is_class_default
+from llama_c4.tuning.changes.growth import NEW_FOLDER_HINT
+from llama_c4.tuning.changes.reuse import plan_reuse
+from llama_c4.tuning.configure import ConfiguredStudy
+from llama_c4.tuning.cost_range import format_run_range, format_time_range
+from llama_c4.tuning.ladder_settings import (
+    describe_ladder_settings,
+    list_equalizing_arguments,
+    list_ladder_settings,
+)
+from llama_c4.tuning.ledger import Ledger, derive_plan, read_ledger, recover_runs
+from llama_c4.tuning.mixed_arms import list_mixed_arm_warnings
+from llama_c4.tuning.planner import ROLES, Remaining, Tuning, list_remaining
+from llama_c4.tuning.progress import PURPOSES
+from llama_c4.tuning.request import DEFAULT_ARM
+from llama_c4.tuning.rounds import REPORT_CALL, TRAIN_CALL, read_stage_resources
+from llama_c4.tuning.size_names import name_stage
+from llama_c4.tuning.storage import ComposedStudy, format_corrections
+from llama_c4.tuning.templates import LONG_CHANGE, name_group
+from llama_c4.tuning.validation_check import list_validation_errors
 
 _UNEQUAL_SEARCHES = "note: the arms search different numbers of settings, which favors those with more."
 

@@ -11,13 +11,13 @@ from llama_c4.launch.campaign.plans import read_plan
 from llama_c4.launch.campaign.queued_jobs import lock_campaign
 from llama_c4.launch.entry import train_slot
 from llama_c4.launch.paths import JobPaths, count_planned_jobs
-from llama_c4.launch.tune.presentation.report import store_results
-from llama_c4.launch.tune.results import collect_results
-from llama_c4.launch.tune.size_names import name_stage
-from llama_c4.launch.tune.step import advance
-from llama_c4.launch.tune.storage import read_study
 from llama_c4.runtime.file_lookup import exists
 from llama_c4.storage.metrics.console import label_warnings
+from llama_c4.tuning.presentation.report import store_results
+from llama_c4.tuning.results import collect_results
+from llama_c4.tuning.size_names import name_stage
+from llama_c4.tuning.step import advance
+from llama_c4.tuning.storage import read_study
 
 
 def train_and_advance(folder: Path, round_name: str, index: int) -> int:

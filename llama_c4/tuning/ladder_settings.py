@@ -12,13 +12,13 @@ from llama_c4.config.fields import has_tag
 from llama_c4.config.formatting import format_value
 from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.schema import BuiltInScheduleConfig, RunConfig
-from llama_c4.launch.tune.changes.growth import replace_overrides
-from llama_c4.launch.tune.request import SIZE_KEYS
-from llama_c4.launch.tune.storage import ComposedStudy
-from llama_c4.launch.tune.templates import BUDGET_KEYS
 from llama_c4.optim.lr_schedule import compute_warmup_tokens
+from llama_c4.results.runs.run_summary import is_recipe_key
 from llama_c4.run.checks.estimate import build_run_plan
-from llama_c4.studies.results.run_summary import is_recipe_key
+from llama_c4.tuning.changes.growth import replace_overrides
+from llama_c4.tuning.request import SIZE_KEYS
+from llama_c4.tuning.storage import ComposedStudy
+from llama_c4.tuning.templates import BUDGET_KEYS
 
 _WARMUP_KEY = "lr_schedule.warmup_fraction"
 _SCALING_KEYS = (

@@ -17,20 +17,20 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import load_config
 from llama_c4.launch.campaign.candidates import get_settings
 from llama_c4.launch.campaign.plans import describe_divergence
-from llama_c4.launch.tune.changes.file_edits import format_listing
-from llama_c4.launch.tune.legacy import convert_losses
-from llama_c4.launch.tune.planner import ROLES, Outcome, Plan, Role, RunKey, find_unbracketed_search, plan_study
-from llama_c4.launch.tune.storage import ComposedStudy, explain_corruption
-from llama_c4.launch.tune.templates import locate_runs
-from llama_c4.launch.tune.timing import Timing, read_timing
+from llama_c4.results.runs.run_summary import SEED_KEY, read_run
 from llama_c4.runtime.atomic_io import find_unused_path, move, write_text
 from llama_c4.runtime.file_lookup import exists, is_file, list_folder
 from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
 from llama_c4.storage.checkpoint.paths import CONFIG_FILE, LOSSES_FILE, RESULT_FILE, SUPERSEDED_SUFFIX
 from llama_c4.storage.checkpoint.run_folder import OLD_LABEL
 from llama_c4.storage.metrics import records
-from llama_c4.studies.results.run_summary import SEED_KEY, read_run
-from llama_c4.studies.results.study_losses import RunEntry, read_run_entries, write_run_entries
+from llama_c4.storage.study_losses import RunEntry, read_run_entries, write_run_entries
+from llama_c4.tuning.changes.file_edits import format_listing
+from llama_c4.tuning.legacy import convert_losses
+from llama_c4.tuning.planner import ROLES, Outcome, Plan, Role, RunKey, find_unbracketed_search, plan_study
+from llama_c4.tuning.storage import ComposedStudy, explain_corruption
+from llama_c4.tuning.templates import locate_runs
+from llama_c4.tuning.timing import Timing, read_timing
 
 
 @dataclass

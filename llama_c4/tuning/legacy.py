@@ -20,15 +20,15 @@ from llama_c4.launch.campaign.schema import SELECTION_JOB_PREFIX
 from llama_c4.launch.manifest import list_submitted_arrays, read_manifest
 from llama_c4.launch.paths import array_folder
 from llama_c4.launch.stored_jobs import load_job
-from llama_c4.launch.tune.planner import Outcome, Role, Tuning
-from llama_c4.launch.tune.templates import LONG_CHANGE, Change, Template, diff_trees, name_change, name_group
+from llama_c4.results.ladder_search import Axis
+from llama_c4.results.runs.run_summary import SEED_KEY
+from llama_c4.results.stats.distributions import DEFAULT_CONFIDENCE
 from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.file_lookup import exists
 from llama_c4.storage.checkpoint.paths import LOSSES_FILE
-from llama_c4.studies.ladder_search import Axis
-from llama_c4.studies.results.run_summary import SEED_KEY
-from llama_c4.studies.results.study_losses import RunEntry
-from llama_c4.studies.stats.distributions import DEFAULT_CONFIDENCE
+from llama_c4.storage.study_losses import RunEntry
+from llama_c4.tuning.planner import Outcome, Role, Tuning
+from llama_c4.tuning.templates import LONG_CHANGE, Change, Template, diff_trees, name_change, name_group
 
 
 def convert_search(folder: Path, stored: Mapping[str, Any]) -> dict[str, Any]:

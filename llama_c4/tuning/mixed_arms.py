@@ -7,11 +7,11 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 
 from llama_c4.config.formatting import quote_path
-from llama_c4.launch.tune.ledger import Ledger
-from llama_c4.launch.tune.planner import Plan
-from llama_c4.launch.tune.request import spell_arm
-from llama_c4.launch.tune.storage import ComposedStudy
 from llama_c4.storage.package_edits import list_differing_edits, list_package_edits, read_package_states
+from llama_c4.tuning.ledger import Ledger
+from llama_c4.tuning.planner import Plan
+from llama_c4.tuning.request import spell_arm
+from llama_c4.tuning.storage import ComposedStudy
 
 
 def list_mixed_arm_warnings(

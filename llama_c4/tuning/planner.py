@@ -14,8 +14,8 @@ from statistics import stdev
 from typing import Literal, NamedTuple
 
 from llama_c4.launch.campaign.schema import CampaignDefinition, Search
-from llama_c4.studies.ladder_search import Axis, Candidate, SizeProgress, SizeResult, SizeSearch, predict_settings
-from llama_c4.studies.stats.distributions import DEFAULT_CONFIDENCE
+from llama_c4.results.ladder_search import Axis, Candidate, SizeProgress, SizeResult, SizeSearch, predict_settings
+from llama_c4.results.stats.distributions import DEFAULT_CONFIDENCE
 
 Role = Literal["tuning", "long", "confirm"]
 """The purpose of a run: the search, the baseline with twice the tokens, or the comparison on new seeds."""

@@ -19,13 +19,13 @@ from llama_c4.launch.paths import JobPaths
 from llama_c4.launch.slurm.job_states import NO_RESPONSE
 from llama_c4.launch.tasks import Task
 from llama_c4.launch.time_left import estimate_seconds_left
-from llama_c4.launch.tune.ledger import derive_plan, read_ledger
-from llama_c4.launch.tune.planner import LONG_FACTOR, Outcome, Role, RunKey, list_remaining
-from llama_c4.launch.tune.size_names import name_stage
-from llama_c4.launch.tune.storage import ComposedStudy
 from llama_c4.log import get_logger
+from llama_c4.results.runs.run_summary import RunSummary, read_run
 from llama_c4.runtime.machine_names import remove_machine
-from llama_c4.studies.results.run_summary import RunSummary, read_run
+from llama_c4.tuning.ledger import derive_plan, read_ledger
+from llama_c4.tuning.planner import LONG_FACTOR, Outcome, Role, RunKey, list_remaining
+from llama_c4.tuning.size_names import name_stage
+from llama_c4.tuning.storage import ComposedStudy
 
 logger = get_logger(__name__)
 

@@ -26,8 +26,8 @@ from llama_c4.launch.campaign.definition import (
     read_definition_tree,
 )
 from llama_c4.launch.campaign.schema import CampaignDefinition
-from llama_c4.launch.tune.templates import BUDGET_KEYS
-from llama_c4.studies.results.run_summary import SEED_KEY
+from llama_c4.results.runs.run_summary import SEED_KEY
+from llama_c4.tuning.templates import BUDGET_KEYS
 
 DEFAULT_ARM = "baseline"
 """The name of an arm without overrides."""

@@ -15,23 +15,23 @@ from typing import Any, Literal
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.formatting import format_count
 from llama_c4.launch.campaign.candidates import format_recipe
-from llama_c4.launch.tune.ledger import Ledger, derive_plan, read_ledger
-from llama_c4.launch.tune.mixed_arms import list_mixed_arm_warnings
-from llama_c4.launch.tune.planner import LONG_FACTOR, Outcomes, Plan, RunKey, Stage, Tuning, find_unbracketed_search
-from llama_c4.launch.tune.size_names import name_stage
-from llama_c4.launch.tune.storage import ComposedStudy
-from llama_c4.launch.tune.templates import locate_runs
-from llama_c4.launch.tune.timing import Timing, estimate_time_speedup
 from llama_c4.model.accounting import num_parameters
-from llama_c4.studies.caveats import Caveat, Conditions, compare_conditions
-from llama_c4.studies.communication import ArmBytes, count_arm_bytes
-from llama_c4.studies.ladder_search import SizeResult
-from llama_c4.studies.recipe_set import RecipeSet
-from llama_c4.studies.results.final_losses import Recipe
-from llama_c4.studies.results.pooling import list_pooling_warnings
-from llama_c4.studies.results.run_summary import RunSummary, find_run_folders, read_run
-from llama_c4.studies.speedup import Speedup, estimate_speedup_from_contrast
-from llama_c4.studies.stats.multiple_comparisons import Contrast, Verdict
+from llama_c4.results.caveats import Caveat, Conditions, compare_conditions
+from llama_c4.results.communication import ArmBytes, count_arm_bytes
+from llama_c4.results.ladder_search import SizeResult
+from llama_c4.results.recipe_set import RecipeSet
+from llama_c4.results.runs.final_losses import Recipe
+from llama_c4.results.runs.pooling import list_pooling_warnings
+from llama_c4.results.runs.run_summary import RunSummary, find_run_folders, read_run
+from llama_c4.results.speedup import Speedup, estimate_speedup_from_contrast
+from llama_c4.results.stats.multiple_comparisons import Contrast, Verdict
+from llama_c4.tuning.ledger import Ledger, derive_plan, read_ledger
+from llama_c4.tuning.mixed_arms import list_mixed_arm_warnings
+from llama_c4.tuning.planner import LONG_FACTOR, Outcomes, Plan, RunKey, Stage, Tuning, find_unbracketed_search
+from llama_c4.tuning.size_names import name_stage
+from llama_c4.tuning.storage import ComposedStudy
+from llama_c4.tuning.templates import locate_runs
+from llama_c4.tuning.timing import Timing, estimate_time_speedup
 
 ArmVerdict = Literal["better", "worse", "equivalent", "inconclusive", "not bracketed"]
 

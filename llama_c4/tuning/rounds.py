@@ -20,13 +20,14 @@ from llama_c4.launch.job_arrays import JobArray
 from llama_c4.launch.paths import JobPaths, array_folder, count_planned_jobs, plan_file, read_record
 from llama_c4.launch.settings.resources import read_resources
 from llama_c4.launch.settings.schema import LaunchConfig
-from llama_c4.launch.tune.legacy import convert_queue
-from llama_c4.launch.tune.planner import Plan, Role, Tuning, list_remaining
-from llama_c4.launch.tune.storage import ComposedStudy, explain_corruption
-from llama_c4.launch.tune.templates import name_group
 from llama_c4.runtime.atomic_io import read_json, write_json
 from llama_c4.runtime.file_lookup import exists
+from llama_c4.tuning.legacy import convert_queue
+from llama_c4.tuning.planner import Plan, Role, Tuning, list_remaining
+from llama_c4.tuning.storage import ComposedStudy, explain_corruption
+from llama_c4.tuning.templates import name_group
 
+# Job folders store these released paths, which `_moved.py` forwards. Queued jobs of earlier versions can call them too.
 TRAIN_CALL = "llama_c4.launch.tune.jobs:train_and_advance"
 REPORT_CALL = "llama_c4.launch.tune.jobs:report_slot"
 REPORT_GROUP = "@report"

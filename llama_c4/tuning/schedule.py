@@ -15,15 +15,15 @@ from llama_c4.launch.paths import JobPaths, jobs_folder
 from llama_c4.launch.slurm.job_states import TOP_UP_LOCK
 from llama_c4.launch.submitted_code import pin_latest_code
 from llama_c4.launch.tasks import ACTIVE_STATES, Task
-from llama_c4.launch.tune.changes.file_edits import describe_edits
-from llama_c4.launch.tune.command import continue_study
-from llama_c4.launch.tune.configure import ConfiguredStudy
-from llama_c4.launch.tune.forecast import Preview
-from llama_c4.launch.tune.progress import StudyProgress
-from llama_c4.launch.tune.rounds import build_arrays, read_assignments, read_queue
-from llama_c4.launch.tune.storage import read_study
 from llama_c4.log import get_logger
 from llama_c4.runtime.folder_lock import is_locked
+from llama_c4.tuning.changes.file_edits import describe_edits
+from llama_c4.tuning.command import continue_study
+from llama_c4.tuning.configure import ConfiguredStudy
+from llama_c4.tuning.forecast import Preview
+from llama_c4.tuning.progress import StudyProgress
+from llama_c4.tuning.rounds import build_arrays, read_assignments, read_queue
+from llama_c4.tuning.storage import read_study
 
 logger = get_logger(__name__)
 

@@ -8,7 +8,7 @@ import re
 from llama_c4.config.conf_files import SHAPE_FIELDS
 from llama_c4.config.formatting import format_compact
 from llama_c4.config.identity import parse_choices
-from llama_c4.launch.tune.storage import ComposedStudy
+from llama_c4.tuning.storage import ComposedStudy
 
 _UNITS = {"k": 1e3, "m": 1e6, "b": 1e9}
 _COUNT_TOLERANCE = 0.1

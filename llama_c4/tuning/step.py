@@ -16,14 +16,14 @@ from llama_c4.launch.campaign.queued_jobs import withdraw_surplus
 from llama_c4.launch.job import may_restart
 from llama_c4.launch.paths import JobPaths, array_folder, read_record
 from llama_c4.launch.stored_jobs import read_copied_env, store_jobs
-from llama_c4.launch.tune.ledger import Ledger, derive_plan, read_ledger, write_ledger
-from llama_c4.launch.tune.planner import Plan, RunKey
-from llama_c4.launch.tune.rounds import Queue, Round, read_assignments, read_queue
-from llama_c4.launch.tune.storage import ComposedStudy
 from llama_c4.run.hydra.description import HydraJob
 from llama_c4.runtime.atomic_io import make_folder, move
 from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
 from llama_c4.storage.checkpoint.paths import SUPERSEDED_SUFFIX
+from llama_c4.tuning.ledger import Ledger, derive_plan, read_ledger, write_ledger
+from llama_c4.tuning.planner import Plan, RunKey
+from llama_c4.tuning.rounds import Queue, Round, read_assignments, read_queue
+from llama_c4.tuning.storage import ComposedStudy
 
 
 def advance(study: ComposedStudy, *, starting: str | None = None, failing: JobPaths | None = None) -> Plan:

@@ -16,10 +16,15 @@ from llama_c4.launch.campaign.candidates import get_settings
 from llama_c4.launch.campaign.definition import load_definition, parse_definition
 from llama_c4.launch.campaign.paths import DEFINITION_FILE
 from llama_c4.launch.campaign.schema import CampaignDefinition
-from llama_c4.launch.tune.changes.file_edits import describe_edits, infer_edits, list_edits
-from llama_c4.launch.tune.legacy import convert_search, restore_bounds
-from llama_c4.launch.tune.planner import RunKey, Stage, Tuning
-from llama_c4.launch.tune.templates import (
+from llama_c4.results.ladder_search import Axis
+from llama_c4.results.runs.run_summary import SEED_KEY
+from llama_c4.runtime.atomic_io import make_folder, read_json, write_json, write_text
+from llama_c4.runtime.file_lookup import is_file
+from llama_c4.storage.checkpoint.paths import SEARCH_FILE
+from llama_c4.tuning.changes.file_edits import describe_edits, infer_edits, list_edits
+from llama_c4.tuning.legacy import convert_search, restore_bounds
+from llama_c4.tuning.planner import RunKey, Stage, Tuning
+from llama_c4.tuning.templates import (
     DECAY_KEY,
     LONG_CHANGE,
     Change,
@@ -30,11 +35,6 @@ from llama_c4.launch.tune.templates import (
     locate_runs,
     name_change,
 )
-from llama_c4.runtime.atomic_io import make_folder, read_json, write_json, write_text
-from llama_c4.runtime.file_lookup import is_file
-from llama_c4.storage.checkpoint.paths import SEARCH_FILE
-from llama_c4.studies.ladder_search import Axis
-from llama_c4.studies.results.run_summary import SEED_KEY
 
 _REPLACED_FILE_KEY = "replaced_file"
 

@@ -15,12 +15,18 @@ from llama_c4.launch.paths import JOB_MANIFEST_FILE, JobPaths, array_folder, job
 from llama_c4.launch.stored_jobs import ENV_FILE, write_copied_env
 from llama_c4.launch.submitted_code import check_queued_code, store_code
 from llama_c4.launch.sweeps.cost_forecast import Forecast, set_default_minutes
-from llama_c4.launch.tune.changes.reuse import Reuse
-from llama_c4.launch.tune.configure import ConfiguredStudy, read_stored_definition
-from llama_c4.launch.tune.ledger import derive_plan, read_ledger, recover_runs, write_ledger
-from llama_c4.launch.tune.presentation.report import store_results
-from llama_c4.launch.tune.results import collect_results
-from llama_c4.launch.tune.rounds import (
+from llama_c4.run.code_changes import collect_code
+from llama_c4.run.state import prepare_folder
+from llama_c4.runtime.atomic_io import make_folder, move_aside
+from llama_c4.runtime.file_lookup import exists
+from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
+from llama_c4.storage.checkpoint.run_folder import OLD_LABEL
+from llama_c4.tuning.changes.reuse import Reuse
+from llama_c4.tuning.configure import ConfiguredStudy, read_stored_definition
+from llama_c4.tuning.ledger import derive_plan, read_ledger, recover_runs, write_ledger
+from llama_c4.tuning.presentation.report import store_results
+from llama_c4.tuning.results import collect_results
+from llama_c4.tuning.rounds import (
     REPORT_GROUP,
     Queue,
     Round,
@@ -30,14 +36,8 @@ from llama_c4.launch.tune.rounds import (
     read_queue,
     write_queue,
 )
-from llama_c4.launch.tune.step import advance, write_round
-from llama_c4.launch.tune.storage import ComposedStudy, format_corrections, read_study, write_study
-from llama_c4.run.code_changes import collect_code
-from llama_c4.run.state import prepare_folder
-from llama_c4.runtime.atomic_io import make_folder, move_aside
-from llama_c4.runtime.file_lookup import exists
-from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
-from llama_c4.storage.checkpoint.run_folder import OLD_LABEL
+from llama_c4.tuning.step import advance, write_round
+from llama_c4.tuning.storage import ComposedStudy, format_corrections, read_study, write_study
 
 
 def submit_study(

@@ -7,11 +7,11 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+from llama_c4.results.descriptions import name_hardware
+from llama_c4.results.runs.run_summary import read_run
+from llama_c4.results.speedup import Speedup, convert_to_time
 from llama_c4.storage.checkpoint.paths import RESULT_FILE
 from llama_c4.storage.metrics.records import read_json, read_lines
-from llama_c4.studies.descriptions import name_hardware
-from llama_c4.studies.results.run_summary import read_run
-from llama_c4.studies.speedup import Speedup, convert_to_time
 
 _HARDWARE_CHANGES = ("runtime.device:", "runtime.threads:", "runtime.processes:")
 _USER_CODE_FIELDS = ("final_flops_per_token", "batch_callbacks", "parameters_with_edit")

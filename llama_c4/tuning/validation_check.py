@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.cache import TokenCache
-from llama_c4.launch.tune.planner import Remaining
-from llama_c4.launch.tune.storage import ComposedStudy
-from llama_c4.studies.results.validation_tokens import identify_validation
+from llama_c4.data.cache import TokenCache, identify_validation
+from llama_c4.tuning.planner import Remaining
+from llama_c4.tuning.storage import ComposedStudy
 
 
 def list_validation_errors(study: ComposedStudy, remaining: Sequence[Remaining]) -> list[str]:

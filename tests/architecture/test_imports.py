@@ -33,7 +33,7 @@ ADAPTERS = {
         "data/tokenization/document_encoder.py",
     },
     "lm_eval": {f"analysis/tasks/{name}.py" for name in ("harness_model", "items", "suite")},
-    "matplotlib": {f"studies/report/plotting/{name}.py" for name in ("render", "axes", "forest")},
+    "matplotlib": {f"results/report/plotting/{name}.py" for name in ("render", "axes", "forest")},
     "sotu": set(),
     "submitit": {"launch/slurm/submitit_adapter.py"},
     "transformers": {"model/transformers_lm.py"},
@@ -54,24 +54,24 @@ TORCH_FREE = [
     "llama_c4.training_plan",
     "llama_c4.trainer.decentralized.graphs",
     "llama_c4.trainer.decentralized.schedule",
-    "llama_c4.studies.results.run_summary",
-    "llama_c4.studies.report.html",
-    "llama_c4.studies.comparison",
-    "llama_c4.studies.results.differences",
+    "llama_c4.results.runs.run_summary",
+    "llama_c4.results.report.html",
+    "llama_c4.results.comparison",
+    "llama_c4.results.runs.differences",
     "llama_c4.launch.sweeps.ranking",
-    "llama_c4.studies.comparable_runs",
-    "llama_c4.studies.loss_table.reader",
+    "llama_c4.results.comparable_runs",
+    "llama_c4.results.loss_table.reader",
     "llama_c4.launch.sweeps.cluster_sweep",
     "llama_c4.launch.entry",
     "llama_c4.launch.monitor",
-    "llama_c4.launch.progress",
+    "llama_c4.commands.status_progress",
     "llama_c4.launch.local",
     "llama_c4.launch.slurm.cluster",
     "llama_c4.launch.sweeps.sweep",
     "llama_c4.launch.campaign.select",
     "llama_c4.launch.campaign.driver",
     "llama_c4.launch.campaign.commands",
-    "llama_c4.launch.tune.jobs",
+    "llama_c4.tuning.jobs",
 ]
 
 
@@ -99,7 +99,7 @@ def test_library_is_imported_only_by_its_adapter(library: str) -> None:
 def test_training_code_does_not_import_hydra() -> None:
     users = {str(f.relative_to(PACKAGE)) for f in FILES if {"hydra", "omegaconf"} & find_imports(f)}
     source_config_files = ("run/sources/arguments.py", "run/sources/repeated_files.py", "run/sources/settings.py")
-    allowed = ("config/", "launch/", "commands/", "run/hydra/", "api", *source_config_files)
+    allowed = ("config/", "launch/", "tuning/", "commands/", "run/hydra/", "api", *source_config_files)
     assert [user for user in users if not user.startswith(allowed)] == []
 
 
@@ -148,6 +148,7 @@ def test_components_take_their_config_section_not_the_root_config() -> None:
         "commands",
         "api.py",
         "launch",
+        "tuning",
     }
 
 

@@ -1,9 +1,8 @@
-"""Fixtures for a real and a mock SLURM, and for the campaigns that tests launch."""
+"""Fixtures for a real SLURM, and for the campaigns that tests launch."""
 
 from __future__ import annotations
 
 import copy
-import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -13,14 +12,12 @@ import pytest
 from llama_c4.data.sources.sample import _find_speech_files, pack_paragraphs
 from llama_c4.launch.campaign.definition import find_definition, load_definition
 from llama_c4.launch.campaign.schema import CampaignDefinition
-from llama_c4.launch.slurm import scheduler
 from llama_c4.launch.slurm.cluster import SlurmCluster
 from llama_c4.run.compose import compose_config
 from llama_c4.run.preparation import run_preparation
 from tests.data.small_corpus import configuration, write_rows
 from tests.launch.campaign.small_campaign import TREE
 from tests.launch.slurm.cluster import TestCluster
-from tests.launch.slurm.fake_slurm import FakeSlurm
 from tests.micro_run import BUDGET, SHAPE
 
 
@@ -54,15 +51,3 @@ def real_text(tmp_path: Path) -> list[str]:
 @pytest.fixture
 def published() -> CampaignDefinition:
     return load_definition(find_definition(Path("campaign_20m_50m_90m")))
-
-
-@pytest.fixture
-def fake(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeSlurm:
-    """Mock SLURM commands, first on the PATH."""
-    (tmp_path / "bin").mkdir()
-    slurm = FakeSlurm(tmp_path / "bin")
-    slurm.install()
-    slurm.set_output("scontrol", "MaxArraySize            = 4\n")
-    monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}{os.pathsep}{os.environ['PATH']}")
-    monkeypatch.setattr(scheduler, "PAUSE_SECONDS", 0)
-    return slurm

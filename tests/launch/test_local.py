@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from llama_c4.commands.status_progress import read_progress
 from llama_c4.config.errors import ConfigError
 from llama_c4.launch.debug import DebugCluster
 from llama_c4.launch.job import begin
@@ -22,7 +23,6 @@ from llama_c4.launch.job_arrays import Cluster, JobStatus
 from llama_c4.launch.local import LocalCluster, _Queue, list_visible_gpus
 from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.paths import JobPaths, count_planned_jobs, read_record
-from llama_c4.launch.progress import read_progress
 from llama_c4.runtime.process_state import override_environment
 from tests.checkout import ROOT
 from tests.control_groups import show_groups

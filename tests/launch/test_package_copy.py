@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
+from llama_c4.commands.status_progress import read_progress
 from llama_c4.launch import package_copy
 from llama_c4.launch.job_folder import find_job_folders
 from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.package_copy import PACKAGES_FOLDER, locate_package_copy, store_package_copy
-from llama_c4.launch.progress import read_progress
 from llama_c4.launch.slurm.cluster import SlurmCluster
+from llama_c4.results.runs.run_summary import find_run_folders
 from llama_c4.runtime.code_version import SUBMISSION_FILE
 from llama_c4.storage.checkpoint.paths import is_package_copy
-from llama_c4.studies.results.run_summary import find_run_folders
 from tests.clone import Clone
 from tests.disk_faults import CrashModel, fail_once
 from tests.end_to_end.extensions.lab import DETACHED, read_loss

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from llama_c4.launch.tune.timing import Timing
-from llama_c4.studies.caveats import Conditions, compare_conditions, select_model_code, select_training_data
+from llama_c4.results.caveats import Conditions, compare_conditions, select_model_code, select_training_data
+from llama_c4.tuning.timing import Timing
 
 BASE = Conditions(parameters=30_880, tokens=1000, flops_per_token=100, has_exact_flops=True, data={})
 

@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from llama_c4.studies.communication import count_arm_bytes
-from llama_c4.studies.report.plotting.chart_builder import build_chart
-from llama_c4.studies.report.plotting.encoding import format_level
-from llama_c4.studies.report.plotting.flops import count_flops
-from llama_c4.studies.report.plotting.selection import build_plot
-from llama_c4.studies.results.run_summary import Metrics, RunSummary, read_run
+from llama_c4.results.communication import count_arm_bytes
+from llama_c4.results.report.plotting.chart_builder import build_chart
+from llama_c4.results.report.plotting.encoding import format_level
+from llama_c4.results.report.plotting.flops import count_flops
+from llama_c4.results.report.plotting.selection import build_plot
+from llama_c4.results.runs.run_summary import Metrics, RunSummary, read_run
 from tests.fake_runs import ENVIRONMENT, UPDATES, write_run
 
 MODEL_BYTES = 4 * ENVIRONMENT["parameters"]

@@ -7,12 +7,12 @@ from dataclasses import replace
 
 import pytest
 
-from llama_c4.studies.comparison import Comparison, build_table
-from llama_c4.studies.recipe_set import RecipeSet
+from llama_c4.results.comparison import Comparison, build_table
+from llama_c4.results.recipe_set import RecipeSet
 from tests.fake_runs import always_nan, healthy, write_run
-from tests.studies.compare_command import run_compare
-from tests.studies.fake_recipes import write_recipes
-from tests.studies.stats.published import COSINE, WSD
+from tests.results.compare_command import run_compare
+from tests.results.fake_recipes import write_recipes
+from tests.results.stats.published import COSINE, WSD
 
 
 def write_table(

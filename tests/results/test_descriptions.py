@@ -9,22 +9,22 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from llama_c4.studies.comparison import Comparison, build_table
-from llama_c4.studies.descriptions import (
+from llama_c4.results.comparison import Comparison, build_table
+from llama_c4.results.descriptions import (
     condense_table,
     format_gap_to_best,
     format_list,
     format_loss_with_ci,
     summarize_ranking,
 )
-from llama_c4.studies.document import to_html
-from llama_c4.studies.recipe_set import RecipeSet, share_variance
-from llama_c4.studies.report.sections import build_seed_table
-from llama_c4.studies.results.final_losses import Recipe, group_by_recipe
-from llama_c4.studies.results.run_summary import scan
-from llama_c4.studies.stats.seed_variance import estimate_pooled_variance
+from llama_c4.results.document import to_html
+from llama_c4.results.recipe_set import RecipeSet, share_variance
+from llama_c4.results.report.sections import build_seed_table
+from llama_c4.results.runs.final_losses import Recipe, group_by_recipe
+from llama_c4.results.runs.run_summary import scan
+from llama_c4.results.stats.seed_variance import estimate_pooled_variance
 from tests.fake_runs import healthy, write_run
-from tests.studies.stats.published import COSINE
+from tests.results.stats.published import COSINE
 
 AT_80 = {name: runs for name, runs in COSINE.items() if name.endswith("80")}
 ONE_SEED = {name: {42: runs[42]} for name, runs in AT_80.items()}

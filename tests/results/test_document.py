@@ -6,7 +6,7 @@ import random
 import pytest
 from markdown_it import MarkdownIt
 
-from llama_c4.studies.document import (
+from llama_c4.results.document import (
     Bullets,
     Code,
     Facts,

@@ -12,7 +12,7 @@ import pytest
 
 import llama_c4
 from llama_c4.config.errors import ConfigError, DivergedError, TrainingError
-from llama_c4.studies.ladder_search import Axis, Candidate, LadderSearch, SizeSearch, search_ladder
+from llama_c4.results.ladder_search import Axis, Candidate, LadderSearch, SizeSearch, search_ladder
 
 SIZES = [10**6, 3 * 10**6, 10**7]
 LR = Axis("optim.lr", 0.004)

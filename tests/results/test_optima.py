@@ -16,10 +16,10 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.config.errors import DataError
 from llama_c4.config.identity import run_folder
+from llama_c4.results.optima import estimate_optima
+from llama_c4.results.recipe_set import RecipeSet
+from llama_c4.results.runs.run_summary import read_run, scan
 from llama_c4.run.sweep import plan_sweep
-from llama_c4.studies.optima import estimate_optima
-from llama_c4.studies.recipe_set import RecipeSet
-from llama_c4.studies.results.run_summary import read_run, scan
 from tests.fake_runs import write_run
 
 GRID = (0.002, 0.0028, 0.004, 0.0056, 0.008)

@@ -10,15 +10,15 @@ from scipy import stats
 import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.launch.campaign.definition import parse_definition
-from llama_c4.studies.descriptions import format_interval
-from llama_c4.studies.recipe_set import RecipeSet
-from llama_c4.studies.results.final_losses import Recipe
-from llama_c4.studies.setting_effects import list_effects
-from llama_c4.studies.stats.multiple_comparisons import Contrast
-from llama_c4.studies.stats.t_tests import Difference
+from llama_c4.results.descriptions import format_interval
+from llama_c4.results.recipe_set import RecipeSet
+from llama_c4.results.runs.final_losses import Recipe
+from llama_c4.results.setting_effects import list_effects
+from llama_c4.results.stats.multiple_comparisons import Contrast
+from llama_c4.results.stats.t_tests import Difference
 from tests.launch.campaign.slots import pretend
 from tests.launch.campaign.small_campaign import run_through
-from tests.studies.fake_recipes import write_recipes
+from tests.results.fake_recipes import write_recipes
 
 A, B = (3.5012, 3.5075, 3.5041), (3.5168, 3.5237, 3.5199)
 
@@ -58,7 +58,7 @@ def test_every_command_gives_the_same_interval(num_recipes, tmp_path, monkeypatc
     tree = {"name": "t", "overrides": ["model=tiny", "data=markov"], "seeds": [0, 1, 2], "stages": stages}
     pretend(monkeypatch, lambda config, *_: losses[config.optim.weight_decay][config.runtime.seed])
     folder = run_through(parse_definition(tree, source=Path("t.yaml")), tmp_path / "campaign").folder
-    monkeypatch.setattr("llama_c4.studies.report.html.select_plots", lambda runs: [])  # the figures take seconds
+    monkeypatch.setattr("llama_c4.results.report.html.select_plots", lambda runs: [])  # the figures take seconds
     for name, source in (("campaign", folder), ("runs", folder / "runs")):
         assert main(["report", str(source), "--out", str(tmp_path / f"{name}.html")]) == 0
     capsys.readouterr()

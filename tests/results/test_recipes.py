@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 import llama_c4
-from llama_c4.studies.recipes import build_statistics_records
-from llama_c4.studies.results.run_summary import scan
+from llama_c4.results.recipes import build_statistics_records
+from llama_c4.results.runs.run_summary import scan
 from tests.fake_runs import UPDATES, healthy, write_run
 
 

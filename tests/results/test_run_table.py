@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from llama_c4.results.loss_table.columns import LISTING_HEADINGS
+from llama_c4.results.run_table import COLUMNS, format_table_lines, list_footnotes, print_runs, sort_by_rank
+from llama_c4.results.runs.run_summary import read_run, scan
 from llama_c4.run.compose import compose_config
-from llama_c4.studies.loss_table.columns import LISTING_HEADINGS
-from llama_c4.studies.results.run_summary import read_run, scan
-from llama_c4.studies.run_table import COLUMNS, format_table_lines, list_footnotes, print_runs, sort_by_rank
 from tests.fake_runs import always_nan, healthy, write_run
 from tests.launch.campaign import slots
 from tests.processes import shown_on
@@ -199,7 +199,7 @@ def test_a_name_with_a_tab_stays_one_cell(tmp_path: Path, capsys: pytest.Capture
 @pytest.mark.parametrize("columns", [40, 70])
 def test_on_a_terminal_the_command_draws_a_table_that_fits(outputs: Path, columns: int) -> None:
     code = (
-        f"import pathlib; from llama_c4.studies.run_table import print_runs; print_runs(pathlib.Path({str(outputs)!r}))"
+        f"import pathlib; from llama_c4.results.run_table import print_runs; print_runs(pathlib.Path({str(outputs)!r}))"
     )
     ours, theirs = pty.openpty()
     environment = {**os.environ, "COLUMNS": str(columns), "NO_COLOR": "1", "TERM": "xterm"}

@@ -8,11 +8,11 @@ from dataclasses import replace
 import pytest
 
 from llama_c4.commands.main import main
-from llama_c4.studies.loss_table.options import TableOptions
-from llama_c4.studies.recipe_set import RecipeSet
-from llama_c4.studies.scaling.observations import Observation, Target, select_settings
-from llama_c4.studies.scaling.prediction import Prediction, predict, score
-from tests.studies.fake_recipes import write_recipes
+from llama_c4.results.loss_table.options import TableOptions
+from llama_c4.results.recipe_set import RecipeSet
+from llama_c4.results.scaling.observations import Observation, Target, select_settings
+from llama_c4.results.scaling.prediction import Prediction, predict, score
+from tests.results.fake_recipes import write_recipes
 
 HEADER = "recipe,parameters,tokens,loss"
 ROWS = ["c4,78914048,1578280960,3.80028", "c4,153677376,3073547520,3.43265"]  # Gadre et al. 2024

@@ -12,11 +12,11 @@ import pytest
 from markdown_it import MarkdownIt
 
 from llama_c4.commands.main import main
-from llama_c4.studies.diagnostics import find_outliers
-from llama_c4.studies.recipe_set import RecipeSet
-from llama_c4.studies.stats.seed_variance import estimate_moderated_variance
-from tests.studies.fake_recipes import write_recipes
-from tests.studies.stats.published import WSD
+from llama_c4.results.diagnostics import find_outliers
+from llama_c4.results.recipe_set import RecipeSet
+from llama_c4.results.stats.seed_variance import estimate_moderated_variance
+from tests.results.fake_recipes import write_recipes
+from tests.results.stats.published import WSD
 
 A = dict(enumerate([3.501, 3.499, 3.502, 3.498, 3.504], 1))
 B = dict(enumerate([3.503, 3.511, 3.509, 3.512, 3.510], 5))

@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from llama_c4.studies.speedup import Speedup, convert_to_time, estimate_speedup, estimate_speedup_from_contrast
-from llama_c4.studies.stats.scaling import Normal, TooFewRunsError
-from tests.studies.compare_command import run_compare
-from tests.studies.fake_recipes import write_recipes
+from llama_c4.results.speedup import Speedup, convert_to_time, estimate_speedup, estimate_speedup_from_contrast
+from llama_c4.results.stats.scaling import Normal, TooFewRunsError
+from tests.results.compare_command import run_compare
+from tests.results.fake_recipes import write_recipes
 
 ERROR = 0.0035 / math.sqrt(3)
 BASELINE = {40: Normal(3.452800, ERROR), 80: Normal(3.374770, ERROR)}

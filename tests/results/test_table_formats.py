@@ -9,10 +9,10 @@ import unicodedata
 import pytest
 from markdown_it import MarkdownIt
 
-from llama_c4.studies.document import Interval, Number, Table
-from llama_c4.studies.latex_text import escape_latex
-from llama_c4.studies.table_formats import format_p, print_table, render_table
-from tests.studies.pdflatex import compile_latex
+from llama_c4.results.document import Interval, Number, Table
+from llama_c4.results.latex_text import escape_latex
+from llama_c4.results.table_formats import format_p, print_table, render_table
+from tests.results.pdflatex import compile_latex
 
 
 def test_names_survive_markdown_and_csv():

@@ -11,10 +11,10 @@ import numpy as np
 import pytest
 
 from llama_c4.commands.main import main
-from llama_c4.studies.document import to_html
-from llama_c4.studies.report.sections import build_task_table
-from llama_c4.studies.results.evaluations import Score, TaskResult, compute_digest, compute_items_digest, write_result
-from llama_c4.studies.results.run_summary import read_run
+from llama_c4.results.document import to_html
+from llama_c4.results.report.sections import build_task_table
+from llama_c4.results.runs.evaluations import Score, TaskResult, compute_digest, compute_items_digest, write_result
+from llama_c4.results.runs.run_summary import read_run
 from tests.fake_runs import UPDATES, write_run
 
 DIFFICULTY = np.random.default_rng(0).normal(3, 1, size=30)

@@ -14,9 +14,9 @@ import pytest
 
 import llama_c4
 from llama_c4.commands.main import main
+from llama_c4.results import trial_history
+from llama_c4.results.runs.run_summary import read_run
 from llama_c4.run.compose import compose_config
-from llama_c4.studies import trial_history
-from llama_c4.studies.results.run_summary import read_run
 from tests.fake_runs import always_nan, write_run
 
 SEED_ERRORS = np.random.default_rng(0).normal(0, 0.003, 16).tolist()

@@ -10,11 +10,11 @@ from scipy import stats
 import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.config.errors import CheckpointError, DataError
-from llama_c4.studies.recipe_set import RecipeSet
-from llama_c4.studies.results.run_summary import read_folders, scan
-from llama_c4.studies.trial import trial
-from tests.studies.compare_command import run_compare
-from tests.studies.fake_recipes import write_recipes
+from llama_c4.results.recipe_set import RecipeSet
+from llama_c4.results.runs.run_summary import read_folders, scan
+from llama_c4.results.trial import trial
+from tests.results.compare_command import run_compare
+from tests.results.fake_recipes import write_recipes
 
 ADAMW = (("optim.name", "adamw"),)
 MUON = (("optim.name", "muon"),)

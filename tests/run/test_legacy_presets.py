@@ -12,11 +12,11 @@ from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.launch.campaign.candidates import compose_candidates
 from llama_c4.launch.campaign.definition import parse_definition
 from llama_c4.launch.campaign.driver import set_up_campaign
+from llama_c4.results.runs.final_losses import group_by_recipe
+from llama_c4.results.runs.run_summary import scan
 from llama_c4.run.compose import compose_config
 from llama_c4.run.legacy_presets import CORRECTED_OVERRIDES, apply_legacy_presets, list_legacy_overrides
 from llama_c4.run.sweep import plan_jobs, plan_sweep
-from llama_c4.studies.results.final_losses import group_by_recipe
-from llama_c4.studies.results.run_summary import scan
 
 # As version 0.1.0 computed them.
 IDENTITIES = {

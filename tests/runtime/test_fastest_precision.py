@@ -6,11 +6,11 @@ import pytest
 import torch
 
 from llama_c4.optim.build import RULES
+from llama_c4.results.runs import pooling
 from llama_c4.run.compose import compose_config
 from llama_c4.runtime.device_and_precision import build_runtime
 from llama_c4.runtime.hardware import matmul
 from llama_c4.runtime.process_state import restore_process_state
-from llama_c4.studies.results import pooling
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from llama_c4.config.identity import recipe_identity, run_folder
 from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.launch.campaign.plans import read_plan
 from llama_c4.launch.tasks import measure_size
-from llama_c4.launch.tune.presentation.results_json import results_to_json
+from llama_c4.tuning.presentation.results_json import results_to_json
 from tests.micro_run import DATA, SHAPE
 
 
@@ -82,10 +82,10 @@ def lab(micro_cache, tmp_path, monkeypatch):
     lab = Lab(micro_cache)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("os.fsync", lambda descriptor: None)
-    monkeypatch.setattr("llama_c4.launch.tune.jobs.train_slot", lab.train)
-    monkeypatch.setattr("llama_c4.launch.tune.presentation.report.format_preset", lambda *_, comment: comment)
+    monkeypatch.setattr("llama_c4.tuning.jobs.train_slot", lab.train)
+    monkeypatch.setattr("llama_c4.tuning.presentation.report.format_preset", lambda *_, comment: comment)
     monkeypatch.setattr(
-        "llama_c4.launch.tune.presentation.report.write_report",
+        "llama_c4.tuning.presentation.report.write_report",
         lambda results, out: out.write_text(json.dumps(results_to_json(results))),
     )
     return lab

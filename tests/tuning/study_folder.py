@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.launch.figure import plot_folders
-from llama_c4.studies.report.plotting.request import PlotRequest
-from llama_c4.studies.results.run_summary import find_run_folders
+from llama_c4.figure import plot_folders
+from llama_c4.results.report.plotting.request import PlotRequest
+from llama_c4.results.runs.run_summary import find_run_folders
 
 
 def list_runs(folder="study"):

@@ -8,19 +8,19 @@ import yaml
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import recipe_identity
 from llama_c4.launch.campaign.definition import parse_definition
-from llama_c4.launch.tune.changes.growth import Growth
-from llama_c4.launch.tune.configure import configure_study
-from llama_c4.launch.tune.forecast import Preview
-from llama_c4.launch.tune.ladder_settings import (
+from llama_c4.run.compose import compose_config
+from llama_c4.tuning.changes.growth import Growth
+from llama_c4.tuning.configure import configure_study
+from llama_c4.tuning.forecast import Preview
+from llama_c4.tuning.ladder_settings import (
     describe_ladder_settings,
     list_equalizing_arguments,
     list_ladder_settings,
 )
-from llama_c4.launch.tune.planner import RunKey
-from llama_c4.launch.tune.request import parse_request
-from llama_c4.launch.tune.storage import read_study, write_study
-from llama_c4.launch.tune.templates import LONG_CHANGE
-from llama_c4.run.compose import compose_config
+from llama_c4.tuning.planner import RunKey
+from llama_c4.tuning.request import parse_request
+from llama_c4.tuning.storage import read_study, write_study
+from llama_c4.tuning.templates import LONG_CHANGE
 from tests.checkout import ROOT
 from tests.micro_run import DATA, SHAPE
 

@@ -7,7 +7,7 @@ from statistics import NormalDist
 
 import pytest
 
-from llama_c4.launch.tune.planner import list_remaining, plan_study
+from llama_c4.tuning.planner import list_remaining, plan_study
 from scripts import simulate_studies as simulation
 from scripts.simulate_studies import LOW_SEED_SD, SEED_SD, SIZES, Curve, average, compute_cost, measure_study
 

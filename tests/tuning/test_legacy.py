@@ -12,10 +12,10 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.launch.debug import DebugCluster
 from llama_c4.launch.paths import make_folders
-from llama_c4.launch.tune.ledger import derive_plan, read_ledger
-from llama_c4.launch.tune.rounds import add_rounds, read_queue
-from llama_c4.launch.tune.storage import read_study
-from tests.launch.tune.micro_study import read_arrays, read_losses, tune
+from llama_c4.tuning.ledger import derive_plan, read_ledger
+from llama_c4.tuning.rounds import add_rounds, read_queue
+from llama_c4.tuning.storage import read_study
+from tests.tuning.micro_study import read_arrays, read_losses, tune
 
 pytestmark = pytest.mark.slow
 

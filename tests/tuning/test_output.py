@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from llama_c4.commands.main import main
-from llama_c4.launch.tune.presentation.report import write_report
-from llama_c4.launch.tune.results import collect_results
-from llama_c4.launch.tune.storage import read_study
-from llama_c4.studies.table_formats import TERMINAL_COLUMNS
-from tests.launch.tune.study_folder import chart_of, read_rows
+from llama_c4.results.table_formats import TERMINAL_COLUMNS
+from llama_c4.tuning.presentation.report import write_report
+from llama_c4.tuning.results import collect_results
+from llama_c4.tuning.storage import read_study
 from tests.micro_run import SHAPE
+from tests.tuning.study_folder import chart_of, read_rows
 
 pytestmark = pytest.mark.slow
 
@@ -74,8 +74,8 @@ def test_study_starts_with_eight_lines_and_ends_with_its_table_verdict_and_advic
     assert advice.endswith("\n  llama-c4 tune study/deeper.yaml --folder study-deeper\n")
 
     report = run("report", "study")
-    monkeypatch.setattr("llama_c4.launch.tune.presentation.charts.build_tuning_charts", lambda results, names: [])
-    monkeypatch.setattr("llama_c4.launch.tune.presentation.report._select_featured_runs", lambda results: [])
+    monkeypatch.setattr("llama_c4.tuning.presentation.charts.build_tuning_charts", lambda results, names: [])
+    monkeypatch.setattr("llama_c4.tuning.presentation.report._select_featured_runs", lambda results: [])
     write_report(collect_results(read_study(Path("study"))), Path("page.html"))
     page = Path("page.html").read_text()
     for note in ONLY_IN_REPORT:

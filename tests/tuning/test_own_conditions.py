@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from llama_c4.commands.main import main
-from llama_c4.launch.tune.results import collect_results
-from llama_c4.launch.tune.storage import read_study
-from tests.launch.tune.study_folder import chart_of, read_rows
+from llama_c4.tuning.results import collect_results
+from llama_c4.tuning.storage import read_study
 from tests.micro_run import DATA
+from tests.tuning.study_folder import chart_of, read_rows
 
 pytestmark = pytest.mark.slow
 

@@ -9,15 +9,15 @@ import torch
 
 import llama_c4
 from llama_c4.commands.main import main
+from llama_c4.commands.status_progress import read_progress
 from llama_c4.config.errors import StoppedError
 from llama_c4.launch.debug import DebugCluster
 from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.paths import jobs_folder
-from llama_c4.launch.progress import read_progress
 from llama_c4.runtime.folder_lock import try_lock
 from llama_c4.storage.metrics.console import build_display
-from tests.launch.tune.micro_study import read_arrays
-from tests.launch.tune.study_folder import read_rows
+from tests.tuning.micro_study import read_arrays
+from tests.tuning.study_folder import read_rows
 
 pytestmark = pytest.mark.slow
 
@@ -51,7 +51,7 @@ def test_function_reports_each_run_once_raises_errors_resumes_and_grows(lab, cap
 
 def test_stopped_study_raises_and_watching_it_lists_the_remaining_runs(lab, monkeypatch, capsys):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("llama_c4.launch.tune.jobs.train_slot", lambda *job: 75 if lab.trained else lab.train(*job))
+        patch.setattr("llama_c4.tuning.jobs.train_slot", lambda *job: 75 if lab.trained else lab.train(*job))
         with pytest.raises(StoppedError):
             llama_c4.tune(*lab.base, **OPTIONS)
     folder = Path("study")
@@ -62,8 +62,8 @@ def test_stopped_study_raises_and_watching_it_lists_the_remaining_runs(lab, monk
         lock.release()
         DebugCluster().wait(folder, read_arrays(folder), observer=lambda statuses: None)
 
-    monkeypatch.setattr("llama_c4.launch.progress.time.sleep", finish)
-    monkeypatch.setattr("llama_c4.launch.progress.estimate_seconds_left", lambda *_, num_parallel: 30.0)
+    monkeypatch.setattr("llama_c4.commands.status_progress.time.sleep", finish)
+    monkeypatch.setattr("llama_c4.commands.status_progress.estimate_seconds_left", lambda *_, num_parallel: 30.0)
     capsys.readouterr()
     assert main(["status", "study", "--watch"]) == 0
     output = capsys.readouterr().out
@@ -112,7 +112,7 @@ def test_warnings_name_their_run_and_those_before_training_appear_once_per_arm(l
         display.message("warning: worker 3 diverged")
         return lab.train(*job)
 
-    monkeypatch.setattr("llama_c4.launch.tune.jobs.train_slot", train)
+    monkeypatch.setattr("llama_c4.tuning.jobs.train_slot", train)
     llama_c4.tune(*lab.base, "optim=adamw,sgd", **OPTIONS)
     errors = capsys.readouterr().err
     assert sorted(re.findall(r"\[(\w+) at .*] warning: long warmup", errors)) == ["adamw", "sgd"]

@@ -2,13 +2,13 @@
 
 import pytest
 
-from llama_c4.launch.tune.changes.growth import Growth
-from llama_c4.launch.tune.planner import Outcome, Stage, Tuning, plan_study
-from llama_c4.launch.tune.request import parse_request
-from llama_c4.launch.tune.results import compare_arms, decide_verdict
-from llama_c4.studies.ladder_search import Axis
-from llama_c4.studies.stats.multiple_comparisons import Contrast
-from llama_c4.studies.stats.t_tests import compare_means
+from llama_c4.results.ladder_search import Axis
+from llama_c4.results.stats.multiple_comparisons import Contrast
+from llama_c4.results.stats.t_tests import compare_means
+from llama_c4.tuning.changes.growth import Growth
+from llama_c4.tuning.planner import Outcome, Stage, Tuning, plan_study
+from llama_c4.tuning.request import parse_request
+from llama_c4.tuning.results import compare_arms, decide_verdict
 
 TUNING_LOSSES = {
     "base": {0.0028: 3.5844, 0.00396: 3.5628, 0.0056: 3.5587, 0.00792: 3.899, 0.0112: 4.3},

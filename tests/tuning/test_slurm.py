@@ -10,11 +10,11 @@ from llama_c4.config.yaml_io import read_tree
 from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.paths import JobPaths, JobRecord, write_record
 from llama_c4.launch.slurm.cluster import SlurmCluster
-from llama_c4.launch.tune.rounds import read_assignments, read_queue
-from llama_c4.launch.tune.step import advance
-from llama_c4.launch.tune.storage import read_study
+from llama_c4.tuning.rounds import read_assignments, read_queue
+from llama_c4.tuning.step import advance
+from llama_c4.tuning.storage import read_study
 from tests.launch.slurm.processes import poll
-from tests.launch.tune.micro_study import read_arrays, read_losses, tune
+from tests.tuning.micro_study import read_arrays, read_losses, tune
 
 pytestmark = [pytest.mark.slow, pytest.mark.slurm, pytest.mark.timeout(900), pytest.mark.usefixtures("warm_jobs")]
 

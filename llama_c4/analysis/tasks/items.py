@@ -14,8 +14,8 @@ import numpy as np
 from lm_eval.api import metrics as aggregations
 
 from llama_c4.analysis.tasks.harness_model import TIE_BREAK
-from llama_c4.studies.results.evaluations import ANSWER_BITS, Item, Kind, Score, compute_digest, compute_ratios
-from llama_c4.studies.stats.sampling_error import Estimate, estimate_mean
+from llama_c4.results.runs.evaluations import ANSWER_BITS, Item, Kind, Score, compute_digest, compute_ratios
+from llama_c4.results.stats.sampling_error import Estimate, estimate_mean
 
 _ACCURACIES = ("acc", "acc_norm", "acc_bytes", "acc_mutual_info")
 _SCALES = {

@@ -24,8 +24,8 @@ from llama_c4.analysis.tasks.harness_model import HarnessModel
 from llama_c4.analysis.tasks.items import build_items, build_scores
 from llama_c4.config.errors import ConfigError, DataError, DivergedError, TrainingError, UserError, did_you_mean
 from llama_c4.log import get_logger
+from llama_c4.results.runs.evaluations import Item, TaskResult, compute_digest, compute_items_digest
 from llama_c4.runtime.seeding import fork_global_generators
-from llama_c4.studies.results.evaluations import Item, TaskResult, compute_digest, compute_items_digest
 from llama_c4.trainer.full_batch import compute_weights_digest
 
 logger = get_logger(__name__)

@@ -39,14 +39,14 @@ from llama_c4.launch.settings.resources import read_resources
 from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.stored_jobs import store_jobs
 from llama_c4.log import get_logger
+from llama_c4.results.question import QUESTION_FILE as QUESTION
+from llama_c4.results.runs.run_summary import RunSummary
 from llama_c4.run.compose import compose_legacy_config
 from llama_c4.run.legacy_presets import CORRECTED_OVERRIDES, recompose_with_defaults
 from llama_c4.run.sources.legacy import warn_of_reset_settings
 from llama_c4.runtime.atomic_io import make_folder, read_json, write_json, write_text
 from llama_c4.runtime.file_lookup import exists
 from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
-from llama_c4.studies.question import QUESTION_FILE as QUESTION
-from llama_c4.studies.results.run_summary import RunSummary
 
 logger = get_logger(__name__)
 

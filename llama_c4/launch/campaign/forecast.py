@@ -21,14 +21,11 @@ from llama_c4.launch.campaign.plans import PlannedRun
 from llama_c4.launch.campaign.promotion import serialize_recipe
 from llama_c4.log import get_logger
 from llama_c4.model.accounting import num_parameters
-from llama_c4.run.checks.estimate import build_plan_without_schedule_checks
-from llama_c4.run.compose import compose_config
-from llama_c4.runtime.atomic_io import read_json, write_json
-from llama_c4.studies.loss_table.recipes import normalize_number
-from llama_c4.studies.loss_table.rows import parse_positive
-from llama_c4.studies.recipe_set import RecipeSet
-from llama_c4.studies.results.run_summary import scan
-from llama_c4.studies.scaling.observations import (
+from llama_c4.results.loss_table.recipes import normalize_number
+from llama_c4.results.loss_table.rows import parse_positive
+from llama_c4.results.recipe_set import RecipeSet
+from llama_c4.results.runs.run_summary import scan
+from llama_c4.results.scaling.observations import (
     BUDGET_KEYS,
     LR_KEY,
     Observation,
@@ -38,7 +35,7 @@ from llama_c4.studies.scaling.observations import (
     observe,
     select_settings,
 )
-from llama_c4.studies.scaling.prediction import (
+from llama_c4.results.scaling.prediction import (
     EDGE_WARNING,
     Prediction,
     check_grid,
@@ -46,8 +43,11 @@ from llama_c4.studies.scaling.prediction import (
     select_inputs,
     select_recipes,
 )
-from llama_c4.studies.scaling.records import has_started, locate_records, write_record
-from llama_c4.studies.stats.scaling import is_close
+from llama_c4.results.scaling.records import has_started, locate_records, write_record
+from llama_c4.results.stats.scaling import is_close
+from llama_c4.run.checks.estimate import build_plan_without_schedule_checks
+from llama_c4.run.compose import compose_config
+from llama_c4.runtime.atomic_io import read_json, write_json
 
 logger = get_logger(__name__)
 

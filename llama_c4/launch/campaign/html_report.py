@@ -25,21 +25,21 @@ from llama_c4.launch.campaign.results import (
     write_results,
 )
 from llama_c4.launch.campaign.significance import StageSignificance
-from llama_c4.studies.descriptions import CAPTION, drop_redundant_columns
-from llama_c4.studies.document import Block, Code, Facts, Paragraph, Section, Span, Table, mark_code, quote_code
-from llama_c4.studies.question import read_question
-from llama_c4.studies.report.answer import describe_bracketing, describe_result, describe_unranked_runs
-from llama_c4.studies.report.card import build_recipe_sets, build_summary
-from llama_c4.studies.report.figures import build_chart_figure
-from llama_c4.studies.report.html import Opening, write_page
-from llama_c4.studies.report.plotting.chart_builder import build_chart
-from llama_c4.studies.report.plotting.predictions import add_predictions
-from llama_c4.studies.report.plotting.selection import build_response_plot, choose_plot
-from llama_c4.studies.report.private_paths import hide_paths
-from llama_c4.studies.report.sections import RANKING_COLUMNS, build_predictions, format_ranking_cells, score_records
-from llama_c4.studies.results.final_losses import Recipe
-from llama_c4.studies.results.labels import parse_label
-from llama_c4.studies.run_table import sort_by_rank
+from llama_c4.results.descriptions import CAPTION, drop_redundant_columns
+from llama_c4.results.document import Block, Code, Facts, Paragraph, Section, Span, Table, mark_code, quote_code
+from llama_c4.results.question import read_question
+from llama_c4.results.report.answer import describe_bracketing, describe_result, describe_unranked_runs
+from llama_c4.results.report.card import build_recipe_sets, build_summary
+from llama_c4.results.report.figures import build_chart_figure
+from llama_c4.results.report.html import Opening, write_page
+from llama_c4.results.report.plotting.chart_builder import build_chart
+from llama_c4.results.report.plotting.predictions import add_predictions
+from llama_c4.results.report.plotting.selection import build_response_plot, choose_plot
+from llama_c4.results.report.private_paths import hide_paths
+from llama_c4.results.report.sections import RANKING_COLUMNS, build_predictions, format_ranking_cells, score_records
+from llama_c4.results.run_table import sort_by_rank
+from llama_c4.results.runs.final_losses import Recipe
+from llama_c4.results.runs.labels import parse_label
 
 LOSS_EXPLANATION = (
     "Recipes are ranked by the loss on the full validation split after the last update. The min subset loss is the "

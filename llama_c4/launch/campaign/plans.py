@@ -22,11 +22,11 @@ from llama_c4.launch.campaign.promotion import Outcome, restrict_recipe, seriali
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.paths import array_folder, plan_file
 from llama_c4.launch.stored_jobs import store_jobs
+from llama_c4.results.runs.run_summary import Metrics, RunSummary, read_run
 from llama_c4.run.state import find_earlier_result
 from llama_c4.runtime.atomic_io import make_folder, read_json, write_json, write_text
 from llama_c4.runtime.file_lookup import exists
 from llama_c4.storage.metrics import records
-from llama_c4.studies.results.run_summary import Metrics, RunSummary, read_run
 
 
 @dataclass(frozen=True, kw_only=True)

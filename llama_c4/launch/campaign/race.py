@@ -28,12 +28,12 @@ from llama_c4.launch.campaign.promotion import (
 from llama_c4.launch.campaign.schema import CampaignDefinition, Promotion
 from llama_c4.launch.sweeps.cost_forecast import Forecast
 from llama_c4.log import get_logger
+from llama_c4.results.json_keys import to_json
+from llama_c4.results.stats.race import DEFAULT_RISK, Race, estimate_risk
+from llama_c4.results.stats.seed_variance import SeedVariance
+from llama_c4.results.stats.t_tests import DEFAULT_TIE_MARGIN
 from llama_c4.runtime.atomic_io import read_json, write_json
 from llama_c4.runtime.file_lookup import exists
-from llama_c4.studies.json_keys import to_json
-from llama_c4.studies.stats.race import DEFAULT_RISK, Race, estimate_risk
-from llama_c4.studies.stats.seed_variance import SeedVariance
-from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
 
 logger = get_logger(__name__)
 

@@ -23,9 +23,9 @@ from llama_c4.launch.campaign.promotion import RankedRecipe, rank_by_loss
 from llama_c4.launch.campaign.race import InterimAnalysis, read_analyses
 from llama_c4.launch.campaign.select import read_selection
 from llama_c4.launch.campaign.significance import StageSignificance, assess_significance, matches_recipe
+from llama_c4.results.runs.run_summary import RunSummary
 from llama_c4.runtime.atomic_io import make_folder, write_json, write_text
 from llama_c4.storage.metrics.records import to_strict
-from llama_c4.studies.results.run_summary import RunSummary
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -8,8 +8,7 @@ from statistics import fmean
 from typing import Any
 
 from llama_c4.launch.campaign.promotion import Hyperparameters, RankedRecipe, serialize_recipe
-from llama_c4.storage.metrics.records import to_strict
-from llama_c4.studies.descriptions import (
+from llama_c4.results.descriptions import (
     describe_methods,
     format_difference,
     format_interval,
@@ -17,11 +16,12 @@ from llama_c4.studies.descriptions import (
     format_test,
     summarize_ranking,
 )
-from llama_c4.studies.json_keys import to_json
-from llama_c4.studies.recipe_set import RankingEntry, RecipeSet, share_variance
-from llama_c4.studies.results.labels import build_run_labels, disambiguate
-from llama_c4.studies.stats.multiple_comparisons import Verdict
-from llama_c4.studies.stats.t_tests import max_sd_for_significance
+from llama_c4.results.json_keys import to_json
+from llama_c4.results.recipe_set import RankingEntry, RecipeSet, share_variance
+from llama_c4.results.runs.labels import build_run_labels, disambiguate
+from llama_c4.results.stats.multiple_comparisons import Verdict
+from llama_c4.results.stats.t_tests import max_sd_for_significance
+from llama_c4.storage.metrics.records import to_strict
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ from llama_c4.launch.campaign.race import format_risk
 from llama_c4.launch.campaign.results import StageResult, assess_results, compute_cost
 from llama_c4.launch.campaign.significance import StageSignificance
 from llama_c4.launch.job_arrays import JobStatus
-from llama_c4.studies.descriptions import format_loss_with_ci
+from llama_c4.results.descriptions import format_loss_with_ci
 
 
 def format_status_table(statuses: Sequence[JobStatus], stages: Sequence[StageResult]) -> str:

@@ -41,6 +41,7 @@ from llama_c4.launch.search.sweeper import OPTUNA_SWEEPER, reopen_study, seed_sa
 from llama_c4.launch.settings.launcher_config import SelectedLauncher
 from llama_c4.launch.workload import check_runs
 from llama_c4.log import get_logger
+from llama_c4.results.runs.run_summary import read_run
 from llama_c4.run.final_loss import read_loss
 from llama_c4.run.hydra.settings import make_launch_directory_importable
 from llama_c4.run.state import inspect_run, prepare_folder, raise_if_refused
@@ -48,7 +49,6 @@ from llama_c4.run.sweep import Job
 from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
 from llama_c4.runtime.outcome import JobOutcome, report_outcomes
 from llama_c4.runtime.stop_signals import exit_on_stop_signal
-from llama_c4.studies.results.run_summary import read_run
 
 logger = get_logger(__name__)
 

@@ -35,9 +35,9 @@ from llama_c4.launch.sweeps.run_cost import (
 from llama_c4.launch.sweeps.trunk_plan import TrunkPlan
 from llama_c4.model.accounting import num_parameters
 from llama_c4.model.family import get_family
+from llama_c4.results.runs.run_summary import scan
 from llama_c4.run.checks.disk_space import estimate_disk_bytes, estimate_recovery_bytes
 from llama_c4.run.checks.estimate import build_run_plan, estimate_run_memory
-from llama_c4.studies.results.run_summary import scan
 
 Device = Literal["cpu", "cuda"]
 Throughputs = Mapping[tuple[int, int, int, str], Sequence[float]]

@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from llama_c4.config.formatting import align_columns, escape_control_characters, format_count, quote_path
+from llama_c4.results.descriptions import format_gap_to_best, format_loss_with_ci
+from llama_c4.results.recipe_set import RecipeSet
+from llama_c4.results.runs.final_losses import group_by_corpus
+from llama_c4.results.runs.labels import find_swept_values
+from llama_c4.results.runs.run_summary import find_run_folders, merge_runs, read_run
 from llama_c4.runtime.file_lookup import is_file
-from llama_c4.studies.descriptions import format_gap_to_best, format_loss_with_ci
-from llama_c4.studies.recipe_set import RecipeSet
-from llama_c4.studies.results.final_losses import group_by_corpus
-from llama_c4.studies.results.labels import find_swept_values
-from llama_c4.studies.results.run_summary import find_run_folders, merge_runs, read_run
 
 MAX_ROWS = 5
 

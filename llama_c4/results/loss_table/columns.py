@@ -9,9 +9,9 @@ from difflib import get_close_matches
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.fields import leaves, to_schema_key
-from llama_c4.studies.loss_table.options import TableOptions
-from llama_c4.studies.results.run_summary import is_recipe_key
-from llama_c4.studies.results.study_roles import STUDY_COLUMNS
+from llama_c4.results.loss_table.options import TableOptions
+from llama_c4.results.runs.run_summary import is_recipe_key
+from llama_c4.storage.study_roles import STUDY_COLUMNS
 
 # Patterns match normalized names. A tuple lists patterns by priority: the first that matches any column is used.
 _VALIDATION_LOSS = r"(final )?(val|valid|validation|eval) (loss|bpb)|loss (val|valid|validation|eval)"

@@ -9,14 +9,14 @@ from functools import partial
 from pathlib import Path
 
 from llama_c4.config.errors import DataError
-from llama_c4.studies.loss_table.columns import Columns, find_columns, is_known_column
-from llama_c4.studies.loss_table.options import TableOptions
-from llama_c4.studies.loss_table.parsing import Row, build_size_error, read_rows
-from llama_c4.studies.loss_table.recipes import identify_runs, normalize_number, read_column
-from llama_c4.studies.loss_table.rows import EMPTY_CELLS, list_rows, parse_number, parse_positive, select_runs
-from llama_c4.studies.results.final_losses import Recipe, is_corpus_key
-from llama_c4.studies.results.labels import join_label, parse_label
-from llama_c4.studies.stats.distributions import DEFAULT_CONFIDENCE
+from llama_c4.results.loss_table.columns import Columns, find_columns, is_known_column
+from llama_c4.results.loss_table.options import TableOptions
+from llama_c4.results.loss_table.parsing import Row, build_size_error, read_rows
+from llama_c4.results.loss_table.recipes import identify_runs, normalize_number, read_column
+from llama_c4.results.loss_table.rows import EMPTY_CELLS, list_rows, parse_number, parse_positive, select_runs
+from llama_c4.results.runs.final_losses import Recipe, is_corpus_key
+from llama_c4.results.runs.labels import join_label, parse_label
+from llama_c4.results.stats.distributions import DEFAULT_CONFIDENCE
 
 
 @dataclass(frozen=True)

@@ -14,11 +14,11 @@ from pathlib import Path
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.fields import get_legacy_defaults
-from llama_c4.studies.loss_table.columns import Columns, find_config_key, normalize
-from llama_c4.studies.loss_table.options import TableOptions
-from llama_c4.studies.loss_table.parsing import Row, format_cell
-from llama_c4.studies.loss_table.rows import EMPTY_CELLS, NUMBER_PATTERN, parse_number
-from llama_c4.studies.results.labels import GENERATED_SUFFIX, MAX_LABEL_KEYS, join_label, parse_label
+from llama_c4.results.loss_table.columns import Columns, find_config_key, normalize
+from llama_c4.results.loss_table.options import TableOptions
+from llama_c4.results.loss_table.parsing import Row, format_cell
+from llama_c4.results.loss_table.rows import EMPTY_CELLS, NUMBER_PATTERN, parse_number
+from llama_c4.results.runs.labels import GENERATED_SUFFIX, MAX_LABEL_KEYS, join_label, parse_label
 
 _SEPARATE_HINT = "--recipe-column can separate them"
 _GENERATED_SETTINGS = {"lr": "lr", "m": "momentum", "b2_": "beta2", "wd": "weight_decay"}  # in default run names

@@ -10,9 +10,9 @@ from statistics import fmean, median
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_count
-from llama_c4.studies.loss_table.columns import BIAS_HEADING, Columns, normalize
-from llama_c4.studies.loss_table.parsing import Row
-from llama_c4.studies.stats.t_tests import infer_rounding_step
+from llama_c4.results.loss_table.columns import BIAS_HEADING, Columns, normalize
+from llama_c4.results.loss_table.parsing import Row
+from llama_c4.results.stats.t_tests import infer_rounding_step
 
 NUMBER_PATTERN = r"(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][-+]?\d{1,3})?"
 EMPTY_CELLS = {"", "-", "--", MISSING_VALUE_TEXT, "—", "na", "n/a", "#n/a", "<na>", "null", "none"}

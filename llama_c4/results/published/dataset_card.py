@@ -8,8 +8,8 @@ from pathlib import Path
 
 import yaml
 
+from llama_c4.results.document import Block, Code, Paragraph, Section, Span, Table, mark_code, to_markdown
 from llama_c4.storage.metrics.records import read_lines
-from llama_c4.studies.document import Block, Code, Paragraph, Section, Span, Table, mark_code, to_markdown
 
 LOSS_DESCRIPTIONS = {
     "train": "training, mean over the last logging window",

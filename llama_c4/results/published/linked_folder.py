@@ -1,6 +1,6 @@
 """Open a published run as a run folder of symbolic links, so that all commands can read it.
 
-A published run is a dataset export (see `studies/published/layout.py`) or the run folder of another program, which
+A published run is a dataset export (see `results/published/layout.py`) or the run folder of another program, which
 `published/readers/` translates. Commands store their results in the linked folder; the published folder is never
 modified. Does not import torch.
 """
@@ -15,6 +15,16 @@ from contextlib import suppress
 from pathlib import Path
 
 from llama_c4.config.yaml_io import write_tree
+from llama_c4.results.published.readers import generic, nanogpt_fullbatch, tiny_llm
+from llama_c4.results.published.readers.foreign_run import (
+    ENVIRONMENT_FILE,
+    RECORDS_FILE,
+    RESULT_FILE,
+    SETTINGS_FILE,
+    ForeignRun,
+    RunFiles,
+)
+from llama_c4.results.published.readers.tiny_llm import RESOLVED_FILE
 from llama_c4.runtime.atomic_io import explain_write_errors, format_strict_json
 from llama_c4.runtime.user_code.record import CODE_FOLDER
 from llama_c4.storage.checkpoint.json_records import CONVENTIONS_FILE, ORIGIN_FILE
@@ -37,16 +47,6 @@ from llama_c4.storage.checkpoint.paths import (
     list_steps,
 )
 from llama_c4.storage.metrics.records import read_json, to_line
-from llama_c4.studies.published.readers import generic, nanogpt_fullbatch, tiny_llm
-from llama_c4.studies.published.readers.foreign_run import (
-    ENVIRONMENT_FILE,
-    RECORDS_FILE,
-    RESULT_FILE,
-    SETTINGS_FILE,
-    ForeignRun,
-    RunFiles,
-)
-from llama_c4.studies.published.readers.tiny_llm import RESOLVED_FILE
 
 LINKED_FOLDERS_DIR = Path("outputs", "caches", "published")
 _MAX_ERRORS = 5

@@ -9,16 +9,16 @@ from collections import Counter
 from collections.abc import Sequence
 
 from llama_c4.config.formatting import format_compact, format_count, format_integer, format_percent
-from llama_c4.studies.caveats import compare_recipes, describe_conditions
-from llama_c4.studies.descriptions import format_ci, format_difference, format_interval, format_list
-from llama_c4.studies.document import Block, Paragraph, Span, mark_code, quote_code
-from llama_c4.studies.recipe_set import RecipeSet
-from llama_c4.studies.results.final_losses import get_final_ema_loss, get_final_loss
-from llama_c4.studies.results.labels import spell_key
-from llama_c4.studies.results.run_summary import RunSummary
-from llama_c4.studies.setting_effects import list_effects, locate_in_grid, parse_value
-from llama_c4.studies.stats.multiple_comparisons import Verdict
-from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
+from llama_c4.results.caveats import compare_recipes, describe_conditions
+from llama_c4.results.descriptions import format_ci, format_difference, format_interval, format_list
+from llama_c4.results.document import Block, Paragraph, Span, mark_code, quote_code
+from llama_c4.results.recipe_set import RecipeSet
+from llama_c4.results.runs.final_losses import get_final_ema_loss, get_final_loss
+from llama_c4.results.runs.labels import spell_key
+from llama_c4.results.runs.run_summary import RunSummary
+from llama_c4.results.setting_effects import list_effects, locate_in_grid, parse_value
+from llama_c4.results.stats.multiple_comparisons import Verdict
+from llama_c4.results.stats.t_tests import DEFAULT_TIE_MARGIN
 
 _VERDICTS = {
     Verdict.SIGNIFICANT: "is significantly worse",

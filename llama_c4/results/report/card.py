@@ -20,8 +20,7 @@ from llama_c4.config.formatting import (
     format_duration,
     quote_path,
 )
-from llama_c4.storage.metrics.records import nonfinite_to_none
-from llama_c4.studies.descriptions import (
+from llama_c4.results.descriptions import (
     LEVEL_COLUMN,
     advise_on_contender,
     build_contrast_cells,
@@ -37,7 +36,7 @@ from llama_c4.studies.descriptions import (
     list_test_columns,
     name_intervals,
 )
-from llama_c4.studies.document import (
+from llama_c4.results.document import (
     Block,
     Bullets,
     Cell,
@@ -51,26 +50,27 @@ from llama_c4.studies.document import (
     quote_code,
     to_markdown,
 )
-from llama_c4.studies.json_keys import to_json
-from llama_c4.studies.question import read_question
-from llama_c4.studies.recipe_set import RecipeSet, share_variance
-from llama_c4.studies.report.answer import build_answer, describe_caveats, format_recipe, format_seed_count
-from llama_c4.studies.report.private_paths import hide_paths
-from llama_c4.studies.report.sections import build_predictions, score_records
-from llama_c4.studies.results.differences import find_recipe_differences, format_differences
-from llama_c4.studies.results.final_losses import format_evaluate_command, get_final_loss, group_by_corpus
-from llama_c4.studies.results.labels import spell_key
-from llama_c4.studies.results.run_summary import RunSummary, scan
-from llama_c4.studies.scaling.records import records_to_json
-from llama_c4.studies.setting_effects import (
+from llama_c4.results.json_keys import to_json
+from llama_c4.results.question import read_question
+from llama_c4.results.recipe_set import RecipeSet, share_variance
+from llama_c4.results.report.answer import build_answer, describe_caveats, format_recipe, format_seed_count
+from llama_c4.results.report.private_paths import hide_paths
+from llama_c4.results.report.sections import build_predictions, score_records
+from llama_c4.results.runs.differences import find_recipe_differences, format_differences
+from llama_c4.results.runs.final_losses import format_evaluate_command, get_final_loss, group_by_corpus
+from llama_c4.results.runs.labels import spell_key
+from llama_c4.results.runs.run_summary import RunSummary, scan
+from llama_c4.results.scaling.records import records_to_json
+from llama_c4.results.setting_effects import (
     SettingEffect,
     find_boundary_optima,
     find_fixed_settings,
     list_diverging_values,
     list_effects,
 )
-from llama_c4.studies.stats.multiple_comparisons import Contrast, Verdict
-from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
+from llama_c4.results.stats.multiple_comparisons import Contrast, Verdict
+from llama_c4.results.stats.t_tests import DEFAULT_TIE_MARGIN
+from llama_c4.storage.metrics.records import nonfinite_to_none
 
 MAX_EFFECT_ROWS = 12
 """Maximum number of table rows. The JSON output has all rows."""

@@ -10,40 +10,40 @@ from pathlib import Path
 
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError
 from llama_c4.config.formatting import format_count
-from llama_c4.runtime.atomic_io import atomic_write_files, describe_write_error, explain_write_errors
-from llama_c4.studies.descriptions import format_list
-from llama_c4.studies.document import Block, Bullets, Paragraph, Section, element, to_html, to_markdown
-from llama_c4.studies.question import read_question
-from llama_c4.studies.report.answer import build_answer
-from llama_c4.studies.report.card import build_recipe_sets, build_summary
-from llama_c4.studies.report.figure_files import find_figure_files, format_figure_comment, locate_figures
-from llama_c4.studies.report.figures import build_chart_figure, render_legend_key
-from llama_c4.studies.report.interactive import read_scripts
-from llama_c4.studies.report.plotting.catalog import LOSS_PLOT, TRAIN_LOSS_PLOT, select_plots
-from llama_c4.studies.report.plotting.chart import Chart
-from llama_c4.studies.report.plotting.chart_builder import build_chart
-from llama_c4.studies.report.plotting.curves import select_plotted_runs
-from llama_c4.studies.report.plotting.palette import DARK_COLORS, LIGHT_COLORS
-from llama_c4.studies.report.plotting.selection import choose_plot
-from llama_c4.studies.report.private_paths import hide_paths
-from llama_c4.studies.report.run_details import (
+from llama_c4.results.descriptions import format_list
+from llama_c4.results.document import Block, Bullets, Paragraph, Section, element, to_html, to_markdown
+from llama_c4.results.question import read_question
+from llama_c4.results.report.answer import build_answer
+from llama_c4.results.report.card import build_recipe_sets, build_summary
+from llama_c4.results.report.figure_files import find_figure_files, format_figure_comment, locate_figures
+from llama_c4.results.report.figures import build_chart_figure, render_legend_key
+from llama_c4.results.report.interactive import read_scripts
+from llama_c4.results.report.plotting.catalog import LOSS_PLOT, TRAIN_LOSS_PLOT, select_plots
+from llama_c4.results.report.plotting.chart import Chart
+from llama_c4.results.report.plotting.chart_builder import build_chart
+from llama_c4.results.report.plotting.curves import select_plotted_runs
+from llama_c4.results.report.plotting.palette import DARK_COLORS, LIGHT_COLORS
+from llama_c4.results.report.plotting.selection import choose_plot
+from llama_c4.results.report.private_paths import hide_paths
+from llama_c4.results.report.run_details import (
     build_key_metrics,
     build_run_details,
     build_runs_table,
     build_state_badge,
 )
-from llama_c4.studies.report.sections import (
+from llama_c4.results.report.sections import (
     build_predictions,
     build_samples,
     build_seed_table,
     build_task_table,
     score_records,
 )
-from llama_c4.studies.results.dynamics_records import load_dynamics
-from llama_c4.studies.results.final_losses import group_by_corpus
-from llama_c4.studies.results.labels import rename_runs
-from llama_c4.studies.results.run_summary import RunSummary, read_folders
-from llama_c4.studies.run_table import sort_by_rank
+from llama_c4.results.run_table import sort_by_rank
+from llama_c4.results.runs.dynamics_records import load_dynamics
+from llama_c4.results.runs.final_losses import group_by_corpus
+from llama_c4.results.runs.labels import rename_runs
+from llama_c4.results.runs.run_summary import RunSummary, read_folders
+from llama_c4.runtime.atomic_io import atomic_write_files, describe_write_error, explain_write_errors
 
 # Block all network requests and, except for those of `read_scripts`, all scripts,
 # even if a run's name or message contains markup.
@@ -143,7 +143,7 @@ def write_page(
         TrainingError: The files cannot be written.
     """
     # Importing matplotlib takes a second.
-    from llama_c4.studies.report.plotting.render import render_figure_file
+    from llama_c4.results.report.plotting.render import render_figure_file
 
     _check_out(out)
     runs_with_dynamics = {run.path: load_dynamics(run) for run in select_plotted_runs(runs)}
@@ -279,7 +279,7 @@ def _build_blocks(
 def _render_css() -> str:
     light = " ".join(f"--{name}: {value};" for name, value in LIGHT_COLORS.items())
     dark = " ".join(f"--{name}: {value};" for name, value in DARK_COLORS.items())
-    sheet = (resources.files("llama_c4.studies.report") / "report.css").read_text(encoding="utf-8")
+    sheet = (resources.files("llama_c4.results.report") / "report.css").read_text(encoding="utf-8")
     return f":root {{ {light} }}\n@media (prefers-color-scheme: dark) {{ :root {{ {dark} }} }}\n{sheet}"
 
 

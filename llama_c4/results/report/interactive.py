@@ -12,8 +12,8 @@ from typing import Any
 
 import numpy as np
 
-from llama_c4.studies.report.plotting.chart import Chart, Series, list_runs
-from llama_c4.studies.report.plotting.curves import Points
+from llama_c4.results.report.plotting.chart import Chart, Series, list_runs
+from llama_c4.results.report.plotting.curves import Points
 
 MIN_POINTS = 200
 """Number of points that a curve may keep, however many curves there are."""

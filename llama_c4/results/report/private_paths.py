@@ -10,8 +10,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
-from llama_c4.studies.document import Markup
-from llama_c4.studies.results.run_summary import RunSummary
+from llama_c4.results.document import Markup
+from llama_c4.results.runs.run_summary import RunSummary
 
 Content = TypeVar("Content")
 

@@ -8,15 +8,14 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.config.formatting import format_integer
-from llama_c4.storage.metrics.records import read_json
-from llama_c4.studies.descriptions import describe_ranking_table, format_gap_to_best, format_loss_with_ci
-from llama_c4.studies.document import Block, Bullets, Cell, Number, Paragraph, Section, Span, Table
-from llama_c4.studies.recipe_set import RankingEntry, RecipeSet
-from llama_c4.studies.report.figures import build_chart_figure
-from llama_c4.studies.report.plotting.predictions import build_prediction_chart
-from llama_c4.studies.report.private_paths import hide_paths
-from llama_c4.studies.results.final_losses import Recipe, drop_biased_runs, get_final_loss, get_final_subset_loss
-from llama_c4.studies.results.labels import (
+from llama_c4.results.descriptions import describe_ranking_table, format_gap_to_best, format_loss_with_ci
+from llama_c4.results.document import Block, Bullets, Cell, Number, Paragraph, Section, Span, Table
+from llama_c4.results.recipe_set import RankingEntry, RecipeSet
+from llama_c4.results.report.figures import build_chart_figure
+from llama_c4.results.report.plotting.predictions import build_prediction_chart
+from llama_c4.results.report.private_paths import hide_paths
+from llama_c4.results.runs.final_losses import Recipe, drop_biased_runs, get_final_loss, get_final_subset_loss
+from llama_c4.results.runs.labels import (
     apply_choices,
     collapse_model_shape,
     find_differing_keys,
@@ -24,10 +23,10 @@ from llama_c4.studies.results.labels import (
     rename_value,
     spell_key,
 )
-from llama_c4.studies.results.run_summary import DATA_SEED, SEED_KEY, RunSummary
-from llama_c4.studies.scaling.observations import observe
-from llama_c4.studies.scaling.prediction import Score
-from llama_c4.studies.scaling.records import (
+from llama_c4.results.runs.run_summary import DATA_SEED, SEED_KEY, RunSummary
+from llama_c4.results.scaling.observations import observe
+from llama_c4.results.scaling.prediction import Score
+from llama_c4.results.scaling.records import (
     CAVEAT,
     ScoredRecord,
     describe_record,
@@ -36,7 +35,8 @@ from llama_c4.studies.scaling.records import (
     locate_records,
     read_records,
 )
-from llama_c4.studies.task_comparison import HEADER, build_score_rows, list_notes, read_run_results
+from llama_c4.results.task_comparison import HEADER, build_score_rows, list_notes, read_run_results
+from llama_c4.storage.metrics.records import read_json
 
 MAX_SETTING_COLUMNS = 3
 RANKING_COLUMNS = (("may be the best", ""), ("Δ loss", "number"))

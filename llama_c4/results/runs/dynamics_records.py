@@ -13,9 +13,9 @@ from zipfile import BadZipFile
 
 import numpy as np
 
+from llama_c4.results.runs.run_summary import Metrics, RunSummary
 from llama_c4.storage.checkpoint.paths import ARRAYS_FOLDER
 from llama_c4.storage.metrics.records import Record, read_json, read_lines
-from llama_c4.studies.results.run_summary import Metrics, RunSummary
 
 R = TypeVar("R", bound=Record)
 

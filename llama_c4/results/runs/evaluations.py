@@ -26,13 +26,12 @@ from pydantic import TypeAdapter, ValidationError
 
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.config.formatting import quote_path
-from llama_c4.data.cache import TokenCache
+from llama_c4.data.cache import TokenCache, hash_validation_shards
+from llama_c4.results.runs.final_losses import format_evaluate_command
+from llama_c4.results.runs.run_summary import Metrics, RunSummary
+from llama_c4.results.stats.sampling_error import Ratio
 from llama_c4.runtime.atomic_io import atomic_write_files, describe_write_error, format_strict_json
 from llama_c4.storage.metrics.records import Record, read_lines
-from llama_c4.studies.results.final_losses import format_evaluate_command
-from llama_c4.studies.results.run_summary import Metrics, RunSummary
-from llama_c4.studies.results.validation_tokens import hash_validation_shards
-from llama_c4.studies.stats.sampling_error import Ratio
 
 TASKS_FOLDER = "tasks"
 OTHER_CACHES_FOLDER = "other_caches"

@@ -12,17 +12,17 @@ from typing import Any
 
 from llama_c4.config.fields import get_legacy_defaults, leaves
 from llama_c4.config.formatting import escape_control_characters, quote_path
-from llama_c4.storage.metrics.records import EMA_LOSS
-from llama_c4.studies.results.labels import (
+from llama_c4.results.runs.labels import (
     build_run_labels,
     disambiguate,
     label_runs,
     remove_study_names,
     shorten_names,
 )
-from llama_c4.studies.results.run_summary import ARM_KEY, RunSummary, get_seeds, merge_runs
-from llama_c4.studies.stats.distributions import DEFAULT_CONFIDENCE
-from llama_c4.studies.stats.seed_variance import NEAR_BEST_MARGIN
+from llama_c4.results.runs.run_summary import ARM_KEY, RunSummary, get_seeds, merge_runs
+from llama_c4.results.stats.distributions import DEFAULT_CONFIDENCE
+from llama_c4.results.stats.seed_variance import NEAR_BEST_MARGIN
+from llama_c4.storage.metrics.records import EMA_LOSS
 
 GetLoss = Callable[[RunSummary], float | None]
 

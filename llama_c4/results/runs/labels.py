@@ -24,8 +24,8 @@ from llama_c4.config.fields import (
 )
 from llama_c4.config.formatting import MISSING_VALUE_TEXT, escape_control_characters, format_setting
 from llama_c4.config.identity import CHOICES_KEY, parse_choices
-from llama_c4.studies.results.list_elements import split_lists
-from llama_c4.studies.results.run_summary import (
+from llama_c4.results.runs.list_elements import split_lists
+from llama_c4.results.runs.run_summary import (
     ARM_KEY,
     CODE_SUFFIX,
     DATA_SEED,

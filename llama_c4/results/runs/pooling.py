@@ -7,10 +7,10 @@ from itertools import chain
 
 from llama_c4.config.formatting import escape_control_characters, format_count
 from llama_c4.config.param_groups import ROLES_VERSION_KEY
+from llama_c4.results.runs.run_summary import CODE_SUFFIX, LABEL_DIGITS, RunSummary, distinguish_code, get_seeds
 from llama_c4.runtime.code_version import MODULES_HASH_KEY
 from llama_c4.runtime.user_code.snapshot import LLAMA_KEY, ORIGINAL_LLAMA
 from llama_c4.storage.package_edits import list_differing_edits, read_package_states
-from llama_c4.studies.results.run_summary import CODE_SUFFIX, LABEL_DIGITS, RunSummary, distinguish_code, get_seeds
 
 _MAX_LISTED = 4
 """Maximum number of changes or versions that a warning names."""

@@ -2,23 +2,11 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Sequence
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.cache import TokenCache
-from llama_c4.studies.results.run_summary import RunSummary
-
-
-def hash_validation_shards(cache: TokenCache) -> str:
-    """Compute a hex SHA-256 of a cache's validation split, from its manifest. It depends on the shard size."""
-    shard_digests = "".join(shard.sha256 for shard in cache.validation.shards)
-    return hashlib.sha256(shard_digests.encode()).hexdigest()
-
-
-def identify_validation(cache: TokenCache) -> str:
-    """Return a key that two caches share only if their validation splits have the same tokens in the same rows."""
-    return f"{hash_validation_shards(cache)}-{cache.vocab_size}-{cache.validation.fixed_context_length or 0}"
+from llama_c4.data.cache import TokenCache, identify_validation
+from llama_c4.results.runs.run_summary import RunSummary
 
 
 def identify_run_validations(runs: Sequence[RunSummary]) -> set[str | None]:

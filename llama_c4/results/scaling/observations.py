@@ -14,11 +14,11 @@ from statistics import fmean
 from typing import Any, TypeVar
 
 from llama_c4.config.fields import get_legacy_defaults
-from llama_c4.studies.recipe_set import RecipeSet
-from llama_c4.studies.results.final_losses import Recipe, get_final_loss, is_corpus_key
-from llama_c4.studies.results.labels import Settings, build_run_labels, disambiguate, find_differing_keys
-from llama_c4.studies.results.run_summary import RunSummary, is_recipe_key
-from llama_c4.studies.results.study_roles import LONG, TUNING, StudyRole
+from llama_c4.results.recipe_set import RecipeSet
+from llama_c4.results.runs.final_losses import Recipe, get_final_loss, is_corpus_key
+from llama_c4.results.runs.labels import Settings, build_run_labels, disambiguate, find_differing_keys
+from llama_c4.results.runs.run_summary import RunSummary, is_recipe_key
+from llama_c4.storage.study_roles import LONG, TUNING, StudyRole
 
 LR_KEY = "optim.lr"
 BUDGET_KEYS = ("training.total_tokens", "training.tokens_per_parameter")

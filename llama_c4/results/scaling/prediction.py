@@ -8,12 +8,12 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from llama_c4.config.errors import DataError
-from llama_c4.studies.results.labels import Settings, find_differing_keys, parse_label
-from llama_c4.studies.scaling.observations import ARM_SETTING, LR_KEY, Observation, Target, affects_loss
-from llama_c4.studies.stats import scaling
-from llama_c4.studies.stats.optimum_fit import fit_optimum
-from llama_c4.studies.stats.scaling import ExtrapolationError, Ladder, Normal, Point, TooFewRunsError, is_close
-from llama_c4.studies.stats.seed_variance import SeedVariance, estimate_moderated_variance
+from llama_c4.results.runs.labels import Settings, find_differing_keys, parse_label
+from llama_c4.results.scaling.observations import ARM_SETTING, LR_KEY, Observation, Target, affects_loss
+from llama_c4.results.stats import scaling
+from llama_c4.results.stats.optimum_fit import fit_optimum
+from llama_c4.results.stats.scaling import ExtrapolationError, Ladder, Normal, Point, TooFewRunsError, is_close
+from llama_c4.results.stats.seed_variance import SeedVariance, estimate_moderated_variance
 
 CALIBRATED_PARAMETERS = (7e6, 7e9)
 CALIBRATED_TOKENS_PER_PARAMETER = (20, 200)

@@ -14,14 +14,14 @@ from pydantic import TypeAdapter, ValidationError
 
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.formatting import current_timestamp, escape_control_characters, format_compact
+from llama_c4.results.runs.run_summary import RunSummary
+from llama_c4.results.scaling.observations import Observation, count_parameters
+from llama_c4.results.scaling.prediction import Prediction, Score, format_grid, has_size, score, select_inputs
+from llama_c4.results.stats.scaling import CONSTANTS
 from llama_c4.runtime.atomic_io import make_folder, read_json, write_json
 from llama_c4.runtime.code_version import PACKAGE_DIR, read_git_state
 from llama_c4.runtime.file_lookup import exists
 from llama_c4.runtime.folder_lock import FolderLock
-from llama_c4.studies.results.run_summary import RunSummary
-from llama_c4.studies.scaling.observations import Observation, count_parameters
-from llama_c4.studies.scaling.prediction import Prediction, Score, format_grid, has_size, score, select_inputs
-from llama_c4.studies.stats.scaling import CONSTANTS
 
 PREDICTIONS_FOLDER = "predictions"
 CAVEAT = (

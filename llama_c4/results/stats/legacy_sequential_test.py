@@ -21,9 +21,9 @@ from typing import ClassVar, Literal
 
 import numpy as np
 
-from llama_c4.studies.json_keys import json_key
-from llama_c4.studies.stats.distributions import build_scale_quadrature, find_root
-from llama_c4.studies.stats.seed_variance import SeedVariance
+from llama_c4.results.json_keys import json_key
+from llama_c4.results.stats.distributions import build_scale_quadrature, find_root
+from llama_c4.results.stats.seed_variance import SeedVariance
 
 MAX_CHANGES = 100
 FAMILY_WISE_ALPHA = 0.05

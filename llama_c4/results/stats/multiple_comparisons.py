@@ -11,7 +11,7 @@ from statistics import fmean
 
 import numpy as np
 
-from llama_c4.studies.stats.distributions import (
+from llama_c4.results.stats.distributions import (
     DEFAULT_CONFIDENCE,
     build_scale_quadrature,
     find_root,
@@ -20,8 +20,8 @@ from llama_c4.studies.stats.distributions import (
     tukey_critical,
     tukey_tail,
 )
-from llama_c4.studies.stats.seed_variance import Losses, SeedVariance, select_non_diverged_recipes
-from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN, Difference, compare_means
+from llama_c4.results.stats.seed_variance import Losses, SeedVariance, select_non_diverged_recipes
+from llama_c4.results.stats.t_tests import DEFAULT_TIE_MARGIN, Difference, compare_means
 
 EXTENDED_CONFIDENCE = 0.99
 """The confidence level of a tuned comparison that got more seeds after it had a result."""

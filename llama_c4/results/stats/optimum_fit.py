@@ -24,11 +24,11 @@ from typing import Any
 
 import numpy as np
 
-from llama_c4.studies.json_keys import json_key
-from llama_c4.studies.stats.distributions import t_quantile
-from llama_c4.studies.stats.multiple_comparisons import select_best_subset
-from llama_c4.studies.stats.seed_variance import SeedVariance, select_non_diverged_recipes
-from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
+from llama_c4.results.json_keys import json_key
+from llama_c4.results.stats.distributions import t_quantile
+from llama_c4.results.stats.multiple_comparisons import select_best_subset
+from llama_c4.results.stats.seed_variance import SeedVariance, select_non_diverged_recipes
+from llama_c4.results.stats.t_tests import DEFAULT_TIE_MARGIN
 
 FIT_WINDOW = 0.03
 """Only values whose loss is within this many nats per token of the lowest loss are fitted."""

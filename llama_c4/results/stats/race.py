@@ -27,8 +27,8 @@ from typing import Any
 
 import numpy as np
 
-from llama_c4.studies.json_keys import json_key
-from llama_c4.studies.stats.seed_variance import Losses, SeedVariance, estimate_pooled_variance
+from llama_c4.results.json_keys import json_key
+from llama_c4.results.stats.seed_variance import Losses, SeedVariance, estimate_pooled_variance
 
 DEFAULT_RISK = 0.05
 """Default probability of eliminating a true best recipe."""

@@ -19,8 +19,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from llama_c4.studies.stats.distributions import t_quantile
-from llama_c4.studies.stats.multiple_comparisons import Contrast
+from llama_c4.results.stats.distributions import t_quantile
+from llama_c4.results.stats.multiple_comparisons import Contrast
 
 _MERGED_SEGMENTS = 16
 """Number of consecutive segments to merge if their lag-1 autocorrelation exceeds `_MAX_AUTOCORRELATION`."""

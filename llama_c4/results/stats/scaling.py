@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from llama_c4.config.errors import DataError
-from llama_c4.studies.stats.optimum_fit import POWER_LAW_SD, OptimumFit
+from llama_c4.results.stats.optimum_fit import POWER_LAW_SD, OptimumFit
 
 FLOOR = 0.6
 """The loss that the curve approaches, as a fraction of the largest run's loss. Not an estimate of the entropy."""

@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from llama_c4.studies.json_keys import json_key
-from llama_c4.studies.stats.distributions import f_tail
+from llama_c4.results.json_keys import json_key
+from llama_c4.results.stats.distributions import f_tail
 
 Losses = Mapping[str, Mapping[Any, float]]
 """Recipe → seed → final loss, nats per token; not finite if the run diverged."""

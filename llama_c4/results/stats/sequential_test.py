@@ -27,9 +27,9 @@ from statistics import fmean
 
 import numpy as np
 
-from llama_c4.studies.json_keys import json_key
-from llama_c4.studies.stats.distributions import build_scale_quadrature, t_quantile
-from llama_c4.studies.stats.legacy_sequential_test import LegacyRule, Verdict
+from llama_c4.results.json_keys import json_key
+from llama_c4.results.stats.distributions import build_scale_quadrature, t_quantile
+from llama_c4.results.stats.legacy_sequential_test import LegacyRule, Verdict
 
 CONFIRMATION_ALPHA = 0.01
 EARLY_FUTILITY, LATE_FUTILITY = 0.2, 0.1

@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 from statistics import fmean, variance
 from typing import Any
 
-from llama_c4.studies.json_keys import json_key
-from llama_c4.studies.stats.distributions import f_tail, minimum_detectable_effect, t_quantile, t_tail
-from llama_c4.studies.stats.seed_variance import (
+from llama_c4.results.json_keys import json_key
+from llama_c4.results.stats.distributions import f_tail, minimum_detectable_effect, t_quantile, t_tail
+from llama_c4.results.stats.seed_variance import (
     PRETEST_LEVEL,
     PRIOR_DF,
     SeedVariance,

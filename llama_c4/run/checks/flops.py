@@ -21,7 +21,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from llama_c4.config.instantiate import describe_exception
 from llama_c4.config.schema import RunConfig
-from llama_c4.model.family import get_family
+from llama_c4.model.family import get_family, is_other_flop_count
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.run.build import build_run_model, resolve_micro_batch_size
 from llama_c4.run.extensions import build_aux_losses
@@ -30,7 +30,6 @@ from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.seeding import fork_global_generators
 from llama_c4.runtime.torch_modes import preserve_buffers
 from llama_c4.runtime.user_code.snapshot import has_user_model
-from llama_c4.studies.caveats import is_other_flop_count
 from llama_c4.trainer.callback_runner import CallbackRunner
 from llama_c4.trainer.engine import Engine
 

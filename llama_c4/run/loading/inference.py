@@ -26,7 +26,6 @@ from llama_c4.run.checks.shortcuts import check_shortcuts
 from llama_c4.run.loading.model_tokenizer import find_tokenizer
 from llama_c4.run.loading.pretrained import ForeignWeights, read_pretrained
 from llama_c4.run.loading.stored_model import resolve_stored_model
-from llama_c4.run.published.import_run import resolve_weights_path
 from llama_c4.run.reuse_warnings import warn_about_legacy_weights
 from llama_c4.runtime.atomic_io import explain_disk_errors
 from llama_c4.runtime.device_and_precision import Runtime, build_runtime
@@ -276,6 +275,8 @@ def load(
     Raises:
         UserError: The path has nothing to load, the worker or device does not exist, or the model needs `trust_code`.
     """
+    from llama_c4.run.published.import_run import resolve_weights_path  # imports results/, which training does not need
+
     if revision is not None:
         if parse_hub_name(str(path)) != (str(path), None) or Path(path).exists():
             raise ConfigError(f"revision={revision!r}: applies only to a Hub name without @, not to {path}. Remove it.")

@@ -29,6 +29,20 @@ from llama_c4.data.fixed_set_files import FixedSetSpec, make_fixed_set
 from llama_c4.log import get_logger
 from llama_c4.model.accounting import num_parameters
 from llama_c4.model.family import get_family
+from llama_c4.results.document import to_markdown
+from llama_c4.results.published.dataset_card import (
+    DatasetCard,
+    build_run_section,
+    write_analyses_card,
+    write_card,
+    write_study_card,
+)
+from llama_c4.results.published.layout import copy_run, format_checksum_line, write_checksums
+from llama_c4.results.recipes import build_recipe_rows
+from llama_c4.results.runs.final_losses import group_by_recipe
+from llama_c4.results.runs.labels import apply_choices, find_differing_keys
+from llama_c4.results.runs.run_summary import ARM_KEY, RunSummary, find_run_folders, read_run, scan
+from llama_c4.results.tuning_errors import build_tuning_columns
 from llama_c4.run.build import open_trained_cache
 from llama_c4.run.checks.estimate import build_run_plan, is_batch_whole_set
 from llama_c4.run.code_changes import warn_about_omitted_edits
@@ -53,20 +67,6 @@ from llama_c4.storage.checkpoint.paths import (
 )
 from llama_c4.storage.checkpoint.weights import load_weights
 from llama_c4.storage.metrics.records import to_line
-from llama_c4.studies.document import to_markdown
-from llama_c4.studies.published.dataset_card import (
-    DatasetCard,
-    build_run_section,
-    write_analyses_card,
-    write_card,
-    write_study_card,
-)
-from llama_c4.studies.published.layout import copy_run, format_checksum_line, write_checksums
-from llama_c4.studies.recipes import build_recipe_rows
-from llama_c4.studies.results.final_losses import group_by_recipe
-from llama_c4.studies.results.labels import apply_choices, find_differing_keys
-from llama_c4.studies.results.run_summary import ARM_KEY, RunSummary, find_run_folders, read_run, scan
-from llama_c4.studies.tuning_errors import build_tuning_columns
 
 logger = get_logger(__name__)
 

@@ -1,8 +1,8 @@
 """Resolve a published run, or a checkpoint in it, to the run folder or checkpoint file that commands expect.
 
-A published run is a folder in the dataset layout of `studies.published.layout`, written by `llama-c4 export --as
+A published run is a folder in the dataset layout of `results.published.layout`, written by `llama-c4 export --as
 dataset` or by another program. Commands read it through a run folder of symbolic links, which
-`studies.published.linked_folder` creates.
+`results.published.linked_folder` creates.
 """
 
 from __future__ import annotations
@@ -16,6 +16,9 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.stored import load_config
 from llama_c4.log import get_logger
+from llama_c4.results.published.linked_folder import as_run_folder, is_foreign, is_published, link_run
+from llama_c4.results.published.readers.foreign_run import RECORDS_FILE
+from llama_c4.results.runs.run_summary import find_run_folders
 from llama_c4.run.state import inspect_run, raise_if_refused
 from llama_c4.runtime.atomic_io import atomic_folder, explain_write_errors
 from llama_c4.storage.checkpoint.paths import (
@@ -29,9 +32,6 @@ from llama_c4.storage.checkpoint.paths import (
     list_checkpoints,
     list_steps,
 )
-from llama_c4.studies.published.linked_folder import as_run_folder, is_foreign, is_published, link_run
-from llama_c4.studies.published.readers.foreign_run import RECORDS_FILE
-from llama_c4.studies.results.run_summary import find_run_folders
 
 logger = get_logger(__name__)
 

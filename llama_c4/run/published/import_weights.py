@@ -19,15 +19,15 @@ from llama_c4.config.identity import recipe_identity, select_settings
 from llama_c4.config.schema import ModelConfig, RunConfig
 from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.model.family import get_family
+from llama_c4.results.published.linked_folder import is_foreign
+from llama_c4.results.published.readers.foreign_run import RunFiles
+from llama_c4.results.published.readers.nanogpt_fullbatch import check_architecture
 from llama_c4.run.checks.estimate import build_run_plan
 from llama_c4.storage.checkpoint.format import write_checkpoint
 from llama_c4.storage.checkpoint.header import CheckpointHeader
 from llama_c4.storage.checkpoint.huggingface import read_weights_file
 from llama_c4.storage.checkpoint.paths import get_final_path
 from llama_c4.storage.checkpoint.rebuild_weights import remove_padding
-from llama_c4.studies.published.linked_folder import is_foreign
-from llama_c4.studies.published.readers.foreign_run import RunFiles
-from llama_c4.studies.published.readers.nanogpt_fullbatch import check_architecture
 
 FOREIGN_OVERRIDES = ["experiment=speedrun_full_batch"]
 """Overrides that reproduce the config of the published shawnghu/nanogpt-fullbatch runs."""

@@ -28,14 +28,14 @@ from llama_c4.config.pretrained.causal_lm import CAUSAL_LM_TARGET
 from llama_c4.config.stored import load_config
 from llama_c4.config.validation.exclusive_keys import TOKENIZER_KEY, is_local_tokenizer
 from llama_c4.config.yaml_io import write_tree
+from llama_c4.results.document import Bullets, Code, Paragraph, Section, Span, mark_code
+from llama_c4.results.published.linked_folder import is_foreign
+from llama_c4.results.runs.run_summary import RunSummary
 from llama_c4.runtime.user_code.main_module import MAIN
 from llama_c4.runtime.user_code.record import read_copy
 from llama_c4.runtime.user_code.snapshot import LLAMA_KEY, Snapshot
 from llama_c4.storage.checkpoint.paths import CONFIG_FILE, TOKENIZER_FILE
 from llama_c4.storage.package_edits import read_run_versions
-from llama_c4.studies.document import Bullets, Code, Paragraph, Section, Span, mark_code
-from llama_c4.studies.published.linked_folder import is_foreign
-from llama_c4.studies.results.run_summary import RunSummary
 
 
 def write_repeat_files(folder: Path, runs: Mapping[str, RunSummary]) -> Section:

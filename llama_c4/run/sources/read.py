@@ -23,7 +23,6 @@ from llama_c4.config.validation.exclusive_keys import is_on_hub
 from llama_c4.run.build import open_trained_cache
 from llama_c4.run.checks.estimate import build_plan_without_schedule_checks
 from llama_c4.run.loading.inference import read_model
-from llama_c4.run.published.import_run import resolve_weights_path
 from llama_c4.storage.checkpoint.json_records import Origin, SourceKind, read_origin
 from llama_c4.storage.checkpoint.paths import TOKENIZER_FILE, find_run_folder
 from llama_c4.storage.checkpoint.run_folder import read_status
@@ -69,6 +68,8 @@ def read_source(kind: SourceKind, name: str, ignored_fields: Sequence[str] = ())
 
 
 def _read(kind: SourceKind, name: str, ignored_fields: Sequence[str]) -> SourceRun:
+    from llama_c4.run.published.import_run import resolve_weights_path  # imports results/, which training does not need
+
     if (pretrained := find_pretrained(name, ignored_fields)) is not None:  # reject it before downloading the weights
         if kind == "branch":
             raise CheckpointError(_NOT_A_CHECKPOINT)

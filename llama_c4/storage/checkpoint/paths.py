@@ -88,7 +88,7 @@ RUN_NAMES = frozenset(
 PROBE_SET_PATTERN = "probe_set_*.safetensors"
 """Glob pattern of the probe sets, next to `SCALARS_FILE`: fixed samples of sequences for measuring dynamics."""
 STEP_NAME = re.compile(r"step_(\d+)(\.\w+)?")
-"""Name of a per-step file or folder in a run exported as a dataset; see `studies/published/layout.py`."""
+"""Name of a per-step file or folder in a run exported as a dataset; see `results/published/layout.py`."""
 PUBLISHED_ANALYSES = "posthoc_curvature"  # folder of the curvature analyses in an exported run
 CHECKSUMS_FILE = "SHA256SUMS"
 """The checksum list at the root of a dataset export."""

@@ -28,12 +28,12 @@ from llama_c4.data.batch import Batch
 from llama_c4.data.loading.sharding import RankStream
 from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.optimizer import set_lr
+from llama_c4.results.stats.distributions import t_quantile
 from llama_c4.run.build import build_engine, build_run_model
 from llama_c4.run.checks.estimate import build_run_plan
 from llama_c4.runtime.device_and_precision import Runtime, build_runtime
 from llama_c4.runtime.distributed.ranks import DistributedStop, init_distributed
 from llama_c4.runtime.stop_signals import StopRequest
-from llama_c4.studies.stats.distributions import t_quantile
 from llama_c4.tools.profiling.cli import build_benchmark_parser, print_report
 from llama_c4.tools.profiling.interleave import Result, run_interleaved_in_process
 from llama_c4.tools.profiling.local_ranks import run_on_ranks, time_slowest_rank

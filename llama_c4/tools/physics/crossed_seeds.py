@@ -13,9 +13,9 @@ import numpy as np
 
 from llama_c4.config.errors import ConfigError, UserError
 from llama_c4.config.formatting import parse_path
-from llama_c4.studies.results.final_losses import group_by_recipe
-from llama_c4.studies.results.run_summary import DATA_SEED, SEED_KEY, RunSummary, scan
-from llama_c4.studies.stats.seed_variance import estimate_variance_components
+from llama_c4.results.runs.final_losses import group_by_recipe
+from llama_c4.results.runs.run_summary import DATA_SEED, SEED_KEY, RunSummary, scan
+from llama_c4.results.stats.seed_variance import estimate_variance_components
 
 COMPONENT_NAMES = ("initial weights", "data order", "interaction")
 

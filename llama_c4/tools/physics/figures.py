@@ -14,9 +14,9 @@ import torch
 
 from llama_c4.config.formatting import parse_path
 from llama_c4.config.schema import OptimConfig
+from llama_c4.results.report.plotting.palette import LIGHT_COLORS, MARKERS
+from llama_c4.results.report.plotting.render import Axes, render_custom_png
 from llama_c4.run.compose import compose_config
-from llama_c4.studies.report.plotting.palette import LIGHT_COLORS, MARKERS
-from llama_c4.studies.report.plotting.render import Axes, render_custom_png
 from llama_c4.tools.physics.small_networks import (
     SharpnessPoint,
     count_updates_with_tuned_lr,

@@ -20,8 +20,8 @@ import numpy as np
 
 from llama_c4.config.errors import ConfigError, UserError
 from llama_c4.config.formatting import parse_path
-from llama_c4.studies.results.final_losses import Recipe, group_by_recipe
-from llama_c4.studies.results.run_summary import scan
+from llama_c4.results.runs.final_losses import Recipe, group_by_recipe
+from llama_c4.results.runs.run_summary import scan
 
 MIN_BATCH_SIZES = 3
 """The curve has two parameters, so any two batch sizes fit it exactly and cannot test it."""

@@ -15,10 +15,10 @@ from statistics import fmean, stdev
 from llama_c4.config import formatting
 from llama_c4.config.errors import UserError
 from llama_c4.config.formatting import parse_path
-from llama_c4.studies.report.plotting.palette import LIGHT_COLORS, MARKERS
-from llama_c4.studies.report.plotting.render import Axes, render_custom_png
-from llama_c4.studies.results.final_losses import Recipe, group_by_recipe
-from llama_c4.studies.results.run_summary import RunSummary, scan
+from llama_c4.results.report.plotting.palette import LIGHT_COLORS, MARKERS
+from llama_c4.results.report.plotting.render import Axes, render_custom_png
+from llama_c4.results.runs.final_losses import Recipe, group_by_recipe
+from llama_c4.results.runs.run_summary import RunSummary, scan
 
 HEADINGS = (
     "training",

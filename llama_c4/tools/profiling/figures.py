@@ -7,9 +7,9 @@ from pathlib import Path
 
 from llama_c4.config import formatting
 from llama_c4.log import get_logger
+from llama_c4.results.report.plotting.palette import LIGHT_COLORS, MARKERS, get_line_style
+from llama_c4.results.report.plotting.render import Axes, render_custom_png
 from llama_c4.runtime.atomic_io import atomic_write, explain_write_errors
-from llama_c4.studies.report.plotting.palette import LIGHT_COLORS, MARKERS, get_line_style
-from llama_c4.studies.report.plotting.render import Axes, render_custom_png
 from llama_c4.tools.profiling.interleave import Result
 from llama_c4.tools.profiling.records import CandidateResult
 

@@ -26,15 +26,15 @@ from llama_c4.launch.campaign.candidates import CandidateRun, get_settings
 from llama_c4.launch.campaign.driver import has_reset_source_settings
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.tasks import measure_size
-from llama_c4.launch.tune.arms import DATA_KEYS, StageComposer
-from llama_c4.launch.tune.changes.file_edits import format_listing
-from llama_c4.launch.tune.changes.growth import NEW_FOLDER_HINT
-from llama_c4.launch.tune.size_names import name_stage
-from llama_c4.launch.tune.storage import ComposedStudy, Correction, format_corrections, list_removals
-from llama_c4.launch.tune.templates import BUDGET_KEYS, Template, name_change
+from llama_c4.results.caveats import TOKEN_TOLERANCE
+from llama_c4.results.ladder_search import Axis
 from llama_c4.run.sources.legacy import warn_of_reset_settings
-from llama_c4.studies.caveats import TOKEN_TOLERANCE
-from llama_c4.studies.ladder_search import Axis
+from llama_c4.tuning.arms import DATA_KEYS, StageComposer
+from llama_c4.tuning.changes.file_edits import format_listing
+from llama_c4.tuning.changes.growth import NEW_FOLDER_HINT
+from llama_c4.tuning.size_names import name_stage
+from llama_c4.tuning.storage import ComposedStudy, Correction, format_corrections, list_removals
+from llama_c4.tuning.templates import BUDGET_KEYS, Template, name_change
 
 
 class CorrectionFinder:

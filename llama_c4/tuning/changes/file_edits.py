@@ -21,11 +21,11 @@ from llama_c4.config.validation.dependent_keys import DEPENDENT_KEYS
 from llama_c4.launch.campaign.candidates import deduplicate_overrides, get_settings
 from llama_c4.launch.campaign.paths import DEFINITION_FILE
 from llama_c4.launch.campaign.schema import CampaignDefinition
-from llama_c4.launch.tune.planner import Tuning
-from llama_c4.launch.tune.request import SIZE_KEYS
-from llama_c4.launch.tune.templates import BUDGET_KEYS, INHERITED_KEYS, Template, Templates, is_group_rate
-from llama_c4.studies.ladder_search import Axis
-from llama_c4.studies.results.run_summary import SEED_KEY, is_recipe_key
+from llama_c4.results.ladder_search import Axis
+from llama_c4.results.runs.run_summary import SEED_KEY, is_recipe_key
+from llama_c4.tuning.planner import Tuning
+from llama_c4.tuning.request import SIZE_KEYS
+from llama_c4.tuning.templates import BUDGET_KEYS, INHERITED_KEYS, Template, Templates, is_group_rate
 
 _MAX_LISTED_LINES = 20
 _RESPELLED_KEY = re.compile(r"(select_)?resources\b|stages\.[^.]+\.(resources|arms)\b")

@@ -17,9 +17,12 @@ from llama_c4.launch.campaign.candidates import deduplicate_overrides
 from llama_c4.launch.campaign.definition import check_command_line, parse_definition
 from llama_c4.launch.campaign.paths import DEFINITION_FILE
 from llama_c4.launch.campaign.schema import CampaignDefinition, Search
-from llama_c4.launch.tune.arms import combine_overrides
-from llama_c4.launch.tune.deeper_study import is_edited, list_superseding_keys
-from llama_c4.launch.tune.request import (
+from llama_c4.results.runs.run_summary import is_recipe_key
+from llama_c4.results.scaling.observations import LR_KEY
+from llama_c4.run.compose import compose_config
+from llama_c4.tuning.arms import combine_overrides
+from llama_c4.tuning.deeper_study import is_edited, list_superseding_keys
+from llama_c4.tuning.request import (
     DEFAULT_ARM,
     SIZE_KEYS,
     StudyRequest,
@@ -28,11 +31,8 @@ from llama_c4.launch.tune.request import (
     spell_arm,
     to_name,
 )
-from llama_c4.launch.tune.size_names import is_numbered
-from llama_c4.launch.tune.templates import BUDGET_KEYS, is_group_rate
-from llama_c4.run.compose import compose_config
-from llama_c4.studies.results.run_summary import is_recipe_key
-from llama_c4.studies.scaling.observations import LR_KEY
+from llama_c4.tuning.size_names import is_numbered
+from llama_c4.tuning.templates import BUDGET_KEYS, is_group_rate
 
 TUNING_SEED = 42
 NEW_FOLDER_HINT = "start another study in a new --folder"

@@ -9,9 +9,9 @@ from dataclasses import replace
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import diff_settings
 from llama_c4.launch.campaign.schema import CampaignDefinition
-from llama_c4.launch.tune.changes.growth import NEW_FOLDER_HINT, describe_other_baseline
-from llama_c4.launch.tune.planner import Outcomes, Stage, Tuning, plan_study
-from llama_c4.studies.stats.multiple_comparisons import EXTENDED_CONFIDENCE
+from llama_c4.results.stats.multiple_comparisons import EXTENDED_CONFIDENCE
+from llama_c4.tuning.changes.growth import NEW_FOLDER_HINT, describe_other_baseline
+from llama_c4.tuning.planner import Outcomes, Stage, Tuning, plan_study
 
 _COST_TOLERANCE = 1e-9
 _RULE_KEYS = ("predict", "rounds", "interactions", "tie", "max_ties")

@@ -6,10 +6,10 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from llama_c4.config.dotted_keys import apply_settings
-from llama_c4.launch.tune.configure import ConfiguredStudy
-from llama_c4.launch.tune.ledger import Ledger
 from llama_c4.run.code_changes import describe_code_changes, is_package_change
 from llama_c4.run.state import RunState, inspect_run
+from llama_c4.tuning.configure import ConfiguredStudy
+from llama_c4.tuning.ledger import Ledger
 
 CODE_CHANGE_KEY = "run.code_change"
 _RESTART_HINT = (

@@ -19,9 +19,12 @@ from llama_c4.launch.campaign.definition import load_definition
 from llama_c4.launch.campaign.paths import DEFINITION_FILE
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.settings.launcher_config import LAUNCHER_GROUP
-from llama_c4.launch.tune.arm_settings import is_beta, list_main_keys, list_part_keys, name_kinds
-from llama_c4.launch.tune.cost_range import format_run_range, format_time_range
-from llama_c4.launch.tune.deeper_study import (
+from llama_c4.results.descriptions import join_words
+from llama_c4.results.stats.multiple_comparisons import EXTENDED_CONFIDENCE
+from llama_c4.run.hydra.settings import is_job_setting
+from llama_c4.tuning.arm_settings import is_beta, list_main_keys, list_part_keys, name_kinds
+from llama_c4.tuning.cost_range import format_run_range, format_time_range
+from llama_c4.tuning.deeper_study import (
     DEEPER_STUDY,
     DeeperStudy,
     explain_unsearchable,
@@ -35,14 +38,11 @@ from llama_c4.launch.tune.deeper_study import (
     read_deeper_study,
     sketch_tuning,
 )
-from llama_c4.launch.tune.planner import LONG_FACTOR, Remaining, Tuning, list_remaining, plan_study
-from llama_c4.launch.tune.presentation.continuation import Advice, describe_continuation
-from llama_c4.launch.tune.presentation.tables import FOLDER_PLACEHOLDER, Names, describe_stage
-from llama_c4.launch.tune.results import TuningResults, read_runs
-from llama_c4.launch.tune.storage import ComposedStudy
-from llama_c4.run.hydra.settings import is_job_setting
-from llama_c4.studies.descriptions import join_words
-from llama_c4.studies.stats.multiple_comparisons import EXTENDED_CONFIDENCE
+from llama_c4.tuning.planner import LONG_FACTOR, Remaining, Tuning, list_remaining, plan_study
+from llama_c4.tuning.presentation.continuation import Advice, describe_continuation
+from llama_c4.tuning.presentation.tables import FOLDER_PLACEHOLDER, Names, describe_stage
+from llama_c4.tuning.results import TuningResults, read_runs
+from llama_c4.tuning.storage import ComposedStudy
 
 
 def list_advice(

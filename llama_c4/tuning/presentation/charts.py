@@ -11,19 +11,14 @@ from typing import NamedTuple
 import numpy as np
 
 from llama_c4.config.formatting import format_compact
-from llama_c4.launch.tune.arm_settings import describe_tuned
-from llama_c4.launch.tune.presentation.tables import Names, describe_all_caveats, name_budget
-from llama_c4.launch.tune.presentation.view import describe_hidden_arms
-from llama_c4.launch.tune.results import ArmResult, TuningResults
-from llama_c4.launch.tune.size_names import describe_size, name_size
-from llama_c4.studies.descriptions import choose_decimals
-from llama_c4.studies.document import Interval, format_estimate
-from llama_c4.studies.report.plotting.axis_names import name_setting
-from llama_c4.studies.report.plotting.chart import UNBRACKETED_MARK, Chart, Estimate, Series
-from llama_c4.studies.report.plotting.curves import Band, Curve
-from llama_c4.studies.report.plotting.encoding import Legend
-from llama_c4.studies.report.plotting.notes import describe_omissions
-from llama_c4.studies.report.plotting.palette import (
+from llama_c4.results.descriptions import choose_decimals
+from llama_c4.results.document import Interval, format_estimate
+from llama_c4.results.report.plotting.axis_names import name_setting
+from llama_c4.results.report.plotting.chart import UNBRACKETED_MARK, Chart, Estimate, Series
+from llama_c4.results.report.plotting.curves import Band, Curve
+from llama_c4.results.report.plotting.encoding import Legend
+from llama_c4.results.report.plotting.notes import describe_omissions
+from llama_c4.results.report.plotting.palette import (
     DASHES,
     MARKERS,
     REFERENCE_DASHES,
@@ -31,7 +26,12 @@ from llama_c4.studies.report.plotting.palette import (
     get_line_style,
     get_ordered_style,
 )
-from llama_c4.studies.report.plotting.spec import Layer, Plot
+from llama_c4.results.report.plotting.spec import Layer, Plot
+from llama_c4.tuning.arm_settings import describe_tuned
+from llama_c4.tuning.presentation.tables import Names, describe_all_caveats, name_budget
+from llama_c4.tuning.presentation.view import describe_hidden_arms
+from llama_c4.tuning.results import ArmResult, TuningResults
+from llama_c4.tuning.size_names import describe_size, name_size
 
 _POINTS = Layer("", "", marker_size=8, width=1.8, alpha=1.0, is_joined=True)
 _ESTIMATES = Layer("", "", marker_size=5.5, width=1.2, alpha=1.0, is_joined=True)

@@ -12,15 +12,15 @@ from typing import NamedTuple
 
 from llama_c4.config.formatting import quote_path
 from llama_c4.config.overrides.from_config import format_override
-from llama_c4.launch.tune.planner import RunKey, find_unbracketed_search
-from llama_c4.launch.tune.presentation.tables import Names, select_verdict_rows
-from llama_c4.launch.tune.request import SIZE_KEYS, parse_key, spell_arm
-from llama_c4.launch.tune.results import TuningResults
-from llama_c4.launch.tune.size_names import name_stage
-from llama_c4.launch.tune.templates import name_change
-from llama_c4.studies.descriptions import join_words
-from llama_c4.studies.ladder_search import DEFAULT_SPAN, Axis, Candidate, SizeResult
-from llama_c4.studies.report.plotting.axis_names import name_setting
+from llama_c4.results.descriptions import join_words
+from llama_c4.results.ladder_search import DEFAULT_SPAN, Axis, Candidate, SizeResult
+from llama_c4.results.report.plotting.axis_names import name_setting
+from llama_c4.tuning.planner import RunKey, find_unbracketed_search
+from llama_c4.tuning.presentation.tables import Names, select_verdict_rows
+from llama_c4.tuning.request import SIZE_KEYS, parse_key, spell_arm
+from llama_c4.tuning.results import TuningResults
+from llama_c4.tuning.size_names import name_stage
+from llama_c4.tuning.templates import name_change
 
 _BUDGET_FACTOR = 2
 

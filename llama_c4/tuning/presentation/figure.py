@@ -7,27 +7,27 @@ from pathlib import Path
 
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.config.formatting import quote_path
-from llama_c4.launch.tune.presentation.charts import (
+from llama_c4.results.report.plotting.chart import Chart, start_series
+from llama_c4.results.report.plotting.curves import group_by_line
+from llama_c4.results.report.plotting.notes import describe_omissions
+from llama_c4.results.report.plotting.progress_curves import add_curves
+from llama_c4.results.report.plotting.request import PlotRequest, chart_runs, check_has_data
+from llama_c4.results.report.plotting.selection import build_plot, resolve_x_alias
+from llama_c4.results.report.plotting.spec import PROGRESS_LABELS
+from llama_c4.results.runs.dynamics_records import load_dynamics
+from llama_c4.results.runs.labels import rename_runs
+from llama_c4.results.runs.run_summary import read_folders
+from llama_c4.tuning.presentation.charts import (
     apply_arm_colours,
     assign_line_styles,
     build_tuning_charts,
     describe_limits,
     name_row,
 )
-from llama_c4.launch.tune.presentation.tables import Names, name_arms, name_budget
-from llama_c4.launch.tune.presentation.view import read_view
-from llama_c4.launch.tune.results import TuningResults, read_runs
-from llama_c4.launch.tune.size_names import describe_size
-from llama_c4.studies.report.plotting.chart import Chart, start_series
-from llama_c4.studies.report.plotting.curves import group_by_line
-from llama_c4.studies.report.plotting.notes import describe_omissions
-from llama_c4.studies.report.plotting.progress_curves import add_curves
-from llama_c4.studies.report.plotting.request import PlotRequest, chart_runs, check_has_data
-from llama_c4.studies.report.plotting.selection import build_plot, resolve_x_alias
-from llama_c4.studies.report.plotting.spec import PROGRESS_LABELS
-from llama_c4.studies.results.dynamics_records import load_dynamics
-from llama_c4.studies.results.labels import rename_runs
-from llama_c4.studies.results.run_summary import read_folders
+from llama_c4.tuning.presentation.tables import Names, name_arms, name_budget
+from llama_c4.tuning.presentation.view import read_view
+from llama_c4.tuning.results import TuningResults, read_runs
+from llama_c4.tuning.size_names import describe_size
 
 _BUDGET_KEYS = ("training.tokens_per_parameter", "training.total_tokens")
 _TUNING_NOTE = "Tuning runs, on one seed."

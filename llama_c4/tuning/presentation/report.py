@@ -12,38 +12,38 @@ from llama_c4.launch.campaign.paths import COMPARISON_FILE, PRESETS_FOLDER, REPO
 from llama_c4.launch.campaign.presets import format_preset
 from llama_c4.launch.campaign.queued_jobs import lock_campaign
 from llama_c4.launch.campaign.results import write_comparison
-from llama_c4.launch.tune.deeper_study import store_deeper_study
-from llama_c4.launch.tune.ledger import write_ledger
-from llama_c4.launch.tune.planner import RunKey
-from llama_c4.launch.tune.presentation.advice import list_advice
-from llama_c4.launch.tune.presentation.continuation import Advice
-from llama_c4.launch.tune.presentation.result_table import (
+from llama_c4.results.document import Block, Bullets, Code, Paragraph, Section
+from llama_c4.results.report.private_paths import hide_paths
+from llama_c4.results.run_table import sort_by_rank
+from llama_c4.results.runs.run_summary import RunSummary, merge_runs
+from llama_c4.results.table_formats import print_table, render_latex, render_wrapped
+from llama_c4.runtime.atomic_io import format_strict_json, move_aside
+from llama_c4.runtime.folder_lock import may_lock
+from llama_c4.storage.checkpoint.run_folder import OLD_LABEL
+from llama_c4.storage.metrics import records
+from llama_c4.tuning.deeper_study import store_deeper_study
+from llama_c4.tuning.ledger import write_ledger
+from llama_c4.tuning.planner import RunKey
+from llama_c4.tuning.presentation.advice import list_advice
+from llama_c4.tuning.presentation.continuation import Advice
+from llama_c4.tuning.presentation.result_table import (
     build_csv_table,
     build_paper_tables,
     build_results_table,
     build_standalone_table,
     build_summary_table,
 )
-from llama_c4.launch.tune.presentation.results_json import results_to_json
-from llama_c4.launch.tune.presentation.tables import (
+from llama_c4.tuning.presentation.results_json import results_to_json
+from llama_c4.tuning.presentation.tables import (
     build_tuning_table,
     describe_evidence,
     describe_verdicts,
     list_warnings,
     name_arms,
 )
-from llama_c4.launch.tune.results import TuningResults, collect_results, read_runs
-from llama_c4.launch.tune.size_names import name_stage
-from llama_c4.launch.tune.storage import read_study
-from llama_c4.runtime.atomic_io import format_strict_json, move_aside
-from llama_c4.runtime.folder_lock import may_lock
-from llama_c4.storage.checkpoint.run_folder import OLD_LABEL
-from llama_c4.storage.metrics import records
-from llama_c4.studies.document import Block, Bullets, Code, Paragraph, Section
-from llama_c4.studies.report.private_paths import hide_paths
-from llama_c4.studies.results.run_summary import RunSummary, merge_runs
-from llama_c4.studies.run_table import sort_by_rank
-from llama_c4.studies.table_formats import print_table, render_latex, render_wrapped
+from llama_c4.tuning.results import TuningResults, collect_results, read_runs
+from llama_c4.tuning.size_names import name_stage
+from llama_c4.tuning.storage import read_study
 
 _MAX_OPEN_DIFFERENCES = 9
 
@@ -143,8 +143,8 @@ def write_report(
     results: TuningResults, out: Path, *, formats: Collection[str] = (), labels: Sequence[str] = ()
 ) -> None:
     """Write the report with its figures; see `write_campaign_report`."""
-    from llama_c4.launch.tune.presentation.charts import apply_arm_colours, build_tuning_charts
-    from llama_c4.studies.report.html import Opening, write_page
+    from llama_c4.results.report.html import Opening, write_page
+    from llama_c4.tuning.presentation.charts import apply_arm_colours, build_tuning_charts
 
     study = results.study
     names = name_arms(results, labels)

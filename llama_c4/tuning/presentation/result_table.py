@@ -8,14 +8,8 @@ from statistics import mode
 from string import ascii_lowercase
 
 from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_compact, format_count, format_memory
-from llama_c4.launch.tune.arm_settings import describe_tuned, group_columns, select_key
-from llama_c4.launch.tune.presentation.tables import Names, describe_general_caveats, describe_stage
-from llama_c4.launch.tune.presentation.view import describe_hidden_arms, describe_missing_speedups
-from llama_c4.launch.tune.results import ArmResult, TuningResults
-from llama_c4.launch.tune.size_names import name_size
-from llama_c4.launch.tune.timing import describe_hardware
-from llama_c4.studies.caveats import describe_conditions
-from llama_c4.studies.descriptions import (
+from llama_c4.results.caveats import describe_conditions
+from llama_c4.results.descriptions import (
     LEVEL_COLUMN,
     build_estimate_cell,
     build_level_cell,
@@ -23,9 +17,15 @@ from llama_c4.studies.descriptions import (
     drop_redundant_columns,
     name_intervals,
 )
-from llama_c4.studies.document import Cell, Number, Span, Table, Text
-from llama_c4.studies.speedup import Speedup
-from llama_c4.studies.stats.distributions import DEFAULT_CONFIDENCE
+from llama_c4.results.document import Cell, Number, Span, Table, Text
+from llama_c4.results.speedup import Speedup
+from llama_c4.results.stats.distributions import DEFAULT_CONFIDENCE
+from llama_c4.tuning.arm_settings import describe_tuned, group_columns, select_key
+from llama_c4.tuning.presentation.tables import Names, describe_general_caveats, describe_stage
+from llama_c4.tuning.presentation.view import describe_hidden_arms, describe_missing_speedups
+from llama_c4.tuning.results import ArmResult, TuningResults
+from llama_c4.tuning.size_names import name_size
+from llama_c4.tuning.timing import describe_hardware
 
 # The most decimals that are shown.
 _LOSS_DECIMALS = 4

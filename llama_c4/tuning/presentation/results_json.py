@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import Any
 
-from llama_c4.launch.tune.ladder_settings import describe_ladder_settings, list_ladder_settings
-from llama_c4.launch.tune.presentation.tables import list_caveats, name_arms
-from llama_c4.launch.tune.results import TuningResults
-from llama_c4.launch.tune.timing import describe_hardware
+from llama_c4.tuning.ladder_settings import describe_ladder_settings, list_ladder_settings
+from llama_c4.tuning.presentation.tables import list_caveats, name_arms
+from llama_c4.tuning.results import TuningResults
+from llama_c4.tuning.timing import describe_hardware
 
 
 def results_to_json(results: TuningResults) -> dict[str, Any]:

@@ -10,20 +10,20 @@ from pathlib import Path
 
 from llama_c4.config.formatting import format_compact, format_count, quote_path
 from llama_c4.launch.campaign.candidates import format_recipe
-from llama_c4.launch.tune.arm_settings import describe_tuned, group_columns, select_key
-from llama_c4.launch.tune.ladder_settings import describe_ladder_settings, list_ladder_settings
-from llama_c4.launch.tune.planner import Tuning
-from llama_c4.launch.tune.results import ArmResult, TuningResults
-from llama_c4.launch.tune.size_names import describe_size, name_stage
-from llama_c4.launch.tune.storage import format_corrections
-from llama_c4.launch.tune.templates import DECAY_KEY
-from llama_c4.studies.caveats import Caveat, describe_conditions
-from llama_c4.studies.descriptions import describe_tuning_error, drop_redundant_columns, format_ci, format_difference
-from llama_c4.studies.document import Cell, Number, Table
-from llama_c4.studies.ladder_search import MAX_EXCESS_LOSS, TUNING_ERROR_FACTOR, Candidate, SizeResult
-from llama_c4.studies.question import read_question
-from llama_c4.studies.results.labels import parse_renames, rename_label
-from llama_c4.studies.stats.t_tests import DEFAULT_TIE_MARGIN
+from llama_c4.results.caveats import Caveat, describe_conditions
+from llama_c4.results.descriptions import describe_tuning_error, drop_redundant_columns, format_ci, format_difference
+from llama_c4.results.document import Cell, Number, Table
+from llama_c4.results.ladder_search import MAX_EXCESS_LOSS, TUNING_ERROR_FACTOR, Candidate, SizeResult
+from llama_c4.results.question import read_question
+from llama_c4.results.runs.labels import parse_renames, rename_label
+from llama_c4.results.stats.t_tests import DEFAULT_TIE_MARGIN
+from llama_c4.tuning.arm_settings import describe_tuned, group_columns, select_key
+from llama_c4.tuning.ladder_settings import describe_ladder_settings, list_ladder_settings
+from llama_c4.tuning.planner import Tuning
+from llama_c4.tuning.results import ArmResult, TuningResults
+from llama_c4.tuning.size_names import describe_size, name_stage
+from llama_c4.tuning.storage import format_corrections
+from llama_c4.tuning.templates import DECAY_KEY
 
 Names = Mapping[str, str]
 """Arm → its label, for all arms of the study. A view shows only `TuningResults.arms`."""

@@ -8,9 +8,9 @@ from pathlib import Path
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import escape_control_characters, quote_path
 from llama_c4.launch.campaign.paths import COMPARISON_FILE, PRESETS_FOLDER, REPORT_FILE
-from llama_c4.launch.tune.results import TuningResults, collect_results
-from llama_c4.launch.tune.storage import read_study
-from llama_c4.studies.report.figure_files import locate_figures
+from llama_c4.results.report.figure_files import locate_figures
+from llama_c4.tuning.results import TuningResults, collect_results
+from llama_c4.tuning.storage import read_study
 
 
 def read_view(folder: Path, options: Sequence[str]) -> TuningResults:

@@ -16,7 +16,7 @@ import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.model import generation
 from llama_c4.model.fused_llama import KVCache
-from llama_c4.studies.results.evaluations import read_results, select_largest
+from llama_c4.results.runs.evaluations import read_results, select_largest
 from tests.analysis.tasks.local_tasks import DEFINITIONS, NUM_ROWS, build_rows, read_items, run_harness, write_task
 from tests.data.small_corpus import sentencepiece_json
 

@@ -18,8 +18,8 @@ from llama_c4.config.composition import hydra_compose
 from llama_c4.config.conf_files import TUNED_CONFIG_NAME, conf_dir, find_choice_file, list_tuned_paths
 from tests.checkout import ROOT
 from tests.command_line import quiet_environment
-from tests.launch.tune.micro_study import read_losses
 from tests.micro_run import BUDGET, DATA, SHAPE
+from tests.tuning.micro_study import read_losses
 from tests.warm_start import WarmStart
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to act as another user")]

@@ -13,9 +13,9 @@ import torch
 
 import llama_c4
 from llama_c4.commands.main import main
+from llama_c4.results.runs.final_losses import get_final_loss
+from llama_c4.results.runs.run_summary import read_run
 from llama_c4.run.compose import compose_config
-from llama_c4.studies.results.final_losses import get_final_loss
-from llama_c4.studies.results.run_summary import read_run
 from tests.data.small_corpus import text, write_rows
 from tests.micro_run import BUDGET, SHAPE, remove_tokenizer
 

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from llama_c4.commands import status_progress
 from llama_c4.commands.main import main
-from llama_c4.launch import progress
 from llama_c4.launch.tasks import Task
+from llama_c4.results.runs.run_summary import read_run
 from llama_c4.runtime.folder_lock import FolderLock
-from llama_c4.studies.results.run_summary import read_run
 from tests.end_to_end.runs import records
 from tests.fake_runs import write_run
 
@@ -49,7 +49,7 @@ def test_a_sweep_is_watched_cancelled_and_resumed(launcher, micro, start, tmp_pa
         assert main(["cancel", str(runs)]) == 0
 
     with monkeypatch.context() as patch:
-        patch.setattr(progress.time, "sleep", cancel_instead_of_sleeping)
+        patch.setattr(status_progress.time, "sleep", cancel_instead_of_sleeping)
         text = command(capsys, "status", runs, "--watch")
     assert sweep.wait() == 75 and "\x1b" not in text
     assert text.startswith("1 done, 1 running, 1 queued") and "1 done, 1 interrupted, 1 not started" in text
@@ -172,7 +172,7 @@ def test_a_run_whose_job_is_unknown_has_not_failed_or_stopped(state, tmp_path):
     (tmp_path / "run" / "result.json").unlink()
     (tmp_path / "run" / "status.json").write_text(json.dumps({"state": state, "host": "another"}))
     task = Task("run", "unknown", tmp_path / "run")
-    assert progress._correct_task(task, read_run(task.folder)).state == "unknown"
+    assert status_progress._correct_task(task, read_run(task.folder)).state == "unknown"
 
 
 def test_ctrl_c_ends_only_the_watch(tmp_path, capsys, monkeypatch):
@@ -180,7 +180,7 @@ def test_ctrl_c_ends_only_the_watch(tmp_path, capsys, monkeypatch):
         raise KeyboardInterrupt
 
     with FolderLock(write_run(tmp_path, "run", updates=50, state="training")):
-        monkeypatch.setattr(progress.time, "sleep", interrupt)
+        monkeypatch.setattr(status_progress.time, "sleep", interrupt)
         assert "1 running" in command(capsys, "status", tmp_path, "--watch", code=130)
 
 
@@ -188,8 +188,10 @@ def test_time_left_scales_with_tokens_parameters_and_parallel_runs(tmp_path):
     run = read_run(write_run(tmp_path, "run"))
     size = (run.targets, 2 * run.num_parameters)
     tasks = [Task(str(index), state, Path(str(index)), size) for index, state in enumerate(["running", "queued"] * 2)]
-    snapshot = progress.Progress(tmp_path, [], tasks, {run.path: run})
+    snapshot = status_progress.Progress(tmp_path, [], tasks, {run.path: run})
     assert snapshot.estimate_seconds_left() == pytest.approx(4 * 2 * run.seconds("elapsed_seconds") / 2)
     assert "; about " in snapshot.format_summary()
     unchosen = Task("next round", "queued", None, size)
-    assert "; up to about " in progress.Progress(tmp_path, [], [*tasks, unchosen], {run.path: run}).format_summary()
+    assert (
+        "; up to about " in status_progress.Progress(tmp_path, [], [*tasks, unchosen], {run.path: run}).format_summary()
+    )

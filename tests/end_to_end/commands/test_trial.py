@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import llama_c4
-from llama_c4.studies.trial import trial
+from llama_c4.results.trial import trial
 from tests.checkout import ROOT
 from tests.micro_run import micro_overrides
 

@@ -28,9 +28,9 @@ from llama_c4.config.stored import load_config
 from llama_c4.config.validation.exclusive_keys import is_on_hub
 from llama_c4.launch.campaign.resources import configure_campaign
 from llama_c4.launch.sweeps.sweep import read_sweep
-from llama_c4.launch.tune.changes.growth import Growth
-from llama_c4.launch.tune.request import parse_request
 from llama_c4.run.compose import compose_config
+from llama_c4.tuning.changes.growth import Growth
+from llama_c4.tuning.request import parse_request
 from tests.checkout import ROOT
 from tests.end_to_end.docs.pages import DOCUMENTS, commands
 from tests.micro_run import micro_overrides

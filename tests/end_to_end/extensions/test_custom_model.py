@@ -16,10 +16,10 @@ import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.launch.campaign.presets import format_preset
+from llama_c4.results.runs.run_summary import read_run
 from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from llama_c4.runtime.atomic_io import read_json
-from llama_c4.studies.results.run_summary import read_run
 from tests.checkout import ROOT
 from tests.command_line import Command, Start
 from tests.custom_models import FULL_BATCH, TOY, Nano, select

@@ -11,12 +11,12 @@ import pytest
 import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.launch.campaign.plans import build_outcome
+from llama_c4.results.runs.final_losses import group_by_recipe
+from llama_c4.results.runs.run_summary import read_run
 from llama_c4.run.compose import compose_config
 from llama_c4.run.final_loss import read_loss
 from llama_c4.run.state import inspect_run
 from llama_c4.run.train import run_training
-from llama_c4.studies.results.final_losses import group_by_recipe
-from llama_c4.studies.results.run_summary import read_run
 from tests.command_line import quiet_environment
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
 

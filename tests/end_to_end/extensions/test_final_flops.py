@@ -6,9 +6,9 @@ import torch
 import llama_c4
 from llama_c4.config.errors import TrainingError
 from llama_c4.model.family import get_family
+from llama_c4.results.runs.run_summary import read_run
 from llama_c4.run.train import run_training
 from llama_c4.storage.checkpoint.run_folder import RunFolder
-from llama_c4.studies.results.run_summary import read_run
 from tests.changing_code import DEEPENED, REPEATING, select_callback
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
 from tests.micro_run import micro_overrides

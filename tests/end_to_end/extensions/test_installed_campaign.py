@@ -82,7 +82,7 @@ GROWTH_SCRIPT = """
 import json, sys
 from pathlib import Path
 from llama_c4.commands.main import main
-from llama_c4.launch.tune.presentation import report
+from llama_c4.tuning.presentation import report
 
 if not Path("paper").exists():  # figures are slow, so only the second process draws them
     report.write_report = lambda *arguments: None

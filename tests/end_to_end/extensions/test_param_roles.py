@@ -11,10 +11,10 @@ import pytest
 from llama_c4.config.identity import recipe_identity
 from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.stored import load_config
+from llama_c4.results.runs.run_summary import read_run
 from llama_c4.run.compose import compose_config
 from llama_c4.run.final_loss import read_loss
 from llama_c4.run.train import run_training
-from llama_c4.studies.results.run_summary import read_run
 from tests.end_to_end.extensions.lab import Lab, open_lab
 from tests.end_to_end.runs import StopAt
 

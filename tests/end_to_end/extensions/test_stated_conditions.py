@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from llama_c4.commands.main import main
-from llama_c4.launch.figure import plot_folders
-from llama_c4.launch.tune.results import collect_results
-from llama_c4.launch.tune.storage import read_study
-from llama_c4.studies.report.plotting.request import PlotRequest
-from llama_c4.studies.results.run_summary import scan
+from llama_c4.figure import plot_folders
+from llama_c4.results.report.plotting.request import PlotRequest
+from llama_c4.results.runs.run_summary import scan
+from llama_c4.tuning.results import collect_results
+from llama_c4.tuning.storage import read_study
 from tests.changing_code import DEEPENED, select_callback
 from tests.micro_run import DATA, SHAPE
 from tests.model.source_edits import NGRAM_TABLE, edit_llama

@@ -8,8 +8,8 @@ import pytest
 
 import llama_c4
 from llama_c4.model.family import get_family
+from llama_c4.results.runs.run_summary import read_run
 from llama_c4.runtime import environment_record
-from llama_c4.studies.results.run_summary import read_run
 from tests.micro_run import micro_overrides
 
 pytestmark = pytest.mark.slow

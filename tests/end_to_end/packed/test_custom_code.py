@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from llama_c4.config.errors import ConfigError
+from llama_c4.results.runs.run_summary import read_run
 from llama_c4.run.compose import compose_config
-from llama_c4.studies.results.run_summary import read_run
 from tests.end_to_end.packed.runs import packed_overrides, run
 from tests.end_to_end.runs import final_parts
 

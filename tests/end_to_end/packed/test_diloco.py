@@ -10,9 +10,9 @@ import torch
 
 from llama_c4.commands.main import main
 from llama_c4.config.errors import CheckpointError
-from llama_c4.studies.report.plotting.catalog import select_plots
-from llama_c4.studies.report.plotting.chart_builder import build_chart
-from llama_c4.studies.results.run_summary import read_run
+from llama_c4.results.report.plotting.catalog import select_plots
+from llama_c4.results.report.plotting.chart_builder import build_chart
+from llama_c4.results.runs.run_summary import read_run
 from tests.end_to_end.packed.runs import packed_overrides, result, rows, run
 from tests.end_to_end.runs import assert_same, final_parts, records
 

@@ -19,12 +19,12 @@ from safetensors.torch import load_file
 
 from llama_c4.commands.main import main
 from llama_c4.data.fixed_set_files import open_fixed_set
+from llama_c4.results.published.dataset_card import ANALYSIS_DESCRIPTIONS
 from llama_c4.run.compose import compose_config
 from llama_c4.run.loading.inference import load
 from llama_c4.run.published import export as export_run
 from llama_c4.run.published.export import choose_subfolder
 from llama_c4.runtime.atomic_io import atomic_write_files
-from llama_c4.studies.published.dataset_card import ANALYSIS_DESCRIPTIONS
 from tests.checkout import ROOT
 from tests.end_to_end.runs import assert_same, final_parts, records
 from tests.micro_run import micro_overrides, remove_tokenizer

@@ -72,8 +72,8 @@ def test_sweep_survives_a_crash(micro, disk, num_crashes):
 
 def test_campaign_survives_a_crash(micro, disk, num_crashes, tmp_path, monkeypatch):
     # Drawing would take most of the time.
-    monkeypatch.setattr("llama_c4.studies.report.plotting.render.render_figure_file", lambda *_: b"figure")
-    monkeypatch.setattr("llama_c4.studies.report.html.render_page", lambda *_: "page")
+    monkeypatch.setattr("llama_c4.results.report.plotting.render.render_figure_file", lambda *_: b"figure")
+    monkeypatch.setattr("llama_c4.results.report.html.render_page", lambda *_: "page")
     overrides = [override for override in (*micro, *SHORT) if not override.startswith("run.")]
     stages = {"a": {"axes": {"optim.lr": [0.001, 0.02]}, "promote": {"top": 1}}, "b": {"axes": {"optim.beta2": [0.9]}}}
     definition = tmp_path / "two.yaml"

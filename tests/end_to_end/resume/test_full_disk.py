@@ -16,11 +16,11 @@ import pytest
 
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
+from llama_c4.results.report.plotting import render
+from llama_c4.results.runs.run_summary import LIVE_STATES
 from llama_c4.runtime.machine_names import remove_machine
 from llama_c4.storage.checkpoint.format import verify_checkpoint
 from llama_c4.storage.checkpoint.paths import list_checkpoints
-from llama_c4.studies.report.plotting import render
-from llama_c4.studies.results.run_summary import LIVE_STATES
 from tests.checkout import ROOT
 from tests.command_line import Command, quiet_environment
 from tests.data.small_corpus import write_corpus
@@ -318,7 +318,7 @@ def test_failed_report_leaves_the_previous_report_intact(
 ) -> None:
     for renderer in (render.render_figure_file, render.render_svg):
         monkeypatch.setattr(render, renderer.__name__, memoize(renderer))
-    monkeypatch.setattr("llama_c4.studies.report.html.read_scripts", dict)  # plotly.js is larger than the disk
+    monkeypatch.setattr("llama_c4.results.report.html.read_scripts", dict)  # plotly.js is larger than the disk
     out, other, ballast = small_disk / "report.html", small_disk / "another.html", small_disk / "ballast"
     assert main(["report", str(reference_run), "--out", str(out)]) == 0
     before = {path: path.read_bytes() for path in small_disk.rglob("*") if path.is_file()}

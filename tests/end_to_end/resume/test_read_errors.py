@@ -8,10 +8,10 @@ import pytest
 import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.config.errors import TrainingError
+from llama_c4.results.published.layout import copy_run
+from llama_c4.results.runs.run_summary import scan
 from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
-from llama_c4.studies.published.layout import copy_run
-from llama_c4.studies.results.run_summary import scan
 from tests.disk_faults import fail_once
 from tests.end_to_end.runs import StopAt
 from tests.micro_run import micro_overrides

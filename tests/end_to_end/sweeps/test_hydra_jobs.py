@@ -20,12 +20,12 @@ from llama_c4.config.stored import load_config
 from llama_c4.launch.entry import train_slot
 from llama_c4.launch.stored_jobs import load_job
 from llama_c4.launch.sweeps.cluster_sweep import write_plan
+from llama_c4.results.runs.run_summary import find_run_folders
 from llama_c4.run.compose import compose_config
 from llama_c4.run.final_loss import read_loss
 from llama_c4.run.hydra import description
 from llama_c4.run.sweep import plan_sweep
 from llama_c4.runtime.folder_lock import FolderLock
-from llama_c4.studies.results.run_summary import find_run_folders
 from tests.command_line import quiet_environment
 from tests.end_to_end import hydra_lab
 from tests.end_to_end.hydra_lab import RECORDER, read_events, write_experiment

@@ -6,7 +6,7 @@ import pytest
 
 from llama_c4.commands.main import main
 from llama_c4.launch.sweeps import ranking
-from llama_c4.studies.results.run_summary import scan
+from llama_c4.results.runs.run_summary import scan
 
 
 @pytest.mark.slow

@@ -100,7 +100,7 @@ def test_a_signal_at_any_phase_stops_the_command(kind, phase, short, send_signal
 @pytest.mark.parametrize(
     ("kind", "target", "states"),
     [
-        ("study", "llama_c4.launch.tune.jobs.advance", ["finished"]),
+        ("study", "llama_c4.tuning.jobs.advance", ["finished"]),
         ("campaign", "llama_c4.launch.campaign.jobs._advance_at_end", ["finished"]),
         ("campaign", "llama_c4.launch.campaign.jobs.write_report", ["finished", "finished"]),
     ],

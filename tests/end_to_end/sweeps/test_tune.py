@@ -9,9 +9,9 @@ import pytest
 
 import llama_c4
 from llama_c4.commands.main import main
-from llama_c4.studies.report.plotting.catalog import LOSS_PLOT
-from llama_c4.studies.report.plotting.chart_builder import build_chart
-from llama_c4.studies.results.run_summary import scan
+from llama_c4.results.report.plotting.catalog import LOSS_PLOT
+from llama_c4.results.report.plotting.chart_builder import build_chart
+from llama_c4.results.runs.run_summary import scan
 from tests.command_line import quiet_environment
 from tests.micro_run import BUDGET, DATA, SHAPE
 

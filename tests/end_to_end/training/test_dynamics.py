@@ -16,10 +16,10 @@ from safetensors.torch import load_file
 from llama_c4.config.errors import ConfigError
 from llama_c4.dynamics.probe_sets import load_probe_set
 from llama_c4.dynamics.recording.files import DynamicsFiles
+from llama_c4.results.report.html import write_report
 from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from llama_c4.storage.metrics.records import from_line
-from llama_c4.studies.report.html import write_report
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
 from tests.end_to_end.training.recorded_dynamics import EVERYTHING, measured, without_times
 

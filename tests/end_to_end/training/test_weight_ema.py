@@ -12,11 +12,11 @@ from llama_c4.commands.main import main
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.pack import compute_pack_key
 from llama_c4.optim.custom.evaluation_weights import WeightEma
+from llama_c4.results.report.plotting.catalog import select_plots
+from llama_c4.results.runs.run_summary import read_run
 from llama_c4.run.checks.disk_space import estimate_disk_bytes
 from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
-from llama_c4.studies.report.plotting.catalog import select_plots
-from llama_c4.studies.results.run_summary import read_run
 from tests.command_line import quiet_environment
 from tests.end_to_end.runs import assert_same, final_parts
 

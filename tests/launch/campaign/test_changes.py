@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from llama_c4.commands.main import main
+from llama_c4.commands.status_progress import read_progress
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.identity import run_folder
 from llama_c4.launch.campaign import driver
@@ -18,7 +19,6 @@ from llama_c4.launch.campaign.select import read_selection
 from llama_c4.launch.file_queue import enqueue
 from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.paths import jobs_folder
-from llama_c4.launch.progress import read_progress
 from llama_c4.launch.slurm import job_states
 from llama_c4.runtime.folder_lock import FolderLock
 from tests.launch.campaign.slots import load_planned_config, pretend, write_run

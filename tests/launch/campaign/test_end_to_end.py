@@ -15,7 +15,7 @@ from llama_c4.commands.main import main
 from llama_c4.launch.campaign.definition import parse_definition
 from llama_c4.launch.campaign.driver import open_campaign
 from llama_c4.launch.campaign.select import read_selection
-from llama_c4.studies.results.run_summary import scan
+from llama_c4.results.runs.run_summary import scan
 from tests.checkout import ROOT
 from tests.command_line import quiet_environment
 from tests.end_to_end.runs import records

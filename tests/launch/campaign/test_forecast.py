@@ -12,9 +12,9 @@ from llama_c4.launch.campaign.definition import find_definition, load_definition
 from llama_c4.launch.campaign.forecast import build_target
 from llama_c4.launch.campaign.select import select_slot
 from llama_c4.model.accounting import num_parameters
-from llama_c4.studies.report.plotting.chart_builder import build_chart
-from llama_c4.studies.report.plotting.selection import choose_plot
-from llama_c4.studies.results.run_summary import scan
+from llama_c4.results.report.plotting.chart_builder import build_chart
+from llama_c4.results.report.plotting.selection import choose_plot
+from llama_c4.results.runs.run_summary import scan
 from tests.launch.campaign import slots
 from tests.launch.campaign.published import LOSSES
 from tests.launch.campaign.small_campaign import run_through

@@ -24,10 +24,10 @@ from llama_c4.launch.campaign.race import eliminate_recipes
 from llama_c4.launch.campaign.results import read_results
 from llama_c4.launch.campaign.schema import Promotion
 from llama_c4.launch.campaign.select import select_slot
-from llama_c4.studies.document import to_html
+from llama_c4.results.document import to_html
 from tests.launch.campaign.slots import pretend
 from tests.launch.campaign.small_campaign import run_through, states
-from tests.studies.stats.published import COSINE, WSD
+from tests.results.stats.published import COSINE, WSD
 
 
 @pytest.fixture

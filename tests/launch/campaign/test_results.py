@@ -25,7 +25,7 @@ from llama_c4.launch.campaign.plans import read_plan
 from llama_c4.launch.campaign.results import build_presets, compute_cost, read_results
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.debug import DebugCluster
-from llama_c4.studies.document import to_html
+from llama_c4.results.document import to_html
 from tests.config.package_copy import copy_config_package
 from tests.launch.campaign.slots import pretend
 from tests.launch.campaign.small_campaign import run_through, set_up, states

@@ -17,7 +17,7 @@ from llama_c4.launch.campaign.promotion import RankedRecipe
 from llama_c4.launch.campaign.results import read_results
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.campaign.significance import assess_significance
-from llama_c4.studies.document import to_html
+from llama_c4.results.document import to_html
 from tests.launch.campaign.published import LOSSES
 from tests.launch.campaign.slots import SIZES, pretend
 from tests.launch.campaign.small_campaign import run_through

@@ -15,7 +15,7 @@ from llama_c4.launch.campaign.plans import read_plan
 from llama_c4.launch.campaign.select import read_selection
 from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.slurm.cluster import SlurmCluster
-from llama_c4.studies.results.run_summary import scan
+from llama_c4.results.runs.run_summary import scan
 from tests.launch.campaign.small_campaign import set_up, states
 from tests.launch.slurm.cluster import TestCluster
 from tests.launch.slurm.processes import poll

@@ -1,4 +1,4 @@
-"""Session-scoped SLURM clusters for the tests marked `slurm`."""
+"""Session-scoped SLURM clusters for the tests marked `slurm`, and a mock SLURM for the others."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from llama_c4.launch.slurm import scheduler
 from tests.checkout import ROOT
 from tests.launch.slurm.cluster import CannotStart, TestCluster, free_ports
+from tests.launch.slurm.fake_slurm import FakeSlurm
 
 
 @contextmanager
@@ -68,3 +70,15 @@ def slurm_without_accounts(
     """The SLURM without accounting, for one test."""
     with _for_clients(slurm_daemons_without_accounts, monkeypatch) as cluster:
         yield cluster
+
+
+@pytest.fixture
+def fake(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeSlurm:
+    """Mock SLURM commands, first on the PATH."""
+    (tmp_path / "bin").mkdir()
+    slurm = FakeSlurm(tmp_path / "bin")
+    slurm.install()
+    slurm.set_output("scontrol", "MaxArraySize            = 4\n")
+    monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}{os.pathsep}{os.environ['PATH']}")
+    monkeypatch.setattr(scheduler, "PAUSE_SECONDS", 0)
+    return slurm

@@ -10,8 +10,8 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.launch.slurm.cluster import SlurmCluster
 from llama_c4.launch.slurm.folder_path import check_folder_path
 from tests.launch.job_arrays import make_array
-from tests.launch.tune.micro_study import list_arguments
 from tests.micro_run import micro_overrides
+from tests.tuning.micro_study import list_arguments
 
 CAMPAIGN = "name: toy\nseeds: [1]\nstages: {first: {axes: {optim.lr: [0.01]}}}\n"
 

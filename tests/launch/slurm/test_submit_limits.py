@@ -14,7 +14,7 @@ from llama_c4.commands.main import main
 from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.slurm import limits, scheduler
 from llama_c4.launch.slurm.cluster import SlurmCluster
-from llama_c4.studies.results.run_summary import scan
+from llama_c4.results.runs.run_summary import scan
 from tests.launch.job_arrays import kinds, make_array, states, wait_until
 from tests.launch.slurm.cluster import TestCluster
 

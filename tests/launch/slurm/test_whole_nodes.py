@@ -15,7 +15,7 @@ from tests.checkout import ROOT
 from tests.end_to_end.docs.pages import commands
 from tests.launch.job_arrays import make_array, run, states, wait_until
 from tests.launch.slots import GO, HALF, STEPS, rows
-from tests.launch.tune.micro_study import list_arguments, read_losses, tune
+from tests.tuning.micro_study import list_arguments, read_losses, tune
 
 # The mock returns all of this for every scontrol call.
 SITE = """\

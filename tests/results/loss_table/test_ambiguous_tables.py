@@ -3,7 +3,7 @@
 import pytest
 
 from llama_c4.config.errors import DataError
-from llama_c4.studies.recipe_set import RecipeSet
+from llama_c4.results.recipe_set import RecipeSet
 
 
 @pytest.fixture

@@ -11,13 +11,13 @@ import pytest
 
 from llama_c4.commands.main import main
 from llama_c4.config.errors import DataError
-from llama_c4.studies.comparable_runs import read_comparable_runs
-from llama_c4.studies.diagnostics import format_seed
-from llama_c4.studies.loss_table.options import MAX_RUNS, TableOptions
-from llama_c4.studies.recipe_set import RecipeSet
-from llama_c4.studies.results.run_summary import scan
-from llama_c4.studies.run_table import format_table_lines, format_tsv, list_footnotes
-from tests.studies.fake_recipes import write_recipes
+from llama_c4.results.comparable_runs import read_comparable_runs
+from llama_c4.results.diagnostics import format_seed
+from llama_c4.results.loss_table.options import MAX_RUNS, TableOptions
+from llama_c4.results.recipe_set import RecipeSet
+from llama_c4.results.run_table import format_table_lines, format_tsv, list_footnotes
+from llama_c4.results.runs.run_summary import scan
+from tests.results.fake_recipes import write_recipes
 
 PLAIN = "recipe,seed,loss\na,1,3.25\na,2,3.5\nb,1,3.125\nb,2,3.75\n"
 EXPECTED = {"a": {"1": 3.25, "2": 3.5}, "b": {"1": 3.125, "2": 3.75}}

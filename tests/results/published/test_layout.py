@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 import torch
 
+from llama_c4.results.published import layout
+from llama_c4.results.published.layout import copy_run
 from llama_c4.runtime.folder_lock import FolderLock
-from llama_c4.studies.published import layout
-from llama_c4.studies.published.layout import copy_run
 from tests.storage.checkpoint.parts import MiniRun
 
 

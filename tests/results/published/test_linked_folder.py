@@ -9,11 +9,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from llama_c4.studies.published.layout import copy_run
-from llama_c4.studies.report.html import write_report
-from llama_c4.studies.results.dynamics_records import load_dynamics
-from llama_c4.studies.results.run_summary import read_run, scan
-from llama_c4.studies.run_table import print_runs
+from llama_c4.results.published.layout import copy_run
+from llama_c4.results.report.html import write_report
+from llama_c4.results.run_table import print_runs
+from llama_c4.results.runs.dynamics_records import load_dynamics
+from llama_c4.results.runs.run_summary import read_run, scan
 from tests.fake_runs import write_run
 
 STEPS, BATCH = 20, 50_000_000

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from llama_c4.studies.document import Number, Span, Table
-from llama_c4.studies.report.html import Opening, write_page, write_report
-from llama_c4.studies.report.plotting.catalog import PLOTS
-from llama_c4.studies.report.plotting.dynamics_catalog import DYNAMICS_PLOTS
+from llama_c4.results.document import Number, Span, Table
+from llama_c4.results.report.html import Opening, write_page, write_report
+from llama_c4.results.report.plotting.catalog import PLOTS
+from llama_c4.results.report.plotting.dynamics_catalog import DYNAMICS_PLOTS
 from tests.fake_runs import BATCH_TOKENS, healthy, write_dynamics, write_run
 
 webdriver = pytest.importorskip("selenium.webdriver", reason="needs selenium (a development dependency)")

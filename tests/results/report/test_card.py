@@ -8,11 +8,11 @@ import pytest
 from markdown_it import MarkdownIt
 
 from llama_c4.commands.main import main
-from llama_c4.studies.document import to_html
-from llama_c4.studies.report.card import build_summary, card_to_json, read_recipe_sets, render_markdown
-from llama_c4.studies.setting_effects import find_boundary_optima, list_diverging_values, list_effects
-from tests.studies.fake_recipes import write_recipes
-from tests.studies.stats.published import COSINE
+from llama_c4.results.document import to_html
+from llama_c4.results.report.card import build_summary, card_to_json, read_recipe_sets, render_markdown
+from llama_c4.results.setting_effects import find_boundary_optima, list_diverging_values, list_effects
+from tests.results.fake_recipes import write_recipes
+from tests.results.stats.published import COSINE
 
 SEEDS = (42, 43, 44)
 

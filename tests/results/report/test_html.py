@@ -14,15 +14,15 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError
 from llama_c4.config.fields import leaves
+from llama_c4.results.document import Paragraph
+from llama_c4.results.report.html import Opening, render_page, write_page, write_report
+from llama_c4.results.report.plotting import render
+from llama_c4.results.report.plotting.catalog import PLOTS, TRAIN_LOSS_PLOT
+from llama_c4.results.report.plotting.chart import Chart
+from llama_c4.results.report.plotting.chart_builder import build_chart
+from llama_c4.results.report.run_details import build_runs_table
+from llama_c4.results.runs.run_summary import RunSummary, read_run, scan
 from llama_c4.run.compose import compose_config
-from llama_c4.studies.document import Paragraph
-from llama_c4.studies.report.html import Opening, render_page, write_page, write_report
-from llama_c4.studies.report.plotting import render
-from llama_c4.studies.report.plotting.catalog import PLOTS, TRAIN_LOSS_PLOT
-from llama_c4.studies.report.plotting.chart import Chart
-from llama_c4.studies.report.plotting.chart_builder import build_chart
-from llama_c4.studies.report.run_details import build_runs_table
-from llama_c4.studies.results.run_summary import RunSummary, read_run, scan
 from tests.fake_runs import healthy, write_run
 
 HOSTILE = "<script>alert(1)</script>&\"'"
@@ -333,7 +333,7 @@ def test_seed_table_has_the_differing_settings_and_cis(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["r.html", "r.md"])
 def test_report_has_no_absolute_path(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("llama_c4.studies.report.html.select_plots", lambda runs: [])
+    monkeypatch.setattr("llama_c4.results.report.html.select_plots", lambda runs: [])
     folder = write_run(tmp_path / "Jane Doe", "run", state="failed", overrides=("data.cache_dir=/scratch/jane/c4",))
     message = f"{folder}/final.pt is missing; see https://example.org/a/b and/or 3 tokens/s [rank 1 on janes-laptop]"
     (folder / "status.json").write_text(json.dumps({"state": "failed", "message": message}))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from llama_c4.studies.report.private_paths import hide_paths
+from llama_c4.results.report.private_paths import hide_paths
 
 
 @pytest.mark.parametrize(

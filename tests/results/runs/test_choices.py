@@ -15,19 +15,19 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import recipe_identity, run_folder
 from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.launch.sweeps.ranking import format_sweep_ranking
+from llama_c4.results.optima import estimate_optima
+from llama_c4.results.recipe_set import RecipeSet
+from llama_c4.results.recipes import build_recipe_rows, select_workspace_settings
+from llama_c4.results.report.plotting.chart_builder import build_chart
+from llama_c4.results.report.plotting.selection import build_plot
+from llama_c4.results.report.run_details import build_runs_table
+from llama_c4.results.run_table import build_columns
+from llama_c4.results.runs.differences import diff_runs
+from llama_c4.results.runs.final_losses import group_by_recipe
+from llama_c4.results.runs.labels import rename_runs
+from llama_c4.results.runs.run_summary import Metrics, RunSummary, scan
+from llama_c4.results.setting_effects import list_effects
 from llama_c4.run.compose import compose_config
-from llama_c4.studies.optima import estimate_optima
-from llama_c4.studies.recipe_set import RecipeSet
-from llama_c4.studies.recipes import build_recipe_rows, select_workspace_settings
-from llama_c4.studies.report.plotting.chart_builder import build_chart
-from llama_c4.studies.report.plotting.selection import build_plot
-from llama_c4.studies.report.run_details import build_runs_table
-from llama_c4.studies.results.differences import diff_runs
-from llama_c4.studies.results.final_losses import group_by_recipe
-from llama_c4.studies.results.labels import rename_runs
-from llama_c4.studies.results.run_summary import Metrics, RunSummary, scan
-from llama_c4.studies.run_table import build_columns
-from llama_c4.studies.setting_effects import list_effects
 
 FILES = {
     "optim/cautious": "_target_: torch.optim.Adagrad\nlr: 0.01\nweight_decay: 0.05\n",

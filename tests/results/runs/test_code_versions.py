@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from llama_c4.results.runs.final_losses import group_by_recipe
+from llama_c4.results.runs.pooling import list_code_warnings
+from llama_c4.results.runs.run_summary import scan
 from llama_c4.runtime.user_code.record import add_versions
 from llama_c4.runtime.user_code.snapshot import Snapshot
-from llama_c4.studies.results.final_losses import group_by_recipe
-from llama_c4.studies.results.pooling import list_code_warnings
-from llama_c4.studies.results.run_summary import scan
 from tests.fake_runs import write_run
 
 

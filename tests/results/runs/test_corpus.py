@@ -3,9 +3,9 @@
 import pytest
 
 from llama_c4.config.fields import leaves
-from llama_c4.studies.results.final_losses import group_by_corpus, is_corpus_key
-from llama_c4.studies.results.run_summary import scan
-from tests.studies.fake_recipes import write_recipes
+from llama_c4.results.runs.final_losses import group_by_corpus, is_corpus_key
+from llama_c4.results.runs.run_summary import scan
+from tests.results.fake_recipes import write_recipes
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from llama_c4.studies.results.labels import Settings, build_run_labels
+from llama_c4.results.runs.labels import Settings, build_run_labels
 
 
 def custom(group: str, target: str) -> Settings:

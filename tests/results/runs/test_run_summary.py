@@ -12,9 +12,9 @@ import pytest
 
 from llama_c4.commands.main import main
 from llama_c4.config.errors import CheckpointError
+from llama_c4.results.runs.run_summary import RunSummary, read_run, scan
 from llama_c4.runtime import folder_lock as lock_module
 from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock, is_locked
-from llama_c4.studies.results.run_summary import RunSummary, read_run, scan
 from tests.fake_runs import TOTAL, UPDATES, always_nan, healthy, inf_at_60, nan_at_5_to_9, write_run
 
 

@@ -11,19 +11,19 @@ import yaml
 from scipy import stats
 
 from llama_c4.config.errors import CheckpointError
+from llama_c4.results.comparable_runs import read_comparable_runs
+from llama_c4.results.curve_frame import convert_to_seconds
+from llama_c4.results.document import to_html
+from llama_c4.results.recipe_set import RecipeSet
+from llama_c4.results.report.plotting.chart_builder import build_chart
+from llama_c4.results.report.plotting.curves import extract_curve
+from llama_c4.results.report.plotting.spec import Layer, Plot
+from llama_c4.results.report.run_details import build_run_details, build_runs_table
+from llama_c4.results.runs.differences import diff_runs
+from llama_c4.results.runs.final_losses import group_by_recipe
+from llama_c4.results.runs.run_summary import read_run, scan
 from llama_c4.storage.checkpoint.json_records import ORIGIN_FILE, Origin, read_origin, write_origin
 from llama_c4.storage.checkpoint.paths import check_path_exists
-from llama_c4.studies.comparable_runs import read_comparable_runs
-from llama_c4.studies.curve_frame import convert_to_seconds
-from llama_c4.studies.document import to_html
-from llama_c4.studies.recipe_set import RecipeSet
-from llama_c4.studies.report.plotting.chart_builder import build_chart
-from llama_c4.studies.report.plotting.curves import extract_curve
-from llama_c4.studies.report.plotting.spec import Layer, Plot
-from llama_c4.studies.report.run_details import build_run_details, build_runs_table
-from llama_c4.studies.results.differences import diff_runs
-from llama_c4.studies.results.final_losses import group_by_recipe
-from llama_c4.studies.results.run_summary import read_run, scan
 from tests.fake_runs import BATCH_TOKENS, healthy, write_run
 
 BRANCH_UPDATE = 60

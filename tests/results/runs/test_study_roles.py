@@ -9,17 +9,17 @@ import pytest
 
 import llama_c4
 from llama_c4.commands.main import main
+from llama_c4.results.recipes import select_workspace_settings
+from llama_c4.results.report.plotting.chart_builder import build_chart
+from llama_c4.results.report.plotting.request import PlotRequest, chart_folders
+from llama_c4.results.report.plotting.selection import build_plot
+from llama_c4.results.run_table import format_tsv
+from llama_c4.results.runs.differences import diff_runs
+from llama_c4.results.runs.final_losses import group_by_recipe
+from llama_c4.results.runs.run_summary import read_folders, scan
 from llama_c4.run.loggers import open_sinks
-from llama_c4.studies.recipes import select_workspace_settings
-from llama_c4.studies.report.plotting.chart_builder import build_chart
-from llama_c4.studies.report.plotting.request import PlotRequest, chart_folders
-from llama_c4.studies.report.plotting.selection import build_plot
-from llama_c4.studies.results.differences import diff_runs
-from llama_c4.studies.results.final_losses import group_by_recipe
-from llama_c4.studies.results.run_summary import read_folders, scan
-from llama_c4.studies.results.study_roles import read_study_role
-from llama_c4.studies.run_table import format_tsv
-from tests.studies.fake_recipes import write_recipes
+from llama_c4.storage.study_roles import read_study_role
+from tests.results.fake_recipes import write_recipes
 
 ARMS = {"base": ("adamw", 0.01, 0.0), "mine": ("muon", 0.02, -0.1)}
 """Arm → its optimizer, best rate and gain."""

@@ -7,7 +7,7 @@ import sys
 import pytest
 from scipy import stats
 
-from llama_c4.studies.stats.distributions import (
+from llama_c4.results.stats.distributions import (
     f_tail,
     find_root,
     minimum_detectable_effect,
@@ -42,8 +42,8 @@ def test_a_root_outside_the_bracket_is_clipped():
 
 @pytest.mark.slow
 def test_scipy_is_imported_only_when_used():
-    modules = "llama_c4.commands.main, llama_c4.launch.campaign.definition, llama_c4.studies.comparison"
-    modules += ", llama_c4.studies.comparable_runs"
+    modules = "llama_c4.commands.main, llama_c4.launch.campaign.definition, llama_c4.results.comparison"
+    modules += ", llama_c4.results.comparable_runs"
     subprocess.run([sys.executable, "-c", f"import sys, {modules}; assert 'scipy' not in sys.modules"], check=True)
 
 

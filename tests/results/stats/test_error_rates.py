@@ -6,9 +6,9 @@ import math
 import numpy as np
 import pytest
 
-from llama_c4.studies.stats.multiple_comparisons import contrast_with_best
-from llama_c4.studies.stats.seed_variance import estimate_moderated_variance
-from llama_c4.studies.stats.t_tests import compare_means
+from llama_c4.results.stats.multiple_comparisons import contrast_with_best
+from llama_c4.results.stats.seed_variance import estimate_moderated_variance
+from llama_c4.results.stats.t_tests import compare_means
 
 pytestmark = pytest.mark.slow
 

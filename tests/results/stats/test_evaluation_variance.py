@@ -5,9 +5,9 @@ import math
 import numpy as np
 import pytest
 
-from llama_c4.studies.stats.multiple_comparisons import Contrast
-from llama_c4.studies.stats.sampling_error import SamplingError, add_sampling_error, estimate_sampling_error
-from llama_c4.studies.stats.t_tests import Difference
+from llama_c4.results.stats.multiple_comparisons import Contrast
+from llama_c4.results.stats.sampling_error import SamplingError, add_sampling_error, estimate_sampling_error
+from llama_c4.results.stats.t_tests import Difference
 
 
 def test_worked_values():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from llama_c4.studies.stats.sampling_error import Ratio, estimate_difference, estimate_mean
+from llama_c4.results.stats.sampling_error import Ratio, estimate_difference, estimate_mean
 
 
 @pytest.mark.parametrize("correct", [0, 7, 20])

@@ -5,13 +5,13 @@ import math
 import numpy as np
 import pytest
 
-from llama_c4.studies.stats.legacy_sequential_test import (
+from llama_c4.results.stats.legacy_sequential_test import (
     LegacyRule,
     compute_power,
     family_wise_error_rate,
     find_final_threshold,
 )
-from llama_c4.studies.stats.seed_variance import SeedVariance
+from llama_c4.results.stats.seed_variance import SeedVariance
 from tests.release_tier import mark_release
 
 NOISE = 0.0035

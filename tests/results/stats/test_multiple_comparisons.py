@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from llama_c4.studies.descriptions import describe_tuning_error
-from llama_c4.studies.recipe_set import RecipeSet
-from llama_c4.studies.results.final_losses import Recipe
-from llama_c4.studies.stats.multiple_comparisons import Contrast, Verdict
-from llama_c4.studies.stats.t_tests import Difference
+from llama_c4.results.descriptions import describe_tuning_error
+from llama_c4.results.recipe_set import RecipeSet
+from llama_c4.results.runs.final_losses import Recipe
+from llama_c4.results.stats.multiple_comparisons import Contrast, Verdict
+from llama_c4.results.stats.t_tests import Difference
 
 
 def build_difference(mean, standard_error=0.002, df=3):

@@ -5,9 +5,9 @@ import math
 import numpy as np
 import pytest
 
-from llama_c4.studies.stats.optimum_fit import fit_optimum, fit_polynomial
-from llama_c4.studies.stats.seed_variance import SeedVariance, estimate_moderated_variance
-from tests.studies.stats.real_losses import load_curves, resample, simulation_error
+from llama_c4.results.stats.optimum_fit import fit_optimum, fit_polynomial
+from llama_c4.results.stats.seed_variance import SeedVariance, estimate_moderated_variance
+from tests.results.stats.real_losses import load_curves, resample, simulation_error
 
 SPREAD = 0.00354
 NOISE = SeedVariance.from_sd(SPREAD)

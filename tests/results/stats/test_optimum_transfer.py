@@ -6,8 +6,8 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from llama_c4.studies.stats.optimum_fit import fit_optimum, fit_transfer
-from llama_c4.studies.stats.seed_variance import SeedVariance
+from llama_c4.results.stats.optimum_fit import fit_optimum, fit_transfer
+from llama_c4.results.stats.seed_variance import SeedVariance
 
 SIZES = (20_000_000, 50_000_000, 90_000_000)
 GRID = [0.004 * 2 ** (step / 2) for step in range(-4, 4)]

@@ -5,8 +5,8 @@ import math
 import numpy as np
 import pytest
 
-from llama_c4.studies.stats.race import Race, compute_h2
-from llama_c4.studies.stats.seed_variance import SeedVariance
+from llama_c4.results.stats.race import Race, compute_h2
+from llama_c4.results.stats.seed_variance import SeedVariance
 
 SIGMA, LOOKS, CARRY = 0.00354, (3, 5, 8), 4
 HARDEST = [0, 0, 0.005, 0.005, 0.005, 0.005]

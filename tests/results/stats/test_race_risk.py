@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from llama_c4.studies.stats.race import Race, estimate_risk
-from llama_c4.studies.stats.seed_variance import SeedVariance
-from tests.studies.stats.real_losses import resample, simulation_error
+from llama_c4.results.stats.race import Race, estimate_risk
+from llama_c4.results.stats.seed_variance import SeedVariance
+from tests.results.stats.real_losses import resample, simulation_error
 
 SEEDS, RACES = (3, 5, 8), 400
 

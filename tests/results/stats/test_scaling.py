@@ -6,8 +6,8 @@ from statistics import median
 
 import pytest
 
-from llama_c4.studies.stats.optimum_fit import fit_optimum
-from llama_c4.studies.stats.scaling import (
+from llama_c4.results.stats.optimum_fit import fit_optimum
+from llama_c4.results.stats.scaling import (
     ExtrapolationError,
     Normal,
     estimate_log_optimum,
@@ -15,7 +15,7 @@ from llama_c4.studies.stats.scaling import (
     predict_log_lr,
     predict_loss,
 )
-from llama_c4.studies.stats.seed_variance import SeedVariance
+from llama_c4.results.stats.seed_variance import SeedVariance
 
 CAMPAIGN = (20_403_520, 48_507_392, 91_605_120)
 GADRE = (78_914_048, 153_677_376, 411_616_256)  # sizes and losses on C4 from Gadre et al. 2024

@@ -7,13 +7,13 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from llama_c4.studies.stats.seed_variance import (
+from llama_c4.results.stats.seed_variance import (
     compute_bartlett_p,
     estimate_moderated_variance,
     estimate_pooled_variance,
     sample_variance,
 )
-from tests.studies.stats.published import COSINE, WSD
+from tests.results.stats.published import COSINE, WSD
 
 
 def test_the_noise_of_published_sweeps():

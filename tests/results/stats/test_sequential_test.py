@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from llama_c4.studies.stats.sequential_test import SequentialRule, dunnett_risk
-from tests.studies.stats.real_losses import resample, simulation_error
+from llama_c4.results.stats.sequential_test import SequentialRule, dunnett_risk
+from tests.results.stats.real_losses import resample, simulation_error
 
 SD = 0.0035
 BASELINE, OTHER = np.random.default_rng(0).normal(3, SD, (2, 10))

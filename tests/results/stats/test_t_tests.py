@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from llama_c4.studies.stats.distributions import minimum_detectable_effect, t_quantile
-from llama_c4.studies.stats.multiple_comparisons import (
+from llama_c4.results.stats.distributions import minimum_detectable_effect, t_quantile
+from llama_c4.results.stats.multiple_comparisons import (
     Contrast,
     compute_selection_bias,
     contrast_with_best,
@@ -15,9 +15,9 @@ from llama_c4.studies.stats.multiple_comparisons import (
     order_by_mean,
     select_best_subset,
 )
-from llama_c4.studies.stats.seed_variance import SeedVariance, estimate_moderated_variance, estimate_pooled_variance
-from llama_c4.studies.stats.t_tests import Difference, compare_means, pairing_gain
-from tests.studies.stats.published import COSINE, WSD
+from llama_c4.results.stats.seed_variance import SeedVariance, estimate_moderated_variance, estimate_pooled_variance
+from llama_c4.results.stats.t_tests import Difference, compare_means, pairing_gain
+from tests.results.stats.published import COSINE, WSD
 
 
 def test_paired_test_matches_worked_values():

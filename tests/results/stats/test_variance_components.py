@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from llama_c4.studies.stats import seed_variance
-from llama_c4.studies.stats.seed_variance import estimate_variance_components
+from llama_c4.results.stats import seed_variance
+from llama_c4.results.stats.seed_variance import estimate_variance_components
 
 
 def test_worked_values():

@@ -9,7 +9,7 @@ import pytest
 from matplotlib.figure import Figure
 from matplotlib.image import imread
 
-from llama_c4.studies.report.plotting.render import render_custom_png
+from llama_c4.results.report.plotting.render import render_custom_png
 from llama_c4.tools.physics.figures import draw_batches, draw_sharpness
 from llama_c4.tools.physics.small_networks import SharpnessPoint
 

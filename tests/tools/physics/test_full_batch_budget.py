@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.studies.results.final_losses import group_by_recipe
-from llama_c4.studies.results.run_summary import scan
+from llama_c4.results.runs.final_losses import group_by_recipe
+from llama_c4.results.runs.run_summary import scan
 from llama_c4.tools.physics.full_batch_budget import find_fastest_recipes, fit, main
 
 S_MIN, B_NOISE, LOSS = 20.0, 3000.0, 5.0

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from llama_c4.studies.results.final_losses import group_by_recipe
-from llama_c4.studies.results.run_summary import Metrics, RunSummary
+from llama_c4.results.runs.final_losses import group_by_recipe
+from llama_c4.results.runs.run_summary import Metrics, RunSummary
 from llama_c4.tools.physics.generalization import format_row, read_loss_pairs
 
 

@@ -16,8 +16,8 @@ import yaml
 from llama_c4.commands.main import main
 from llama_c4.config.identity import recipe_identity
 from llama_c4.launch.debug import DebugCluster
-from llama_c4.launch.tune.storage import Correction, read_study
-from tests.launch.tune.study_folder import list_losses, list_runs, read_files, read_rows, run_until_killed
+from llama_c4.tuning.storage import Correction, read_study
+from tests.tuning.study_folder import list_losses, list_runs, read_files, read_rows, run_until_killed
 
 pytestmark = pytest.mark.slow
 RESTART = "run.code_change=restart"
@@ -199,7 +199,7 @@ def test_corrected_config_file_needs_a_restart_and_an_idle_study(lab, capsys):
     error = capsys.readouterr().err
     assert "mine: optim.grad_clip: 0.5 → 2.0" in error and RESTART in error
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("llama_c4.launch.tune.submission.build_arrays", lambda *_: [type("Array", (), {"name": "a"})])
+        patch.setattr("llama_c4.tuning.submission.build_arrays", lambda *_: [type("Array", (), {"name": "a"})])
         patch.setattr(DebugCluster, "find_active", lambda *_: {0})
         assert lab.tune(RESTART) == 2
     assert "active jobs of the unchanged study. Run `llama-c4 cancel study`" in capsys.readouterr().err

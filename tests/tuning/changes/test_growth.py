@@ -12,8 +12,8 @@ import pytest
 import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.config.identity import recipe_identity
-from llama_c4.launch.tune.storage import read_study
-from tests.launch.tune.study_folder import list_losses, list_runs, read_files, read_rows, run_until_killed
+from llama_c4.tuning.storage import read_study
+from tests.tuning.study_folder import list_losses, list_runs, read_files, read_rows, run_until_killed
 
 pytestmark = pytest.mark.slow
 

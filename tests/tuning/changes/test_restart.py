@@ -13,8 +13,8 @@ from llama_c4.launch.debug import DebugCluster
 from llama_c4.run import reuse_warnings
 from llama_c4.runtime.user_code.snapshot import LLAMA_KEY, ORIGINAL_LLAMA
 from llama_c4.storage import package_edits
-from tests.launch.tune.study_folder import read_rows
 from tests.package_state import format_diff, set_package
+from tests.tuning.study_folder import read_rows
 
 pytestmark = pytest.mark.slow
 RESTART = "run.code_change=restart"
@@ -31,7 +31,7 @@ def study(lab, monkeypatch):
         package_edits.record_package_diff(folder)
         return exit_code
 
-    monkeypatch.setattr("llama_c4.launch.tune.jobs.train_slot", train)
+    monkeypatch.setattr("llama_c4.tuning.jobs.train_slot", train)
     monkeypatch.setattr(reuse_warnings, "_logged_warnings", set())
     set_package(monkeypatch, "original", "")
     assert lab.start("optim=adamw,sgd", "--no-speedup") == 0

@@ -11,12 +11,12 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.config.identity import recipe_identity
 from llama_c4.launch.campaign.definition import load_definition
-from llama_c4.launch.tune.deeper_study import plan_deeper_study
-from llama_c4.launch.tune.presentation.tables import list_caveats, name_arms
-from llama_c4.launch.tune.results import collect_results
-from llama_c4.launch.tune.storage import read_study
-from tests.launch.tune.micro_study import tune
-from tests.launch.tune.study_folder import chart_of, read_rows
+from llama_c4.tuning.deeper_study import plan_deeper_study
+from llama_c4.tuning.presentation.tables import list_caveats, name_arms
+from llama_c4.tuning.results import collect_results
+from llama_c4.tuning.storage import read_study
+from tests.tuning.micro_study import tune
+from tests.tuning.study_folder import chart_of, read_rows
 
 pytestmark = pytest.mark.slow
 
@@ -169,7 +169,7 @@ def test_rewritten_file_adds_no_search_to_started_arms_unless_it_is_edited(lab, 
     arms = ["--arm=muon=optim=muon optim.weight_decay=${optim.lr}", "--arm=sgd=optim=sgd"]
     command = ["tune", "study/deeper.yaml", "--folder", "study-deeper"]
     with monkeypatch.context() as version_0_14:
-        version_0_14.setattr("llama_c4.launch.tune.deeper_study.explain_unsearchable", reject_decay)
+        version_0_14.setattr("llama_c4.tuning.deeper_study.explain_unsearchable", reject_decay)
         assert lab.start(*arms, "--no-speedup") == 0
         lab.fails = lambda config: config.runtime.seed == 2
         assert main(command) == 1

@@ -9,9 +9,9 @@ import pytest
 
 from llama_c4.commands.main import main
 from llama_c4.config.stored import load_config
-from llama_c4.launch.tune.presentation.tables import list_warnings
-from llama_c4.launch.tune.results import collect_results
-from llama_c4.launch.tune.storage import read_study
+from llama_c4.tuning.presentation.tables import list_warnings
+from llama_c4.tuning.results import collect_results
+from llama_c4.tuning.storage import read_study
 
 pytestmark = pytest.mark.slow
 

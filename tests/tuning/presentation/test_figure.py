@@ -8,12 +8,12 @@ import pytest
 
 import llama_c4
 from llama_c4.commands.main import main
-from llama_c4.launch.tune.presentation.charts import build_tuning_charts
-from llama_c4.launch.tune.presentation.tables import name_arms
-from llama_c4.launch.tune.presentation.view import read_view
 from llama_c4.model.family import get_family
-from llama_c4.studies.report.plotting.render import render_figure
-from tests.launch.tune.study_folder import chart_of, read_rows, write_curves
+from llama_c4.results.report.plotting.render import render_figure
+from llama_c4.tuning.presentation.charts import build_tuning_charts
+from llama_c4.tuning.presentation.tables import name_arms
+from llama_c4.tuning.presentation.view import read_view
+from tests.tuning.study_folder import chart_of, read_rows, write_curves
 
 
 def list_figures(*arms):

@@ -13,8 +13,8 @@ import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.config.formatting import format_memory
 from llama_c4.config.identity import run_folder
-from tests.launch.tune.study_folder import read_rows
-from tests.studies.pdflatex import compile_latex
+from tests.results.pdflatex import compile_latex
+from tests.tuning.study_folder import read_rows
 
 SECONDS = {"adamw": 100, "sgd": 80, "muon": 125}
 GPUS = {"adamw": "H100", "sgd": "A100", "muon": "H100"}
@@ -36,7 +36,7 @@ def timed_lab(lab, monkeypatch):
         (run_dir / "environment.json").write_text(json.dumps({"hardware": {"gpu": {"name": GPUS[config.optim.name]}}}))
         return exit_code
 
-    monkeypatch.setattr("llama_c4.launch.tune.jobs.train_slot", train)
+    monkeypatch.setattr("llama_c4.tuning.jobs.train_slot", train)
     return lab
 
 

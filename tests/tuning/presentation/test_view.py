@@ -10,9 +10,9 @@ import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_compact
-from llama_c4.launch.tune.presentation.report import write_report
-from llama_c4.launch.tune.presentation.view import check_view_output, parse_arms
-from tests.launch.tune.study_folder import chart_of, read_rows, write_curves
+from llama_c4.tuning.presentation.report import write_report
+from llama_c4.tuning.presentation.view import check_view_output, parse_arms
+from tests.tuning.study_folder import chart_of, read_rows, write_curves
 
 ARMS = ("adamw", "muon qk_norm=True", "betas=[0.9,0.95]", "a", "b", "a,b")
 
@@ -121,11 +121,11 @@ def test_view_has_the_interval_of_compare_in_every_output_and_changes_no_file(la
         charts[chart.plot.name] = chart
         return b""
 
-    monkeypatch.setattr("llama_c4.launch.figure.render_figure_file", record)
+    monkeypatch.setattr("llama_c4.figure.render_figure_file", record)
     run("plot", *view)
     assert [path.name for path in Path().glob("*.pdf")] == ["plot-muon-sgd.pdf"]
-    monkeypatch.setattr("llama_c4.studies.report.plotting.render.render_figure_file", record)
-    monkeypatch.setattr("llama_c4.launch.tune.presentation.report.write_report", write_report)
+    monkeypatch.setattr("llama_c4.results.report.plotting.render.render_figure_file", record)
+    monkeypatch.setattr("llama_c4.tuning.presentation.report.write_report", write_report)
     run("report", *view, "--out=view.md")
     page = Path("view.md").read_text()
     assert "Differences from Mine" in page and "adamw" not in page and "speedup" not in charts

@@ -9,8 +9,7 @@ from fractions import Fraction
 from itertools import pairwise
 from typing import Any
 
-from llama_c4.storage.checkpoint.paths import SCALARS_FILE
-from llama_c4.studies.published.readers.foreign_run import (
+from llama_c4.results.published.readers.foreign_run import (
     RESULT_FILE,
     UNKNOWN_STATE,
     ForeignRun,
@@ -21,6 +20,7 @@ from llama_c4.studies.published.readers.foreign_run import (
     make_record,
     rename_settings,
 )
+from llama_c4.storage.checkpoint.paths import SCALARS_FILE
 
 _ALIASES = {
     "step": ("step", "global_step", "iteration", "iter"),

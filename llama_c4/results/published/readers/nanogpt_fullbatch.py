@@ -23,9 +23,7 @@ from typing import Any
 from zipfile import BadZipFile
 
 from llama_c4.config.errors import CheckpointError
-from llama_c4.storage.checkpoint.paths import ARRAYS_FOLDER, PUBLISHED_ANALYSES, SCALARS_FILE
-from llama_c4.storage.metrics.records import perplexity
-from llama_c4.studies.published.readers.foreign_run import (
+from llama_c4.results.published.readers.foreign_run import (
     UNKNOWN_STATE,
     ForeignRun,
     Row,
@@ -35,6 +33,8 @@ from llama_c4.studies.published.readers.foreign_run import (
     make_record,
     rename_settings,
 )
+from llama_c4.storage.checkpoint.paths import ARRAYS_FOLDER, PUBLISHED_ANALYSES, SCALARS_FILE
+from llama_c4.storage.metrics.records import perplexity
 
 _SETTING_KEYS = {"seed": "runtime.seed", "vocab_size": "model.vocab_size", "batch_tokens": "training.batch_tokens"}
 _METADATA_PATTERNS = (

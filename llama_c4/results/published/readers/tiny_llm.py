@@ -10,9 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from llama_c4.storage.checkpoint.paths import STATUS_FILE
-from llama_c4.storage.metrics.records import build_worker_fields
-from llama_c4.studies.published.readers.foreign_run import (
+from llama_c4.results.published.readers.foreign_run import (
     ENVIRONMENT_FILE,
     RESULT_FILE,
     UNKNOWN_STATE,
@@ -22,6 +20,8 @@ from llama_c4.studies.published.readers.foreign_run import (
     keep_latest,
     rename_settings,
 )
+from llama_c4.storage.checkpoint.paths import STATUS_FILE
+from llama_c4.storage.metrics.records import build_worker_fields
 
 RESOLVED_FILE = "resolved.yaml"
 

@@ -14,11 +14,11 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch, Rectangle
 
 from llama_c4.config.formatting import MISSING_VALUE_TEXT
-from llama_c4.studies.report.plotting.chart import UNBRACKETED_MARK, Chart, Series, list_runs
-from llama_c4.studies.report.plotting.curves import Band
-from llama_c4.studies.report.plotting.palette import LIGHT_COLORS, NUM_HUES, REFERENCE_DASHES
-from llama_c4.studies.report.plotting.spec import POINTS_PER_INCH, Layout
-from llama_c4.studies.results.labels import elide_middle
+from llama_c4.results.report.plotting.chart import UNBRACKETED_MARK, Chart, Series, list_runs
+from llama_c4.results.report.plotting.curves import Band
+from llama_c4.results.report.plotting.palette import LIGHT_COLORS, NUM_HUES, REFERENCE_DASHES
+from llama_c4.results.report.plotting.spec import POINTS_PER_INCH, Layout
+from llama_c4.results.runs.labels import elide_middle
 
 BAND_ALPHA = 0.2
 _CAP_OVERHANG = 5

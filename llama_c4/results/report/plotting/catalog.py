@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from llama_c4.config.formatting import format_loss, format_setting
-from llama_c4.studies.report.plotting.dynamics_catalog import DYNAMICS_PLOTS
-from llama_c4.studies.report.plotting.spec import Layer, Plot
-from llama_c4.studies.results.run_summary import WORKER_LOSS, RunSummary
+from llama_c4.results.report.plotting.dynamics_catalog import DYNAMICS_PLOTS
+from llama_c4.results.report.plotting.spec import Layer, Plot
+from llama_c4.results.runs.run_summary import WORKER_LOSS, RunSummary
 
 MAX_WORKERS = 16
 """Maximum number of workers to plot; more curves would be unreadable."""

@@ -8,12 +8,12 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from llama_c4.studies.report.plotting.curves import Band, Curve
-from llama_c4.studies.report.plotting.encoding import Legend
-from llama_c4.studies.report.plotting.palette import LineStyle
-from llama_c4.studies.report.plotting.spec import Layer, Plot
-from llama_c4.studies.results.final_losses import group_by_seed
-from llama_c4.studies.results.run_summary import RunSummary
+from llama_c4.results.report.plotting.curves import Band, Curve
+from llama_c4.results.report.plotting.encoding import Legend
+from llama_c4.results.report.plotting.palette import LineStyle
+from llama_c4.results.report.plotting.spec import Layer, Plot
+from llama_c4.results.runs.final_losses import group_by_seed
+from llama_c4.results.runs.run_summary import RunSummary
 
 UNBRACKETED_MARK = "†"
 

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from llama_c4.config.formatting import format_count
-from llama_c4.studies.curve_frame import describe_run
-from llama_c4.studies.report.plotting.axis_names import name_setting
-from llama_c4.studies.report.plotting.chart import Chart, Series, start_series
-from llama_c4.studies.report.plotting.curves import combine_sort_keys, group_by_line, label_lines, select_plotted_runs
-from llama_c4.studies.report.plotting.encoding import (
+from llama_c4.results.curve_frame import describe_run
+from llama_c4.results.report.plotting.axis_names import name_setting
+from llama_c4.results.report.plotting.chart import Chart, Series, start_series
+from llama_c4.results.report.plotting.curves import combine_sort_keys, group_by_line, label_lines, select_plotted_runs
+from llama_c4.results.report.plotting.encoding import (
     SIZE_COLUMNS,
     Legend,
     Row,
@@ -25,13 +25,13 @@ from llama_c4.studies.report.plotting.encoding import (
     get_level,
     group_by_level,
 )
-from llama_c4.studies.report.plotting.notes import describe_hidden_settings, describe_losers, name_omitted
-from llama_c4.studies.report.plotting.progress_curves import add_curves
-from llama_c4.studies.report.plotting.responses import add_responses, get_final_value
-from llama_c4.studies.report.plotting.spec import PROGRESS_LABELS, Plot
-from llama_c4.studies.results.final_losses import drop_biased_runs, group_by_corpus, group_by_recipe, split_by_recipe
-from llama_c4.studies.results.labels import rename_label
-from llama_c4.studies.results.run_summary import RunSummary
+from llama_c4.results.report.plotting.notes import describe_hidden_settings, describe_losers, name_omitted
+from llama_c4.results.report.plotting.progress_curves import add_curves
+from llama_c4.results.report.plotting.responses import add_responses, get_final_value
+from llama_c4.results.report.plotting.spec import PROGRESS_LABELS, Plot
+from llama_c4.results.runs.final_losses import drop_biased_runs, group_by_corpus, group_by_recipe, split_by_recipe
+from llama_c4.results.runs.labels import rename_label
+from llama_c4.results.runs.run_summary import RunSummary
 
 
 def build_chart(plot: Plot, runs: Sequence[RunSummary]) -> Chart:

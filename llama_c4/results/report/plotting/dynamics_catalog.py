@@ -11,10 +11,10 @@ from collections.abc import Callable
 import numpy as np
 
 from llama_c4.config.formatting import format_compact
-from llama_c4.studies.report.plotting.curves import Curve
-from llama_c4.studies.report.plotting.spec import Layer, Plot
-from llama_c4.studies.results.dynamics_records import subsample_rows
-from llama_c4.studies.results.run_summary import RunSummary
+from llama_c4.results.report.plotting.curves import Curve
+from llama_c4.results.report.plotting.spec import Layer, Plot
+from llama_c4.results.runs.dynamics_records import subsample_rows
+from llama_c4.results.runs.run_summary import RunSummary
 
 DYNAMICS = "dynamics"  # the `kind` of the records that hold these measurements
 MIN_DENSITY = 1e-6

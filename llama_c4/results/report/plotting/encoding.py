@@ -12,8 +12,8 @@ from typing import Any
 from llama_c4.config.fields import leaves
 from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_compact, format_setting
 from llama_c4.config.identity import CHOICES_KEY
-from llama_c4.studies.curve_frame import SETTINGS_COLUMN, to_column
-from llama_c4.studies.report.plotting.palette import (
+from llama_c4.results.curve_frame import SETTINGS_COLUMN, to_column
+from llama_c4.results.report.plotting.palette import (
     DASHES,
     MARKERS,
     NUM_HUES,
@@ -21,17 +21,17 @@ from llama_c4.studies.report.plotting.palette import (
     get_line_style,
     get_ordered_style,
 )
-from llama_c4.studies.report.plotting.spec import Plot
-from llama_c4.studies.results.labels import (
+from llama_c4.results.report.plotting.spec import Plot
+from llama_c4.results.runs.labels import (
     STUDY_KEYS,
     Settings,
     format_label,
     select_effective_groups,
     select_label_settings,
 )
-from llama_c4.studies.results.run_summary import RunSummary, defines_recipe
-from llama_c4.studies.results.study_roles import STUDY_COLUMNS
-from llama_c4.studies.scaling.observations import BUDGET_KEYS
+from llama_c4.results.runs.run_summary import RunSummary, defines_recipe
+from llama_c4.results.scaling.observations import BUDGET_KEYS
+from llama_c4.storage.study_roles import STUDY_COLUMNS
 
 Row = Mapping[str, Any]
 """The columns of one run; see `curve_frame.describe_run`."""

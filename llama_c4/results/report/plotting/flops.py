@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from llama_c4.studies.results.run_summary import RunSummary
+from llama_c4.results.runs.run_summary import RunSummary
 
 
 class FlopCount(NamedTuple):

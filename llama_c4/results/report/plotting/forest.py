@@ -9,11 +9,11 @@ from collections.abc import Mapping
 from matplotlib.axes import Axes
 from matplotlib.ticker import MaxNLocator, ScalarFormatter
 
-from llama_c4.studies.report.plotting.axes import escape_math
-from llama_c4.studies.report.plotting.chart import Chart, Estimate
-from llama_c4.studies.report.plotting.palette import REFERENCE_DASHES
-from llama_c4.studies.report.plotting.spec import POINTS_PER_INCH, Layout
-from llama_c4.studies.results.labels import elide_middle
+from llama_c4.results.report.plotting.axes import escape_math
+from llama_c4.results.report.plotting.chart import Chart, Estimate
+from llama_c4.results.report.plotting.palette import REFERENCE_DASHES
+from llama_c4.results.report.plotting.spec import POINTS_PER_INCH, Layout
+from llama_c4.results.runs.labels import elide_middle
 
 _NAME_CHARS = 22
 """A longer name is wrapped, on up to about three lines."""

@@ -8,13 +8,13 @@ from dataclasses import replace
 import numpy as np
 
 from llama_c4.config.formatting import format_compact
-from llama_c4.studies.report.plotting.chart import Chart, Series
-from llama_c4.studies.report.plotting.curves import Band, Curve
-from llama_c4.studies.report.plotting.palette import LineStyle, get_line_style
-from llama_c4.studies.report.plotting.spec import Layer, Plot
-from llama_c4.studies.scaling.prediction import Prediction, Score
-from llama_c4.studies.scaling.records import describe_target
-from llama_c4.studies.stats.scaling import Z_95, extrapolate_size
+from llama_c4.results.report.plotting.chart import Chart, Series
+from llama_c4.results.report.plotting.curves import Band, Curve
+from llama_c4.results.report.plotting.palette import LineStyle, get_line_style
+from llama_c4.results.report.plotting.spec import Layer, Plot
+from llama_c4.results.scaling.prediction import Prediction, Score
+from llama_c4.results.scaling.records import describe_target
+from llama_c4.results.stats.scaling import Z_95, extrapolate_size
 
 _CAPTION = (
     "Lines and bands: the predicted loss and its prediction interval. Pale markers: the losses that the prediction "

@@ -9,10 +9,10 @@ from dataclasses import replace
 import numpy as np
 
 from llama_c4.config.formatting import format_count
-from llama_c4.studies.communication import add_baseline_bytes
-from llama_c4.studies.curve_frame import convert_to_seconds
-from llama_c4.studies.report.plotting.chart import Chart, Series, list_runs
-from llama_c4.studies.report.plotting.curves import (
+from llama_c4.results.communication import add_baseline_bytes
+from llama_c4.results.curve_frame import convert_to_seconds
+from llama_c4.results.report.plotting.chart import Chart, Series, list_runs
+from llama_c4.results.report.plotting.curves import (
     Band,
     Curve,
     Points,
@@ -20,16 +20,16 @@ from llama_c4.studies.report.plotting.curves import (
     compute_half_widths,
     convert_to_bytes,
 )
-from llama_c4.studies.report.plotting.flops import count_flops
-from llama_c4.studies.report.plotting.notes import (
+from llama_c4.results.report.plotting.flops import count_flops
+from llama_c4.results.report.plotting.notes import (
     describe_flops,
     describe_hardware,
     describe_omissions,
     explain_missing_curve,
 )
-from llama_c4.studies.report.plotting.palette import LineStyle, get_line_style
-from llama_c4.studies.report.plotting.spec import Layer, Plot
-from llama_c4.studies.results.final_losses import group_by_corpus
+from llama_c4.results.report.plotting.palette import LineStyle, get_line_style
+from llama_c4.results.report.plotting.spec import Layer, Plot
+from llama_c4.results.runs.final_losses import group_by_corpus
 
 MAX_LINEAR_RATIO = 30
 """Above this ratio of the runs' lengths, a linear x axis would squeeze the short runs into its left edge."""

@@ -25,15 +25,15 @@ from matplotlib.font_manager import FontEntry, FontProperties, findfont, fontMan
 from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter, NullLocator, ScalarFormatter
 
 from llama_c4.config.formatting import escape_control_characters, format_tick
-from llama_c4.studies.document import Markup
-from llama_c4.studies.report.plotting.axes import Painter, add_legend, escape_math
-from llama_c4.studies.report.plotting.axis_names import name_setting
-from llama_c4.studies.report.plotting.chart import Chart
-from llama_c4.studies.report.plotting.curves import MAX_POINTS, Points
-from llama_c4.studies.report.plotting.forest import draw_forest, set_forest_margins
-from llama_c4.studies.report.plotting.palette import LIGHT_COLORS
-from llama_c4.studies.report.plotting.spec import PAPER_LAYOUT, POINTS_PER_INCH, WIDE_LAYOUT, Layout
-from llama_c4.studies.results.labels import elide_middle
+from llama_c4.results.document import Markup
+from llama_c4.results.report.plotting.axes import Painter, add_legend, escape_math
+from llama_c4.results.report.plotting.axis_names import name_setting
+from llama_c4.results.report.plotting.chart import Chart
+from llama_c4.results.report.plotting.curves import MAX_POINTS, Points
+from llama_c4.results.report.plotting.forest import draw_forest, set_forest_margins
+from llama_c4.results.report.plotting.palette import LIGHT_COLORS
+from llama_c4.results.report.plotting.spec import PAPER_LAYOUT, POINTS_PER_INCH, WIDE_LAYOUT, Layout
+from llama_c4.results.runs.labels import elide_middle
 
 MIN_POINTS = 150
 """Number of points that a curve may keep, however many curves there are."""

@@ -9,13 +9,13 @@ from pathlib import Path
 
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.log import get_logger
-from llama_c4.studies.report.plotting.chart import Chart
-from llama_c4.studies.report.plotting.chart_builder import build_chart
-from llama_c4.studies.report.plotting.selection import build_plot
-from llama_c4.studies.results.dynamics_records import load_dynamics
-from llama_c4.studies.results.labels import rename_runs
-from llama_c4.studies.results.pooling import list_pooling_warnings
-from llama_c4.studies.results.run_summary import RunSummary, read_folders
+from llama_c4.results.report.plotting.chart import Chart
+from llama_c4.results.report.plotting.chart_builder import build_chart
+from llama_c4.results.report.plotting.selection import build_plot
+from llama_c4.results.runs.dynamics_records import load_dynamics
+from llama_c4.results.runs.labels import rename_runs
+from llama_c4.results.runs.pooling import list_pooling_warnings
+from llama_c4.results.runs.run_summary import RunSummary, read_folders
 
 logger = get_logger(__name__)
 

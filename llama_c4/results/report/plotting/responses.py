@@ -8,11 +8,11 @@ from dataclasses import replace
 
 import numpy as np
 
-from llama_c4.studies.descriptions import format_list
-from llama_c4.studies.recipe_set import RecipeSet
-from llama_c4.studies.report.plotting.chart import Chart, Series, list_runs
-from llama_c4.studies.report.plotting.curves import Band, Curve
-from llama_c4.studies.report.plotting.encoding import (
+from llama_c4.results.descriptions import format_list
+from llama_c4.results.recipe_set import RecipeSet
+from llama_c4.results.report.plotting.chart import Chart, Series, list_runs
+from llama_c4.results.report.plotting.curves import Band, Curve
+from llama_c4.results.report.plotting.encoding import (
     SIZE_COLUMNS,
     Legend,
     Rows,
@@ -23,11 +23,11 @@ from llama_c4.studies.report.plotting.encoding import (
     is_number,
     order_levels,
 )
-from llama_c4.studies.report.plotting.palette import NUM_HUES, LineStyle, get_line_style
-from llama_c4.studies.report.plotting.spec import Layer
-from llama_c4.studies.results.final_losses import Recipe, get_final_loss, split_by_recipe
-from llama_c4.studies.results.run_summary import RunSummary
-from llama_c4.studies.stats.optimum_fit import choose_scale, fit_optimum
+from llama_c4.results.report.plotting.palette import NUM_HUES, LineStyle, get_line_style
+from llama_c4.results.report.plotting.spec import Layer
+from llama_c4.results.runs.final_losses import Recipe, get_final_loss, split_by_recipe
+from llama_c4.results.runs.run_summary import RunSummary
+from llama_c4.results.stats.optimum_fit import choose_scale, fit_optimum
 
 MIN_LOG_RATIO_WITH_ZERO = 20
 """From this ratio of a grid's positive values on, a linear x axis would draw the smallest on top of a zero."""

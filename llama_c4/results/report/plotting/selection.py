@@ -6,15 +6,15 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from llama_c4.config.errors import ConfigError, did_you_mean
+from llama_c4.results.curve_frame import describe_run
+from llama_c4.results.report.plotting.axis_names import name_setting, spell_out
+from llama_c4.results.report.plotting.catalog import LOSS_PLOT, PLOTS, TRAIN_LOSS_PLOT
+from llama_c4.results.report.plotting.encoding import Row, find_swept_keys, is_number, list_levels
+from llama_c4.results.report.plotting.responses import get_final_value
+from llama_c4.results.report.plotting.spec import PROGRESS_LABELS, Layer, Plot
+from llama_c4.results.runs.final_losses import get_final_loss
+from llama_c4.results.runs.run_summary import RunSummary
 from llama_c4.storage.metrics.records import EMA_LOSS
-from llama_c4.studies.curve_frame import describe_run
-from llama_c4.studies.report.plotting.axis_names import name_setting, spell_out
-from llama_c4.studies.report.plotting.catalog import LOSS_PLOT, PLOTS, TRAIN_LOSS_PLOT
-from llama_c4.studies.report.plotting.encoding import Row, find_swept_keys, is_number, list_levels
-from llama_c4.studies.report.plotting.responses import get_final_value
-from llama_c4.studies.report.plotting.spec import PROGRESS_LABELS, Layer, Plot
-from llama_c4.studies.results.final_losses import get_final_loss
-from llama_c4.studies.results.run_summary import RunSummary
 
 FINAL_LOSS = Layer("final_validation", "loss", width=1.8, alpha=1.0)
 _X_ALIASES = {"steps": "step", "update": "step", "updates": "step", "targets": "tokens", "FLOPs": "flops"}

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from llama_c4.studies.report.plotting.curves import Curve, extract_communication_curve, extract_curve, trim_start
-from llama_c4.studies.results.run_summary import RunSummary
+from llama_c4.results.report.plotting.curves import Curve, extract_communication_curve, extract_curve, trim_start
+from llama_c4.results.runs.run_summary import RunSummary
 
 POINTS_PER_INCH = 72
 """Sizes are in points, which equal SVG units and, in an unscaled SVG, CSS pixels."""

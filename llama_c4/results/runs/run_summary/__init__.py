@@ -3,7 +3,7 @@
 `record` defines `RunSummary`, `reading` builds it from a folder, and `relations` combines several runs.
 """
 
-from llama_c4.studies.results.run_summary.reading import (
+from llama_c4.results.runs.run_summary.reading import (
     find_run_folders,
     read_folder,
     read_folders,
@@ -11,7 +11,7 @@ from llama_c4.studies.results.run_summary.reading import (
     scan,
     skip_superseded,
 )
-from llama_c4.studies.results.run_summary.record import (
+from llama_c4.results.runs.run_summary.record import (
     ARM_KEY,
     CODE_SUFFIX,
     DATA_SEED,
@@ -28,7 +28,7 @@ from llama_c4.studies.results.run_summary.record import (
     get_seeds,
     is_recipe_key,
 )
-from llama_c4.studies.results.run_summary.relations import distinguish_code, list_user_targets, merge_runs
+from llama_c4.results.runs.run_summary.relations import distinguish_code, list_user_targets, merge_runs
 
 __all__ = [
     "ARM_KEY",

@@ -3,7 +3,7 @@
 This module only reads files and does not import torch, so it works while a run is training. It also reads runs of older
 llama_c4 releases, because settings are plain dotted keys and values that are not validated against the current schema.
 A truncated last line, which a crash can leave, is ignored. Any other corruption is recorded with its file and line, and
-does not prevent reading the remaining data. Published runs are read through `studies.published.linked_folder`.
+does not prevent reading the remaining data. Published runs are read through `results.published.linked_folder`.
 """
 
 from __future__ import annotations
@@ -20,6 +20,10 @@ from llama_c4.config.fields import has_tag
 from llama_c4.config.formatting import escape_control_characters, format_count
 from llama_c4.config.param_groups import ROLES_VERSION_KEY
 from llama_c4.log import get_logger
+from llama_c4.results.published.linked_folder import as_run_folder, is_published
+from llama_c4.results.runs.branch_names import inherit_names
+from llama_c4.results.runs.run_summary.record import BRANCH_KEY, DIGEST_KEY, SOURCE_KEY, Metrics, RunSummary
+from llama_c4.results.runs.run_summary.relations import identify_source, merge_runs
 from llama_c4.runtime.file_lookup import is_dir, is_file
 from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
 from llama_c4.runtime.user_code.snapshot import LLAMA_KEY, ORIGINAL_LLAMA
@@ -36,11 +40,7 @@ from llama_c4.storage.checkpoint.paths import (
 )
 from llama_c4.storage.metrics.records import Record, iter_lines, read_json, read_lines, read_settings
 from llama_c4.storage.package_edits import read_run_versions
-from llama_c4.studies.published.linked_folder import as_run_folder, is_published
-from llama_c4.studies.results.branch_names import inherit_names
-from llama_c4.studies.results.run_summary.record import BRANCH_KEY, DIGEST_KEY, SOURCE_KEY, Metrics, RunSummary
-from llama_c4.studies.results.run_summary.relations import identify_source, merge_runs
-from llama_c4.studies.results.study_roles import read_study_role
+from llama_c4.storage.study_roles import read_study_role
 
 logger = get_logger(__name__)
 

@@ -25,7 +25,7 @@ from llama_c4.runtime.user_code.snapshot import LLAMA_KEY
 from llama_c4.storage.checkpoint.json_records import Origin
 from llama_c4.storage.checkpoint.paths import is_tuning_run
 from llama_c4.storage.metrics.records import EXTRA_PASSES, STOPPED_EARLY, Record
-from llama_c4.studies.results.study_roles import StudyRole
+from llama_c4.storage.study_roles import StudyRole
 
 SEED_KEY = "runtime.seed"
 DATA_SEED = "runtime.data_seed"

@@ -14,9 +14,7 @@ from typing import Any
 from llama_c4.config.formatting import escape_control_characters
 from llama_c4.config.identity import CHOICES_KEY, OVERRIDES_KEY
 from llama_c4.log import get_logger, log_once
-from llama_c4.runtime.user_code.snapshot import LLAMA_KEY, LLAMA_TARGET, UNRECORDED, Snapshot
-from llama_c4.storage.checkpoint.json_records import Origin
-from llama_c4.studies.results.run_summary.record import (
+from llama_c4.results.runs.run_summary.record import (
     ARM_KEY,
     CODE_SUFFIX,
     DATA_SEED,
@@ -28,6 +26,8 @@ from llama_c4.studies.results.run_summary.record import (
     RunSummary,
     get_overrides,
 )
+from llama_c4.runtime.user_code.snapshot import LLAMA_KEY, LLAMA_TARGET, UNRECORDED, Snapshot
+from llama_c4.storage.checkpoint.json_records import Origin
 
 logger = get_logger(__name__)
 

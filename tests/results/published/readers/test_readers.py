@@ -15,14 +15,14 @@ from hypothesis import strategies as st
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.stored import load_config
 from llama_c4.launch.sweeps.cost_forecast import read_throughputs
-from llama_c4.studies.published.readers.nanogpt_fullbatch import translate_statistics
-from llama_c4.studies.recipes import recipes
-from llama_c4.studies.report.plotting.catalog import TRAIN_LOSS_PLOT, select_plots
-from llama_c4.studies.report.plotting.chart_builder import build_chart
-from llama_c4.studies.report.plotting.render import render_svg
-from llama_c4.studies.report.plotting.spec import WIDE_LAYOUT
-from llama_c4.studies.results.dynamics_records import load_dynamics
-from llama_c4.studies.results.run_summary import RunSummary, read_run, scan
+from llama_c4.results.published.readers.nanogpt_fullbatch import translate_statistics
+from llama_c4.results.recipes import recipes
+from llama_c4.results.report.plotting.catalog import TRAIN_LOSS_PLOT, select_plots
+from llama_c4.results.report.plotting.chart_builder import build_chart
+from llama_c4.results.report.plotting.render import render_svg
+from llama_c4.results.report.plotting.spec import WIDE_LAYOUT
+from llama_c4.results.runs.dynamics_records import load_dynamics
+from llama_c4.results.runs.run_summary import RunSummary, read_run, scan
 
 NANOGPT_CONFIG = {
     "mode": "full",

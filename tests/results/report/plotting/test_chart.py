@@ -18,14 +18,14 @@ import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.config.stored import load_config
 from llama_c4.model.accounting import num_parameters
-from llama_c4.studies.comparable_runs import read_comparable_runs
-from llama_c4.studies.report.plotting.chart import Chart
-from llama_c4.studies.report.plotting.chart_builder import build_chart
-from llama_c4.studies.report.plotting.render import render_figure, render_svg
-from llama_c4.studies.report.plotting.selection import build_plot
-from llama_c4.studies.report.plotting.spec import WIDE_LAYOUT
-from llama_c4.studies.results.labels import rename_runs
-from llama_c4.studies.results.run_summary import Metrics, RunSummary, read_run, scan
+from llama_c4.results.comparable_runs import read_comparable_runs
+from llama_c4.results.report.plotting.chart import Chart
+from llama_c4.results.report.plotting.chart_builder import build_chart
+from llama_c4.results.report.plotting.render import render_figure, render_svg
+from llama_c4.results.report.plotting.selection import build_plot
+from llama_c4.results.report.plotting.spec import WIDE_LAYOUT
+from llama_c4.results.runs.labels import rename_runs
+from llama_c4.results.runs.run_summary import Metrics, RunSummary, read_run, scan
 from tests.fake_runs import BATCH_TOKENS, UPDATES, healthy, metrics, write_run
 
 RATES = (0.001, 0.002, 0.004)

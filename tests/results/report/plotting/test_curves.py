@@ -5,8 +5,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from llama_c4.studies.report.plotting.curves import Curve, extract_curve, trim_start
-from llama_c4.studies.results.run_summary import read_run
+from llama_c4.results.report.plotting.curves import Curve, extract_curve, trim_start
+from llama_c4.results.runs.run_summary import read_run
 from tests.fake_runs import BATCH_TOKENS, inf_at_60, nan_at_5_to_9, write_run
 
 

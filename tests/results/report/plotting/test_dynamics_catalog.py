@@ -9,14 +9,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from llama_c4.studies.report.html import write_report
-from llama_c4.studies.report.plotting.catalog import select_plots
-from llama_c4.studies.report.plotting.chart_builder import build_chart
-from llama_c4.studies.report.plotting.dynamics_catalog import DYNAMICS_PLOTS
-from llama_c4.studies.report.plotting.render import render_figure_file, render_svg
-from llama_c4.studies.report.plotting.spec import NARROW_LAYOUT, WIDE_LAYOUT, Plot
-from llama_c4.studies.results.dynamics_records import load_dynamics
-from llama_c4.studies.results.run_summary import RunSummary, read_run
+from llama_c4.results.report.html import write_report
+from llama_c4.results.report.plotting.catalog import select_plots
+from llama_c4.results.report.plotting.chart_builder import build_chart
+from llama_c4.results.report.plotting.dynamics_catalog import DYNAMICS_PLOTS
+from llama_c4.results.report.plotting.render import render_figure_file, render_svg
+from llama_c4.results.report.plotting.spec import NARROW_LAYOUT, WIDE_LAYOUT, Plot
+from llama_c4.results.runs.dynamics_records import load_dynamics
+from llama_c4.results.runs.run_summary import RunSummary, read_run
 from tests.fake_runs import BATCH_TOKENS, UPDATES, write_dynamics, write_run
 
 BY_NAME = {plot.name: plot for plot in DYNAMICS_PLOTS}

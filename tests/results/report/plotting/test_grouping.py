@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.studies.report.plotting.curves import MAX_LINES, group_by_line, label_lines, select_plotted_runs
-from llama_c4.studies.results.final_losses import group_by_corpus
-from llama_c4.studies.results.labels import build_run_labels
-from llama_c4.studies.results.run_summary import RunSummary, read_run, scan
-from llama_c4.studies.run_table import sort_by_rank
+from llama_c4.results.report.plotting.curves import MAX_LINES, group_by_line, label_lines, select_plotted_runs
+from llama_c4.results.run_table import sort_by_rank
+from llama_c4.results.runs.final_losses import group_by_corpus
+from llama_c4.results.runs.labels import build_run_labels
+from llama_c4.results.runs.run_summary import RunSummary, read_run, scan
 from tests.fake_runs import write_run
 
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from llama_c4.studies.report.plotting.palette import DARK_COLORS, LIGHT_COLORS, NUM_HUES, get_line_style
+from llama_c4.results.report.plotting.palette import DARK_COLORS, LIGHT_COLORS, NUM_HUES, get_line_style
 
 Vector = NDArray[np.float64]
 PAGES = {"light": LIGHT_COLORS, "dark": DARK_COLORS}
