@@ -16,7 +16,7 @@ from llama_c4.config.composition.hydra_compose import compose_defaults
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.overrides.from_config import format_override
-from llama_c4.config.schema import CustomModelConfig, RunConfig
+from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import load_config
 from llama_c4.config.validation.rules import list_measured_dynamics
 from llama_c4.config.workers import num_workers
@@ -32,7 +32,7 @@ from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.hardware.cgroup import count_usable_cores
 from llama_c4.runtime.hardware.memory import read_total_memory
-from llama_c4.runtime.user_code.snapshot import has_edited_llama
+from llama_c4.runtime.user_code.snapshot import has_user_model
 from llama_c4.storage.checkpoint.paths import ENVIRONMENT_FILE
 
 Settings = dict[str, Any]
@@ -63,9 +63,8 @@ def resolve_auto(config: RunConfig, runtime: Runtime) -> RunConfig:
 
 def should_measure_memory(config: RunConfig, runtime: Runtime) -> bool:
     """Check whether a GPU runs the user's code in its passes. A breakpoint must first stop at a real batch."""
-    is_edited_llama = has_edited_llama(config.model) and not config.topology.is_packed
-    has_user_code = isinstance(config.model, CustomModelConfig) or bool(config.aux_losses) or is_edited_llama
-    return has_user_code and runtime.device.type == "cuda" and not config.run.debug
+    has_user_code = has_user_model(config.model) or bool(config.aux_losses)
+    return has_user_code and not config.topology.is_packed and runtime.device.type == "cuda" and not config.run.debug
 
 
 def choose_memory_settings(

@@ -13,7 +13,7 @@ from typing import Any, final
 import torch
 
 from llama_c4.config.dotted_keys import apply_settings
-from llama_c4.config.schema import CustomModelConfig, ModelConfig, RunConfig
+from llama_c4.config.schema import ModelConfig, RunConfig
 from llama_c4.config.workers import num_workers
 from llama_c4.data.batch import Batch
 from llama_c4.data.loading.sharding import SharedStream, SplitStream
@@ -40,7 +40,7 @@ from llama_c4.runtime.device_and_precision import Runtime, count_usable_threads
 from llama_c4.runtime.environment_record import describe_environment
 from llama_c4.runtime.hardware.memory import count_allocation_retries, read_total_memory, release_gpu_memory
 from llama_c4.runtime.stop_signals import StopRequest
-from llama_c4.runtime.user_code.snapshot import has_edited_llama
+from llama_c4.runtime.user_code.snapshot import has_user_model
 from llama_c4.storage.metrics.records import Record
 from llama_c4.storage.metrics.window import StepOutcome
 from llama_c4.tools.profiling.interleave import Result, Turns
@@ -210,10 +210,10 @@ def _train(engine: Engine, stream: Stream, config: RunConfig, plan: TrainingPlan
 
 def _count_user_flops(config: RunConfig, runtime: Runtime) -> Runtime:
     """Count the FLOPs of the user's model and auxiliary losses, if there are any, as training does."""
-    has_user_model = isinstance(config.model, CustomModelConfig) or has_edited_llama(config.model)
-    if not has_user_model and not config.aux_losses:
+    is_user_model = has_user_model(config.model)
+    if not is_user_model and not config.aux_losses:
         return runtime
-    runtime = count_flops(config, runtime, build_run_model(config, runtime) if has_user_model else None)
+    runtime = count_flops(config, runtime, build_run_model(config, runtime) if is_user_model else None)
     release_gpu_memory()  # of the disposable copy
     return runtime
 
