@@ -22,10 +22,10 @@ from llama_c4.results.runs.run_summary import read_run
 from llama_c4.run.checks.estimate import build_run_plan
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.torch_modes import preserve_state
+from llama_c4.trainer.custom_model_state import seed_micro_batch
 from llama_c4.trainer.evaluation.validation import Validator
 from llama_c4.trainer.micro_batch_records import read_micro_batches
 from llama_c4.trainer.reproducibility import MAX_DRIFT, select_evenly_spaced
-from llama_c4.trainer.single_model import seed_micro_batch
 
 LossComparison = tuple[str, float, float]
 """(Description of the data, recomputed mean loss, recorded mean loss), in nats per token."""

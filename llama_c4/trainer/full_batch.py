@@ -32,15 +32,15 @@ from llama_c4.runtime.distributed.traffic import count_all_reduce_bytes
 from llama_c4.runtime.torch_modes import preserve_buffers
 from llama_c4.storage.checkpoint.format import CorruptCheckpointError
 from llama_c4.storage.metrics.window import StepOutcome
-from llama_c4.trainer.engine import Probe, RanksOutOfSync, check_tensors
-from llama_c4.trainer.gradient_accumulators import Accumulator
-from llama_c4.trainer.micro_batch_records import MicroBatchRecords, MicroBatchWriter
-from llama_c4.trainer.single_model import (
-    SingleModelEngine,
+from llama_c4.trainer.custom_model_state import (
     get_non_persistent_buffers,
     load_non_persistent_buffers,
     seed_micro_batch,
 )
+from llama_c4.trainer.engine import Probe, RanksOutOfSync, check_tensors
+from llama_c4.trainer.gradient_accumulators import Accumulator
+from llama_c4.trainer.micro_batch_records import MicroBatchRecords, MicroBatchWriter
+from llama_c4.trainer.single_model import SingleModelEngine
 from llama_c4.training_plan import TrainingPlan, Update
 
 

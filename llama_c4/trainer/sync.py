@@ -40,9 +40,10 @@ from llama_c4.trainer.closure import (
     select_batches,
     split_batch,
 )
+from llama_c4.trainer.custom_model_state import has_custom_buffers, seed_micro_batch
 from llama_c4.trainer.engine import check_tensors
 from llama_c4.trainer.gradient_reducer import GradientReducer
-from llama_c4.trainer.single_model import SingleModelEngine, has_custom_buffers, seed_micro_batch
+from llama_c4.trainer.single_model import SingleModelEngine
 from llama_c4.training_plan import Update
 
 CUDA_GRAPH_MODES = ("reduce-overhead", "max-autotune")

@@ -64,4 +64,4 @@ def test_an_update_enters_the_documented_files(micro, monkeypatch):
     files = {Path(file).relative_to(package).as_posix() for file in entered if Path(file).is_relative_to(package)}
     documented = re.findall(r"^\d+\. \[(.+?)\]", read_section("One update"), flags=re.MULTILINE)
     assert {file for file in files if file.startswith(("trainer/", "model/", "optim/"))} == set(documented)
-    assert len(documented) <= 15
+    assert len(documented) <= 16
