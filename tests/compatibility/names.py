@@ -58,5 +58,6 @@ def list_parameters(import_path: str) -> set[str]:
     is_exception = inspect.isclass(value) and issubclass(value, Exception)
     if is_exception or not callable(value):
         return set()
-    parameters = inspect.signature(value).parameters
+    # Type aliases, protocols and the schema's classes report `*args, **kwargs`, which depends on library versions.
+    parameters = set(inspect.signature(value).parameters) - {"args", "kwargs"}
     return {name for name in parameters if not name.startswith("_")}

@@ -6,12 +6,14 @@ Usage: `python -m tests.compatibility.record ['OVERRIDES OF A RUN' ...]`
 from __future__ import annotations
 
 import argparse
+import ast
 import re
 from typing import Any
 
 import yaml
 
 import llama_c4
+from llama_c4.runtime.user_code.llama_files import LLAMA_MODULES
 from tests.checkout import ROOT
 from tests.compatibility.names import NAMES_FILE, list_config_files, list_config_keys, list_flags, list_parameters
 from tests.compatibility.run_folders import FOLDERS_FILE, describe_run_folders
@@ -24,6 +26,18 @@ def list_public_imports(documentation: str) -> set[str]:
     import_paths = {f"llama_c4:{name}" for name in llama_c4.__all__}
     for module, names in re.findall(r"from (llama_c4[\w.]*) import (\w+(?:, \w+)*)", documentation):
         import_paths.update(f"{module}:{name}" for name in names.split(", "))
+    return import_paths
+
+
+def list_llama_imports() -> set[str]:
+    """List the names that Llama's files import from the rest of the package. Runs store copies of these files."""
+    import_paths = set()
+    for file in LLAMA_MODULES.values():
+        for node in ast.walk(ast.parse((ROOT / file).read_text())):
+            if not isinstance(node, ast.ImportFrom) or node.module in LLAMA_MODULES:
+                continue
+            if str(node.module).startswith("llama_c4"):
+                import_paths.update(f"{node.module}:{alias.name}" for alias in node.names)
     return import_paths
 
 
@@ -43,7 +57,7 @@ def add_current_names(released: dict[str, Any]) -> None:
 
     pages = [ROOT / "README.md", *ROOT.glob("docs/**/*.md")]
     documentation = "\n".join(page.read_text() for page in pages)
-    import_paths = list_public_imports(documentation) | set(released["imports"])
+    import_paths = list_public_imports(documentation) | list_llama_imports() | set(released["imports"])
     merge(released["imports"], {path: list_parameters(path) for path in import_paths})
 
     modules = re.findall(r"python -m (llama_c4(?:\.\w+)*)", documentation)

@@ -54,6 +54,7 @@ def test_recording_adds_new_names_and_does_not_hide_a_removed_name() -> None:
     names = copy.deepcopy(RELEASED)
     names["commands"]["export"] = ["--removed"]
     del names["imports"]["llama_c4:load"]
+    del names["imports"]["llama_c4.model.ops.attention:is_plain_causal"]  # only Llama's files import it
     names["versions"] = ["0.1.0"]
 
     add_current_names(names)
@@ -61,4 +62,5 @@ def test_recording_adds_new_names_and_does_not_hide_a_removed_name() -> None:
     assert names["versions"] == ["0.1.0", llama_c4.__version__]
     assert "--to" in names["commands"]["export"]
     assert "cache_dir" in names["imports"]["llama_c4:load"]
+    assert names["imports"]["llama_c4.model.ops.attention:is_plain_causal"] == ["config"]
     assert "export: --removed" in find_missing(names["commands"], list_flags())
