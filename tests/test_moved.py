@@ -29,6 +29,11 @@ def test_the_package_imports_only_current_paths():
     assert [file for file in files if statement.search(file.read_text())] == []
 
 
+def test_the_package_of_studies_does_not_hide_the_function_tune():
+    importlib.import_module("llama_c4.launch.tune.jobs")
+    assert llama_c4.tune is llama_c4.api.tune
+
+
 def test_names_in_job_folders_resolve_to_the_current_function():
     assert pkgutil.resolve_name("llama_c4.campaign.select:select_slot") is select_slot
     assert pickle.loads(b"cllama_c4.campaign.select\nselect_slot\n.") is select_slot

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 from llama_c4.commands.command import format_flag
 from llama_c4.config.errors import ConfigError, DataError
-from llama_c4.results.loss_table.options import MAX_RUNS, TableOptions
 
 if TYPE_CHECKING:
     from llama_c4.results.recipe_set import RecipeSet
@@ -20,6 +19,8 @@ RUNS_OR_TABLE_HELP = "run folders, folders that contain runs, their export, or o
 
 def add_table_options(parser: ArgumentParser, *, has_sizes: bool = False) -> None:
     """Add the options for loss tables, with those for the columns of `scaling` if `has_sizes` is set."""
+    from llama_c4.results.loss_table.options import MAX_RUNS
+
     group = parser.add_argument_group("loss tables", "Columns with common names are detected without these options.")
     help_text = "group runs by this column; repeat it for several hyperparameters"
     group.add_argument("--recipe-column", action="append", metavar="NAME", help=help_text)
@@ -64,6 +65,7 @@ def load_table(args: Namespace, paths: Sequence[Path], **options: Any) -> Recipe
     Raises:
         DataError: The table is invalid or not the only path, or a table option was given without a table.
     """
+    from llama_c4.results.loss_table.options import TableOptions
     from llama_c4.results.recipe_set import RecipeSet
     from llama_c4.storage.checkpoint.paths import find_study_table
 
@@ -83,6 +85,8 @@ def load_table(args: Namespace, paths: Sequence[Path], **options: Any) -> Recipe
 
 
 def _parse_positive_int(text: str) -> int:
+    from llama_c4.results.loss_table.options import MAX_RUNS
+
     if not text.isdecimal() or int(text) < 1:
         raise ArgumentTypeError(f"{text}: expected an integer >= 1, such as {10 * MAX_RUNS}")
     return int(text)

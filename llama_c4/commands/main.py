@@ -74,13 +74,18 @@ def main(argv: Sequence[str] | None = None) -> int:
         The exit code: 0 on success, 1 if the run failed, 2 for invalid arguments or data, and 75 or 130 if a signal
         stopped it. `trial` returns 10 to 12 for its verdicts.
     """
-    parser = build_parser()
+    arguments = sys.argv[1:] if argv is None else argv
+    parser = build_parser(only=_NAMES.get(arguments[0]) if arguments else None)
     argcomplete.autocomplete(parser)
-    return run_with_error_handling(_run, parser, argv)
+    return run_with_error_handling(_run, parser, arguments)
 
 
-def build_parser() -> ArgumentParser:
-    """Build the parser of all commands. It stores the command's name in `command` and its overrides in `rest`."""
+def build_parser(*, only: str | None = None) -> ArgumentParser:
+    """Build the parser of all commands. It stores the command's name in `command` and its overrides in `rest`.
+
+    Args:
+        only: Add the options of only this command, because those of others may import optional packages.
+    """
     listed = {}
     for title, commands in COMMAND_GROUPS.items():
         listed[title] = [command for command in commands if not command.replaced_by]
@@ -111,13 +116,13 @@ def build_parser() -> ArgumentParser:
             epilog="\n  ".join(["examples:", *command.examples]),
             formatter_class=RawDescriptionHelpFormatter,
         )
-        command.add_arguments(subparser)
+        if only in (None, name):
+            command.add_arguments(subparser)
     return parser
 
 
-def _run(parser: ArgumentParser, argv: Sequence[str] | None) -> int:
+def _run(parser: ArgumentParser, arguments: Sequence[str]) -> int:
     # argparse ends a list of positionals at the first option. The later positionals are appended to `rest` below.
-    arguments = sys.argv[1:] if argv is None else argv
     if arguments and arguments[0] not in _NAMES:
         hint = did_you_mean(arguments[0], COMMANDS, limit=2)
         if hint:

@@ -5,10 +5,11 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 
 from llama_c4.commands.command import Command, add_config_dir, add_overrides
-from llama_c4.tools.parity.cases import CASE_GROUPS
 
 
 def add_arguments(parser: ArgumentParser) -> None:
+    from llama_c4.tools.parity.cases import CASE_GROUPS
+
     add_overrides(
         parser, "overrides of model, optim, runtime.device, runtime.precision, …; default: model=tiny in float32"
     )

@@ -14,6 +14,7 @@ import grimp
 import pytest
 
 from tests.checkout import ROOT
+from tests.micro_run import micro_overrides
 
 PACKAGE = ROOT / "llama_c4"
 
@@ -159,6 +160,28 @@ def test_torch_free_modules_import_no_heavy_library() -> None:
     )
     process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=ROOT)
     assert process.stdout.strip() == "set()", process.stdout + process.stderr
+
+
+@pytest.mark.slow
+def test_a_run_from_scratch_imports_neither_results_nor_an_optional_package(micro_cache: Path, tmp_path: Path) -> None:
+    """The layers cannot show this, because commands and the API may import every package."""
+    code = """
+import sys
+import llama_c4
+from llama_c4.commands.main import main
+from llama_c4.commands.train import train_main
+
+overrides = sys.argv[1:]
+assert main(["train", *overrides, "runtime.seed=1", "run.name=command"]) == 0
+assert train_main([*overrides, "runtime.seed=2", "run.name=script"]) == 0
+llama_c4.train(llama_c4.compose(*overrides, "runtime.seed=3", "run.name=api"))
+packages = {"llama_c4.results", "llama_c4.tuning", "llama_c4.analysis", "llama_c4.tools"}
+print(sorted(packages & set(sys.modules)))
+"""
+    command = [sys.executable, "-c", code, *micro_overrides(micro_cache, tmp_path)]
+    process = subprocess.run(command, capture_output=True, text=True, cwd=ROOT)
+    assert process.stdout.splitlines()[-1:] == ["[]"], process.stdout + process.stderr
+    assert len(list(tmp_path.glob("*/result.json"))) == 3
 
 
 def test_modules_have_no_import_cycles() -> None:
