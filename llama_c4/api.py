@@ -1,4 +1,4 @@
-"""The Python API: compose a config, prepare its data, and train one run, a sweep or a study.
+"""The Python API: compose, prepare, train, tune and plot.
 
 It runs the same code as the commands and logs the same messages, but raises exceptions instead of exiting.
 The modules that train or launch are imported inside the functions, after validation, so that a config error is

@@ -1,4 +1,4 @@
-"""The code that `llama-c4 plot` and `llama_c4.plot` share: chart runs or a study, and write the figure's file."""
+"""The figure that `llama-c4 plot` and `llama_c4.plot` draw of runs or a study."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""Training plan: divides the token budget into virtual epochs and updates (optimizer steps). Does not import torch.
+"""The token budget as virtual epochs and updates (optimizer steps).
 
 Nothing is reset when a virtual epoch ends. All arithmetic uses exact fractions of the decimal values in the config.
+This module does not import torch.
 """
 
 from __future__ import annotations

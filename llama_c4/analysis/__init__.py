@@ -1,1 +1,4 @@
-"""Post-hoc curvature and gradient noise measurements at a run's checkpoints (`llama-c4 analyse`)."""
+"""Measurements of stored checkpoints: curvature, gradient noise and lm-eval tasks.
+
+This package is optional: the core does not import it.
+"""

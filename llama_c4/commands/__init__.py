@@ -1,1 +1,1 @@
-"""The command-line interface: `llama-c4` and `train.py`."""
+"""The command line: `llama-c4` and `train.py`."""

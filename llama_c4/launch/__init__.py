@@ -1,1 +1,1 @@
-"""Launch sweeps, campaigns and other jobs on this machine or on SLURM."""
+"""Sweeps, campaigns and their launchers, on this machine or on SLURM."""

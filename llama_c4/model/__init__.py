@@ -1,1 +1,1 @@
-"""The Llama and NanoGPT speedrun models, their kernels, text generation, and FLOP and memory estimates."""
+"""The Llama and speedrun models, their kernels, generation, and cost estimates."""

@@ -1,1 +1,1 @@
-"""Optimizers and their update rules, parameter groups, learning-rate schedules and gradient clipping."""
+"""Optimizers, parameter groups, learning-rate schedules and gradient clipping."""

@@ -1,4 +1,4 @@
-"""Compare recipes across seeds: rankings, significance tests, hyperparameter optima, sequential tests and reports.
+"""Statistics, comparisons and reports of any runs, read from their folders.
 
-The studies of `llama-c4 tune` live in `tuning/`. This package analyzes any runs, including theirs.
+Sweeps and campaigns rank their runs with this package, but a run from scratch does not import it. It needs no torch.
 """

@@ -1,1 +1,1 @@
-"""Build, train, resume, load and export a run."""
+"""One run: compose, check, build, train, resume, load and export it."""

@@ -1,1 +1,1 @@
-"""Process-level setup: device, precision, threads, determinism, RNG state, signals, locks and atomic file writes."""
+"""The process: device, precision, ranks, signals, locks and atomic writes."""

@@ -1,1 +1,1 @@
-"""The files of a run folder: checkpoints and metrics."""
+"""The files of a run: checkpoints, metrics and its entry in a study."""

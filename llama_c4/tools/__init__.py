@@ -1,1 +1,4 @@
-"""Programs that measure and test the library. Training does not depend on them."""
+"""Programs that measure the package: benchmarks, profiling, parity and physics checks.
+
+This package is optional: the core does not import it.
+"""

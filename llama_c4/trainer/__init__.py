@@ -1,1 +1,1 @@
-"""The training loop and its engines: synchronous (data parallel), decentralized, and full-batch."""
+"""The training loop and its engines: synchronous, decentralized and full-batch."""

@@ -1,4 +1,6 @@
-"""Studies: tune and compare arms across model sizes and token budgets. Start with planner.py and step.py.
+"""Studies: tune and compare arms across model sizes and token budgets.
+
+This package is optional: the core does not import it. Start with planner.py and step.py.
 
 A study's next runs, decisions and report follow from its definition and the outcomes of its runs. No decision is
 stored, so a new definition extends or corrects a study, and a changed outcome changes whatever depended on it.
