@@ -4,6 +4,8 @@ BIN := .venv/bin
 WORKERS ?= 2
 # Selects the runs of `make test-pairs`.
 SEED ?= 0
+# Selects a part of `make test-slow`, such as TESTS=tests/trainer or TESTS=--ignore=tests/end_to_end.
+TESTS ?=
 # The demo's run name and extra overrides, such as DEMO="training.total_tokens=131072".
 DEMO_NAME ?= demo
 DEMO ?=
@@ -66,7 +68,7 @@ test: $(SETUP)  ## run the fast tests: every package, every command, and a kill 
 
 # The tests of a file share expensive fixtures (clusters, caches, finished runs), so each file runs in one worker.
 test-slow: $(SETUP)  ## run the slow tests: end-to-end runs, torch.compile, SLURM, a browser, documented commands, external data
-	$(PYTEST) --dist loadfile --no-loadscope-reorder -m '(slow or external_data) and not release' --durations=0 --durations-min=1
+	$(PYTEST) --dist loadfile --no-loadscope-reorder -m '(slow or external_data) and not release' --durations=0 --durations-min=1 $(TESTS)
 
 test-release: $(SETUP)  ## run the release tier: expensive variants of the slow tests
 	$(PYTEST) --dist loadfile --no-loadscope-reorder -m release --durations=0 --durations-min=1

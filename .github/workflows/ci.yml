@@ -25,7 +25,11 @@ jobs:
       matrix:
         # The SLURM tests need root and the emulated GPU a large download, so both skip here. `.ci/run` runs them.
         # The tests marked external_data skip too; CONTRIBUTING.md describes their data.
-        target: [lint, test, test-slow]
+        target:
+          - lint
+          - test
+          - test-slow TESTS=tests/end_to_end  # about half of the slow tests' time
+          - test-slow TESTS=--ignore=tests/end_to_end
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5

@@ -7,7 +7,7 @@ import pytest
 from llama_c4.tools.physics.small_networks import count_updates_with_tuned_lr, measure_noise_scale_at_target
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_doubling_batch_halves_updates_below_noise_scale() -> None:
     b_noise = measure_noise_scale_at_target(examples=4096).b_simple
     assert b_noise > 8 * 32
