@@ -11,6 +11,7 @@ from llama_c4.dynamics.hvp import DoubleBackward, FiniteDifferences
 from llama_c4.dynamics.linear_operators import operator_noise, random_direction
 from llama_c4.dynamics.objective import Objective
 from tests.dynamics.cases import dense_hessian, ragged_set, relative_error, trained_llama
+from tests.slow_tier import slow_after_first_case
 
 
 def error(dtype: torch.dtype, **options) -> float:  # type: ignore[no-untyped-def]
@@ -20,7 +21,6 @@ def error(dtype: torch.dtype, **options) -> float:  # type: ignore[no-untyped-de
     return relative_error(operator(top.to(dtype)), dense_hessian() @ top)
 
 
-@pytest.mark.slow
 def test_error_converges_at_the_stated_order() -> None:
     for order in (2, 4):
         steps = (4e-3, 2e-3)
@@ -28,7 +28,7 @@ def test_error_converges_at_the_stated_order() -> None:
         assert math.log2(coarse / fine) == pytest.approx(order, abs=0.2)
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize(
     ("dtype", "order", "bound"),
     [(torch.float64, 2, 2e-5), (torch.float64, 4, 1e-9), (torch.float32, 2, 3e-4), (torch.float32, 4, 1e-4)],
@@ -55,7 +55,6 @@ def test_no_tensor_moves_by_more_than_the_relative_step() -> None:
     assert max(moves) == pytest.approx(1e-3)
 
 
-@pytest.mark.slow
 def test_a_zero_tensor_leaves_the_step_usable() -> None:
     """Without `floor_rms`, an all-zero projection would make ε zero."""
     model = trained_llama()
@@ -106,7 +105,6 @@ def test_an_inaccurate_step_warns(dtype: torch.dtype, step: float) -> None:
         assert error(dtype, relative_step=step) > 3e-3
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("error::RuntimeWarning")
 def test_the_usable_steps_depend_on_the_precision() -> None:
     assert error(torch.float64, relative_step=1e-6) < 1e-8

@@ -12,6 +12,7 @@ from llama_c4.dynamics.hvp import DoubleBackward, GaussNewton
 from llama_c4.dynamics.linear_operators import random_direction
 from llama_c4.dynamics.objective import Objective
 from tests.dynamics.cases import Bigram, Quadratic, ragged_set, relative_error, to_dense, trained_llama
+from tests.slow_tier import slow_after_first_case
 
 
 def dense_gauss_newton(model: nn.Module) -> Tensor:
@@ -32,7 +33,7 @@ def dense_gauss_newton(model: nn.Module) -> Tensor:
     return total / probe_set.num_targets
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float64, 1e-10), (torch.float32, 2e-6)])
 def test_products_match_dense_matrix(dtype: torch.dtype, tolerance: float) -> None:
     expected = dense_gauss_newton(trained_llama())
@@ -43,7 +44,6 @@ def test_products_match_dense_matrix(dtype: torch.dtype, tolerance: float) -> No
     assert float(torch.linalg.eigvalsh(expected)[0]) > -1e-12
 
 
-@pytest.mark.slow
 def test_equals_hessian_for_linear_logits() -> None:
     objective = Objective(Bigram(), ragged_set())
     matrices = [to_dense(form(objective), objective.size) for form in (GaussNewton, DoubleBackward)]

@@ -11,11 +11,12 @@ from llama_c4.dynamics.linear_operators import random_direction
 from llama_c4.dynamics.objective import Objective
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
 from tests.dynamics.cases import Quadratic, dense_hessian, ragged_set, relative_error, to_dense, trained_llama
+from tests.slow_tier import slow_after_first_case
 
 EXACT = [DoubleBackward]
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize("form", EXACT)
 @pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float64, 1e-10), (torch.float32, 2e-6)])
 def test_products_match_dense_hessian(form: type, dtype: torch.dtype, tolerance: float) -> None:
@@ -26,7 +27,6 @@ def test_products_match_dense_hessian(form: type, dtype: torch.dtype, tolerance:
         assert relative_error(product, dense_hessian() @ vector.double()) < tolerance
 
 
-@pytest.mark.slow
 def test_products_match_dense_hessian_with_activation_checkpointing() -> None:
     model = trained_llama()
     model.recompute = True

@@ -32,7 +32,6 @@ class Diagonal(Dense):
         return self.matrix * vector
 
 
-@pytest.mark.slow
 def test_extremes_match_dense_hessian() -> None:
     operator = DoubleBackward(Objective(trained_llama(), ragged_set()))
     with operator.graphs_kept():
@@ -46,14 +45,12 @@ def test_extremes_match_dense_hessian() -> None:
         assert float(vector.norm()) == pytest.approx(1, rel=1e-12)
 
 
-@pytest.mark.slow
 def test_float32_products_give_the_top_to_six_digits() -> None:
     operator = DoubleBackward(Objective(trained_llama(torch.float32), ragged_set()))
     extremes, _ = extreme_eigenvalues(operator, bottom=0)
     assert extremes.top[0].value == pytest.approx(float(torch.linalg.eigvalsh(dense_hessian())[-1]), rel=2e-6)
 
 
-@pytest.mark.slow
 def test_block_extremes_match_dense_block() -> None:
     objective = Objective(trained_llama(), ragged_set())
     layout = objective.layout
@@ -77,7 +74,6 @@ def test_degenerate_spectrum_has_no_spurious_eigenvalues(dtype: torch.dtype) -> 
     assert ones == pytest.approx([1.0] * len(ones), rel=0, abs=error) and len(ones) <= 3
 
 
-@pytest.mark.slow
 def test_long_iteration_has_no_spurious_eigenvalues() -> None:
     """Long after convergence, each top eigenvalue still appears once and the basis is orthonormal."""
     values = torch.tensor([100, 99.9, -3, *torch.linspace(0, 1, 1000).tolist()], dtype=torch.float64)
@@ -132,7 +128,6 @@ def test_saved_iteration_resumes_bit_exactly() -> None:
         Lanczos(operator, start, capacity=5).load_state_dict(first.state_dict())
 
 
-@pytest.mark.slow
 def test_warm_start_saves_products_and_finds_new_eigenvalues() -> None:
     rng = torch.Generator().manual_seed(3)
     values = torch.cat([torch.rand(300, generator=rng), torch.tensor([1.2, 1.3])]).double()

@@ -20,7 +20,6 @@ from llama_c4.dynamics.objective import Objective
 from tests.dynamics.cases import Dense, dense_hessian, ragged_set, relative_error, trained_llama
 
 
-@pytest.mark.slow
 def test_block_matches_dense_hessian() -> None:
     objective = Objective(trained_llama(), ragged_set())
     names = by_layer(objective.layout)["layers.0"]
@@ -44,7 +43,6 @@ def test_block_eigenvalues_interlace() -> None:
         assert whole[0] - 1e-12 <= block[0] <= block[-1] <= whole[-1] + 1e-12
 
 
-@pytest.mark.slow
 def test_scaled_operator_matches_scaled_matrix() -> None:
     objective = Objective(trained_llama(), ragged_set())
     vector = random_direction(objective, 0)

@@ -69,7 +69,6 @@ def test_mixed_dtypes_are_rejected() -> None:
         Objective(model, ragged_set())  # type: ignore[arg-type]
 
 
-@pytest.mark.slow
 def test_split_half_error_estimates_the_standard_error() -> None:
     """Over many sets of independent batches: mean error² = variance of the value."""
     draws = torch.randn(4000, 8, generator=torch.Generator().manual_seed(0), dtype=torch.float64)

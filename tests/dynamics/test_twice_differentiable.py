@@ -34,7 +34,6 @@ def get_backends(model: Llama) -> list[Any]:
     return [model.loss_impl, model.layers[0].attention.attend, model.fast_path]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("form", [DoubleBackward])
 def test_fast_model_has_exact_hvps_inside_the_context(form: type) -> None:
     model = fast_llama()
@@ -109,7 +108,6 @@ def test_backends_and_precision_are_restored_after_an_error() -> None:
     assert get_backends(model) == before
 
 
-@pytest.mark.slow
 def test_autocast_is_off_inside() -> None:
     model = fast_llama(torch.float32)
     with torch.autocast("cpu", dtype=torch.bfloat16), twice_differentiable(model) as switched:

@@ -21,7 +21,6 @@ def test_norm_is_over_all_tensors_together() -> None:
     assert float(gradient_norm(gradients)) == pytest.approx(13.0, rel=1e-7)
 
 
-@pytest.mark.slow
 def test_norm_of_ten_million_float32_elements_is_right_to_1e_6() -> None:
     gradients = [
         torch.randn(shape, generator=torch.Generator().manual_seed(1)) for shape in ((32_000, 320), (320,), (7, 9))

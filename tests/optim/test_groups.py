@@ -29,7 +29,6 @@ def with_groups(name: str, groups: str, *overrides: str) -> Any:
     return optim_config(name, "optim.lr=0.01", *to_overrides(groups), *overrides)
 
 
-@pytest.mark.slow
 def test_adamw_with_groups_matches_hand_written_torch_groups() -> None:
     groups = "embedding.lr=0.03 embedding.beta2=0.5 matrix.lr_ratio=0.5 q.pattern=[*.wq.*,norm.*] q.weight_decay=0.4"
     model, expected = trained(with_groups("adamw", f"{groups} q.eps=0.1"), range(5), kernel="fused"), tiny_llama()

@@ -18,6 +18,7 @@ from llama_c4.optim.lr_schedule import (
 )
 from llama_c4.run.checks.estimate import build_run_plan
 from llama_c4.run.compose import compose_config
+from tests.slow_tier import slow_after_first_case
 from tests.tiny_packed import update_at
 from tests.tiny_training import adamw
 
@@ -154,7 +155,7 @@ def test_every_schedule_stays_within_0_and_1_and_falls_after_warm_up(
             assert multiplier(at + 1) <= multiplier(at)
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize(
     ("num_updates", "multipliers"),
     [

@@ -17,6 +17,7 @@ from llama_c4.run.checks.estimate import build_run_plan
 from llama_c4.run.compose import compose_config
 from tests.optim.cases import LRS, gradients_at, optim_config, trained
 from tests.optim.references import REFERENCES
+from tests.slow_tier import slow_after_first_case
 from tests.tiny_llama import tiny_llama
 
 NAMES = ["muon", "normuon", "anvil", "speedrun"]
@@ -99,7 +100,7 @@ def test_normuon_decays_a_square_matrix_at_the_published_rate() -> None:
     torch.testing.assert_close(weight.detach(), before * (1 - 0.0006348))
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize("adjust_lr", ["original", "match_rms_adamw"])
 def test_muon_matches_torch_up_to_bfloat16_rounding(adjust_lr: str) -> None:
     overrides = [f"optim.adjust_lr={adjust_lr}", "optim.orthogonalize_in=bfloat16"]

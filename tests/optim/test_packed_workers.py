@@ -15,6 +15,7 @@ from llama_c4.optim.build import RULES
 from llama_c4.run.compose import compose_config
 from llama_c4.trainer.lanes import Lane
 from tests.optim.cases import BUILT_IN, NAMES, optim_config
+from tests.slow_tier import slow_after_first_case
 from tests.tiny_llama import llama_engine, tiny_llama
 from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at
 
@@ -55,7 +56,7 @@ def test_per_worker_list_is_rejected_for_custom_optimizers(name: str) -> None:
         compose_config(["topology=packed4_awc", f"optim={name}", "optim.lr=[0.1,0.1,0.1,0.1]"])
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize("name", CASES)
 def test_identity_mixing_matches_independent_runs(name: str) -> None:
     lists, optim = per_worker_settings(name), optim_config(name)
@@ -101,7 +102,7 @@ def test_padding_stays_zero(name: str) -> None:
         assert not storage[:, ~used].any()
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize(("name", "option"), [("adamw", "beta2=0.5"), ("heavy_ball", "momentum=0.2")])
 def test_parameter_groups_match_independent_runs_and_resume_standalone(name: str, option: str) -> None:
     groups = ["embedding.lr=0.002", "norm.weight_decay=0.3", "up.pattern=*.w_up.*", "up.lr_ratio=3", f"up.{option}"]

@@ -22,6 +22,7 @@ from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.optimizer import get_lr, set_lr
 from llama_c4.optim.packed_optimizer import LocalOptimizers
 from llama_c4.run.compose import compose_config
+from tests.slow_tier import slow_after_first_case
 from tests.tiny_llama import llama_config
 
 WQ, WO = "layers.0.attention.wq.weight", "layers.0.attention.wo.weight"
@@ -60,7 +61,6 @@ def draw_tokens(vocab_size: int, *shape: int) -> Tensor:
     return torch.randint(vocab_size, shape, generator=torch.Generator().manual_seed(0))
 
 
-@pytest.mark.slow
 def test_worked_values_from_20m_to_90m(monkeypatch: pytest.MonkeyPatch) -> None:
     config = compose("model=90m", "parametrization=completep", "model.base_width=320", "model.base_depth=8", *ADAMW)
     settings = read_settings(config)
@@ -84,9 +84,9 @@ def test_base_size_is_bit_identical(recipe: str) -> None:
     torch.testing.assert_close(*weights, rtol=0, atol=0)
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize("is_tied", [True, False])
-@pytest.mark.parametrize("base_depth", [None, 2])
+@pytest.mark.parametrize("base_depth", [2, None])
 def test_folded_factors_match_explicit_multipliers(is_tied: bool, base_depth: int | None) -> None:
     """The reference multiplies the logits and the residual branches. eps is large enough to matter."""
     m, n, lr, decay, eps = 4, 1.5 if base_depth else 1, 0.01, 0.3, 1e-3
@@ -238,7 +238,7 @@ def test_subclass_with_a_tied_head_gets_the_weights_and_settings_of_the_built_in
     torch.testing.assert_close(*(build(config.model).state_dict() for config in (subclass, built_in)), rtol=0, atol=0)
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize("recipe", ["optim=adamw", "recipe=modern"])
 def test_packed_worker_takes_the_steps_of_a_single_model(recipe: str) -> None:
     config = compose(*SHAPE, *SCALED, recipe, "optim.groups.norm.eps=0.1")

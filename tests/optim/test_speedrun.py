@@ -25,6 +25,7 @@ from llama_c4.run.build import build_engine, build_run_model
 from llama_c4.run.checks.estimate import build_run_plan
 from llama_c4.run.compose import compose_config
 from tests.optim.references import ANVIL
+from tests.slow_tier import slow_after_first_case
 from tests.tiny_speedrun import tiny_speedrun
 from tests.tiny_training import bitwise_equal, tiny_runtime, weights
 
@@ -144,7 +145,7 @@ def numpy_anvil(x: np.ndarray, gradients: list[np.ndarray], lrs: list[float], m:
     return x
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize("kernel", ["auto", "plain"])
 def test_each_matrix_of_a_bank_matches_numpy(kernel: str) -> None:
     start, model = speedrun_parameters(), speedrun_parameters()

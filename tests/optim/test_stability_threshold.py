@@ -10,6 +10,7 @@ from torch import nn
 
 from llama_c4.optim.build import RULES
 from llama_c4.optim.optimizer import RuleOptimizer
+from tests.slow_tier import slow_after_first_case
 
 LR = 0.1
 
@@ -28,7 +29,7 @@ def final(form: str, beta: float, curvature: float, *, updates: int) -> float:
     return abs(float(x.detach()))
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize(
     ("form", "beta"),
     [("sgd", 0.0), ("heavy_ball", 0.0), ("heavy_ball", 0.5), ("heavy_ball", 0.9), ("nesterov", 0.5), ("nesterov", 0.9)],

@@ -21,6 +21,7 @@ from llama_c4.trainer import sync
 from llama_c4.trainer.cuda_graphs import GraphedSyncEngine
 from llama_c4.trainer.sync import SyncEngine
 from llama_c4.training_plan import Progress
+from tests.slow_tier import slow_after_first_case
 from tests.tiny_llama import accumulate, run_plan
 from tests.tiny_training import T, TinyModel, TinyStream, bitwise_equal, tiny_plan, tiny_runtime, weights
 from tests.trainer.fake_capture import FakeCapture
@@ -49,7 +50,7 @@ def list_updates(ignored: float = IGNORED) -> list[tuple[Any, float]]:
     return [(TinyStream(ignored=ignored).batch(5 * t, 5), LR * (1 - t / 8)) for t in range(8)]
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize("is_graphed", [False, True])
 def test_sam_matches_a_plain_loop(is_graphed: bool) -> None:
     capture = FakeCapture()
@@ -77,7 +78,6 @@ def test_sam_matches_a_plain_loop(is_graphed: bool) -> None:
     assert capture.count == (5 if is_graphed else 0)
 
 
-@pytest.mark.slow
 def test_sophia_matches_a_plain_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     draws = []  # (probabilities, labels) of each pass
 

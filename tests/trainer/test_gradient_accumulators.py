@@ -11,6 +11,7 @@ from torch import Tensor
 
 from llama_c4.config.errors import TrainingError
 from llama_c4.trainer.gradient_accumulators import ACCUMULATORS, Accumulator, FixedPointSum
+from tests.slow_tier import slow_after_first_case
 
 N = 2000
 PARAMETERS = [torch.zeros(7, 5), torch.zeros(11)]
@@ -38,7 +39,7 @@ def exact(terms: Sequence[Sequence[Tensor]]) -> list[Tensor]:
     return [torch.stack([t[i].double() for t in terms]).sum(0) for i in range(len(PARAMETERS))]
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize(
     ("name", "of_terms", "of_sum"), [("float32", N, 0), ("compensated", 2, 0), ("float64", 1e-5, 1), ("int64", 1e-3, 1)]
 )

@@ -12,6 +12,7 @@ import torch
 from llama_c4.config.errors import TrainingError
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.gradient_accumulators import PlainSum
+from tests.slow_tier import slow_after_first_case
 from tests.tiny_llama import llama_engine, run_plan, tiny_llama
 from tests.tiny_training import TinyStream, adamw, bitwise_equal, tiny_plan, weights
 from tests.trainer.recorders import step_hooks
@@ -19,7 +20,7 @@ from tests.trainer.recorders import step_hooks
 PLAN = tiny_plan(batch_tokens=12)  # dividing by 12 rounds
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize("modifies", [False, True])
 def test_hook_sees_the_unclipped_mean_gradient_and_the_learning_rate(modifies: bool) -> None:
     engine, reference, seen = llama_engine(tiny_llama(), adamw(grad_clip=1e-3)), tiny_llama(), list[Any]()

@@ -15,7 +15,6 @@ from llama_c4.dynamics.objective import Objective, split_half
 from tests.dynamics.cases import Dense, dense_hessian, ragged_set, trained_llama
 
 
-@pytest.mark.slow
 def test_curvature_matches_dense_hessian() -> None:
     objective, matrix = Objective(trained_llama(), ragged_set()), dense_hessian()
     u = objective.gradient()
@@ -26,14 +25,12 @@ def test_curvature_matches_dense_hessian() -> None:
     assert result.cosine == pytest.approx(float(u @ matrix @ u / (u.norm() * (matrix @ u).norm())), rel=1e-10)
 
 
-@pytest.mark.slow
 def test_an_eigenvector_has_cosine_one() -> None:
     values, vectors = torch.linalg.eigh(dense_hessian())
     assert curvature_along(Dense(dense_hessian()), vectors[:, 0]).cosine == pytest.approx(-1, rel=1e-12)
     assert curvature_along(Dense(dense_hessian()), 3 * vectors[:, -1]).normalised == pytest.approx(float(values[-1]))
 
 
-@pytest.mark.slow
 def test_block_and_cross_terms_sum_to_total() -> None:
     objective, matrix = Objective(trained_llama(), ragged_set()), dense_hessian()
     layout, u = objective.layout, random_direction(objective, 0)
@@ -57,7 +54,6 @@ def test_zero_direction_gives_nan() -> None:
     assert math.isnan(result.normalised) and math.isnan(result.cosine)
 
 
-@pytest.mark.slow
 def test_curvature_has_split_half_error() -> None:
     model = trained_llama()
     u = random_direction(Objective(model, ragged_set()), 0)

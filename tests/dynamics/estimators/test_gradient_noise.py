@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from llama_c4.dynamics.estimators.gradient_noise import NoiseAverage, NoiseScale, measure_anti_alignment, noise_scale
+from tests.slow_tier import slow_after_first_case
 
 TRUE_SCALE = 5_000.0
 """tr Σ / |E g|², in targets."""
@@ -28,7 +29,7 @@ def simulate_updates(
     return results
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize(
     ("micro_batches", "targets", "plug_in", "count"),
     [(8, 64, 465, 2000), (32, 64, 1457, 1000), (8, 1024, 3111, 1000), (64, 1024, 4648, 400), (4096, 1024, 4995, 20)],
@@ -52,7 +53,6 @@ def test_mean_of_ratios_is_biased_for_small_batches() -> None:
     assert abs(np.mean(ratios) - TRUE_SCALE) > 0.1 * TRUE_SCALE
 
 
-@pytest.mark.slow
 def test_standard_errors_match_repeated_trials() -> None:
     results = [scale for scale, _ in simulate_updates(64, 1024, count=400)]
     traces = [scale.trace for scale in results]
@@ -67,7 +67,6 @@ def test_standard_errors_match_repeated_trials() -> None:
     assert observed == pytest.approx(np.mean([a.error for a in averages]), rel=0.6)
 
 
-@pytest.mark.slow
 def test_ragged_micro_batches_match_explicit_loops() -> None:
     """With g_i the mean over w_i targets, `trace` estimates the per-target covariance trace for any w_i."""
     rng, counts = np.random.default_rng(0), np.array([1, 2, 5, 9, 3])

@@ -17,6 +17,7 @@ from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.optimizer import set_lr
 from llama_c4.run.compose import compose_config
 from tests.dynamics.cases import Dense, ragged_set, trained_llama
+from tests.slow_tier import slow_after_first_case
 
 
 def symmetric(size: int, seed: int) -> Tensor:
@@ -24,7 +25,7 @@ def symmetric(size: int, seed: int) -> Tensor:
     return matrix + matrix.T
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize("seed", range(4))
 def test_signs_find_the_best_corner_of_an_indefinite_matrix(seed: int) -> None:
     matrix = symmetric(10, seed)
@@ -35,7 +36,7 @@ def test_signs_find_the_best_corner_of_an_indefinite_matrix(seed: int) -> None:
     assert all(value <= best + 1e-12 for value in result.starts)
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize("seed", range(3))
 def test_spectral_balls_find_the_best_orthogonal_matrices(seed: int) -> None:
     """Two 2 × 2 orthogonal matrices, each a rotation with or without a reflection."""

@@ -15,6 +15,7 @@ from llama_c4.optim.build import RULES
 from llama_c4.optim.optimizer import RuleOptimizer
 from llama_c4.optim.stability_threshold import compute_stability_scale
 from tests.dynamics.cases import Dense, Quadratic, dense_hessian, ragged_set, trained_llama
+from tests.slow_tier import slow_after_first_case
 
 
 def trained_adamw(objective: Objective, *, updates: int = 5) -> torch.optim.AdamW:
@@ -29,7 +30,6 @@ def trained_adamw(objective: Objective, *, updates: int = 5) -> torch.optim.Adam
     return optimizer
 
 
-@pytest.mark.slow
 def test_adamw_relative_sharpness_matches_dense_hessian() -> None:
     objective = Objective(trained_llama(), ragged_set())
     optimizer = trained_adamw(objective)
@@ -100,7 +100,7 @@ def test_adamw_with_a_fixed_preconditioner_diverges_just_above_one(factor: float
     assert (float(x[0].detach().abs()) < 1) == settles
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize("form", ["sgd", "heavy_ball", "nesterov"])
 def test_descent_diverges_just_above_one(form: str) -> None:
     matrix = torch.tensor([[3.0, 1.0], [1.0, 2.0]], dtype=torch.float64)

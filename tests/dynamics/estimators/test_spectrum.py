@@ -14,13 +14,11 @@ from llama_c4.dynamics.objective import Objective
 from tests.dynamics.cases import Dense, dense_hessian, ragged_set, trained_llama
 
 
-@pytest.mark.slow
 def test_trace_matches_dense_hessian() -> None:
     estimate = trace(DoubleBackward(Objective(trained_llama(), ragged_set())), samples=20)
     assert abs(estimate.value - float(dense_hessian().trace())) < 3 * estimate.error
 
 
-@pytest.mark.slow
 def test_trace_error_matches_hutchinson_variance() -> None:
     """The variance is 2 Σ_(i≠j) a_ij², which is zero for a diagonal matrix."""
     matrix = dense_hessian()
@@ -44,7 +42,6 @@ def test_quadrature_is_exact_for_polynomials() -> None:
             power = operator.matrix @ power
 
 
-@pytest.mark.slow
 def test_density_matches_dense_eigenvalues() -> None:
     density = spectral_density(Dense(dense_hessian()), samples=6, steps=25)
     values = torch.linalg.eigvalsh(dense_hessian())

@@ -38,6 +38,7 @@ from llama_c4.run.compose import compose_config
 from llama_c4.runtime.stop_signals import Stopped
 from tests.dynamics.cases import dense_hessian, ragged_set
 from tests.dynamics.known_update import LR, build_context
+from tests.slow_tier import slow_after_first_case
 from tests.tiny_speedrun import tiny_speedrun
 
 
@@ -59,7 +60,7 @@ def test_norms_and_cosines_with_and_without_decay() -> None:
     assert result["secant/slope"] == pytest.approx(float(g.sum()), rel=1e-9, abs=1e-12)
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize(("products", "error"), [(DoubleBackward, 1e-9), (FiniteDifferences, 1e-5)])
 def test_curvature_matches_dense_hessian(products: type[Hessian], error: float) -> None:
     context, hessian = replace(build_context(), hessian=products), dense_hessian()
@@ -72,7 +73,6 @@ def test_curvature_matches_dense_hessian(products: type[Hessian], error: float) 
     assert result["curv/update_error"] > 0
 
 
-@pytest.mark.slow
 def test_layer_interaction_matches_dense_hessian() -> None:
     context, hessian = build_context(), dense_hessian()
     result, u = measure_blocks(context).scalars, context.weight_delta
@@ -85,7 +85,6 @@ def test_layer_interaction_matches_dense_hessian() -> None:
     assert single - result["line/interaction"] == pytest.approx(measure_line(context).scalars["line/change"], rel=1e-9)
 
 
-@pytest.mark.slow
 def test_short_line_probe_matches_gradient_and_hessian() -> None:
     context, hessian = build_context(length=1e-3), dense_hessian()
     result, g, u = measure_line(context).scalars, context.snapshot.gradient, context.weight_delta
@@ -170,7 +169,6 @@ def test_spectrum_matches_dense_hessian_and_resumes(monkeypatch: pytest.MonkeyPa
     )
 
 
-@pytest.mark.slow
 def test_probe_set_noise_matches_explicit_loops() -> None:
     context = build_context()
     result, total = measure_noise(context), context.snapshot.gradient
@@ -209,7 +207,6 @@ def test_singular_values_are_averaged_over_layers() -> None:
     assert result.arrays["spec/sv/weight/layers.0.attention.wq.weight"][0] == pytest.approx(largest, rel=1e-12)
 
 
-@pytest.mark.slow
 def test_bank_singular_values_cover_only_used_matrices() -> None:
     context, model = build_context(), tiny_speedrun()
     random = torch.randn(sum(p.numel() for p in model.parameters()), dtype=torch.float64)

@@ -21,6 +21,7 @@ from llama_c4.runtime.seeding import get_rng_state
 from tests.end_to_end.runs import assert_same
 from tests.optim.cases import optim_config, step, trained
 from tests.optim.survey import classify
+from tests.slow_tier import slow_after_first_case
 from tests.tiny_llama import llama_config, tiny_llama
 from tests.tiny_training import bitwise_equal, weights
 
@@ -103,7 +104,7 @@ def test_module_is_found_in_the_working_directory(tmp_path: Path, monkeypatch: p
     assert type(build_optimizer(custom("own_descent.Own"), tiny_llama(), kernel="auto")).__name__ == "Own"
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize("kernel", ["auto", "plain", "foreach"])
 def test_adamw_by_class_path_matches_built_in_adamw(kernel: str) -> None:
     overrides = ["optim.weight_decay=0.1", "optim.init_args.betas=[0.9,0.98]"]

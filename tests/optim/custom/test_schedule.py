@@ -36,13 +36,11 @@ def compute_lrs(target, *arguments):
     return [get_lr(plan.update(index)) for index in range(10)]
 
 
-@pytest.mark.slow
 def test_a_function_or_class_gives_a_multiplier():
     assert compute_lrs(f"{__name__}.inverse_sqrt", "warmup_steps=2") == [0.5 * inverse_sqrt(i, 2) for i in range(10)]
     assert compute_lrs(f"{__name__}.Linear", "floor=0.25") == [0.5 * max(0.25, 1 - i / 10) for i in range(10)]
 
 
-@pytest.mark.slow
 def test_a_torch_scheduler_receives_the_length_of_the_run():
     expected = [0.1 + 0.4 * (1 + math.cos(math.pi * i / 10)) / 2 for i in range(10)]
     assert compute_lrs("torch.optim.lr_scheduler.CosineAnnealingLR", "eta_min=0.1") == pytest.approx(
@@ -50,7 +48,6 @@ def test_a_torch_scheduler_receives_the_length_of_the_run():
     )
 
 
-@pytest.mark.slow
 def test_schedulers_can_be_combined():
     linear = "{_target_:torch.optim.lr_scheduler.LinearLR,_partial_:true,start_factor:0.5,total_iters:2}"
     decay = "{_target_:torch.optim.lr_scheduler.ExponentialLR,_partial_:true,gamma:0.5}"
@@ -58,7 +55,6 @@ def test_schedulers_can_be_combined():
     assert lrs == pytest.approx([0.25, 0.375, *(0.5**k for k in range(1, 9))])
 
 
-@pytest.mark.slow
 def test_a_transformers_schedule_matches_a_plain_loop():
     transformers = pytest.importorskip("transformers")
     optimizer = torch.optim.AdamW([torch.zeros(1, requires_grad=True)], lr=0.5)

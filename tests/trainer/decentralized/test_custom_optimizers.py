@@ -7,9 +7,8 @@ import torch
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.run.checks.config_and_inputs import check_config
+from tests.slow_tier import slow_after_first_case
 from tests.trainer.decentralized.toy_runs import ATC, BETAS, ToyRun, assert_same_training, compose_toy
-
-pytestmark = pytest.mark.slow
 
 DILOCO = "topology=diloco topology.local_steps=3"
 
@@ -48,23 +47,27 @@ class Lookahead(torch.optim.Optimizer):
                     p.data.copy_(slow)
 
 
+@slow_after_first_case
 @pytest.mark.parametrize("topology", ["topology=packed4_awc", DILOCO])
 def test_torch_adamw_matches_the_built_in_optimizer(topology: str) -> None:
     custom = "optim._target_=torch.optim.AdamW optim.betas=[0.9,0.98] optim.weight_decay=0.1"
     assert_same_training(f"{topology} {custom}", f"{topology} {BETAS}")
 
 
+@pytest.mark.slow
 def test_class_of_a_group_follows_the_settings_of_each_worker() -> None:
     built_in = f"{ATC} {BETAS} optim.lr=[0.01,0.002,0.005,0.001] optim.weight_decay=[0,0.1,0.2,0.3]"
     group = "optim.groups.matrix._target_=torch.optim.AdamW optim.groups.matrix.betas=[0.9,0.98]"
     assert_same_training(f"{built_in} {group}", built_in)
 
 
+@pytest.mark.slow
 def test_class_that_keeps_references_trains_as_on_a_single_model() -> None:
     optimizer = f"optim._target_={__name__}.KeepsReferences"
     assert_same_training(f"{ATC} topology.num_workers=1 {optimizer}", optimizer)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topology", "key"), [(ATC, "optim"), (ATC, "optim.groups.norm"), (f"{DILOCO} topology.name=identity", "optim")]
 )
@@ -73,17 +76,20 @@ def test_class_with_its_own_weights_is_rejected(topology: str, key: str) -> None
         check_config(compose_toy(f"{topology} {key}._target_={__name__}.Lookahead"))
 
 
+@pytest.mark.slow
 def test_class_with_its_own_weights_works_without_mixing() -> None:
     optimizer = f"optim._target_={__name__}.Lookahead"
     assert_same_training(f"{ATC} topology.name=identity topology.num_workers=1 {optimizer}", optimizer)
 
 
+@pytest.mark.slow
 def test_madgrad_is_rejected() -> None:
     pytest.importorskip("pytorch_optimizer")
     with pytest.raises(ConfigError, match=r"MADGRAD.*mixing"):
         check_config(compose_toy(f"{ATC} optim._target_=pytorch_optimizer.MADGRAD"))
 
 
+@pytest.mark.slow
 def test_evaluation_weights_are_rejected_with_and_without_a_trial() -> None:
     pytest.importorskip("schedulefree")
     with pytest.raises(ConfigError, match="topology=sync"):

@@ -16,6 +16,7 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.config.schema import OuterConfig
 from llama_c4.storage.metrics.window import StepOutcome
 from llama_c4.trainer.decentralized.packed import PackedEngine
+from tests.slow_tier import slow_after_first_case
 from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at
 from tests.tiny_training import bitwise_equal
 from tests.trainer.packed_reference import build_reference_workers, update, weight
@@ -43,7 +44,6 @@ def assert_matches(engine: PackedEngine, models: Iterable[nn.Module]) -> None:
             torch.testing.assert_close(engine.worker_weights(worker)[name], p.detach(), rtol=0, atol=1e-12)
 
 
-@pytest.mark.slow
 def test_complete_graph_is_diloco_with_nesterov_sgd() -> None:
     """Eleven updates are three whole rounds and one of two updates, with clipping and weight decay."""
     engine, models = build(num_updates=11), [worker.model for worker in build_reference_workers(packed_llama(N))]
@@ -72,7 +72,7 @@ def test_complete_graph_is_diloco_with_nesterov_sgd() -> None:
         assert_matches(engine, models)
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize(("outer", "gamma"), [(OUTER, 1.0), (OUTER, 0.25), (None, 1.0)])
 def test_sparse_graph_advances_once_per_round(outer: OuterConfig | None, gamma: float) -> None:
     engine = build("one_peer_exponential", steps=2, outer=outer, gamma=lambda t: gamma)

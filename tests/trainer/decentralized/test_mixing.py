@@ -181,7 +181,6 @@ def test_per_tensor_consensus_distances_add_up_in_squares() -> None:
     assert float(actual["a"] ** 2 + actual["b"] ** 2) == pytest.approx(float(consensus_distance(arena)) ** 2, rel=1e-13)
 
 
-@pytest.mark.slow
 def test_float32_consensus_distance_is_accurate_and_zero_for_identical_workers() -> None:
     arena = 1000 + 1e-3 * random_arena(3, 600_000).float()  # two slices; far from zero, close to one another
     assert float(consensus_distance(arena)) == pytest.approx(distance(arena.double().numpy()), rel=1e-12)

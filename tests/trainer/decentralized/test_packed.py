@@ -17,6 +17,7 @@ from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.trainer.decentralized.packed import PackedEngine
 from llama_c4.trainer.engine import Engine
 from tests.compiler import needs_compiler
+from tests.slow_tier import slow_after_first_case
 from tests.tiny_llama import llama_engine, tiny_llama
 from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at
 from tests.tiny_training import TinyStream, accum_adamw, adamw, bitwise_equal
@@ -61,8 +62,8 @@ def compare(
     assert_workers_equal(engine, workers)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("n", [1, 2, 3, 4, 6, 8])
+@slow_after_first_case
+@pytest.mark.parametrize("n", [4, 1, 2, 3, 6, 8])  # the fast case needs workers that mix
 @pytest.mark.parametrize("name", REFERENCE_TOPOLOGIES)
 @pytest.mark.parametrize("scheme", ["awc", "atc"])
 def test_updates_match_reference(scheme: str, name: str, n: int) -> None:
@@ -72,10 +73,10 @@ def test_updates_match_reference(scheme: str, name: str, n: int) -> None:
     compare(engine, workers, lambda n, t, i, j: weight(name, n, t, i, j), scheme=scheme)
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize("name", OTHER_TOPOLOGIES)
 @pytest.mark.parametrize("scheme", ["awc", "atc"])
-@pytest.mark.parametrize("n", [2, 4])
+@pytest.mark.parametrize("n", [4, 2])
 def test_other_topologies_mix_by_their_matrices(scheme: str, name: str, n: int) -> None:
     from llama_c4.trainer.decentralized.graphs import build_topology
 
@@ -89,7 +90,7 @@ def test_other_topologies_mix_by_their_matrices(scheme: str, name: str, n: int) 
     compare(packed_engine(model, config), workers, entry, scheme=scheme)
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize("scheme", ["awc", "atc"])
 @pytest.mark.parametrize(
     ("attention", "loss", "kernel"), [("auto", "chunked", "fused"), ("reference", "plain", "foreach")]
@@ -119,7 +120,6 @@ def test_ignored_targets_weak_mixing_and_clipping_match_reference_with_every_ker
     )
 
 
-@pytest.mark.slow
 def test_per_worker_hyperparameters_match_reference() -> None:
     recipes = {
         "lr": (0.01, 0.02, 0.005),
@@ -137,7 +137,7 @@ def test_per_worker_hyperparameters_match_reference() -> None:
             compare(engine, workers, lambda n, t, i, j, name=name: weight(name, n, t, i, j), scheme=scheme)
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize("optim", [adamw(grad_clip=0.5), accum_adamw(window=2), accum_adamw(window=1)])
 @pytest.mark.parametrize("scheme", ["awc", "atc"])
 def test_single_worker_matches_sync_engine(optim: Any, scheme: str) -> None:
@@ -153,7 +153,7 @@ def test_single_worker_matches_sync_engine(optim: Any, scheme: str) -> None:
         torch.testing.assert_close(packed.worker_weights(0)[name], p.detach(), rtol=1e-12, atol=1e-14)
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize("optim", [adamw, accum_adamw])
 def test_identity_mixing_matches_independent_runs(optim: Any) -> None:
     changes = {"lr": (0.01, 0.03), "beta1": (0.9, 0.5), "weight_decay": (0.0, 0.3), "grad_clip": (None, 0.1)}
@@ -290,7 +290,6 @@ def test_without_mixing_diverged_worker_is_frozen_and_others_continue() -> None:
     assert resumed.diverged == {1} and resumed.optimizers.step_counts == [3, 0, 3]
 
 
-@pytest.mark.slow
 def test_float32_workers_match_independent_runs_when_one_diverges() -> None:
     changes = {
         "lr": (0.01, 0.003, 1e30, 0.02),

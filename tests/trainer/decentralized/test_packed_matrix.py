@@ -18,11 +18,10 @@ from llama_c4.optim.optimizer import set_lr
 from llama_c4.trainer.cuda_graphs import GraphedPackedEngine
 from llama_c4.trainer.decentralized.packed import PackedEngine
 from tests.optim.cases import optim_config
+from tests.slow_tier import slow_after_first_case
 from tests.tiny_llama import llama_config
 from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at
 from tests.trainer.fake_capture import FakeCapture
-
-pytestmark = pytest.mark.slow
 
 N, NUM_UPDATES, LRS = 3, 6, (0.02, 0.01, 0.005)
 SETTINGS = [
@@ -81,6 +80,7 @@ def train_separate_models(optim: Any, method: str) -> list[Llama]:
     return models
 
 
+@slow_after_first_case
 @pytest.mark.parametrize("name", ["muon", "normuon", "anvil"])
 def test_gossip_and_diloco_match_separate_models(name: str) -> None:
     optim = optim_config(name, *SETTINGS)
@@ -92,6 +92,7 @@ def test_gossip_and_diloco_match_separate_models(name: str) -> None:
             torch.testing.assert_close(engine.worker_weights(worker), model.state_dict(), rtol=0, atol=1e-11)
 
 
+@pytest.mark.slow
 def test_a_cuda_graph_leaves_out_the_step() -> None:
     """The momentum schedule runs on the host, so a replayed step would repeat the captured momentum."""
     capture, options = FakeCapture(), {"optim": optim_config("anvil"), "kernel": "auto", "is_asynchronous": True}
@@ -105,6 +106,7 @@ def test_a_cuda_graph_leaves_out_the_step() -> None:
     assert torch.equal(graphed.arena.parameters, eager.arena.parameters)
 
 
+@pytest.mark.slow
 def test_moments_are_stored_only_for_the_tensors_that_use_them() -> None:
     engine = packed_engine(packed_llama(N), TOPOLOGIES["awc"], optim=optim_config("muon"))
     sizes = {name: columns.size for name, columns in engine.arena.layout.slices.items()}
@@ -112,6 +114,7 @@ def test_moments_are_stored_only_for_the_tensors_that_use_them() -> None:
     assert sum(s.numel() for s in engine.optimizers.storages.values()) == N * (sum(sizes.values()) + num_adam_values)
 
 
+@pytest.mark.slow
 def test_a_state_without_one_moment_is_rejected() -> None:
     engine = packed_engine(packed_llama(N), TOPOLOGIES["awc"], optim=optim_config("normuon"))
     state, key = engine.state_dict(), "lane_energy/layers.0.ffn.w_up.weight"

@@ -11,6 +11,7 @@ from torch import Tensor
 from examples.rules import select_top_k
 from llama_c4.run.checks.config_and_inputs import check_config
 from llama_c4.runtime.seeding import make_generator
+from tests.slow_tier import slow_after_first_case
 from tests.tiny_packed import packed_batch
 from tests.trainer.decentralized.toy_runs import (
     ATC,
@@ -55,7 +56,7 @@ LIMITS = {
 }
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize("name", LIMITS)
 def test_limit_of_a_rule_is_a_built_in_method(name: str) -> None:
     rule, built_in, common = LIMITS[name]
@@ -93,7 +94,6 @@ def flatten(weights: Weights) -> Tensor:
     return torch.cat([tensor.flatten() for tensor in weights.values()])
 
 
-@pytest.mark.slow
 def test_sparse_average_matches_separate_models() -> None:
     rule = select_rule(f"{EXAMPLES}.sparse_average", fraction=0.3)
     run = ToyRun(f"{rule} {COMPLETE} {BETAS} runtime.seed=5")
@@ -109,7 +109,6 @@ def test_sparse_average_matches_separate_models() -> None:
     assert_matches_loop(run, communicate)
 
 
-@pytest.mark.slow
 def test_des_loc_matches_separate_models() -> None:
     def communicate(workers: list[Worker], step: int) -> None:
         weights = average([worker.x() for worker in workers])
@@ -127,7 +126,6 @@ def test_des_loc_matches_separate_models() -> None:
     assert_matches_loop(ToyRun(f"{rule} {COMPLETE} {BETAS}"), communicate)
 
 
-@pytest.mark.slow
 def test_sparse_loco_matches_separate_models() -> None:
     rule = select_rule(f"{EXAMPLES}.sparse_loco", outer_lr=0.8, decay=0.9, density=0.2)
     run = ToyRun(f"{rule} {ROUNDS} {BETAS}")

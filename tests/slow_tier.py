@@ -1,0 +1,23 @@
+"""Keep the first case of a parametrized test in `make test`, and put the other cases in the slow tier."""
+
+import pytest
+
+_ParameterSet = type(pytest.param())
+
+
+def slow_after_first_case(test):
+    """Mark every case `slow` except the one that takes the first value of each `parametrize` below this decorator."""
+    assert any(mark.name == "parametrize" for mark in test.pytestmark), "the test has no cases"
+    test.pytestmark = [_mark_later_cases(mark) if mark.name == "parametrize" else mark for mark in test.pytestmark]
+    return test
+
+
+def _mark_later_cases(parametrize):
+    names, (first_case, *later_cases) = parametrize.args
+    has_one_name = isinstance(names, str) and "," not in names
+    cases = [first_case]
+    for case in later_cases:
+        if not isinstance(case, _ParameterSet):
+            case = pytest.param(case) if has_one_name else pytest.param(*case)
+        cases.append(pytest.param(*case.values, marks=[*case.marks, pytest.mark.slow], id=case.id))
+    return pytest.mark.parametrize(names, cases, **parametrize.kwargs).mark
