@@ -122,6 +122,21 @@ def test_invalid_input_is_rejected(scaling, rows, arguments, message):
     assert message in scaling(rows, *arguments, code=2)
 
 
+@pytest.mark.parametrize(
+    ("key", "larger_value", "is_reported"),
+    [("optim.beta2", 0.99, True), ("optim.beta2", 0.95, False), ("model.dropout", 0.99, False)],
+)
+def test_a_tunable_setting_that_changes_with_the_size_is_a_warning(key, larger_value, is_reported):
+    runs = [
+        Observation(recipe={}, parameters=size, tokens=20 * size, settings={key: value}, lr=None, losses={1: loss})
+        for size, value, loss in [(10**7, 0.95, 4.0), (4 * 10**7, larger_value, 3.5)]
+    ]
+    target = Target(recipe={}, parameters=16 * 10**7, tokens=32 * 10**8, settings={key: larger_value})
+    prediction = predict(runs, target)
+    assert prediction.loss is not None
+    assert any(key in warning for warning in prediction.warnings) == is_reported
+
+
 def test_a_stored_setting_that_does_not_affect_the_loss_does_not_prevent_scoring():
     settings = {"data.name": "files", "data.max_duplicates": 0.5}
     run = Observation(recipe={}, parameters=10, tokens=200, settings=select_settings(settings), lr=None, losses={1: 3})

@@ -46,6 +46,14 @@ def get_axes(study, arm="baseline"):
     return study.tuning.stages["size-1"].axes[arm]
 
 
+def test_grown_study_orders_its_stages_by_budget_and_then_by_size():
+    budgets = "training.tokens_per_parameter=20,40"
+    stored, _ = define("model=20m,50m", budgets)
+    request = parse_request(["model=20m,50m,90m", budgets])
+    grown = Growth(stored, request, []).definition
+    assert list(grown.stages) == ["20m", "50m", "90m", "20m-tpp40", "50m-tpp40", "90m-tpp40"]
+
+
 def test_lists_become_sizes_arms_and_seeds():
     definition, others = define(
         *("optimizer=adamw,muon", "model=20m,50m", "runtime.seed=range(41,44)", "data=markov", "hydra/launcher=debug"),
