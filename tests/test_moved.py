@@ -21,7 +21,6 @@ def test_both_paths_name_one_module(old, new):
     assert sys.modules[new].__spec__.name == new
 
 
-@pytest.mark.slow
 def test_the_package_imports_only_current_paths():
     """The layer check cannot see through a released path, which may lead to a higher layer."""
     statement = re.compile(rf"^ *(from|import) ({'|'.join(map(re.escape, MOVED))})\b", re.MULTILINE)

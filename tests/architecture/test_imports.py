@@ -162,7 +162,6 @@ def test_torch_free_modules_import_no_heavy_library() -> None:
     assert process.stdout.strip() == "set()", process.stdout + process.stderr
 
 
-@pytest.mark.slow
 def test_a_run_from_scratch_imports_neither_results_nor_an_optional_package(micro_cache: Path, tmp_path: Path) -> None:
     """The layers cannot show this, because commands and the API may import every package."""
     code = """

@@ -17,10 +17,10 @@ from llama_c4.run.build import build_engine, build_run_model
 from llama_c4.run.checks.estimate import build_run_plan
 from tests.optim.custom.pickle_payload import CALLS, Payload
 from tests.optim.survey import classify, compose_toy, make_batch, train
+from tests.slow_tier import slow_after_first_case
 from tests.tiny_training import bitwise_equal, tiny_runtime
 
 heavyball, schedulefree, po = map(pytest.importorskip, ("heavyball", "schedulefree", "pytorch_optimizer"))
-pytestmark = pytest.mark.slow
 
 LR, DECAY, NUM_UPDATES = 0.01, 0.1, 12
 GALORE = {"rank": 4, "update_proj_gap": 5, "scale": 0.25, "projection_type": "std"}
@@ -75,6 +75,7 @@ CASES: dict[str, tuple[list[str], Callable[[Parameters, Parameters, Parameters],
 }  # fmt: skip
 
 
+@slow_after_first_case
 @pytest.mark.parametrize("name", CASES)
 def test_resumed_run_matches_a_plain_loop(name: str) -> None:
     overrides, build_optimizers = CASES[name]
@@ -108,6 +109,7 @@ def test_resumed_run_matches_a_plain_loop(name: str) -> None:
     assert bitwise_equal(actual, train(config, precision="float64"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("class_path", "outcome"),
     [
@@ -127,6 +129,7 @@ def test_class_resumes_exactly_or_is_rejected(class_path: str, outcome: str) -> 
     assert result.startswith(outcome), result
 
 
+@pytest.mark.slow
 def test_wrapper_does_not_add_a_decay_to_that_of_its_inner_optimizer() -> None:
     inner = "optim.optimizer={_target_:torch.optim.AdamW,_partial_:true}"
     target = "optim._target_=pytorch_optimizer.ScheduleFreeWrapper"
@@ -136,6 +139,7 @@ def test_wrapper_does_not_add_a_decay_to_that_of_its_inner_optimizer() -> None:
     assert [group["weight_decay"] for group in wrapper.optimizer.param_groups] == [DECAY, 0]
 
 
+@pytest.mark.slow
 def test_checkpoint_cannot_make_heavyball_unpickle_code() -> None:
     config = compose_toy(["optim=soap", f"optim.lr={LR}"], 2)
     engine = build_engine(config, tiny_runtime(), build_run_plan(config))

@@ -15,6 +15,7 @@ from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.roles import describe_parameters, list_role_warnings
 from llama_c4.run.compose import compose_config
 from tests.optim.cases import optim_config, step
+from tests.slow_tier import slow_after_first_case
 from tests.tiny_llama import tiny_llama
 from tests.tiny_packed import packed_llama
 
@@ -165,7 +166,7 @@ def test_assigned_roles_replace_detected_roles_and_silence_the_warning() -> None
             describe_parameters(build_bare(shapes, param_roles=invalid))
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize("family", ["Mixtral", "GptOss"])  # GPT-OSS stores [experts, inputs, outputs], and biases
 def test_muon_orthogonalizes_each_expert(family: str) -> None:
     transformers = pytest.importorskip("transformers")

@@ -83,7 +83,6 @@ def test_a_given_start_is_used_and_counted() -> None:
     assert result.value == 6 and result.starts == (6.0,) and result.products == operator.products
 
 
-@pytest.mark.slow
 def test_muon_ball_radius_matches_update_norm() -> None:
     """At lr = 1, an update's σ_1 equals the radius, up to the orthogonalization error (a factor of 0.68 to 1.2)."""
     model = trained_llama()

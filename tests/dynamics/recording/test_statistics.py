@@ -92,7 +92,7 @@ def test_short_line_probe_matches_gradient_and_hessian() -> None:
     assert result["line/curvature"] == pytest.approx(float(u @ hessian @ u), rel=1e-2)
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize(("products", "noise"), [(DoubleBackward, 1e-12), (FiniteDifferences, 1e-4)])
 def test_sharpness_matches_dense_hessian(products: type[Hessian], noise: float) -> None:
     context, hessian = replace(build_context(), hessian=products), dense_hessian()
@@ -109,7 +109,6 @@ def test_sharpness_matches_dense_hessian(products: type[Hessian], noise: float) 
     assert 0 <= result["extremes/asymmetry"] < noise and 0 <= result["sharpness/relative_asymmetry"] < noise
 
 
-@pytest.mark.slow
 def test_preconditioned_sharpness_with_per_group_momentum() -> None:
     context, hessian = build_context(), dense_hessian()
     context.optimizer.param_groups[0]["betas"] = (0.5, 0.98)
@@ -155,7 +154,6 @@ def test_norm_sharpness_uses_probe_set_gradient_and_resumes() -> None:
     assert result == uninterrupted and "sharpness/norm" in result
 
 
-@pytest.mark.slow
 def test_spectrum_matches_dense_hessian_and_resumes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(statistics, "DENSITY_STEPS", 10)
     uninterrupted, values = measure_spectrum(context := build_context()), torch.linalg.eigvalsh(dense_hessian())
