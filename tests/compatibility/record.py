@@ -30,13 +30,11 @@ def list_public_imports(documentation: str) -> set[str]:
 
 
 def list_llama_imports() -> set[str]:
-    """List the names that Llama's files import from the rest of the package. Runs store copies of these files."""
+    """List the names that Llama's files import from the package. Runs and users keep copies of these files."""
     import_paths = set()
     for file in LLAMA_MODULES.values():
         for node in ast.walk(ast.parse((ROOT / file).read_text())):
-            if not isinstance(node, ast.ImportFrom) or node.module in LLAMA_MODULES:
-                continue
-            if str(node.module).startswith("llama_c4"):
+            if isinstance(node, ast.ImportFrom) and str(node.module).startswith("llama_c4"):
                 import_paths.update(f"{node.module}:{alias.name}" for alias in node.names)
     return import_paths
 
