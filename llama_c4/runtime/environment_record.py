@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from llama_c4 import __version__
 from llama_c4.runtime.code_version import (
     MODULES_HASH_KEY,
     PACKAGE_DIR,
@@ -23,8 +24,7 @@ from llama_c4.runtime.hardware.cpu_info import read_cpu_model
 from llama_c4.runtime.hardware.nvidia_driver import read_driver_version
 
 LIBRARIES = (
-    "llama-c4", "torch", "numpy", "hydra-core", "pydantic", "datasets", "tokenizers", "safetensors", "wandb",
-    "transformers",
+    "torch", "numpy", "hydra-core", "pydantic", "datasets", "tokenizers", "safetensors", "wandb", "transformers",
 )  # fmt: skip
 
 
@@ -67,6 +67,7 @@ def _describe_software() -> dict[str, Any]:
 
 def _read_versions() -> dict[str, str | None]:
     versions = {"python": platform.python_version(), "system": platform.platform()}
+    versions["llama-c4"] = __version__  # a clone's metadata has the version at its installation
     try:
         cudnn = torch.backends.cudnn.version()
     except RuntimeError:  # an incompatible cuDNN is on the library path; recording versions must not fail the run

@@ -13,13 +13,14 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+import llama_c4
 from llama_c4.config.errors import ConfigError
 from llama_c4.log import log_once
 from llama_c4.runtime import device_and_precision
 from llama_c4.runtime.code_version import compute_source_sha256
 from llama_c4.runtime.device_and_precision import CUBLAS_WORKSPACE, build_runtime, count_usable_threads
 from llama_c4.runtime.distributed.ranks import Ranks
-from llama_c4.runtime.environment_record import describe_environment
+from llama_c4.runtime.environment_record import _read_versions, describe_environment
 from llama_c4.runtime.process_state import restore_process_state
 from tests.runtime.configs import config
 from tests.tiny_training import tiny_runtime
@@ -232,3 +233,9 @@ def test_a_second_deterministic_library_call_is_accepted_after_cuda_started(monk
             build_runtime(config(deterministic=True))
         assert CUBLAS_WORKSPACE not in os.environ
         monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
+
+
+def test_recorded_version_is_that_of_the_code_not_of_its_installation(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("importlib.metadata.version", lambda distribution: "0.1.0")
+    versions = _read_versions()
+    assert (versions["llama-c4"], versions["numpy"]) == (llama_c4.__version__, "0.1.0")
