@@ -1,7 +1,7 @@
 """Forward the module paths of released versions to their current locations.
 
-Users import these paths or run them with `python -m`, and job folders store them. Both names refer to one module
-object, so classes keep their identity. The package itself imports only the current paths.
+Users import these paths or run them with `python -m`, and job folders and pickles store them. Both names refer to one
+module object, so classes keep their identity. The package itself imports only the current paths.
 """
 
 from __future__ import annotations
@@ -29,6 +29,8 @@ MOVED = {
     "llama_c4.report.ledger": "llama_c4.results.runs.run_summary",
     "llama_c4.studies": "llama_c4.results",
     "llama_c4.studies.results": "llama_c4.results.runs",
+    "llama_c4.studies.results.study_losses": "llama_c4.storage.study_losses",
+    "llama_c4.studies.results.study_roles": "llama_c4.storage.study_roles",
 }
 """Released path → current path. An entry also covers its submodules, and the longest match applies."""
 

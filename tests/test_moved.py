@@ -13,6 +13,8 @@ import pytest
 import llama_c4
 from llama_c4._moved import MOVED
 from llama_c4.launch.campaign.select import select_slot
+from llama_c4.results.runs.run_summary import RunSummary
+from llama_c4.storage.study_roles import StudyRole
 
 
 @pytest.mark.parametrize(("old", "new"), MOVED.items())
@@ -36,6 +38,11 @@ def test_the_package_of_studies_does_not_hide_the_function_tune():
 def test_names_in_job_folders_resolve_to_the_current_function():
     assert pkgutil.resolve_name("llama_c4.campaign.select:select_slot") is select_slot
     assert pickle.loads(b"cllama_c4.campaign.select\nselect_slot\n.") is select_slot
+
+
+def test_pickled_summaries_of_a_study_find_their_classes():
+    assert pickle.loads(b"cllama_c4.studies.results.run_summary.record\nRunSummary\n.") is RunSummary
+    assert pickle.loads(b"cllama_c4.studies.results.study_roles\nStudyRole\n.") is StudyRole
 
 
 def test_a_missing_submodule_is_reported_under_the_requested_name():
