@@ -275,7 +275,8 @@ def load(
     Raises:
         UserError: The path has nothing to load, the worker or device does not exist, or the model needs `trust_code`.
     """
-    from llama_c4.run.published.import_run import resolve_weights_path  # imports results/, which training does not need
+    # This import loads results/, which a run from scratch does not need.
+    from llama_c4.run.published.import_run import resolve_weights_path
 
     if revision is not None:
         if parse_hub_name(str(path)) != (str(path), None) or Path(path).exists():

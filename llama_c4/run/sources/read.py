@@ -68,7 +68,8 @@ def read_source(kind: SourceKind, name: str, ignored_fields: Sequence[str] = ())
 
 
 def _read(kind: SourceKind, name: str, ignored_fields: Sequence[str]) -> SourceRun:
-    from llama_c4.run.published.import_run import resolve_weights_path  # imports results/, which training does not need
+    # This import loads results/, which a run from scratch does not need.
+    from llama_c4.run.published.import_run import resolve_weights_path
 
     if (pretrained := find_pretrained(name, ignored_fields)) is not None:  # reject it before downloading the weights
         if kind == "branch":
