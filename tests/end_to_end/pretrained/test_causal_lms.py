@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import sys
 from collections.abc import Callable
@@ -19,12 +18,11 @@ import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.config.errors import CheckpointError, ConfigError, UserError
 from llama_c4.config.pretrained.causal_lm import CAUSAL_LM_TARGET
-from llama_c4.config.pretrained.hub import HubError
-from llama_c4.config.pretrained.source import find_pretrained
 from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from tests.data.small_corpus import tokenizer, write_corpus
+from tests.end_to_end.pretrained.downloads import download_or_skip
 from tests.end_to_end.pretrained.tiny_model import COMMIT, QUICK, Hub, edit_json, edit_tensors
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
 from tests.micro_run import BUDGET
@@ -120,13 +118,7 @@ def test_distilgpt2_has_the_loss_of_transformers_and_is_fine_tuned_and_resumed(
     pytest.importorskip("transformers")
     monkeypatch.chdir(tmp_path)
     name = "distilbert/distilgpt2"
-    try:
-        pretrained = find_pretrained(name)
-        assert pretrained is not None and pretrained.find_weight_files() and pretrained.find_tokenizer_file()
-    except CheckpointError as error:
-        if not isinstance(error.__cause__, HubError) or os.environ.get("REQUIRE_HUB") == "1":
-            raise
-        pytest.skip(f"the Hugging Face Hub is unreachable: {error.__cause__}")
+    download_or_skip(name)
     assert_loss_of_transformers(name, name)
     budget = [f"training.{key}" for key in ("total_tokens=16", "epoch_tokens=16", "batch_tokens=8")]
     small = ["model.context_length=8", "training.micro_batch_size=1", "lr_schedule.warmup_steps=0", "optim=sgd"]

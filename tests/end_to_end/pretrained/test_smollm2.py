@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import gzip
 import json
-import os
 import re
 import subprocess
 import sys
@@ -18,9 +17,6 @@ import torch
 
 from llama_c4 import load
 from llama_c4.commands.main import main
-from llama_c4.config.errors import CheckpointError
-from llama_c4.config.pretrained.hub import HubError
-from llama_c4.config.pretrained.source import find_pretrained
 from llama_c4.data.batch import Batch
 from llama_c4.dynamics.flat_params import dot
 from llama_c4.dynamics.hvp import DoubleBackward
@@ -28,6 +24,7 @@ from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.model.generation import generate_tokens
 from llama_c4.model.sampling import Sampling
 from llama_c4.run.loading.inference import LoadedRun
+from tests.end_to_end.pretrained.downloads import download_or_skip
 
 pytestmark = pytest.mark.slow
 
@@ -39,13 +36,7 @@ PROMPT, PROMPT_IDS = "The capital of France is", [504, 3575, 282, 4649, 314]
 @pytest.fixture(scope="module")
 def name() -> str:
     """The model's name, after all its files have been downloaded."""
-    try:
-        pretrained = find_pretrained(NAME)
-        assert pretrained is not None and pretrained.find_weight_files() and pretrained.find_tokenizer_file()
-    except CheckpointError as error:
-        if not isinstance(error.__cause__, HubError) or os.environ.get("REQUIRE_HUB") == "1":
-            raise
-        pytest.skip(f"the Hugging Face Hub is unreachable: {error.__cause__}")
+    download_or_skip(NAME)
     return NAME
 
 
