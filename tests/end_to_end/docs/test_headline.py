@@ -86,7 +86,7 @@ def test_readme_has_the_stored_differences_and_verdicts():
     readme = " ".join((ROOT / "README.md").read_text().split())
     assert f"Muon ends {-deeper['muon']['difference']:.3f} nats below AdamW" in readme
     assert f"SOAP {-deeper['soap']['difference']:.3f} below" in readme
-    assert f"it ends {first['lion']['difference']:.3f} above" in readme
+    assert f"Lion's loss is {first['lion']['difference']:.3f} higher" in readme
     assert f"({deeper['adamw']['parameters'] / 1000:.0f}k parameters)" in readme
 
 

@@ -19,7 +19,8 @@ from tests.end_to_end.runs import records
 
 MODEL = "openai-community/gpt2"
 PUBLISHED_LOSSES = [5.27001, 4.05971, 3.37512, 2.80078, 2.31538, 1.84903, 1.39466, 0.99915, 0.62408, 0.37651]
-# llm.c allows 0.01. It also decays the vectors, which changes them by only 1e-6 of their size per update.
+# We measure 0.0003 and leave room for other processors' rounding; llm.c allows 0.01. It also decays the vectors, but by
+# only 1e-6 of their size per update.
 TOLERANCE = 0.001
 BATCH_TOKENS = 4 * 64
 OVERRIDES = [
