@@ -8,7 +8,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from llama_c4.config.conf_files import conf_dir
 from llama_c4.config.fields import get_fields, get_variants
 from llama_c4.config.schema import CustomOptimConfig, MatrixConfig, RunConfig, SpeedrunOptimConfig
 from llama_c4.optim.build import build_optimizer
@@ -20,8 +19,6 @@ from tests.tiny_llama import tiny_llama
 
 VARIANTS = get_variants(get_fields(RunConfig)["optim"])
 BUILT_IN = sorted(str(name) for name, config in VARIANTS.items() if config is not CustomOptimConfig)
-CUSTOM = sorted(f.stem for f in (conf_dir() / "optim").glob("*.yaml") if "class_path:" in f.read_text())
-NAMES = [*BUILT_IN, *(name for name in CUSTOM if name != "custom")]
 TORCH = ["Adadelta", "Adafactor", "Adagrad", "Adam", "ASGD", "NAdam", "RMSprop", "Rprop", "SGD"]
 LRS = [0.01, 0.003, 0.0, 0.02, 0.007, 0.011, 0.001, 0.05]
 # Move all scheduled events into the first five updates.

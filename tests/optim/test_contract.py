@@ -1,4 +1,7 @@
-"""Contract tests for all optimizers. New optimizers are included automatically, and need an entry in `REFERENCES`."""
+"""Contract tests for the built-in optimizers. A new one is included automatically, and needs an entry in `REFERENCES`.
+
+`test_libraries.py` covers the optimizers of other libraries, such as `optim=soap`, which follow their own rules.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,6 @@ from llama_c4.run.compose import compose_config
 from tests.optim.cases import (
     BUILT_IN,
     LRS,
-    NAMES,
     TORCH,
     decay_fraction,
     gradients_at,
@@ -35,7 +37,7 @@ from tests.tiny_training import TinyStream, bitwise_equal, weights
 
 KERNELS = ["auto", "fused", "foreach", "plain"]
 LINEAR = {"sgd", "heavy_ball", "nesterov"}
-every_optimizer = pytest.mark.parametrize("name", NAMES)
+every_optimizer = pytest.mark.parametrize("name", BUILT_IN)
 
 
 def has_kernel(name: str, kernel: str) -> bool:
@@ -43,10 +45,10 @@ def has_kernel(name: str, kernel: str) -> bool:
 
 
 def test_every_configured_optimizer_has_a_rule_and_a_reference() -> None:
-    assert set(RULES) == set(BUILT_IN) <= set(REFERENCES) <= set(NAMES)
+    assert set(RULES) == set(BUILT_IN) == set(REFERENCES)
 
 
-@pytest.mark.parametrize("name", BUILT_IN)
+@every_optimizer
 def test_schema_states_the_size_of_the_state_and_options_of_the_groups(name: str) -> None:
     optim, model = optim_config(name), tiny_llama()
     optimizer = build_optimizer(optim, model, kernel="auto")
@@ -58,7 +60,7 @@ def test_schema_states_the_size_of_the_state_and_options_of_the_groups(name: str
     assert set(optim.group_options) - {"beta1", "beta2"} <= optimizer.param_groups[-1].keys()
 
 
-@pytest.mark.parametrize("name", BUILT_IN)
+@every_optimizer
 def test_a_copy_takes_the_same_step(name: str) -> None:
     model = tiny_llama()
     optimizer = build_optimizer(optim_config(name), model, kernel="auto")
@@ -74,8 +76,6 @@ def test_a_copy_takes_the_same_step(name: str) -> None:
 def test_matches_reference_loop(name: str, kernel: str) -> None:
     if not has_kernel(name, kernel):
         pytest.skip("unsupported kernel")
-    if name not in REFERENCES:
-        pytest.skip("a class without a reference")
     optim, updates = optim_config(name), range(7)
     start, model = tiny_llama(), trained(optim_config(name), updates, kernel=kernel)
     for parameter, p in model.named_parameters():
@@ -149,7 +149,7 @@ def test_decay_is_decoupled_from_the_gradient(name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [*NAMES, *TORCH])
+@pytest.mark.parametrize("name", [*BUILT_IN, *TORCH])
 def test_resume_after_any_update_is_bitwise_exact(name: str) -> None:
     optim, expected_model = (torch_optim_config if name in TORCH else optim_config)(name), tiny_llama()
     uninterrupted = build_optimizer(optim, expected_model, kernel="auto")
@@ -194,7 +194,7 @@ def test_state_loads_across_kernels(name: str, saver: str) -> None:
         torch.testing.assert_close(p, expected_model.get_parameter(key), rtol=1e-10, atol=1e-12)
 
 
-@pytest.mark.parametrize("other", NAMES)
+@pytest.mark.parametrize("other", BUILT_IN)
 @every_optimizer
 def test_state_of_another_optimizer_is_rejected(name: str, other: str) -> None:
     model = tiny_llama()
@@ -211,7 +211,7 @@ def test_state_of_another_optimizer_is_rejected(name: str, other: str) -> None:
 @pytest.mark.parametrize("damage", ["transposed", "longer", "missing", "nan"])
 @every_optimizer
 def test_corrupt_state_is_rejected_without_changes(name: str, damage: str) -> None:
-    if name == "adamw" or name not in BUILT_IN:
+    if name == "adamw":
         pytest.skip("third-party class; checkpoint checksums detect corruption")
     model = tiny_llama()
     first, second = (build_optimizer(optim_config(name), model, kernel="auto") for _ in range(2))

@@ -14,7 +14,7 @@ from llama_c4.data.batch import Batch
 from llama_c4.optim.build import RULES
 from llama_c4.run.compose import compose_config
 from llama_c4.trainer.lanes import Lane
-from tests.optim.cases import BUILT_IN, NAMES, optim_config
+from tests.optim.cases import BUILT_IN, optim_config
 from tests.slow_tier import slow_after_first_case
 from tests.tiny_llama import llama_engine, tiny_llama
 from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at
@@ -50,7 +50,7 @@ def assert_same_weights(actual: dict[str, torch.Tensor], engine: Any) -> None:
         torch.testing.assert_close(actual[key], p.detach(), rtol=1e-12, atol=1e-14)
 
 
-@pytest.mark.parametrize("name", [name for name in NAMES if name not in BUILT_IN])
+@pytest.mark.parametrize("name", ["schedule_free", "soap"])
 def test_per_worker_list_is_rejected_for_custom_optimizers(name: str) -> None:
     with pytest.raises(ConfigError, match=r"optim\.lr=\[0\.1,0\.1,0\.1,0\.1\]"):
         compose_config(["topology=packed4_awc", f"optim={name}", "optim.lr=[0.1,0.1,0.1,0.1]"])
