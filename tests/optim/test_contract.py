@@ -44,7 +44,7 @@ def has_kernel(name: str, kernel: str) -> bool:
     return kernel != "fused" or name == "adamw"
 
 
-def test_every_configured_optimizer_has_a_rule_and_a_reference() -> None:
+def test_every_built_in_optimizer_has_a_rule_and_a_reference() -> None:
     assert set(RULES) == set(BUILT_IN) == set(REFERENCES)
 
 
