@@ -13,6 +13,10 @@ Rows with an `event` are not measurements, although some have a `step`.
 
 Training dynamics are measured during training (`instr/fb_hooks.py`) and at checkpoints (`posthoc_curvature.py`). In
 both cases, step t is measured at the weights after t updates, in the direction of update t + 1.
+
+Gradients and Hessians are those of the mean loss per token, as ours are. Only the optimizer gets the gradient times the
+config's `loss_scale`, so a statistic that uses optimizer state must compensate. `anvil_precond/*` does, but
+`sharp/adam_precond_lambda_max` does not.
 """
 
 from __future__ import annotations
@@ -54,6 +58,8 @@ _ARCHITECTURE = {
 """The values that `model=speedrun` assumes. Other values change the forward pass, even if the weights load."""
 _EVALUATION_KINDS = {"val_loss": "validation", "train_eval": "training_sample"}
 _ATTEMPT_EVENTS = ("start", "resume")
+_DEFAULT_LOSS_SCALE = 49152.0
+"""The default of nanogpt-fullbatch, which its published run kept. It applies if config.json was not downloaded."""
 METRIC_NAMES = {
     "norm/weights": "norm/weight",
     "gns/B_simple_tokens": "gns/b_simple_of_set",
@@ -204,6 +210,7 @@ def _read_dynamics(files: RunFiles, batch_tokens: int | None) -> list[dict[str, 
     logged = files.read_jsonl(SCALARS_FILE) or files.metrics
     analyses = sorted((files.folder / PUBLISHED_ANALYSES).glob("step_*.json"))
     posthoc = [files.read_json(path.relative_to(files.folder)) for path in analyses]
+    loss_scale = files.config.get_number("loss_scale") or _DEFAULT_LOSS_SCALE
     records = []
     for rows in (logged, posthoc):
         for row in rows:
@@ -213,15 +220,15 @@ def _read_dynamics(files: RunFiles, batch_tokens: int | None) -> list[dict[str, 
                 continue
             if step == 0:  # the authors mark the eigenvalues at initialization as not meaningful
                 statistics = {key: value for key, value in statistics.items() if not key.startswith("sharp/")}
-            record = make_dynamics_record(step, batch_tokens) | translate_statistics(statistics)
+            record = make_dynamics_record(step, batch_tokens) | translate_statistics(statistics, loss_scale)
             if rows is logged and "line/a_star" in statistics:
                 record |= _read_line_probe(files, step)
             records.append(record)
     return records
 
 
-def translate_statistics(statistics: Mapping[str, float]) -> dict[str, float]:
-    """Convert statistics to our names and signs. A statistic without a counterpart keeps its name."""
+def translate_statistics(statistics: Mapping[str, float], loss_scale: float) -> dict[str, float]:
+    """Convert statistics to our names, signs and units. A statistic without a counterpart is kept unchanged."""
     translated = {}
     for key, value in statistics.items():
         if match := _SINGULAR_VALUES.fullmatch(key):
@@ -236,7 +243,8 @@ def translate_statistics(statistics: Mapping[str, float]) -> dict[str, float]:
     sharpness = statistics.get("sharp/adam_precond_lambda_max")
     threshold = statistics.get("sharp/adam_eos_threshold_min_beta1")
     if sharpness is not None and threshold:
-        translated["adam_precond/over_threshold"] = sharpness / threshold
+        # The preconditioner divides by the root of Adam's second moment, which is too large by `loss_scale`.
+        translated["adam_precond/over_threshold"] = loss_scale * sharpness / threshold
     return translated
 
 

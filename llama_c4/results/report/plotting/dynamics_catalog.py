@@ -79,7 +79,7 @@ DYNAMICS_PLOTS = (
             Layer(DYNAMICS, "line/stability_ratio", marker_size=6, label="at the start of an update (line probe)"),
             Layer(DYNAMICS, "sharpness/relative", marker_size=9, label="sharpness of the preconditioned Hessian"),
             Layer(DYNAMICS, "sharpness/norm", marker_size=9, label="sharpness in the sign or Muon norm"),
-            Layer(DYNAMICS, "adam_precond/over_threshold", marker_size=9, label="Adam-preconditioned, as published"),
+            Layer(DYNAMICS, "adam_precond/over_threshold", marker_size=9, label="Adam, imported (lowest threshold)"),
             Layer(DYNAMICS, "anvil_precond/over_threshold", marker_size=9, label="ANVIL-preconditioned, as published"),
         ),
         log=True,

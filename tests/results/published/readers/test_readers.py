@@ -154,7 +154,33 @@ def test_nanogpt_dynamics_reach_the_figures() -> None:
 
 def test_statistics_with_another_definition_are_converted_or_kept_apart() -> None:
     theirs = {"cos/grad_update": -0.25, "spec/sv/u/lm_head/eff_rank": 1.384}
-    assert translate_statistics(theirs) == {"cos/update_descent": 0.25, "spec/sv/update/energy_rank/lm_head": 1.384}
+    ours = {"cos/update_descent": 0.25, "spec/sv/update/energy_rank/lm_head": 1.384}
+    assert translate_statistics(theirs, loss_scale=1000) == ours
+
+
+@pytest.mark.parametrize(("config", "loss_scale"), [({"loss_scale": 1}, 1), ({"loss_scale": 512.0}, 512), ({}, 49152)])
+def test_only_the_adam_stability_ratio_is_rescaled(config: dict[str, float], loss_scale: int) -> None:
+    """A parameter with curvature 3 and a constant gradient 0.02 has the ratio 0.03 · 3 / 0.02 / 6 at any scale."""
+    second_moment = (loss_scale * 0.02) ** 2
+    measured = {
+        "sharp/adam_precond_lambda_max": 0.03 * 3 / math.sqrt(second_moment),
+        "sharp/adam_eos_threshold_min_beta1": 6,
+        "sharp/lambda_max": 3,
+    }
+    rows = [*NANOGPT_ROWS, {"step": 1, **measured}]
+    folder = write_folder("run", rows, config=NANOGPT_CONFIG | config)
+    (folder / "posthoc_curvature").mkdir()
+    posthoc = {"step": 2, **measured, "anvil_precond/over_threshold": 2}
+    (folder / "posthoc_curvature/step_000002.json").write_text(json.dumps(posthoc))
+    stale = {"kind": "dynamics", "update": 2, "targets": 80, "adam_precond/over_threshold": 1e-5}
+    (read_run(folder).path / "dynamics/scalars.jsonl").write_text(json.dumps(stale) + "\n")  # an earlier import
+
+    run = load_dynamics(read_run(folder))
+    curves = {}
+    for plot in select_plots([run]):
+        curves |= {layer.field: curve.y.tolist() for layer, curve in plot.extract_curves(run)}
+    assert curves["adam_precond/over_threshold"] == pytest.approx([0.75, 0.75])
+    assert (curves["anvil_precond/over_threshold"], curves["extremes/top_1"]) == ([2], [3, 3])
 
 
 def test_tiny_llm_event_names_the_loss_and_steps_count_finished_updates() -> None:
