@@ -167,6 +167,7 @@ def _fit_budget_to_cache(overrides: list[str]) -> list[str]:
     """Add overrides that shrink the token budget, and if needed the batch and warm-up, to fit the cached data."""
     from llama_c4.data.cache import TokenCache
     from llama_c4.data.cache_match import count_usable_sequences
+    from llama_c4.run.checks.data import compute_budget_multiplier
     from llama_c4.run.checks.estimate import build_run_plan
     from llama_c4.run.compose import compose_config
 
@@ -192,19 +193,21 @@ def _fit_budget_to_cache(overrides: list[str]) -> list[str]:
         return overrides
 
     other_overrides = [arg for arg in overrides if arg.partition("=")[0] not in EXCLUSIVE_KEYS["the budget"]]
-    fitted_overrides = [*other_overrides, f"training.total_tokens={usable_sequences * context_length}"]
+    batch_overrides = []
     batch_sequences = config.training.batch_tokens // context_length
     warmup_steps = getattr(config.lr_schedule, "warmup_steps", None)  # a custom schedule has its own warm-up
-    if warmup_steps is None or warmup_steps * batch_sequences <= usable_sequences // 2:
-        return fitted_overrides
-
-    # The warm-up would take over half of the data. Shorten it, and shrink the batch to allow about 100 updates.
+    is_warmup_long = warmup_steps is not None and warmup_steps * batch_sequences > usable_sequences // 2
     overridden_keys = {arg.partition("=")[0] for arg in other_overrides}
-    if overridden_keys & {"training.batch_tokens", "lr_schedule.warmup_fraction", "lr_schedule.warmup_steps"}:
-        return fitted_overrides  # keep the user's own values
-    sequences_per_shard = max(1, usable_sequences // 100 // num_batch_shards)
-    batch_tokens = min(batch_sequences, sequences_per_shard * num_batch_shards) * context_length
-    return [*fitted_overrides, f"training.batch_tokens={batch_tokens}", "lr_schedule.warmup_fraction=0.05"]
+    user_keys = overridden_keys & {"training.batch_tokens", "lr_schedule.warmup_fraction", "lr_schedule.warmup_steps"}
+    if is_warmup_long and not user_keys:  # shorten it, and shrink the batch to allow about 100 updates
+        sequences_per_shard = max(1, usable_sequences // 100 // num_batch_shards)
+        batch_tokens = min(batch_sequences, sequences_per_shard * num_batch_shards) * context_length
+        batch_overrides = [f"training.batch_tokens={batch_tokens}", "lr_schedule.warmup_fraction=0.05"]
+
+    # A control rescales the budget, by a factor that depends on the batch size.
+    usable_tokens = usable_sequences * context_length
+    multiplier = compute_budget_multiplier([*other_overrides, *batch_overrides], usable_tokens)
+    return [*other_overrides, f"training.total_tokens={usable_tokens // multiplier}", *batch_overrides]
 
 
 COMMANDS = [

@@ -149,7 +149,7 @@ def _open_sufficient_cache(config: RunConfig, plan: TrainingPlan, overrides: Seq
         context_length=config.model.context_length,
         num_workers=config.topology.num_data_shards,
         budget=" ".join([*_build_budget_resets(overrides or ()), _TOTAL_TOKENS_KEY]),
-        budget_multiplier=_compute_budget_multiplier(overrides or (), plan.total_targets),
+        budget_multiplier=compute_budget_multiplier(overrides or (), plan.total_targets),
         command=None if overrides is None else partial(format_prepare_command, overrides),
     )
     if find_error() is None:
@@ -209,7 +209,7 @@ def _describe_missing_cache(config: RunConfig, command: str) -> str:
     return "\n".join(lines)
 
 
-def _compute_budget_multiplier(overrides: Sequence[str], total_targets: int) -> Fraction | int:
+def compute_budget_multiplier(overrides: Sequence[str], total_targets: int) -> Fraction | int:
     """Return the ratio of the run's token budget to the value of a `training.total_tokens` override.
 
     The ratio is 1 unless a `control=` choice, which turns a full-batch experiment into a baseline to compare with,
