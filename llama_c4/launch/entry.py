@@ -66,6 +66,8 @@ def train_slot(folder: Path, stage: str, slot: int) -> int:
         planned_run = read_json(paths.plan)["runs"][slot]
         config_file = folder / planned_run["config"]
         job = load_job(config_file, overrides)
+        if submission is not None and not Path(job.config.run.output_dir).is_absolute():
+            submission.enter_directory()  # a run in any other directory would be lost
         check_job_code(paths, config_file, job.config)
     if is_srun_rank:  # rank 0 may not have written the record yet
         job = dataclasses.replace(job, scheduler_id=_read_job_id())

@@ -17,7 +17,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 
-from llama_c4.config.errors import CheckpointError, UserError
+from llama_c4.config.errors import CheckpointError, ConfigError, UserError
 from llama_c4.config.formatting import current_timestamp
 from llama_c4.launch.manifest import Submission, find_latest_submission, read_manifest
 from llama_c4.launch.paths import JobPaths, JobRecord, count_planned_jobs, read_record, write_record
@@ -112,6 +112,10 @@ def run_job_function(paths: JobPaths, submission: Submission) -> JobOutcome:
         if not is_needed:
             return None
 
+        try:
+            submission.enter_directory()
+        except ConfigError as error:  # a function whose output has a relative path repeats the call, and fails
+            logger.warning(str(error))
         if not is_job_copy() and compute_source_sha256() != submission.source_hash:
             message = f"the llama_c4 source code has changed since {submission.name} was submitted"
             if submission.resources.code_change == "refuse":

@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import os
 import secrets
+import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
-from llama_c4.config.errors import CheckpointError
+from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.formatting import current_timestamp
 from llama_c4.launch.job_arrays import JobArray
 from llama_c4.launch.paths import JOB_MANIFEST_FILE
@@ -63,6 +65,22 @@ class Submission:
     @property
     def resources(self) -> LaunchConfig:
         return self.array.resources
+
+    def enter_directory(self) -> None:
+        """Move a SLURM job to `cwd`, or raise ConfigError. A container or a wrapper may have started it elsewhere."""
+        if self.launcher != "slurm":  # the other launchers choose their jobs' directory themselves
+            return
+        start_dir = str(Path.cwd())
+        try:
+            os.chdir(self.cwd)
+        except OSError as error:
+            raise ConfigError(
+                f"the job cannot enter {self.cwd}, where it was submitted and its relative paths start "
+                f"({error.strerror}). Mount that directory on the node or in the container, or submit from a shared one"
+            ) from error
+        # Python has put the starting directory on its path, and it may hold another version of the user's modules.
+        if start_dir != self.cwd and start_dir in sys.path:
+            sys.path.insert(sys.path.index(start_dir), self.cwd)
 
     def to_json(self) -> dict[str, Any]:
         """Convert to the keys of a `submitting` line."""

@@ -21,9 +21,10 @@ from typing import Any
 
 from llama_c4.config.errors import ConfigError, TrainingError
 from llama_c4.config.formatting import format_count
+from llama_c4.launch.job import read_submission
 from llama_c4.launch.job_arrays import JobArray, load_cluster
 from llama_c4.launch.monitor import reopen_jobs, report_jobs, submit_and_wait
-from llama_c4.launch.paths import array_folder, make_folders, plan_file
+from llama_c4.launch.paths import JobPaths, array_folder, make_folders, plan_file
 from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.settings.world_size import check_single_submitter, check_single_task
 from llama_c4.launch.submitted_code import store_code
@@ -122,7 +123,8 @@ def run_work(
             code += unit.code
     store_code(folder, arrays, cluster, code)
 
-    statuses = submit_and_wait(folder, arrays, launcher=launcher)
+    with exit_on_stop_signal():
+        statuses = submit_and_wait(folder, arrays, launcher=launcher)
     if statuses:
         paths = [_locate_result(folder, last.name, number) for number in range(len(work[last.name]))]
         results = [path.read_text() for path in paths if exists(path)]
@@ -136,6 +138,7 @@ def do_units(folder: Path, stage: str, slot: int) -> int:
     Returns:
         0, or the exit code of a stop by a signal.
     Raises:
+        ConfigError: The job cannot enter the directory of its submission, where the units' paths start.
         TrainingError: Some units failed. The message lists each with its error.
     """
 
@@ -145,6 +148,8 @@ def do_units(folder: Path, stage: str, slot: int) -> int:
                 function = pkgutil.resolve_name(unit["call"])
             write_text(path, function(**unit["arguments"]))
 
+    submission = read_submission(JobPaths(folder, stage, slot))
+    submission.enter_directory()
     errors = []
     for unit in read_json(plan_file(folder, stage))["runs"][slot]:
         path = _locate_result(folder, stage, unit["number"])

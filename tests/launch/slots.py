@@ -8,6 +8,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -150,6 +151,11 @@ def environment(folder: Path, stage: str, slot: int) -> None:
     print("to stdout")
     print("to stderr", file=sys.stderr)
     _write(folder, stage, slot, json.dumps({**os.environ, "cwd": str(Path.cwd())}))
+
+
+def locates(folder: Path, stage: str, slot: int) -> None:
+    """Write the working directory, and the file that is imported as `lab_module`."""
+    _write(folder, stage, slot, f"{Path.cwd()} imports {import_module('lab_module').__file__}")
 
 
 def hangs(folder: Path, stage: str, slot: int) -> None:

@@ -99,7 +99,7 @@ class LaunchConfig:
     python: str | None = setting(min_length=1)
     """The jobs' Python interpreter, which may use the variables in `environment`; null uses the current one."""
     setup: tuple[str, ...] | None = setting(expected=_LIST_FORMAT)
-    """Bash commands to run at the start of a job. The job then returns to the directory in which it was submitted."""
+    """Bash commands to run at the start of a job. A `cd` affects `python`, but not the run's relative paths."""
     environment: dict[str, dict[str, str | int]] | None = setting()
     """Architecture (the output of `uname -m`, or `any`) → environment variables, as in {aarch64:{NAME:VALUE}}."""
     code_change: Literal["tell", "refuse"] | None = setting()

@@ -112,9 +112,6 @@ def _build_parameters(
         for architecture, variables in by_architecture.items():
             exports += [f"{architecture})", *_format_exports(variables), ";;"]
         exports.append("esac")
-    setup = []
-    if resources.setup:  # relative paths in the config must not follow a `cd`
-        setup = ["llama_c4_start_dir=$PWD", *resources.setup, 'cd "$llama_c4_start_dir" || exit']
 
     return {
         "job_name": name,
@@ -122,7 +119,7 @@ def _build_parameters(
         "dependency": ",".join(dependencies) or None,
         "wckey": None,
         "array_parallelism": num_jobs if parallel is None else parallel,
-        "setup": [*exports, *setup],
+        "setup": [*exports, *(resources.setup or ())],
         "stderr_to_stdout": resources.stderr_to_stdout,
         "use_srun": resources.use_srun,
         "srun_args": [*srun_args, *(resources.srun_args or ())],

@@ -1,15 +1,23 @@
-"""A job starts where it was submitted, and SLURM gets no folder whose path it would change."""
+"""A job works where it was submitted, and SLURM gets no folder whose path it would change."""
 
+import os
+import shlex
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from llama_c4.commands.main import main
 from llama_c4.config.errors import ConfigError
+from llama_c4.launch.job_folder import find_job_folders
 from llama_c4.launch.slurm.cluster import SlurmCluster
 from llama_c4.launch.slurm.folder_path import check_folder_path
-from tests.launch.job_arrays import make_array
+from llama_c4.launch.work import WorkUnit, do_units, run_work
+from tests.checkout import ROOT
+from tests.launch.job_arrays import kinds, make_array, run
+from tests.launch.slots import rows
+from tests.launch.units import calls
 from tests.micro_run import micro_overrides
 from tests.tuning.micro_study import list_arguments
 
@@ -61,13 +69,70 @@ def test_stored_folder_is_not_submitted_again(fake, tmp_path):
     assert not fake.scripts()
 
 
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    """The working directory, from which jobs are submitted."""
+    (tmp_path / "two words").mkdir()
+    monkeypatch.chdir(tmp_path / "two words")
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    return Path.cwd()
+
+
 @pytest.mark.slow
-def test_cd_in_setup_does_not_move_the_job(fake, tmp_path, monkeypatch):
-    start = tmp_path / "two words"
-    (start / "node").mkdir(parents=True)
-    monkeypatch.chdir(start)
-    setup = ("cd node", "touch prepared")
-    array = make_array("a", 1, "note", setup=setup, python="sh -c 'touch trained'", use_srun=False)
-    SlurmCluster().submit(Path("sweep"), [array])
-    subprocess.run(["bash", fake.folder / "1.sh"], check=True)
-    assert (start / "node/prepared").exists() and (start / "trained").exists()
+@pytest.mark.slurm
+@pytest.mark.timeout(600)
+def test_every_rank_works_in_the_directory_of_its_submission(slurm, cluster, project, tmp_path):
+    image = tmp_path / "image"
+    image.mkdir()
+    for directory in (project, image):
+        (directory / "lab_module.py").touch()
+    wrapper = shlex.join(["sh", "-c", 'cd "$0" && exec "$@"', str(image), sys.executable])
+    arrays = [
+        make_array("chdir", 1, "locates", nodes=2, srun_args=[f"--chdir={image}"]),
+        make_array("wrapper", 1, "locates", python=wrapper),
+        make_array("setup", 1, "locates", setup=[f"cd {image}"], use_srun=False),
+    ]
+    assert kinds(run(cluster, Path("jobs"), arrays)) == {"succeeded"}
+    expected = f"{project} imports {project / 'lab_module.py'}"
+    for array in arrays:
+        assert rows(Path("jobs"), array.name, 0) == [expected] * array.resources.num_tasks
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_relative", [True, False])
+def test_a_job_without_its_directory_trains_only_into_an_absolute_folder(
+    is_relative, fake, warm_jobs, micro_cache, project, tmp_path, monkeypatch, capsys
+):
+    outputs = tmp_path / "outputs"
+    overrides = micro_overrides(micro_cache, Path("../outputs") if is_relative else outputs)
+    launcher = ["hydra/launcher=submitit_slurm", "hydra.launcher.use_srun=false", "hydra.launcher.detach=true"]
+    assert main(["train", "-m", *overrides, *launcher]) == 0
+    workspace = tmp_path / "image" / "workspace"
+    workspace.mkdir(parents=True)
+    monkeypatch.chdir(workspace)
+    project.rmdir()
+    job = subprocess.run(["bash", fake.folder / "1.sh"], env={**os.environ, "SLURM_JOB_ID": "1"}, timeout=600)
+    project.mkdir()
+
+    assert bool(job.returncode) == is_relative
+    assert (outputs / "micro" / "result.json").exists() != is_relative
+    assert list(workspace.parent.rglob("*")) == [workspace]
+    (log,) = outputs.glob("sweeps/*/stages/sweep/logs/000.log")
+    assert f"cannot enter {project}" in log.read_text()
+    capsys.readouterr()
+    assert main(["status", str(outputs)]) == 0
+    assert (f"cannot enter {project}" in capsys.readouterr().out) == is_relative
+
+
+@pytest.mark.slow
+def test_work_units_do_not_run_without_their_directory(fake, project, tmp_path, monkeypatch):
+    arguments = {"folder": str(tmp_path), "name": "unit"}
+    unit = WorkUnit(label="a", call="tests.launch.units:works", arguments=arguments, reads=tmp_path, digest="")
+    resources = make_array("a", 1, "note", detach=True).resources
+    assert run_work({"a": [unit]}, num_jobs=1, launcher="slurm", resources=resources, outputs=tmp_path) == 0
+    (folder,) = find_job_folders(tmp_path)
+    monkeypatch.chdir(tmp_path)
+    project.rmdir()
+    with pytest.raises(ConfigError, match="two words"):
+        do_units(folder, "a", 0)
+    assert calls(tmp_path, "unit") == 0
