@@ -16,7 +16,8 @@ from llama_c4.runtime.atomic_io import explain_disk_errors
 from llama_c4.runtime.hardware.gpu_reservation import read_assigned_gpus
 
 _RANK_AND_HOST = re.compile(r"\b(rank \d+) on [\w.-]+")
-_MACHINE_TAG = re.compile(r" \[(on [\w.-]+|GPU [\w,/-]+|on [\w.-]+, GPU [\w,/-]+)\]")
+_HOSTS = r"(?:[\w.,-]|\[[\d,-]+\])+"  # a host, or SLURM's list of nodes, such as `gpu[07-08],cpu3`
+_MACHINE_TAG = re.compile(rf" \[(on {_HOSTS}|GPU [\w,/-]+|on {_HOSTS}, GPU [\w,/-]+)\]")
 
 
 def name_machine(message: str, host: str, gpus: str = "") -> str:

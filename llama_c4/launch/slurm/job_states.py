@@ -95,27 +95,35 @@ def _name_nodes(
     submissions: Mapping[tuple[str, int], Submission | None],
     records: Mapping[tuple[str, int], JobRecord | None],
 ) -> list[Observation]:
-    """Add sacct's nodes to the failures of jobs that ended before they wrote a record, as after an error in `setup`."""
-    unnamed = {}  # position in `observations` → the job's submission
+    """Add the nodes to the reasons of failed and lost jobs.
+
+    sacct's nodes take precedence unless the job has recorded the failure itself: its record names only rank 0's host,
+    and is that of an earlier attempt if a requeued job fails in `setup`.
+    """
+    hosts = {}  # position in `observations` → the host in the job's record, if any
+    unrecorded = {}  # position → the submission of a job that has failed without recording it
     for position, observation in enumerate(observations):
-        key = (observation.status.array_name, observation.status.index)
-        submission = submissions[key]
-        record = records[key]
-        if (
-            observation.status.state == "failed"
-            and submission
-            and not (record and record.submission == submission.name)
-        ):
-            unnamed[position] = submission
+        status = observation.status
+        submission = submissions[status.array_name, status.index]
+        if submission is None or status.state not in ("failed", "unknown") or status.reason == NO_RESPONSE:
+            continue
+        record = records[status.array_name, status.index]
+        if record is not None and record.submission != submission.name:
+            record = None
+        # The host of an attempt that was stopped is not the cause of a later failure.
+        hosts[position] = "" if record is None or record.state == "stopped" else record.host
+        if status.state == "failed" and (record is None or record.state != "failed"):
+            unrecorded[position] = submission
 
     nodes: dict[str, str] = {}
-    for cluster, group in _group_by_cluster(unnamed.values()).items():
+    for cluster, group in _group_by_cluster(unrecorded.values()).items():
         nodes |= scheduler.query_job_nodes({s.job for s in group if s.job is not None}, cluster)
 
     named = list(observations)
-    for position in unnamed:
+    for position, host in hosts.items():
         status = named[position].status
-        reason = name_machine(status.reason, nodes.get(status.job or "", ""))
+        node = nodes.get(status.job or "", host) if position in unrecorded else host
+        reason = name_machine(status.reason, node)
         named[position] = dataclasses.replace(named[position], status=dataclasses.replace(status, reason=reason))
     return named
 
@@ -240,8 +248,6 @@ def _resolve_status(
         state, reason = "stopped", f"{current_record.reason}; no longer in the queue"
     else:
         state, reason = "unknown", "probably cancelled or killed; SLURM no longer lists the job"
-    if current_record is not None and state in ("failed", "unknown") and reason != NO_RESPONSE:
-        reason = name_machine(reason, current_record.host)  # a killed job cannot name its node itself
     status = JobStatus(
         array_name=array_name,
         index=index,

@@ -15,10 +15,11 @@ def partition(slurm: TestCluster, folder: Path, number: int) -> str:
     return slurm.run("scontrol", "--oneliner", "show", "job", job).stdout.partition(" Partition=")[2].split()[0]
 
 
-def record(folder: Path, array_name: str, index: int, state: JobState) -> None:
+def record(folder: Path, array_name: str, index: int, state: JobState, *, host: str = "") -> None:
     """Write a job's record for its latest submission."""
     name = next(s.name for s in reversed(read_manifest(folder)) if index in s.indices and s.array.name == array_name)
-    write_record(JobPaths(folder, array_name, index), JobRecord(state=state, submission=name, attempts=1, job="1"))
+    job_record = JobRecord(state=state, submission=name, attempts=1, job="1", host=host)
+    write_record(JobPaths(folder, array_name, index), job_record)
 
 
 def row(folder: Path, job: str, state: str, reason: str = "None", *, number: int = 0) -> str:

@@ -21,6 +21,7 @@ from llama_c4.launch.slurm import scheduler
 from llama_c4.launch.slurm.cluster import SlurmCluster
 from llama_c4.launch.slurm.requeue import requeue
 from llama_c4.launch.slurm.submission import split_into_chunks
+from llama_c4.runtime.machine_names import remove_machine
 from llama_c4.runtime.outcome import JobState
 from tests.disk_faults import CrashModel, fail_once
 from tests.launch.job_arrays import make_array, states
@@ -341,6 +342,26 @@ def test_a_job_that_fails_before_its_record_names_its_node(fake, folder, single,
     (status,) = SlurmCluster().read_statuses(folder, single)
     assert status.reason.endswith(ending)
     assert "--format=JobID,NodeList" in fake.calls("sacct")[-1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("recorded", "accounting", "tag"),
+    [
+        ("stopped", "1|node7\n", " [on node7]"),  # it was requeued, and failed in `setup`
+        ("running", "1|node[1,7-8]\n", " [on node[1,7-8]]"),
+        ("failed", "1|node[1,7-8]\n", " [on node1]"),
+        ("running", "", " [on node1]"),
+        ("stopped", "", ""),
+    ],
+)
+def test_a_failure_names_the_nodes_of_the_last_attempt(fake, folder, single, recorded, accounting, tag):
+    record(folder, "a", 0, recorded, host="node1")
+    fake.set_output("squeue", row(folder, "1", "FAILED"))
+    fake.set_output("sacct", accounting)
+    (status,) = SlurmCluster().read_statuses(folder, single)
+    untagged = remove_machine(status.reason)
+    assert status.reason == untagged + tag and "node" not in untagged
 
 
 @pytest.mark.slow
