@@ -33,7 +33,7 @@ from llama_c4.launch.slurm.cluster import LAST_POLL_SECONDS
 from llama_c4.launch.slurm.job_states import NO_RESPONSE
 from llama_c4.launch.sweeps.sweep import resume_sweep
 from llama_c4.launch.sweeps.sweep_record import RECORD_PATTERN, RecordedSweep
-from llama_c4.launch.tasks import ACTIVE_STATES, ENDED_STATES, STATES, Schedule, Task
+from llama_c4.launch.tasks import ACTIVE_STATES, ENDED_STATES, STATES, UNWRITTEN_REPORT, Schedule, Task
 from llama_c4.launch.time_left import estimate_seconds_left
 from llama_c4.results.runs.final_losses import group_by_corpus, group_by_recipe
 from llama_c4.results.runs.run_summary import LIVE_STATES, RunSummary, find_run_folders, merge_runs, read_run
@@ -202,7 +202,8 @@ class Progress:
             parts = [self.format_tasks(state for state in STATES if state != "done")]
         parts += [self.format_summary(), self.format_stuck_jobs()]
         if not self.is_active and any(task.state not in ENDED_STATES for task in self.tasks):
-            parts.append(f"continue with `llama-c4 resume {quote_path(self.folder)}`")
+            reason = "the final report is missing or outdated; " if UNWRITTEN_REPORT in self.tasks else ""
+            parts.append(f"{reason}continue with `llama-c4 resume {quote_path(self.folder)}`")
         return "\n\n".join(filter(None, parts))
 
 

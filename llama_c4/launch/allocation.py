@@ -8,6 +8,7 @@ import re
 import shutil
 import subprocess
 import tempfile
+import threading
 from collections.abc import Mapping, MutableMapping, Sequence
 
 from llama_c4.launch.job_arrays import JobArray
@@ -92,3 +93,8 @@ def check_gpu_requests(arrays: Sequence[JobArray], num_gpus: int) -> list[str]:
                 setting = array.resources.describe(field)
                 errors.append(f"{array.name}: {setting}: this machine has {num_gpus} GPUs. Request fewer.")
     return errors
+
+
+def stops_jobs_on_signal() -> bool:
+    """Check whether SIGTERM to a waiting command also stops its local jobs, as it must inside a SLURM job."""
+    return "SLURM_JOB_ID" in os.environ and threading.current_thread() is threading.main_thread()

@@ -13,7 +13,6 @@ import signal
 import socket
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -27,6 +26,7 @@ from llama_c4.launch.allocation import (
     find_temporary_cache_variables,
     limit_threads,
     list_visible_gpus,
+    stops_jobs_on_signal,
 )
 from llama_c4.launch.file_queue import (
     end_pending_job,
@@ -174,7 +174,7 @@ def _stop_jobs_with_allocation(queue: _Queue) -> Iterator[None]:
 
     SLURM kills all processes of a job as soon as its script ends, so they could not save a checkpoint otherwise.
     """
-    if "SLURM_JOB_ID" not in os.environ or threading.current_thread() is not threading.main_thread():
+    if not stops_jobs_on_signal():
         yield
         return
     with exit_on_stop_signal():

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from llama_c4.config.formatting import format_count, quote_path
+from llama_c4.launch.allocation import stops_jobs_on_signal
 from llama_c4.launch.idle_gpus import warn_of_idle_gpus_in_queue
 from llama_c4.launch.job_arrays import TERMINAL_STATES, Cluster, JobArray, JobStatus, StatusObserver, load_cluster
 from llama_c4.launch.manifest import count_submitted, find_latest_submission, read_manifest, record_event
@@ -89,8 +90,10 @@ def wait_or_detach(
         return []
     try:
         cluster.wait(folder, arrays, observer=observer)
-    except KeyboardInterrupt:
-        logger.error(f"running jobs continue; run the same command to resume waiting, or `{cancel}`")
+    except (KeyboardInterrupt, SystemExit) as stop:
+        has_stopped_jobs = isinstance(stop, SystemExit) and cluster.is_local and stops_jobs_on_signal()
+        if cluster.starts_processes and not has_stopped_jobs:
+            logger.error(f"running jobs continue; run the same command to resume waiting, or `{cancel}`")
         raise
     return cluster.read_statuses(folder, arrays)
 

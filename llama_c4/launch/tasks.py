@@ -39,6 +39,10 @@ class Task:
     failure: str = ""
 
 
+UNWRITTEN_REPORT = Task("report", "not started")
+"""The task of a study or campaign whose runs have ended, but whose report is missing or outdated."""
+
+
 class Schedule(Protocol):
     """A sweep's command, a job folder or a campaign."""
 

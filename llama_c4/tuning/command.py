@@ -198,8 +198,9 @@ def continue_study(
     while arrays:
         try:
             statuses = _follow_runs(folder, arrays, launcher)
-        except SystemExit as stop:  # a signal has stopped a run in this process
-            logger.error(f"the study was stopped; {resume_hint}")
+        except SystemExit as stop:
+            subject = "the study" if launcher == "debug" else "this command"  # other launchers' jobs may continue
+            logger.error(f"{subject} was stopped; {resume_hint}")
             return stop.code if isinstance(stop.code, int) else EXIT_STOPPED
         if not statuses:
             logger.info("the study continues without this process")

@@ -9,14 +9,17 @@ from pathlib import Path
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import escape_control_characters, quote_path
 from llama_c4.launch.campaign.commands import check_owner
-from llama_c4.launch.job_arrays import JobStatus
+from llama_c4.launch.campaign.paths import COMPARISON_FILE, REPORT_FILE
+from llama_c4.launch.job_arrays import JobStatus, load_cluster
 from llama_c4.launch.job_folder import JobFolder
 from llama_c4.launch.paths import JobPaths, jobs_folder
 from llama_c4.launch.slurm.job_states import TOP_UP_LOCK
 from llama_c4.launch.submitted_code import pin_latest_code
-from llama_c4.launch.tasks import ACTIVE_STATES, Task
+from llama_c4.launch.tasks import ACTIVE_STATES, UNWRITTEN_REPORT, Task
 from llama_c4.log import get_logger
+from llama_c4.runtime.file_lookup import exists
 from llama_c4.runtime.folder_lock import is_locked
+from llama_c4.storage.metrics.records import read_json
 from llama_c4.tuning.changes.file_edits import describe_edits
 from llama_c4.tuning.command import continue_study
 from llama_c4.tuning.configure import ConfiguredStudy
@@ -51,12 +54,18 @@ class StudyFolder(JobFolder):
             job_states |= self.read_task_states(array)
         run_states = {self._find_run(status): state for status, state in job_states.items()}
         is_active = any(state in ACTIVE_STATES for state in job_states.values())
-        tasks = self.progress.list_tasks(run_states, "queued" if is_active else "not started")
+        # Running local jobs outlive their command, but only a command starts the others.
+        can_start_jobs = not load_cluster(self.launcher).is_local or self.is_attended()
+        tasks = self.progress.list_tasks(run_states, "queued" if is_active and can_start_jobs else "not started")
         failures = {self._find_run(status): status.failure for status in job_states}
         tasks = [replace(task, failure=failures.get(task.name, "")) for task in tasks]
-        if is_active and not self.progress.plan.next_runs:
-            tasks.append(Task("report", "running"))
-        return tasks
+        if self.progress.plan.next_runs:
+            return tasks
+        if is_active:
+            return [*tasks, Task("report", "running")]
+        comparison = read_json(self.folder / COMPARISON_FILE, [])  # written after the report
+        has_report = comparison.get("finished") and exists(self.folder / REPORT_FILE)
+        return tasks if has_report else [*tasks, UNWRITTEN_REPORT]
 
     def describe(self) -> str:
         """Format one row per size and arm, and then what needs the user's action."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import signal
 from collections.abc import Callable
 from pathlib import Path
 
@@ -100,3 +101,14 @@ def test_a_modified_checkpoint_is_processed_again(run: Run, tmp_path: Path) -> N
     assert run("works") == 0
     os.utime(tmp_path / "state", (1, 1))
     assert run("works") == 0 and calls(tmp_path, "a") == 2
+
+
+def test_a_stopped_command_names_cancel(run: Run, monkeypatch: pytest.MonkeyPatch, capsys) -> None:
+    def receive_signal(*arguments: object, **options: object) -> None:
+        assert callable(signal.getsignal(signal.SIGUSR2))  # or the signal would end the tests
+        signal.raise_signal(signal.SIGUSR2)
+
+    monkeypatch.setattr("llama_c4.launch.local.LocalCluster.wait", receive_signal)
+    with pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
+        run("works", launcher="local")
+    assert "llama-c4 cancel" in capsys.readouterr().err

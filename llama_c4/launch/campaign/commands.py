@@ -25,7 +25,7 @@ from llama_c4.launch.campaign.promotion import format_min_ok_hint
 from llama_c4.launch.campaign.queued_jobs import lock_campaign, wait_for_cancelled_jobs
 from llama_c4.launch.campaign.race import format_race_forecast
 from llama_c4.launch.campaign.resources import configure_campaign
-from llama_c4.launch.campaign.results import read_results, write_results
+from llama_c4.launch.campaign.results import lacks_final_report, read_results, write_results
 from llama_c4.launch.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition
 from llama_c4.launch.campaign.tables import format_rankings, format_status_table
 from llama_c4.launch.job_arrays import JobArray, JobStatus, load_cluster
@@ -34,7 +34,7 @@ from llama_c4.launch.monitor import follow_jobs, report_jobs, submit_jobs
 from llama_c4.launch.paths import array_folder, plan_file
 from llama_c4.launch.submitted_code import pin_latest_code
 from llama_c4.launch.sweeps.cost_forecast import Forecast, format_forecast, set_default_minutes
-from llama_c4.launch.tasks import ACCEPT_OVERRIDE
+from llama_c4.launch.tasks import ACCEPT_OVERRIDE, ACTIVE_STATES, UNWRITTEN_REPORT, Task
 from llama_c4.launch.workload import Workload
 from llama_c4.log import get_logger
 from llama_c4.run.sweep import Job
@@ -183,6 +183,13 @@ class CampaignFolder(JobFolder):
             return [(self.folder / run.run, self.folder / run.config) for run in plan]
         stage = array.name.partition("@")[0]  # a race's rounds share the candidates
         return [(None, array_folder(self.folder, stage) / "configs" / "000.yaml")] * array.num_jobs
+
+    def read_tasks(self) -> list[Task]:
+        tasks = super().read_tasks()
+        is_active = any(task.state in ACTIVE_STATES for task in tasks)
+        if not is_active and lacks_final_report(self._campaign):
+            tasks.append(UNWRITTEN_REPORT)
+        return tasks
 
     def describe(self) -> str:
         results = read_results(self._campaign)

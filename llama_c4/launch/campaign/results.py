@@ -16,7 +16,7 @@ from llama_c4.config.stored import load_config
 from llama_c4.launch.campaign.changed_runs import ChangedRun, find_changed_runs, format_changed_runs
 from llama_c4.launch.campaign.driver import Campaign
 from llama_c4.launch.campaign.forecast import read_warnings
-from llama_c4.launch.campaign.paths import COMPARISON_FILE, PRESETS_FOLDER
+from llama_c4.launch.campaign.paths import COMPARISON_FILE, PRESETS_FOLDER, REPORT_FILE
 from llama_c4.launch.campaign.plans import PlannedRun, build_outcome, read_plan, read_summary
 from llama_c4.launch.campaign.presets import format_preset
 from llama_c4.launch.campaign.promotion import RankedRecipe, rank_by_loss
@@ -25,7 +25,8 @@ from llama_c4.launch.campaign.select import read_selection
 from llama_c4.launch.campaign.significance import StageSignificance, assess_significance, matches_recipe
 from llama_c4.results.runs.run_summary import RunSummary
 from llama_c4.runtime.atomic_io import make_folder, write_json, write_text
-from llama_c4.storage.metrics.records import to_strict
+from llama_c4.runtime.file_lookup import exists
+from llama_c4.storage.metrics.records import read_json, to_strict
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -191,11 +192,23 @@ def write_results(campaign: Campaign, stages: Sequence[StageResult]) -> list[Pat
     return write_comparison(campaign.folder, comparison, build_presets(campaign, stages))
 
 
+def lacks_final_report(campaign: Campaign) -> bool:
+    """Check whether the last stage's runs have ended, but the report is missing or predates one of their outcomes."""
+    last_stage = _read_stage_result(campaign, list(campaign.definition.stages)[-1])
+    outcomes = [build_outcome(run, summary) for run, summary in last_stage.runs]
+    if not outcomes or not all(outcome.is_final for outcome in outcomes):
+        return False
+    stored_stages = read_json(campaign.folder / COMPARISON_FILE, []).get("stages")  # written after the report
+    if not stored_stages or not exists(campaign.folder / REPORT_FILE):
+        return True
+    stored = [(run.get("state"), run.get("loss")) for run in stored_stages[-1].get("runs", ())]
+    current = [(run.get("state"), run["loss"]) for run in _serialize_stage(last_stage)["runs"]]
+    return stored != current
+
+
 def write_comparison(folder: Path, comparison: Mapping[str, Any], presets: Mapping[str, str]) -> list[Path]:
     """Write comparison.json, replace the presets (name → YAML text), and return the paths."""
-    write_json(folder / COMPARISON_FILE, comparison)
     written = [folder / COMPARISON_FILE]
-
     presets_folder = folder / PRESETS_FOLDER
     if presets:
         make_folder(presets_folder)
@@ -206,6 +219,7 @@ def write_comparison(folder: Path, comparison: Mapping[str, Any], presets: Mappi
         path = presets_folder / f"{name}.yaml"
         write_text(path, text)
         written.append(path)
+    write_json(folder / COMPARISON_FILE, comparison)  # last, because it shows whether the other files are current
     return written
 
 

@@ -21,6 +21,7 @@ from llama_c4.launch.campaign.driver import open_campaign, read_job_arrays
 from llama_c4.launch.campaign.jobs import train_and_select, write_report
 from llama_c4.launch.campaign.plans import read_plan
 from llama_c4.launch.campaign.queued_jobs import lock_campaign
+from llama_c4.launch.campaign.results import read_results, write_results
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.campaign.select import read_selection, select_slot
 from llama_c4.launch.debug import DebugCluster
@@ -281,6 +282,42 @@ def test_a_report_error_fails_no_job_and_resume_replaces_the_old_report(definiti
     monkeypatch.setattr(writer, lambda folder, out: out.write_text("new"))
     assert main(["resume", str(campaign.folder)]) == 0
     assert report.read_text() == "new"
+
+
+@pytest.mark.slow
+def test_status_advises_resume_until_the_final_report_is_written(tree, tmp_path, monkeypatch, capsys):
+    def fail_last_stage_once(config, stage, starts):
+        return "failed" if stage == "last" and not starts else by_lr(config, stage, starts)
+
+    def write_without_figures(campaign):
+        (campaign.folder / "report.html").touch()
+        write_results(campaign, read_results(campaign))
+
+    def resume(*, writes_report):
+        writer = write_without_figures if writes_report else lambda campaign: None
+        monkeypatch.setattr("llama_c4.launch.campaign.jobs.write_report", writer)
+        assert main(["resume", str(folder)]) == 0
+
+    def read_status():
+        capsys.readouterr()
+        assert main(["status", str(folder)]) == 0
+        return capsys.readouterr().out
+
+    folder = tmp_path / "c"
+    pretend(monkeypatch, fail_last_stage_once)
+    tree["stages"] = {"first": {"axes": {"optim.lr": [0.001, 0.002]}, "promote": {"top": 1}}, "last": {}}
+    campaign = run_through(parse_definition(tree, source=Path("test.yaml")), folder)
+    assert "final report" not in read_status()  # runs are unfinished
+
+    write_without_figures(campaign)
+    resume(writes_report=False)
+    outdated = read_status()
+    assert "final report" in outdated and "llama-c4 resume" in outdated
+    resume(writes_report=True)
+    assert "llama-c4 resume" not in read_status()
+
+    (folder / "report.html").unlink()
+    assert "final report" in read_status()
 
 
 @pytest.mark.slow
