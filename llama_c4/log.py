@@ -13,6 +13,7 @@ import sys
 import traceback
 from collections.abc import Callable
 from functools import cache
+from pathlib import Path
 
 PACKAGE_LOGGER = "llama_c4"
 PROGRESS_LOGGER = "llama_c4.progress"
@@ -49,6 +50,12 @@ def log_full_error(error: BaseException) -> None:
     for link in reversed(chain):
         lines = traceback.format_exception(link, chain=False)
         log_once(get_logger(__name__).error, "".join(lines))
+
+
+def is_standard_library(filename: str) -> bool:
+    """Check whether a traceback's file is part of Python. Installed packages may be below the same folder."""
+    is_below = Path(filename).is_relative_to(Path(os.__file__).parent)
+    return filename.startswith("<frozen") or (is_below and "-packages/" not in filename)
 
 
 def is_console_handler(handler: logging.Handler) -> bool:

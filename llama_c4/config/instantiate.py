@@ -26,7 +26,7 @@ from llama_c4.config.errors import ConfigError, TrainingError, UserError, did_yo
 from llama_c4.config.fields import leaves
 from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import CustomClass
-from llama_c4.log import get_logger, log_full_error, log_once
+from llama_c4.log import get_logger, is_standard_library, log_full_error, log_once
 
 logger = get_logger(__name__)
 
@@ -224,12 +224,12 @@ def translate_user_errors(subject: str, action: str, error_type: type[Exception]
 
 
 def describe_exception(error: BaseException) -> str:
-    """Format an exception with its innermost location outside torch and this package."""
+    """Format an exception with its innermost location outside Python, torch and this package."""
     log_full_error(error)  # callers that merge the errors of several jobs keep only the messages
     location = ""
     for frame in reversed(traceback.extract_tb(error.__traceback__)):
         file = Path(frame.filename)
-        is_library = re.search(r"^<|/(torch|importlib)/|/contextlib\.py$", frame.filename)
+        is_library = re.search(r"^<|/torch/", frame.filename) or is_standard_library(frame.filename)
         if not is_library and not file.is_relative_to(_PACKAGE_DIR):
             location = f" ({file.name}, line {frame.lineno})"
             break

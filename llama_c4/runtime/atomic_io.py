@@ -11,6 +11,7 @@ import errno
 import json
 import os
 import shutil
+import traceback
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -18,6 +19,7 @@ from typing import IO, Any, BinaryIO
 
 from llama_c4.config.errors import PATH_ERRNOS, CheckpointError, TrainingError, is_reraised, raise_if_disk_failure
 from llama_c4.config.formatting import format_bytes
+from llama_c4.log import is_standard_library
 from llama_c4.runtime.file_lock import lock_file
 from llama_c4.runtime.file_lookup import exists
 
@@ -288,17 +290,31 @@ def explain_disk_errors() -> Iterator[None]:
         raise
     except OSError as error:
         is_disk_error = error.filename is not None or error.errno in (*UNWRITABLE_ERRNOS, errno.EIO, errno.ESTALE)
-        if not is_disk_error or is_reraised(error):
+        if not is_disk_error or error.errno is None or is_reraised(error):  # urllib's errors have a URL but no number
             raise
         raise TrainingError(describe_disk_error(error)) from error
 
 
 def describe_disk_error(error: OSError) -> str:
-    """Format the error of a file operation, with a hint on how to fix it."""
+    """Format the error of a file operation, with a hint on how to fix it, and the user's line if it was theirs."""
     prefix = f"{error.filename} " if error.filename else "a file "
+    location = _locate_user_code(error)
     if error.errno in DISK_FULL_ERRNOS:
-        return f"{prefix}cannot be written ({error.strerror}){_format_disk_full_hint(error)}"
+        return f"{prefix}cannot be written ({error.strerror}){_format_disk_full_hint(error)}{location}"
     hint = "check its disk or file server, and run the same command again"
-    if error.errno in (*PATH_ERRNOS, errno.EROFS):
+    if location and error.errno not in (errno.EIO, errno.ESTALE):
+        hint = "check your code"
+    elif error.errno in (*PATH_ERRNOS, errno.EROFS):
         hint = "choose another path or change its permissions"
-    return f"{prefix}cannot be accessed ({error.strerror}); {hint}"
+    return f"{prefix}cannot be accessed ({error.strerror}); {hint}{location}"
+
+
+def _locate_user_code(error: OSError) -> str:
+    """Format the user's line that has caused an error, as in ` (probe.py, line 7)`; empty if this package has."""
+    for frame in reversed(traceback.extract_tb(error.__traceback__)):
+        file = Path(frame.filename)
+        if file.is_relative_to(Path(__file__).parents[1]):
+            break
+        if not is_standard_library(frame.filename) and "-packages/" not in frame.filename:  # site- or dist-packages
+            return f" ({file.name}, line {frame.lineno})"
+    return ""

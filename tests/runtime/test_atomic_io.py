@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import signal
 import subprocess
 import sys
 from pathlib import Path
+from urllib.error import HTTPError
 
 import pytest
 
-from llama_c4.config.errors import CheckpointError, TrainingError
+from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError
+from llama_c4.config.instantiate import translate_user_errors
 from llama_c4.runtime import atomic_io
+from llama_c4.runtime.file_lookup import read_bytes
 from tests.checkout import ROOT
 from tests.linux import needs_linux
 
@@ -125,3 +129,36 @@ def test_nan_and_invalid_json_are_rejected(tmp_path: Path) -> None:
     (tmp_path / "a.json").write_text("{")
     with pytest.raises(CheckpointError, match=r"a\.json .*valid JSON"):
         atomic_io.read_json(tmp_path / "a.json")
+
+
+def run_user_code(line: str, **variables: object) -> None:
+    """Run a statement as line 2 of the user's file probe.py."""
+    exec(compile(f"\n{line}", "/project/probe.py", "exec"), variables)
+
+
+@pytest.mark.parametrize("line", ["open(folder, 'w')", "folder.write_text('')"])
+def test_file_error_in_user_code_gives_their_line(line: str, tmp_path: Path) -> None:
+    with pytest.raises(TrainingError, match=r"\(probe\.py, line 2\)") as caught, atomic_io.explain_disk_errors():
+        run_user_code(line, folder=tmp_path)
+    advice = str(caught.value).removeprefix(str(tmp_path))
+    assert "disk" not in advice and "permissions" not in advice
+
+    with pytest.raises(ConfigError, match=r"\(probe\.py, line 2\)"), translate_user_errors("probe", "the constructor"):
+        run_user_code(line, folder=tmp_path)
+
+
+def test_file_error_in_this_package_does_not_blame_its_caller(tmp_path: Path) -> None:
+    with pytest.raises(TrainingError, match="choose another path") as caught, atomic_io.explain_disk_errors():
+        run_user_code("read_bytes(folder)", read_bytes=read_bytes, folder=tmp_path)
+    assert "probe.py" not in str(caught.value)
+
+
+@pytest.mark.parametrize(("number", "hint"), [(errno.EIO, "check its disk"), (errno.ENOSPC, "free some space")])
+def test_disk_failure_in_user_code_keeps_its_hint(number: int, hint: str) -> None:
+    with pytest.raises(TrainingError, match=rf"{hint}.*\(probe\.py, line 2\)"), atomic_io.explain_disk_errors():
+        run_user_code("raise error", error=OSError(number, os.strerror(number)))
+
+
+def test_http_error_is_not_a_disk_error() -> None:
+    with pytest.raises(HTTPError), atomic_io.explain_disk_errors():
+        run_user_code("raise HTTPError('https://example.invalid', 404, 'Not Found', {}, None)", HTTPError=HTTPError)
