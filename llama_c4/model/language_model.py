@@ -34,6 +34,7 @@ from llama_c4.model.ops.cross_entropy import (
     cross_entropy_sum,
 )
 from llama_c4.model.ops.linear import WorkerLinear, is_transformed, linear
+from llama_c4.runtime.hardware.cpu_tuning import initialize_vector_math
 from llama_c4.runtime.torch_internals import SkipIfMissing
 
 Result = TypeVar("Result")
@@ -59,6 +60,10 @@ class LanguageModel(nn.Module, ABC):
     banks: Mapping[str, tuple[float, ...]] = {}
     is_black_box: bool = False
     seed: int
+
+    def __init__(self) -> None:
+        super().__init__()
+        initialize_vector_math()
 
     @property
     @abstractmethod

@@ -39,7 +39,7 @@ TOP_PAD_BYTES = 64 * 2**20
 
 
 def configure_mkl(choice: Literal["auto", "avx512", "default"], *, on_cpu: bool) -> Kernels:
-    """Apply `runtime.mkl` to the whole process, before its first matmul: MKL chooses its kernels only once.
+    """Apply `runtime.mkl` to the whole process, before its first model or matmul: MKL chooses its kernels only once.
 
     Args:
         choice: Only `avx512` patches MKL. For `auto` in a resumed run, see `restore_kernels`.
@@ -56,6 +56,17 @@ def configure_mkl(choice: Literal["auto", "avx512", "default"], *, on_cpu: bool)
     if error := _enable_avx512():
         raise ConfigError(f"runtime.mkl=avx512, but {error}; set runtime.mkl=auto")
     return "avx512"
+
+
+def initialize_vector_math() -> None:
+    """Make MKL detect the CPU on a single thread, before a model computes `cos`, `exp`, `sqrt` and the like on several.
+
+    While the first such call detects the CPU, MKL 2024.2 can give other threads a kernel whose float32 errors reach
+    1e-4: https://github.com/pytorch/pytorch/issues/188792. All functions and dtypes share the result of the detection.
+    It also fixes the matmul kernels, so it must follow `configure_mkl`.
+    """
+    if torch.get_default_device().type != "meta":  # the checks of a config build such models before `configure_mkl`
+        torch.ones(1, dtype=torch.float32, device="cpu").cos()
 
 
 def uses_avx512_kernels() -> bool:
