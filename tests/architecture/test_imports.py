@@ -125,6 +125,7 @@ def test_only_the_runtime_reads_the_environment() -> None:
         "log.py",  # HYDRA_FULL_ERROR
         "data/tokenization/document_encoder.py",
         "commands/completion.py",
+        "results/report/plotting/render.py",  # MPLBACKEND
         "config/composition/sweep_axes.py",
         "config/composition/hydra_node.py",
     } | {f for f in users if f.startswith(("tools/", "launch/"))}

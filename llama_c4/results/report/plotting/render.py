@@ -8,13 +8,25 @@ from __future__ import annotations
 
 import io
 import math
+import os
 import re
+import sys
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import cache
 from typing import Any
+
+from llama_c4.runtime.process_state import override_environment
+
+# A notebook exports its backend to every `!command`, and importing matplotlib fails in an environment without it. Our
+# figures need no backend, so it is selected only if it exists, for the user's own figures.
+if "matplotlib" not in sys.modules and os.environ.get("MPLBACKEND"):
+    with override_environment({"MPLBACKEND": None}):
+        from matplotlib import rcParams
+    with suppress(ValueError):
+        rcParams["backend"] = os.environ["MPLBACKEND"]
 
 import numpy as np
 from matplotlib import rc_context, style
