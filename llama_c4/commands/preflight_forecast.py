@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from llama_c4.config import formatting
 from llama_c4.config.composition.command import check_single_run
@@ -43,6 +44,7 @@ from llama_c4.run.hydra.description import describe_job
 from llama_c4.run.hydra.settings import check_jobs
 from llama_c4.run.legacy_presets import apply_legacy_presets
 from llama_c4.run.sweep import Job
+from llama_c4.runtime.child_process import run_in_child_process
 from llama_c4.runtime.device_and_precision import build_runtime
 from llama_c4.tools.profiling.protocol import TimingProtocol
 from llama_c4.tools.profiling.records import (
@@ -111,9 +113,7 @@ def run_preflight(
         return 0
 
     first_config = next(iter(configs.values()))[0]
-    memory_errors = _check_benchmark_memory(first_config) if measure else []
-    if measure and not memory_errors:
-        _run_benchmark(args, first_config, records)
+    memory_errors = _run_benchmark(args, first_config, records) if measure else []
     stage_forecasts = workload.forecast(
         rates,
         history={} if measure else None,
@@ -236,14 +236,34 @@ def _suggest_measure_command(args: Sequence[str]) -> str | None:
     return None
 
 
-def _run_benchmark(overrides: Sequence[str], config: RunConfig, records: Path) -> None:
-    """Time a few updates and add the result to the file `records`. Raises TrainingError on failure."""
-    check_output_writable(records)
+def _plan_benchmark(config: RunConfig) -> tuple[dict[str, Any], list[str]]:
+    """Set up the device, and return the benchmark's settings and the memory errors that prevent it."""
+    if memory_errors := _check_benchmark_memory(config):
+        return {}, memory_errors
     runtime = build_runtime(config.runtime)
     is_compiled = runtime.compile_mode is not None
     settings = {"training.micro_batch_size": config.training.micro_batch_size, "runtime.compile": is_compiled}
-    settings |= choose_memory_settings(config, runtime)
+    return settings | choose_memory_settings(config, runtime), []
+
+
+def _run_benchmark(overrides: Sequence[str], config: RunConfig, records: Path) -> list[str]:
+    """Time a few updates and add the result to the file `records`, or return the memory errors that prevent that.
+
+    Raises:
+        TrainingError: The benchmark failed.
+    """
+    # A GPU in exclusive-process mode admits one process at a time, and the benchmark has its own.
+    is_on_cpu = config.runtime.device == "cpu"
+    plan = _plan_benchmark(config) if is_on_cpu else run_in_child_process(_plan_benchmark, config)
+    if plan is None:
+        raise TrainingError("--measure: the process that sets up the device was killed. Check the free memory.")
+    settings, memory_errors = plan
+    if memory_errors:
+        return memory_errors
+
+    check_output_writable(records)
     result = run_candidate(overrides, settings, QUICK_BENCHMARK).result
     add_record(records, overrides, settings, result)
     if result["status"] != "measured":
         raise TrainingError(f"--measure: {result['status']}: {result['reason']}")
+    return []

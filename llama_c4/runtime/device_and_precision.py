@@ -92,6 +92,8 @@ class Runtime:
     """The keys of `model.custom.SHORTCUTS` that would change the results of a custom or edited model."""
     counted_parameters: tuple[int, int] | None = None
     """The number of parameters of an edited Llama, and the number of those in embeddings. None for other models."""
+    trainable_parameters: int | None = None
+    """The number of parameters that the constructor of a custom or edited model leaves trainable, if it freezes any."""
     counted_flops: int | None = None
     """The FLOPs per token of a custom or edited model, or with auxiliary losses. None if they were not counted."""
     flops_caveat: str | None = None
@@ -282,8 +284,11 @@ def check_training_gpu(config: RuntimeConfig) -> None:
         return
     if config.device == "auto" and (problem := describe_unusable_reservation()):
         raise ConfigError(problem)
-    expects_gpu = torch.version.cuda is not None and has_nvidia_driver() and _has_gpu_access()
-    if expects_gpu and (cause := describe_missing_gpu()):
+    if torch.version.cuda is None or not has_nvidia_driver():
+        return
+    # CUDA is asked first: without persistence mode, opening a device file starts and stops an idle GPU.
+    cause = describe_missing_gpu()
+    if cause and _has_gpu_access():
         raise ConfigError(f"runtime.device={config.device}: {cause}. {CPU_HINT}")
 
 

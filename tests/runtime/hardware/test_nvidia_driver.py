@@ -7,6 +7,7 @@ import os
 import re
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -134,6 +135,15 @@ def test_training_rejects_a_driver_that_does_not_start(choice: str, monkeypatch:
     check_training_gpu(config(device="cpu"))
     monkeypatch.setattr(torch.version, "cuda", None)
     check_training_gpu(config(device=choice))
+
+
+def test_device_files_are_opened_only_if_cuda_has_no_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    may_open_gpu = Mock(return_value=False)
+    monkeypatch.setattr("llama_c4.runtime.device_and_precision.may_open_gpu", may_open_gpu)
+    for is_available in (True, False):
+        monkeypatch.setattr(torch.cuda, "is_available", Mock(return_value=is_available))
+        check_training_gpu(config(device="auto"))
+        assert may_open_gpu.called != is_available
 
 
 def test_wsl_trains_on_the_cpu_unless_it_has_an_nvidia_driver(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
