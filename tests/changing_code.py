@@ -28,6 +28,29 @@ class Repeating(Llama):
         return self.norm(x)
 
 
+class Adapted(Llama):
+    """Freezes its layers, and adds a trainable matrix after the final norm."""
+
+    def __init__(self, config, **options):
+        super().__init__(config, **options)
+        self.layers.requires_grad_(False)
+        self.adapter = torch.nn.Linear(config.hidden_size, config.hidden_size, bias=False)
+
+    def hidden(self, tokens):
+        return self.adapter(super().hidden(tokens))
+
+
+class SharedRandomDepth(Repeating):
+    """Trains with a depth that rank 0 draws for all ranks."""
+
+    def hidden(self, tokens):
+        if self.training and dist.is_initialized():
+            if dist.get_rank() == 0:
+                self.repeats.random_(1, 4)
+            dist.broadcast(self.repeats, src=0)
+        return super().hidden(tokens)
+
+
 class Deepen:
     """Triples the depth of `Repeating` after the second update."""
 

@@ -56,6 +56,8 @@ class MeasuredRun(Protocol):
     """The measurements of a run that a verdict states. See `RunSummary`; a study keeps a copy in its own files."""
 
     @property
+    def trainable_parameters(self) -> int | None: ...
+    @property
     def flops_per_token(self) -> int | None: ...
     @property
     def final_flops_per_token(self) -> int | None: ...
@@ -77,6 +79,7 @@ class Conditions:
 
     Attributes:
         parameters: The size of the trained model.
+        trainable_parameters: The number of those that are not frozen; None also if all are trainable.
         tokens: The training tokens of one run.
         flops_per_token: The FLOPs of all forward and backward passes.
         flop_growth: The FLOPs of the trained model divided by those before training; 1 if they were not counted again.
@@ -90,6 +93,7 @@ class Conditions:
     """
 
     parameters: int | None = None
+    trainable_parameters: int | None = None
     tokens: int | None
     flops_per_token: float | None = None
     flop_growth: float = 1.0
@@ -115,8 +119,10 @@ class Conditions:
     ) -> Conditions:
         """Combine a recipe's dotted settings with the measurements of its seeds. A doubt about one seed counts."""
         flops = [run.flops_per_token * run.passes_per_update for run in runs if run.flops_per_token]
+        trainable_counts = [run.trainable_parameters for run in runs if run.trainable_parameters]
         return cls(
             parameters=parameters,
+            trainable_parameters=max(trainable_counts, default=None),
             tokens=tokens,
             flops_per_token=fmean(flops) if flops else None,
             flop_growth=compute_flop_growth(runs),
@@ -194,7 +200,8 @@ def compare_conditions(arm: str, own: Conditions, reference: Conditions, *, stag
     texts: dict[CaveatKind, str] = {}
     has_sizes = own.parameters and reference.parameters
     if has_sizes and format_compact(own.parameters) != format_compact(reference.parameters):
-        texts["parameters"] = f"{own.parameters:,} parameters instead of {reference.parameters:,}"
+        size = f"{own.parameters:,} parameters{_format_trainable(own)}"
+        texts["parameters"] = f"{size} instead of {reference.parameters:,}{_format_trainable(reference)}"
     if own.tokens and reference.tokens:
         token_ratio = own.tokens / reference.tokens
         if is_other_budget(own.tokens, reference.tokens):
@@ -269,6 +276,10 @@ def _may_differ_in_flops(own: Conditions, reference: Conditions) -> bool:
     if own.has_exact_flops and reference.has_exact_flops:
         return False
     return has_other_code or own.callbacks != reference.callbacks or own.has_exact_flops != reference.has_exact_flops
+
+
+def _format_trainable(conditions: Conditions) -> str:
+    return f" ({conditions.trainable_parameters:,} trainable)" if conditions.trainable_parameters else ""
 
 
 def _format_ratio(ratio: float) -> str:

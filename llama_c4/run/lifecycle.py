@@ -320,6 +320,8 @@ class Run(Replica):
         }
         if self.runtime.counted_parameters is not None:
             self._run_fields["planned_parameters"] = num_parameters(self.config.model)
+        if self.runtime.trainable_parameters is not None:
+            self._run_fields["trainable_parameters"] = self.runtime.trainable_parameters
         if self.callbacks is not None and self.callbacks.batch_callbacks:
             self._run_fields["batch_callbacks"] = self.callbacks.batch_callbacks
         self.folder.write_environment(self.environment | self._run_fields)

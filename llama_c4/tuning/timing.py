@@ -14,7 +14,7 @@ from llama_c4.storage.checkpoint.paths import RESULT_FILE
 from llama_c4.storage.metrics.records import read_json, read_lines
 
 _HARDWARE_CHANGES = ("runtime.device:", "runtime.threads:", "runtime.processes:")
-_USER_CODE_FIELDS = ("final_flops_per_token", "batch_callbacks", "parameters_with_edit")
+_USER_CODE_FIELDS = ("final_flops_per_token", "batch_callbacks", "parameters_with_edit", "trainable_parameters")
 
 
 @dataclass(frozen=True)
@@ -42,6 +42,7 @@ class Timing:
     final_flops_per_token: int | None = None
     batch_callbacks: list[str] | None = None
     parameters_with_edit: int | None = None
+    trainable_parameters: int | None = None
 
     @property
     def passes_per_update(self) -> float:
@@ -90,6 +91,7 @@ def read_timing(run_dir: Path, recorded: Timing | None) -> Timing | None:
         final_flops_per_token=run.final_flops_per_token,
         batch_callbacks=run.batch_callbacks,
         parameters_with_edit=run.parameters_with_edit,
+        trainable_parameters=run.trainable_parameters,
     )
 
 

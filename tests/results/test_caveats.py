@@ -40,6 +40,13 @@ def test_each_difference_has_its_kind_in_both_directions(changes, expected):
     assert [caveat.kind for caveat in compare_conditions("base", BASE, arm)] == list(expected)
 
 
+def test_other_parameters_come_with_the_trainable_count_of_a_partly_frozen_model():
+    adapted = replace(BASE, parameters=33_000, trainable_parameters=2120)
+    assert compare_conditions("arm", adapted, BASE)[0].text == "33,000 parameters (2,120 trainable) instead of 30,880"
+    assert compare_conditions("base", BASE, adapted)[0].text == "30,880 parameters instead of 33,000 (2,120 trainable)"
+    assert "trainable" not in compare_conditions("arm", replace(BASE, parameters=33_000), BASE)[0].text
+
+
 def test_training_data_omits_where_a_cache_and_its_tokenizer_are():
     data = {"data.files": "a/*", "data.fixed_tokens": 64, "data.init_args.weights": [0.7, 0.3]}
     places = {"data.cache_dir": "cache", "data.tokenizer": "./run", "data.prefetch": 4, "optim.lr": 0.1}

@@ -1,4 +1,4 @@
-"""Count the training FLOPs of user code, before and after training, each time in two passes over random tokens.
+"""Count the training FLOPs of user code, before and after training, each time in a few passes over random tokens.
 
 The count follows `ModelFamily.flops_per_token`: it covers the matmuls and convolutions of the forward and backward
 pass, with attention over all positions and without anything that backward recomputes.
@@ -9,11 +9,15 @@ Notation: B batch size, H query heads, Q queries, T keys, K size of a key, U siz
 from __future__ import annotations
 
 import math
+import pickle
+import random
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from statistics import fmean
 from typing import Any, cast
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -39,6 +43,9 @@ _ATTENTION_KERNELS = ("flash_attention_for_cpu", "flash_attention", "efficient_a
 _TORCH_NAMESPACES = ("aten", "prim", "prims", "profiler", "c10d", "_c10d_functional")
 _COSTLY_OPERATOR = re.compile(r"(mm|mv)_?$|attention|transformer|rnn|fft|solve|trilinear|cdist")
 """Matches those of torch's own operators whose FLOPs cannot be neglected."""
+_DROPOUT_OPERATOR = re.compile(r"dropout|bernoulli|attention")
+NUM_RANDOM_PASSES = 16
+"""The passes over one sequence that are compared if the code draws random numbers for anything but dropout."""
 
 
 def can_change_flops(config: RunConfig) -> bool:
@@ -116,27 +123,32 @@ def _count_objective(
     """
     model.train()
 
-    def count(batch_size: int, seed: int) -> tuple[int, set[str]]:
+    def count(batch_size: int, seed: int) -> tuple[int, set[str], bool]:
         shape = (batch_size, config.model.context_length)
         with fork_global_generators(seed, "FLOP count", device=runtime.device):
             tokens = torch.randint(config.model.vocab_size, shape).to(runtime.device)
             model.zero_grad()  # frees the gradients of an earlier pass
-            flops, uncounted = _count_pass(objective, tokens, runtime)
+            flops, uncounted, is_random = _count_pass(objective, tokens, runtime)
             if built_in is not None:
-                built_in_flops, covered = _count_pass(built_in.loss_sum, tokens, runtime)
+                built_in_flops, covered, _ = _count_pass(built_in.loss_sum, tokens, runtime)
                 flops += get_family(config.model).flops_per_token - built_in_flops
                 uncounted -= covered
-        return flops, uncounted
+        return flops, uncounted, is_random
 
-    flops, uncounted = count(min(2, resolve_micro_batch_size(config)), seed=0)
+    flops, uncounted, _ = count(min(2, resolve_micro_batch_size(config)), seed=0)
     if uncounted:
         return flops, f"the count may miss work in {', '.join(sorted(uncounted))}"
 
-    # Other random numbers reveal a random depth, and a single sequence reveals a fixed cost per pass.
+    # A single sequence reveals a fixed cost per pass. A random depth needs many passes, because two often agree.
     try:
-        other_flops, _ = count(1, seed=1)
+        other_flops, _, is_random = count(1, seed=1)
+        counts = [other_flops]
+        if is_random:
+            counts += [count(1, seed)[0] for seed in range(2, NUM_RANDOM_PASSES + 1)]
     except Exception as error:  # the code may need several sequences
         return flops, f"a second count, on one sequence, failed with {_describe_briefly(error)}"
+    if min(counts) != max(counts):
+        return round(fmean(counts)), f"they depend on random numbers, and this is the mean of {len(counts)} passes"
     if is_other_flop_count(other_flops, flops):
         return flops, f"they depend on the batch size or on random numbers, and a second pass needed {other_flops:,}"
     return flops, None
@@ -150,17 +162,27 @@ def _describe_briefly(error: Exception) -> str:
     return describe_exception(error).splitlines()[0]
 
 
-def _count_pass(objective: LossFunction, tokens: Tensor, runtime: Runtime) -> tuple[int, set[str]]:
-    """Count the FLOPs per token of a forward and backward pass. The counter's hooks turn off the fast path."""
+def _count_pass(objective: LossFunction, tokens: Tensor, runtime: Runtime) -> tuple[int, set[str], bool]:
+    """Count the FLOPs per token of a forward and backward pass. The counter's hooks turn off the fast path.
+
+    Returns:
+        The count, the operations that may hide work, and whether random numbers other than dropout's may be involved.
+    """
+    rng_state = _serialize_host_generators()
     counter = FlopCounterMode(display=False, custom_mapping=_build_formulas())
-    with torch.compiler.set_stance("force_eager"), counter, _OperatorWatch(counter) as watch:
+    with torch.compiler.set_stance("force_eager"), counter, _OperatorWatch(counter, tokens.numel()) as watch:
         with runtime.autocast():
             loss = objective(tokens, tokens)
         custom_functions = set(_list_custom_functions(loss))
         watch.is_backward = True
         loss.backward()
     flops = counter.get_total_flops() - watch.recomputed_flops
-    return round(flops / tokens.numel()), watch.uncounted | custom_functions
+    is_random = watch.is_random or _serialize_host_generators() != rng_state
+    return round(flops / tokens.numel()), watch.uncounted | custom_functions, is_random
+
+
+def _serialize_host_generators() -> bytes:
+    return pickle.dumps((random.getstate(), np.random.get_state()))  # noqa: NPY002 (user code may use it)
 
 
 class _OperatorWatch(TorchDispatchMode):
@@ -169,13 +191,16 @@ class _OperatorWatch(TorchDispatchMode):
     Attributes:
         recomputed_flops: The FLOPs of activation checkpointing, which runs in backward with gradients enabled.
         uncounted: The custom or costly operators for which the counter has no formula.
+        is_random: True if torch may have drawn random numbers except for dropout, which draws several per token.
     """
 
     supports_higher_order_operators = True
 
-    def __init__(self, counter: FlopCounterMode) -> None:
+    def __init__(self, counter: FlopCounterMode, num_tokens: int) -> None:
         super().__init__()
         self._counter = counter
+        self._num_tokens = num_tokens
+        self.is_random = False
         self.is_backward = False
         self.recomputed_flops = 0
         self.uncounted: set[str] = set()
@@ -191,6 +216,11 @@ class _OperatorWatch(TorchDispatchMode):
         is_counted = flops > 0 or operator in self._counter.flop_registry
         if not is_counted and (func.namespace not in _TORCH_NAMESPACES or _COSTLY_OPERATOR.search(str(operator))):
             self.uncounted.add(str(operator))
+        if torch.Tag.nondeterministic_seeded in getattr(func, "tags", ()):
+            is_dropout = _DROPOUT_OPERATOR.search(str(operator)) and args[0].numel() > self._num_tokens
+            self.is_random = self.is_random or not is_dropout
+        if "c10d" in func.namespace:  # one rank may draw for all, and all must then run equally many passes
+            self.is_random = True
         return output
 
 

@@ -4,11 +4,13 @@ import pytest
 import torch
 
 import llama_c4
+from llama_c4.commands.main import main
 from llama_c4.config.errors import TrainingError
 from llama_c4.model.family import get_family
 from llama_c4.results.runs.run_summary import read_run
 from llama_c4.run.train import run_training
 from llama_c4.storage.checkpoint.run_folder import RunFolder
+from llama_c4.tuning.timing import read_timing
 from tests.changing_code import DEEPENED, REPEATING, select_callback
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
 from tests.micro_run import micro_overrides
@@ -86,6 +88,25 @@ def test_two_ranks_count_a_model_that_communicates(overrides, tmp_path, train):
     done = train(*overrides, *DEEPENED, "model.communicates=true", "runtime.processes=2")
     assert done.returncode == 0, done.stderr
     assert read_flops(tmp_path / "micro") == (SHALLOW, DEEP, False)
+
+
+@pytest.mark.usefixtures("warm_ranks")
+def test_two_ranks_count_a_depth_that_only_one_of_them_draws(overrides, tmp_path, train):
+    done = train(*overrides, "model._target_=tests.changing_code.SharedRandomDepth", "runtime.processes=2")
+    assert done.returncode == 0, done.stderr
+    flops, final_flops, is_exact = read_flops(tmp_path / "micro")
+    assert SHALLOW < flops == final_flops < DEEP and not is_exact
+    assert "mean of 16" in (tmp_path / "micro/run.log").read_text()
+
+
+def test_a_comparison_gives_the_trainable_parameters_of_a_partly_frozen_model(overrides, capsys):
+    plain = llama_c4.train(llama_c4.compose(*overrides, REPEATING, "run.name=plain"))
+    adapted = llama_c4.train(llama_c4.compose(*overrides, "model._target_=tests.changing_code.Adapted"))
+    trainable = HEAD + WIDTH + WIDTH**2  # the tied embedding, the final norm and the adapter
+    assert read_run(plain).trainable_parameters is None
+    assert read_timing(adapted, None).trainable_parameters == trainable  # a study's copy
+    assert main(["compare", str(plain), str(adapted)]) == 0
+    assert f"({trainable:,} trainable)" in " ".join(capsys.readouterr().out.split())
 
 
 def test_the_count_changes_nothing_else(overrides, monkeypatch):

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import random
 from typing import Any
 from unittest.mock import Mock
 
+import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
@@ -14,6 +16,7 @@ from torch.utils.checkpoint import checkpoint
 from llama_c4.model.family import get_family
 from llama_c4.model.llama import Llama
 from llama_c4.run.build import build_run_model
+from llama_c4.run.checks import flops as flop_counting
 from llama_c4.run.checks.flops import count_flops, get_flops_per_token
 from llama_c4.run.compose import compose_config
 from llama_c4.runtime.device_and_precision import build_runtime
@@ -39,6 +42,30 @@ class Looped(Llama):
     def __init__(self, config: Any, **options: Any) -> None:
         super().__init__(config, **options)
         self.layers = nn.ModuleList(4 * list(self.layers))
+
+
+DRAWS = {
+    "torch": lambda: torch.rand(()).item(),
+    "listed": lambda: torch.rand(LAYERS).tolist()[0],
+    "bernoulli": lambda: torch.empty(()).bernoulli_(0.9).item(),
+    "python": random.random,
+    "numpy": np.random.rand,
+}
+
+
+class LayerDrop(Llama):
+    """Skips each layer with a probability of 0.1."""
+
+    def __init__(self, config: Any, draw: str, **options: Any) -> None:
+        super().__init__(config, **options)
+        self.draw = draw
+
+    def hidden(self, tokens: Tensor) -> Tensor:
+        x = self.embedding(tokens)
+        for layer in self.layers:
+            if DRAWS[self.draw]() >= 0.1:
+                x = layer(x, self.rotary(LENGTH))
+        return self.norm(x)
 
 
 class Square(torch.autograd.Function):
@@ -88,6 +115,10 @@ class Table(nn.Module):
         if self.kind == "random":
             for _ in range(int(torch.randint(1, 33, ()))):
                 x = self.layer(x)
+        if self.kind == "dropout":
+            x = F.dropout(x, 0.1)
+        if self.kind == "noise":
+            x = x + torch.randn_like(x)
         if self.kind == "pairs":
             x = x + x[1]
         if self.kind == "fourier":
@@ -177,11 +208,29 @@ def test_without_a_count_the_formula_is_an_estimate(target: str, debug: str, rea
 
 @pytest.mark.parametrize(
     ("kind", "size", "reason"),
-    [("merged", 4, "second pass"), ("random", 4, "second pass"), ("random", 1, "second pass"), ("pairs", 4, "Index")],
+    [("merged", 4, "second pass"), ("random", 4, "mean of 16"), ("random", 1, "mean of 16"), ("pairs", 4, "Index")],
 )
 def test_a_count_that_a_second_pass_does_not_confirm_is_an_estimate(kind: str, size: int, reason: str) -> None:
     flops, caveat = count(f"model._target_={__name__}.Table", f"model.kind={kind}", f"training.micro_batch_size={size}")
     assert reason in caveat and 6 * (WIDTH**2 + HEAD) <= flops < 6 * VOCABULARY**2 * WIDTH
+
+
+@pytest.mark.parametrize("draw", DRAWS)
+def test_a_rarely_skipped_layer_makes_the_count_a_mean(draw: str) -> None:
+    flops, caveat = count(*LLAMA, f"model._target_={__name__}.LayerDrop", f"model.draw={draw}")
+    assert "mean of 16" in caveat
+    kept_share = (flops / 6 - HEAD) / (LAYERS * LAYER)
+    assert 0.74 < kept_share < 1  # the mean of 32 draws is 0.9, with a standard deviation of 0.053
+
+
+@pytest.mark.parametrize(("kind", "num_passes"), [("linear", 2), ("dropout", 2), ("noise", 17)])
+def test_random_values_leave_the_count_exact_and_dropout_needs_no_more_passes(
+    kind: str, num_passes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    count_pass = Mock(wraps=flop_counting._count_pass)
+    monkeypatch.setattr(flop_counting, "_count_pass", count_pass)
+    assert count(f"model._target_={__name__}.Table", f"model.kind={kind}") == (6 * (WIDTH**2 + HEAD), None)
+    assert count_pass.call_count == num_passes
 
 
 def test_a_benchmark_uses_the_count() -> None:

@@ -329,6 +329,11 @@ class RunSummary:
         return self.num_parameters
 
     @property
+    def trainable_parameters(self) -> int | None:
+        """The number of parameters that are not frozen, if the run has recorded that its model freezes any."""
+        return self.environment.get("trainable_parameters")
+
+    @property
     def subset_loss(self) -> float | None:
         """Latest loss on the validation subset, in nats per token."""
         return self._get_latest("validation", "loss")
