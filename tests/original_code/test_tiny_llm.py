@@ -22,6 +22,8 @@ from tests.warm_start import WarmStart
 CASES = REFERENCE["cases"]
 PUBLISHED = "sync_published"
 FAST_CASES = (PUBLISHED, "awc_one_peer_exponential")
+RELEASE_CASES = ("atc_complete", "awc_one_peer_ring", "atc_one_peer_exponential", "adaptive_atc")
+"""Other cases cover their graphs and update schemes, in other combinations."""
 
 TOLERANCE = 1e-5
 """The limit for losses and gradient norms: ten times their rounding error, to allow for other processors."""
@@ -49,6 +51,14 @@ def overrides(common_overrides: list[str], run_dir: Path) -> list[str]:
 def published(overrides: list[str]) -> list[str]:
     """The overrides of the published synchronous recipe."""
     return [*overrides, *CASES[PUBLISHED]["overrides"].split()]
+
+
+def select_tier(case: str) -> list[pytest.MarkDecorator]:
+    if case in FAST_CASES:
+        return []
+    if case in RELEASE_CASES:
+        return [pytest.mark.release]
+    return [pytest.mark.slow]
 
 
 def read_logged_values(run_dir: Path) -> dict[str, Any]:
@@ -99,9 +109,7 @@ def test_generated_inputs_have_the_digests_of_the_original_inputs() -> None:
     assert digests == REFERENCE["sha256"]
 
 
-@pytest.mark.parametrize(
-    "case", [pytest.param(case, marks=() if case in FAST_CASES else pytest.mark.slow) for case in CASES]
-)
+@pytest.mark.parametrize("case", [pytest.param(case, marks=select_tier(case)) for case in CASES])
 def test_run_matches_tiny_llm(case: str, overrides: list[str], run_dir: Path) -> None:
     assert main(["train", *overrides, *CASES[case]["overrides"].split()]) == 0
     assert list_mismatches(run_dir, case) == []
@@ -112,7 +120,7 @@ def test_run_matches_tiny_llm(case: str, overrides: list[str], run_dir: Path) ->
     ("case", "change"),
     [
         (PUBLISHED, "optim.weight_decay=0.101"),
-        (PUBLISHED, "optim.beta2=0.981"),
+        pytest.param(PUBLISHED, "optim.beta2=0.981", marks=pytest.mark.release),
         ("awc_one_peer_exponential", "topology.name=reciprocal_exponential"),
     ],
 )
