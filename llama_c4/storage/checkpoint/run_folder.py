@@ -38,6 +38,7 @@ from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.config.formatting import current_timestamp, format_count
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import (
+    TEMP_SUFFIX,
     append_json_line,
     move_aside,
     read_json,
@@ -290,15 +291,39 @@ def check_usable(path: Path) -> None:
         raise CheckpointError(f"{path} is a file; choose another run.name or run.output_dir")
 
     names = {entry.name for entry in path.iterdir()}
-    lock = path / LOCK_FILE
-    has_run_lock = LOCK_FILE in names and (lock.stat().st_size == 0 or "pid" in read_holder(lock))
+    if CONFIG_FILE in names and STATUS_FILE in names:
+        return
+    if {"pid", "host", "time"} <= read_holder(path / LOCK_FILE).keys():
+        return
+
     # A Hydra application may train into its own output directory, which already holds .hydra/ and NAME.log.
     other_names = [name for name in names if not is_hydra_output(path / name)]
+    if LOCK_FILE in names:
+        other_names = [name for name in other_names if not _is_left_by_claim(path / name)]
     is_unused = len(other_names) <= 1 and all(name.endswith(".log") and (path / name).is_file() for name in other_names)
-    has_run_files = CONFIG_FILE in names and STATUS_FILE in names
-    if not (is_unused or has_run_lock or has_run_files):
+    if not is_unused:
         listed = ", ".join(sorted(names)[:5])
-        raise CheckpointError(f"{path} is not a run folder and is not empty ({listed}); choose another run.name")
+        raise CheckpointError(
+            f"{path} is not a run folder of llama_c4 and is not empty ({listed}); choose another run.name"
+        )
+
+
+def _is_left_by_claim(file: Path) -> bool:
+    """Check whether `RunFolder.claim` may have written a file before it was interrupted.
+
+    Other programs use the same names, so the content decides. A crash may leave a file empty or zero-filled.
+    """
+    if file.name in (f".{STATUS_FILE}{TEMP_SUFFIX}", f".{CONFIG_FILE}{TEMP_SUFFIX}"):
+        return True
+    if file.name not in (LOCK_FILE, STATUS_FILE) or not is_file(file):
+        return False
+    if not read_bytes(file).strip(b"\0"):
+        return True
+    try:
+        status = read_json(file)
+    except CheckpointError:
+        return False
+    return isinstance(status, dict) and status.get("state") == "starting" and "run_id" in status
 
 
 def _describe_mkdir_error(path: Path, error: OSError) -> str:

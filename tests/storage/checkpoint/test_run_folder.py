@@ -131,7 +131,18 @@ def test_file_at_the_folder_path_is_rejected(tmp_path: Path) -> None:
         check_usable(tmp_path / "demo" / "runs" / "micro")
 
 
-@pytest.mark.parametrize("content", [{"thesis.tex": "x"}, {"config.yaml": "a: 1"}, {".lock": "other program", "b": ""}])
+@pytest.mark.parametrize(
+    "content",
+    [
+        {"thesis.tex": "x"},
+        {"config.yaml": "a: 1"},
+        {".lock": "other program", "b": ""},
+        {".lock": '{"pid": 7}', "metrics.jsonl": "{}"},
+        {".lock": "", "resolved.yaml": "a: 1", "status.json": '{"status": "complete"}', "run.log": "x"},
+        {".lock": "", "status.json": '{"status": "complete"}'},
+        {".lock": "", ".results.partial": "x"},
+    ],
+)
 def test_foreign_folder_is_rejected_and_unchanged(tmp_path: Path, content: dict[str, str]) -> None:
     (tmp_path / "demo").mkdir()
     for name, text in content.items():
@@ -156,6 +167,16 @@ def test_interrupted_claim_is_restarted(tmp_path: Path, left: list[str]) -> None
         (tmp_path / "demo" / name).write_text("")
     with claim(tmp_path / "demo") as folder:
         assert folder.is_new and names(folder.path) == {".lock", "config.yaml", "status.json"}
+
+
+@pytest.mark.parametrize("lock", [b"", bytes(60)])
+def test_claim_is_restarted_after_a_crash_has_erased_its_lock(tmp_path: Path, lock: bytes) -> None:
+    claim(tmp_path / "demo").release()
+    (tmp_path / "demo/config.yaml").rename(tmp_path / "demo/.config.yaml.partial")
+    (tmp_path / "demo/.lock").write_bytes(lock)
+    (tmp_path / "demo/train.log").write_text("written by a Hydra application")
+    with claim(tmp_path / "demo") as folder:
+        assert folder.is_new
 
 
 def test_only_leftover_temporary_files_are_removed(tmp_path: Path) -> None:
