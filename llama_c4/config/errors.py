@@ -77,6 +77,10 @@ class MissingCacheError(DataError):
     """A token cache has not been prepared, or its preparation is incomplete."""
 
 
+class ForeignCacheError(DataError):
+    """A token cache was prepared by another program. The message gives the command that imports it."""
+
+
 class CacheMismatchError(DataError):
     """A token cache was prepared with other settings than the requested ones."""
 

@@ -52,8 +52,10 @@ cache's identity. All its keys are optional:
 from __future__ import annotations
 
 import bisect
+import glob
 import hashlib
 import json
+import shlex
 import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -64,7 +66,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from llama_c4.config.composition.cache_defaults import MANIFEST_FILE
-from llama_c4.config.errors import DataError, MissingCacheError, raise_if_disk_failure
+from llama_c4.config.errors import DataError, ForeignCacheError, MissingCacheError, raise_if_disk_failure
+from llama_c4.config.formatting import format_value, to_hydra_value
 from llama_c4.runtime.file_lookup import exists
 
 CACHE_FORMAT = "llama-c4-token-cache"
@@ -387,6 +390,11 @@ def read_manifest(path: Path) -> dict[str, Any]:
         raise DataError(f"{file}: invalid JSON ({error}). {_CORRUPT_HINT}") from None
 
     if not isinstance(manifest, dict) or manifest.get("format") != CACHE_FORMAT:
+        if (command := _format_import_command(path, manifest)) is not None:
+            raise ForeignCacheError(
+                f"data.cache_dir={path}: this is a token cache of tiny-llm. Import its tokens with `{command}`, and "
+                "then use that data.cache_dir."
+            )
         raise DataError(f"{file} is not a token cache manifest. Choose another data.cache_dir.")
     if manifest.get("version") != CACHE_VERSION:
         raise DataError(
@@ -400,6 +408,35 @@ def read_manifest(path: Path) -> dict[str, Any]:
     if manifest.get("identity") != compute_manifest_identity(manifest):
         raise DataError(f"{file} was edited after preparation (identity mismatch). {_CORRUPT_HINT}")
     return manifest
+
+
+def _format_import_command(path: Path, manifest: Any) -> str | None:
+    """Format the command that copies all tokens of a tiny-llm cache, in equal shards. None for any other manifest."""
+    try:
+        if manifest["dtype"] != "<u2":
+            return None
+        train = manifest["splits"]["train"]
+        sizes = {
+            "model.vocab_size": int(manifest["vocab_size"]),
+            "data.train_tokens": int(train["tokens"]),
+            "data.shard_tokens": int(train["shards"][0]["tokens"]),
+        }
+    except (LookupError, TypeError, ValueError):
+        return None
+
+    pattern_folder = Path(glob.escape(str(path)))
+    settings = {
+        "data": "tokens",
+        "data.raw_tokens": True,
+        "data.files": str(pattern_folder / "train-*.bin"),
+        "data.validation_files": str(pattern_folder / "validation-*.bin"),
+        **sizes,
+        "data.cache_dir": f"outputs/caches/tiny-llm-{path.name}",
+    }
+    needs_quotes = to_hydra_value(str(path)) != str(path)  # a glob's asterisk does not
+    format_text = to_hydra_value if needs_quotes else format_value
+    overrides = [f"{key}={format_text(value)}" for key, value in settings.items()]
+    return shlex.join(["llama-c4", "prepare", *overrides])
 
 
 def format_missing_cache(path: Path, command: str | None = None) -> str:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.config.conf_files import group_choices
-from llama_c4.config.errors import CacheMismatchError, ConfigError, DataError, MissingCacheError
+from llama_c4.config.errors import CacheMismatchError, ConfigError, DataError, ForeignCacheError, MissingCacheError
 from llama_c4.config.fields import leaves, list_tagged
 from llama_c4.config.identity import run_folder
 from llama_c4.config.overrides.aliases import read_override_key
@@ -183,7 +183,7 @@ def open_run_cache(config: RunConfig, overrides: Sequence[str] | None = None) ->
         cache = TokenCache.open(Path(config.data.cache_dir))
         check_cache(cache, config.data, vocab_size=config.model.vocab_size)
     except DataError as error:
-        if overrides is None:
+        if overrides is None or isinstance(error, ForeignCacheError):
             raise
         changes = {"data.cache_dir": _suggest_cache_dir(config)} if isinstance(error, CacheMismatchError) else {}
         command = format_prepare_command(overrides, changes)
