@@ -229,7 +229,7 @@ def _check_settings(settings: AnalysisConfig, run: LoadedRun) -> None:
         )
 
     problem = f"but {run.path} has only weights. Use analysis.measures=[curvature]."
-    if "alignment" in settings.measures and run.is_foreign:
+    if "alignment" in settings.measures and not run.weights.has_recipe:
         raise ConfigError(f"analysis.measures=alignment: needs the batches that the model was trained on, {problem}")
     if "line" in settings.measures and run.state is None:
         raise ConfigError(f"analysis.measures=line: needs the update that followed a checkpoint, {problem}")
@@ -252,7 +252,8 @@ class _Inputs:
 def _build_curvature(inputs: _Inputs) -> list[Measurement]:
     probe_set = _build_probe_set(inputs)
     threshold = Threshold(math.nan, has_single_lr=False)  # without a checkpoint, the learning rate is unknown
-    if (checkpoint := inputs.stored.checkpoint) is not None:
+    checkpoint = inputs.stored.checkpoint
+    if checkpoint is not None and checkpoint.has_recipe:
         optimizer_state = load_optimizer(checkpoint, inputs.worker)
         threshold = build_threshold(
             inputs.config, inputs.model, optimizer_state, update=inputs.analyzed.update, worker=inputs.worker
@@ -301,7 +302,7 @@ def _build_probe_set(inputs: _Inputs) -> ProbeSet:
     settings = inputs.settings
     cache = inputs.cache
     trained_length = config.model.context_length
-    if inputs.stored.is_foreign:
+    if not inputs.stored.has_recipe:
         context_length = settings.context_length or min(trained_length, DEFAULT_SEQUENCE_LENGTH)
         num_trained = cache.train.num_sequences(context_length)
         if num_trained < 2:

@@ -387,7 +387,7 @@ def resolve_checkpoint(path: Path, worker: int | None) -> Path:
     from llama_c4.config.stored import load_config
     from llama_c4.config.yaml_io import read_tree
 
-    if "topology" not in read_tree(run_dir / "config.yaml"):
+    if not {"topology", "trainer"} <= read_tree(run_dir / "config.yaml").keys():
         return path  # another program wrote this config.yaml; the worker is checked when the weights are loaded
     workers.check_worker(load_config(run_dir).topology, worker, source=path)
     return path

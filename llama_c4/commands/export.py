@@ -259,7 +259,7 @@ def _export_for_transformers(
         tokenizer_json=tokenizer.data if tokenizer and allows_tokenizer else None,
         eos_token=tokenizer.eos_token if tokenizer else None,
         eos_id=eos_id,
-        run_config=run_config,
+        run_config=run_config if checkpoint.has_recipe else None,
     )
 
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import glob
+import math
 from collections import Counter
-from collections.abc import Hashable, Sequence
+from collections.abc import Collection, Hashable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -23,6 +24,7 @@ from llama_c4.results.runs.final_losses import (
     get_final_loss,
     get_final_subset_loss,
     group_by_corpus,
+    is_imported_c4,
 )
 from llama_c4.results.runs.run_summary import RunSummary, get_seeds, merge_runs, read_folder, read_run
 from llama_c4.results.runs.validation_tokens import identify_run_validations
@@ -39,6 +41,8 @@ _SUBSET_KEYS = (
     "evaluation.context_length",
     "model.context_length",
 )
+_IMPORTED_LENGTH_TOLERANCE = 1e-5
+"""Relative difference in validation tokens that two programs may have on C4: only tiny-llm reads `</s>` as EOS."""
 
 
 def read_comparable_runs(
@@ -90,6 +94,8 @@ def read_comparable_runs(
         single = replace(recipe_set.recipes[0], label=recipe_set.runs[0].name)
         recipe_set = replace(recipe_set, recipes=_split_by_folder(paths, groups, get_loss) or [single])
     notes = [*skipped, *recipe_set.notes, *_describe_repeated_seeds(recipe_set.recipes, get_loss)]
+    if cache is None and _mixes_programs(runs):
+        notes.append(_describe_imported_c4(runs))
     if len(recipe_set.recipes) == 1 and (replaced := _find_replaced_runs(runs)):
         notes.append(
             f"skipped {format_count(len(replaced), 'earlier run')} that a restart has renamed, such as {replaced[0]}; "
@@ -181,6 +187,12 @@ def _check_same_validation_split(runs: Sequence[RunSummary]) -> None:
     """Raise CheckpointError unless all runs were evaluated on the same validation split."""
     run_by_split = {name: group[0] for name, group in group_by_corpus(runs).items()}
     validations = identify_run_validations(runs) if len(run_by_split) > 1 else set()
+    if None in validations and any(map(is_imported_c4, runs)):
+        raise CheckpointError(
+            f"the runs may have different validation splits, because their corpora differ ({'; '.join(run_by_split)}). "
+            "If they have the same tokenizer, evaluate them on one cache and pass it as --cache: "
+            "`llama-c4 evaluate RUN data.cache_dir=CACHE`."
+        )
     if None in validations:
         raise CheckpointError(
             f"the runs may have different validation splits, because their corpora differ ({'; '.join(run_by_split)}). "
@@ -189,10 +201,10 @@ def _check_same_validation_split(runs: Sequence[RunSummary]) -> None:
         )
     if len(validations) <= 1:
         # Splits of the same corpus can still differ in length.
-        run_by_split = {}
-        for run in runs:
-            if num_tokens := run.result.get("num_targets"):
-                run_by_split[f"{num_tokens:,} tokens"] = run
+        run_by_length = _group_by_validation_length(runs)
+        if _mixes_programs(runs) and _are_nearly_equal(run_by_length):
+            return
+        run_by_split = {f"{num_tokens:,} tokens": run for num_tokens, run in run_by_length.items()}
     if len(run_by_split) > 1:
         first_two = list(run_by_split.items())[:2]
         examples = "; ".join(f"{run.name}: {split}" for split, run in first_two)
@@ -200,6 +212,30 @@ def _check_same_validation_split(runs: Sequence[RunSummary]) -> None:
             f"the runs have different validation splits, so their losses are not comparable ({examples}). Evaluate "
             "them on one cache, and pass it as --cache."
         )
+
+
+def _group_by_validation_length(runs: Sequence[RunSummary]) -> dict[int, RunSummary]:
+    """Map each number of validation tokens to one of its runs."""
+    return {run.result["num_targets"]: run for run in runs if run.result.get("num_targets")}
+
+
+def _are_nearly_equal(lengths: Collection[int]) -> bool:
+    return not lengths or math.isclose(min(lengths), max(lengths), rel_tol=_IMPORTED_LENGTH_TOLERANCE)
+
+
+def _mixes_programs(runs: Sequence[RunSummary]) -> bool:
+    """Check whether some, but not all, of the runs were trained on another program's copy of C4."""
+    return len({is_imported_c4(run) for run in runs}) > 1
+
+
+def _describe_imported_c4(runs: Sequence[RunSummary]) -> str:
+    imported = [run.name for run in runs if is_imported_c4(run)]
+    lengths = " and ".join(f"{length:,}" for length in sorted(_group_by_validation_length(runs)))
+    return (
+        f"another program has prepared C4 for {format_list(imported)}. The names of the dataset and the tokenizer "
+        f"agree, but the validation tokens ({lengths or 'not counted'}) cannot be verified, and the training documents "
+        "may differ. To rule out other validation tokens, evaluate all runs on one cache and pass it as --cache"
+    )
 
 
 def _read_sampling_error(recipes: Sequence[Recipe], cache: TokenCache | None) -> SamplingError | None:

@@ -69,6 +69,18 @@ def is_foreign(folder: Path) -> bool:
     return not (folder / CONFIG_FILE).is_file()
 
 
+def is_tiny_llm_run(folder: Path) -> bool:
+    """Check whether a folder holds a run of tiny-llm."""
+    has_config = (folder / RESOLVED_FILE).is_file()
+    return has_config and is_published(folder) and is_foreign(folder) and tiny_llm.matches(RunFiles(folder))
+
+
+def get_linked_folder(published: Path, distinction: bytes = b"") -> Path:
+    """Return the folder for everything derived from a published run or file, given its absolute path."""
+    digest = hashlib.sha256(os.fsencode(published) + distinction).hexdigest()[:12]
+    return LINKED_FOLDERS_DIR / f"{published.name}-{digest}"
+
+
 def as_run_folder(published: Path) -> Path:
     """Create or update the folder of links to a published run, and return its path.
 
@@ -79,8 +91,7 @@ def as_run_folder(published: Path) -> Path:
     first_record = b""
     with suppress(FileNotFoundError), (published / RECORDS_FILE).open("rb") as records:
         first_record = records.readline()  # distinguishes this run from an earlier run at the same path
-    digest = hashlib.sha256(os.fsencode(published) + first_record).hexdigest()[:12]
-    linked_folder = LINKED_FOLDERS_DIR / f"{published.name}-{digest}"
+    linked_folder = get_linked_folder(published, first_record)
     with explain_write_errors(linked_folder):
         link_run(published, linked_folder)
     return linked_folder

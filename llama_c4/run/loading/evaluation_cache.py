@@ -20,6 +20,9 @@ from llama_c4.storage.checkpoint.paths import TOKENIZER_FILE
 
 logger = get_logger(__name__)
 
+_TOKEN_FILES = "fineweb10b"
+"""The `data.name` of every cache of pre-tokenized files."""
+
 
 def split_cache_overrides(overrides: list[str]) -> tuple[list[str], list[str]]:
     """Separate the overrides of `data.cache_dir` from the others, with which the run is opened."""
@@ -67,8 +70,12 @@ def _check_ids(run: LoadedRun, cache: TokenCache, config: RunConfig) -> None:
     setting = f"data.cache_dir={cache.path}"
     model = run.pretrained.name if run.pretrained and run.pretrained.repository else run.weights.tokenizer_folder
 
-    is_token_files = data.is_pretokenized and cache.manifest["source"]["kind"] == data.name
-    if is_token_files and cache.eos_id == data.document_token and cache.vocab_size <= vocab_size:
+    is_token_files = cache.manifest["source"]["kind"] == _TOKEN_FILES
+    if data.is_pretokenized:
+        may_have_same_ids = cache.eos_id == data.document_token and cache.vocab_size <= vocab_size
+    else:  # the cache of another program's run is imported as token files
+        may_have_same_ids = not run.is_foreign and not run.weights.has_recipe and cache.vocab_size == vocab_size
+    if is_token_files and may_have_same_ids:
         logger.warning(f"{setting}: token files have no tokenizer; assuming that it is the tokenizer of {model}")
         return
 

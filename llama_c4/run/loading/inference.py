@@ -67,7 +67,7 @@ class LoadedRun:
     Attributes:
         path: The checkpoint or export that the weights were loaded from. For a Hub model, `ORG/NAME@COMMIT`.
         config: The run's config. For a foreign model, `model.context_length` is the longest supported sequence, and the
-            training and data settings are placeholders.
+            training and data settings are placeholders. For a run of tiny-llm, the training settings are placeholders.
         pretrained: The files and description of a model in the transformers format; None for other formats.
         is_foreign: The model is in the transformers format, and no llama_c4 config describes its training.
         model: A `torch.nn.Module`: token ids [B, T] → logits [B, T, V]. For a custom model, this is your own module.
@@ -261,9 +261,9 @@ def load(
 
     Args:
         path: A run folder, a run exported as a dataset, an exported model, a checkpoint, a weights file next to its
-            run's config.yaml, a transformers folder, or a Hub name (`ORG/NAME` or `ORG/NAME@REVISION`). Local paths
-            take precedence. For a run folder, the latest checkpoint is used; corrupt checkpoints are skipped with a
-            warning.
+            run's config.yaml, a run folder or final.pt of tiny-llm, a transformers folder, or a Hub name (`ORG/NAME` or
+            `ORG/NAME@REVISION`). Local paths take precedence. For a run folder, the latest checkpoint is used; corrupt
+            checkpoints are skipped with a warning.
         worker: The worker index in a packed run. None selects the mean of all workers.
         device: The device to load to. `auto` uses a GPU if one is available.
         cache_dir: The run's token cache, which holds the tokenizer, if it has been moved.

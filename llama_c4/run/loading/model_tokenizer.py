@@ -10,7 +10,7 @@ from typing import Any
 from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import RunConfig, TextConfig, TokenFilesConfig
-from llama_c4.config.validation.exclusive_keys import is_local_tokenizer
+from llama_c4.config.validation.exclusive_keys import is_local_tokenizer, is_on_hub
 from llama_c4.data.cache import CACHE_TOKENIZER_FILE, TokenCache
 from llama_c4.data.sources.hub_streaming import download_tokenizer
 from llama_c4.data.tokenization.tokenizer import (
@@ -41,7 +41,7 @@ def find_tokenizer(config: RunConfig, weights: Weights) -> Tokenizer:
     If there is none and documents begin with GPT-2's end-of-text token, download GPT-2's tokenizer.
 
     Without the training cache, a file with the fingerprint that the run has recorded is used: the one in
-    `data.cache_dir`, or a local `data.tokenizer`.
+    `data.cache_dir`, or a local `data.tokenizer`. Another program's run gets the Hub tokenizer that it names.
 
     Raises:
         DataError: The model was not trained on text, or its tokenizer is missing or corrupt.
@@ -68,10 +68,23 @@ def find_tokenizer(config: RunConfig, weights: Weights) -> Tokenizer:
     try:
         cache = open_trained_cache(config, identity, checkpoint=weights.path)
     except (CheckpointError, DataError):
+        if not weights.has_recipe and is_on_hub(data.tokenizer):
+            return _load_from_hub(data, vocab_size=config.model.vocab_size, model=weights.path)
         if (tokenizer_copy := _find_identical_tokenizer(data, read_tokenizer_record(weights))) is None:
             raise
         return tokenizer_copy
     return load_cached_tokenizer(cache.path, cache.manifest["tokenizer"])
+
+
+def _load_from_hub(data: TextConfig, *, vocab_size: int, model: Path) -> Tokenizer:
+    content, _ = download_tokenizer(data.tokenizer, data.tokenizer_revision)
+    tokenizer = Tokenizer(content, eos_token=data.eos_token, name=data.tokenizer)
+    if tokenizer.vocab_size > vocab_size:
+        raise DataError(
+            f"{model} has a vocabulary of {vocab_size}, but its tokenizer {data.tokenizer} has {tokenizer.vocab_size} "
+            "entries. Evaluate it on token files with its own ids."
+        )
+    return tokenizer
 
 
 def read_tokenizer_record(weights: Weights) -> dict[str, Any]:

@@ -16,7 +16,15 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.stored import load_config
 from llama_c4.log import get_logger
-from llama_c4.results.published.linked_folder import as_run_folder, is_foreign, is_published, link_run
+from llama_c4.results.published.linked_folder import (
+    as_run_folder,
+    get_linked_folder,
+    is_foreign,
+    is_published,
+    is_tiny_llm_run,
+    link_run,
+)
+from llama_c4.results.published.readers import tiny_llm
 from llama_c4.results.published.readers.foreign_run import RECORDS_FILE
 from llama_c4.results.runs.run_summary import find_run_folders
 from llama_c4.run.state import inspect_run, raise_if_refused
@@ -24,6 +32,7 @@ from llama_c4.runtime.atomic_io import atomic_folder, explain_write_errors
 from llama_c4.storage.checkpoint.paths import (
     CHECKPOINTS_FOLDER,
     CONFIG_FILE,
+    FINAL_FILE,
     SCALARS_FILE,
     STEP_NAME,
     UPDATES_FOLDER,
@@ -54,10 +63,19 @@ def resolve_published_run(path: Path, *, at: Updates = None, rebuild: int | None
         CheckpointError: The folder holds several runs, or a requested checkpoint is missing or corrupt.
         TrainingError: The run folder cannot be written.
     """
+    if _is_tiny_llm_checkpoint(path):
+        is_in_run = is_tiny_llm_run(path.parent)
+        folder = as_run_folder(path.parent) if is_in_run else get_linked_folder(path.resolve())
+        return _import_tiny_llm(path, folder)
+
     run, step = _locate(path)
     if run is None:
         return path
     linked_folder = as_run_folder(run)
+    if (run / FINAL_FILE).is_file() and is_tiny_llm_run(run):
+        _import_tiny_llm(run / FINAL_FILE, linked_folder)
+        return linked_folder
+
     weight_files = {}
     for folder, update in list_steps(run / CHECKPOINTS_FOLDER):
         if (folder / WEIGHTS_FILE).is_file():
@@ -85,6 +103,23 @@ def resolve_published_run(path: Path, *, at: Updates = None, rebuild: int | None
 
         convert_to_checkpoints(unconverted, linked_folder, published=run)
     return linked_folder if step is None else linked_folder / get_final_path(step)
+
+
+def _is_tiny_llm_checkpoint(path: Path) -> bool:
+    """Check whether a path is a checkpoint of tiny-llm. In its run folder, a corrupt file counts too."""
+    if path.suffix != ".pt" or not path.is_file():
+        return False
+    return is_tiny_llm_run(path.parent) or tiny_llm.is_checkpoint(path)
+
+
+def _import_tiny_llm(source: Path, folder: Path) -> Path:
+    """Convert a checkpoint of tiny-llm to a file of the same name in `folder`, unless that file is up to date."""
+    converted = folder / source.name
+    if not converted.is_file() or converted.stat().st_mtime_ns != source.stat().st_mtime_ns:
+        from llama_c4.run.published.import_weights import convert_tiny_llm_checkpoint
+
+        convert_tiny_llm_checkpoint(source, converted)
+    return converted
 
 
 def _locate(path: Path) -> tuple[Path | None, int | None]:
@@ -135,6 +170,8 @@ def resolve_weights_path(path: Path, *, at: Updates = None, rebuild: int | None 
     """
     resolved = resolve_published_run(path, at=at, rebuild=rebuild)
     if resolved != path and resolved.is_dir() and not list_checkpoints(resolved):
+        if other_files := sorted(filter(_is_tiny_llm_checkpoint, path.glob("*.pt"))):
+            raise CheckpointError(f"{path} has no {FINAL_FILE}. Name another checkpoint, such as {other_files[-1]}.")
         raise CheckpointError(f"{path} contains metrics but no weights. To view them, run `llama-c4 report` on it.")
     return resolved
 
@@ -151,12 +188,14 @@ def resolve_resume_folder(path: Path) -> Path:
             run or cannot be created.
     """
     published = path if is_published(path) else _find_single_run(path)
+    is_foreign_run = published is not None and is_foreign(published)
+    if is_foreign_run or _is_tiny_llm_checkpoint(path):
+        raise CheckpointError(
+            f"--resume={path}: cannot resume another program's run, because its optimizer state is not supported. To "
+            f"start a new run from its weights, use training.init_from={path}"
+        )
     if published is None:
         return path
-    if is_foreign(published):
-        raise CheckpointError(
-            f"--resume={path}: cannot resume another program's run; only its weights and records can be read"
-        )
 
     config = load_config(published, ["run.on_finished=skip"])
     folder = run_folder(config)

@@ -29,8 +29,9 @@ from llama_c4.storage.checkpoint.run_folder import read_status
 from llama_c4.storage.checkpoint.weights import StoredWeights, Weights
 
 _NOT_A_CHECKPOINT = (
-    "it has weights, but no optimizer state or data position. Use training.init_from, or branch from a run folder, its "
-    "final.pt or an epoch checkpoint (training.checkpoint_policy=interval saves them)"
+    "it has weights, but no optimizer state or data position that llama_c4 can resume. Use training.init_from, or "
+    "branch from a llama_c4 run folder, its final.pt or an epoch checkpoint (training.checkpoint_policy=interval saves "
+    "them)"
 )
 
 
@@ -116,7 +117,7 @@ def _read(kind: SourceKind, name: str, ignored_fields: Sequence[str]) -> SourceR
         update=update,
         targets=sequences * config.model.context_length,
         run_id=None if parent is None else read_status(parent)["run_id"],
-        recipe=None if weights.is_foreign else select_settings(config, "recipe"),
+        recipe=select_settings(config, "recipe") if weights.has_recipe else None,
         origin=None if parent is None else read_origin(parent),
         config=settings,
         tokenizer=_locate_tokenizer(config, weights, cache_dir),

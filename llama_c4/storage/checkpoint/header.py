@@ -25,7 +25,8 @@ class CheckpointHeader:
 
     Attributes:
         recipe_identity: SHA-256 (hex) of the recipe settings.
-        recipe: Dotted key → value of every recipe setting.
+        recipe: Dotted key → value of every recipe setting. Empty for another program's weights, if `config` describes
+            only their model and tokenizer.
         machine: Dotted key → value of every machine setting.
         config: The resolved config as self-contained YAML.
         cache_identity: The hash that identifies the token cache.

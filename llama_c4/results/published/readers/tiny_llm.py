@@ -7,9 +7,17 @@ run appends to the file, so steps can repeat.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import os
+import re
+import zipfile
+from collections.abc import Iterator, Mapping
+from functools import cache
+from pathlib import Path
 from typing import Any
 
+from llama_c4.config.conf_files import conf_dir
+from llama_c4.config.errors import raise_if_disk_failure
+from llama_c4.config.yaml_io import read_tree
 from llama_c4.results.published.readers.foreign_run import (
     ENVIRONMENT_FILE,
     RESULT_FILE,
@@ -24,7 +32,13 @@ from llama_c4.storage.checkpoint.paths import STATUS_FILE
 from llama_c4.storage.metrics.records import build_worker_fields
 
 RESOLVED_FILE = "resolved.yaml"
+C4_DATASET = "allenai/c4"
+"""The `data.name` of an imported run on C4."""
 
+_ZIP_END_MAGIC = b"PK\x05\x06"
+_ZIP_END_BYTES = 22
+_PICKLE_HEAD_BYTES = 4096
+_COMMIT = re.compile(r"[0-9a-f]{40}")
 _EVENTS = ("train", "validation", "final_validation")
 _FIELD_NAMES = {
     **{key: key for key in ("loss", "perplexity", "lr", "grad_norm", "mixing_gamma")},
@@ -50,6 +64,25 @@ def matches(files: RunFiles) -> bool:
     if any(keys <= row.values.keys() for row in files.metrics):
         return True
     return {"model.ffn_width", "training.batch_tokens"} <= files.read_yaml(RESOLVED_FILE).values.keys()
+
+
+def is_checkpoint(file: Path) -> bool:
+    """Recognize an intact checkpoint by the keys in its pickle, without loading it."""
+    try:
+        with file.open("rb") as archive_file:
+            archive_file.seek(-_ZIP_END_BYTES, os.SEEK_END)
+            if not archive_file.read().startswith(_ZIP_END_MAGIC):  # our checkpoints have a footer after the archive
+                return False
+            with zipfile.ZipFile(archive_file) as archive:
+                names = [name for name in archive.namelist() if name.endswith("/data.pkl")]
+                if not names:
+                    return False
+                with archive.open(names[0]) as pickle_file:
+                    head = pickle_file.read(_PICKLE_HEAD_BYTES)
+    except (OSError, zipfile.BadZipFile) as error:
+        raise_if_disk_failure(error, file)
+        return False
+    return b"recipe_identity" in head and b"ffn_width" in head
 
 
 def read(files: RunFiles) -> ForeignRun:
@@ -100,6 +133,30 @@ def read(files: RunFiles) -> ForeignRun:
             "non_embedding_parameters": environment.get_integer("non_embedding_parameters"),
         },
     )
+
+
+def translate_corpus(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Translate the `data.*` settings of a run into those of `data=c4` that select the text and the tokenizer.
+
+    tiny-llm always reads the English files, and records the commits that its cache was prepared from. A revision that
+    is not a commit is assumed to be our default.
+    """
+    defaults = _read_c4_defaults()
+    corpus = {f"data.{key}": defaults[key] for key in ("name", "dataset_config", "eos_token")}
+    corpus["data.validation_tokens"] = settings.get("data.prepare_validation_tokens")
+    for name_key, revision_key in (("dataset", "revision"), ("tokenizer", "tokenizer_revision")):
+        name = settings.get(f"data.{name_key}")
+        revision = settings.get(f"data.{revision_key}")
+        if not _COMMIT.fullmatch(str(revision)):
+            revision = defaults[revision_key] if name == defaults[name_key] else None
+        corpus[f"data.{name_key}"] = name
+        corpus[f"data.{revision_key}"] = revision
+    return corpus
+
+
+@cache
+def _read_c4_defaults() -> dict[str, Any]:
+    return read_tree(conf_dir() / "data" / "c4.yaml")
 
 
 def _read_records(rows: list[Row]) -> Iterator[dict[str, Any]]:
