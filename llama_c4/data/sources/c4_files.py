@@ -13,7 +13,14 @@ from llama_c4.config.schema import C4FilesConfig
 from llama_c4.data.sources.dataset_folder import FileSelection, compute_relative_names, select_by_name
 from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile
 from llama_c4.data.sources.text import TextSource
-from llama_c4.data.sources.text_files import TextFormat, check_file, find_files, read_documents, translate_read_errors
+from llama_c4.data.sources.text_files import (
+    TextFormat,
+    check_file,
+    check_links,
+    find_files,
+    read_documents,
+    translate_read_errors,
+)
 from llama_c4.runtime.file_lookup import is_dir
 
 _HUB_NAME = re.compile(r"c4-(train|validation)\.(\d+)-of-(\d+)\.json\.gz")
@@ -68,8 +75,10 @@ def find_c4_files(files: str | None, validation_files: str | None, *, legacy: bo
 
     folder = Path(files).expanduser()
     if is_dir(folder):
-        if not _list_hub_files(folder, "train") and is_dir(folder / "en"):
-            folder = folder / "en"
+        if not _list_hub_files(folder, "train"):
+            check_links([folder / "en"])
+            if is_dir(folder / "en"):
+                folder = folder / "en"
         matches = _list_hub_files(folder, "train")
         validation_folder = folder
     else:
@@ -91,6 +100,7 @@ def find_c4_files(files: str | None, validation_files: str | None, *, legacy: bo
         visible_files = sorted(path for path in folder.glob("[!.]*") if path.is_file())
         selection.skip_others(visible_files, "in no split")
 
+    selection.check_links()
     if matches and not selection.train:
         raise DataError(f"data.files={files} contains only validation files. Set data.files to the training files.")
     if not selection.train:

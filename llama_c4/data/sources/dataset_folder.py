@@ -14,7 +14,7 @@ from pathlib import Path, PurePath
 from typing import Generic, TypeVar
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.sources.text_files import has_row_suffix, translate_read_errors
+from llama_c4.data.sources.text_files import check_links, has_row_suffix, translate_read_errors
 from llama_c4.runtime.file_lookup import is_file
 
 File = TypeVar("File", bound=str | PurePath)
@@ -60,6 +60,11 @@ class FileSelection(Generic[File]):
         """Mark files as skipped, unless they belong to a split or are already skipped."""
         assigned = {*self.train, *self.validation, *self.skipped}
         self.skipped |= {file: reason for file in files if file not in assigned}
+
+    def check_links(self) -> None:
+        """Raise DataError for a broken link in a split, or in no split, where it may be a folder or a declared file."""
+        unassigned = [file for file, reason in self.skipped.items() if reason.startswith("in no split")]
+        check_links(map(Path, [*self.train, *self.validation, *unassigned]))
 
     def skipped_names(self) -> dict[str, str]:
         """Map the relative name of each skipped file to the reason."""

@@ -151,6 +151,7 @@ class FilesSource(TextSource[FilesConfig]):
                     selection.skipped[path] = reason
             selection.replace_validation(explicit.validation)
 
+        selection.check_links()
         if not selection.train and not data.is_evaluation_only:
             raise DataError(
                 f"data.files={data.files} has no training split, only validation or test files or other splits. "

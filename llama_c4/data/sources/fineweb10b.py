@@ -24,8 +24,8 @@ from llama_c4.data.preparation.partial_cache import WorkingFolder
 from llama_c4.data.preparation.sequence_packing import describe_packing, pack
 from llama_c4.data.sources.dataset_folder import FileSelection, compute_relative_names, infer_split, select_by_name
 from llama_c4.data.sources.documents import SourceFile
-from llama_c4.data.sources.source import CacheRequest, Source
-from llama_c4.data.sources.text_files import find_files, translate_read_errors
+from llama_c4.data.sources.source import CacheRequest, Source, warn_of_repeated_files
+from llama_c4.data.sources.text_files import check_links, find_files, translate_read_errors
 from llama_c4.data.token_files import read_token_file, read_vocab_size
 from llama_c4.runtime.file_lookup import is_dir, list_folder
 
@@ -49,6 +49,7 @@ class TokenFilesSource(Source[TokenFilesConfig]):
         reader = _TokenReader(data, vocab_size=request.vocab_size, context_length=request.context_length)
         folder.resume({"settings": settings}, base=None)
         reader.check_metadata(request.display.warn)
+        warn_of_repeated_files(reader.files, request.display)
 
         train = reader.stream("train") if data.longest_document is None else reader.sequences()
         splits = {}
@@ -214,9 +215,10 @@ def _select_files(location: str, validation_location: str | None) -> FileSelecti
     """
     folder = Path(location).expanduser()
     files = _find_token_files(location)
-    if not files and not (folder / TOKENS_FILE).exists():
+    if not files and not list_folder(folder, TOKENS_FILE):
         raise DataError(f"data.files={location}: no token files found. Set data.files=FOLDER, a file or a glob.")
 
+    check_links(path for path in files if path.suffix != ".bin" and infer_split(path.name) != "test")  # folders
     if validation_location is not None:
         validation = _find_validation(validation_location, explicit=True)
     else:
@@ -238,6 +240,7 @@ def _select_files(location: str, validation_location: str | None) -> FileSelecti
         raise DataError(f"data.files={location} contains only validation or test files. Add training files.")
     selection.replace_validation(validation)
     selection.skip_others(files, "in no split")
+    check_links([*selection.train, *selection.validation])
     return selection
 
 
@@ -265,5 +268,5 @@ def _find_token_files(location: str) -> list[Path]:
     if not is_dir(folder):
         return find_files(location)
     root = glob.escape(str(folder))
-    nested = [path for path in find_files(f"{root}/*/*.bin") if infer_split(path.parent.name)]
+    nested = [path for path in find_files(f"{root}/*/*.bin") if infer_split(path.relative_to(folder).parts[0])]
     return find_files(f"{root}/*.bin") + nested

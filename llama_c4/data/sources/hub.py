@@ -136,6 +136,7 @@ class HubSource(TextSource[HubConfig]):
             metadata_files = find_metadata_files(compute_relative_names(files))
             selection.skip_others(map(str, metadata_files), "side file")
             selection.skip_others(map(str, files), "in no split (see data.dataset_files)")
+            selection.check_links()
         return selection
 
     def _list_local_files(self, split: str) -> list[SourceFile]:

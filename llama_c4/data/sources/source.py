@@ -6,11 +6,13 @@ A source of text extends `text.TextSource`. A source of token ids extends `Sourc
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from importlib import import_module
+from pathlib import Path
 from typing import Any, ClassVar, Generic, TypeVar
 
+from llama_c4.config.formatting import format_count
 from llama_c4.config.schema import DataConfig, ModelConfig
 from llama_c4.data.cache import TokenCache, Tokens, format_token_dtype, get_token_dtype
 from llama_c4.data.cache_differences import OPTIONAL_SETTINGS, compare_settings, reject_differences
@@ -18,6 +20,7 @@ from llama_c4.data.cache_summary import summarize
 from llama_c4.data.preparation.partial_cache import WorkingFolder
 from llama_c4.data.preparation.progress import PreparationDisplay
 from llama_c4.data.preparation.shards import write_tokens
+from llama_c4.data.sources.documents import SourceFile
 
 Config = TypeVar("Config", bound=DataConfig)
 
@@ -135,6 +138,20 @@ class Source(ABC, Generic[Config]):
     def summarize(self, cache: TokenCache) -> tuple[list[str], list[str]]:
         """Return the report lines and the warnings that `prepare` prints."""
         return summarize(cache)
+
+
+def warn_of_repeated_files(list_files: Callable[[str], list[SourceFile] | None], display: PreparationDisplay) -> None:
+    """Warn if links lead to one file by several paths. Reading it only once would change existing caches."""
+    paths_by_target: dict[Path, set[str]] = {}
+    for split in ("train", "validation"):
+        for file in list_files(split) or []:
+            if file.path is not None:
+                paths_by_target.setdefault(file.path.resolve(), set()).add(str(file.path))
+    if repeated := [sorted(paths) for paths in paths_by_target.values() if len(paths) > 1]:
+        display.warn(
+            f"links repeat {format_count(len(repeated), 'file')} in the corpus, such as {' = '.join(repeated[0][:2])}. "
+            "To read each file once, remove the links or narrow data.files, and prepare a new data.cache_dir."
+        )
 
 
 def build_source(data: DataConfig, *, legacy: bool = False) -> Source[Any]:

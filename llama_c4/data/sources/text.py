@@ -33,7 +33,7 @@ from llama_c4.data.preparation.progress import PreparationDisplay
 from llama_c4.data.preparation.sequence_packing import write_with_sequence_packing
 from llama_c4.data.preparation.text_split import TextSplitBuilder
 from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile
-from llama_c4.data.sources.source import CacheRequest, Source
+from llama_c4.data.sources.source import CacheRequest, Source, warn_of_repeated_files
 from llama_c4.data.tokenization.encode_pool import build_encoder
 from llama_c4.data.tokenization.tokenizer import load_cached_tokenizer
 from llama_c4.runtime.file_lookup import exists
@@ -157,6 +157,7 @@ class TextSource(Source[Config]):
     # --- writing a cache ---
 
     def write(self, request: CacheRequest, folder: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
+        warn_of_repeated_files(self.files, request.display)
         if self.data.longest_document is not None:
             return write_with_sequence_packing(self.data, request, folder, base, tokenize=self._tokenize)
         return self._tokenize(request, folder, base)

@@ -18,7 +18,7 @@ import lzma
 import re
 import shlex
 import zlib
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -30,11 +30,13 @@ from llama_c4.config.formatting import to_hydra_value
 from llama_c4.data.sources import utf8
 from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile
 from llama_c4.data.sources.json_rows import SkippedRow, extract_value_text, parse_line
-from llama_c4.runtime.file_lookup import is_dir, is_file, list_folder
+from llama_c4.runtime.file_lookup import exists, is_dir, is_file, list_folder
 
 _LINE_BUFFER_BYTES = 1 << 20
 _HEAD_BYTES = 1024
 _PARQUET_ROWS = 256
+MAX_JSON_ARRAY_BYTES = 1 << 30
+"""Maximum uncompressed size of a JSON file that must be parsed whole, which takes several times as much memory."""
 _CONTAINER_MAGIC = {
     b"\x1f\x8b": "gzip",
     b"\x28\xb5\x2f\xfd": "zstd",
@@ -48,6 +50,7 @@ _COMPRESSED_SUFFIXES = (".gz", ".zst", ".zstd", ".xz", ".bz2")
 _CONTAINER_SUFFIXES = (*_COMPRESSED_SUFFIXES, ".parquet", ".arrow")
 _ROW_SUFFIXES = (".json", ".jsonl", ".ndjson", ".parquet", ".arrow")
 _JSON_START = re.compile(rb"\s*(\{\s*(\"|$)|\[\s*(\{|$))")
+_WHOLE_JSON_START = re.compile(rb"\s*(\[|\{\s*\n)")
 _UNSUPPORTED_MAGIC = {
     b"version https://git-lfs": "a Git LFS pointer. Run `git lfs pull`",
     b"PK\x03\x04": "a zip archive or an office document. Extract it, or save it as text",
@@ -102,20 +105,38 @@ def _format_corrupt_archive(path: Path | str, reason: object) -> str:
 def find_files(location: str) -> list[Path]:
     """List a file, the matches of a glob, or the non-hidden files under a folder, in natural sort order.
 
+    A broken link that could match or contain a match is listed too. Call `check_links` on the files that are needed.
+
     Raises:
-        DataError: A folder cannot be listed, or a file is inaccessible.
+        DataError: A folder cannot be listed, a file is inaccessible, or the location is behind a broken link.
     """
     path = Path(location).expanduser()
+    check_links([path, *path.parents])
     with translate_read_errors(path):
         if is_file(path):
             return [path]
         matches = _match_pattern(path, ["**"]) if is_dir(path) else _match_pattern(Path(), path.parts)
-        return sorted(filter(is_file, matches), key=_natural_sort_key)
+        files = [match for match in matches if is_file(match) or _is_broken_link(match)]
+        return sorted(files, key=_natural_sort_key)
+
+
+def check_links(paths: Iterable[Path]) -> None:
+    """Raise DataError if a path is a broken link, as after a purge of scratch space or on a node without the mount."""
+    for path in paths:
+        with translate_read_errors(path):
+            if _is_broken_link(path):
+                raise DataError(
+                    f"{path} is a broken link to {path.readlink()}. Restore or mount its target, or remove the link."
+                )
+
+
+def _is_broken_link(path: Path) -> bool:
+    return not exists(path) and path.is_symlink()
 
 
 def _match_pattern(folder: Path, parts: Sequence[str]) -> Iterator[Path]:
     """Yield the paths that may match the parts of a recursive glob. `glob.glob` would skip a folder after an error."""
-    if not parts:
+    if not parts or _is_broken_link(folder):
         yield folder
         return
     pattern, *remaining = parts
@@ -168,7 +189,11 @@ def read_documents(
         DataError: A file is unreadable, truncated, corrupt or in an unknown encoding, or has too many rows without
             text. Documents before the corruption have already been yielded.
     """
-    total_bytes = sum(path.stat().st_size for _, path in files) or 1
+    sizes = {path: path.stat().st_size for _, path in files}
+    for path, size in sizes.items():
+        if size > MAX_JSON_ARRAY_BYTES:  # reject it now, instead of after the files before it
+            _check_json_size(path, text_format)
+    total_bytes = sum(sizes.values()) or 1
     finished_bytes = 0
     for name, path in files:
         with translate_read_errors(path), path.open("rb") as raw:
@@ -249,6 +274,30 @@ def _check_head(path: Path, head: bytes, text_format: TextFormat) -> None:
         raise DataError(f"{path} is {problem}{_GLOB_HINT}")
 
 
+def _check_json_size(path: Path, text_format: TextFormat) -> None:
+    """Raise DataError if a file is too large a JSON array or indented object. Holds only one buffer in memory."""
+    with translate_read_errors(path), path.open("rb") as raw:
+        container = _detect_container(raw.peek(_HEAD_BYTES))
+        stream = _decompress(_HashedFile(raw), container)
+        head = stream.read(_HEAD_BYTES)
+        start = head.decode(json.detect_encoding(head[:4]), "ignore").encode()
+        if _is_plain_text(path, start.partition(b"\n")[0], text_format) or not _WHOLE_JSON_START.match(start):
+            return
+        size = len(head) if container else path.stat().st_size
+        while size <= MAX_JSON_ARRAY_BYTES and (chunk := stream.read(_LINE_BUFFER_BYTES)):
+            size += len(chunk)
+    if size > MAX_JSON_ARRAY_BYTES:
+        raise DataError(
+            f"{path}: a JSON array or indented object is read whole, and this one exceeds the limit of "
+            f"{MAX_JSON_ARRAY_BYTES / 2**30:g} GiB uncompressed. Save it as JSON Lines, with one object per line."
+        )
+
+
+def _is_plain_text(path: Path, first_line: bytes, text_format: TextFormat) -> bool:
+    """Check whether plain text is allowed, and neither the file's suffix nor its first line indicates JSON."""
+    return text_format.plain and not has_row_suffix(path.name) and not _JSON_START.match(first_line)
+
+
 def _read_values(path: Path, file: _HashedFile, text_format: TextFormat) -> Iterator[object]:
     """Yield a file's rows as JSON values, invalid rows as `SkippedRow`, and plain-text documents as bytes."""
     with path.open("rb") as raw:
@@ -260,6 +309,8 @@ def _read_values(path: Path, file: _HashedFile, text_format: TextFormat) -> Iter
 
     if container is None:
         _check_head(path, head, text_format)
+    else:
+        _check_json_size(path, text_format)  # only decompressing shows the size
     stream = io.BufferedReader(_decompress(file, container), _LINE_BUFFER_BYTES)
     if container and not stream.peek(1):
         raise DataError(f"{path} is an archive of an empty file. Download it again, or remove it{_GLOB_HINT}")
@@ -272,9 +323,7 @@ def _read_values(path: Path, file: _HashedFile, text_format: TextFormat) -> Iter
             break
     lines = itertools.chain([first_line], lines)
 
-    # Even if plain text is allowed, a file holds JSON if its suffix or its first line indicates that.
-    is_plain_text = text_format.plain and not has_row_suffix(path.name) and not _JSON_START.match(first_line)
-    if is_plain_text:
+    if _is_plain_text(path, first_line, text_format):
         yield from split_documents(path, lines, text_format.separator, legacy=text_format.legacy)
     elif first_line.lstrip().startswith(b"[") or first_line.strip() == b"{":  # one value over many lines
         values = parse_line(utf8.concatenate(lines))

@@ -18,6 +18,7 @@ import pytest
 from pyarrow import parquet
 
 from llama_c4.config.errors import DataError
+from llama_c4.data.sources import text_files
 from llama_c4.data.sources.documents import ReadProgress
 from llama_c4.data.sources.text_files import TextFormat, check_file, find_files, read_documents
 from tests.disk_faults import fail_once
@@ -173,6 +174,36 @@ def test_a_file_without_a_usable_row_is_not_read_to_its_end(tmp_path: Path) -> N
         read_texts(rows)
 
 
+@pytest.mark.parametrize("plain", [False, True])
+@pytest.mark.parametrize("compress", [bytes, gzip.compress, zstd])
+@pytest.mark.parametrize(("indent", "encoding"), [(None, "utf-8"), (1, "utf-8-sig"), (1, "utf-16")])
+def test_json_array_is_limited_by_its_uncompressed_size(tmp_path, monkeypatch, plain, compress, indent, encoding):
+    content = json.dumps([{"text": "word"}] * 200, indent=indent).encode(encoding)
+    path = write_file(tmp_path / "rows", compress(content))
+    monkeypatch.setattr(text_files, "MAX_JSON_ARRAY_BYTES", len(content))
+    assert read_texts(path, TextFormat(plain=plain)) == ["word"] * 200
+    monkeypatch.setattr(text_files, "MAX_JSON_ARRAY_BYTES", len(content) - 1)
+    with pytest.raises(DataError, match=r"rows: .*GiB.*JSON Lines"):
+        read_texts(path, TextFormat(plain=plain))
+
+
+@pytest.mark.parametrize("compress", [bytes, gzip.compress])
+def test_json_lines_and_plain_text_have_no_size_limit(tmp_path, monkeypatch, compress):
+    monkeypatch.setattr(text_files, "MAX_JSON_ARRAY_BYTES", 4)
+    assert read_texts(write_file(tmp_path / "rows", compress(LINES))) == TEXTS
+    notes = write_file(tmp_path / "notes", compress(b"[1] A footnote"))
+    assert read_texts(notes, TextFormat(plain=True)) == ["[1] A footnote"]
+
+
+def test_json_array_above_the_documented_limit_is_rejected_before_any_file_is_read(tmp_path: Path) -> None:
+    small = write_file(tmp_path / "a.jsonl", LINES)
+    large = write_file(tmp_path / "b.json", b'[{"text": "' + b"x" * 2000)
+    os.truncate(large, 2**30 + 1)  # a sparse file
+    documents = read_documents([(path.name, path) for path in (small, large)], ReadProgress(), TextFormat())
+    with pytest.raises(DataError, match=r"b\.json: .* 1 GiB.*JSON Lines"):
+        next(documents)
+
+
 def test_an_inaccessible_file_is_not_silently_left_out_of_a_corpus(tmp_path: Path) -> None:
     (tmp_path / "a.jsonl").write_bytes(LINES)
     (tmp_path / "b.jsonl").symlink_to("x" * 300)  # stat fails as with a denied permission, and for root too
@@ -215,4 +246,5 @@ def test_patterns_select_the_same_files_as_the_standard_glob(tmp_path, monkeypat
         if glob.has_magic(pattern):
             matches = glob.glob(pattern, recursive=True)  # noqa: PTH207
             expected = sorted(Path(name) for name in matches if os.path.isfile(name))  # noqa: PTH113
-            assert sorted(find_files(pattern)) == expected, pattern
+            files = [path for path in find_files(pattern) if path.name != "dangling"]  # it may hide a match
+            assert sorted(files) == expected, pattern
