@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import shutil
 from pathlib import Path
 
@@ -12,7 +13,10 @@ import pytest
 from llama_c4.config.composition.hydra_files import get_version_base_kwargs
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.launch.api_arguments import to_run_config
+from llama_c4.run.checks.data import open_run_inputs
 from llama_c4.run.compose import compose_config
+from llama_c4.run.preparation import run_preparation
+from llama_c4.run.sources.start import open_start
 from tests.config.composition.plain_hydra import compose_plain
 from tests.end_to_end.sources.runs import EPOCH_1, KEEP_EPOCHS, PARENT, fit
 
@@ -92,3 +96,54 @@ def test_branch_after_the_decay_warns_and_names_the_trunk(base: list[str]) -> No
     assert "use an epoch checkpoint" in read_log(PARENT, longer, "run.name=other")
     with pytest.raises(CheckpointError, match="a checkpoint from before the decay"):
         fit(*wsd, longer)
+
+
+def describe_start(*overrides: str) -> str:
+    """Return the lines with which a run would introduce its source, without training it."""
+    config = compose_config([*overrides, "run.name=child"])
+    start = open_start(config, open_run_inputs(config, None), Path("outputs/child"))
+    return "\n".join(start.describe())
+
+
+def test_branch_warns_with_both_rates_if_any_schedule_lowers_the_rate(base: list[str]) -> None:
+    fit(*base, "lr_schedule=constant", "optim.lr=0.01", *KEEP_EPOCHS)
+    halfway = f"training.branch_from={PARENT}/checkpoints/epoch-0002"
+    progress = 1248 / 2240  # after the branch's first update
+    decay_progress = (1248 - 256) / (2240 - 256)  # of a decay that starts after the warm-up
+    for overrides, multiplier in {
+        "lr_schedule=cosine lr_schedule.min_lr_ratio=0": (1 + math.cos(math.pi * decay_progress)) / 2,
+        "lr_schedule=wsd lr_schedule.decay_fraction=1": 1 - math.sqrt(decay_progress),
+        "lr_schedule=linear lr_schedule.decay_fraction=1 lr_schedule.min_lr_ratio=0": 1 - decay_progress,
+        "lr_schedule.warmup_fraction=1": progress,
+        "lr_schedule._target_=torch.optim.lr_scheduler.ExponentialLR +lr_schedule.gamma=0.9": 0.9**10,
+    }.items():
+        lines = describe_start(halfway, *overrides.split())
+        assert lines.count("warning") == 1 and f"drops from 0.01 to {0.01 * multiplier:.3g} " in lines, overrides
+        assert lines.endswith("lr_schedule=wsd lr_schedule.decay_fraction=0.5")
+
+    for overrides in (
+        "lr_schedule=wsd lr_schedule.decay_fraction=0.5",  # its first update is 34% lower
+        "optim.lr=0.001",
+        "lr_schedule=cosine optim.lr=0.1",
+        "training.batch_tokens=80",
+    ):
+        assert "warning" not in describe_start(halfway, *overrides.split()), overrides
+
+
+def test_init_notes_only_if_it_repeats_the_batches_of_its_source(base: list[str]) -> None:
+    fit(*base, *KEEP_EPOCHS)
+    for overrides in "optim.lr=0.001", "training.total_tokens=4480", "runtime.seed=1 runtime.data_seed=42":
+        assert "training.branch_from" in describe_start(*base, INIT, *overrides.split()), overrides
+
+    other_cache = "data.cache_dir=other data.train_tokens=4096"
+    run_preparation(compose_config([*base, *other_cache.split()]), verify=False)
+    for overrides in (
+        "runtime.seed=1",
+        "runtime.data_seed=1",
+        "data.shuffle_blocks=false",
+        "data.fixed_tokens=256",
+        "model.context_length=8",
+        "loader=v1",
+        other_cache,
+    ):
+        assert "training.branch_from" not in describe_start(*base, INIT, *overrides.split()), overrides
