@@ -24,7 +24,7 @@ from llama_c4.launch.campaign.race import InterimAnalysis, read_analyses
 from llama_c4.launch.campaign.select import read_selection
 from llama_c4.launch.campaign.significance import StageSignificance, assess_significance, matches_recipe
 from llama_c4.results.runs.run_summary import RunSummary
-from llama_c4.runtime.atomic_io import make_folder, write_json, write_text
+from llama_c4.runtime.atomic_io import explain_write_errors, make_folder, write_json, write_text
 from llama_c4.runtime.file_lookup import exists
 from llama_c4.storage.metrics.records import read_json, to_strict
 
@@ -211,7 +211,8 @@ def write_comparison(folder: Path, comparison: Mapping[str, Any], presets: Mappi
     written = [folder / COMPARISON_FILE]
     presets_folder = folder / PRESETS_FOLDER
     if presets:
-        make_folder(presets_folder)
+        with explain_write_errors(presets_folder):
+            make_folder(presets_folder)
     stale_names = {path.stem for path in presets_folder.glob("*.yaml")} - presets.keys()
     for name in stale_names:
         (presets_folder / f"{name}.yaml").unlink()

@@ -167,7 +167,7 @@ def test_a_read_only_campaign_has_a_report_and_a_status(
     with read_only_view(campaign.folder) as view:
         write_campaign_report(view, tmp_path / "r.html")
         assert main(["status", str(view)]) == 0 and "succeeded" in capsys.readouterr().out
-        with pytest.raises(TrainingError, match=r"comparison\.json.*Read-only file system"):
+        with pytest.raises(TrainingError, match=r"presets.*Read-only file system"):
             collect(view)
     assert "Campaign test" in (tmp_path / "r.html").read_text() and not (campaign.folder / "comparison.json").exists()
 
