@@ -230,7 +230,7 @@ REJECTED = {
     f"training.init_from={EPOCH_1}": "a run has only one source",
     "training.branch_from=outputs/typo": "training.branch_from=outputs/typo: .*does not exist",
     "training.branch_from=truncated.pt": "training.branch_from=truncated.pt: .*is truncated",
-    "training.branch_from=weights": "no optimizer state or data position. Use training.init_from",
+    "training.branch_from=weights": "no optimizer state or data position that llama_c4 can resume",
 }
 
 
