@@ -14,6 +14,7 @@ from llama_c4.config.formatting import format_count, format_percent
 from llama_c4.data.cache import TokenCache
 from llama_c4.results.descriptions import format_list
 from llama_c4.results.diagnostics import format_seed
+from llama_c4.results.published.readers.tiny_llm import C4_DATASET, translate_corpus
 from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.runs.evaluations import get_results_folder, select_cache_losses
 from llama_c4.results.runs.final_losses import (
@@ -24,7 +25,6 @@ from llama_c4.results.runs.final_losses import (
     get_final_loss,
     get_final_subset_loss,
     group_by_corpus,
-    is_imported_c4,
 )
 from llama_c4.results.runs.run_summary import RunSummary, get_seeds, merge_runs, read_folder, read_run
 from llama_c4.results.runs.validation_tokens import identify_run_validations
@@ -185,9 +185,10 @@ def _estimate_variance_from_siblings(paths: Sequence[Path], recipe_set: RecipeSe
 
 def _check_same_validation_split(runs: Sequence[RunSummary]) -> None:
     """Raise CheckpointError unless all runs were evaluated on the same validation split."""
-    run_by_split = {name: group[0] for name, group in group_by_corpus(runs).items()}
+    runs_by_corpus = group_by_corpus(map(_translate_imported_c4, runs))
+    run_by_split = {name: group[0] for name, group in runs_by_corpus.items()}
     validations = identify_run_validations(runs) if len(run_by_split) > 1 else set()
-    if None in validations and any(map(is_imported_c4, runs)):
+    if None in validations and any(map(_is_imported_c4, runs)):
         raise CheckpointError(
             f"the runs may have different validation splits, because their corpora differ ({'; '.join(run_by_split)}). "
             "If they have the same tokenizer, evaluate them on one cache and pass it as --cache: "
@@ -214,6 +215,19 @@ def _check_same_validation_split(runs: Sequence[RunSummary]) -> None:
         )
 
 
+def _is_imported_c4(run: RunSummary) -> bool:
+    """Check whether another program has trained a run on C4."""
+    return run.settings.get("data.name") == C4_DATASET
+
+
+def _translate_imported_c4(run: RunSummary) -> RunSummary:
+    """Give another program's run on C4 the corpus settings of `data=c4`. Other runs are returned unchanged."""
+    if not _is_imported_c4(run):
+        return run
+    corpus = translate_corpus({"data.dataset": C4_DATASET, **run.settings})
+    return replace(run, settings=corpus | {"model.vocab_size": run.settings.get("model.vocab_size")})
+
+
 def _group_by_validation_length(runs: Sequence[RunSummary]) -> dict[int, RunSummary]:
     """Map each number of validation tokens to one of its runs."""
     return {run.result["num_targets"]: run for run in runs if run.result.get("num_targets")}
@@ -225,11 +239,11 @@ def _are_nearly_equal(lengths: Collection[int]) -> bool:
 
 def _mixes_programs(runs: Sequence[RunSummary]) -> bool:
     """Check whether some, but not all, of the runs were trained on another program's copy of C4."""
-    return len({is_imported_c4(run) for run in runs}) > 1
+    return len({_is_imported_c4(run) for run in runs}) > 1
 
 
 def _describe_imported_c4(runs: Sequence[RunSummary]) -> str:
-    imported = [run.name for run in runs if is_imported_c4(run)]
+    imported = [run.name for run in runs if _is_imported_c4(run)]
     lengths = " and ".join(f"{length:,}" for length in sorted(_group_by_validation_length(runs)))
     return (
         f"another program has prepared C4 for {format_list(imported)}. The names of the dataset and the tokenizer "

@@ -12,7 +12,6 @@ from typing import Any
 
 from llama_c4.config.fields import get_legacy_defaults, leaves
 from llama_c4.config.formatting import escape_control_characters, quote_path
-from llama_c4.results.published.readers.tiny_llm import C4_DATASET, translate_corpus
 from llama_c4.results.runs.labels import (
     build_run_labels,
     disambiguate,
@@ -225,14 +224,8 @@ def is_corpus_key(key: str) -> bool:
     return key == "model.vocab_size"
 
 
-def is_imported_c4(run: RunSummary) -> bool:
-    """Check whether another program has trained a run on C4."""
-    return run.settings.get("data.name") == C4_DATASET
-
-
 def _get_corpus_settings(run: RunSummary) -> dict[str, Any]:
-    settings = run.settings
-    if is_imported_c4(run):
-        settings = translate_corpus({"data.dataset": C4_DATASET, **settings})
-    data_settings = {key: value for key, value in settings.items() if key.startswith("data.") and is_corpus_key(key)}
+    data_settings = {
+        key: value for key, value in run.settings.items() if key.startswith("data.") and is_corpus_key(key)
+    }
     return data_settings | {"model.vocab_size": run.settings.get("model.vocab_size")}

@@ -154,6 +154,8 @@ def evaluate(capsys: pytest.CaptureFixture[str], *arguments: str) -> float:
 @pytest.mark.parametrize("name", ["sync_published", "awc_complete"])
 def test_real_runs_evaluate_to_their_recorded_loss(shared: Path, name: str, capsys) -> None:
     run = shared / "cases" / "source_system" / "runs" / name
+    if not run.is_dir():
+        pytest.skip(f"needs the folder that tiny-llm wrote for this case, {run}")
     recorded = json.loads((run / "result.json").read_text())["final_validation"]["loss"]
     loss = evaluate(capsys, str(run), f"data.cache_dir={import_cache(capsys)}")
     assert loss == pytest.approx(recorded, abs=1e-5)
