@@ -129,7 +129,7 @@ def _check_shard_size(overrides: list[str], config: RunConfig) -> None:
 
 
 def minimize_overrides(overrides: list[str]) -> list[str]:
-    """Shorten the overrides as far as possible without changing the token cache or the training results."""
+    """Shorten the overrides as far as possible without changing the token cache, training or evaluation."""
     from llama_c4.config.identity import recipe_identity
     from llama_c4.config.pretrained.hub import forbid_downloads
     from llama_c4.run.compose import compose_config
@@ -140,7 +140,7 @@ def minimize_overrides(overrides: list[str]) -> list[str]:
                 config = compose_config(candidate)
         except ConfigError:
             return None
-        return config.data.cache_dir, recipe_identity(config)
+        return config.data.cache_dir, recipe_identity(config), config.evaluation
 
     cache_dir = compose_config(overrides).data.cache_dir
     cache_override = f"data.cache_dir={to_hydra_value(cache_dir)}"

@@ -43,6 +43,7 @@ def test_budget_suggested_under_a_control_uses_the_whole_cache(
     overrides = shlex.split(capsys.readouterr().out.partition("llama-c4 train ")[2])
     inputs = open_run_inputs(compose_config(overrides), overrides)  # raises if the cache is too small
     assert inputs.plan.total_targets == pytest.approx(inputs.cache.train.num_tokens, abs=32)
+    assert compose_config(overrides).evaluation.sampled_train_tokens == 2048  # the size of the fixed set
 
 
 def test_documented_published_runs_fit_the_caches_prepared_for_them(
