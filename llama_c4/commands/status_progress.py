@@ -35,6 +35,7 @@ from llama_c4.launch.sweeps.sweep import resume_sweep
 from llama_c4.launch.sweeps.sweep_record import RECORD_PATTERN, RecordedSweep
 from llama_c4.launch.tasks import ACTIVE_STATES, ENDED_STATES, STATES, UNWRITTEN_REPORT, Schedule, Task
 from llama_c4.launch.time_left import estimate_seconds_left
+from llama_c4.results.published.linked_folder import is_foreign, is_published
 from llama_c4.results.runs.final_losses import group_by_corpus, group_by_recipe
 from llama_c4.results.runs.run_summary import LIVE_STATES, RunSummary, find_run_folders, merge_runs, read_run
 from llama_c4.results.stats.multiple_comparisons import order_by_mean
@@ -238,11 +239,18 @@ def read_progress(folder: Path) -> Progress:
     planned = [task for _, tasks in schedules for task in tasks]
     # If several schedules have a run, the last view wins: a running job, or else one that will start.
     ordered = sorted(planned, key=lambda task: (task.state == "running", task.state == "queued"))
-    views = {path.resolve(): Task(path.name, "not started", path.resolve()) for path in find_run_folders(folder)}
+    run_dirs = list(find_run_folders(folder))
+    own_dirs = [path for path in run_dirs if not (is_published(path) and is_foreign(path))]
+    views = {path.resolve(): Task(path.name, "not started", path.resolve()) for path in own_dirs}
     views |= {task.folder: task for task in ordered if task.folder}
     runs = {path: read_run(path) for path in views if (path / CONFIG_FILE).is_file()}
     tasks = [_correct_task(task, runs.get(path)) for path, task in views.items()]
     tasks += [task for task in planned if task.folder is None]
+    if not tasks and run_dirs:
+        raise CheckpointError(
+            f"{folder} has only runs of another program, whose processes and optimizer state llama_c4 cannot manage "
+            f"or resume. List them with `llama-c4 runs {quote_path(folder)}`, or use one as training.init_from."
+        )
     if not tasks:
         parent = folder.parent.parent if folder.parent.name == "sweeps" else Path("outputs")  # a search that has ended
         raise CheckpointError(

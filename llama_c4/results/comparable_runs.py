@@ -190,9 +190,9 @@ def _check_same_validation_split(runs: Sequence[RunSummary]) -> None:
     validations = identify_run_validations(runs) if len(run_by_split) > 1 else set()
     if None in validations and any(map(_is_imported_c4, runs)):
         raise CheckpointError(
-            f"the runs may have different validation splits, because their corpora differ ({'; '.join(run_by_split)}). "
-            "If they have the same tokenizer, evaluate them on one cache and pass it as --cache: "
-            "`llama-c4 evaluate RUN data.cache_dir=CACHE`."
+            "the runs may have different validation splits, because their corpora or tokenizers differ "
+            f"({'; '.join(run_by_split)}). If they have the same tokenizer, evaluate them on one cache and pass it as "
+            "--cache: `llama-c4 evaluate RUN data.cache_dir=CACHE`."
         )
     if None in validations:
         raise CheckpointError(

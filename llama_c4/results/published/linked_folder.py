@@ -32,6 +32,7 @@ from llama_c4.storage.checkpoint.paths import (
     ANALYSIS_FOLDER,
     CHECKPOINTS_FOLDER,
     CONFIG_FILE,
+    FINAL_FILE,
     PROBE_SET_PATTERN,
     PUBLISHED_ANALYSES,
     SCALARS_FILE,
@@ -75,9 +76,18 @@ def is_tiny_llm_run(folder: Path) -> bool:
     return has_config and is_published(folder) and is_foreign(folder) and tiny_llm.matches(RunFiles(folder))
 
 
-def get_linked_folder(published: Path, distinction: bytes = b"") -> Path:
-    """Return the folder for everything derived from a published run or file, given its absolute path."""
-    digest = hashlib.sha256(os.fsencode(published) + distinction).hexdigest()[:12]
+def get_linked_folder(published: Path) -> Path:
+    """Return the folder for everything derived from a published run or weights file, given its absolute path.
+
+    Another run at the same path, or other weights of tiny-llm, get another folder, so that no stored result is stale.
+    """
+    key = os.fsencode(published)
+    with suppress(FileNotFoundError, NotADirectoryError), (published / RECORDS_FILE).open("rb") as records:
+        key += records.readline()
+    with suppress(FileNotFoundError):
+        weights = (published / FINAL_FILE if published.is_dir() else published).stat()
+        key += f"{weights.st_size} {weights.st_mtime_ns}".encode()
+    digest = hashlib.sha256(key).hexdigest()[:12]
     return LINKED_FOLDERS_DIR / f"{published.name}-{digest}"
 
 
@@ -88,10 +98,7 @@ def as_run_folder(published: Path) -> Path:
         TrainingError: The folder cannot be written.
     """
     published = published.resolve()
-    first_record = b""
-    with suppress(FileNotFoundError), (published / RECORDS_FILE).open("rb") as records:
-        first_record = records.readline()  # distinguishes this run from an earlier run at the same path
-    linked_folder = get_linked_folder(published, first_record)
+    linked_folder = get_linked_folder(published)
     with explain_write_errors(linked_folder):
         link_run(published, linked_folder)
     return linked_folder

@@ -15,13 +15,10 @@ from llama_c4.data.preparation.cache_tokenizer import compare_tokenizer
 from llama_c4.log import get_logger
 from llama_c4.run.build import open_trained_cache
 from llama_c4.run.loading.inference import LoadedRun
-from llama_c4.run.loading.model_tokenizer import find_tokenizer, read_tokenizer_record
+from llama_c4.run.loading.model_tokenizer import find_tokenizer, open_cache_for_named_tokenizer, read_tokenizer_record
 from llama_c4.storage.checkpoint.paths import TOKENIZER_FILE
 
 logger = get_logger(__name__)
-
-_TOKEN_FILES = "fineweb10b"
-"""The `data.name` of every cache of pre-tokenized files."""
 
 
 def split_cache_overrides(overrides: list[str]) -> tuple[list[str], list[str]]:
@@ -47,6 +44,8 @@ def open_evaluation_cache(run: LoadedRun, cache_overrides: list[str]) -> tuple[T
     config = parse_config(to_yaml(run.config), cache_overrides, source=run.path)
     identity = run.weights.cache_identity
     folder = run.weights.tokenizer_folder
+    if not run.is_foreign and not run.weights.has_recipe:
+        return open_cache_for_named_tokenizer(config, run.path), False
     if not run.is_foreign:
         try:
             cache = open_trained_cache(config, identity, checkpoint=run.path)
@@ -70,12 +69,8 @@ def _check_ids(run: LoadedRun, cache: TokenCache, config: RunConfig) -> None:
     setting = f"data.cache_dir={cache.path}"
     model = run.pretrained.name if run.pretrained and run.pretrained.repository else run.weights.tokenizer_folder
 
-    is_token_files = cache.manifest["source"]["kind"] == _TOKEN_FILES
-    if data.is_pretokenized:
-        may_have_same_ids = cache.eos_id == data.document_token and cache.vocab_size <= vocab_size
-    else:  # the cache of another program's run is imported as token files
-        may_have_same_ids = not run.is_foreign and not run.weights.has_recipe and cache.vocab_size == vocab_size
-    if is_token_files and may_have_same_ids:
+    is_token_files = data.is_pretokenized and cache.manifest["source"]["kind"] == data.name
+    if is_token_files and cache.eos_id == data.document_token and cache.vocab_size <= vocab_size:
         logger.warning(f"{setting}: token files have no tokenizer; assuming that it is the tokenizer of {model}")
         return
 

@@ -23,7 +23,7 @@ from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.sampling import Sampling
 from llama_c4.run.build import build_run_model, open_trained_cache
 from llama_c4.run.checks.shortcuts import check_shortcuts
-from llama_c4.run.loading.model_tokenizer import find_tokenizer
+from llama_c4.run.loading.model_tokenizer import find_tokenizer, open_cache_for_named_tokenizer
 from llama_c4.run.loading.pretrained import ForeignWeights, read_pretrained
 from llama_c4.run.loading.stored_model import resolve_stored_model
 from llama_c4.run.reuse_warnings import warn_about_legacy_weights
@@ -112,10 +112,12 @@ class LoadedRun:
     def cache(self) -> TokenCache:
         """The token cache that the model was trained on. Raises the errors of `open_trained_cache`.
 
-        For a foreign model, this is the cache in `data.cache_dir`, which must have the model's tokenizer.
+        For another program's model, this is the cache in `data.cache_dir`, which must have the model's tokenizer.
         """
-        if not isinstance(self.weights, ForeignWeights):
+        if self.weights.has_recipe:
             return open_trained_cache(self.config, self.weights.cache_identity, checkpoint=self.path)
+        if not isinstance(self.weights, ForeignWeights):
+            return open_cache_for_named_tokenizer(self.config, self.path)
         cache = self.weights.open_cache(self.config.data)
         check_same_ids(cache, self.tokenizer, vocab_size=self.config.model.vocab_size, model=self.path)
         return cache

@@ -5,13 +5,15 @@ from __future__ import annotations
 import hashlib
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import RunConfig, TextConfig, TokenFilesConfig
 from llama_c4.config.validation.exclusive_keys import is_local_tokenizer, is_on_hub
 from llama_c4.data.cache import CACHE_TOKENIZER_FILE, TokenCache
+from llama_c4.data.cache_match import check_same_ids
+from llama_c4.data.preparation.cache_tokenizer import compare_tokenizer
 from llama_c4.data.sources.hub_streaming import download_tokenizer
 from llama_c4.data.tokenization.tokenizer import (
     UNUSED_PREFIX,
@@ -21,12 +23,15 @@ from llama_c4.data.tokenization.tokenizer import (
     read_tokenizer,
 )
 from llama_c4.data.tokenization.tokenizer_json import as_utf8, parse, read_vocabulary
+from llama_c4.log import get_logger
 from llama_c4.run.build import open_trained_cache
 from llama_c4.runtime.atomic_io import atomic_write_files, explain_write_errors, format_strict_json
 from llama_c4.storage.checkpoint.paths import TOKENIZER_FILE, TOKENIZER_INFO_FILE
 from llama_c4.storage.checkpoint.run_folder import ENVIRONMENT_FILE
 from llama_c4.storage.checkpoint.weights import Weights
 from llama_c4.storage.metrics.records import read_json
+
+logger = get_logger(__name__)
 
 GPT2 = "openai-community/gpt2"
 GPT2_REVISION = "607a30d783dfa663caf39e06633721c8d4cfcd7e"
@@ -74,6 +79,40 @@ def find_tokenizer(config: RunConfig, weights: Weights) -> Tokenizer:
             raise
         return tokenizer_copy
     return load_cached_tokenizer(cache.path, cache.manifest["tokenizer"])
+
+
+def open_cache_for_named_tokenizer(config: RunConfig, model: Path) -> TokenCache:
+    """Open `data.cache_dir` for another program's model, whose run only names its tokenizer on the Hub.
+
+    If the tokenizers cannot be compared, a cache with the model's vocabulary size is accepted with a warning.
+
+    Raises:
+        DataError: The cache is missing or corrupt, or its token ids differ from the model's.
+    """
+    data = cast("TextConfig", config.data)
+    vocab_size = config.model.vocab_size
+    cache = TokenCache.open(Path(data.cache_dir))
+    if not compare_tokenizer(cache.manifest, data, fetch=False):
+        return cache
+
+    reason = "the cache has no tokenizer"
+    if cache.manifest["tokenizer"] is not None:
+        try:
+            tokenizer = _load_from_hub(data, vocab_size=vocab_size, model=model)
+        except DataError:
+            reason = "that tokenizer is not available"
+        else:
+            check_same_ids(cache, tokenizer, vocab_size=vocab_size, model=data.tokenizer)
+            return cache
+
+    setting = f"data.cache_dir={cache.path}"
+    if cache.vocab_size != vocab_size:
+        raise DataError(
+            f"{setting}: the cache has a vocabulary of {cache.vocab_size}, but {model} has {vocab_size}. Use a cache "
+            f"with its tokenizer, {data.tokenizer}."
+        )
+    logger.warning(f"{setting}: assuming that its ids are those of the model's {data.tokenizer}, because {reason}")
+    return cache
 
 
 def _load_from_hub(data: TextConfig, *, vocab_size: int, model: Path) -> Tokenizer:

@@ -63,19 +63,15 @@ def resolve_published_run(path: Path, *, at: Updates = None, rebuild: int | None
         CheckpointError: The folder holds several runs, or a requested checkpoint is missing or corrupt.
         TrainingError: The run folder cannot be written.
     """
-    if _is_tiny_llm_checkpoint(path):
-        is_in_run = is_tiny_llm_run(path.parent)
-        folder = as_run_folder(path.parent) if is_in_run else get_linked_folder(path.resolve())
-        return _import_tiny_llm(path, folder)
-
     run, step = _locate(path)
+    file = (run or path) / FINAL_FILE if path.is_dir() else path
+    if _is_tiny_llm_checkpoint(file):
+        converted = _import_tiny_llm(file)
+        return converted.parent if path.is_dir() else converted
     if run is None:
         return path
-    linked_folder = as_run_folder(run)
-    if (run / FINAL_FILE).is_file() and is_tiny_llm_run(run):
-        _import_tiny_llm(run / FINAL_FILE, linked_folder)
-        return linked_folder
 
+    linked_folder = as_run_folder(run)
     weight_files = {}
     for folder, update in list_steps(run / CHECKPOINTS_FOLDER):
         if (folder / WEIGHTS_FILE).is_file():
@@ -107,13 +103,15 @@ def resolve_published_run(path: Path, *, at: Updates = None, rebuild: int | None
 
 def _is_tiny_llm_checkpoint(path: Path) -> bool:
     """Check whether a path is a checkpoint of tiny-llm. In its run folder, a corrupt file counts too."""
-    if path.suffix != ".pt" or not path.is_file():
+    if not path.is_file():
         return False
-    return is_tiny_llm_run(path.parent) or tiny_llm.is_checkpoint(path)
+    return tiny_llm.is_checkpoint(path) or (path.suffix == ".pt" and is_tiny_llm_run(path.parent))
 
 
-def _import_tiny_llm(source: Path, folder: Path) -> Path:
-    """Convert a checkpoint of tiny-llm to a file of the same name in `folder`, unless that file is up to date."""
+def _import_tiny_llm(source: Path) -> Path:
+    """Convert a checkpoint of tiny-llm to a file of the same name in a linked folder, unless that is up to date."""
+    is_in_run = is_tiny_llm_run(source.parent)
+    folder = as_run_folder(source.parent) if is_in_run else get_linked_folder(source.resolve())
     converted = folder / source.name
     if not converted.is_file() or converted.stat().st_mtime_ns != source.stat().st_mtime_ns:
         from llama_c4.run.published.import_weights import convert_tiny_llm_checkpoint
@@ -189,7 +187,7 @@ def resolve_resume_folder(path: Path) -> Path:
     """
     published = path if is_published(path) else _find_single_run(path)
     is_foreign_run = published is not None and is_foreign(published)
-    if is_foreign_run or _is_tiny_llm_checkpoint(path):
+    if is_foreign_run or _is_tiny_llm_checkpoint(path) or _is_tiny_llm_checkpoint(path / FINAL_FILE):
         raise CheckpointError(
             f"--resume={path}: cannot resume another program's run, because its optimizer state is not supported. To "
             f"start a new run from its weights, use training.init_from={path}"

@@ -165,12 +165,14 @@ def test_real_runs_evaluate_to_their_recorded_loss(shared: Path, name: str, caps
 @pytest.mark.parametrize("is_packed", [False, True])
 def test_weights_load_from_the_folder_the_file_and_a_copy_of_the_file(is_packed: bool) -> None:
     run = write_run("theirs", is_packed=is_packed)
-    shutil.copy(run / "final.pt", "copy.pt")
+    Path("only_weights").mkdir()
+    shutil.copy(run / "final.pt", "only_weights")
+    shutil.copy(run / "final.pt", "copy.pth")
     files = read_files(run)
     write_inputs(Path("inputs"))
     expected = llama_c4.load("inputs/initial").model.state_dict()
 
-    for path in (run, run / "final.pt", "copy.pt"):
+    for path in (run, run / "final.pt", "only_weights", "copy.pth"):
         torch.testing.assert_close(llama_c4.load(path).model.state_dict(), expected, rtol=0, atol=0)
     assert read_files(run) == files
     with pytest.raises(CheckpointError, match="single model"):
@@ -180,11 +182,13 @@ def test_weights_load_from_the_folder_the_file_and_a_copy_of_the_file(is_packed:
 @pytest.mark.slow
 def test_replaced_checkpoint_is_converted_again() -> None:
     run = write_run("theirs")
-    llama_c4.load(run)
+    first = llama_c4.load(run)
     state = build_state()
     state["model"]["norm.weight"] = torch.full((32,), 3.0)
     torch.save(state, run / "final.pt")
-    assert llama_c4.load(run).model.norm.weight.tolist() == [3.0] * 32
+    second = llama_c4.load(run)
+    assert second.model.norm.weight.tolist() == [3.0] * 32
+    assert second.path.parent != first.path.parent  # which holds the evaluations of the old weights
 
 
 @pytest.mark.slow
@@ -221,14 +225,46 @@ def test_tokenizer_is_the_one_that_the_run_names(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.slow
+def test_text_cache_is_checked_against_their_tokenizer_if_that_is_available(monkeypatch, capsys) -> None:
+    Path("texts").mkdir()
+    for index in range(4):
+        Path(f"texts/{index}.txt").write_text(" ".join(map(str, range(100 * index, 100 * index + 100))))
+    corpus = ["data=files", "data.files=texts", "data.holdout_every=2", "data.eos_token='</s>'"]
+    assert main(["prepare", *corpus, "model.vocab_size=280", "model.context_length=32", "data.cache_dir=cache"]) == 0
+    state = build_state()
+    state["config"] = SETTINGS | {"model": SETTINGS["model"] | {"vocab_size": 280}}
+    state["model"]["embedding.weight"] = torch.zeros(280, 32)
+    torch.save(state, "final.pt")
+    write_run("theirs")
+
+    def run_with(content: bytes | None, path: str = "final.pt") -> tuple[int, str]:
+        def download(*name):
+            if content is None:
+                raise DataError("offline")
+            return content, ""
+
+        monkeypatch.setattr(model_tokenizer, "download_tokenizer", download)
+        capsys.readouterr()
+        return main(["evaluate", path, "data.cache_dir=cache"]), capsys.readouterr().err
+
+    code, log = run_with(Path("cache/tokenizer.json").read_bytes())
+    assert code == 0 and "assuming" not in log
+    code, log = run_with(train_tokenizer(["a few words"] * 9, vocab_size=260, eos_token="</s>").data)
+    assert code != 0 and "tokenizers" in log
+    code, log = run_with(None)
+    assert code == 0 and "assuming" in log
+    code, log = run_with(None, "theirs")
+    assert code != 0 and "vocabulary of 280" in log
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
-    [["--resume", "theirs"], ["--resume", "theirs/final.pt"], ["training.branch_from=theirs"]],
-    ids=["folder", "file", "branch"],
+    ["train --resume theirs", "train --resume theirs/final.pt", "train training.branch_from=theirs", "resume theirs"],
 )
-def test_their_optimizer_cannot_be_resumed(arguments: list[str], capsys) -> None:
+def test_their_optimizer_cannot_be_resumed(arguments: str, capsys) -> None:
     write_run("theirs")
-    assert main(["train", *arguments]) != 0
+    assert main(arguments.split()) != 0
     error = capsys.readouterr().err
     assert "optimizer state" in error and "training.init_from" in error
 
@@ -276,6 +312,12 @@ def test_truncated_or_corrupt_checkpoint_is_rejected() -> None:
         file.write_bytes(corrupt)
         with pytest.raises(CheckpointError, match=r"theirs/final\.pt is truncated"):
             llama_c4.load("theirs")
+
+
+def test_empty_file_is_not_taken_for_a_disk_failure() -> None:
+    Path("empty.pt").touch()
+    with pytest.raises(CheckpointError, match="is empty"):
+        llama_c4.load("empty.pt")
 
 
 def test_unfinished_run_names_another_checkpoint_if_it_has_one() -> None:

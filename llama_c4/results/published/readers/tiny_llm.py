@@ -70,7 +70,8 @@ def is_checkpoint(file: Path) -> bool:
     """Recognize an intact checkpoint by the keys in its pickle, without loading it."""
     try:
         with file.open("rb") as archive_file:
-            archive_file.seek(-_ZIP_END_BYTES, os.SEEK_END)
+            size = archive_file.seek(0, os.SEEK_END)
+            archive_file.seek(max(0, size - _ZIP_END_BYTES))
             if not archive_file.read().startswith(_ZIP_END_MAGIC):  # our checkpoints have a footer after the archive
                 return False
             with zipfile.ZipFile(archive_file) as archive:
