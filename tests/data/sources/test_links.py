@@ -39,14 +39,14 @@ def _empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-def list_training_files(layout: str, location: str, link: str) -> list[Path]:
+def list_training_files(layout: str, location: str, link: str, target: str = "../unmounted/target") -> list[Path]:
     """Write a corpus in which `link` is broken, and list the training files of `data.files=location`."""
     for name in LAYOUTS[layout]:
         write_rows(Path("corpus", name), [name])
     path = Path(link)
     shutil.rmtree(path, ignore_errors=True)
     path.unlink(missing_ok=True)
-    path.symlink_to("../unmounted/target")
+    path.symlink_to(target)
 
     if layout == "c4":
         return find_c4_files(location, None).train
@@ -80,6 +80,14 @@ def list_training_files(layout: str, location: str, link: str) -> list[Path]:
 def test_broken_link_is_named_with_its_target(layout: str, location: str, link: str) -> None:
     with pytest.raises(DataError, match=f"^{link} .* ../unmounted/target"):
         list_training_files(layout, location, link)
+
+
+@pytest.mark.parametrize(
+    ("layout", "link"), [("texts", "books"), ("c4", f"en/{C4_VALIDATION}"), ("tokens", "train/2.bin")]
+)
+def test_link_to_itself_is_a_broken_link(layout: str, link: str) -> None:
+    with pytest.raises(DataError, match=f"^corpus/{link} is a broken link"):
+        list_training_files(layout, "corpus", f"corpus/{link}", target=Path(link).name)
 
 
 @pytest.mark.parametrize(
