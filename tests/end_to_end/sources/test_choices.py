@@ -130,6 +130,16 @@ def test_branch_warns_with_both_rates_if_any_schedule_lowers_the_rate(base: list
         assert "warning" not in describe_start(halfway, *overrides.split()), overrides
 
 
+def test_branch_of_a_custom_schedule_compares_with_its_logged_rate(base: list[str]) -> None:
+    custom = ["lr_schedule._target_=torch.optim.lr_scheduler.ExponentialLR", "+lr_schedule.gamma=0.99"]
+    without_warmup = [override for override in base if not override.startswith("lr_schedule")]
+    fit(*without_warmup, *custom, "optim.lr=0.01", *KEEP_EPOCHS)
+    halfway = f"training.branch_from={PARENT}/checkpoints/epoch-0002"
+    lines = describe_start(halfway, "lr_schedule=wsd", "lr_schedule.warmup_steps=2", "lr_schedule.decay_fraction=1")
+    assert f"drops from {0.01 * 0.99**9:.3g} to " in lines
+    assert "warning" not in describe_start(halfway, *custom)
+
+
 def test_init_notes_only_if_it_repeats_the_batches_of_its_source(base: list[str]) -> None:
     fit(*base, *KEEP_EPOCHS)
     for overrides in "optim.lr=0.001", "training.total_tokens=4480", "runtime.seed=1 runtime.data_seed=42":
