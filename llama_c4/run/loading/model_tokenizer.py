@@ -99,8 +99,8 @@ def open_cache_for_named_tokenizer(config: RunConfig, model: Path) -> TokenCache
     if cache.manifest["tokenizer"] is not None:
         try:
             tokenizer = _load_from_hub(data, vocab_size=vocab_size, model=model)
-        except DataError:
-            reason = "that tokenizer is not available"
+        except DataError as error:
+            reason = f"that tokenizer cannot be used: {error}"
         else:
             check_same_ids(cache, tokenizer, vocab_size=vocab_size, model=data.tokenizer)
             return cache

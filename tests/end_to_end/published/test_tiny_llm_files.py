@@ -252,7 +252,7 @@ def test_text_cache_is_checked_against_their_tokenizer_if_that_is_available(monk
     code, log = run_with(train_tokenizer(["a few words"] * 9, vocab_size=260, eos_token="</s>").data)
     assert code != 0 and "tokenizers" in log
     code, log = run_with(None)
-    assert code == 0 and "assuming" in log
+    assert code == 0 and "assuming" in log and "offline" in log
     code, log = run_with(None, "theirs")
     assert code != 0 and "vocabulary of 280" in log
 
