@@ -162,9 +162,9 @@ def _export_weights(args: Namespace) -> int:
     elif not file_format:
         file_format = "transformers" if get_causal_lm_fields(model) else get_family(model).export_format
 
+    if file_format == "safetensors" and not checkpoint.has_recipe:
+        raise ConfigError(f"--as safetensors: needs a run's config, which {path} does not have. Remove the option.")
     if isinstance(checkpoint, ForeignWeights):
-        if file_format == "safetensors":
-            raise ConfigError(f"--as safetensors: needs a run's config, which {path} does not have. Remove the option.")
         files = _read_foreign_files(checkpoint.pretrained, model, tokenizer=tokenizer)
         export_hugging_face(dict(weights), model, destination, files=files)
     elif file_format == "safetensors":

@@ -180,6 +180,16 @@ def test_weights_load_from_the_folder_the_file_and_a_copy_of_the_file(is_packed:
 
 
 @pytest.mark.slow
+def test_export_does_not_publish_the_placeholder_settings(capsys) -> None:
+    write_run("theirs")
+    assert main(["export", "theirs", "--to", "plain", "--as", "safetensors"]) != 0
+    assert "needs a run's config" in capsys.readouterr().err and not Path("plain").exists()
+
+    assert main(["export", "theirs", "--to", "model", "--no-tokenizer"]) == 0
+    assert Path("model/config.json").exists() and not Path("model/config.yaml").exists()
+
+
+@pytest.mark.slow
 def test_replaced_checkpoint_is_converted_again() -> None:
     run = write_run("theirs")
     first = llama_c4.load(run)
