@@ -252,6 +252,7 @@ def _export_for_transformers(
     else:
         separator = config.data.document_token if model.document_end is None else model.document_end
         eos_id = read_tokenizer_record(checkpoint).get("eos_id", separator)
+    exported_config = run_config if checkpoint.has_recipe else None  # placeholders must not pass for a recipe
     export_hugging_face(
         dict(weights),
         model,
@@ -259,7 +260,7 @@ def _export_for_transformers(
         tokenizer_json=tokenizer.data if tokenizer and allows_tokenizer else None,
         eos_token=tokenizer.eos_token if tokenizer else None,
         eos_id=eos_id,
-        run_config=run_config if checkpoint.has_recipe else None,
+        run_config=exported_config,
     )
 
 
