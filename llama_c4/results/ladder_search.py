@@ -531,17 +531,6 @@ class LadderSearch:
         compute = [float(n) * d for n, d in zip(self.parameters, self.tokens or self.parameters, strict=True)]
         return {size: x / compute[-1] for size, x in zip(self.parameters, compute, strict=True)}
 
-    @property
-    def cost_range(self) -> tuple[float, float]:
-        """The cost if every size takes one full round, and an upper bound."""
-        later_costs = []
-        for size, run_cost in self.run_costs.items():
-            # A later round knows its center. A prediction is repeated only if it diverged.
-            runs_per_round = max(1, 2 * len(self._select_axes(size)))
-            later_costs.append(run_cost * runs_per_round * (self._rounds[size] - 1))
-        min_cost = self._reserve(0)
-        return min_cost, min(self.budget, min_cost + sum(later_costs))
-
     def advance(self, losses: Losses) -> SearchResult:
         """Replay the search up to the first round that has unfinished runs. Other runs are ignored."""
         sizes: list[SizeResult] = []

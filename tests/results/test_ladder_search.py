@@ -136,7 +136,10 @@ def test_betas_and_batch_sizes_stay_valid_and_in_the_lattice():
     assert result.sizes[-1].optimum["batch_tokens"] == pytest.approx(1500)
     assert axes[1].values[0] >= 0.9 and axes[1].values[-1] <= 0.9999
     assert axes[2].values == [256, 512, 768, 1024, 1536, 2048, 3072, 4352, 6144]
-    assert search.cost_range[0] <= result.cost <= search.cost_range[1]
+    # A round trains the center's neighbors. Only the first round of a size also trains the center.
+    num_neighbors = 2 * len(axes)
+    mean_runs_per_size = result.cost / sum(search.run_costs.values())
+    assert 1 + num_neighbors <= mean_runs_per_size <= 1 + num_neighbors * search.max_rounds
 
 
 def test_next_runs_do_not_depend_on_the_order_of_finishing_or_on_other_runs():
@@ -173,7 +176,6 @@ def test_limits_bound_the_cost_and_still_reach_the_largest_size(limit, cost):
     search = LadderSearch([Axis("optim.lr", 1e-4)], SIZES[::2], tokens=[5, 1], **limit)
     result, _ = finish(search, bowl)
     assert (result.status, result.cost, len(result.sizes)) == ("not bracketed", cost, 2)
-    assert search.cost_range[0] == 4.5 and result.cost <= search.cost_range[1] <= 5
 
 
 def test_run_without_a_final_loss_is_not_repeated_and_brackets_nothing():
