@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
 from pathlib import Path
 from statistics import fmean
@@ -19,6 +18,7 @@ from llama_c4.model.fused_llama import KVCache
 from llama_c4.results.runs.evaluations import read_results, select_largest
 from tests.analysis.tasks.local_tasks import DEFINITIONS, NUM_ROWS, build_rows, read_items, run_harness, write_task
 from tests.data.small_corpus import sentencepiece_json
+from tests.hub_downloads import download_file_or_skip
 
 pytestmark = pytest.mark.slow
 SMOLLM, COMMIT = "HuggingFaceTB/SmolLM2-135M", "93efa2f097d58c2a74874c7e644dbc9b0cee75a2"
@@ -89,14 +89,7 @@ def test_simple_evaluate_accepts_the_python_model(harness, evaluate, trained, wo
 
 @pytest.fixture(scope="module")
 def smollm() -> Any:
-    from huggingface_hub import hf_hub_download
-
-    try:
-        hf_hub_download(SMOLLM, "model.safetensors", revision=COMMIT)
-    except Exception as error:
-        if os.environ.get("REQUIRE_HUB") == "1":
-            raise
-        pytest.skip(f"the Hugging Face Hub is unreachable: {error}")
+    download_file_or_skip(SMOLLM, "model.safetensors", revision=COMMIT)
     return f"{SMOLLM}@{COMMIT}"
 
 

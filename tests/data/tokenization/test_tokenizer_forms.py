@@ -20,6 +20,7 @@ from llama_c4.data.tokenization import document_encoder, word_encoder
 from llama_c4.data.tokenization.tokenizer import Tokenizer
 from tests.data.small_corpus import EOS, text
 from tests.data.tokenization.tokenizer_forms import FORMS, byte_level_with_a_gap
+from tests.hub_downloads import download_file_or_skip
 
 SPACES = [" ", "  ", "   ", "\n", "\n\n", "\t", "\r\n", "\x00", "\x0b", "\u00a0", "\u2009", "\u200b", "\ufeff", "▁"]
 LETTERS = ["the", "The", "'s", "e", "é", "e\u0301", "\u0301", "Å", "ﬁ", "漢", "😀", "1", "½"]
@@ -136,10 +137,6 @@ HUB = {
 @pytest.mark.slow
 @pytest.mark.parametrize("name", HUB)
 def test_hub_tokenizers_match_the_library(name: str) -> None:
-    huggingface_hub = pytest.importorskip("huggingface_hub")
-    try:
-        content = Path(huggingface_hub.hf_hub_download(name, "tokenizer.json")).read_bytes()
-    except Exception as error:  # the exception types vary between client releases
-        pytest.skip(f"needs the hub: {type(error).__name__}")
+    content = download_file_or_skip(name, "tokenizer.json").read_bytes()
     texts = [text(seed, words=200) for seed in range(50)]
     assert encode_ids(Tokenizer(content, eos_token=HUB[name], name=name), texts) == encode_with_library(content, texts)

@@ -22,9 +22,9 @@ from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from tests.data.small_corpus import tokenizer, write_corpus
-from tests.end_to_end.pretrained.downloads import download_or_skip
 from tests.end_to_end.pretrained.tiny_model import COMMIT, QUICK, Hub, edit_json, edit_tensors
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
+from tests.hub_downloads import download_model_or_skip
 from tests.micro_run import BUDGET
 
 pytestmark = pytest.mark.slow
@@ -118,7 +118,7 @@ def test_distilgpt2_has_the_loss_of_transformers_and_is_fine_tuned_and_resumed(
     pytest.importorskip("transformers")
     monkeypatch.chdir(tmp_path)
     name = "distilbert/distilgpt2"
-    download_or_skip(name)
+    download_model_or_skip(name)
     assert_loss_of_transformers(name, name)
     budget = [f"training.{key}" for key in ("total_tokens=16", "epoch_tokens=16", "batch_tokens=8")]
     small = ["model.context_length=8", "training.micro_batch_size=1", "lr_schedule.warmup_steps=0", "optim=sgd"]

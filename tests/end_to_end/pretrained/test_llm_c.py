@@ -14,8 +14,8 @@ import numpy as np
 import pytest
 
 from llama_c4.commands.main import main
-from tests.end_to_end.pretrained.downloads import download_or_skip
 from tests.end_to_end.runs import records
+from tests.hub_downloads import download_model_or_skip
 
 MODEL = "openai-community/gpt2"
 PUBLISHED_LOSSES = [5.27001, 4.05971, 3.37512, 2.80078, 2.31538, 1.84903, 1.39466, 0.99915, 0.62408, 0.37651]
@@ -54,7 +54,7 @@ OVERRIDES = [
 def test_gpt2_has_the_ten_published_losses_of_llm_c(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("transformers")
     monkeypatch.chdir(tmp_path)
-    download_or_skip(MODEL)
+    download_model_or_skip(MODEL)
 
     ids = np.loadtxt(Path(__file__).with_name("shakespeare_gpt2_ids.txt"), dtype="<u2")
     Path("tokens").mkdir()

@@ -24,7 +24,7 @@ from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.model.generation import generate_tokens
 from llama_c4.model.sampling import Sampling
 from llama_c4.run.loading.inference import LoadedRun
-from tests.end_to_end.pretrained.downloads import download_or_skip
+from tests.hub_downloads import download_model_or_skip
 
 pytestmark = pytest.mark.slow
 
@@ -36,7 +36,7 @@ PROMPT, PROMPT_IDS = "The capital of France is", [504, 3575, 282, 4649, 314]
 @pytest.fixture(scope="module")
 def name() -> str:
     """The model's name, after all its files have been downloaded."""
-    download_or_skip(NAME)
+    download_model_or_skip(NAME)
     return NAME
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-import os
 import signal
 from pathlib import Path
 from typing import Any
@@ -13,7 +12,6 @@ import pytest
 import tokenizers
 import torch
 import torch.nn.functional as F
-from huggingface_hub import hf_hub_download
 
 import llama_c4
 from llama_c4.commands.main import main
@@ -28,6 +26,7 @@ from llama_c4.storage.checkpoint.huggingface import map_to_hf_names
 from tests.checkout import ROOT
 from tests.command_line import quiet_environment
 from tests.data.small_corpus import EOS, byte_level_json, text, write_rows
+from tests.hub_downloads import download_file_or_skip
 from tests.warm_start import WarmStart
 
 pytestmark = pytest.mark.slow
@@ -147,12 +146,7 @@ def test_t5_rows_match_the_library_and_the_run_is_evaluated_and_exported(tmp_pat
     overrides = [*write_toy(tmp_path), "training.total_updates=2", "training.epoch_updates=2"]
     write_rows(tmp_path / "c4-train.00000-of-01024.json.gz", 4 * texts)
     write_rows(tmp_path / "c4-validation.00000-of-00008.json.gz", texts)
-    try:
-        file = hf_hub_download("google-t5/t5-small", "tokenizer.json")
-    except OSError:
-        if os.environ.get("REQUIRE_HUB") == "1":
-            raise
-        pytest.skip("the Hugging Face Hub is unreachable")
+    file = str(download_file_or_skip("google-t5/t5-small", "tokenizer.json"))
     assert main(["prepare", *overrides]) == main(["train", *overrides]) == 0
     cache, library = TokenCache.open(tmp_path / "cache"), tokenizers.Tokenizer.from_file(file)
     library.enable_truncation(16)
