@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -66,6 +67,14 @@ def test_last_micro_step_takes_the_remainder() -> None:
     run(recorder, Progress(), micro_batch_size=3, plan=tiny_plan(total_tokens=40))
     requested = [event for event in recorder.events if event.startswith("sequences")]
     assert requested == ["sequences 0+3", "sequences 3+1", "sequences 4+3", "sequences 7+1", "sequences 8+2"]
+
+
+def test_only_the_last_micro_batch_ends_its_update() -> None:
+    engine = tiny_engine()
+    with patch.object(engine, "accumulate", wraps=engine.accumulate) as accumulate:
+        run(Recorder(engine), Progress())
+    batches = [call.args[0] for call in accumulate.call_args_list]
+    assert [batch.ends_update for batch in batches] == [False, True, False, True, True] * 2
 
 
 def test_learning_rate_is_taken_at_the_targets_consumed_after_the_update() -> None:

@@ -214,6 +214,13 @@ def test_invalid_config_is_rejected_with_key_value_and_fix(overrides: list[str],
         assert len(caught.value.messages) == 1
 
 
+@pytest.mark.parametrize(("key", "suggests_variable"), [("xyzzy", True), ("training.xyzzy", False)])
+def test_a_variable_is_suggested_only_for_a_key_outside_every_section(key: str, suggests_variable: bool) -> None:
+    with pytest.raises(ConfigError, match=f"{key}=1: unknown setting") as caught:
+        compose_config([f"{key}=1"])
+    assert (f"vars.{key}" in str(caught.value)) == suggests_variable
+
+
 def test_per_worker_list_is_not_suggested_for_a_single_model() -> None:
     with pytest.raises(ConfigError) as caught:
         compose_config(["optim.lr=1e-3,1e-4"])

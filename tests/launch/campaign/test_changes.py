@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import socket
 from pathlib import Path
@@ -157,6 +158,9 @@ def test_launcher_changes_only_without_active_jobs_and_keeps_finished_jobs(monke
 @pytest.mark.parametrize(("race_seeds", "end", "loss"), [(None, 9.0, 9.0), ([2, 3], "diverged", None)])
 def test_changed_result_behind_a_decision_is_reported(race_seeds, end, loss, capsys):
     assert run(SMALL, race_seeds=race_seeds) == 0
+    ranked_stages = re.findall(r"^stage (\w+)\n *rank +loss.*\n *1 +3\.10", capsys.readouterr().out, re.MULTILINE)
+    assert ranked_stages == ["first", "second", "third"]
+
     shutil.rmtree(FOLDER / "runs/first")
     assert main(["status", str(FOLDER)]) == 0
     assert "have changed" not in capsys.readouterr().out
