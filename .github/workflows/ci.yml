@@ -6,7 +6,7 @@ on:
   pull_request:
   workflow_dispatch:
   schedule:
-    - cron: "17 4 * * 1"  # weekly, for the release tier, all pairs of features and a new release of torch
+    - cron: "17 4 * * 1"  # for the job `weekly`, and to notice a new release of torch
 
 permissions:
   contents: read
@@ -23,8 +23,8 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # The SLURM tests need root and the emulated GPU a large download, so both skip here. `.ci/run` runs them.
-        # The tests marked external_data skip too; CONTRIBUTING.md describes their data.
+        # The SLURM tests need root and the emulated GPU a large download, so only the job `weekly` runs them.
+        # The tests marked external_data skip in every job; CONTRIBUTING.md describes their data.
         target:
           - lint
           - test
@@ -55,7 +55,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [null-device test-release, test-pairs]
+        target: [null-device test-slow, null-device test-release, test-pairs]
     steps:
       - run: apt-get update && apt-get install --yes ca-certificates g++ git make procps
       - uses: actions/checkout@v4
@@ -67,7 +67,7 @@ jobs:
           .venv/bin/pip install --no-deps -c constraints.txt --index-url https://download.pytorch.org/whl/cpu torch
       - run: make ${{ matrix.target }} WORKERS=4 SEED=${{ github.run_number }}
       - name: Test ProcessGroupNCCL, which runs use before torch 2.16
-        if: contains(matrix.target, 'null-device')
+        if: contains(matrix.target, 'test-release')
         run: |
           printf 'torch==2.14.1\ntriton==3.8.0\n' > tests/emulated_gpu/library/requirements.txt
           make null-device

@@ -1,4 +1,7 @@
-"""A custom corpus (`class_path`) is prepared like any other, and its class is not needed for training."""
+"""A custom corpus (`class_path`) is prepared like any other, and its class is not needed for training.
+
+`.ci/installed` also runs this file with Python 3.14, so it uses no other test module.
+"""
 
 from __future__ import annotations
 
