@@ -132,8 +132,16 @@ def test_only_the_runtime_reads_the_environment() -> None:
 
 
 def test_durable_writes_go_through_atomic_io() -> None:
-    users = {str(f.relative_to(PACKAGE)) for f in FILES if re.search(r"\bos\.(fsync|replace|rename)\(", f.read_text())}
-    assert users == {"runtime/atomic_io.py", "storage/metrics/sinks.py"}  # the metrics file is append-only
+    sync_or_rename = re.compile(r"\bos\.(fsync|replace)\(|\.rename\((?!columns=)")  # pandas renames columns
+    users = {str(f.relative_to(PACKAGE)) for f in FILES if sync_or_rename.search(f.read_text())}
+    assert users == {
+        "runtime/atomic_io.py",
+        "storage/metrics/sinks.py",  # the metrics file is append-only
+        "data/preparation/partial_cache.py",  # moves finished shards, and then syncs their folder
+        "run/published/export.py",  # moves folders whose files it has synced
+        "runtime/compile_cache.py",  # a lost file is compiled again
+        "storage/checkpoint/store.py",  # keeps a complete checkpoint under another name
+    }
 
 
 def test_components_take_their_config_section_not_the_root_config() -> None:

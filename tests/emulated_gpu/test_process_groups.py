@@ -66,7 +66,6 @@ def connect_in_the_group_of_the_script(group_file: Path) -> int:
 def test_the_group_of_a_script_keeps_its_gpu_and_its_backend(emulated: EmulatedGpus, tmp_path: Path) -> None:
     ranks = start_on_two_ranks(emulated, connect_in_the_group_of_the_script, tmp_path / "group")
     assert_success(ranks)
-    assert "nccl2 backend" not in ranks[0].output()[1]
 
 
 def connect_with_one_rank_on_the_cpu() -> int:

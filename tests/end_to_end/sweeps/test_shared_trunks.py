@@ -59,7 +59,7 @@ def short(short_original: Path, tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize(
-    ("variant", "shared"),
+    ("variant", "shared_updates"),
     [
         ([], (5, 8)),
         (["topology=packed4_awc", "training.epoch_boundary=whole_updates", "training.micro_batch_size=2"], (5, 8)),
@@ -76,7 +76,7 @@ def short(short_original: Path, tmp_path: Path) -> Path:
     ids=["sync", "packed", "adaptive consensus", "muon, short updates, no decay"],
 )
 def test_a_killed_sweep_shares_its_trunks_and_equals_training_from_scratch(
-    micro_cache: Path, tmp_path: Path, start: Start, variant: list[str], shared: tuple[int, int]
+    micro_cache: Path, tmp_path: Path, start: Start, variant: list[str], shared_updates: tuple[int, int]
 ) -> None:
     runs = tmp_path / "runs"
     sweep = ["-m", *overrides(micro_cache, runs, f"{LONG},{SHORT},{MIDDLE}", *variant), ANY_SOURCE]
@@ -88,13 +88,13 @@ def test_a_killed_sweep_shares_its_trunks_and_equals_training_from_scratch(
         assert process.wait() == -signal.SIGKILL
     assert [read_start(runs / f"h{budget}") for budget in (SHORT, MIDDLE, LONG)] == [
         (None, 0),
-        (f"h{SHORT}", shared[0]),
-        (f"h{MIDDLE}", shared[1]),
+        (f"h{SHORT}", shared_updates[0]),
+        (f"h{MIDDLE}", shared_updates[1]),
     ]
     shutil.rmtree(runs / f"h{SHORT}")
     shutil.move(runs / f"h{MIDDLE}", tmp_path)
     long = train_run(micro_cache, runs, LONG, *variant)
-    assert [attempt["update"] for attempt in read_attempts(long)] == [shared[1]] * 2
+    assert [attempt["update"] for attempt in read_attempts(long)] == [shared_updates[1]] * 2
     assert_same_run(long, train_run(micro_cache, tmp_path / "scratch", LONG, *variant, SCRATCH))
 
 

@@ -100,8 +100,6 @@ def test_unsupported_predictions_are_rejected(ladder, target, message):
 
 def test_back_test_on_published_runs(shared):
     path = shared / "data" / "losses" / "scaling_ladders.csv"
-    if not path.is_file():
-        pytest.skip(f"needs {path}")
     ladders = {}
     for row in csv.DictReader(path.read_text().splitlines()):
         ladders.setdefault(row["recipe"], {})[int(row["parameters"]), int(row["tokens"])] = float(row["loss"])
