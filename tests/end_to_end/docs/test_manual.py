@@ -45,6 +45,7 @@ SHORTCUTS = {
     r"optim.lr,topology.rule.outer_lr": "optim.lr=0.008:0.016,topology.rule.outer_lr=0.5:1",
     r"dynamics=basic": "dynamics=basic dynamics.probe_sequences=8",
     r"llama-c4 analyse \S+": r"\g<0> analysis.max_products=2 analysis.density_steps=2 analysis.density_samples=2",
+    r"run.step % 10": "run.step % 2",
     r"_updates=640": "_updates=2",
     r"total_tokens=131072,262144": "total_tokens=4096,8192",
     # Each local job would import torch again. The debug launcher runs the same job code.
