@@ -50,12 +50,14 @@ jobs:
       image: debian:12
       options: --init --privileged
     env:
+      LANG: C.UTF-8
       REQUIRE_SLURM: "1"
       REQUIRE_HUB: "1"
     strategy:
       fail-fast: false
       matrix:
-        target: [null-device test-slow, null-device test-release, test-pairs]
+        # `test` is here too, because some fast tests need root to mount a file system.
+        target: [test, null-device test-slow, null-device test-release, test-pairs]
     steps:
       - run: apt-get update && apt-get install --yes ca-certificates g++ git make procps
       - uses: actions/checkout@v4
