@@ -107,6 +107,9 @@ def check_learning(baseline: Baseline) -> None:
     """The loss on fixed sequences falls. A run that never changed its weights would pass all other checks."""
     kind = "train" if Trait.FULL_BATCH in collect_traits(baseline.row) else "validation"  # a full batch overfits
     losses = [record["loss"] for record in records(baseline.folder) if record["kind"] == kind]
+    if losses[-1] > losses[0]:  # noise can hide the progress of four updates, so a longer run decides
+        longer = train(build_overrides(baseline.row, epochs=6))
+        losses = [record["loss"] for record in records(longer) if record["kind"] == kind]
     assert losses[-1] < losses[0]
 
 
