@@ -1,4 +1,4 @@
-"""Download from the Hugging Face Hub. A test skips if its download fails, unless REQUIRE_HUB=1."""
+"""Download from the Hugging Face Hub. A test skips if the Hub is unavailable, unless REQUIRE_HUB=1."""
 
 from __future__ import annotations
 
@@ -6,11 +6,10 @@ import os
 from pathlib import Path
 from typing import NoReturn
 
-import huggingface_hub
 import pytest
 
 from llama_c4.config.errors import CheckpointError
-from llama_c4.config.pretrained.hub import HubError
+from llama_c4.config.pretrained.hub import HubError, download_file
 from llama_c4.config.pretrained.source import find_pretrained
 
 
@@ -23,9 +22,11 @@ def _skip_unless_required(error: Exception) -> NoReturn:
 def download_file_or_skip(repository: str, name: str, *, revision: str | None = None) -> Path:
     """Download one file into the Hub's cache, and return its path."""
     try:
-        return Path(huggingface_hub.hf_hub_download(repository, name, revision=revision))
-    except Exception as error:  # the exception types vary between client releases
+        path = download_file(repository, name, revision)
+    except HubError as error:
         _skip_unless_required(error)
+    assert path is not None, f"{repository} has no file {name}"
+    return path
 
 
 def download_model_or_skip(name: str) -> None:
