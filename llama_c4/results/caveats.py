@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Any, Literal, Protocol
 
 from llama_c4.config.fields import get_legacy_defaults
-from llama_c4.config.formatting import format_compact
+from llama_c4.config.formatting import escape_control_characters, format_compact
 from llama_c4.model.family import FLOP_TOLERANCE, is_other_flop_count
-from llama_c4.results.descriptions import join_words
+from llama_c4.results.descriptions import format_list, join_words
 from llama_c4.results.runs.final_losses import Recipe
 from llama_c4.results.runs.run_summary import CODE_SUFFIX, SOURCE_KEY, RunSummary, is_recipe_key
 from llama_c4.runtime.user_code.snapshot import LLAMA_KEY
@@ -289,3 +289,24 @@ def _format_ratio(ratio: float) -> str:
 def describe_conditions(subject: str, caveats: Sequence[Caveat]) -> str:
     """Join the caveats of one arm, as in `looped has 0.5 times the tokens and 1.02 times the FLOPs`."""
     return f"{subject} has {join_words([caveat.text for caveat in caveats])}"
+
+
+def describe_ranking_caveats(
+    ranked: Sequence[Recipe], format_label: Callable[[str], str] = escape_control_characters
+) -> list[str]:
+    """State what recipes have that the first of them lacks, in one sentence for each distinct difference."""
+    if not ranked:
+        return []
+    best = ranked[0].label
+    caveats = compare_recipes({recipe.label: recipe for recipe in ranked}, best)
+    labels_by_texts: dict[tuple[str, ...], list[str]] = {}
+    for label, own_caveats in caveats.items():
+        texts = tuple(caveat.text for caveat in own_caveats)
+        labels_by_texts.setdefault(texts, []).append(label)
+
+    sentences = []
+    for group in labels_by_texts.values():
+        names = format_list([format_label(label) for label in group])
+        subject = names if len(group) == 1 else f"each of {names}"
+        sentences.append(f"Compared with {format_label(best)}, {describe_conditions(subject, caveats[group[0]])}.")
+    return sentences

@@ -314,6 +314,11 @@ class RecipeSet:
         mean_losses = {entry.recipe: entry.loss for entry in self.ranking}
         return sorted(self.recipes, key=lambda recipe: mean_losses.get(recipe.label, math.inf))
 
+    @property
+    def ranked_recipes(self) -> list[Recipe]:
+        """The recipes of `ranking`, in its order."""
+        return [self._by_label[label] for label in self._ranked]
+
     def verdict(self, label: str) -> Verdict | None:
         """Classify a recipe's gap to the best with `Contrast.verdict`; None if there is no test.
 

@@ -25,6 +25,7 @@ from llama_c4.launch.campaign.results import (
     write_results,
 )
 from llama_c4.launch.campaign.significance import StageSignificance
+from llama_c4.results.caveats import describe_ranking_caveats
 from llama_c4.results.descriptions import CAPTION, drop_redundant_columns
 from llama_c4.results.document import Block, Code, Facts, Paragraph, Section, Span, Table, mark_code, quote_code
 from llama_c4.results.question import read_question
@@ -108,6 +109,8 @@ def build_campaign_answer(stages: Sequence[StageResult]) -> Paragraph:
         winner = recipe_set.ranking[0].recipe
         if winner in first_recipes.entries:
             result += describe_bracketing(first_recipes, [winner], f" at stage {quote_code(first_stage.name)}")
+    for sentence in describe_ranking_caveats(stage.ranked_recipes, quote_code):
+        result += f" {sentence}"
     result += unranked
     for earlier in stages:
         if earlier.changed_runs:
@@ -164,7 +167,7 @@ def _build_stage(
         f"{format_count(cost.runs, 'run')}, {formatting.format_compact(cost.targets)} tokens, "
         f"{training_time} of training"
     )
-    paragraphs = [*significance.remarks, *format_risk(stage.analyses)]
+    paragraphs = [*significance.remarks, *format_risk(stage.analyses), *describe_ranking_caveats(stage.ranked_recipes)]
     paragraphs += [f"Warning: {warning}." for warning in stage.warnings]
 
     blocks: list[Block] = [Paragraph(f"{cost_text}{promotion_note}{pending_note}.", "muted")]

@@ -17,9 +17,10 @@ from llama_c4.config.composition.hydra_compose import compose_hydra
 from llama_c4.config.conf_files import split_config_dirs
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.overrides.parser import split_override
-from llama_c4.launch.campaign.candidates import CandidateRun, compose_candidates
+from llama_c4.launch.campaign.candidates import CandidateRun, compose_candidates, format_recipe
 from llama_c4.launch.campaign.definition import add_overrides, find_and_load_definition
 from llama_c4.launch.campaign.driver import build_job_arrays
+from llama_c4.launch.campaign.promotion import restrict_recipe, serialize_recipe
 from llama_c4.launch.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition
 from llama_c4.launch.job_arrays import JobArray
 from llama_c4.launch.settings.command_launcher import (
@@ -45,6 +46,8 @@ from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.settings.world_size import LAYOUT_FIELDS, assign_ranks, check_single_submitter, check_single_task
 from llama_c4.launch.slurm.folder_path import check_folder_path
 from llama_c4.log import get_logger
+from llama_c4.results.caveats import is_other_budget
+from llama_c4.run.checks.estimate import build_run_plan
 from llama_c4.run.hydra.settings import is_job_setting
 
 logger = get_logger(__name__)
@@ -123,7 +126,32 @@ def configure_campaign(
     arrays = build_job_arrays(definition, resources)
     if launcher == "slurm" and (errors := check_folder_path(folder, arrays)):
         raise ConfigError(*errors)
+    for stage, runs in candidates.items():
+        _warn_about_unequal_budgets(definition, stage, runs)
     return ConfiguredCampaign(definition, folder, launcher, candidates, arrays)
+
+
+def _warn_about_unequal_budgets(definition: CampaignDefinition, stage: str, runs: Sequence[CandidateRun]) -> None:
+    """Warn once if a stage may rank recipes that train on different numbers of tokens."""
+    previous = definition.previous_stage(stage)
+    rule = definition.stages[previous].promote if previous else None
+    # If the stage receives only one recipe, candidates with different inherited values never compete.
+    shared_keys = definition.inherited_keys(stage) if rule and rule.max_promoted == 1 else ()
+    rivals: dict[str, dict[int, str]] = {}
+    for run in runs:
+        shared_values = serialize_recipe(restrict_recipe(run.recipe, shared_keys))
+        recipe_by_tokens = rivals.setdefault(shared_values, {})
+        recipe_by_tokens.setdefault(build_run_plan(run.config).total_targets, format_recipe(run.recipe))
+
+    for recipe_by_tokens in rivals.values():
+        fewest, most = min(recipe_by_tokens), max(recipe_by_tokens)
+        if is_other_budget(most, fewest):
+            logger.warning(
+                f"stages.{stage}: the candidates have unequal budgets, from {fewest:,} tokens "
+                f"({recipe_by_tokens[fewest]}) to {most:,} ({recipe_by_tokens[most]}), so the ranking favors the "
+                "longer runs. For equal budgets, replace their budget settings with one training.total_tokens."
+            )
+            return
 
 
 def configure_launcher(

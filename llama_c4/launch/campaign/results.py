@@ -8,11 +8,13 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
 from llama_c4.config.formatting import current_timestamp
 from llama_c4.config.stored import load_config
+from llama_c4.launch.campaign.candidates import format_recipe
 from llama_c4.launch.campaign.changed_runs import ChangedRun, find_changed_runs, format_changed_runs
 from llama_c4.launch.campaign.driver import Campaign
 from llama_c4.launch.campaign.forecast import read_warnings
@@ -23,6 +25,8 @@ from llama_c4.launch.campaign.promotion import RankedRecipe, rank_by_loss
 from llama_c4.launch.campaign.race import InterimAnalysis, read_analyses
 from llama_c4.launch.campaign.select import read_selection
 from llama_c4.launch.campaign.significance import StageSignificance, assess_significance, matches_recipe
+from llama_c4.results.caveats import compare_recipes
+from llama_c4.results.runs.final_losses import Recipe
 from llama_c4.results.runs.run_summary import RunSummary
 from llama_c4.runtime.atomic_io import explain_write_errors, make_folder, write_json, write_text
 from llama_c4.runtime.file_lookup import exists
@@ -59,6 +63,17 @@ class StageResult:
     @property
     def promoted(self) -> Sequence[Mapping[str, Any]]:
         return self.selection["promoted"] if self.selection else ()
+
+    @property
+    def ranked_recipes(self) -> list[Recipe]:
+        """The recipes that have a rank, best first, with their runs."""
+        recipes = []
+        for entry in self.ranking:
+            if entry.rank is not None:
+                summaries = [summary for run, summary in self.runs if summary and run.recipe == entry.recipe]
+                losses: Mapping[Any, float] = entry.losses
+                recipes.append(Recipe(format_recipe(entry.recipe), losses, runs=summaries))
+        return recipes
 
     @property
     def late_recipes(self) -> list[RankedRecipe]:
@@ -225,10 +240,13 @@ def write_comparison(folder: Path, comparison: Mapping[str, Any], presets: Mappi
 
 
 def _serialize_stage(stage: StageResult) -> dict[str, Any]:
+    recipes = {recipe.label: recipe for recipe in stage.ranked_recipes}
+    caveats = compare_recipes(recipes, reference=next(iter(recipes), ""))
     return {
         "stage": stage.name,
         "runs": [_serialize_run(run, summary) for run, summary in stage.runs],
         "ranking": [dataclasses.asdict(ranked) for ranked in stage.ranking],
+        "caveats": [dataclasses.asdict(caveat) | {"stage": stage.name} for caveat in chain(*caveats.values())],
         "looks": stage.analyses,  # the interim analyses
         "selection": stage.selection,
         "late": [ranked.recipe for ranked in stage.late_recipes],

@@ -13,6 +13,7 @@ from llama_c4.launch.campaign.race import format_risk
 from llama_c4.launch.campaign.results import StageResult, assess_results, compute_cost
 from llama_c4.launch.campaign.significance import StageSignificance
 from llama_c4.launch.job_arrays import JobStatus
+from llama_c4.results.caveats import describe_ranking_caveats
 from llama_c4.results.descriptions import format_loss_with_ci
 
 
@@ -39,6 +40,7 @@ def format_status_table(statuses: Sequence[JobStatus], stages: Sequence[StageRes
         if lines:
             parts.append("\n".join(formatting.escape_control_characters(f"{stage.name}: {line}") for line in lines))
     for stage in stages:
+        parts += [f"{stage.name}: {caveat}" for caveat in describe_ranking_caveats(stage.ranked_recipes)]
         for warning in stage.warnings:
             parts.append(formatting.escape_control_characters(f"{stage.name}: warning: {warning}"))
     return "\n\n".join(parts)
@@ -80,7 +82,7 @@ def _format_stage_ranking(stage: StageResult, significance: StageSignificance) -
         subset_loss = formatting.format_loss(stage.find_best_subset_loss(entry.recipe))
         rows.append((rank, loss, subset_loss, format_recipe(entry.recipe), "; ".join(filter(None, remarks))))
 
-    lines = [f"stage {stage.name}", align_columns(rows)]
+    lines = [f"stage {stage.name}", align_columns(rows), *describe_ranking_caveats(stage.ranked_recipes)]
     for entry in stage.late_recipes:
         lines.append(f"not considered, because it finished after the selection: {format_recipe(entry.recipe)}")
     lines += [formatting.escape_control_characters(f"warning: {warning}") for warning in stage.warnings]

@@ -35,6 +35,7 @@ from llama_c4.launch.sweeps.run_cost import (
 from llama_c4.launch.sweeps.trunk_plan import TrunkPlan
 from llama_c4.model.accounting import num_parameters
 from llama_c4.model.family import get_family
+from llama_c4.results.caveats import is_other_budget
 from llama_c4.results.runs.run_summary import scan
 from llama_c4.run.checks.disk_space import estimate_disk_bytes, estimate_recovery_bytes
 from llama_c4.run.checks.estimate import build_run_plan, estimate_run_memory
@@ -69,7 +70,7 @@ class Forecast:
         num_jobs: Maximum number of runs.
         num_parameters: Parameters per model.
         num_workers: Number of packed workers, or 1.
-        targets: Training tokens per run.
+        budgets: The training tokens of each candidate run.
         run_work: The work of a run, as the number of training tokens that take as long, including its validations.
         total_work: The work of all runs, in the same unit. Smaller models count in proportion to their FLOPs.
         rate: Throughput in tokens per second; None if unknown.
@@ -92,7 +93,7 @@ class Forecast:
     num_jobs: int
     num_parameters: int
     num_workers: int
-    targets: int
+    budgets: Sequence[int]
     run_work: float
     total_work: float
     rate: float | None
@@ -222,7 +223,7 @@ def forecast_stage(
         num_jobs=num_jobs,
         num_parameters=parameters,
         num_workers=workers,
-        targets=build_run_plan(largest).total_targets,
+        budgets=[build_run_plan(config).total_targets for config in configs],
         run_work=max(run_flops) / flops_per_token,
         total_work=total_flops / flops_per_token,
         rate=rate,
@@ -318,7 +319,7 @@ def format_forecast(forecasts: Sequence[Forecast], *, first_columns: tuple[str, 
     known_hours = [f.hours for f in forecasts if f.hours is not None]
     total_hours = sum(known_hours) if len(known_hours) == len(forecasts) else None
     jobs = sum(f.num_jobs for f in forecasts)
-    tokens = sum(f.num_jobs * f.targets for f in forecasts)
+    tokens = sum(_sum_largest(f.budgets, f.num_jobs) for f in forecasts)
     disk = format_memory(sum(f.disk_bytes for f in forecasts))
     if len(forecasts) > 1:
         rows.append(("all", str(jobs), "", format_compact(tokens), "", "", _format_hours(total_hours), disk, ""))
@@ -433,13 +434,23 @@ def _format_row(forecast: Forecast) -> tuple[str, ...]:
         forecast.label,
         str(forecast.num_jobs),
         f"{format_compact(forecast.num_parameters)}{workers}",
-        format_compact(forecast.targets),
+        _format_budgets(forecast.budgets),
         "unknown" if forecast.rate is None else format_compact(forecast.rate),
         _format_hours(forecast.hours_per_run),
         _format_hours(forecast.hours),
         format_memory(forecast.disk_bytes),
         ("> " if forecast.omits_activations else "") + format_memory(forecast.memory_bytes),
     )
+
+
+def _format_budgets(budgets: Sequence[int]) -> str:
+    """Format one budget, or a range such as `5.1k–41k` if they differ by more than rounding."""
+    fewest, most = min(budgets), max(budgets)
+    if not is_other_budget(most, fewest):
+        return format_compact(most)
+    if format_compact(fewest) == format_compact(most):
+        return f"{fewest:,}–{most:,}"
+    return f"{format_compact(fewest)}–{format_compact(most)}"
 
 
 def _format_hours(hours: float | None) -> str:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from llama_c4.config.formatting import align_columns, escape_control_characters, format_count, quote_path
+from llama_c4.results.caveats import describe_ranking_caveats
 from llama_c4.results.descriptions import format_gap_to_best, format_loss_with_ci
 from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.runs.final_losses import group_by_corpus
@@ -50,4 +51,6 @@ def format_sweep_ranking(folders: Sequence[Path]) -> str:
         num_others = len(list(find_run_folders(folder))) - len(runs)
         if num_others > 0:
             note = f"  # also reads {format_count(num_others, 'other run')} in that folder"
-    return f"{title}:\n{align_columns(rows)}\nnext: llama-c4 {escape_control_characters(command)}{note}"
+    caveats = describe_ranking_caveats(recipe_set.ranked_recipes)
+    next_step = f"next: llama-c4 {escape_control_characters(command)}{note}"
+    return "\n".join([f"{title}:", align_columns(rows), *caveats, next_step])

@@ -9,8 +9,8 @@ from collections import Counter
 from collections.abc import Sequence
 
 from llama_c4.config.formatting import format_compact, format_count, format_integer, format_percent
-from llama_c4.results.caveats import compare_recipes, describe_conditions
-from llama_c4.results.descriptions import format_ci, format_difference, format_interval, format_list
+from llama_c4.results.caveats import describe_ranking_caveats
+from llama_c4.results.descriptions import format_ci, format_difference, format_interval
 from llama_c4.results.document import Block, Paragraph, Span, mark_code, quote_code
 from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.runs.final_losses import get_final_ema_loss, get_final_loss
@@ -93,28 +93,11 @@ def describe_result(recipe_set: RecipeSet) -> str:
         role = "the best alternative" if alternative else "the second best"
         rival_name = f"{role}, {rival_name},"
     result = f"{format_recipe(best.recipe)} has the lowest final validation loss, {loss}; {rival_name} {difference}."
-    for sentence in describe_caveats(recipe_set, [rival.recipe]):
+    pair = [recipe for recipe in recipe_set.ranked_recipes if recipe.label in (best.recipe, rival.recipe)]
+    for sentence in describe_ranking_caveats(pair, format_recipe):
         result += f" {sentence}"
     described = [best.recipe, alternative] if alternative else [best.recipe]
     return result + describe_bracketing(recipe_set, described)
-
-
-def describe_caveats(recipe_set: RecipeSet, labels: Sequence[str]) -> list[str]:
-    """State what some ranked recipes have that the best recipe lacks, in one sentence for each distinct difference."""
-    best = recipe_set.ranking[0].recipe
-    recipes = {recipe.label: recipe for recipe in recipe_set.best_first if recipe.label in (best, *labels)}
-    caveats = compare_recipes(recipes, best)
-    labels_by_texts: dict[tuple[str, ...], list[str]] = {}
-    for label, own_caveats in caveats.items():
-        texts = tuple(caveat.text for caveat in own_caveats)
-        labels_by_texts.setdefault(texts, []).append(label)
-
-    sentences = []
-    for group in labels_by_texts.values():
-        names = format_list([format_recipe(label) for label in group])
-        subject = names if len(group) == 1 else f"each of {names}"
-        sentences.append(f"Compared with {format_recipe(best)}, {describe_conditions(subject, caveats[group[0]])}.")
-    return sentences
 
 
 def describe_bracketing(recipe_set: RecipeSet, labels: Sequence[str], where: str = "") -> str:

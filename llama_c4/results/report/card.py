@@ -20,6 +20,7 @@ from llama_c4.config.formatting import (
     format_duration,
     quote_path,
 )
+from llama_c4.results.caveats import describe_ranking_caveats
 from llama_c4.results.descriptions import (
     LEVEL_COLUMN,
     advise_on_contender,
@@ -53,7 +54,7 @@ from llama_c4.results.document import (
 from llama_c4.results.json_keys import to_json
 from llama_c4.results.question import read_question
 from llama_c4.results.recipe_set import RecipeSet, share_variance
-from llama_c4.results.report.answer import build_answer, describe_caveats, format_recipe, format_seed_count
+from llama_c4.results.report.answer import build_answer, format_recipe, format_seed_count
 from llama_c4.results.report.private_paths import hide_paths
 from llama_c4.results.report.sections import build_predictions, score_records
 from llama_c4.results.runs.differences import find_recipe_differences, format_differences
@@ -170,7 +171,7 @@ def _list_findings(recipe_set: RecipeSet) -> Iterator[tuple[str, str]]:
 
 
 def _list_caveats(recipe_set: RecipeSet) -> list[str]:
-    return describe_caveats(recipe_set, list(recipe_set.entries)) if recipe_set.ranking else []
+    return describe_ranking_caveats(recipe_set.ranked_recipes, format_recipe)
 
 
 def _describe_best(recipe_set: RecipeSet) -> str:

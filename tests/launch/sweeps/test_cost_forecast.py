@@ -46,11 +46,24 @@ def test_hours_are_targets_and_validation_over_throughput(published: CampaignDef
         JOBS, compose_candidates(published, tmp_path), user_rates={"20m": 1e6}, history=history, device="cuda"
     )
     assert [f.num_jobs for f in forecast] == [6, 4, 2]
-    assert forecast[0].targets == 398_507 * 1024  # 20 targets a parameter, in whole blocks
+    assert forecast[0].budgets == [398_507 * 1024] * 6  # 20 targets a parameter, in whole blocks
     work = 398_507 * 1024 + (197_411_295 + 40 * 1024 * 1024) / 3  # C4's validation split, and 40 subsets
     assert forecast[0].hours == pytest.approx(6 * work / 1e6 / 3600) and forecast[0].source == "given"
     assert forecast[1].rate == 2e5 and re.match("median .*3 finished", forecast[1].source)
     assert forecast[2].rate == 508_930 and "GH200" in forecast[2].source
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("most", "cell", "total"),
+    [(8_192_000, "1M–8.2M", "18.4M"), (1_044_480, "1,024,000–1,044,480", "4.1M"), (1_025_024, "1M", "4.1M")],
+)
+def test_budgets_that_differ_by_more_than_rounding_give_a_range(most: int, cell: str, total: str) -> None:
+    runs = plan_sweep(["model=20m", "lr_schedule=cosine_5pct", f"training.total_tokens=1024000,{most}"])
+    forecasts = forecast_stages({}, {"a": runs, "b": runs}, user_rates={}, history={}, device="cpu")
+    rows = [line.split() for line in format_forecast(forecasts).splitlines()]
+    assert rows[1][3] == cell
+    assert rows[3][:3] == ["all", "4", total]
 
 
 def test_a_throughput_applies_only_to_its_device_type() -> None:
