@@ -40,6 +40,11 @@ logger = get_logger(__name__)
 def add_arguments(parser: ArgumentParser, *, requires_over: bool = False) -> None:
     parser.add_argument("rest", nargs="+", metavar="RUNS", help=RUNS_OR_TABLE_HELP)
     help_text = (
+        "give all differences from the recipe with this label, or a part of it such as adamw; default: the first of "
+        "two recipes, or the best of more"
+    )
+    parser.add_argument("--baseline", metavar="LABEL", help=help_text)
+    help_text = (
         "estimate the optimum of this numeric setting, such as optim.lr, with a 95%% CI; for a table, a column or a "
         "key in the recipe names"
     )
@@ -102,7 +107,8 @@ def run(args: Namespace) -> int:
         recipe_set = read_comparable_runs(paths, pool_code=args.pool_code, cache_dir=args.cache, ema=args.ema)
     (recipe_set,) = rename_recipes([recipe_set], args.label)
     # `tie` is the equivalence margin, and `noise` a known standard deviation of the loss across seeds.
-    comparison = Comparison(replace(recipe_set, sd=args.noise, paired=args.paired), args.tie, args.speedup)
+    recipe_set = replace(recipe_set, sd=args.noise, paired=args.paired)
+    comparison = Comparison(recipe_set, args.tie, speedup_baseline=args.speedup, baseline=args.baseline)
     if args.format:
         results = build_table(comparison)
         if args.format != "csv":
@@ -114,8 +120,11 @@ def run(args: Namespace) -> int:
     has_tasks = any((run_dir / TASKS_FOLDER).is_dir() for run_dir in run_dirs)
     tasks = None
     if has_tasks and not args.ema:
+        baseline = None if args.baseline is None else comparison.reference
         try:
-            tasks = compare_tasks(paths, paired=args.paired, pool_code=args.pool_code, labels=args.label)
+            tasks = compare_tasks(
+                paths, paired=args.paired, pool_code=args.pool_code, labels=args.label, baseline=baseline
+            )
         except UserError as error:  # the losses are still comparable
             tasks = TaskComparison([], [str(error)])
 
@@ -155,7 +164,7 @@ def _estimate_optima(args: Namespace, paths: Sequence[Path]) -> int:
     from llama_c4.results.table_formats import print_table
 
     given = {"--tasks": args.tasks, "--cache": args.cache, "--ema": args.ema, "--speedup": args.speedup}
-    given |= {"--paired": args.paired, "--unpaired": args.paired is False}
+    given |= {"--paired": args.paired, "--unpaired": args.paired is False, "--baseline": args.baseline is not None}
     if flags := [flag for flag, value in given.items() if value]:
         raise ConfigError(f"{', '.join(flags)}: cannot be combined with --over. Remove one of them.")
 
@@ -188,7 +197,9 @@ def _compare_only_tasks(args: Namespace, paths: Sequence[Path]) -> int:
 
     task_list = ",".join(args.tasks or ())
     names = [name for name in task_list.split(",") if name]
-    comparison = compare_tasks(paths, names, paired=args.paired, pool_code=args.pool_code, labels=args.label)
+    comparison = compare_tasks(
+        paths, names, paired=args.paired, pool_code=args.pool_code, labels=args.label, baseline=args.baseline
+    )
     if comparison is None:
         raise CheckpointError(
             f"{', '.join(map(str, paths))}: expected task results of at least two runs or recipes. Run `llama-c4 "
@@ -207,6 +218,7 @@ COMPARE = Command(
     [
         "llama-c4 compare outputs/a outputs/b",
         "llama-c4 compare outputs/sweep --tie 0.01",
+        "llama-c4 compare outputs/sweep --baseline adamw",
         "llama-c4 compare outputs/sweep --over optim.lr",
         "llama-c4 compare outputs/sweep --speedup adamw",
         "llama-c4 compare outputs/a outputs/b --tasks arc_easy",

@@ -14,6 +14,7 @@ from typing import Any
 from llama_c4.config.errors import DataError
 from llama_c4.config.fields import get_legacy_defaults, leaves
 from llama_c4.config.formatting import align_columns, escape_control_characters, format_count
+from llama_c4.results.baseline import find_baseline, match_labels
 from llama_c4.results.caveats import Caveat, compare_recipes, describe_conditions
 from llama_c4.results.descriptions import (
     advise_seeds,
@@ -35,13 +36,13 @@ from llama_c4.results.document import Cell, Number, Table
 from llama_c4.results.json_keys import to_json
 from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.runs.differences import find_recipe_differences, format_differences
-from llama_c4.results.runs.final_losses import Recipe, label_by_settings
+from llama_c4.results.runs.final_losses import Recipe
 from llama_c4.results.runs.run_summary import RunSummary
 from llama_c4.results.speedup import Speedup, estimate_speedups
 from llama_c4.results.stats.distributions import DEFAULT_CONFIDENCE
 from llama_c4.results.stats.multiple_comparisons import Contrast, Verdict, order_by_mean
 from llama_c4.results.stats.sampling_error import add_sampling_error
-from llama_c4.results.stats.seed_variance import SeedVariance, sample_variance
+from llama_c4.results.stats.seed_variance import NEAR_BEST_MARGIN, SeedVariance, sample_variance
 from llama_c4.results.stats.t_tests import DEFAULT_TIE_MARGIN, Difference, pairing_gain
 from llama_c4.results.table_formats import render_table
 from llama_c4.storage.metrics.records import nonfinite_to_none
@@ -63,31 +64,38 @@ class Comparison:
 
     Attributes:
         equivalence_margin: Smaller loss differences are negligible. In nats per token.
-        baseline: The parts of a label, separated by spaces, that select the baseline of `speedups`. For the
-            runs of a study, they may also be parts of the labels that the settings would give.
+        speedup_baseline: Selects the baseline's recipes for `speedups`; see `match_labels`.
+        baseline: Selects the reference; see `find_baseline`.
     """
 
     recipe_set: RecipeSet
     equivalence_margin: float = DEFAULT_TIE_MARGIN
+    speedup_baseline: str | None = None
     baseline: str | None = None
 
     @cached_property
     def recipes(self) -> dict[str, Recipe]:
-        """Label → recipe: in the given order if there are two, otherwise by rank, with failures last."""
-        recipe_set = self.recipe_set
-        ordered = recipe_set.best_first if len(recipe_set.recipes) > 2 else recipe_set.recipes
+        """Label → recipe: the reference first if there are two, otherwise by rank, with failures last."""
+        if len(self.recipe_set.recipes) > 2:
+            ordered = self.recipe_set.best_first
+        else:
+            ordered = sorted(self.recipe_set.recipes, key=lambda recipe: recipe.label != self.reference)
         return {recipe.label: recipe for recipe in ordered}
 
     @cached_property
     def reference(self) -> str:
-        """The first recipe if there are two, otherwise the best recipe."""
-        all_have_failures = len(self.recipes) > 2 and not self.recipe_set.ranking
-        if all_have_failures:
-            by_finished_runs = order_by_mean(self.recipe_set.samples)
-            if by_finished_runs:
-                return by_finished_runs[0]
-        names = list(self.recipes)
-        return names[0]
+        """The baseline or, by default, the first of two recipes or the best of more. Raises DataError."""
+        recipe_set = self.recipe_set
+        if self.baseline is not None:
+            label = find_baseline(self.baseline, recipe_set.recipes)
+            if label not in recipe_set.samples:
+                raise DataError(f"--baseline {label!r}: none of its runs has a finite loss. Choose another recipe.")
+            return label
+        if len(recipe_set.recipes) > 2:
+            best_first = list(recipe_set.entries) or order_by_mean(recipe_set.samples)
+            if best_first:
+                return best_first[0]
+        return recipe_set.recipes[0].label
 
     @cached_property
     def contrasts(self) -> dict[str, Contrast]:
@@ -96,7 +104,10 @@ class Comparison:
         for name in self.recipes:
             if name == self.reference:
                 continue
-            if len(self.recipes) > 2 and self.is_complete(name):
+            is_ranked = len(self.recipes) > 2 and self.is_complete(name)
+            if is_ranked and any(map(self.recipe_set.is_far, (name, self.reference))):
+                continue
+            if is_ranked and self.baseline is None:  # the ranking has already computed this interval
                 contrast = self.recipe_set.contrasts.get(name)
             else:
                 contrast = self.recipe_set.contrast(self.reference, name)
@@ -116,20 +127,15 @@ class Comparison:
 
     @cached_property
     def speedups(self) -> dict[str, Speedup]:
-        """Recipe → its speedup over `baseline`, if that is set. Raises DataError if it is no usable baseline."""
-        if self.baseline is None:
+        """Recipe → its speedup over `speedup_baseline`, if that is set. Raises DataError if it is unusable."""
+        if self.speedup_baseline is None:
             return {}
-        parts = set(self.baseline.split())
-        labels = [name for name in self.recipes if parts <= set(name.split())]
-        if not labels:
-            relabeled = label_by_settings(list(self.recipes.values()))
-            by_settings = zip(self.recipes, relabeled, strict=True)
-            labels = [name for name, recipe in by_settings if parts <= set(recipe.label.split())]
+        labels = match_labels(self.speedup_baseline, list(self.recipes.values()))
         if not 0 < len(labels) < len(self.recipes):
             names = format_list([escape_control_characters(name) for name in self.recipes])
             quantifier = "every" if labels else "no"
             raise DataError(
-                f"--speedup {self.baseline!r}: matches {quantifier} recipe. Pass the part of the "
+                f"--speedup {self.speedup_baseline!r}: matches {quantifier} recipe. Pass the part of the "
                 f"label that only the baseline's recipes have. The labels are: {names}."
             )
         return estimate_speedups(self.recipe_set, labels)
@@ -137,7 +143,7 @@ class Comparison:
     @cached_property
     def size_warnings(self) -> list[str]:
         """Warnings about runs of one `tune` study at several sizes or token budgets, which only speedups need."""
-        if self.baseline is not None:
+        if self.speedup_baseline is not None:
             return []
         sizes_by_study: dict[Path, set[str]] = {}
         for run in self.recipe_set.runs:
@@ -183,7 +189,6 @@ def build_table(comparison: Comparison) -> Table:
     """Build one row per recipe, with the methods and warnings as notes."""
     reference = comparison.reference
     reference_mean, _, _ = comparison.summarize(reference)
-    worse = {entry.recipe for entry in comparison.recipe_set.ranking if entry.may_be_best is False}
     rows: list[list[Cell]] = []
     for name in comparison.recipes:
         mean, sd, _ = comparison.summarize(name)
@@ -198,7 +203,7 @@ def build_table(comparison: Comparison) -> Table:
         else:
             if mean is not None and reference_mean is not None:
                 diff = mean - reference_mean
-            result = "worse (one run, no CI)" if name in worse else "not tested"
+            result = _describe_untested(comparison, name)
 
         num_finished = len(comparison.recipe_set.samples.get(name, ()))
         counts = [Number(num_finished, "d"), Number(comparison.count_failed(name), "d")]
@@ -228,12 +233,24 @@ def build_table(comparison: Comparison) -> Table:
     return Table(header, rows, notes)
 
 
+def _describe_untested(comparison: Comparison, name: str) -> str:
+    """State the direction of a difference without a CI, if it is large and clear; see `RecipeSet.contrasts`."""
+    test = comparison.recipe_set.contrast(comparison.reference, name)
+    if test is None or abs(test.difference.mean) <= NEAR_BEST_MARGIN or test.verdict() != Verdict.SIGNIFICANT:
+        return "not tested"
+    return f"{_name_direction(test)} (one run, no CI)"
+
+
+def _name_direction(contrast: Contrast) -> str:
+    return "worse" if contrast.difference.mean > 0 else "better"
+
+
 def _describe_caveats(comparison: Comparison) -> list[str]:
     return [describe_conditions(name, caveats) for name, caveats in comparison.caveats.items()]
 
 
 def _define_speedup(comparison: Comparison) -> str:
-    return f"tokens that {comparison.baseline} needs for a recipe's loss / that recipe's tokens; approximate CI"
+    return f"tokens that {comparison.speedup_baseline} needs for a recipe's loss / that recipe's tokens; approximate CI"
 
 
 def format_text(comparison: Comparison) -> str:
@@ -312,8 +329,7 @@ def _describe_two_recipes(comparison: Comparison) -> Facts:
     if diff.standard_error == 0:
         result = "identical losses for every shared seed: the difference is exactly 0"
     elif verdict == Verdict.SIGNIFICANT:
-        direction = "worse" if diff.mean > 0 else "better"
-        result = f"{b} is significantly {direction} than {a}"
+        result = f"{b} is significantly {_name_direction(contrast)} than {a}"
     elif verdict == Verdict.EQUIVALENT:
         result = f"equivalent within {margin:g} (TOST)"
     else:
@@ -334,6 +350,9 @@ def _describe_many_recipes(comparison: Comparison) -> Facts:
     yield from _describe_seed_variance(comparison)
     if shared_state := _describe_shared_state(recipe_set.runs):
         yield "pairs", shared_state
+    if comparison.baseline is not None:
+        yield from _describe_against_baseline(comparison)
+        return
     if recipe_set.runner_up_contrast.tuning_error:
         yield "tuning error", f"{recipe_set.ranking[1].recipe}: {describe_tuning_error(recipe_set.runner_up_contrast)}"
     yield "detectable effect", describe_power(recipe_set.runner_up_contrast)
@@ -353,6 +372,22 @@ def _describe_many_recipes(comparison: Comparison) -> Facts:
     yield from _advise(comparison, recipe_set.ranking[1].recipe)
 
 
+def _describe_against_baseline(comparison: Comparison) -> Facts:
+    """Group the recipes by their verdicts, and advise on the best recipe whose test is inconclusive."""
+    names_by_result: dict[str, list[str]] = {}
+    for name, contrast in comparison.contrasts.items():
+        if contrast.tuning_error:
+            yield "tuning error", f"{name}: {describe_tuning_error(contrast)}"
+        verdict = contrast.verdict(comparison.equivalence_margin)
+        is_significant = verdict == Verdict.SIGNIFICANT
+        result = f"significantly {_name_direction(contrast)}" if is_significant else verdict.name.lower()
+        names_by_result.setdefault(result + _format_scope(comparison, name), []).append(name)
+    results = "; ".join(f"{result}: {format_list(names)}" for result, names in names_by_result.items())
+    yield "result", f"compared with {comparison.reference}, {results or 'no recipe has a CI; add seeds'}"
+    if inconclusive := names_by_result.get("inconclusive"):
+        yield from _advise(comparison, inconclusive[0])
+
+
 def _advise(comparison: Comparison, name: str) -> Facts:
     """Yield the number of seeds that would settle an inconclusive test, unless an outlier needs inspection first."""
     contrast = comparison.contrasts.get(name)
@@ -366,7 +401,8 @@ def _advise(comparison: Comparison, name: str) -> Facts:
             return
 
     num_seeds = min(len(recipe_set.samples[recipe]) for recipe in pair)
-    scope = "for the best two, " if len(recipe_set.losses) > 2 else ""
+    subject = "the best two" if comparison.baseline is None else " and ".join(pair)
+    scope = f"for {subject}, " if len(recipe_set.losses) > 2 else ""
     yield "next", scope + advise_seeds(contrast, num_seeds, comparison.equivalence_margin)
 
 

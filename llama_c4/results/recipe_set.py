@@ -254,6 +254,10 @@ class RecipeSet:
         applies_to_all = self.stated_variance and not self._has_all_sds
         return {label: test for label, test in self._tests.items() if applies_to_all or not is_far(label, test)}
 
+    def is_far(self, label: str) -> bool:
+        """Check whether a recipe is a single run so far from the best that it gets no CI; see `contrasts`."""
+        return label in self._tests and label not in self.contrasts
+
     @cached_property
     def half_widths(self) -> dict[str, float]:
         """Label → half-width of the 95% CI of a ranked recipe's mean; empty if the seed variance is unknown."""
@@ -277,8 +281,7 @@ class RecipeSet:
             entry = RankingEntry(label, len(runs), loss, gap=gap)
 
             # `may_be_best` stays None, for unknown, if there is neither a test nor a seed variance.
-            is_far = label in self._tests and label not in self.contrasts
-            if is_far:
+            if self.is_far(label):
                 entry = replace(entry, may_be_best=False)
             elif self.seed_variance is not None:
                 entry = replace(entry, half_width=self.half_widths[label], may_be_best=True)
@@ -326,8 +329,7 @@ class RecipeSet:
         """
         test = self.contrasts.get(label)
         if test is None:
-            is_far = label in self._tests  # see `contrasts`
-            return Verdict.SIGNIFICANT if is_far else None
+            return Verdict.SIGNIFICANT if self.is_far(label) else None
         verdict = test.verdict()
         if verdict == Verdict.SIGNIFICANT and test.difference.mean < 0:
             return Verdict.INCONCLUSIVE

@@ -17,6 +17,7 @@ import numpy as np
 from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.config.formatting import escape_control_characters, format_count
 from llama_c4.log import get_logger
+from llama_c4.results.baseline import find_baseline
 from llama_c4.results.descriptions import format_interval
 from llama_c4.results.document import Cell, Number, Table
 from llama_c4.results.runs.evaluations import (
@@ -27,7 +28,7 @@ from llama_c4.results.runs.evaluations import (
     read_results,
     select_largest,
 )
-from llama_c4.results.runs.final_losses import drop_biased_runs, group_by_recipe, group_by_seed
+from llama_c4.results.runs.final_losses import Recipe, drop_biased_runs, group_by_recipe, group_by_seed
 from llama_c4.results.runs.labels import choose_naming, parse_renames, rename_label
 from llama_c4.results.runs.pooling import list_pooling_warnings
 from llama_c4.results.runs.run_summary import RunSummary, merge_runs, read_run, scan
@@ -72,7 +73,7 @@ class TaskDifference:
 
 @dataclass(frozen=True)
 class TaskComparison:
-    """The differences of every recipe from the first, and warnings about them."""
+    """The differences of every recipe from the baseline, and warnings about them."""
 
     differences: list[TaskDifference]
     warnings: list[str]
@@ -90,14 +91,16 @@ def compare_tasks(
     paired: bool | None = None,
     pool_code: bool = False,
     labels: Sequence[str] = (),
+    baseline: str | None = None,
 ) -> TaskComparison | None:
-    """Compare each recipe with the first.
+    """Compare each recipe with the baseline.
 
     Args:
         paths: Runs, folders of runs, checkpoints, result folders or result files.
         names: Tasks or groups, including the tasks inside a group. Empty selects all that every recipe has.
         paired: Whether the interval across seeds pairs runs by seed; None chooses as for losses.
         labels: The values of `--label`.
+        baseline: The value of `--baseline`; None selects the first recipe that has results.
     Returns:
         None if fewer than two recipes have task results.
     Raises:
@@ -106,11 +109,17 @@ def compare_tasks(
     """
     warnings: list[str] = []
     recipes = _collect_recipes(paths, labels, warnings, pool_code=pool_code)
-    if len(recipes) < 2:
+    evaluated = [label for label, recipe in recipes.items() if recipe]
+    if len(evaluated) < 2:
         return None
 
     renames = parse_renames(labels, recipes)
-    renamed = [(rename_label(label, renames), recipe) for label, recipe in recipes.items()]
+    renamed = [(rename_label(label, renames), recipes[label]) for label in evaluated]
+    if baseline is not None:
+        reference = find_baseline(baseline, [Recipe(rename_label(label, renames), {}) for label in recipes])
+        if reference not in dict(renamed):
+            raise DataError(f"--baseline {reference!r}: has no task results. Run `llama-c4 evaluate --tasks` on it.")
+        renamed.sort(key=lambda entry: entry[0] != reference)
     label_a, recipe_a = renamed[0]
     differences = []
     for label_b, recipe_b in renamed[1:]:
@@ -199,7 +208,7 @@ def _collect_recipes(
     for label, group in groups:
         members = [run for run in drop_biased_runs(group) if not run.is_stopped_early]
         seeded_results = _read_seeded_results(label, members, warnings)
-        if seeded_results:
+        if members:
             recipes.append((origins[members[0].path], label, seeded_results))
 
     recipes.sort(key=lambda entry: paths.index(entry[0]))

@@ -77,6 +77,17 @@ def test_two_runs_are_paired_on_their_largest_common_evaluation(runs, compare):
 
 
 @pytest.mark.slow
+def test_task_differences_are_from_the_baseline(runs, compare, tmp_path):
+    add_result(runs[0], DIFFICULTY)
+    add_result(runs[1], DIFFICULTY + 1)
+    for options in ([], ["--tasks"]):
+        (entry,) = compare(*runs, "--baseline", "lr=0.002", "--json", *options)["differences"]
+        assert (entry["a"], entry["difference"]) == ("lr=0.002", pytest.approx(-1))
+    unevaluated = write_run(tmp_path, "c", lr=0.001)
+    assert "evaluate --tasks" in compare(*runs, unevaluated, "--baseline", "lr=0.001", "--tasks", code=2)
+
+
+@pytest.mark.slow
 def test_checkpoints_folders_and_files_can_be_compared(runs, compare):
     early = runs[0] / "checkpoints" / "epoch-0001"
     early.mkdir(parents=True)
