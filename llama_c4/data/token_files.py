@@ -42,13 +42,14 @@ def read_token_file(path: Path, *, raw: bool = False) -> Tokens:
         size = path.stat().st_size
         header = np.fromfile(path, "<i4", count=_HEADER_INTS)
         magic = int(header[0]) if len(header) else None
-        if magic is None or (magic in _FORMATS and len(header) < _HEADER_INTS):
+        if raw and size > 0 and magic not in _FORMATS:
+            return _read_raw(path, header.tobytes())
+        if size == 0 or (magic in _FORMATS and len(header) < _HEADER_INTS):
             raise DataError(f"{path} is truncated ({size} bytes). Download or write it again.")
         if magic not in _FORMATS:
-            if raw:
-                return _read_raw(path, header.tobytes())
+            problem = f"has only {size} bytes" if magic is None else f"begins with {magic}"
             raise DataError(
-                f"{path} begins with {magic}; expected the llm.c header {MAGIC}. For uint16 tokens "
+                f"{path} {problem}; expected the llm.c header {MAGIC}. For uint16 tokens "
                 "without a header, set data.raw_tokens=true. Otherwise download the file again."
             )
 

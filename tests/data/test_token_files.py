@@ -18,7 +18,7 @@ from llama_c4.data.fixed_set_files import open_fixed_set
 from llama_c4.data.loading.indexed_sequences import read_sequences
 from llama_c4.data.loading.loader import build_stream
 from llama_c4.data.preparation.sequence_packing import pack
-from llama_c4.data.token_files import write_token_file
+from llama_c4.data.token_files import read_token_file, write_token_file
 from llama_c4.run.compose import compose_config
 from llama_c4.run.preparation import run_preparation
 
@@ -139,6 +139,19 @@ def test_invalid_file_error_has_its_name_and_a_hint(folder: Path, index: int, va
     file.write_bytes(content.tobytes())
     with pytest.raises(DataError, match=f"fineweb_train_000001.bin .*{message}"):
         prepare_cache(folder)
+
+
+def test_raw_file_needs_only_a_positive_whole_number_of_tokens(tmp_path: Path) -> None:
+    path = tmp_path / "shard.bin"
+    for tokens in [0], [513], [1, 2], [1, 2, 3]:
+        np.array(tokens, "<u2").tofile(path)
+        assert read_token_file(path, raw=True).tolist() == tokens
+        with pytest.raises(DataError, match=r"data.raw_tokens=true"):
+            read_token_file(path)
+    for size in 0, 1, 3:
+        path.write_bytes(bytes(size))
+        with pytest.raises(DataError, match=r"shard.bin is truncated"):
+            read_token_file(path, raw=True)
 
 
 @pytest.mark.slow

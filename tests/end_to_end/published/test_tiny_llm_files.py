@@ -114,6 +114,10 @@ def write_run(folder: str, *, is_packed: bool = False, num_tokens: int = 1499, *
     return run
 
 
+SHARD_TOKENS = 5004
+"""Gives eight full training shards and a ninth with one token, as tiny-llm stores whole groups plus one token."""
+
+
 def write_cache(folder: str) -> Path:
     cache = Path(folder)
     cache.mkdir(parents=True)
@@ -121,8 +125,8 @@ def write_cache(folder: str) -> Path:
     for split, source in (("train", "train"), ("validation", "val")):
         tokens = generate_tokens(source)
         shards = []
-        for index, start in enumerate(range(0, len(tokens), 5000)):
-            shard = tokens[start : start + 5000]
+        for index, start in enumerate(range(0, len(tokens), SHARD_TOKENS)):
+            shard = tokens[start : start + SHARD_TOKENS]
             shard.tofile(cache / f"{split}-{index:05d}.bin")
             shards.append({"file": f"{split}-{index:05d}.bin", "tokens": len(shard)})
         splits[split] = {"tokens": len(tokens), "shards": shards}
@@ -344,7 +348,8 @@ def test_unfinished_run_names_another_checkpoint_if_it_has_one() -> None:
 @pytest.mark.parametrize("folder", ["data/c4", "my data/c4 [v1]"])
 def test_their_cache_is_imported_by_the_command_in_the_error(folder: str, capsys) -> None:
     cache = TokenCache.open(import_cache(capsys, folder))
-    assert cache.shard_tokens == 5000
+    assert cache.shard_tokens == SHARD_TOKENS
+    assert Path(folder, "train-00008.bin").stat().st_size == 2
     for split, source in ((cache.train, "train"), (cache.validation, "val")):
         assert np.array_equal(split.read(0, split.num_tokens), generate_tokens(source))
 
