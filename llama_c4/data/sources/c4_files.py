@@ -95,6 +95,7 @@ def find_c4_files(files: str | None, validation_files: str | None, *, legacy: bo
         selection = FileSelection(train=candidates)
     else:
         selection = select_by_name(compute_relative_names(candidates), explicit=True)
+        selection.check_skipped_folders()
     selection.replace_validation(validation)
     if is_dir(folder):
         visible_files = sorted(path for path in folder.glob("[!.]*") if path.is_file())

@@ -11,10 +11,16 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path, PurePath
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.sources.text_files import check_links, has_row_suffix, translate_read_errors
+from llama_c4.data.sources.text_files import (
+    check_links,
+    find_broken_links,
+    has_row_suffix,
+    select_possible_folders,
+    translate_read_errors,
+)
 from llama_c4.runtime.file_lookup import is_file
 
 File = TypeVar("File", bound=str | PurePath)
@@ -62,9 +68,14 @@ class FileSelection(Generic[File]):
         self.skipped |= {file: reason for file in files if file not in assigned}
 
     def check_links(self) -> None:
-        """Raise DataError for a broken link in a split, or in no split, where it may be a folder or a declared file."""
-        unassigned = [file for file, reason in self.skipped.items() if reason.startswith("in no split")]
-        check_links(map(Path, [*self.train, *self.validation, *unassigned]))
+        """Raise DataError for a broken link in a split."""
+        check_links(map(Path, [*self.train, *self.validation]))
+
+    def check_skipped_folders(self) -> None:
+        """Raise DataError if `select_by_name` skipped a broken link that may be a folder with files of a split."""
+        unassigned = [Path(file) for file, reason in self.skipped.items() if reason == "in no split"]
+        folders = {Path(file).parent for file in self.train}
+        check_links(select_possible_folders([*unassigned, *folders]))
 
     def skipped_names(self) -> dict[str, str]:
         """Map the relative name of each skipped file to the reason."""
@@ -122,10 +133,11 @@ def read_card_splits(folder: Path) -> dict[str, list[Path]] | None:
 
     root = folder.resolve()
     try:
-        splits = datasets.load_dataset_builder(str(root)).config.data_files
+        config = datasets.load_dataset_builder(str(root)).config
+        splits = list_files_with_broken_links(root, config)
         files_by_split = {}
         for split in splits:
-            files_by_split[str(split)] = [folder / Path(file).relative_to(root) for file in splits[split]]
+            files_by_split[split] = [folder / Path(file).relative_to(root) for file in splits[split]]
         return files_by_split
     except Exception as error:  # YAML, file system and configuration errors share no base class
         reason = " ".join(str(error).split())[:300]
@@ -133,6 +145,42 @@ def read_card_splits(folder: Path) -> dict[str, list[Path]] | None:
             f"{folder / 'README.md'}: cannot resolve the dataset's files ({reason}). "
             f"Use data=hub data.dataset={folder} data.dataset_config=NAME, or set data.files to a glob."
         ) from None
+
+
+def list_files_with_broken_links(folder: Path, config: Any, data_files: Any = None) -> dict[str, list[str]]:
+    """List the files of each split of a local dataset, with the broken links that `datasets` silently omits from it.
+
+    Args:
+        folder: The dataset's resolved folder.
+        config: The `BuilderConfig` that `datasets` has loaded from it.
+        data_files: The patterns that were passed to `datasets` in place of the configuration's, if any.
+    """
+    from datasets.data_files import get_data_patterns, sanitize_patterns
+    from datasets.load import dataset_module_factory
+
+    splits = {str(split): list(files) for split, files in config.data_files.items()}
+    if not find_broken_links(folder, "**"):
+        return splits
+
+    if data_files is None:  # the loaded configuration no longer has its patterns
+        declared = dataset_module_factory(str(folder)).builder_configs_parameters.metadata_configs or {}
+        data_files = declared.get(config.name, {}).get("data_files")
+        folder = folder / (config.data_dir or "")
+    links: list[tuple[str, Path]] = []
+    if data_files is None:  # `datasets` infers the splits from the files that exist, so a whole split may be lost
+        data_files = get_data_patterns(str(folder))
+        for link in find_broken_links(folder, "**"):
+            named_split = infer_split(str(link.relative_to(folder)))
+            if named_split is not None and named_split not in splits:
+                links.append((named_split, link))
+    for split, patterns in sanitize_patterns(data_files).items():
+        for pattern in patterns:
+            links += [(split, link) for link in find_broken_links(folder, pattern)]
+
+    for split, link in links:
+        if not _METADATA_FILE.fullmatch(link.name):
+            splits.setdefault(split, []).append(str(link))
+    return splits
 
 
 def _read_front_matter(folder: Path) -> str:

@@ -203,6 +203,7 @@ class FilesSource(TextSource[FilesConfig]):
             selection = FileSelection(validation=list(names))
         elif self._by_name:
             selection = select_by_name(names, explicit=not is_dir(folder))
+            selection.check_skipped_folders()
         else:
             selection = FileSelection(train=list(names))
 

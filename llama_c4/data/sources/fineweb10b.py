@@ -218,7 +218,8 @@ def _select_files(location: str, validation_location: str | None) -> FileSelecti
     if not files and not list_folder(folder, TOKENS_FILE):
         raise DataError(f"data.files={location}: no token files found. Set data.files=FOLDER, a file or a glob.")
 
-    check_links(path for path in files if path.suffix != ".bin" and infer_split(path.name) != "test")  # folders
+    unused = ["test"] if validation_location is None else ["test", "validation"]
+    check_links(path for path in files if path.suffix != ".bin" and infer_split(path.name) not in unused)  # folders
     if validation_location is not None:
         validation = _find_validation(validation_location, explicit=True)
     else:
@@ -240,7 +241,7 @@ def _select_files(location: str, validation_location: str | None) -> FileSelecti
         raise DataError(f"data.files={location} contains only validation or test files. Add training files.")
     selection.replace_validation(validation)
     selection.skip_others(files, "in no split")
-    check_links([*selection.train, *selection.validation])
+    selection.check_links()
     return selection
 
 

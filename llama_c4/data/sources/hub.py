@@ -22,6 +22,7 @@ from llama_c4.data.sources.dataset_folder import (
     FileSelection,
     compute_relative_names,
     find_metadata_files,
+    list_files_with_broken_links,
     read_saved_splits,
     select_declared,
 )
@@ -129,14 +130,17 @@ class HubSource(TextSource[HubConfig]):
     def _selection(self) -> FileSelection[str]:
         """The paths or URLs of each split. For a local folder, files that `datasets` ignores are listed as skipped."""
         # Wrap the file listing in a one-row stream, to reuse the retries and error messages of `stream_rows`.
-        (splits,) = stream_rows(lambda: [self._load_builder().config.data_files], self.data.dataset, time.sleep)
-        selection = self._select(splits)
-        if self._folder is not None:
-            files = find_files(str(self._folder))
-            metadata_files = find_metadata_files(compute_relative_names(files))
-            selection.skip_others(map(str, metadata_files), "side file")
-            selection.skip_others(map(str, files), "in no split (see data.dataset_files)")
-            selection.check_links()
+        (config,) = stream_rows(lambda: [self._load_builder().config], self.data.dataset, time.sleep)
+        if self._folder is None:
+            return self._select(config.data_files)
+
+        complete_splits = list_files_with_broken_links(self._folder, config, self._find_patterns())
+        self._select(complete_splits).check_links()
+        selection = self._select(config.data_files)
+        files = find_files(str(self._folder))
+        metadata_files = find_metadata_files(compute_relative_names(files))
+        selection.skip_others(map(str, metadata_files), "side file")
+        selection.skip_others(map(str, files), "in no split (see data.dataset_files)")
         return selection
 
     def _list_local_files(self, split: str) -> list[SourceFile]:
@@ -172,20 +176,24 @@ class HubSource(TextSource[HubConfig]):
             preceding_bytes += file.num_bytes
         return records
 
+    def _find_patterns(self) -> str | dict[str, list[str]] | None:
+        """Return `data.dataset_files`, or else the files of a folder's saved splits. None lets `datasets` choose."""
+        if self._folder is None or self.data.dataset_files is not None or self.legacy:
+            return self.data.dataset_files
+        saved_splits = read_saved_splits(self._folder)
+        if not saved_splits:
+            return None
+        names_by_split = {}
+        for split, paths in saved_splits.items():
+            if paths:
+                names_by_split[split] = [os.path.relpath(path, self._folder) for path in paths]
+        return names_by_split
+
     def _load_builder(self) -> Any:
-        """Load the builder of `datasets`. `data.dataset_files` takes precedence over a folder's saved splits."""
         import datasets
 
         data = self.data
-        files: str | dict[str, list[str]] | None = data.dataset_files
-        if self._folder and files is None and not self.legacy:
-            saved_splits = read_saved_splits(self._folder)
-            if saved_splits:
-                names_by_split = {}
-                for split, paths in saved_splits.items():
-                    if paths:
-                        names_by_split[split] = [os.path.relpath(path, self._folder) for path in paths]
-                files = names_by_split
+        files = self._find_patterns()
         return datasets.load_dataset_builder(
             str(self._folder or data.dataset), data.dataset_config, data_files=files, revision=data.revision
         )

@@ -37,24 +37,25 @@ _HEAD_BYTES = 1024
 _PARQUET_ROWS = 256
 MAX_JSON_ARRAY_BYTES = 1 << 30
 """Maximum uncompressed size of a JSON file that must be parsed whole, which takes several times as much memory."""
-_CONTAINER_MAGIC = {
-    b"\x1f\x8b": "gzip",
-    b"\x28\xb5\x2f\xfd": "zstd",
-    b"\xfd7zXZ\x00": "xz",
-    b"BZh": "bzip2",
-    b"PAR1": "parquet",
-    b"\xff\xff\xff\xff": "arrow stream",
-    b"ARROW1\0\0": "arrow file",
+_CONTAINER_SIGNATURES = {
+    "gzip": rb"\x1f\x8b",
+    "zstd": rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18",  # a data frame or a skippable frame
+    "xz": rb"\xfd7zXZ\x00",
+    "bzip2": rb"BZh[1-9]",
+    "parquet": rb"PAR1.*[\x00\x15]",  # unlike a text that starts with PAR1, Thrift headers have these bytes
+    "arrow stream": rb"\xff\xff\xff\xff",
+    "arrow file": rb"ARROW1\x00\x00",
 }
 _COMPRESSED_SUFFIXES = (".gz", ".zst", ".zstd", ".xz", ".bz2")
 _CONTAINER_SUFFIXES = (*_COMPRESSED_SUFFIXES, ".parquet", ".arrow")
 _ROW_SUFFIXES = (".json", ".jsonl", ".ndjson", ".parquet", ".arrow")
+_OTHER_SUFFIXES = (".txt", ".md", ".csv", ".tsv", ".html", ".pdf", ".log", ".bin", ".npy", ".pkl", ".zip", ".tar")
 _JSON_START = re.compile(rb"\s*(\{\s*(\"|$)|\[\s*(\{|$))")
 _WHOLE_JSON_START = re.compile(rb"\s*(\[|\{\s*\n)")
 _UNSUPPORTED_MAGIC = {
     b"version https://git-lfs": "a Git LFS pointer. Run `git lfs pull`",
     b"PK\x03\x04": "a zip archive or an office document. Extract it, or save it as text",
-    b"%PDF": "a PDF. Save it as text",
+    b"%PDF-": "a PDF. Save it as text",
 }
 _NEWLINE = ("\n", r"\n")
 _BLANK_LINE = ("\n\n", r"\n\n")
@@ -84,7 +85,16 @@ def translate_read_errors(path: Path | str) -> Iterator[None]:
     """Convert read and decompression errors into a DataError with the file name and a hint."""
     try:
         yield
+    except MemoryError:
+        raise DataError(
+            f"{path}: out of memory while reading it. A JSON array, an indented object or an unsplit text is read "
+            "whole. Save it as JSON Lines, with one object per line, or provide more memory."
+        ) from None
     except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
+        if "Frame requires too much memory" in str(error):  # pyarrow has no option to raise zstd's limit
+            raise DataError(
+                f"{path} has a zstd window above the limit of 128 MiB. Decompress it with `zstd -d --long=31`."
+            ) from error
         # An archive's checksum is at its end, so data that was already read may be corrupt too.
         if not isinstance(error, OSError) or error.errno is None:
             raise DataError(_format_corrupt_archive(path, error)) from error
@@ -130,6 +140,19 @@ def check_links(paths: Iterable[Path]) -> None:
                 )
 
 
+def find_broken_links(folder: Path, pattern: str) -> list[Path]:
+    """List the broken links that could match a glob relative to a folder, or contain a match."""
+    with translate_read_errors(folder):
+        return [path for path in _match_pattern(folder, Path(pattern).parts) if _is_broken_link(path)]
+
+
+def select_possible_folders(paths: Sequence[Path]) -> list[Path]:
+    """Drop the paths with a file's suffix, unless a folder among them has it too, as Spark's `en.parquet/` does."""
+    file_suffixes = {*_CONTAINER_SUFFIXES, *_ROW_SUFFIXES, *_OTHER_SUFFIXES}
+    file_suffixes -= {path.suffix.lower() for path in paths if is_dir(path)}
+    return [path for path in paths if path.suffix.lower() not in file_suffixes]
+
+
 def _is_broken_link(path: Path) -> bool:
     return not exists(path) and path.is_symlink()
 
@@ -147,10 +170,15 @@ def _match_pattern(folder: Path, parts: Sequence[str]) -> Iterator[Path]:
     if pattern == "**":
         yield from _match_pattern(folder, remaining or ["*"])
         remaining = list(parts)
+    matches = []
     for path in list_folder(folder, pattern):
         is_hidden = path.name.startswith(".") and not pattern.startswith(".")
         if not is_hidden and path.name != "lost+found":  # only root may list that folder of a volume
-            yield from _match_pattern(path, remaining)
+            matches.append(path)
+    if remaining and pattern in ("*", "**"):
+        matches = select_possible_folders(matches)
+    for path in matches:
+        yield from _match_pattern(path, remaining)
 
 
 def _natural_sort_key(path: Path) -> list[tuple[int, int, str]]:
@@ -245,8 +273,8 @@ class _HashedFile(io.RawIOBase):
 
 
 def _detect_container(head: bytes) -> str | None:
-    for magic, kind in _CONTAINER_MAGIC.items():
-        if head.startswith(magic):
+    for kind, signature in _CONTAINER_SIGNATURES.items():
+        if re.match(signature, head, re.DOTALL):
             return kind
     return None
 
@@ -432,6 +460,8 @@ def _read_table_rows(path: Path, file: _HashedFile, kind: str, text_field: str) 
             file.read_up_to(int(size * fraction))
     except UnicodeDecodeError as error:
         raise DataError(f"{path} contains text that is not UTF-8 ({error}). Convert it to UTF-8.") from None
+    except MemoryError:  # pyarrow's is also an ArrowException, but the file is intact
+        raise
     except pyarrow.ArrowException as error:
         raise DataError(_format_corrupt_archive(path, error)) from error
 

@@ -12,6 +12,7 @@ from llama_c4.config.errors import DataError
 from llama_c4.data.sources.c4_files import find_c4_files
 from llama_c4.data.sources.files import FilesSource
 from llama_c4.data.sources.fineweb10b import _select_files
+from llama_c4.data.sources.hub import HubSource
 from llama_c4.data.token_files import write_token_file
 from llama_c4.run.checks.data import open_run_inputs
 from llama_c4.run.compose import compose_config
@@ -28,6 +29,7 @@ C4_VALIDATION = "c4-validation.00000-of-00001.json.gz"
 LAYOUTS = {
     "texts": ["web/1.txt", "web/2.txt"],
     "dataset": ["de/train.jsonl", "de/val.jsonl"],
+    "spark": ["de.parquet/train-0", "de.parquet/val-0"],
     "c4": [f"en/{C4_TRAIN}", f"en/{C4_VALIDATION}"],
     "tokens": ["train/1.bin", "val.bin"],
     "fineweb": ["fineweb_train_000001.bin", "fineweb_val_000000.bin"],
@@ -64,7 +66,12 @@ def list_training_files(layout: str, location: str, link: str, target: str = "..
         ("texts", "corpus", "corpus/valid.txt"),
         ("texts", "corpus/**/*.txt", "corpus/books"),
         ("texts", "corpus/web", "corpus"),
+        ("texts", "corpus/**/*.txt", "corpus/books.v2"),
+        ("texts", "corpus/**/*.txt", "corpus/3.txt"),
         ("dataset", "corpus", "corpus/en"),
+        ("spark", "corpus", "corpus/en.parquet"),
+        ("spark", "corpus/*/train-*", "corpus/en.parquet"),
+        ("c4", "corpus/*/c4-*", "corpus/de"),
         ("c4", "corpus", "corpus/en"),
         ("c4", "corpus", "corpus/en/c4-train.00001-of-00002.json.gz"),
         ("c4", "corpus", f"corpus/en/{C4_VALIDATION}"),
@@ -96,7 +103,10 @@ def test_link_to_itself_is_a_broken_link(layout: str, link: str) -> None:
         ("texts", "corpus", "corpus/web/.#1.txt", 2),
         ("texts", "corpus", "corpus/test", 2),
         ("texts", "corpus/web/*.txt", "corpus/web/notes.pdf", 2),
+        ("texts", "corpus/**/*.txt", "corpus/web/scan.pdf", 2),
         ("dataset", "corpus", "corpus/LICENSE", 1),
+        ("dataset", "corpus", "corpus/input.txt", 1),
+        ("tokens", "corpus", "corpus/train.txt", 1),
         ("c4", "corpus", "corpus/en/README.md", 1),
         ("c4", "corpus", "corpus/en.noclean", 1),
         ("tokens", "corpus", "corpus/logs", 1),
@@ -106,6 +116,60 @@ def test_link_to_itself_is_a_broken_link(layout: str, link: str) -> None:
 )
 def test_broken_link_that_would_be_skipped_is_ignored(layout: str, location: str, link: str, num_files: int) -> None:
     assert list_training_files(layout, location, link) == [Path("corpus", name) for name in LAYOUTS[layout][:num_files]]
+
+
+def test_lost_validation_folder_is_ignored_only_if_other_token_files_replace_it() -> None:
+    with pytest.raises(DataError, match=r"^corpus/val is a broken link"):
+        list_training_files("tokens", "corpus", "corpus/val")
+    assert _select_files("corpus", "corpus/val.bin").train == [Path("corpus/train/1.bin")]
+
+
+CARD = """---
+configs:
+- config_name: en
+  default: true
+  data_files:
+  - {split: train, path: en/**/train-*}
+  - {split: validation, path: en/val-*}
+  - {split: test, path: en/test-*}
+- config_name: de
+  data_dir: de
+---
+"""
+HUB = "data=hub data.dataset=corpus"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("selection", "unselected", "selected"),
+    [
+        (HUB, "de/train-2.json.gz fr en/test-1.json.gz", "en/train-2.json.gz en/val-1.json.gz en/more"),
+        ("data=files data.files=corpus", "de/train-2.json.gz fr en/test-1.json.gz", "en/train-2.json.gz en/more"),
+        (f"{HUB} data.holdout_every=2", "en/val-1.json.gz", "en/train-2.json.gz"),
+        (f"{HUB} data.dataset_config=de", "en/train-2.json.gz fr de/test", "de/train-2.json.gz de/val.json.gz de/more"),
+        (f"{HUB} data.dataset_files='d*/*.gz'", "en/train-2.json.gz fr de/a.txt", "de/other.json.gz da"),
+        (f"{HUB}/de", "de/scan.pdf de/test.json.gz de/LICENSE", "de/train-2.json.gz de/val.json.gz de/more"),
+    ],
+)
+def test_partly_fetched_dataset_needs_only_the_selected_files(selection: str, unselected: str, selected: str) -> None:
+    for name in "en/train-0", "en/val-0", "en/test-0", "de/train-0", "de/train-1":
+        write_rows(Path("corpus", f"{name}.json.gz"), [f"{name} {row}" for row in range(4)])
+    Path("corpus/README.md").write_text(CARD)
+    data = compose_config([*SMALL, *selection.split()]).data
+    source_class = HubSource if data.name == "hub" else FilesSource
+    complete = source_class(data)._selection
+
+    for name in unselected.split():
+        Path("corpus", name).symlink_to("purged")
+    partial = source_class(data)._selection
+    assert (partial.train, partial.validation) == (complete.train, complete.validation)
+
+    for name in selected.split():
+        link = Path("corpus", name)
+        link.symlink_to("purged")
+        with pytest.raises(DataError, match=f"{link} is a broken link"):
+            _ = source_class(data)._selection
+        link.unlink()
 
 
 @pytest.mark.slow

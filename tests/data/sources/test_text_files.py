@@ -10,6 +10,7 @@ import json
 import lzma
 import os
 import random
+import struct
 from collections.abc import Callable
 from pathlib import Path
 
@@ -63,6 +64,47 @@ def test_compression_is_detected_regardless_of_file_name(tmp_path: Path, packer:
         assert read_texts(write_file(tmp_path / name, packed)) == TEXTS
     with pytest.raises(DataError, match=r"cut: .*truncated"):
         read_texts(write_file(tmp_path / "cut", packed[:-9]))
+
+
+def test_zstd_file_may_start_with_any_skippable_frame(tmp_path: Path) -> None:
+    for index in range(16):
+        size = 100 * index
+        skippable = struct.pack("<II", 0x184D2A50 + index, size) + bytes(size)
+        content = skippable + zstd(LINES[:40]) + skippable + zstd(LINES[40:])
+        assert read_texts(write_file(tmp_path / "rows.jsonl.zst", content)) == TEXTS
+        with pytest.raises(DataError, match=r"cut: .*truncated"):
+            read_texts(write_file(tmp_path / "cut", content[:-9]))
+
+
+def test_zstd_file_with_too_long_a_window_gets_the_command_that_decompresses_it(tmp_path: Path) -> None:
+    def write_frame(window_log: int) -> Path:
+        header = struct.pack("<IBB", 0xFD2FB528, 0, (window_log - 10) << 3)
+        last_raw_block = (len(LINES) << 3 | 1).to_bytes(3, "little") + LINES
+        return write_file(tmp_path / "rows.zst", header + last_raw_block)
+
+    assert read_texts(write_frame(27)) == TEXTS
+    with pytest.raises(DataError, match=r"rows.zst .*128 MiB.*--long=31"):
+        read_texts(write_frame(28))
+
+
+@pytest.mark.parametrize("text", ["PAR1 is a receptor.", "BZh is no word.", "%PDFLaTeX compiles this."])
+def test_text_that_starts_like_a_signature_is_read(tmp_path: Path, text: str) -> None:
+    assert read_texts(write_file(tmp_path / "a.txt", text.encode()), TextFormat(plain=True)) == [text]
+
+
+@pytest.mark.parametrize("step", ["utf8.concatenate", "parse_line"])
+def test_json_array_that_exceeds_the_memory_gets_the_advice_to_use_json_lines(tmp_path, monkeypatch, step):
+    path = write_file(tmp_path / "rows.json", f"[{', '.join(ROWS)}]".encode())
+    monkeypatch.setattr(f"{text_files.__name__}.{step}", lambda _: bytes(2**62))
+    with pytest.raises(DataError, match=r"rows.json: out of memory.*JSON Lines"):
+        read_texts(path)
+
+
+def test_parquet_file_that_exceeds_the_memory_is_not_called_corrupt(tmp_path, monkeypatch):
+    parquet.write_table(pyarrow.table({"text": TEXTS}), tmp_path / "rows")
+    monkeypatch.setattr(parquet, "ParquetFile", lambda _: pyarrow.allocate_buffer(2**62))
+    with pytest.raises(DataError, match="rows: out of memory"):
+        read_texts(tmp_path / "rows")
 
 
 def test_the_text_column_of_a_parquet_file_is_read(tmp_path: Path) -> None:
