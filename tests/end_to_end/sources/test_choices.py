@@ -13,6 +13,7 @@ import pytest
 from llama_c4.config.composition.hydra_files import get_version_base_kwargs
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.launch.api_arguments import to_run_config
+from llama_c4.log import log_once
 from llama_c4.run.checks.data import open_run_inputs
 from llama_c4.run.compose import compose_config
 from llama_c4.run.preparation import run_preparation
@@ -57,6 +58,7 @@ def test_dict_config_keeps_the_users_values(base: list[str], caplog: pytest.LogC
 
     defaults = [BRANCH, "lr_schedule=cosine", "runtime.seed=42", "optim.weight_decay=0.1"]
     caplog.clear()
+    log_once.cache_clear()
     assert to_run_config("train", compose_plain(" ".join(defaults))) == compose_config([BRANCH])
     for change in "lr_schedule.name: cosine → linear", "runtime.seed: 42 → 1", "optim.weight_decay: 0.1 → 0.5":
         assert change in caplog.text
@@ -144,6 +146,8 @@ def test_init_notes_only_if_it_repeats_the_batches_of_its_source(base: list[str]
     fit(*base, *KEEP_EPOCHS)
     for overrides in "optim.lr=0.001", "training.total_tokens=4480", "runtime.seed=1 runtime.data_seed=42":
         assert "training.branch_from" in describe_start(*base, INIT, *overrides.split()), overrides
+    assert "source's batches" in describe_start(*base, INIT)
+    assert "source's text" in describe_start(*base, INIT, "model.context_length=8")
 
     other_cache = "data.cache_dir=other data.train_tokens=4096"
     run_preparation(compose_config([*base, *other_cache.split()]), verify=False)
@@ -152,7 +156,6 @@ def test_init_notes_only_if_it_repeats_the_batches_of_its_source(base: list[str]
         "runtime.data_seed=1",
         "data.shuffle_blocks=false",
         "data.fixed_tokens=256",
-        "model.context_length=8",
         "loader=v1",
         other_cache,
     ):
