@@ -6,6 +6,7 @@ files and the settings in which they differ. A file's name counts only if it mak
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -432,6 +433,10 @@ def format_label(settings: Settings, keys: Sequence[str]) -> str:
     parts = []
     for key in present_keys or keys:
         value = _shorten_value(key, format_setting_value(settings, key))
+        if isinstance(number := settings.get(key), float):
+            rounded = float(f"{number:.12g}")
+            if math.isclose(rounded, number, rel_tol=1e-15):  # a rounding error, as in 0.15 / 3
+                value = format_setting(rounded)
         short_key = _shorten_key(key)
         if key in STUDY_KEYS:
             parts.append(escape_control_characters(str(settings.get(key, MISSING_VALUE_TEXT))))

@@ -48,3 +48,8 @@ def test_label_shows_local_steps_and_distinguishes_the_outer_learning_rate() -> 
     diloco = {"topology.name": "complete", "topology.num_workers": 4, "topology.scheme": "atc"}
     diloco |= {"topology.local_steps": 30, "topology.outer.lr": 0.7}
     assert build_run_labels([gossip, diloco]) == ["static_ring", "complete local_steps=30 outer.lr=0.7"]
+
+
+def test_label_hides_only_the_rounding_error_of_a_computed_value() -> None:
+    runs = [{"optim.lr": lr} for lr in (0.15 / 3, 0.05000000000001, 1 / 3)]
+    assert build_run_labels(runs) == ["lr=0.05", "lr=0.05000000000001", "lr=0.3333333333333333"]
