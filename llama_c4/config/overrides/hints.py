@@ -132,6 +132,8 @@ def suggest_keys(key: str) -> str:
             return f"model.{setting}"
     if key in ("lr", "momentum"):  # the optimizer's, although the outer optimizer has them too
         return f"optim.{key}"
+    if key in ("wd", "optim.wd"):  # its abbreviation in run names
+        return "optim.weight_decay"
 
     candidates = [*leaves(), *group_choices()]
     name = key.rsplit(".", 1)[-1]
