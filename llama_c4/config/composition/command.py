@@ -109,7 +109,8 @@ class CommandDraft(Draft):
         return self._composition.defaults.settings | control
 
     def warn_of_replaced_values(self) -> None:
-        warn_of_overruled_choices(self._composition)
+        with self.resolving():
+            warn_of_overruled_choices(self._composition)
 
     def _apply_directories(self, run: Tree) -> None:
         apply_directories(self.config, run, self._composition.request, self.applied, is_sweep=self._job_num is not None)

@@ -19,7 +19,7 @@ from hydra.core.object_type import ObjectType
 from hydra.core.plugins import Plugins
 from hydra.plugins.config_source import ConfigResult, ConfigSource
 from hydra.plugins.search_path_plugin import SearchPathPlugin
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import MISSING, DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 from yaml import YAMLError
 
@@ -76,6 +76,44 @@ class LoadedFile:
     @cached_property
     def is_built_in(self) -> bool:
         return is_built_in(self.path)
+
+    @cached_property
+    def choices(self) -> dict[str, Any]:
+        """Config group → the choice in the file's defaults list."""
+        choices: dict[str, Any] = {}
+        for entry in self.defaults or ():
+            if isinstance(entry, dict):
+                groups = [group.partition("@")[0] for group in list_selected_groups([entry])]
+                choices.update(zip(groups, entry.values(), strict=True))
+        return choices
+
+    @cached_property
+    def values(self) -> dict[str, Any]:
+        """The file's choices and settings, without placeholders and without those of Hydra itself."""
+        pairs = (self.choices | self.settings).items()
+        return {key: value for key, value in pairs if value not in (MISSING, {}) and not key.startswith("hydra")}
+
+    @cached_property
+    def written(self) -> dict[str, Any]:
+        """The file's values, without the nulls that only make way for a mutually exclusive key."""
+        unset_keys = list_keys_to_unset({key: value for key, value in self.values.items() if value is not None})
+        return {key: value for key, value in self.values.items() if key not in unset_keys}
+
+    def has_name(self, name: str) -> bool:
+        """Check whether a name such as `optim/sgd` refers to this file."""
+        return self.path.as_posix().endswith(f"/{name.strip('/').removesuffix('.yaml')}.yaml")
+
+    def includes(self, other: LoadedFile) -> bool:
+        """Check whether the file's defaults list names another file."""
+        names = []
+        for group, choice in self.choices.items():
+            options = choice if isinstance(choice, list) else [choice]
+            names += [f"{group}/{option}" for option in options]
+        for entry in self.defaults or ():
+            if isinstance(entry, str):
+                name = entry.partition("@")[0]
+                names.append(name if name.startswith("/") else f"{self.path.parent.name}/{name}")
+        return any(other.has_name(name) for name in names)
 
 
 @dataclass

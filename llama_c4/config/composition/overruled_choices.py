@@ -1,72 +1,213 @@
-"""Warn if the user's experiment file, such as a campaign's preset, undoes a group choice on the command line.
+"""Warn if a config file undoes a group choice, or resets a value in one of the user's files.
 
-Hydra merges an experiment after the other groups, so `experiment=best model=50m` keeps the width that `best` sets.
+Hydra merges the groups in the order of train.yaml. So `experiment=best model=50m` keeps the width that `best` sets, and
+optim/adamw.yaml resets the `optim.lr` of a model's file. A file's group choices count as values too, here with keys
+such as `lr_schedule`.
 """
 
 from __future__ import annotations
 
-from omegaconf import DictConfig
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import cache
+from typing import Any
+
+from omegaconf import OmegaConf
 
 from llama_c4.config.composition.custom_sections import reads_size
 from llama_c4.config.composition.hydra_compose import Composition
 from llama_c4.config.composition.hydra_files import LoadedFile
-from llama_c4.config.conf_files import CONTROL_GROUP, SHAPE_FIELDS, get_model_names
-from llama_c4.log import get_logger, log_once
+from llama_c4.config.composition.interpolation import read_unresolved
+from llama_c4.config.conf_files import SHAPE_FIELDS, group_choices
+from llama_c4.config.dotted_keys import flatten_keys
+from llama_c4.config.fields import CUSTOM_VARIANTS
+from llama_c4.config.formatting import format_value
+from llama_c4.config.validation.exclusive_keys import list_keys_to_unset
+from llama_c4.log import get_logger
 
 logger = get_logger(__name__)
 
-_MERGED_LAST = ("experiment", "sweep", CONTROL_GROUP)
+_DEFINING_KEYS = {
+    "model": [f"model.{name}" for name in SHAPE_FIELDS],
+    "optim": ["lr_schedule"],
+    "recipe": ["optim", "lr_schedule"],
+    "data": ["data.dataset"],
+    "topology": ["topology.num_workers", "topology.scheme"],
+}
+"""Group → the keys for which its files are selected, apart from `name` and `_target_`. Other keys are only defaults."""
+_PACKED_BUDGET = "topology/_packed_budget"
+"""The file whose values are replaced after merging if they do not fit the model."""
+_is_quiet = ContextVar("is_quiet", default=False)
+
+
+@contextmanager
+def ignore_overruled_choices() -> Iterator[None]:
+    """Do not warn while composing a command without some of its overrides, which may have settled a conflict."""
+    token = _is_quiet.set(True)
+    try:
+        yield
+    finally:
+        _is_quiet.reset(token)
 
 
 def warn_of_overruled_choices(composition: Composition) -> None:
-    """Warn of each choice whose size, algorithm or entire file an experiment replaces."""
+    """Warn of each wanted value that another file replaces, once per process. Interpolations must be resolvable."""
+    if _is_quiet.get() or composition.defaults.saved is not None:
+        return
     files = composition.defaults.files
-    experiments = [file for file in files if file.group == "experiment" and not file.is_built_in]
-    for group, choice in composition.request.choices.items():
-        selected = next((file for file in files if file.group == group and file.path.stem == choice.value), None)
-        if selected is None or group in _MERGED_LAST:
-            continue
-        for experiment in experiments:
-            keys = _list_overruled_keys(selected, experiment, composition)
-            if keys:
-                log_once(
-                    logger.warning,
-                    f"{choice.text} does not change {', '.join(keys)}, because {experiment.path} takes precedence. "
-                    "Override these settings too, or remove them from that file.",
-                )
+    user_files = [file for file in files if not file.is_built_in]
+    for file in files:
+        subject = str(file.path)
+        defining = {}
+        choice = f"{file.group}={composition.defaults.choices.get(file.group)}"
+        is_on_command_line = file.group in composition.request.choices
+        is_chosen = is_on_command_line or any(user_file.includes(file) for user_file in user_files)
+        if is_chosen and file.has_name(choice.replace("=", "/")):
+            defining = _read_defining_values(file, composition)
+            subject = choice if file.is_built_in else subject
+        wanted = defining if file.is_built_in else defining | file.written
+
+        lost_by_winner: dict[int, dict[str, Any]] = defaultdict(dict)
+        for key, value in wanted.items():
+            winner = _find_winner(key, value, composition)
+            if winner is None or winner is file:
+                continue
+            if key in defining and "${" in str(winner.values[key]):  # a formula may follow the choice
+                continue
+            if key not in file.written and _extends(file, winner, files):  # one of its bases adjusts another
+                continue
+            is_demanded = is_on_command_line and key in defining
+            if is_demanded or not _is_deliberate(key, file, winner, files):
+                lost_by_winner[files.index(winner)][key] = value
+        for index, lost in lost_by_winner.items():
+            _warn(subject, lost, files[index], composition)
 
 
-def _list_defining_keys(selected: LoadedFile, config: DictConfig) -> list[str]:
-    """List the settings for which a file is selected: `optim.name` and `optim._target_` for optim/sgd.yaml."""
+def _read_defining_values(selected: LoadedFile, composition: Composition) -> dict[str, Any]:
+    """Return the values for which a file is selected, such as `{"optim.name": "sgd", "optim._target_": None}`."""
     group = selected.group
-    if group == "topology":
-        return ["topology.name", "topology._target_", "topology.num_workers", "topology.scheme"]
-    if group != "model":
-        return [f"{group}.name", f"{group}._target_"]
+    values: dict[str, Any] = {}
+    # A size applies to a subclass of Llama, and to any other class whose arguments interpolate it.
+    config = composition.config
+    if group != "model" or (config.model.name == "custom" and not reads_size(config.model)):
+        values[f"{group}._target_"] = None
+    for file in reversed(composition.defaults.files):  # a file is loaded before the files it extends
+        if file.group == group and not file.path.name.startswith("_"):
+            values |= file.written
+    keys = [f"{group}._target_", f"{group}.name", *_DEFINING_KEYS.get(group, ())]
+    defining = {key: values[key] for key in keys if key in values}
+    if not selected.is_built_in:
+        return defining
 
-    is_size = selected.path.stem in get_model_names().values()
-    if is_size:
-        # A size applies to a subclass of Llama, and to any other class whose arguments interpolate it.
-        class_matters = config.model.name == "custom" and not reads_size(config.model)
-    else:
-        class_matters = "model._target_" in selected.settings
-    shape_keys = [f"model.{name}" for name in SHAPE_FIELDS if f"model.{name}" in selected.settings]
-    return ["model._target_", *shape_keys] if class_matters else shape_keys
+    # The other values count if all are lost. Those of cosine_5pct.yaml are its differences from cosine.yaml.
+    own = selected.written
+    variant = own.get(f"{group}.name")
+    plain_path = selected.path.with_name(f"{variant}.yaml")
+    if plain_path != selected.path and selected.package and plain_path.is_file():
+        plain = _read_settings(str(plain_path), group)
+        own = {key: value for key, value in own.items() if plain.get(key) != value}
+    if all(_find_winner(key, value, composition) for key, value in own.items()):
+        defining |= own
+    return defining
 
 
-def _list_overruled_keys(selected: LoadedFile, experiment: LoadedFile, composition: Composition) -> list[str]:
-    """List the settings for which a file is selected, but whose values come from the experiment."""
-    keys = _list_defining_keys(selected, composition.config)
-    replaces_whole_file = selected.settings.keys() <= experiment.settings.keys()
-    if replaces_whole_file:
-        keys += selected.settings
+@cache
+def _read_settings(path: str, group: str) -> dict[str, Any]:
+    tree: Any = OmegaConf.to_container(OmegaConf.load(path))
+    return flatten_keys(tree, f"{group}.")
 
-    overruled = []
-    for key in dict.fromkeys(keys):
-        if key not in experiment.settings or key in composition.request.values:
+
+def _find_winner(key: str, wanted: Any, composition: Composition) -> LoadedFile | None:
+    """Find the file that gives a key another value than `wanted`. Return None if the command line decides it."""
+    request = composition.request
+    rivals = [file for file in composition.defaults.files if file.values.get(key, wanted) != wanted]
+    if not rivals or key in (*request.values, *request.choices, *request.keys_to_unset):
+        return None
+    merged = _read_merged(key, composition)
+    if wanted == merged or wanted == _resolve(key, composition):
+        return None
+    is_set_by_target = key.endswith(".name") and merged in CUSTOM_VARIANTS
+    is_unused_preset = key.startswith("preset.") and key not in str(composition.config)
+    if is_set_by_target or is_unused_preset:
+        return None
+    rivals.sort(key=lambda file: not file.group)  # Hydra loads train.yaml first, then by descending precedence
+    return next((file for file in rivals if file.values[key] == merged or file.has_name(_PACKED_BUDGET)), None)
+
+
+def _is_deliberate(key: str, file: LoadedFile, winner: LoadedFile, files: Sequence[LoadedFile]) -> bool:
+    """Check whether a file's value is replaced by a file that was written to adjust it."""
+    if any(key in other.values and _extends(other, file, files) for other in files):
+        return True
+    if _extends(file, winner, files):
+        return False
+    is_overlay = winner.group == "sweep" or winner.group not in group_choices()  # such as +cluster=NAME
+    return winner.group == file.group or (is_overlay and not winner.is_built_in)
+
+
+def _extends(file: LoadedFile, base: LoadedFile, files: Sequence[LoadedFile]) -> bool:
+    """Check whether a file includes or selects `base`, directly or through other files."""
+    others = [other for other in files if other is not file]
+    return any(other is base or _extends(other, base, others) for other in others if file.includes(other))
+
+
+def _read_merged(key: str, composition: Composition) -> Any:
+    """Return a group's choice or a key's unresolved value."""
+    if key in composition.defaults.choices:
+        return composition.defaults.choices[key]
+    node: Any = composition.config
+    for name in key.split("."):
+        node = read_unresolved(node, name) if OmegaConf.is_dict(node) else None
+    return OmegaConf.to_container(node) if OmegaConf.is_config(node) else node
+
+
+def _resolve(key: str, composition: Composition) -> Any:
+    value = _read_merged(key, composition)
+    if "${" not in str(value):
+        return value
+    resolved = OmegaConf.select(composition.config, key, throw_on_resolution_failure=False)
+    if OmegaConf.is_config(resolved):
+        return OmegaConf.to_container(resolved)
+    return value if resolved is None else resolved
+
+
+@cache
+def _get_reported(subject: str, winner_path: str) -> set[str]:
+    """Return the settings already reported for two files. Jobs that override some of them must not repeat the rest."""
+    return set()
+
+
+def _warn(subject: str, lost: dict[str, Any], winner: LoadedFile, composition: Composition) -> None:
+    reported = _get_reported(subject, str(winner.path))
+    changes = []
+    preset_keys = []
+    for key, value in lost.items():
+        setting = f"{key}={value}"
+        if setting in reported:
             continue
-        value = experiment.settings[key]
-        is_placeholder = selected.settings.get(key) == "???"
-        if value != selected.settings.get(key) and not is_placeholder and "${" not in str(value):
-            overruled.append(key)
-    return overruled
+        reported.add(setting)
+        actual = format_value(_resolve(key, composition))
+        for other_unit in list_keys_to_unset({key: value}):
+            if _resolve(key, composition) is None and _resolve(other_unit, composition) is not None:
+                actual = f"{other_unit}={format_value(_resolve(other_unit, composition))}"
+        if winner.has_name(_PACKED_BUDGET):
+            actual += ", adjusted to the model,"
+        changes.append(f"{key} ({actual} instead of {format_value(value)})")
+        if str(winner.values[key]).startswith("${preset."):
+            preset_keys.append(winner.values[key].strip("${}"))
+    if not changes:
+        return
+
+    remedy = "Set the values that you want on the command line or in your own experiment"
+    if any(key.endswith("._target_") and value is None for key, value in lost.items()):
+        remedy = "Remove the class from that file"  # an override cannot
+    elif not winner.is_built_in:
+        remedy = "Set the values that you want on the command line, or remove the keys from that file"
+    elif winner.group in ("experiment", "sweep"):
+        remedy = (
+            "Set the values that you want on the command line, or in a file that extends that file with _self_ last"
+        )
+    elif preset_keys:
+        remedy += f", or write {' and '.join(preset_keys)} instead"
+    logger.warning(f"{subject} does not change {', '.join(changes)}, because {winner.path} takes precedence. {remedy}.")

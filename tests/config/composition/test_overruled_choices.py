@@ -1,0 +1,102 @@
+"""A choice or a user's value that another file replaces gets one warning, and a deliberate adjustment gets none."""
+
+import pytest
+
+from llama_c4.config.composition import overruled_choices
+from llama_c4.config.composition.overruled_choices import ignore_overruled_choices
+from llama_c4.run.compose import compose_config
+from llama_c4.run.sweep import plan_sweep
+
+FILES = {
+    "model/rate": "defaults: [20m, _self_]\noptim: {lr: 0.002}",
+    "model/same": "defaults: [20m, _self_]\noptim: {lr: 0.0056}",
+    "model/budget": "defaults: [20m, _self_]\ntraining: {total_updates: 70}",
+    "model/tuned": "defaults: [90m, _self_]\npreset: {lr: 0.002}",
+    "model/deep": "defaults: [20m, _deep]",
+    "model/_deep": "model: {num_layers: 16}",
+    "training/short": "defaults: [default@training, _self_]\ntraining: {tokens_per_parameter: 10}",
+    "experiment/base": "defaults: [{override /model: rate}]\noptim: {lr: 0.003}\nmodel: {num_layers: 3}",
+    "experiment/child": "defaults: [base, _self_]\noptim: {lr: 0.004}",
+    "experiment/self_first": "defaults: [_self_, demo]\nmodel: {init_std: 0.01}",
+    "experiment/larger": "defaults: [cpu_small, {override /model: 50m}]",
+    "experiment/cosine": "defaults: [{override /lr_schedule: cosine}]",
+    "experiment/ring": "topology: {name: one_peer_ring}",
+    "experiment/formula": "model:\n  intermediate_size: ${calc:4 * ${model.hidden_size}}",
+    "cluster/ours": "optim: {lr: 0.005}",
+}
+
+
+@pytest.fixture(scope="module")
+def config_dir(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("conf")
+    for name, text in FILES.items():
+        path = folder / f"{name}.yaml"
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(f"# @package _global_\n{text}\n")
+    return f"--config-dir={folder}"
+
+
+@pytest.fixture(autouse=True)
+def forget_warnings():
+    overruled_choices._get_reported.cache_clear()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        ("model=rate", "rate.yaml optim.lr 0.002 0.0056 optim/adamw.yaml preset.lr"),
+        ("model=budget", "training.total_updates 70 training.tokens_per_parameter=20 training/default.yaml"),
+        ("model=tuned topology=packed4_awc", "preset.lr 0.002 0.008 packed4_awc.yaml"),
+        ("training=short topology=packed4_awc", "short.yaml training.total_tokens= _packed_budget.yaml"),
+        ("experiment=llama_60m_c4 model=250m", "model=250m model.hidden_size 512 960 llama_60m_c4.yaml"),
+        ("experiment=cpu_small model=tuned", "tuned.yaml model.hidden_size 640 cpu_small.yaml"),
+        ("experiment=larger", "model=50m model.hidden_size cpu_small.yaml"),
+        ("experiment=self_first", "model.init_std 0.01 0.06 demo.yaml"),
+        ("experiment=demo lr_schedule=cosine_5pct", "warmup_fraction 0.05 warmup_steps=64 demo.yaml"),
+        ("experiment=cosine optim=schedule_free", "lr_schedule constant experiment/cosine.yaml"),
+    ],
+)
+def test_warning_names_the_key_both_values_and_the_winner(config_dir, command, expected, caplog):
+    compose_config([config_dir, *command.split()], follows_cache=False, runs_user_code=False)
+    (message,) = caplog.messages
+    assert [part for part in expected.split() if part not in message] == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "command",
+    [
+        "model=rate optim.lr=0.0056",
+        "model=same",
+        "model=budget training.total_tokens=1048576",
+        "model=tuned topology=packed4_awc optim.lr=0.1",
+        "model=deep",
+        "experiment=child +cluster=ours",
+        "experiment=demo model=50m lr_schedule=wsd runtime=cpu",
+        "experiment=ring topology=packed4_atc",
+        "experiment=formula model=50m",
+        "optim=schedule_free recipe=modern lr_schedule=linear_modern",
+    ],
+)
+def test_deliberate_or_harmless_replacement_gets_no_warning(config_dir, command, caplog):
+    compose_config([config_dir, *command.split()], follows_cache=False, runs_user_code=False)
+    assert caplog.messages == []
+
+
+@pytest.mark.slow
+def test_sweep_warns_once(caplog):
+    jobs = plan_sweep(["sweep=full_batch", "model=50m", "control=none"])
+    assert [job.config.model.hidden_size for job in jobs] == [64, 64, 64]
+    (message,) = caplog.messages
+    assert "sweep/full_batch.yaml" in message
+
+
+def test_variations_of_a_command_add_no_warning(caplog):
+    command = ["experiment=cpu_small", "model=50m"]
+    with ignore_overruled_choices():
+        compose_config(command)
+    assert caplog.messages == []
+    compose_config(command)
+    compose_config([*command, "model.num_layers=3"])
+    assert len(caplog.messages) == 1
