@@ -1,7 +1,8 @@
 # The primary config. This folder holds all default values; llama_c4/config/schema/ has the types, bounds and
 # descriptions. `preset` holds the published settings of a model size or packed topology. Other groups interpolate it,
 # so command-line choices always take precedence. `topology` comes after `model` and `training` because its preset and
-# budget override theirs.
+# budget override theirs. The topologies' presets are for 20M, so `model/_recipe` restores the preset of the other
+# built-in Llama sizes. It matches by file name, not for a file that extends a size.
 defaults:
   - optional _cli: hydra # in _plugins/, which only our own commands search
   - model: 20m

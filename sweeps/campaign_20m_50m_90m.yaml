@@ -1,6 +1,7 @@
 # Which learning rate, weight decay and beta2 transfer from 20M to 90M parameters? The published single-seed campaign: 6
 # runs at 20M, 4 at 50M and 2 at 90M, each with 20 tokens per parameter. Published result: lr 0.001 and 0.003, both
 # with weight decay 0.1, are promoted to 50M, then with beta2 0.99 to 90M, where lr 0.001 wins with loss 3.0494.
+# The overrides and axes win over any config file, so optim=adamw_b2_099 does not change beta2.
 name: 20m-50m-90m
 overrides:
   - lr_schedule=cosine_5pct

@@ -1,5 +1,5 @@
 # Schedule-free AdamW (Defazio et al. 2024): weight averaging replaces the decay of the learning rate. Needs the extra
-# `optimizers`.
+# `optimizers`. If a recipe, trainer or experiment selects another schedule, add lr_schedule=constant.
 defaults:
   - custom
   - _self_

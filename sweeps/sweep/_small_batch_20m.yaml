@@ -2,6 +2,7 @@
 # Shared settings of the 20M small-batch study: four workers, short sequences, 5% warm-up and cosine decay to zero. The
 # study compared recipes on seed 42 and reran the best on seeds 43 and 44; to do that, add runtime.seed=43,44 and their
 # hyperparameters. Budgets are 20 tokens per parameter in whole updates, up to three updates fewer than published.
+# The warm-ups are given in updates, so add lr_schedule.warmup_fraction=0.05 for another size or budget.
 defaults:
   - override /model: 20m
   - override /topology: packed4_awc_reciprocal
