@@ -198,7 +198,7 @@ def build_plan(
     Args:
         num_parameters: The `num_budget_parameters` of one model, regardless of the number of workers.
         context_length: Tokens per sequence, T.
-        num_workers: Number of decentralized workers. Every epoch's sequence count must be a multiple of it.
+        num_workers: Number of decentralized workers. Each boundary is rounded down to a multiple of it.
 
     Raises:
         ConfigError: Budget, epoch length, batch size and number of workers are inconsistent.
@@ -212,7 +212,11 @@ def build_plan(
     )
     batch_sequences = _count_batch_sequences(training.batch_tokens, context_length, num_workers)
     if training.epoch_boundary == "exact":
-        boundaries = _compute_exact_boundaries(total_tokens, epoch_tokens, context_length, num_workers)
+        boundaries = _compute_exact_boundaries(total_tokens, epoch_tokens, context_length)
+        if training.epoch_tokens is not None:
+            num_whole_epochs = total_tokens // epoch_tokens
+            _check_epoch_tokens(training.epoch_tokens, boundaries[:num_whole_epochs], context_length, num_workers)
+        boundaries = _round_to_workers(boundaries, num_workers)
     else:
         updates = _compute_update_boundaries(total_tokens, epoch_tokens, training.batch_tokens)
         boundaries = tuple(batch_sequences * count for count in updates)
@@ -247,9 +251,7 @@ def _count_batch_sequences(batch_tokens: int, context_length: int, num_workers: 
     return sequences
 
 
-def _compute_exact_boundaries(
-    total: Fraction, epoch: Fraction, context_length: int, num_workers: int
-) -> tuple[int, ...]:
+def _compute_exact_boundaries(total: Fraction, epoch: Fraction, context_length: int) -> tuple[int, ...]:
     """Compute boundary k = min(ceil(k·epoch/T), ceil(total/T)) for k = 1, 2, ... until the total is reached."""
     if epoch < context_length and epoch < total:
         raise ConfigError(
@@ -260,16 +262,26 @@ def _compute_exact_boundaries(
     _check_num_epochs(math.ceil(total / epoch))
     # The smallest k with ceil(k·epoch/T) >= total_sequences.
     num_epochs = math.floor((total_sequences - 1) * context_length / epoch) + 1
-    boundaries = tuple(min(math.ceil(k * epoch / context_length), total_sequences) for k in range(1, num_epochs + 1))
+    return tuple(min(math.ceil(k * epoch / context_length), total_sequences) for k in range(1, num_epochs + 1))
+
+
+def _check_epoch_tokens(epoch_tokens: int, boundaries: tuple[int, ...], context_length: int, num_workers: int) -> None:
+    """Reject an interval in tokens that would have to be rounded to whole sequences per worker."""
     for k, boundary in enumerate(boundaries, start=1):
         if boundary % num_workers:
+            multiple = num_workers * context_length
+            nearest = max(1, round(epoch_tokens / multiple)) * multiple
             raise ConfigError(
-                f"training.epoch_boundary=exact: evaluation interval {k} ends after {boundary} sequences, which cannot "
-                f"be split evenly among {num_workers} workers. Set training.total_tokens and training.epoch_tokens "
-                f"to multiples of {num_workers * context_length}, or set training.epoch_boundary=whole_updates with a "
-                "budget that is a whole number of intervals."
+                f"training.epoch_tokens={epoch_tokens}: evaluation interval {k} ends after {boundary} sequences, which "
+                f"cannot be split evenly among {num_workers} workers. Set training.epoch_tokens={nearest}, or another "
+                f"multiple of {multiple}."
             )
-    return boundaries
+
+
+def _round_to_workers(boundaries: tuple[int, ...], num_workers: int) -> tuple[int, ...]:
+    """Round down, so that one model's token cache suffices, but keep a sequence per worker. Drop empty epochs."""
+    rounded = (max(1, boundary // num_workers) * num_workers for boundary in boundaries)
+    return tuple(dict.fromkeys(rounded))
 
 
 def _check_num_epochs(epochs: int) -> None:

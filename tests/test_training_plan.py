@@ -108,6 +108,12 @@ def test_indivisible_batch_is_rejected_with_nearest_valid_size() -> None:
         build_plan(training(total_tokens=64, epoch_tokens=64, batch_tokens=18), num_parameters=1, context_length=4)
 
 
+@pytest.mark.parametrize(("total", "boundaries"), [(56, (4, 8, 12)), (44, (4, 8)), (4, (4,))])
+def test_boundaries_are_rounded_to_workers_without_empty_epochs(total, boundaries) -> None:
+    config = training(total_tokens=total, epoch_tokens_per_parameter=20.0)  # five sequences per epoch
+    assert build_plan(config, num_parameters=1, context_length=4, num_workers=4).boundaries == boundaries
+
+
 def test_boundary_indivisible_among_workers_is_rejected() -> None:
     with pytest.raises(ConfigError, match=r"interval 1 .* 5 sequences.* 2 workers"):
         build_plan(training(total_tokens=40, epoch_tokens=20), num_parameters=1, context_length=4, num_workers=2)

@@ -9,13 +9,15 @@ from functools import partial
 from typing import Literal
 
 from llama_c4.config.composition.command import CommandDraft
-from llama_c4.config.composition.draft import Draft, Inherit, Inherited, finish
+from llama_c4.config.composition.draft import Draft, Inherit, Inherited
+from llama_c4.config.composition.hydra_compose import merge_defaults
 from llama_c4.config.dotted_keys import apply_settings, flatten_keys, get_dotted
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import to_hydra_value
 from llama_c4.config.identity import recipe_identity
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
+from llama_c4.run.packed_budget import finish_with_budget
 
 
 def compose_config(
@@ -36,23 +38,24 @@ def compose_config(
     Raises:
         ConfigError: An override, a config file or a resulting setting is invalid. The message lists every error.
     """
-    draft = CommandDraft(overrides, job_num)
-    saved = draft.saved
+    request = read_overrides(overrides)
+    saved = merge_defaults(request)[0].saved if request.saved_config else None
+    create_draft = partial(CommandDraft, overrides, job_num)
     follows_cache = follows_cache and saved is None
     if runs_user_code:
         config = keep_started_run(
-            partial(finish, draft, follows_cache=follows_cache),
+            partial(finish_with_budget, create_draft, follows_cache=follows_cache),
             partial(compose_legacy_config, overrides, follows_cache=follows_cache, job_num=job_num),
         )
     else:
-        config = finish(draft, None, follows_cache=follows_cache)
+        config = finish_with_budget(create_draft, None, follows_cache=follows_cache)
 
-    if saved is not None and runs_user_code and (file := read_overrides(overrides).saved_config):
+    if saved is not None and runs_user_code and (file := request.saved_config):
         from llama_c4.run.code_changes import warn_about_edits
 
         warn_about_edits(config, file.parent)
 
-    is_unnamed = config.run.name is None and "run.name" not in draft.applied
+    is_unnamed = config.run.name is None and "run.name" not in request.values
     if saved is not None and is_unnamed and recipe_identity(config) == recipe_identity(saved):
         return apply_settings(config, {"run.name": saved.run.name})
     return config
@@ -63,7 +66,7 @@ def compose_legacy_config(
 ) -> RunConfig:
     """Compose a run that has a source as versions up to 0.9.0 did. See `compose_config` for the arguments."""
     inherit = partial(inherit_from_source, is_legacy=True)
-    return finish(CommandDraft(overrides, job_num), inherit, follows_cache=follows_cache)
+    return finish_with_budget(partial(CommandDraft, overrides, job_num), inherit, follows_cache=follows_cache)
 
 
 def keep_started_run(compose: Callable[[Inherit], RunConfig], compose_legacy: Callable[[], RunConfig]) -> RunConfig:

@@ -18,6 +18,7 @@ from typing import Any
 
 from llama_c4.config.composition.hydra_compose import get_selected_choices, merge_defaults
 from llama_c4.config.composition.hydra_node import RUN_DIRS, SWEEP_DIRS, UNSET_DIR
+from llama_c4.config.conf_files import CONTROL_GROUP
 from llama_c4.config.errors import ConfigError, UserError, raise_if_disk_failure
 from llama_c4.config.identity import list_recipe_differences, recipe_identity, run_folder, select_settings
 from llama_c4.config.overrides.parser import read_overrides
@@ -25,6 +26,9 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import load_config
 from llama_c4.log import get_logger
 from llama_c4.run.compose import compose_config
+from llama_c4.run.packed_budget import PRESET_BUDGET, TOKENS_PER_PARAMETER, find_wrong_budget
+from llama_c4.runtime.distributed.torchrun_env import warn_once
+from llama_c4.runtime.file_lookup import exists
 from llama_c4.storage.checkpoint.paths import CONFIG_FILE
 from llama_c4.storage.checkpoint.run_folder import read_status
 
@@ -48,11 +52,18 @@ LEGACY_PRESETS = {
 """Config group choice → overrides that restore the values it had in the first release."""
 _OLD_NORMUON_DECAY = "optim.decay_version=1"
 _OLD_PACKED_TOPOLOGY = "topology=packed4_awc"
+_WRONG_BUDGET = "the token budget of another model size (preset.packed_total_tokens)"
 CORRECTED_OVERRIDES = {
     _OLD_NORMUON_DECAY: "optim.decay_version=2",
     _OLD_PACKED_TOPOLOGY: "topology=packed4_awc_reciprocal",
+    PRESET_BUDGET: f"training.tokens_per_parameter={TOKENS_PER_PARAMETER}",
 }
 """Override that restores a superseded default → override that selects the corrected behavior."""
+_PLAN_FILE = "stages/sweep/plan.json"
+_RECORD_PATTERN = ".sweep-*.json"
+"""Where older releases have listed the runs of a submitted sweep, and of an unfinished sweep without a queue."""
+_UNUSABLE_FILE_ERRORS = (FileNotFoundError, PermissionError, ValueError, KeyError, TypeError, AttributeError)
+"""Another sweep's private or corrupt file must not block a command."""
 
 
 def apply_legacy_presets(config: RunConfig, overrides: Sequence[str]) -> RunConfig:
@@ -106,11 +117,11 @@ def _was_submitted_by_old_version(folder: Path) -> bool:
     The sweep manifests of those versions are recognized by their lack of the SLURM resource `gres`.
     """
     for manifest in folder.parent.glob("sweeps/*/manifest.jsonl"):
-        with suppress(FileNotFoundError, PermissionError, ValueError, KeyError):
+        with suppress(*_UNUSABLE_FILE_ERRORS):
             first_line = manifest.read_text().partition("\n")[0]
             if "gres" in json.loads(first_line)["resources"]:
                 continue
-            plan_file = manifest.parent / "stages/sweep/plan.json"
+            plan_file = manifest.parent / _PLAN_FILE
             runs = json.loads(plan_file.read_text())["runs"]
             if any(Path(run["run"]).name == folder.name for run in runs):
                 return True
@@ -144,8 +155,10 @@ def find_legacy_run(
         # runtime=cpu used to raise the micro-batch size to 4, and that size is part of a full-batch run's recipe.
         superseded.append("training.micro_batch_size=4")
 
-    # Try the first release's values, then those of the later releases, which had only the superseded defaults.
+    # Try the values of each earlier release. All but the first had only superseded defaults.
     candidates = []
+    if PRESET_BUDGET in superseded and len(superseded) > 1:  # it outlasted the others
+        candidates.append([PRESET_BUDGET])
     if first_release_overrides := list_legacy_overrides(overrides):
         candidates.append([*first_release_overrides, *superseded])
     if superseded:
@@ -157,20 +170,57 @@ def find_legacy_run(
         except ConfigError:  # these overrides were invalid with the earlier defaults
             continue
 
-        has_only_superseded_defaults = set(defaults) <= CORRECTED_OVERRIDES.keys()
-        if legacy_config != config and has_run(legacy_config, suffix=suffix):
-            if not has_only_superseded_defaults:  # `warn_uncorrected` reports superseded defaults once
-                changes = "; ".join(list_recipe_differences(legacy_config, config))
-                logger.warning(
-                    f"{run_folder(legacy_config)} was started with an earlier preset and keeps its values ({changes})"
-                )
-            return legacy_config
-        # If other seeds were trained with the old default, a new seed uses it too, so that the runs remain comparable.
-        if has_only_superseded_defaults and _has_other_seed(legacy_config):
-            is_current_default_used = _has_other_seed(config) or has_run(config, suffix=suffix)
-            if not is_current_default_used:
+        if legacy_config == config:
+            continue
+        if set(defaults) <= CORRECTED_OVERRIDES.keys():  # `warn_uncorrected` reports superseded defaults once
+            if keeps_superseded_default(legacy_config, config, suffix=suffix):
                 return legacy_config
+        elif has_run(legacy_config, suffix=suffix):
+            changes = "; ".join(list_recipe_differences(legacy_config, config))
+            logger.warning(
+                f"{run_folder(legacy_config)} was started with an earlier preset and keeps its values ({changes})"
+            )
+            return legacy_config
     return None
+
+
+def keeps_superseded_default(legacy_config: RunConfig, config: RunConfig, *, suffix: str = "") -> bool:
+    """Check whether stored work needs a command's `legacy_config` instead of its current `config`."""
+    if has_run(legacy_config, suffix=suffix) or _is_queued(legacy_config, config, suffix):
+        return True
+    # If other seeds were trained with the old default, a new seed uses it too, so that the runs remain comparable.
+    if not _has_other_seed(legacy_config):
+        return False
+    return not (_has_other_seed(config) or has_run(config, suffix=suffix))
+
+
+def _is_queued(legacy_config: RunConfig, config: RunConfig, suffix: str) -> bool:
+    """Check whether a sweep has planned the run of `legacy_config`, but has not started it."""
+    folder = run_folder(legacy_config)
+    folders = {folder, Path(f"{folder}{suffix}")}
+    if any(exists(path / CONFIG_FILE) for path in folders):
+        return False
+
+    output_dir = Path(legacy_config.run.output_dir)
+    identity = recipe_identity(legacy_config)
+    names = {path.name for path in folders}
+    for plan_file in output_dir.glob(f"sweeps/*/{_PLAN_FILE}"):
+        with suppress(*_UNUSABLE_FILE_ERRORS):
+            runs = json.loads(plan_file.read_text())["runs"]
+            if any(run.get("recipe", identity) == identity and Path(run["run"]).name in names for run in runs):
+                return True
+
+    # A sweep without a queue records only each run's folder and size, one of which must distinguish the two configs.
+    has_own_folder = folder != run_folder(config)
+    old_budget = {legacy_config.training.total_tokens} - {config.training.total_tokens}
+    for record in (*output_dir.glob(_RECORD_PATTERN), *output_dir.parent.glob(_RECORD_PATTERN)):
+        for path in folders:
+            with suppress(*_UNUSABLE_FILE_ERRORS):
+                sizes = json.loads(record.read_text())["runs"]
+                tokens, _ = sizes[str(path.relative_to(record.parent))]
+                if has_own_folder or tokens in old_budget:
+                    return True
+    return False
 
 
 def _has_other_seed(config: RunConfig) -> bool:
@@ -222,6 +272,7 @@ def list_superseded_defaults(config: RunConfig, overrides: Sequence[str]) -> lis
     applies = {
         _OLD_NORMUON_DECAY: config.optim.name == "normuon",  # also through a custom file that extends optim=normuon
         _OLD_PACKED_TOPOLOGY: get_selected_choices(overrides)["topology"] == "packed4_awc_reciprocal",
+        PRESET_BUDGET: find_wrong_budget(config, overrides) is not None,
     }
     overridden = {override.key for override in request.task}
     superseded = []
@@ -237,8 +288,29 @@ def list_uncorrected_defaults(config: RunConfig, overrides: Sequence[str]) -> li
     is_used = {
         _OLD_NORMUON_DECAY: getattr(config.optim, "decay_version", None) == 1,
         _OLD_PACKED_TOPOLOGY: config.topology.name == "one_peer_exponential",
+        PRESET_BUDGET: has_wrong_budget(config, overrides),
     }
     return [default for default in list_superseded_defaults(config, overrides) if is_used[default]]
+
+
+def has_wrong_budget(config: RunConfig, overrides: Sequence[str]) -> bool:
+    """Check whether a stored run of a command has the default budget of another model size."""
+    wrong_budget = find_wrong_budget(config, overrides)
+    if wrong_budget is None or config.training.total_tokens is None:
+        return False
+    is_scaled = get_selected_choices(overrides)[CONTROL_GROUP] != "none"
+    return is_scaled or config.training.total_tokens == wrong_budget
+
+
+def keep_stored_budget(stored: RunConfig, overrides: Sequence[str], folder: Path) -> list[str]:
+    """Return the override, if any, with which a run of a campaign or study keeps a wrong budget, and warn of it."""
+    if not has_wrong_budget(stored, overrides):
+        return []
+    warn_once(
+        f"keeping {_WRONG_BUDGET}, because {folder} was started with it. To train with {TOKENS_PER_PARAMETER} tokens "
+        "per parameter, choose another --folder."
+    )
+    return [PRESET_BUDGET]
 
 
 def recompose_with_defaults(
@@ -252,8 +324,9 @@ def recompose_with_defaults(
 def warn_uncorrected(defaults: Iterable[str]) -> None:
     """Warn that superseded defaults stay in effect."""
     for default in sorted(defaults):
-        logger.warning(
-            f"keeping {default}, because existing runs of this command were started with it. It differs from the "
+        name = _WRONG_BUDGET if default == PRESET_BUDGET else default
+        warn_once(
+            f"keeping {name}, because existing runs of this command were started with it. It differs from the "
             f"published method; add {CORRECTED_OVERRIDES[default]} to train new runs with the correction."
         )
 

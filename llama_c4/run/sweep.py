@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from pathlib import Path
 
 from llama_c4.config.composition.hydra_compose import (
@@ -132,6 +132,7 @@ def plan_jobs(
     earlier: Sequence[Job] = (),
     job_nums: Sequence[int] | None = None,
     labels_errors: bool = True,
+    kept_defaults: Collection[str] = (),
 ) -> list[Job]:
     """Plan jobs from one override list per job. All lists must have the same keys. See `plan_sweep`.
 
@@ -144,12 +145,13 @@ def plan_jobs(
         earlier: Previously planned jobs of the same sweep, which these jobs extend.
         job_nums: Each job's `hydra.job.num`; by default the numbering continues after `earlier`.
         labels_errors: Whether each error message starts with the jobs that it concerns.
+        kept_defaults: The superseded defaults with which the sweep is known to have started.
     """
     unset_overrides = keep_legacy_directories(expanded, is_sweep=True)
     expanded = [[*job, *unset_overrides] for job in expanded]
     labels = _build_labels(expanded)
     job_nums = job_nums or range(len(earlier), len(earlier) + len(expanded))
-    old_defaults: set[str] = set()
+    old_defaults = set(kept_defaults)
     for earlier_job in earlier:
         old_defaults.update(list_uncorrected_defaults(earlier_job.config, earlier_job.overrides))
 

@@ -24,6 +24,7 @@ from llama_c4.config.workers import num_workers
 from llama_c4.launch.campaign.candidates import NO_LOSS_ERROR, CandidateRun, compose_candidate
 from llama_c4.launch.campaign.schema import CampaignDefinition, Search
 from llama_c4.log import get_logger, log_once
+from llama_c4.model.family import get_family
 from llama_c4.results.caveats import is_other_budget
 from llama_c4.results.ladder_search import Axis
 from llama_c4.results.runs.run_summary import SEED_KEY
@@ -31,7 +32,10 @@ from llama_c4.results.scaling.observations import LR_KEY
 from llama_c4.results.stats.scaling import MUP_LR_SLOPE
 from llama_c4.run.checks.config_and_inputs import check_config
 from llama_c4.run.checks.estimate import build_run_plan, find_batch_limit
+from llama_c4.run.legacy_presets import keep_stored_budget
+from llama_c4.run.packed_budget import list_replaced_constants
 from llama_c4.runtime.torch_import import fast_torch_import, preload_dynamo
+from llama_c4.training_plan import build_plan
 from llama_c4.tuning.arm_settings import describe_class_defaults
 from llama_c4.tuning.planner import LONG_FACTOR, Role
 from llama_c4.tuning.request import parse_key
@@ -113,17 +117,29 @@ class StageComposer:
             return replace(run, config=apply_settings(run.config, {_GROUP_KEY: group}))
         return run
 
-    def compose_arm(self, arm: str, baseline: CandidateRun | None, stored: Template | None) -> CandidateRun:
+    def compose_arm(
+        self, arm: str, baseline: CandidateRun | None, stored: Template | None, started: Template | None
+    ) -> CandidateRun:
         """Compose an arm with the baseline's data, token count and optimizer settings, unless it sets its own.
 
         Args:
             stored: The arm's template at the smallest size, if it has started.
+            started: Its template at this stage.
         """
         shared = (*self.definition.overrides, *self.definition.stages[self.stage].overrides)
         all_arms = list(self.definition.arms.values())
         own_overrides = self.definition.arms[arm]
         overrides = combine_overrides(shared, own_overrides, all_arms)
         run = self._compose(overrides, {})
+        constants = []
+        if baseline is not None:
+            constants = self._list_kept_constants(run, baseline, own_overrides)
+        elif started is not None:
+            constants = keep_stored_budget(started.start, run.all_overrides, self.folder)
+        if constants:
+            shared = (*constants, *shared)
+            overrides = [*constants, *overrides]
+            run = self._compose(overrides, {})
         if baseline is None:
             return replace(run, notes=tuple(describe_class_defaults(_read_class_defaults(run.config))))
 
@@ -152,6 +168,21 @@ class StageComposer:
         if names:
             notes.insert(0, f"takes {', '.join(names)} from the baseline")
         return replace(run, notes=tuple(notes))
+
+    def _list_kept_constants(
+        self, run: CandidateRun, baseline: CandidateRun, arm_overrides: Sequence[str]
+    ) -> list[str]:
+        """List the overrides with which a packed arm starts from its preset's budget and interval.
+
+        The arm ends with the baseline's tokens in any case, but its identity depends on how they are spelled.
+        """
+        constants = list_replaced_constants(run.config, run.all_overrides)
+        if not constants or list_replaced_constants(baseline.config, baseline.all_overrides):
+            return []
+        if not _sets_plan(arm_overrides):
+            return constants
+        restored = self._compose([*constants, *run.overrides], {})
+        return constants if _has_same_tokens(restored, baseline) else []
 
     def compose_start(self, arm: CandidateRun, axes: Sequence[Axis]) -> CandidateRun:
         """Give an arm the starts of its axes. The result overrides the same keys as the runs of its search."""
@@ -263,7 +294,7 @@ def _inherit_optimizer_settings(
     optim = run.config.optim
     if not isinstance(optim, CustomOptimConfig):
         return {}, []
-    user_keys = list_user_keys(CommandDraft([*run.overrides, *run.hydra_overrides]).origins)
+    user_keys = list_user_keys(CommandDraft(run.all_overrides).origins)
     unset_keys = tuple(key for key in DEFAULTED_KEYS if key not in user_keys)
     own_values = run.get_settings(unset_keys)
     inherited = {key: value for key, value in baseline.get_settings(unset_keys).items() if value != own_values[key]}
@@ -333,23 +364,41 @@ def _count_tokens(config: RunConfig) -> int:
     return build_run_plan(config).total_targets
 
 
-def _count_valid_tokens(config: RunConfig) -> int | None:
-    """Count a run's tokens, or return None if its budget and evaluation interval do not fit its batches or workers."""
+def _is_rounded_to_workers(config: RunConfig) -> bool:
+    parameters = get_family(config.model).num_budget_parameters
+    one_model_plan = build_plan(config.training, num_parameters=parameters, context_length=config.model.context_length)
+    return build_run_plan(config) != one_model_plan
+
+
+def _count_valid_tokens(run: CandidateRun, baseline: CandidateRun) -> int | None:
+    """Count an arm's tokens, or return None if it has no plan, or if only its plan is rounded to the workers.
+
+    Stored studies have rounded such an arm's settings instead, which are part of its identity.
+    """
     try:
-        return _count_tokens(config)
+        if _is_rounded_to_workers(run.config) and not _is_rounded_to_workers(baseline.config):
+            return None
+        return _count_tokens(run.config)
     except ConfigError:
         return None
 
 
+def _has_same_tokens(run: CandidateRun, baseline: CandidateRun) -> bool:
+    tokens = _count_valid_tokens(run, baseline)
+    return tokens is not None and not is_other_budget(tokens, _count_tokens(baseline.config))
+
+
+def _sets_plan(arm_overrides: Sequence[str]) -> bool:
+    return any(key in PLAN_KEYS for key in read_overrides(arm_overrides).values)
+
+
 def _needs_token_count(run: CandidateRun, baseline: CandidateRun) -> bool:
     """Check whether an arm without a budget of its own must be given the baseline's, in tokens."""
-    tokens = _count_valid_tokens(run.config)
-    expected = _count_tokens(baseline.config)
     if run.get_settings(BUDGET_KEYS) == baseline.get_settings(BUDGET_KEYS):
-        return tokens != expected
+        return _count_valid_tokens(run, baseline) != _count_tokens(baseline.config)
     if num_workers(run.config.topology):  # see `_divide_budget_among_workers`
         return False
-    return tokens is None or is_other_budget(tokens, expected)
+    return not _has_same_tokens(run, baseline)
 
 
 def _divide_budget_among_workers(
@@ -361,14 +410,10 @@ def _divide_budget_among_workers(
     has a budget of its own, which suits only the preset sizes.
     """
     workers = num_workers(run.config.topology)
-    own_keys = read_overrides(arm_overrides).values.keys()
-    if not workers or own_keys & set(PLAN_KEYS):
-        return {}
-    plan = build_run_plan(baseline.config)
-    tokens = _count_valid_tokens(run.config)
-    if tokens is not None and not is_other_budget(tokens, plan.total_targets):
+    if not workers or _sets_plan(arm_overrides) or _has_same_tokens(run, baseline):
         return {}
 
+    plan = build_run_plan(baseline.config)
     multiple = workers * plan.context_length
     epoch_tokens = plan.boundaries[0] * plan.context_length
     settings: dict[str, Any] = dict.fromkeys((*BUDGET_KEYS, *EPOCH_KEYS))

@@ -248,7 +248,8 @@ def _compose_starts(
                 continue
             with label_errors(_label_arm(definition, stage, arm)):
                 first_template = stored.templates.get((stored.tuning.ladder[0], arm)) if stored else None
-                run = composer.compose_arm(arm, starts[stage].get(baseline), first_template)
+                template = stored.templates.get((stage, arm)) if stored else None
+                run = composer.compose_arm(arm, starts[stage].get(baseline), first_template, template)
                 if arm not in lattices:
                     lattices[arm] = build_axes(run, definition.search)
                 start = composer.compose_start(run, lattices[arm])

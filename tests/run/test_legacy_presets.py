@@ -12,6 +12,7 @@ from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.launch.campaign.candidates import compose_candidates
 from llama_c4.launch.campaign.definition import parse_definition
 from llama_c4.launch.campaign.driver import set_up_campaign
+from llama_c4.log import log_once
 from llama_c4.results.runs.final_losses import group_by_recipe
 from llama_c4.results.runs.run_summary import scan
 from llama_c4.run.compose import compose_config
@@ -45,6 +46,7 @@ IDENTITIES = {
 @pytest.fixture(autouse=True)
 def _folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    log_once.cache_clear()
 
 
 def store_legacy_run(overrides, state="interrupted"):

@@ -303,9 +303,11 @@ def list_built_in_values(only_group: str | None = None) -> set[tuple[str, str]]:
     groups = list(group_choices()) if only_group is None else [only_group]
     for group in groups:
         paths = [*(conf_dir() / group).glob("*.yaml"), *(sweeps_dir() / group).glob("*.yaml")]
-        for path in paths:
+        preset_paths = list((conf_dir() / group).glob("_recipe/*.yaml"))
+        for path in paths + preset_paths:
             text = read_text(path)
-            package = (read_package(text) or group).removeprefix("_global_")
+            default_package = "preset" if path in preset_paths else group
+            package = (read_package(text) or default_package).removeprefix("_global_")
             tree: Any = OmegaConf.to_container(OmegaConf.create(text))
             prefix = f"{package}.".lstrip(".")
             for key, value in flatten_keys(tree, prefix).items():

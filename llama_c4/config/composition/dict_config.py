@@ -9,7 +9,8 @@ replaces the remaining values, with a warning.
 from __future__ import annotations
 
 import copy
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from llama_c4.config.composition.choice_record import record_choices
 from llama_c4.config.composition.custom_sections import complete_custom_sections, list_built_in_values
-from llama_c4.config.composition.draft import Draft, Inherit, finish
+from llama_c4.config.composition.draft import Draft
 from llama_c4.config.composition.hydra_compose import (
     Composition,
     compose_command,
@@ -42,17 +43,17 @@ from llama_c4.config.stored import restore_config
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS, REVISION_KEY, TOKENIZER_KEY, list_keys_to_unset
 from llama_c4.config.validation.validate import Tree
 from llama_c4.config.yaml_io import read_text
-from llama_c4.log import get_logger
+from llama_c4.log import get_logger, log_once
 
 logger = get_logger(__name__)
 
 
-def convert_dict_config(config: DictConfig, inherit: Inherit) -> RunConfig:
+def convert_dict_config(config: DictConfig, finish: Callable[[Callable[[], Draft]], RunConfig]) -> RunConfig:
     """Convert and validate a config without modifying it. Top-level keys that the application adds are ignored.
 
     Args:
         config: The application's config.
-        inherit: The step that reads a source; see `finish`.
+        finish: Completes the config, given a function that creates its draft.
 
     Raises:
         ConfigError: The config is invalid. The message lists every error.
@@ -68,7 +69,7 @@ def convert_dict_config(config: DictConfig, inherit: Inherit) -> RunConfig:
             f"the config lacks the sections {', '.join(missing)}. Add `train` to its defaults list and "
             "pkg://llama_c4.conf to hydra.searchpath; see docs/configuration.md."
         )
-    return finish(_ApplicationDraft(config, sections), inherit)
+    return finish(partial(_ApplicationDraft, config, sections))
 
 
 class _ApplicationDraft(Draft):
@@ -97,6 +98,9 @@ class _ApplicationDraft(Draft):
         complete_custom_sections(config, explicit=explicit)
 
         differences, selected = _find_differences(values, hydra, overridden)
+        for key, value in flatten_keys(container.get("preset") or {}, "preset.").items():
+            if key in differences or (key, format_value(value)) not in list_built_in_values():
+                explicit.add(key)
         if values.get("data.padded_rows") and not explicit & {TOKENIZER_KEY, REVISION_KEY}:
             differences.discard(TOKENIZER_KEY)  # from a built-in experiment, whose vocabulary size must be kept
         if values.get("data.name") != "c4":  # not the default corpus
@@ -157,17 +161,19 @@ class _ApplicationDraft(Draft):
             provider = "tokenizer"
             keys = given.keys() & {CACHE_KEY, EOS_KEY, VOCAB_KEY}
         keys -= list_keys(self.origins, SetBy.OVERRIDE, SetBy.DIFFERENCE)
+        keys -= self.replaced_defaults.keys()
 
         changes = ""
         for key in sorted(keys):
             if derived.get(key, given[key]) != given[key]:
                 changes += f"\n  {key}: {format_value(given[key])} → {format_value(derived[key])}"
         if changes:
-            logger.warning(
+            log_once(
+                logger.warning,
                 "these settings have their default values in the DictConfig, so they are taken from the "
                 f"{provider}:{changes}\nTo keep a default, pass it as an "
                 "override: on your application's command line, to hydra.compose(…, return_hydra_config=True) or to "
-                "llama_c4.compose."
+                "llama_c4.compose.",
             )
 
 
@@ -188,7 +194,7 @@ def _unset_replaced_defaults(config: DictConfig, values: dict[str, Any], explici
         for default in list_keys_to_unset({key: values[key]}):
             if default in values and default not in explicit:
                 default_value = values.pop(default)
-                logger.warning(f"{key}={values[key]} replaces {default}={default_value}")
+                log_once(logger.warning, f"{key}={values[key]} replaces {default}={default_value}")
                 OmegaConf.update(config, default, None)
     for quantity, keys in EXCLUSIVE_KEYS.items():
         given = [f"{key}={values[key]}" for key in keys if key in values]

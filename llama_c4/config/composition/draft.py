@@ -54,6 +54,7 @@ class Draft(ABC):
         errors: The error messages so far. All are reported together.
         invalid_keys: The keys that these errors concern, which validation does not report again.
         choices: Config group → selected file, for the files in `origins`.
+        replaced_defaults: Dotted key → the value that replaces the files' value, without counting as the user's.
     """
 
     config: DictConfig
@@ -62,6 +63,7 @@ class Draft(ABC):
     errors: list[str] = field(default_factory=list)
     invalid_keys: set[str] = field(default_factory=set)
     choices: Mapping[str, str] = field(default_factory=dict)
+    replaced_defaults: dict[str, Any] = field(default_factory=dict)
 
     def resolving(self) -> AbstractContextManager[None]:
         """Return the context in which the config's interpolations can be resolved."""
@@ -133,6 +135,8 @@ def finish(draft: Draft, inherit: Inherit | None, *, follows_cache: bool = True)
     applied = draft.applied
     inherited = Inherited()
     size: Tree = {}
+    for key, value in draft.replaced_defaults.items():
+        OmegaConf.update(config, key, value)
 
     # Interpolations must see the values from the model size, the source and the tokenizer.
     with draft.resolving():
@@ -154,7 +158,9 @@ def finish(draft: Draft, inherit: Inherit | None, *, follows_cache: bool = True)
     if follows_cache:
         other_corpus = _apply_cache_defaults(tree, unresolved, list_kept_from_cache(origins))
         if other_corpus:  # start again, with the cache's corpus selected
-            return finish(draft.with_corpus(other_corpus), inherit)
+            new_draft = draft.with_corpus(other_corpus)
+            new_draft.replaced_defaults = draft.replaced_defaults
+            return finish(new_draft, inherit)
     errors = draft.errors + _apply_presets(config, tree, origins, draft.get_choices(tree))
 
     # Record whether a custom optimizer's weight decay of 0 is only the default, rather than the user's choice.

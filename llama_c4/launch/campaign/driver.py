@@ -252,7 +252,7 @@ def _compose_stored_recipe(stored: RunConfig, candidate: CandidateRun) -> RunCon
     if recipe_identity(candidate.config) == identity:
         return candidate.config
     # A campaign that started before a default was corrected keeps the old value.
-    overrides = [*candidate.overrides, *candidate.hydra_overrides]
+    overrides = candidate.all_overrides
     config = recompose_with_defaults(candidate.config, overrides, CORRECTED_OVERRIDES)
     if recipe_identity(config) != identity:
         if not has_reset_source_settings(stored, overrides):

@@ -28,6 +28,11 @@ PRESETS_FOLDER = "presets"
 REPORT_FILE = "report.html"
 
 
+def config_file(parent: Path, index: int) -> Path:
+    """Return the resolved config of a candidate or planned run, in the folder of its stage or round."""
+    return parent / "configs" / f"{index:03d}.yaml"
+
+
 def candidates_file(folder: Path, stage: str) -> Path:
     return array_folder(folder, stage) / "candidates.json"
 

@@ -17,7 +17,7 @@ from llama_c4.config.formatting import format_percent
 from llama_c4.config.identity import recipe_identity, run_folder
 from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.launch.campaign.candidates import CandidateRun, describe_candidates
-from llama_c4.launch.campaign.paths import candidates_file
+from llama_c4.launch.campaign.paths import candidates_file, config_file
 from llama_c4.launch.campaign.promotion import Outcome, restrict_recipe, serialize_recipe
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.paths import array_folder, plan_file
@@ -74,7 +74,7 @@ def write_configs(
     make_folder(parent / "configs")
     planned = []
     for index, candidate in enumerate(candidates):
-        path = parent / "configs" / f"{index:03d}.yaml"
+        path = config_file(parent, index)
         write_text(path, to_yaml(candidate.config))
         planned.append(
             PlannedRun(

@@ -44,6 +44,7 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.exclusive_keys import TOKENIZER_KEY
 from llama_c4.config.validation.validate import VARS_KEY, Tree
 from llama_c4.config.yaml_io import write_tree
+from llama_c4.run.packed_budget import fits_model
 
 _WANDB_GROUP_KEY = "logging.wandb.group"
 _MICRO_BATCH_KEY = "training.micro_batch_size"
@@ -209,8 +210,11 @@ def _list_chosen_keys(config: RunConfig, request: Request, recorded: Mapping[str
 
 
 def _list_rederived_keys(config: RunConfig, values: Tree) -> set[str]:
-    """List the keys that the tokenizer or the token cache named in `values` would otherwise replace."""
+    """List the keys that the model, the tokenizer or the token cache in `values` would otherwise replace."""
     keys = set()
+    total_tokens = config.training.total_tokens
+    if config.topology.is_packed and total_tokens is not None and not fits_model(total_tokens, config):
+        keys.add("training.total_tokens")
     if get_dotted(values, TOKENIZER_KEY) not in (None, "train"):
         keys |= DERIVED_KEYS
     if get_dotted(values, CACHE_KEY) is not None:

@@ -35,8 +35,9 @@ from llama_c4.config.errors import ConfigError, TrainingError, UserError
 from llama_c4.config.formatting import format_count
 from llama_c4.config.identity import recipe_identity, run_folder
 from llama_c4.config.overrides.parser import read_overrides
+from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import load_config, to_yaml
-from llama_c4.launch.search.search_space import SearchSpace
+from llama_c4.launch.search.search_space import SearchSpace, plan_examples
 from llama_c4.launch.search.sweeper import OPTUNA_SWEEPER, reopen_study, seed_sampler
 from llama_c4.launch.settings.launcher_config import SelectedLauncher
 from llama_c4.launch.workload import check_runs
@@ -44,8 +45,11 @@ from llama_c4.log import get_logger
 from llama_c4.results.runs.run_summary import read_run
 from llama_c4.run.final_loss import read_loss
 from llama_c4.run.hydra.settings import make_launch_directory_importable
+from llama_c4.run.legacy_presets import list_uncorrected_defaults, recompose_with_defaults
+from llama_c4.run.packed_budget import PRESET_BUDGET
 from llama_c4.run.state import inspect_run, prepare_folder, raise_if_refused
 from llama_c4.run.sweep import Job
+from llama_c4.runtime.file_lookup import exists
 from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
 from llama_c4.runtime.outcome import JobOutcome, report_outcomes
 from llama_c4.runtime.stop_signals import exit_on_stop_signal
@@ -79,6 +83,7 @@ class Search:
     batch of trials to `launch_trials`.
 
     Attributes:
+        examples: Valid example trials, with any superseded default that the search keeps.
         num_trials: The trial budget; 1 if the sweeper has no `n_trials`.
         folder: Where the sweeper writes `optimization_results.yaml`.
     """
@@ -97,7 +102,7 @@ class Search:
         config = copy.deepcopy(config)
         self._config = config
         self._space = space
-        self._examples = examples
+        self.examples = examples
         self._resources = launcher.resources
         self._has_fixed_name = len({job.config.run.name for job in examples}) == 1
         self._trials: list[_Trial] = []
@@ -125,12 +130,9 @@ class Search:
         config.hydra.launcher = {"_target_": f"hydra_plugins.llama_c4_launcher.{plugin}Launcher"}
         try:
             OmegaConf.resolve(sweeper)
-            self._name = self._derive_name()
-            self.folder = _find_shared_dir(examples) / "sweeps" / self._name
-            sweep_dir = Path(config.hydra.sweep.dir).expanduser()
-            # An override of run.output_dir takes precedence over a hydra.sweep.dir from a file.
-            if sweep_dir != Path(UNSET_DIR) and self.folder.is_relative_to(sweep_dir):
-                self.folder = sweep_dir
+            self._keep_started_budget()
+            self._name = self._derive_name(self.examples[0].config)
+            self.folder = self._locate(self._name)
             config.hydra.sweep.dir = str(self.folder)
             self._build_sweeper()
         except (HydraException, OmegaConfBaseException, ImportError, TypeError, ValueError) as error:
@@ -139,13 +141,29 @@ class Search:
         if is_optuna:
             seed_sampler(sweeper)
 
-    def _derive_name(self) -> str:
+    def _keep_started_budget(self) -> None:
+        """Continue the search that an older release has started with a wrong budget, and so under another name."""
+        job = self.examples[0]
+        old_config = recompose_with_defaults(job.config, job.overrides, [PRESET_BUDGET], job_num=job.hydra_job_num)
+        old_name = self._derive_name(old_config)
+        if old_name != self._derive_name(job.config) and exists(self._locate(old_name) / f".{old_name}.lock"):
+            self._space.kept_defaults.add(PRESET_BUDGET)
+            self.examples = plan_examples(self._space)
+
+    def _locate(self, name: str) -> Path:
+        folder = _find_shared_dir(self.examples) / "sweeps" / name
+        sweep_dir = Path(self._config.hydra.sweep.dir).expanduser()
+        # An override of run.output_dir takes precedence over a hydra.sweep.dir from a file.
+        if sweep_dir != Path(UNSET_DIR) and folder.is_relative_to(sweep_dir):
+            return sweep_dir
+        return folder
+
+    def _derive_name(self, example: RunConfig) -> str:
         """Derive the search's name from its study or its search space, ignoring the trial budget and the launcher."""
         sweeper = cast("dict[str, Any]", OmegaConf.to_container(self._config.hydra.sweeper))
         hashed_values = [sweeper.get("storage"), sweeper.get("study_name")]
         if not all(hashed_values):
             settings = {key: sweeper[key] for key in sweeper.keys() - {"n_trials", "n_jobs", "max_failure_rate"}}
-            example = self._examples[0].config
             hashed_values = [settings, self._space.arguments, recipe_identity(example), example.run.name]
         text = json.dumps(hashed_values, sort_keys=True, default=str)
         digest = hashlib.sha256(text.encode()).hexdigest()
@@ -169,8 +187,8 @@ class Search:
         """
         self._run_batch = run_batch
         if not self.folder.exists():
-            states = [inspect_run(job.config, in_sweep=True) for job in self._examples]
-            _, errors = check_runs(self._examples, states)
+            states = [inspect_run(job.config, in_sweep=True) for job in self.examples]
+            _, errors = check_runs(self.examples, states)
             if errors:
                 raise ConfigError(*errors)
 
@@ -198,7 +216,7 @@ class Search:
     def _load_study(self) -> None:
         sweeper = self._config.hydra.sweeper
         sweeper.study_name = sweeper.study_name or self._name
-        self._first_number, completed = reopen_study(sweeper, self._space, self._examples[0])
+        self._first_number, completed = reopen_study(sweeper, self._space, self.examples[0])
         logger.info(
             f"study {sweeper.study_name}: {format_count(len(completed), 'completed trial')}, {sweeper.n_trials} to run"
         )
@@ -243,6 +261,7 @@ class Search:
         """Plan a trial's job, with a separate run folder. A trial that repeats an earlier config reuses that job."""
         job = self._space.plan_job(trial.overrides, trial.number)
         config = job.config
+        self._space.kept_defaults.update(list_uncorrected_defaults(config, job.overrides))
         identity = recipe_identity(config)
         if identity not in self._jobs:
             if config.run.name is not None and (self._has_fixed_name or self._is_taken(run_folder(config), identity)):

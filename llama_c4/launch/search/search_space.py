@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from hydra.core.override_parser.types import IntervalSweep, Override, RangeSweep, ValueType
 
@@ -46,10 +46,12 @@ class SearchSpace:
     Attributes:
         dimensions: Searched key → its distribution.
         fixed: The overrides that all trials share. They are not passed to the sweeper, which would reformat them.
+        kept_defaults: The superseded defaults with which an older release has started the search, as far as known.
     """
 
     dimensions: dict[str, Dimension]
     fixed: list[str]
+    kept_defaults: set[str] = field(default_factory=set)
 
     @property
     def arguments(self) -> list[str]:
@@ -60,7 +62,13 @@ class SearchSpace:
         """Plan the job of trial `number` from its sampled overrides. Raises ConfigError if they are invalid."""
         prefixes = {key: dimension.prefix for key, dimension in self.dimensions.items()}
         sampled = [prefixes.get(override.partition("=")[0], "") + override for override in overrides]
-        (job,) = plan_jobs([[*self.fixed, *sampled]], check=check_config, job_nums=[number], labels_errors=False)
+        (job,) = plan_jobs(
+            [[*self.fixed, *sampled]],
+            check=check_config,
+            job_nums=[number],
+            labels_errors=False,
+            kept_defaults=self.kept_defaults,
+        )
         if not job.config.evaluation.full_at_end:
             raise ConfigError(
                 "evaluation.full_at_end=false: a search needs each trial's final validation loss. Set it to true."

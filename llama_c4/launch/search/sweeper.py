@@ -23,6 +23,7 @@ from llama_c4.config.identity import diff_settings, select_settings
 from llama_c4.config.overrides.aliases import read_override_key
 from llama_c4.launch.search.search_space import SearchSpace
 from llama_c4.run.hydra.settings import make_launch_directory_importable
+from llama_c4.run.packed_budget import PRESET_BUDGET, find_wrong_budget
 from llama_c4.run.sweep import Job
 
 OPTUNA_SWEEPER = "hydra_plugins.hydra_optuna_sweeper.optuna_sweeper.OptunaSweeper"
@@ -213,12 +214,19 @@ def reopen_study(sweeper: DictConfig, space: SearchSpace, example: Job) -> Study
 
 
 def _list_changes(reference: dict[str, Any], space: SearchSpace) -> Sequence[str]:
-    """List the fixed settings that changed since the study began, ignoring keys added to the search space."""
+    """List the fixed settings that changed since the study began, ignoring keys added to the search space.
+
+    A corrected default budget is not a change, because the space then keeps the stored budget.
+    """
     try:
-        config = space.plan_job(reference["point"], reference["number"]).config
+        job = space.plan_job(reference["point"], reference["number"])
+        wrong_budget = find_wrong_budget(job.config, job.overrides)
+        if wrong_budget is not None and wrong_budget == reference["recipe"].get("training.total_tokens"):
+            space.kept_defaults.add(PRESET_BUDGET)
+            job = space.plan_job(reference["point"], reference["number"])
     except ConfigError as error:
         return error.messages
     added_keys = space.dimensions.keys() - {read_override_key(override) for override in reference["point"]}
-    changes = diff_settings(reference["recipe"], select_settings(config, "recipe"))
+    changes = diff_settings(reference["recipe"], select_settings(job.config, "recipe"))
     added_keys |= {to_stored_key(key, changes) for key in added_keys}
     return [text for key, text in changes.items() if not added_keys & {key, key.partition(".")[0]}]

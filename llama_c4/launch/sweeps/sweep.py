@@ -172,7 +172,7 @@ def read_sweep(overrides: list[str]) -> Sweep:
         return Sweep(launcher, resources, jobs, config, widening, None)
     with use_as_hydra_config(config):
         search = Search(config, space, jobs, selected)
-    trial_jobs = list(islice(cycle(jobs), search.num_trials))
+    trial_jobs = list(islice(cycle(search.examples), search.num_trials))
     return Sweep(launcher, resources, trial_jobs, config, None, search)
 
 

@@ -8,6 +8,7 @@ from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.stored import to_yaml
 from llama_c4.launch.api_arguments import to_run_config
+from llama_c4.log import log_once
 from tests.config.composition.input_files import write_tokenizer
 from tests.config.composition.plain_hydra import compose_plain
 
@@ -59,6 +60,7 @@ def test_errors_name_the_key(overrides, key):
 
 
 def test_a_replaced_default_is_reported(capsys):
+    log_once.cache_clear()
     to_run_config("train", compose_plain("lr_schedule.warmup_steps=7 lr_schedule.warmup_fraction=0.05"))
     assert "warmup_steps=7 replaces lr_schedule.warmup_fraction=0.05" in capsys.readouterr().err
 
@@ -72,6 +74,7 @@ def test_a_token_cache_provides_its_defaults(tmp_path, monkeypatch):
 
 
 def test_a_tokenizer_replaces_only_defaults_and_reports_them(tmp_path, caplog):
+    log_once.cache_clear()
     write_tokenizer(tmp_path / "mine", config={"eos_token_id": 320})
     command = f"data.tokenizer={tmp_path}/mine/"
     config = to_run_config("train", compose_plain(command))

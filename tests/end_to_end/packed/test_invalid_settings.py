@@ -176,7 +176,7 @@ def test_epoch_not_divisible_among_workers_is_rejected(
     assert train_main([*overrides, "training.epoch_tokens=560"]) == 2  # 35 sequences
     stderr = capsys.readouterr().err
     assert re.search(r"interval 1\b.*\b35 sequences.*\b4 workers", stderr)
-    assert "multiples of 64" in stderr and "training.epoch_boundary=whole_updates" in stderr
+    assert "training.epoch_tokens=576" in stderr
     assert not (tmp_path / "runs").exists()
     fixed = ["training.epoch_tokens=560", "training.total_tokens=2240", "training.epoch_boundary=whole_updates"]
     assert train_main([*overrides, *fixed]) == 0

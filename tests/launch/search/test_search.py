@@ -16,6 +16,7 @@ from llama_c4.config.identity import run_folder
 from llama_c4.launch.search.search_space import read_search_space
 from llama_c4.launch.sweeps.sweep import read_sweep, run_sweep
 from tests.launch.campaign.slots import write_run
+from tests.preset_budget import as_version_0_16
 from tests.run.fake_training import with_tokens
 
 optuna = pytest.importorskip("optuna")
@@ -96,6 +97,18 @@ def test_an_unseeded_search_resumes_and_extends_without_retraining(code, space):
     assert search(train, 3, *space) == search(train, 5, *space) == 0
     assert train.lrs == reference.lrs[:3] + reference.lrs[2:]
     assert read_results()["best_value"] == min(map(compute_loss, train.lrs))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("settings", [["run.name=mine"], [STORAGE], [STORAGE, "hydra.sweeper.study_name=mine"]])
+def test_a_search_keeps_the_budget_with_which_its_workers_started(settings):
+    overrides = [LR, "topology=packed4_awc", "model.num_layers=16", *settings]
+    train = Objective()
+    with as_version_0_16():
+        assert search(train, 1, *overrides) == 0
+    assert search(train, 2, *overrides) == 0
+    assert [config.training.total_tokens for config in train.configs] == [408_068_096] * 2
+    assert len(list(Path("outputs/sweeps").iterdir())) == 1
 
 
 @pytest.mark.slow

@@ -1,0 +1,144 @@
+"""Give packed workers the token budget of one model.
+
+Their topologies read the budget and the evaluation interval from two constants of the model's preset, which are part of
+the identities of the published runs. Where a constant does not fit the composed model, one model's default replaces it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from omegaconf import OmegaConf
+
+from llama_c4.config.composition.command import CommandDraft
+from llama_c4.config.composition.draft import Draft, Inherit, finish
+from llama_c4.config.composition.interpolation import read_unresolved
+from llama_c4.config.composition.origins import list_written_keys
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.schema import RunConfig
+from llama_c4.model.family import get_family
+from llama_c4.training_plan import build_plan
+
+TOKENS_PER_PARAMETER = 20
+PRESET_BUDGET = "training.total_tokens=${preset.packed_total_tokens}"
+PRESET_INTERVAL = "training.epoch_tokens=${preset.packed_epoch_tokens}"
+"""The overrides that keep a constant even if it does not fit."""
+_ONE_MODEL_DEFAULTS: dict[str, dict[str, Any]] = {
+    "total_tokens": {"training.total_tokens": None, "training.tokens_per_parameter": TOKENS_PER_PARAMETER},
+    "epoch_tokens": {"training.epoch_tokens": None, "training.epoch_tokens_per_parameter": 0.5},
+}
+_TOLERANCE = 0.02
+"""A preset's budget fits a model within this fraction. Another value would rename existing runs."""
+
+
+def finish_with_budget(
+    create_draft: Callable[[], Draft], inherit: Inherit | None, *, follows_cache: bool = True
+) -> RunConfig:
+    """Call `finish`, and replace the preset's constants if they are missing or do not fit.
+
+    Only a finished config has the model's size, on which other settings may in turn depend through the budget. A
+    constant that does not fit therefore takes a second draft.
+    """
+    draft = create_draft()
+    for name, defaults in _ONE_MODEL_DEFAULTS.items():
+        if _reads_preset(draft, name) and _get_constant(draft, name) is None:
+            draft.replaced_defaults |= defaults
+    config = finish(draft, inherit, follows_cache=follows_cache)
+
+    corrections = _choose_corrections(config, draft)
+    if not corrections:
+        return config
+    corrected_draft = create_draft()
+    corrected_draft.replaced_defaults = draft.replaced_defaults | corrections
+    return finish(corrected_draft, inherit, follows_cache=follows_cache)
+
+
+def fits_model(total_tokens: int, config: RunConfig) -> bool:
+    """Check whether a preset's budget is close enough to 20 tokens per parameter of a run's model."""
+    return abs(total_tokens / _count_default_tokens(config) - 1) <= _TOLERANCE
+
+
+def find_wrong_budget(config: RunConfig, overrides: Sequence[str]) -> int | None:
+    """Return the budget of a command's preset, if it is the default but was computed for another model."""
+    if not config.topology.is_packed or config.training.branch_from is not None:  # a branch has its source's budget
+        return None
+    budget = _find_default_constant(CommandDraft(overrides), "total_tokens")
+    return None if budget is None or fits_model(budget, config) else budget
+
+
+def list_replaced_constants(config: RunConfig, overrides: Sequence[str]) -> list[str]:
+    """List the overrides that restore the constants which were replaced when a command was composed to `config`."""
+    if not config.topology.is_packed:
+        return []
+    draft = CommandDraft(overrides)
+    restoring_overrides = []
+    for name, override in (("total_tokens", PRESET_BUDGET), ("epoch_tokens", PRESET_INTERVAL)):
+        if _find_default_constant(draft, name) not in (None, getattr(config.training, name)):
+            restoring_overrides.append(override)
+    return restoring_overrides
+
+
+def _choose_corrections(config: RunConfig, draft: Draft) -> dict[str, Any]:
+    """Return the settings that replace the constants which do not fit a finished draft.
+
+    The interval stays wherever it gives a plan, because extending a run or sharing a trunk needs equal intervals.
+    """
+    budget = _find_default_constant(draft, "total_tokens")
+    interval = _find_default_constant(draft, "epoch_tokens")
+    corrections: dict[str, Any] = {}
+    if budget is None and interval is None:
+        return corrections
+
+    has_plan = _has_plan(config)
+    if interval is not None and not has_plan:
+        corrections |= _ONE_MODEL_DEFAULTS["epoch_tokens"]
+    if budget is None or (has_plan and fits_model(budget, config)):
+        return corrections
+
+    # Only a budget per parameter follows the model when a saved config is resized, but it cannot be interpolated.
+    interpolations = re.findall(r"\$\{[\w.]*total_tokens\}", str(draft.config))
+    if len(interpolations) > 1:  # the first is the topology's own
+        tokens = _count_default_tokens(config)
+        return corrections | {"training.total_tokens": tokens, "preset.packed_total_tokens": tokens}
+    return corrections | _ONE_MODEL_DEFAULTS["total_tokens"]
+
+
+def _reads_preset(draft: Draft, name: str) -> bool:
+    """Check whether `training.NAME` interpolates the preset's constant by default."""
+    value = read_unresolved(draft.config.training, name)
+    return value == f"${{preset.packed_{name}}}" and f"training.{name}" not in draft.applied
+
+
+def _get_constant(draft: Draft, name: str) -> Any:
+    preset = OmegaConf.select(draft.config, "preset")
+    return read_unresolved(preset, f"packed_{name}") if OmegaConf.is_dict(preset) else None
+
+
+def _find_default_constant(draft: Draft, name: str) -> int | None:
+    """Return the built-in constant that `training.NAME` interpolates, or None if the user has given its value."""
+    if not _reads_preset(draft, name):
+        return None
+    # A file that is included as FILE@preset is recorded under the keys of its own group.
+    if any(key.endswith(f"packed_{name}") for key in list_written_keys(draft.origins)):
+        return None
+    constant = _get_constant(draft, name)
+    return constant if isinstance(constant, int) else None
+
+
+def _count_default_tokens(config: RunConfig) -> int:
+    return TOKENS_PER_PARAMETER * get_family(config.model).num_budget_parameters
+
+
+def _has_plan(config: RunConfig) -> bool:
+    try:
+        build_plan(
+            config.training,
+            num_parameters=get_family(config.model).num_budget_parameters,
+            context_length=config.model.context_length,
+            num_workers=config.topology.num_data_shards,
+        )
+    except ConfigError:
+        return False
+    return True
