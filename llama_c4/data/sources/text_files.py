@@ -272,6 +272,41 @@ class _HashedFile(io.RawIOBase):
         return self._digest.hexdigest()
 
 
+class _XzStreams(io.RawIOBase):
+    """The content of all streams of an xz file. `lzma.LZMAFile` silently ends at the zeros that may pad a stream."""
+
+    def __init__(self, file: _HashedFile) -> None:
+        self._file = file
+        self._decompressor = lzma.LZMADecompressor()
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: bytearray) -> int:  # type: ignore[override]
+        data = b""
+        while not data:
+            compressed = b""
+            if self._decompressor.eof:
+                compressed = self._skip_padding()
+                if not compressed:
+                    return 0
+                self._decompressor = lzma.LZMADecompressor()
+            elif self._decompressor.needs_input:
+                compressed = self._file.read(io.DEFAULT_BUFFER_SIZE)
+                if not compressed:
+                    raise EOFError("the file ends inside an xz stream")
+            data = self._decompressor.decompress(compressed, len(buffer))
+        buffer[: len(data)] = data
+        return len(data)
+
+    def _skip_padding(self) -> bytes:
+        """Return the start of the next stream, or nothing at the end of the file."""
+        start = self._decompressor.unused_data.lstrip(b"\0")
+        while not start and (chunk := self._file.read(io.DEFAULT_BUFFER_SIZE)):
+            start = chunk.lstrip(b"\0")
+        return start
+
+
 def _detect_container(head: bytes) -> str | None:
     for kind, signature in _CONTAINER_SIGNATURES.items():
         if re.match(signature, head, re.DOTALL):
@@ -371,7 +406,7 @@ def _decompress(file: _HashedFile, container: str | None) -> Any:
     if container == "bzip2":
         return bz2.BZ2File(cast("Any", file))
     if container == "xz":
-        return lzma.LZMAFile(cast("Any", file))
+        return io.BufferedReader(_XzStreams(file))
     if container == "zstd":
         import pyarrow
 

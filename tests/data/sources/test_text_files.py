@@ -76,6 +76,15 @@ def test_zstd_file_may_start_with_any_skippable_frame(tmp_path: Path) -> None:
             read_texts(write_file(tmp_path / "cut", content[:-9]))
 
 
+@pytest.mark.parametrize("size", [0, 4, 512, 300_000])
+def test_xz_streams_may_be_padded(tmp_path: Path, size: int) -> None:
+    streams = lzma.compress(LINES[:40]) + bytes(size) + lzma.compress(LINES[40:])
+    assert read_texts(write_file(tmp_path / "rows.xz", streams + bytes(size))) == TEXTS
+    for content in (streams[:-9], streams + b"not the header of a stream"):
+        with pytest.raises(DataError, match=r"bad: .*corrupt"):
+            read_texts(write_file(tmp_path / "bad", content))
+
+
 def test_zstd_file_with_too_long_a_window_gets_the_command_that_decompresses_it(tmp_path: Path) -> None:
     def write_frame(window_log: int) -> Path:
         header = struct.pack("<IBB", 0xFD2FB528, 0, (window_log - 10) << 3)
