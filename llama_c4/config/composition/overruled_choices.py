@@ -7,23 +7,27 @@ such as `lr_schedule`.
 
 from __future__ import annotations
 
+import copy
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import replace
 from functools import cache
+from pathlib import Path
 from typing import Any
 
 from omegaconf import OmegaConf
 
 from llama_c4.config.composition.custom_sections import reads_size
-from llama_c4.config.composition.hydra_compose import Composition
+from llama_c4.config.composition.hydra_compose import Composition, compose_command, use_as_hydra_config
 from llama_c4.config.composition.hydra_files import LoadedFile
 from llama_c4.config.composition.interpolation import read_unresolved
 from llama_c4.config.conf_files import SHAPE_FIELDS, group_choices
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.fields import CUSTOM_VARIANTS
 from llama_c4.config.formatting import format_value
+from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.validation.exclusive_keys import list_keys_to_unset
 from llama_c4.log import get_logger
 
@@ -83,6 +87,24 @@ def warn_of_overruled_choices(composition: Composition) -> None:
                 lost_by_winner[files.index(winner)][key] = value
         for index, lost in lost_by_winner.items():
             _warn(subject, lost, files[index], composition)
+
+
+def warn_of_overruling_file(path: Path, file_overrides: Sequence[str], overrides: Sequence[str]) -> None:
+    """Apply the same rule to a file of overrides, such as a campaign, which takes precedence over all config files.
+
+    Args:
+        file_overrides: The overrides that come from the file.
+        overrides: All overrides of one of its runs.
+    """
+    from_file = read_overrides(text for text in overrides if text in file_overrides)
+    from_command = read_overrides(text for text in overrides if text not in file_overrides)
+    composition = compose_command(overrides)
+    choices = [{group: choice.value} for group, choice in from_file.choices.items()]
+    settings = {key: _read_merged(key, composition) for key in (*from_file.values, *from_file.keys_to_unset)}
+    defaults = copy.copy(composition.defaults)
+    defaults.files = [LoadedFile(path, "campaign", "", choices, settings), *defaults.files]
+    with use_as_hydra_config(composition.config):
+        warn_of_overruled_choices(replace(composition, request=from_command, defaults=defaults))
 
 
 def _read_defining_values(selected: LoadedFile, composition: Composition) -> dict[str, Any]:
@@ -204,6 +226,8 @@ def _warn(subject: str, lost: dict[str, Any], winner: LoadedFile, composition: C
         remedy = "Remove the class from that file"  # an override cannot
     elif not winner.is_built_in:
         remedy = "Set the values that you want on the command line, or remove the keys from that file"
+    elif winner.group == "campaign":
+        remedy = "Set the values that you want on the command line, or in a copy of that file"
     elif winner.group in ("experiment", "sweep"):
         remedy = (
             "Set the values that you want on the command line, or in a file that extends that file with _self_ last"

@@ -14,11 +14,12 @@ from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 from llama_c4.config.composition.hydra_compose import compose_hydra
+from llama_c4.config.composition.overruled_choices import warn_of_overruling_file
 from llama_c4.config.conf_files import split_config_dirs
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.overrides.parser import split_override
+from llama_c4.config.overrides.parser import read_overrides, split_override
 from llama_c4.launch.campaign.candidates import CandidateRun, compose_candidates, format_recipe
-from llama_c4.launch.campaign.definition import add_overrides, find_and_load_definition
+from llama_c4.launch.campaign.definition import add_overrides, find_and_load_definition, find_definition
 from llama_c4.launch.campaign.driver import build_job_arrays
 from llama_c4.launch.campaign.promotion import restrict_recipe, serialize_recipe
 from llama_c4.launch.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition
@@ -126,7 +127,10 @@ def configure_campaign(
     arrays = build_job_arrays(definition, resources)
     if launcher == "slurm" and (errors := check_folder_path(folder, arrays)):
         raise ConfigError(*errors)
+    path = find_definition(file, read_overrides(config_dirs).folders)
+    file_overrides = [text for text in split_config_dirs(definition.overrides)[1] if text not in command.run]
     for stage, runs in candidates.items():
+        warn_of_overruling_file(path, file_overrides, runs[0].all_overrides)
         _warn_about_unequal_budgets(definition, stage, runs)
     return ConfiguredCampaign(definition, folder, launcher, candidates, arrays)
 

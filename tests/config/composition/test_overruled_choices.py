@@ -1,9 +1,12 @@
 """A choice or a user's value that another file replaces gets one warning, and a deliberate adjustment gets none."""
 
+from pathlib import Path
+
 import pytest
 
 from llama_c4.config.composition import overruled_choices
 from llama_c4.config.composition.overruled_choices import ignore_overruled_choices
+from llama_c4.launch.campaign.resources import configure_campaign
 from llama_c4.run.compose import compose_config
 from llama_c4.run.sweep import plan_sweep
 
@@ -102,3 +105,23 @@ def test_variations_of_a_command_add_no_warning(caplog):
     compose_config(command)
     compose_config([*command, "model.num_layers=3"])
     assert len(caplog.messages) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        ("optim=adamw_b2_099", ["optim.beta2 (0.95 instead of 0.99)"]),
+        ("recipe=modern", ["lr_schedule (cosine_5pct instead of linear_modern)"]),
+        ("recipe=modern lr_schedule=cosine_5pct", []),
+        ("optim=adamw lr_schedule=wsd", []),
+    ],
+)
+def test_a_campaign_file_that_undoes_a_choice_is_named(command, expected, tmp_path, caplog):
+    path = Path(tmp_path, "mine.yaml")
+    beta2 = "optim.beta2=0.95, " if "adamw" in command else ""
+    overrides = f"{beta2}model=tiny, model.num_layers=1, lr_schedule=cosine_5pct"
+    path.write_text(f"name: c\nseeds: [1]\noverrides: [{overrides}]\nstages: {{a: {{axes: {{optim.lr: [0.1, 0.2]}}}}}}")
+    configure_campaign(path, command.split(), outputs=tmp_path, launcher_flag="debug")
+    for warning, change in zip(caplog.messages, expected, strict=True):
+        assert change in warning and str(path) in warning
