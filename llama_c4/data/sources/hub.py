@@ -130,7 +130,8 @@ class HubSource(TextSource[HubConfig]):
     def _selection(self) -> FileSelection[str]:
         """The paths or URLs of each split. For a local folder, files that `datasets` ignores are listed as skipped."""
         # Wrap the file listing in a one-row stream, to reuse the retries and error messages of `stream_rows`.
-        (config,) = stream_rows(lambda: [self._load_builder().config], self.data.dataset, time.sleep)
+        (row,) = stream_rows(lambda: [{"config": self._load_builder().config}], self.data.dataset, time.sleep)
+        config = row["config"]
         if self._folder is None:
             return self._select(config.data_files)
 
