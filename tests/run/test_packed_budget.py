@@ -27,6 +27,7 @@ from llama_c4.run.compose import compose_config
 from llama_c4.run.sweep import plan_sweep
 from llama_c4.tuning.configure import configure_study
 from llama_c4.tuning.request import parse_request
+from llama_c4.tuning.rounds import Queue, write_queue
 from llama_c4.tuning.storage import write_study
 from tests.config.composition.plain_hydra import compose_plain
 from tests.preset_budget import as_version_0_16
@@ -253,7 +254,7 @@ def test_a_study_keeps_its_budget(capsys):
         old = configure(*overrides)
     Path("study").mkdir()
     write_study(old)
-    Path("study/cluster.json").write_text('{"on": "debug"}')
+    write_queue(old.folder, Queue(launcher="debug", folder=old.folder))
     assert WARNING not in capsys.readouterr().err
     starts = list_starts(configure(*overrides))
     assert list(map(recipe_identity, starts)) == list(map(recipe_identity, list_starts(old)))
