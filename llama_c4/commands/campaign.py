@@ -80,7 +80,7 @@ COMMANDS = [
         "campaign",
         "submit or continue a campaign (a multi-stage sweep with promotion)",
         [
-            "llama-c4 campaign sweeps/campaign_demo.yaml hydra/launcher=submitit_local --dry-run",
+            "llama-c4 campaign sweeps/campaign_toy.yaml hydra/launcher=submitit_local --dry-run",
             "llama-c4 campaign campaign_20m_50m_90m hydra/launcher=submitit_slurm hydra.launcher.gres=gpu:1",
         ],
         add_arguments,

@@ -44,7 +44,7 @@ COMMANDS = [
             "llama-c4 preflight experiment=demo",
             "llama-c4 preflight --measure model=20m",
             "llama-c4 preflight -m hydra/launcher=submitit_slurm hydra.launcher.timeout_min=720 optim.lr=1e-3,2e-3",
-            "llama-c4 preflight campaign_demo hydra/launcher=submitit_local --rate 1e4",
+            "llama-c4 preflight campaign_toy hydra/launcher=submitit_local --rate 1e4",
         ],
         add_arguments,
         run,

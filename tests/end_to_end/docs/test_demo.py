@@ -1,14 +1,18 @@
-"""Check the README's claim that the demo beats a unigram model, and that packed workers learn the demo corpus."""
+"""Check the README's claims that the demo and the toy campaign learn, and that packed workers learn the demo corpus."""
 
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import numpy as np
 import pytest
 
+from llama_c4.commands.main import main
 from llama_c4.data.cache import TokenCache
+from llama_c4.results.runs.run_summary import scan
+from scripts.rehearse_cluster import read_command
 from tests.checkout import ROOT
 from tests.command_line import Command
 from tests.end_to_end.packed.runs import rows
@@ -37,6 +41,26 @@ def test_demo_beats_a_unigram_model_after_a_tenth_of_its_budget(
     assert process.returncode == 0, process.stderr
     best = json.loads((tmp_path / "demo" / "best.json").read_text())
     assert best["loss"] < unigram - 0.1
+
+
+@pytest.mark.release
+@pytest.mark.timeout(1200)
+def test_toy_campaign_brackets_its_rate_and_improves_with_size(tmp_path, monkeypatch, warm_jobs):
+    monkeypatch.chdir(tmp_path)
+    assert main(read_command("README.md", "data=sample")) == 0
+    assert main(read_command("README.md", "campaign_toy")) == 0
+
+    stages = [scan(Path("outputs/campaigns/toy/runs", name)) for name in ("12k", "19k", "27k")]
+    assert list(map(len, stages)) == [6, 4, 2]
+    winners = [min(runs, key=lambda run: run.final_loss) for runs in stages]
+    rates = [run.settings["optim.lr"] for run in stages[0]]
+    assert all(min(rates) < run.settings["optim.lr"] < max(rates) for run in winners)
+
+    small, middle, large = (run.final_loss for run in winners)
+    unigram = unigram_loss(TokenCache.open("outputs/caches/sample-512"), 512)
+    assert unigram - 1 > small > middle + 0.1 > large + 0.2
+    shown = re.findall(r"^1 +(\d\.\d+)", (ROOT / "README.md").read_text(), re.MULTILINE)
+    assert list(map(float, shown)) == pytest.approx([small, large], abs=0.05)  # other processors round differently
 
 
 @pytest.mark.slow

@@ -81,7 +81,7 @@ def test_an_unknown_name_lists_the_built_in_campaigns() -> None:
     [
         ("name: a\nname: b\n", r"my\.yaml.*\bname\b"),
         ("stages:\n  a: {axes: {optim.lr: [1], optim.lr: [2]}}\n", r"my\.yaml.*optim\.lr"),
-        ("- a\n", r"sweeps/campaign_demo\.yaml"),
+        ("- a\n", r"sweeps/campaign_toy\.yaml"),
         ("a: [", "YAML"),
     ],
 )
