@@ -16,7 +16,7 @@ commands:
     --noise, --out, --paired, --pool-code, --recipe-column, --seed-column, --status-column,
     --unpaired, -h]
   collect: [--help, -h]
-  compare: [--cache, --ema, --format, --help, --json, --label, --loss-column, --max-table-runs,
+  compare: [--baseline, --cache, --ema, --format, --help, --json, --label, --loss-column, --max-table-runs,
     --noise, --over, --paired, --pool-code, --recipe-column, --seed-column, --speedup, --status-column,
     --tasks, --tie, --unpaired, -h]
   completion: [--help, -h]
@@ -39,7 +39,7 @@ commands:
   report: [--arms, --ask, --format, --help, --json, --label, --loss-column, --max-table-runs,
     --noise, --out, --paired, --pool-code, --recipe-column, --seed-column, --status-column,
     --unpaired, -h]
-  response: [--cache, --ema, --format, --help, --json, --label, --loss-column, --max-table-runs,
+  response: [--baseline, --cache, --ema, --format, --help, --json, --label, --loss-column, --max-table-runs,
     --noise, --over, --paired, --pool-code, --recipe-column, --seed-column, --speedup, --status-column,
     --tasks, --tie, --unpaired, -h]
   resume: [--help, --trust-code, -h]
@@ -88,7 +88,7 @@ config_files:
     packed4_identity, packed8_awc, sync]
   conf/trainer: [full_batch, stochastic]
   conf/training: [default]
-  sweeps: [campaign_20m_50m_90m, campaign_cpu, campaign_demo, campaign_race]
+  sweeps: [campaign_20m_50m_90m, campaign_cpu, campaign_demo, campaign_race, campaign_toy]
   sweeps/sweep: [adaptive_consensus_20m_32k, architectures, architectures_adamw, cosine_zero_packed4_20m,
     cosine_zero_packed8_20m, cosine_zero_sync_20m, demo_lr, demo_packed, demo_seeds, full_batch,
     full_batch_budget, packed4_20m_32k, packed4_atc_20m_128k, packed4_awc_20m_128k, packed4_awc_20m_128k_beta1,
@@ -256,4 +256,4 @@ runnable_modules: [llama_c4, llama_c4.benchmark.clipping, llama_c4.benchmark.cur
   llama_c4.tools.benchmark.peers, llama_c4.tools.benchmark.preparation, llama_c4.tools.benchmark.rescue,
   llama_c4.tools.benchmark.traffic, llama_c4.tools.benchmark.two_ranks, llama_c4.tools.physics.crossed_seeds,
   llama_c4.tools.physics.figures, llama_c4.tools.physics.full_batch_budget, llama_c4.tools.physics.generalization]
-versions: [0.1.0, 0.8.0, 0.9.0, 0.12.0, 0.13.0, 0.14.0, 0.15.0, 0.16.0]
+versions: [0.1.0, 0.8.0, 0.9.0, 0.12.0, 0.13.0, 0.14.0, 0.15.0, 0.16.0, 0.17.0]
