@@ -74,8 +74,8 @@ class FileSelection(Generic[File]):
     def check_skipped_folders(self) -> None:
         """Raise DataError if `select_by_name` skipped a broken link that may be a folder with files of a split."""
         unassigned = [Path(file) for file, reason in self.skipped.items() if reason == "in no split"]
-        folders = {Path(file).parent for file in self.train}
-        check_links(select_possible_folders([*unassigned, *folders]))
+        folder_suffixes = {Path(file).parent.suffix for file in self.train}
+        check_links(select_possible_folders(unassigned, folder_suffixes))
 
     def skipped_names(self) -> dict[str, str]:
         """Map the relative name of each skipped file to the reason."""
@@ -177,8 +177,15 @@ def list_files_with_broken_links(folder: Path, config: Any, data_files: Any = No
         for pattern in patterns:
             links += [(split, link) for link in find_broken_links(folder, pattern)]
 
+    # `datasets` reads only the files of one format, even if a pattern matches others.
+    suffixes: set[str] = set()
+    for files in splits.values():
+        for file in files:
+            suffixes.update(Path(file).suffixes)
     for split, link in links:
-        if not _METADATA_FILE.fullmatch(link.name):
+        has_format = has_row_suffix(link.name) or not suffixes.isdisjoint(link.suffixes)
+        may_hold_data = has_format or bool(select_possible_folders([link], ()))
+        if may_hold_data and not _METADATA_FILE.fullmatch(link.name):
             splits.setdefault(split, []).append(str(link))
     return splits
 

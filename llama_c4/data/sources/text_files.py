@@ -18,7 +18,7 @@ import lzma
 import re
 import shlex
 import zlib
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -125,7 +125,7 @@ def find_files(location: str) -> list[Path]:
     with translate_read_errors(path):
         if is_file(path):
             return [path]
-        matches = _match_pattern(path, ["**"]) if is_dir(path) else _match_pattern(Path(), path.parts)
+        matches = _list_matches(path, ["**"]) if is_dir(path) else _list_matches(Path(), path.parts)
         files = [match for match in matches if is_file(match) or _is_broken_link(match)]
         return sorted(files, key=_natural_sort_key)
 
@@ -143,12 +143,17 @@ def check_links(paths: Iterable[Path]) -> None:
 def find_broken_links(folder: Path, pattern: str) -> list[Path]:
     """List the broken links that could match a glob relative to a folder, or contain a match."""
     with translate_read_errors(folder):
-        return [path for path in _match_pattern(folder, Path(pattern).parts) if _is_broken_link(path)]
+        return [path for path in _list_matches(folder, Path(pattern).parts) if _is_broken_link(path)]
 
 
-def select_possible_folders(paths: Sequence[Path]) -> list[Path]:
-    """Drop the paths with a file's suffix, unless a folder among them has it too, as Spark's `en.parquet/` does."""
+def select_possible_folders(paths: Sequence[Path], folder_suffixes: Collection[str]) -> list[Path]:
+    """Drop the paths with a file's suffix, unless a folder has it too, as Spark's `en.parquet/` does.
+
+    Args:
+        folder_suffixes: The suffixes of the folders that hold the selected files.
+    """
     file_suffixes = {*_CONTAINER_SUFFIXES, *_ROW_SUFFIXES, *_OTHER_SUFFIXES}
+    file_suffixes -= {suffix.lower() for suffix in folder_suffixes}
     file_suffixes -= {path.suffix.lower() for path in paths if is_dir(path)}
     return [path for path in paths if path.suffix.lower() not in file_suffixes]
 
@@ -157,18 +162,25 @@ def _is_broken_link(path: Path) -> bool:
     return not exists(path) and path.is_symlink()
 
 
-def _match_pattern(folder: Path, parts: Sequence[str]) -> Iterator[Path]:
+def _list_matches(folder: Path, parts: Sequence[str]) -> list[Path]:
+    """Match a glob. If the matches are in folders with a suffix, a broken link with that suffix may hold more."""
+    matches = list(_match_pattern(folder, parts, ()))
+    folder_suffixes = {path.parent.suffix for path in matches if path.parent.suffix}
+    return list(_match_pattern(folder, parts, folder_suffixes)) if folder_suffixes else matches
+
+
+def _match_pattern(folder: Path, parts: Sequence[str], folder_suffixes: Collection[str]) -> Iterator[Path]:
     """Yield the paths that may match the parts of a recursive glob. `glob.glob` would skip a folder after an error."""
     if not parts or _is_broken_link(folder):
         yield folder
         return
     pattern, *remaining = parts
     if not glob.has_magic(pattern):
-        yield from _match_pattern(folder / pattern, remaining)
+        yield from _match_pattern(folder / pattern, remaining, folder_suffixes)
         return
 
     if pattern == "**":
-        yield from _match_pattern(folder, remaining or ["*"])
+        yield from _match_pattern(folder, remaining or ["*"], folder_suffixes)
         remaining = list(parts)
     matches = []
     for path in list_folder(folder, pattern):
@@ -176,9 +188,9 @@ def _match_pattern(folder: Path, parts: Sequence[str]) -> Iterator[Path]:
         if not is_hidden and path.name != "lost+found":  # only root may list that folder of a volume
             matches.append(path)
     if remaining and pattern in ("*", "**"):
-        matches = select_possible_folders(matches)
+        matches = select_possible_folders(matches, folder_suffixes)
     for path in matches:
-        yield from _match_pattern(path, remaining)
+        yield from _match_pattern(path, remaining, folder_suffixes)
 
 
 def _natural_sort_key(path: Path) -> list[tuple[int, int, str]]:

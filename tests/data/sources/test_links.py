@@ -30,6 +30,7 @@ LAYOUTS = {
     "texts": ["web/1.txt", "web/2.txt"],
     "dataset": ["de/train.jsonl", "de/val.jsonl"],
     "spark": ["de.parquet/train-0", "de.parquet/val-0"],
+    "nested": ["de/x.parquet/part-0", "en/README.md"],
     "c4": [f"en/{C4_TRAIN}", f"en/{C4_VALIDATION}"],
     "tokens": ["train/1.bin", "val.bin"],
     "fineweb": ["fineweb_train_000001.bin", "fineweb_val_000000.bin"],
@@ -71,6 +72,8 @@ def list_training_files(layout: str, location: str, link: str, target: str = "..
         ("dataset", "corpus", "corpus/en"),
         ("spark", "corpus", "corpus/en.parquet"),
         ("spark", "corpus/*/train-*", "corpus/en.parquet"),
+        ("nested", "corpus/*/*/part-*", "corpus/en/x.parquet"),
+        ("nested", "corpus/**/part-*", "corpus/y.parquet"),
         ("c4", "corpus/*/c4-*", "corpus/de"),
         ("c4", "corpus", "corpus/en"),
         ("c4", "corpus", "corpus/en/c4-train.00001-of-00002.json.gz"),
@@ -148,7 +151,11 @@ HUB = "data=hub data.dataset=corpus"
         (f"{HUB} data.holdout_every=2", "en/val-1.json.gz", "en/train-2.json.gz"),
         (f"{HUB} data.dataset_config=de", "en/train-2.json.gz fr de/test", "de/train-2.json.gz de/val.json.gz de/more"),
         (f"{HUB} data.dataset_files='d*/*.gz'", "en/train-2.json.gz fr de/a.txt", "de/other.json.gz da"),
-        (f"{HUB}/de", "de/scan.pdf de/test.json.gz de/LICENSE", "de/train-2.json.gz de/val.json.gz de/more"),
+        (
+            f"{HUB}/de",
+            "de/train.txt de/scan.pdf de/test.json.gz de/LICENSE",
+            "de/train-2.json.gz de/val.json.gz de/more",
+        ),
     ],
 )
 def test_partly_fetched_dataset_needs_only_the_selected_files(selection: str, unselected: str, selected: str) -> None:
