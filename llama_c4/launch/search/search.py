@@ -53,6 +53,7 @@ from llama_c4.runtime.file_lookup import exists
 from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
 from llama_c4.runtime.outcome import JobOutcome, report_outcomes
 from llama_c4.runtime.stop_signals import exit_on_stop_signal
+from llama_c4.storage.checkpoint.paths import CONFIG_FILE
 
 logger = get_logger(__name__)
 
@@ -337,11 +338,23 @@ class Search:
         print(
             f"best of {trial_count}: trial {best.number} ({' '.join(best.overrides)}), validation loss {best.loss:.4f}"
         )
+        for caveat in _list_caveats(finite):
+            print(caveat)
         # A stored study may have trials of other commands, whose folders are unknown.
         if best.job is not None and run_folder(best.job.config).is_dir():
             print(f"run folder: {run_folder(best.job.config)}")
         if (results := self.folder / "optimization_results.yaml").is_file():
             print(f"results: {results}")
+
+
+def _list_caveats(trials: Sequence[_Trial]) -> list[str]:
+    """State how the conditions of some finished trials, such as their budgets, differ from those of the best."""
+    from llama_c4.results.caveats import describe_ranking_caveats
+    from llama_c4.results.recipe_set import RecipeSet  # imports SciPy
+
+    folders = dict.fromkeys(run_folder(trial.job.config) for trial in trials if trial.job is not None)
+    runs = [read_run(folder) for folder in folders if exists(folder / CONFIG_FILE)]
+    return describe_ranking_caveats(RecipeSet.from_runs(runs).ranked_recipes) if runs else []
 
 
 def _find_shared_dir(examples: Sequence[Job]) -> Path:

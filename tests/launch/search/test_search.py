@@ -100,6 +100,18 @@ def test_an_unseeded_search_resumes_and_extends_without_retraining(code, space):
 
 
 @pytest.mark.slow
+def test_the_best_trial_is_reported_with_unequal_budgets(capsys):
+    train = Objective()
+    assert search(train, 2, LR) == 0
+    assert "times the tokens" not in capsys.readouterr().out
+    for name in ("status.json", "result.json"):
+        file = run_folder(train.configs[0]) / name
+        file.write_text(file.read_text().replace('targets": 1000', 'targets": 8000'))
+    assert search(train, 2, LR) == 0
+    assert "times the tokens" in capsys.readouterr().out
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [["run.name=mine"], [STORAGE], [STORAGE, "hydra.sweeper.study_name=mine"]])
 def test_a_search_keeps_the_budget_with_which_its_workers_started(settings):
     overrides = [LR, "topology=packed4_awc", "model.num_layers=16", *settings]
