@@ -17,7 +17,7 @@ from llama_c4.config.formatting import to_hydra_value
 from llama_c4.config.identity import recipe_identity
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
-from llama_c4.run.packed_budget import finish_with_budget
+from llama_c4.run.packed_budget import BUDGET_KEY, PRESET_BUDGET, finish_with_budget
 
 
 def compose_config(
@@ -49,6 +49,10 @@ def compose_config(
         )
     else:
         config = finish_with_budget(create_draft, None, follows_cache=follows_cache)
+
+    if any(override.text == PRESET_BUDGET for override in request.task):  # it restores a default
+        given_keys = tuple(key for key in config.run.overrides if key != BUDGET_KEY)
+        config = apply_settings(config, {"run.overrides": given_keys})
 
     if saved is not None and runs_user_code and (file := request.saved_config):
         from llama_c4.run.code_changes import warn_about_edits

@@ -14,19 +14,20 @@ from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from llama_c4.config.composition.hydra_compose import get_selected_choices, merge_defaults
 from llama_c4.config.composition.hydra_node import RUN_DIRS, SWEEP_DIRS, UNSET_DIR
 from llama_c4.config.conf_files import CONTROL_GROUP
 from llama_c4.config.errors import ConfigError, UserError, raise_if_disk_failure
 from llama_c4.config.identity import list_recipe_differences, recipe_identity, run_folder, select_settings
+from llama_c4.config.overrides.aliases import read_override_key
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import load_config
 from llama_c4.log import get_logger
 from llama_c4.run.compose import compose_config
-from llama_c4.run.packed_budget import PRESET_BUDGET, TOKENS_PER_PARAMETER, find_wrong_budget
+from llama_c4.run.packed_budget import BUDGET_KEY, PRESET_BUDGET, TOKENS_PER_PARAMETER, find_wrong_budget
 from llama_c4.runtime.distributed.torchrun_env import warn_once
 from llama_c4.runtime.file_lookup import exists
 from llama_c4.storage.checkpoint.paths import CONFIG_FILE
@@ -64,6 +65,13 @@ _RECORD_PATTERN = ".sweep-*.json"
 """Where older releases have listed the runs of a submitted sweep, and of an unfinished sweep without a queue."""
 _UNUSABLE_FILE_ERRORS = (FileNotFoundError, PermissionError, ValueError, KeyError, TypeError, AttributeError)
 """Another sweep's private or corrupt file must not block a command."""
+
+
+class _Recipe(NamedTuple):
+    """A run's recipe without its seeds, and whether an override gave its budget in tokens."""
+
+    settings: dict[str, Any]
+    is_budget_given: bool
 
 
 def apply_legacy_presets(config: RunConfig, overrides: Sequence[str]) -> RunConfig:
@@ -186,12 +194,16 @@ def find_legacy_run(
 
 def keeps_superseded_default(legacy_config: RunConfig, config: RunConfig, *, suffix: str = "") -> bool:
     """Check whether stored work needs a command's `legacy_config` instead of its current `config`."""
-    if has_run(legacy_config, suffix=suffix) or _is_queued(legacy_config, config, suffix):
+    current_run = _find_run(config, suffix)
+    if current_run is not None and current_run.run.overrides == config.run.overrides:  # this command has started it
+        return False
+    legacy_run = _find_run(legacy_config, suffix)
+    if legacy_run is not None and _matches(_describe_recipe(legacy_run), _describe_recipe(legacy_config)):
+        return True
+    if _is_queued(legacy_config, config, suffix):
         return True
     # If other seeds were trained with the old default, a new seed uses it too, so that the runs remain comparable.
-    if not _has_other_seed(legacy_config):
-        return False
-    return not (_has_other_seed(config) or has_run(config, suffix=suffix))
+    return current_run is None and _has_other_seed(legacy_config) and not _has_other_seed(config)
 
 
 def _is_queued(legacy_config: RunConfig, config: RunConfig, suffix: str) -> bool:
@@ -202,12 +214,13 @@ def _is_queued(legacy_config: RunConfig, config: RunConfig, suffix: str) -> bool
         return False
 
     output_dir = Path(legacy_config.run.output_dir)
-    identity = recipe_identity(legacy_config)
+    recipe = _describe_recipe(legacy_config)
     names = {path.name for path in folders}
     for plan_file in output_dir.glob(f"sweeps/*/{_PLAN_FILE}"):
         with suppress(*_UNUSABLE_FILE_ERRORS):
             runs = json.loads(plan_file.read_text())["runs"]
-            if any(run.get("recipe", identity) == identity and Path(run["run"]).name in names for run in runs):
+            paths = [plan_file.parents[2] / run["config"] for run in runs if Path(run["run"]).name in names]
+            if _has_recipe(paths, recipe):
                 return True
 
     # A sweep without a queue records only each run's folder and size, one of which must distinguish the two configs.
@@ -216,9 +229,10 @@ def _is_queued(legacy_config: RunConfig, config: RunConfig, suffix: str) -> bool
     for record in (*output_dir.glob(_RECORD_PATTERN), *output_dir.parent.glob(_RECORD_PATTERN)):
         for path in folders:
             with suppress(*_UNUSABLE_FILE_ERRORS):
-                sizes = json.loads(record.read_text())["runs"]
-                tokens, _ = sizes[str(path.relative_to(record.parent))]
-                if has_own_folder or tokens in old_budget:
+                sweep = json.loads(record.read_text())
+                tokens, _ = sweep["runs"][str(path.relative_to(record.parent))]
+                is_given = bool(old_budget) and BUDGET_KEY in map(read_override_key, sweep["overrides"])
+                if (has_own_folder or tokens in old_budget) and not is_given:
                     return True
     return False
 
@@ -226,21 +240,32 @@ def _is_queued(legacy_config: RunConfig, config: RunConfig, suffix: str) -> bool
 def _has_other_seed(config: RunConfig) -> bool:
     """Check whether another folder in `run.output_dir` has a run that differs at most in its seeds."""
     folder = run_folder(config)
-    recipe = _drop_seeds(config)
     paths = (path for path in folder.parent.glob("*/config.yaml") if path.parent != folder)
-    return any(_read_recipe(path.absolute(), path.stat().st_mtime_ns) == recipe for path in paths)
+    return _has_recipe(paths, _describe_recipe(config))
+
+
+def _has_recipe(paths: Iterable[Path], recipe: _Recipe) -> bool:
+    return any(_matches(_read_recipe(path.absolute(), path.stat().st_mtime_ns), recipe) for path in paths)
+
+
+def _matches(stored: _Recipe | None, wanted: _Recipe) -> bool:
+    """Compare two recipes. A budget that the user gave is not an old default, even if it has the same value."""
+    if stored is None or stored.settings != wanted.settings:
+        return False
+    return wanted.is_budget_given or not stored.is_budget_given
 
 
 @lru_cache(maxsize=16384)  # every job of a sweep looks at the same folders
-def _read_recipe(path: Path, mtime_ns: int) -> dict[str, Any] | None:
+def _read_recipe(path: Path, mtime_ns: int) -> _Recipe | None:
     try:
-        return _drop_seeds(load_config(path))
+        return _describe_recipe(load_config(path))
     except ConfigError:
         return None
 
 
-def _drop_seeds(config: RunConfig) -> dict[str, Any]:
-    return select_settings(config, "recipe") | {"runtime.seed": None, "runtime.data_seed": None}
+def _describe_recipe(config: RunConfig) -> _Recipe:
+    settings = select_settings(config, "recipe") | {"runtime.seed": None, "runtime.data_seed": None}
+    return _Recipe(settings, is_budget_given=BUDGET_KEY in config.run.overrides)
 
 
 def has_run(config: RunConfig, *, suffix: str = "") -> bool:
@@ -250,6 +275,11 @@ def has_run(config: RunConfig, *, suffix: str = "") -> bool:
         config: The run's configuration.
         suffix: Text that a sweep may have appended to the generated run name.
     """
+    return _find_run(config, suffix) is not None
+
+
+def _find_run(config: RunConfig, suffix: str) -> RunConfig | None:
+    """Return the stored config of the run that `has_run` looks for."""
     folder = run_folder(config)
     paths = {folder}
     if not config.run.name:
@@ -257,11 +287,12 @@ def has_run(config: RunConfig, *, suffix: str = "") -> bool:
     for path in paths:
         try:
             is_finished = read_status(path)["state"] == "finished"
-            if recipe_identity(load_config(path / CONFIG_FILE)) == recipe_identity(config):
-                return not (is_finished and config.run.on_finished == "restart")
+            stored = load_config(path / CONFIG_FILE)
+            if recipe_identity(stored) == recipe_identity(config):
+                return None if is_finished and config.run.on_finished == "restart" else stored
         except UserError:  # a corrupt folder is reported when the run starts
             continue
-    return False
+    return None
 
 
 def list_superseded_defaults(config: RunConfig, overrides: Sequence[str]) -> list[str]:

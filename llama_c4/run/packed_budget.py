@@ -10,18 +10,19 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from omegaconf import OmegaConf
-
 from llama_c4.config.composition.command import CommandDraft
+from llama_c4.config.composition.custom_sections import list_built_in_values
 from llama_c4.config.composition.draft import Draft, Inherit, finish
-from llama_c4.config.composition.interpolation import read_unresolved
-from llama_c4.config.composition.origins import list_written_keys
+from llama_c4.config.composition.interpolation import select_unresolved
+from llama_c4.config.composition.origins import SetBy, list_keys
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RunConfig
 from llama_c4.model.family import get_family
+from llama_c4.runtime.distributed.torchrun_env import warn_once
 from llama_c4.training_plan import build_plan
 
 TOKENS_PER_PARAMETER = 20
+BUDGET_KEY = "training.total_tokens"
 PRESET_BUDGET = "training.total_tokens=${preset.packed_total_tokens}"
 PRESET_INTERVAL = "training.epoch_tokens=${preset.packed_epoch_tokens}"
 """The overrides that keep a constant even if it does not fit."""
@@ -47,6 +48,7 @@ def finish_with_budget(
             draft.replaced_defaults |= defaults
     config = finish(draft, inherit, follows_cache=follows_cache)
 
+    _warn_of_copied_budget(config, draft)
     corrections = _choose_corrections(config, draft)
     if not corrections:
         return config
@@ -105,26 +107,54 @@ def _choose_corrections(config: RunConfig, draft: Draft) -> dict[str, Any]:
     return corrections | _ONE_MODEL_DEFAULTS["total_tokens"]
 
 
+def _warn_of_copied_budget(config: RunConfig, draft: Draft) -> None:
+    """Warn if the user's file, such as an edited copy of 20m.yaml, has the budget of another, built-in model."""
+    key = "preset.packed_total_tokens"
+    budget = _get_constant(draft, "total_tokens")
+    if not _reads_preset(draft, "total_tokens") or not _is_in_user_file(draft, key, budget):
+        return
+    if (
+        isinstance(budget, int)
+        and not fits_model(budget, config)
+        and (key, str(budget)) in list_built_in_values("model")
+    ):
+        warn_once(
+            f"{key}={budget}: your file gives the workers the budget of a built-in model of another size. Remove the "
+            f"key for {TOKENS_PER_PARAMETER} tokens per parameter, or set training.total_tokens={budget} to confirm it."
+        )
+
+
+def _is_in_user_file(draft: Draft, key: str, value: Any) -> bool:
+    """Compare only the key's last part, because a file that is included as FILE@preset has the keys of its group."""
+    name = key.rpartition(".")[2]
+    for _, _, file in draft.origins:
+        if file is None or file.is_built_in:
+            continue
+        if any(other.endswith(name) and written == value for other, written in file.settings.items()):
+            return True
+    return False
+
+
 def _reads_preset(draft: Draft, name: str) -> bool:
     """Check whether `training.NAME` interpolates the preset's constant by default."""
-    value = read_unresolved(draft.config.training, name)
-    return value == f"${{preset.packed_{name}}}" and f"training.{name}" not in draft.applied
+    key = f"training.{name}"
+    value = select_unresolved(draft.config, key)
+    is_given = key in draft.applied or _is_in_user_file(draft, key, value)
+    return value == f"${{preset.packed_{name}}}" and not is_given
 
 
 def _get_constant(draft: Draft, name: str) -> Any:
-    preset = OmegaConf.select(draft.config, "preset")
-    return read_unresolved(preset, f"packed_{name}") if OmegaConf.is_dict(preset) else None
+    return select_unresolved(draft.config, f"preset.packed_{name}")
 
 
 def _find_default_constant(draft: Draft, name: str) -> int | None:
     """Return the built-in constant that `training.NAME` interpolates, or None if the user has given its value."""
     if not _reads_preset(draft, name):
         return None
-    # A file that is included as FILE@preset is recorded under the keys of its own group.
-    if any(key.endswith(f"packed_{name}") for key in list_written_keys(draft.origins)):
-        return None
+    key = f"preset.packed_{name}"
     constant = _get_constant(draft, name)
-    return constant if isinstance(constant, int) else None
+    is_given = key in list_keys(draft.origins, SetBy.OVERRIDE) or _is_in_user_file(draft, key, constant)
+    return constant if isinstance(constant, int) and not is_given else None
 
 
 def _count_default_tokens(config: RunConfig) -> int:

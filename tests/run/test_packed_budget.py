@@ -147,10 +147,11 @@ def test_a_given_interval_that_does_not_divide_is_rejected_with_a_valid_one(tota
         ("20m", f"packed_total_tokens: {PRESET_TOKENS}", PRESET_TOKENS),
     ],
 )
-def test_a_model_file_needs_no_budget_but_keeps_its_own(parent, preset, tokens):
+def test_a_model_file_needs_no_budget_but_keeps_its_own(parent, preset, tokens, capsys):
     shape = "num_layers: 16, hidden_size: 320, num_heads: 5, intermediate_size: 896"
     text = f"# @package _global_\ndefaults: [{parent}, _self_]\nmodel: {{{shape}}}\npreset: {{{preset}}}\n"
     assert count_tokens(compose(write_config("model/mine", text), "model=mine", PACKED)) == tokens
+    assert ("budget of a built-in model" in capsys.readouterr().err) == (tokens == PRESET_TOKENS)
 
 
 @pytest.mark.slow
@@ -176,7 +177,7 @@ def test_a_started_run_keeps_its_budget(extra, capsys):
     store(old)
     assert count_tokens(compose(*DEEP, extra, "training.tokens_per_parameter=20")) == DEEP_TOKENS
     assert not capsys.readouterr().err
-    assert recipe_identity(compose(*DEEP, extra)) == recipe_identity(old)
+    assert compose(*DEEP, extra) == old
     assert capsys.readouterr().err.count(WARNING) == 1
 
 
@@ -196,7 +197,7 @@ def queue_on_slurm(jobs):
 
 def stop_before_the_first_run(jobs):
     Path("outputs").mkdir()
-    recorder = SweepRecorder(jobs, [], None)
+    recorder = SweepRecorder(jobs, jobs[0].overrides, None)
     recorder.add(jobs)
     recorder.close(has_ended=False)
 
@@ -217,6 +218,14 @@ def test_a_sweep_keeps_its_budget_in_jobs_that_have_not_started(start, name, cap
         assert [recipe_identity(job.config) for job in repeated] == [recipe_identity(job.config) for job in jobs]
         assert count_tokens(repeated[-1].config) == tokens
         assert capsys.readouterr().err.count(WARNING) == num_warnings
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("start", [queue_on_slurm, stop_before_the_first_run, lambda jobs: store(jobs[0].config)])
+def test_a_given_budget_is_not_taken_for_the_old_default(start):
+    start(plan_sweep([*DEEP, f"training.total_tokens={PRESET_TOKENS}"]))
+    jobs = plan_sweep([*DEEP, "runtime.seed=42,43"])
+    assert [count_tokens(job.config) for job in jobs] == [DEEP_TOKENS] * 2
 
 
 @pytest.mark.slow

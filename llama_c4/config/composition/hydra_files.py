@@ -90,7 +90,10 @@ class LoadedFile:
     @cached_property
     def values(self) -> dict[str, Any]:
         """The file's choices and settings, without placeholders and without those of Hydra itself."""
-        pairs = (self.choices | self.settings).items()
+        settings = self.settings
+        if self.path.parent.name == "_recipe" and self.package == "model":  # train.yaml merges it into `preset`
+            settings = {key.replace("model.", "preset.", 1): value for key, value in settings.items()}
+        pairs = (self.choices | settings).items()
         return {key: value for key, value in pairs if value not in (MISSING, {}) and not key.startswith("hydra")}
 
     @cached_property

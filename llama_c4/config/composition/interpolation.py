@@ -136,6 +136,14 @@ def read_unresolved(config: DictConfig, name: str) -> Any:
     return dict(config.items_ex(resolve=False, keys=[name])).get(name)
 
 
+def select_unresolved(config: DictConfig, key: str) -> Any:
+    """Return the unresolved value of a dotted key as plain data, or None if the key does not exist."""
+    node: Any = config
+    for name in key.split("."):
+        node = read_unresolved(node, name) if OmegaConf.is_dict(node) else None
+    return OmegaConf.to_container(node) if OmegaConf.is_config(node) else node
+
+
 def _find_null_source(config: DictConfig, name: str, key: str) -> str | None:
     """Return the key that a null-valued setting interpolates, for the error message.
 

@@ -22,8 +22,8 @@ from omegaconf import OmegaConf
 from llama_c4.config.composition.custom_sections import reads_size
 from llama_c4.config.composition.hydra_compose import Composition, compose_command, use_as_hydra_config
 from llama_c4.config.composition.hydra_files import LoadedFile
-from llama_c4.config.composition.interpolation import read_unresolved
-from llama_c4.config.conf_files import SHAPE_FIELDS, group_choices
+from llama_c4.config.composition.interpolation import select_unresolved
+from llama_c4.config.conf_files import SHAPE_FIELDS, conf_dir, group_choices
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.fields import CUSTOM_VARIANTS
 from llama_c4.config.formatting import format_value
@@ -43,6 +43,8 @@ _DEFINING_KEYS = {
 """Group → the keys for which its files are selected, apart from `name` and `_target_`. Other keys are only defaults."""
 _PACKED_BUDGET = "topology/_packed_budget"
 """The file whose values are replaced after merging if they do not fit the model."""
+_DEFAULT_BUDGET = "training/default.yaml"
+"""The file with the same budget for one model."""
 _is_quiet = ContextVar("is_quiet", default=False)
 
 
@@ -78,6 +80,11 @@ def warn_of_overruled_choices(composition: Composition) -> None:
             winner = _find_winner(key, value, composition)
             if winner is None or winner is file:
                 continue
+            if (
+                winner.has_name(_PACKED_BUDGET)
+                and _read_settings(conf_dir() / _DEFAULT_BUDGET, "training")[key] == value
+            ):
+                continue
             if key in defining and "${" in str(winner.values[key]):  # a formula may follow the choice
                 continue
             if key not in file.written and _extends(file, winner, files):  # one of its bases adjusts another
@@ -99,7 +106,7 @@ def warn_of_overruling_file(path: Path, file_overrides: Sequence[str], overrides
     from_file = read_overrides(text for text in overrides if text in file_overrides)
     from_command = read_overrides(text for text in overrides if text not in file_overrides)
     composition = compose_command(overrides)
-    choices = [{group: choice.value} for group, choice in from_file.choices.items()]
+    choices = [{group: _read_merged(group, composition)} for group in from_file.choices]
     settings = {key: _read_merged(key, composition) for key in (*from_file.values, *from_file.keys_to_unset)}
     defaults = copy.copy(composition.defaults)
     defaults.files = [LoadedFile(path, "campaign", "", choices, settings), *defaults.files]
@@ -128,7 +135,7 @@ def _read_defining_values(selected: LoadedFile, composition: Composition) -> dic
     variant = own.get(f"{group}.name")
     plain_path = selected.path.with_name(f"{variant}.yaml")
     if plain_path != selected.path and selected.package and plain_path.is_file():
-        plain = _read_settings(str(plain_path), group)
+        plain = _read_settings(plain_path, group)
         own = {key: value for key, value in own.items() if plain.get(key) != value}
     if all(_find_winner(key, value, composition) for key, value in own.items()):
         defining |= own
@@ -136,7 +143,7 @@ def _read_defining_values(selected: LoadedFile, composition: Composition) -> dic
 
 
 @cache
-def _read_settings(path: str, group: str) -> dict[str, Any]:
+def _read_settings(path: Path, group: str) -> dict[str, Any]:
     tree: Any = OmegaConf.to_container(OmegaConf.load(path))
     return flatten_keys(tree, f"{group}.")
 
@@ -178,10 +185,7 @@ def _read_merged(key: str, composition: Composition) -> Any:
     """Return a group's choice or a key's unresolved value."""
     if key in composition.defaults.choices:
         return composition.defaults.choices[key]
-    node: Any = composition.config
-    for name in key.split("."):
-        node = read_unresolved(node, name) if OmegaConf.is_dict(node) else None
-    return OmegaConf.to_container(node) if OmegaConf.is_config(node) else node
+    return select_unresolved(composition.config, key)
 
 
 def _resolve(key: str, composition: Composition) -> Any:

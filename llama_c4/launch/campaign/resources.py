@@ -128,8 +128,9 @@ def configure_campaign(
     if launcher == "slurm" and (errors := check_folder_path(folder, arrays)):
         raise ConfigError(*errors)
     path = find_definition(file, read_overrides(config_dirs).folders)
-    file_overrides = [text for text in split_config_dirs(definition.overrides)[1] if text not in command.run]
+    shared_overrides = [text for text in split_config_dirs(definition.overrides)[1] if text not in command.run]
     for stage, runs in candidates.items():
+        file_overrides = [*shared_overrides, *definition.stages[stage].overrides]
         warn_of_overruling_file(path, file_overrides, runs[0].all_overrides)
         _warn_about_unequal_budgets(definition, stage, runs)
     return ConfiguredCampaign(definition, folder, launcher, candidates, arrays)

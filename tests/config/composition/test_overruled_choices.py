@@ -26,6 +26,8 @@ FILES = {
     "experiment/cosine": "defaults: [{override /lr_schedule: cosine}]",
     "experiment/ring": "topology: {name: one_peer_ring}",
     "experiment/formula": "model:\n  intermediate_size: ${calc:4 * ${model.hidden_size}}",
+    "model/twenty": "defaults: [20m, _self_]\ntraining: {tokens_per_parameter: 20}",
+    "topology/tuned": "defaults: [packed4_awc, _self_]\npreset: {lr: 0.003}",
     "cluster/ours": "optim: {lr: 0.005}",
 }
 
@@ -56,6 +58,7 @@ def forget_warnings():
         ("training=short topology=packed4_awc model=bare", "short.yaml (20 10) _packed_budget.yaml"),
         ("experiment=llama_60m_c4 model=250m", "model=250m model.hidden_size 512 960 llama_60m_c4.yaml"),
         ("experiment=cpu_small model=tuned", "tuned.yaml model.hidden_size 640 cpu_small.yaml"),
+        ("topology=tuned model=50m", "preset.lr 0.003 0.001 _recipe/50m.yaml"),
         ("experiment=larger", "model=50m model.hidden_size cpu_small.yaml"),
         ("experiment=self_first", "model.init_std 0.01 0.06 demo.yaml"),
         ("experiment=demo lr_schedule=cosine_5pct", "warmup_fraction 0.05 warmup_steps=64 demo.yaml"),
@@ -77,6 +80,7 @@ def test_warning_names_the_key_both_values_and_the_winner(config_dir, command, e
         "model=budget training.total_tokens=1048576",
         "model=tuned topology=packed4_awc optim.lr=0.1",
         "model=deep",
+        "model=twenty topology=packed4_awc",
         "experiment=child +cluster=ours",
         "experiment=demo model=50m lr_schedule=wsd runtime=cpu",
         "experiment=ring topology=packed4_atc",
@@ -120,7 +124,7 @@ def test_variations_of_a_command_add_no_warning(caplog):
 def test_a_campaign_file_that_undoes_a_choice_is_named(command, expected, tmp_path, caplog):
     path = Path(tmp_path, "mine.yaml")
     beta2 = "optim.beta2=0.95, " if "adamw" in command else ""
-    overrides = f"{beta2}model=tiny, model.num_layers=1, lr_schedule=cosine_5pct"
+    overrides = f"{beta2}experiment=null, model=tiny, model.num_layers=1, lr_schedule=cosine_5pct"
     path.write_text(f"name: c\nseeds: [1]\noverrides: [{overrides}]\nstages: {{a: {{axes: {{optim.lr: [0.1, 0.2]}}}}}}")
     configure_campaign(path, command.split(), outputs=tmp_path, launcher_flag="debug")
     for warning, change in zip(caplog.messages, expected, strict=True):

@@ -15,10 +15,10 @@ from torch import nn
 
 import llama_c4
 from llama_c4.commands.main import main
-from llama_c4.config.composition.dict_config import convert_dict_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import build_run_label
 from llama_c4.config.overrides.from_config import to_overrides
+from llama_c4.launch.api_arguments import to_run_config
 from llama_c4.launch.campaign.presets import format_preset
 from llama_c4.launch.campaign.resources import configure_campaign
 from llama_c4.model import compiled
@@ -27,7 +27,7 @@ from llama_c4.model.llama import Llama, build_llama_config
 from llama_c4.optim.roles import describe_parameters
 from llama_c4.run.build import build_run_model, set_up_run
 from llama_c4.run.checks.estimate import build_run_plan
-from llama_c4.run.compose import compose_config, inherit_from_source
+from llama_c4.run.compose import compose_config
 from llama_c4.run.sweep import plan_sweep
 from llama_c4.run.train import run_training
 from tests.checkout import ROOT
@@ -136,8 +136,7 @@ def test_application_config_follows_the_size():
     with initialize_config_dir(str(ROOT / "conf"), version_base="1.3"):
         config = compose("train", ["model=50m", f"+{SQUARED_RELU}", "model.qk_norm=true"])
     assert (
-        convert_dict_config(config, inherit_from_source).model
-        == compose_config(["model=50m", SQUARED_RELU, "model.qk_norm=true"]).model
+        to_run_config("train", config).model == compose_config(["model=50m", SQUARED_RELU, "model.qk_norm=true"]).model
     )
 
 

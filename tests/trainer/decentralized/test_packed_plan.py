@@ -46,21 +46,17 @@ def test_every_update_of_every_preset_divides_among_the_workers(model: str, topo
     assert plan.update(0).targets == config.training.batch_tokens
 
 
-@pytest.mark.parametrize(
-    ("overrides", "pattern"),
-    [
-        (["training.epoch_tokens=10202112", "training.total_tokens=408068096"], "interval 1 .* 9963 sequences"),
-        (["training.total_tokens=408071168"], "interval 40 .* 398507 sequences"),
-    ],
-)
-def test_indivisible_boundary_is_rejected_with_two_suggestions(overrides: list[str], pattern: str) -> None:
-    with pytest.raises(ConfigError, match=f"{pattern}.* 4 workers") as raised:
-        build_run_plan(compose_config(["model=20m", "topology=packed4_awc", *overrides]))
-    message = str(raised.value)
-    assert "4096" in message and "training.epoch_boundary=whole_updates" in message
+def test_indivisible_interval_is_rejected_with_a_valid_one() -> None:
+    with pytest.raises(ConfigError, match=r"interval 1 .* 9963 sequences.* 4 workers.*epoch_tokens=10203136"):
+        build_run_plan(compose_config(["topology=packed4_awc", "training.epoch_tokens=10202112"]))
 
 
-def test_both_suggestions_for_an_indivisible_boundary_work() -> None:
+def test_indivisible_budget_is_rounded_down() -> None:
+    plan = build_run_plan(compose_config(["topology=packed4_awc", "training.total_tokens=408071168"]))
+    assert plan.total_sequences == 398_504  # of 398,507
+
+
+def test_whole_updates_and_multiples_both_give_divisible_intervals() -> None:
     overrides = ["model=20m", "topology=packed4_awc"]
     whole_updates = [
         "training.epoch_tokens=10202112",
