@@ -23,7 +23,7 @@ from llama_c4.storage.checkpoint.run_folder import RunFolder
 from llama_c4.storage.checkpoint.store import CheckpointStore
 from llama_c4.trainer.engine import Engine
 from llama_c4.trainer.evaluation.recovery import hash_parameters
-from llama_c4.training_plan import Progress
+from llama_c4.training_plan import Progress, TrainingPlan
 
 
 def build_checkpoint_header(
@@ -103,7 +103,7 @@ def build_checkpointing(
         kind=engine.checkpoint_kind,
         cache_ancestors=shared.cache.ancestors,
         extend=config.training.extend,
-        extension_rule=partial(_find_extension_error, config),
+        extension_rule=partial(_find_extension_error, config, shared.plan),
     )
     store = CheckpointStore(
         folder.path,
@@ -137,16 +137,18 @@ def check_latest_checkpoint(config: RunConfig, folder: Path, inputs: RunInputs, 
         file=str(path),
         cache_ancestors=inputs.cache.ancestors,
         extend=config.training.extend,
-        find_extension_error=partial(_find_extension_error, config, saved, position),
+        find_extension_error=partial(_find_extension_error, config, inputs.plan, saved, position),
     )
     return position
 
 
-def _find_extension_error(config: RunConfig, header: CheckpointHeader, position: Position) -> str | None:
+def _find_extension_error(
+    config: RunConfig, plan: TrainingPlan, header: CheckpointHeader, position: Position
+) -> str | None:
     """Return the reason why a checkpoint cannot be extended to a larger budget, or None if it can.
 
     A checkpoint cannot be extended if any learning rate that it has already used depended on the old budget, or if
-    the end of that budget cut a round of local steps short.
+    the end of that budget cut an update or a round of local steps short.
     """
     last_extensible = max_tokens_for_extension(
         config.lr_schedule, batch_tokens=config.training.batch_tokens, total_targets=header.total_targets
@@ -160,6 +162,11 @@ def _find_extension_error(config: RunConfig, header: CheckpointHeader, position:
             f"the learning-rate decay began after {last_extensible} tokens, and the checkpoint is at {consumed}; {hint}"
         )
     is_at_end = consumed == header.total_targets and not position.micro_step
+    if is_at_end and plan.update(position.update - 1).end_targets != consumed:
+        return (
+            "its budget ended with a short batch inside an evaluation interval, where a longer run has a larger one; "
+            f"continue it as a new run, with training.branch_from=CHECKPOINT training.epoch_tokens={consumed}"
+        )
     if is_at_end and config.topology.is_mid_round(position.update):
         return (
             f"its last update ({position.update}) is not a multiple of topology.local_steps, so the workers mixed "

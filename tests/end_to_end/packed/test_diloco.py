@@ -72,6 +72,18 @@ def test_only_a_run_of_whole_rounds_can_be_extended(finished: Path, micro_cache:
     assert_same(final_parts(tmp_path / "micro")["engine"], final_parts(tmp_path / "whole")["engine"])
 
 
+def test_a_run_that_ends_inside_an_interval_is_branched_instead_of_extended(micro_cache: Path, tmp_path: Path) -> None:
+    overrides = [*diloco(micro_cache, tmp_path, "topology.local_steps=1"), "training.total_tokens=200"]
+    assert run(overrides)[0] == 0
+    folder = tmp_path / "micro"
+    before = {name: (folder / name).read_bytes() for name in ("status.json", "result.json", "config.yaml")}
+    overrides.append("training.total_tokens=400")
+    with pytest.raises(CheckpointError, match=r"training\.branch_from=CHECKPOINT training\.epoch_tokens=192"):
+        run([*overrides, "training.extend=true"])
+    assert before == {name: (folder / name).read_bytes() for name in before}
+    assert run([*overrides, f"training.branch_from={folder}", "training.epoch_tokens=192", "run.name=branch"])[0] == 0
+
+
 def test_longer_run_from_a_trunk_equals_the_run_from_scratch(finished: Path, micro_cache: Path, tmp_path: Path) -> None:
     """Without a decay, the trunk is as long as it can be: all but the update with the early mixing."""
     wsd = ["lr_schedule=wsd", "lr_schedule.decay_fraction=0", "lr_schedule.warmup_steps=2"]
