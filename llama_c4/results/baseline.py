@@ -23,7 +23,7 @@ def find_baseline(text: str, recipes: Sequence[Recipe]) -> str:
     matches = [text] if text in labels else match_labels(text, recipes)
     if len(matches) != 1:
         raise DataError(
-            f"--baseline {text!r}: matches {len(matches)} recipes; expected one. Pass a label, or parts that only one "
-            f"label has. The labels are: {', '.join(map(repr, labels))}."
+            f"--baseline {text!r}: matches {len(matches)} recipes; expected one. Pass a label, or space-separated "
+            f"parts that only one label has. The labels are: {', '.join(map(repr, labels))}."
         )
     return matches[0]

@@ -15,7 +15,7 @@ from tests.micro_run import micro_overrides
 
 NOT_PATHS = {
     *("OVERRIDE", "KEY", "KEY=VALUE", "KEY[=LOW:HIGH],...", "NAME", "NAME=OVERRIDES", "GROUP", "WHAT", "TEXT", "N"),
-    *("NATS", "[STAGE=]NUMBER", "OLD=NEW", "UPDATES", "METRIC", "ARM,ARM", "QUESTION", "TASKS"),
+    *("NATS", "[STAGE=]NUMBER", "OLD=NEW", "UPDATES", "METRIC", "ARM,ARM", "QUESTION", "TASKS", "LABEL"),
 }
 """The metavars of text arguments that are not paths. An argument with any other metavar must expand `~`."""
 
