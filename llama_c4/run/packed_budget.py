@@ -15,6 +15,7 @@ from llama_c4.config.composition.custom_sections import list_built_in_values
 from llama_c4.config.composition.draft import Draft, Inherit, finish
 from llama_c4.config.composition.interpolation import select_unresolved
 from llama_c4.config.composition.origins import SetBy, list_keys
+from llama_c4.config.composition.overruled_choices import ignore_overruled_choices
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RunConfig
 from llama_c4.model.family import get_family
@@ -46,11 +47,16 @@ def finish_with_budget(
     for name, defaults in _ONE_MODEL_DEFAULTS.items():
         if _reads_preset(draft, name) and _get_constant(draft, name) is None:
             draft.replaced_defaults |= defaults
-    config = finish(draft, inherit, follows_cache=follows_cache)
+    if not any(_reads_preset(draft, name) for name in _ONE_MODEL_DEFAULTS):
+        return finish(draft, inherit, follows_cache=follows_cache)
+    with ignore_overruled_choices():  # a warning must show the final values
+        config = finish(draft, inherit, follows_cache=follows_cache)
 
     _warn_of_copied_budget(config, draft)
     corrections = _choose_corrections(config, draft)
     if not corrections:
+        if isinstance(draft, CommandDraft):
+            draft.warn_of_replaced_values()
         return config
     corrected_draft = create_draft()
     corrected_draft.replaced_defaults = draft.replaced_defaults | corrections

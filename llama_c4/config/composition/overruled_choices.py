@@ -50,7 +50,7 @@ _is_quiet = ContextVar("is_quiet", default=False)
 
 @contextmanager
 def ignore_overruled_choices() -> Iterator[None]:
-    """Do not warn while composing a command without some of its overrides, which may have settled a conflict."""
+    """Do not warn of a provisional config, such as a command without the override that settles a conflict."""
     token = _is_quiet.set(True)
     try:
         yield
@@ -217,8 +217,6 @@ def _warn(subject: str, lost: dict[str, Any], winner: LoadedFile, composition: C
         for other_unit in list_keys_to_unset({key: value}):
             if _resolve(key, composition) is None and _resolve(other_unit, composition) is not None:
                 actual = f"{other_unit}={format_value(_resolve(other_unit, composition))}"
-        if winner.has_name(_PACKED_BUDGET):
-            actual += ", adjusted to the model,"
         changes.append(f"{key} ({actual} instead of {format_value(value)})")
         if str(winner.values[key]).startswith("${preset."):
             preset_keys.append(winner.values[key].strip("${}"))

@@ -58,6 +58,7 @@ def forget_warnings():
         ("training=short topology=packed4_awc model=bare", "short.yaml (20 10) _packed_budget.yaml"),
         ("experiment=llama_60m_c4 model=250m", "model=250m model.hidden_size 512 960 llama_60m_c4.yaml"),
         ("experiment=cpu_small model=tuned", "tuned.yaml model.hidden_size 640 cpu_small.yaml"),
+        ("training=short topology=packed4_awc model=deep", "short.yaml (20 10) _packed_budget.yaml"),
         ("topology=tuned model=50m", "preset.lr 0.003 0.001 _recipe/50m.yaml"),
         ("experiment=larger", "model=50m model.hidden_size cpu_small.yaml"),
         ("experiment=self_first", "model.init_std 0.01 0.06 demo.yaml"),
