@@ -245,7 +245,9 @@ def _has_other_seed(config: RunConfig) -> bool:
 
 
 def _has_recipe(paths: Iterable[Path], recipe: _Recipe) -> bool:
-    return any(_matches(_read_recipe(path.absolute(), path.stat().st_mtime_ns), recipe) for path in paths)
+    total_tokens = recipe.settings.get(BUDGET_KEY)
+    stored_recipes = (_read_recipe(path.absolute(), path.stat().st_mtime_ns, total_tokens) for path in paths)
+    return any(_matches(stored, recipe) for stored in stored_recipes)
 
 
 def _matches(stored: _Recipe | None, wanted: _Recipe) -> bool:
@@ -256,7 +258,11 @@ def _matches(stored: _Recipe | None, wanted: _Recipe) -> bool:
 
 
 @lru_cache(maxsize=16384)  # every job of a sweep looks at the same folders
-def _read_recipe(path: Path, mtime_ns: int) -> _Recipe | None:
+def _read_recipe(path: Path, mtime_ns: int, total_tokens: int | None) -> _Recipe | None:
+    """Read a config's recipe. Parsing takes milliseconds, so skip a file that cannot have the wanted budget."""
+    with suppress(OSError):  # `load_config` distinguishes the causes
+        if total_tokens is not None and str(total_tokens).encode() not in path.read_bytes():
+            return None
     try:
         return _describe_recipe(load_config(path))
     except ConfigError:

@@ -178,6 +178,7 @@ def test_a_started_run_keeps_its_budget(extra, capsys):
     assert count_tokens(compose(*DEEP, extra, "training.tokens_per_parameter=20")) == DEEP_TOKENS
     assert not capsys.readouterr().err
     assert compose(*DEEP, extra) == old
+    assert count_tokens(compose(*DEEP, extra, "run.name=other", "runtime.seed=1")) == PRESET_TOKENS
     assert capsys.readouterr().err.count(WARNING) == 1
 
 
