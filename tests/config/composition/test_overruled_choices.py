@@ -43,7 +43,8 @@ def config_dir(tmp_path_factory):
 
 
 @pytest.fixture(autouse=True)
-def forget_warnings():
+def capture_new_warnings(caplog):
+    caplog.set_level("WARNING")  # another test may have enabled the debug messages of Hydra
     overruled_choices._get_reported.cache_clear()
 
 
