@@ -42,9 +42,13 @@ def config_dir(tmp_path_factory):
     return f"--config-dir={folder}"
 
 
+def list_warnings(caplog):
+    """Omit Hydra's debug messages, which another test may have enabled."""
+    return [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
+
+
 @pytest.fixture(autouse=True)
-def capture_new_warnings(caplog):
-    caplog.set_level("WARNING")  # another test may have enabled the debug messages of Hydra
+def forget_warnings():
     overruled_choices._get_reported.cache_clear()
 
 
@@ -69,7 +73,7 @@ def capture_new_warnings(caplog):
 )
 def test_warning_names_the_key_both_values_and_the_winner(config_dir, command, expected, caplog):
     compose_config([config_dir, *command.split()], follows_cache=False, runs_user_code=False)
-    (message,) = caplog.messages
+    (message,) = list_warnings(caplog)
     assert [part for part in expected.split() if part not in message] == []
 
 
@@ -92,14 +96,14 @@ def test_warning_names_the_key_both_values_and_the_winner(config_dir, command, e
 )
 def test_deliberate_or_harmless_replacement_gets_no_warning(config_dir, command, caplog):
     compose_config([config_dir, *command.split()], follows_cache=False, runs_user_code=False)
-    assert caplog.messages == []
+    assert list_warnings(caplog) == []
 
 
 @pytest.mark.slow
 def test_sweep_warns_once(caplog):
     jobs = plan_sweep(["sweep=full_batch", "model=50m", "control=none"])
     assert [job.config.model.hidden_size for job in jobs] == [64, 64, 64]
-    (message,) = caplog.messages
+    (message,) = list_warnings(caplog)
     assert "sweep/full_batch.yaml" in message
 
 
@@ -107,10 +111,10 @@ def test_variations_of_a_command_add_no_warning(caplog):
     command = ["experiment=cpu_small", "model=50m"]
     with ignore_overruled_choices():
         compose_config(command)
-    assert caplog.messages == []
+    assert list_warnings(caplog) == []
     compose_config(command)
     compose_config([*command, "model.num_layers=3"])
-    assert len(caplog.messages) == 1
+    assert len(list_warnings(caplog)) == 1
 
 
 @pytest.mark.slow
@@ -129,5 +133,5 @@ def test_a_campaign_file_that_undoes_a_choice_is_named(command, expected, tmp_pa
     overrides = f"{beta2}experiment=null, model=tiny, model.num_layers=1, lr_schedule=cosine_5pct"
     path.write_text(f"name: c\nseeds: [1]\noverrides: [{overrides}]\nstages: {{a: {{axes: {{optim.lr: [0.1, 0.2]}}}}}}")
     configure_campaign(path, command.split(), outputs=tmp_path, launcher_flag="debug")
-    for warning, change in zip(caplog.messages, expected, strict=True):
+    for warning, change in zip(list_warnings(caplog), expected, strict=True):
         assert change in warning and str(path) in warning
