@@ -1,20 +1,20 @@
-"""Check the headline's numbers in the README and the appendix against the stored studies and replication."""
+"""Check the headline's numbers in the README and the appendix against the stored studies and losses."""
 
 from __future__ import annotations
 
 import csv
 import json
+import re
 from itertools import product
+from statistics import fmean
 
 import pytest
 
-from llama_c4.results.loss_table import reader
-from llama_c4.results.loss_table.options import TableOptions
-from llama_c4.results.recipe_set import RecipeSet
+from llama_c4.commands.main import main
+from scripts.draw_headline import build_chart
 from tests.checkout import ROOT
 
-STUDIES = {"First": "paper", "Deeper": "paper-deeper"}
-REPLICATION = ROOT / "docs/headline/replication.csv"
+LOSSES = ROOT / "docs/headline/losses.csv"
 LABELS = {"adamw": "AdamW", "muon": "Muon", "soap": "SOAP", "lion": "Lion"}
 RIVALS = ["muon", "soap", "lion"]
 MOMENTUM_KEYS = ["optim.momentum", "optim.beta1", "optim.beta2", "optim.betas.0", "optim.betas.1", "optim.shampoo_beta"]
@@ -32,15 +32,13 @@ def read_sizes(folder):
     return [sizes[parameters] for parameters in sorted(sizes)]
 
 
-def compare_replication():
-    """Compare the replication's arms as a study does, and return them like one size of `read_sizes`."""
+def compare_twenty_seeds():
+    """Return the results of the figure like one size of `read_sizes`."""
     (deeper,) = read_sizes("paper-deeper")
-    recipes, _, _ = reader.read_table(REPLICATION, TableOptions())
-    comparison = RecipeSet(recipes)
-    arms = {"adamw": {"parameters": deeper["adamw"]["parameters"], "loss": comparison.entries["adamw"].loss}}
-    for arm in RIVALS:
-        contrast = comparison.contrast("adamw", arm)
-        arms[arm] = {"difference": contrast.difference.mean, "interval": contrast.interval}
+    losses = [float(row["loss"]) for row in csv.DictReader(LOSSES.read_text().splitlines()) if row["recipe"] == "adamw"]
+    arms = {"adamw": {"parameters": deeper["adamw"]["parameters"], "loss": fmean(losses)}}
+    for estimate in build_chart().estimates:
+        arms[estimate.label.lower()] = {"difference": estimate.value, "interval": (estimate.low, estimate.high)}
     return arms
 
 
@@ -64,12 +62,12 @@ def format_result(result):
     return f"{format_difference(result['difference'])} [{low}, {high}]"
 
 
-def format_row(name, arms):
+def format_row(arms):
     differences = [format_result(arms[arm]) for arm in RIVALS]
-    return [name, f"{arms['adamw']['parameters'] / 1000:.1f}k", f"{arms['adamw']['loss']:.3f}", *differences]
+    return [f"{arms['adamw']['parameters'] / 1000:.1f}k", f"{arms['adamw']['loss']:.3f}", *differences]
 
 
-@pytest.mark.parametrize("folder", STUDIES.values())
+@pytest.mark.parametrize("folder", ["paper", "paper-deeper"])
 def test_stored_studies_are_complete_and_have_no_paths(folder):
     comparison = read_comparison(folder)
     assert comparison["finished"]
@@ -77,21 +75,26 @@ def test_stored_studies_are_complete_and_have_no_paths(folder):
     assert "/" not in json.dumps(comparison)
 
 
-def test_replication_has_six_seeds_and_the_tuning_errors_of_the_deeper_study():
+def test_table_has_twenty_seeds_and_the_tuning_errors_of_the_deeper_study():
     (deeper,) = read_sizes("paper-deeper")
-    rows = list(csv.DictReader(REPLICATION.read_text().splitlines()))
-    assert [(row["recipe"], int(row["seed"])) for row in rows] == list(product(LABELS, range(101, 107)))
+    rows = list(csv.DictReader(LOSSES.read_text().splitlines()))
+    assert [(row["recipe"], int(row["seed"])) for row in rows] == list(product(LABELS, range(1, 21)))
     for row in rows:
         assert float(row["tuning_error"]) == pytest.approx(deeper[row["recipe"]]["tuning_error"], abs=1e-6)
 
 
+def test_compare_prints_the_intervals_of_the_figure(capsys):
+    assert main(["compare", str(LOSSES), "--baseline", "adamw"]) == 0
+    output = capsys.readouterr().out
+    arms = compare_twenty_seeds()
+    for arm in RIVALS:
+        printed = re.search(rf"^{arm} .*\[(\S+), (\S+)\]", output, re.MULTILINE).groups()
+        assert tuple(map(float, printed)) == pytest.approx(arms[arm]["interval"], abs=5e-5)
+
+
 def test_appendix_has_the_stored_differences():
-    expected = []
-    for name, folder in STUDIES.items():
-        for arms in read_sizes(folder):
-            expected.append(format_row(name, arms))
-    expected.append(format_row("Replication", compare_replication()))
-    assert read_table("Study")[:-1] == expected
+    assert read_table("Source")[0] == ["Ours, 20 seeds", *format_row(compare_twenty_seeds())]
+    assert read_table("Parameters") == [format_row(arms) for arms in read_sizes("paper")]
 
 
 def test_appendix_has_the_stored_settings_and_speedups():
@@ -115,14 +118,14 @@ def test_readme_has_the_stored_differences_and_verdicts():
     assert [first[arm]["verdict"] for arm in RIVALS] == ["better", "better", "worse"]
     assert [deeper[arm]["verdict"] for arm in RIVALS] == ["better", "better", "inconclusive"]
 
-    replication = compare_replication()
-    assert [arm for arm in RIVALS if replication[arm]["interval"][1] < 0] == ["muon", "soap"]
+    headline = compare_twenty_seeds()
+    assert [arm for arm in RIVALS if headline[arm]["interval"][1] < 0] == ["muon", "soap"]
     assert round(first["soap"]["training_seconds"] / first["adamw"]["training_seconds"]) == 2
 
     readme = " ".join((ROOT / "README.md").read_text().split())
-    assert f"{format_result(replication['muon'])} nats for Muon" in readme
-    assert f"{format_result(replication['soap'])} for SOAP" in readme
-    assert f"{format_result(replication['lion'])} for Lion" in readme
+    assert f"{format_result(headline['muon'])} nats for Muon" in readme
+    assert f"{format_result(headline['soap'])} for SOAP" in readme
+    assert f"{format_result(headline['lion'])} for Lion" in readme
     assert f"({deeper['adamw']['parameters'] / 1000:.0f}k parameters)" in readme
 
 
@@ -133,4 +136,4 @@ def test_appendix_has_the_published_losses_of_wen_et_al(shared):
             if (row["model"], row["chinchilla"], row["is_baseline"]) == ("130m", "1", "1"):
                 losses[row["optimizer"]] = float(row["loss"])
     differences = [format_difference(losses[name] - losses["adamw"]) for name in ("muon", "soape", "lion")]
-    assert read_table("Study")[-1] == ["Wen et al.", "130M", f"{losses['adamw']:.3f}", *differences]
+    assert read_table("Source")[-1] == ["Wen et al.", "130M", f"{losses['adamw']:.3f}", *differences]
