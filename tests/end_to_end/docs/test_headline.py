@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import csv
 import json
-import re
 from itertools import product
 from statistics import fmean
 
@@ -88,8 +87,9 @@ def test_compare_prints_the_intervals_of_the_figure(capsys):
     output = capsys.readouterr().out
     arms = compare_twenty_seeds()
     for arm in RIVALS:
-        printed = re.search(rf"^{arm} .*\[(\S+), (\S+)\]", output, re.MULTILINE).groups()
-        assert tuple(map(float, printed)) == pytest.approx(arms[arm]["interval"], abs=5e-5)
+        numbers = [arms[arm]["difference"], *arms[arm]["interval"]]
+        (row,) = [line.split() for line in output.splitlines() if line.split()[:2] == [arm, "20"]]
+        assert row[4:7] == [f"{number:+.4f}" for number in numbers]
 
 
 def test_appendix_has_the_stored_differences():
