@@ -83,7 +83,7 @@ def run_preparation(
             config.data,
             needed_sequences=plan.total_sequences,
             context_length=context_length,
-            command=partial(format_prepare_command, overrides),
+            command=partial(format_prepare_command, config, overrides),
         )
         if error is not None:
             raise DataError(error)

@@ -3,6 +3,7 @@
 import json
 import math
 import re
+import shlex
 from fractions import Fraction
 from pathlib import Path
 
@@ -10,7 +11,7 @@ import pytest
 
 from llama_c4 import compose
 from llama_c4.config.conf_files import group_choices
-from llama_c4.config.errors import ConfigError
+from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.config.identity import recipe_identity, run_folder
 from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.stored import to_yaml
@@ -22,6 +23,7 @@ from llama_c4.launch.campaign.presets import format_preset
 from llama_c4.launch.sweeps.cluster_sweep import locate_sweep_folder, write_plan
 from llama_c4.launch.sweeps.sweep_record import SweepRecorder
 from llama_c4.log import log_once
+from llama_c4.run.checks.data import open_run_inputs
 from llama_c4.run.checks.estimate import build_run_plan
 from llama_c4.run.compose import compose_config
 from llama_c4.run.sweep import plan_sweep
@@ -190,6 +192,19 @@ def test_printed_commands_and_presets_reproduce_both_budgets():
         assert compose(*to_overrides(config)).training == config.training
         config_dir = write_config(f"experiment/{name}", format_preset(config, DEEP, comment=name))
         assert compose(config_dir, f"experiment={name}").training == config.training
+
+
+@pytest.mark.slow
+def test_the_suggested_prepare_command_has_the_budget_of_its_run():
+    overrides = [PACKED, "model.num_layers=4", "optim.lr=0.003"]
+    with as_version_0_16():
+        old = compose(*overrides)
+    for config in (old, compose(*overrides)):
+        with pytest.raises(DataError) as error:
+            open_run_inputs(config, overrides)
+        arguments = re.search(r"llama-c4 prepare ([^`\n]+)", str(error.value))[1]
+        suggested = compose_config(shlex.split(arguments))
+        assert count_tokens(suggested) == count_tokens(config)
 
 
 def queue_on_slurm(jobs):

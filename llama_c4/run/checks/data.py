@@ -29,6 +29,8 @@ from llama_c4.data.cache_summary import list_split_warnings
 from llama_c4.run.checks.estimate import build_run_plan
 from llama_c4.run.checks.preparation_cost import describe_preparation_cost
 from llama_c4.run.compose import compose_config, list_cache_overrides
+from llama_c4.run.legacy_presets import has_wrong_budget
+from llama_c4.run.packed_budget import PRESET_BUDGET
 from llama_c4.runtime.distributed.torchrun_env import warn_once
 from llama_c4.storage.checkpoint.json_records import read_origin
 from llama_c4.training_plan import TrainingPlan
@@ -97,13 +99,17 @@ def _join_prepare_command(overrides: list[str]) -> str:
 
 
 @ignore_overruled_choices()
-def format_prepare_command(overrides: Sequence[str], changes: Mapping[str, Any]) -> str:
+def format_prepare_command(config: RunConfig, overrides: Sequence[str], changes: Mapping[str, Any]) -> str:
     """Format the `llama-c4 prepare` command for a run's cache, with some settings changed.
 
     Args:
+        config: The run's configuration.
         overrides: The run's command-line overrides.
         changes: Dotted key → new value.
     """
+    with suppress(ConfigError):  # the command itself reports invalid overrides
+        if has_wrong_budget(config, overrides):  # `prepare` does not look for the stored run that keeps it
+            overrides = [*overrides, PRESET_BUDGET]
     base_args = [arg for arg in _select_data_overrides([*overrides]) if arg.partition("=")[0] not in changes]
     changed_args = [format_override(key, value) for key, value in changes.items()]
     if "data.cache_dir" not in changes:
@@ -153,7 +159,7 @@ def _open_sufficient_cache(config: RunConfig, plan: TrainingPlan, overrides: Seq
         num_workers=config.topology.num_data_shards,
         budget=" ".join([*_build_budget_resets(overrides or ()), _TOTAL_TOKENS_KEY]),
         budget_multiplier=compute_budget_multiplier(overrides or (), plan.total_targets),
-        command=None if overrides is None else partial(format_prepare_command, overrides),
+        command=None if overrides is None else partial(format_prepare_command, config, overrides),
     )
     if find_error() is None:
         return cache
@@ -189,7 +195,7 @@ def open_run_cache(config: RunConfig, overrides: Sequence[str] | None = None) ->
         if overrides is None or isinstance(error, ForeignCacheError):
             raise
         changes = {"data.cache_dir": _suggest_cache_dir(config)} if isinstance(error, CacheMismatchError) else {}
-        command = format_prepare_command(overrides, changes)
+        command = format_prepare_command(config, overrides, changes)
         if isinstance(error, MissingCacheError):
             raise DataError(_describe_missing_cache(config, command)) from None
         raise DataError(f"{error}\nThen prepare the cache with: {command}") from None
