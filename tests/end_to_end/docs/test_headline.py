@@ -120,6 +120,8 @@ def test_readme_has_the_stored_differences_and_verdicts():
 
     headline = compare_twenty_seeds()
     assert [arm for arm in RIVALS if headline[arm]["interval"][1] < 0] == ["muon", "soap"]
+    low, high = headline["lion"]["interval"]
+    assert low < 0 < high
     assert round(first["soap"]["training_seconds"] / first["adamw"]["training_seconds"]) == 2
 
     readme = " ".join((ROOT / "README.md").read_text().split())
