@@ -2,19 +2,41 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Sequence
 
 from llama_c4.config.errors import DataError
 from llama_c4.results.runs.final_losses import Recipe, label_by_settings
+from llama_c4.results.setting_effects import parse_value
 
 
 def match_labels(text: str, recipes: Sequence[Recipe]) -> list[str]:
-    """List the labels that have all space-separated parts of `text`. A study's recipes also match by their settings."""
-    parts = set(text.split())
-    if labels := [recipe.label for recipe in recipes if parts <= set(recipe.label.split())]:
-        return labels
-    by_settings = zip(recipes, label_by_settings(recipes), strict=True)
-    return [recipe.label for recipe, relabeled in by_settings if parts <= set(relabeled.label.split())]
+    """List the labels that have all space-separated parts of `text`, preferably in the same spelling.
+
+    A study's recipes also match by their settings.
+    """
+    parts = text.split()
+    for has_part in (operator.contains, _has_setting):
+        for candidates in (recipes, label_by_settings(recipes)):
+            labels = []
+            for recipe, candidate in zip(recipes, candidates, strict=True):
+                label_parts = candidate.label.split()
+                if all(has_part(label_parts, part) for part in parts):
+                    labels.append(recipe.label)
+            if labels:
+                return labels
+    return []
+
+
+def _has_setting(label_parts: Sequence[str], setting: str) -> bool:
+    """Check whether a label has a setting in any spelling: `lr=0.001` for `optim.lr=1e-3`, `muon` for `optim=muon`."""
+    key, _, value = setting.rpartition("=")
+    for part in label_parts:
+        label_key, _, label_value = part.rpartition("=")
+        is_same_key = not key or not label_key or f".{key}".endswith(f".{label_key}")
+        if is_same_key and parse_value(value) == parse_value(label_value):
+            return True
+    return False
 
 
 def find_baseline(text: str, recipes: Sequence[Recipe]) -> str:

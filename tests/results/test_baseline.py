@@ -50,7 +50,21 @@ def test_the_second_of_two_recipes_is_compared_as_if_it_came_first(compare):
     assert compare(a | b, "--baseline", "b") == compare(b | a) != compare(a | b)
 
 
-@pytest.mark.parametrize("label", ["sgd", "lr=1", ""])
+@pytest.mark.parametrize(
+    ("text", "label"),
+    [
+        ("optim=muon", "muon lr=1"),
+        ("optim=adamw optim.lr=1e0", "adamw lr=1"),
+        ("soap", "optimizer=soap inner=muon2"),
+        ("muon2", "muon2 lr=2"),  # the same spelling takes precedence
+    ],
+)
+def test_a_part_may_be_spelled_as_an_override_or_as_a_value(compare, text, label):
+    recipes = LOSSES | {"optimizer=soap inner=muon2": [3.4, 3.42], "muon2 lr=2": [3.4, 3.43]}
+    assert json.loads(compare(recipes, "--baseline", text, "--noise", 0.01, "--json"))["reference"] == label
+
+
+@pytest.mark.parametrize("label", ["sgd", "lr=1", "", "optim.lr=1.0", "muon optim.outer_lr=1", "muon lr=10"])
 def test_an_unknown_or_ambiguous_label_gets_all_labels(compare, label):
     recipes = LOSSES | {f"other{index}": [4.0] for index in range(4)}
     error = compare(recipes, "--baseline", label, code=2)
