@@ -117,7 +117,9 @@ def configure_campaign(
     """
     command = split_command(overrides, launcher_flag)
     config_dirs = split_config_dirs(command.launcher)[0]
-    definition = add_overrides(find_and_load_definition(file, config_dirs), command.run)
+    definition = find_and_load_definition(file, config_dirs)
+    path = find_definition(file, read_overrides(config_dirs).folders)
+    definition = add_overrides(definition, command.run, path)
     folder = folder or outputs / "campaigns" / definition.name
     compose_hydra([*config_dirs, *command.hydra])  # reports an invalid Hydra setting once, not per stage
     candidates = compose_candidates(definition, folder, hydra_overrides=command.hydra)
@@ -127,7 +129,6 @@ def configure_campaign(
     arrays = build_job_arrays(definition, resources)
     if launcher == "slurm" and (errors := check_folder_path(folder, arrays)):
         raise ConfigError(*errors)
-    path = find_definition(file, read_overrides(config_dirs).folders)
     shared_overrides = [text for text in split_config_dirs(definition.overrides)[1] if text not in command.run]
     for stage, runs in candidates.items():
         file_overrides = [*shared_overrides, *definition.stages[stage].overrides]
