@@ -139,7 +139,7 @@ def test_preflight_applies_run_overrides_to_a_campaign(capsys):
 
 def test_the_command_line_cannot_replace_a_setting_of_a_stage():
     write_config("study", CAMPAIGN.replace("b: {", "b: {overrides: [model=50m], "))
-    with pytest.raises(ConfigError, match=r"model=tiny: stages\.b\.overrides"):
+    with pytest.raises(ConfigError, match=r"model=tiny: stages\.b\.overrides .*lab/study\.yaml"):
         configure("hydra/launcher=ours", "model=tiny")
 
 
