@@ -19,11 +19,17 @@ class CrashModel:
         self._lock = threading.Lock()  # another thread writes the checkpoints
         monkeypatch.setattr(os, "fsync", partial(self._call_locked, self._fsync))
         for name in ("rename", "replace", "unlink"):
-            monkeypatch.setattr(os, name, partial(self._call_locked, getattr(os, name)))
+            monkeypatch.setattr(os, name, partial(self._call_locked, self._remove, getattr(os, name)))
 
     def _call_locked(self, function, *args, **kwargs):
         with self._lock:
             return function(*args, **kwargs)
+
+    def _remove(self, function, *args, **kwargs):
+        """Call a function that may delete a file, and forget that file before a new file can reuse its inode."""
+        function(*args, **kwargs)
+        inodes = self._find_inodes(self.folder)
+        self._synced = {inode: self._synced.get(inode, b"") for inode in inodes.values()}
 
     def _find_inodes(self, folder):
         inodes = {}
@@ -44,9 +50,7 @@ class CrashModel:
     def take_image(self):
         """Map each file's path, as a string, to the content that a crash would leave now."""
         inodes = self._find_inodes(self.folder)
-        # Deleted files are forgotten, because their inodes are reused.
-        self._synced = {inode: self._synced.get(inode, b"") for inode in inodes.values()}
-        return {name: self._synced[inode] for name, inode in inodes.items()}
+        return {name: self._synced.get(inode, b"") for name, inode in inodes.items()}
 
     def restore(self, image):
         """Replace the folder with an image."""
