@@ -7,6 +7,7 @@ the processes again.
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import signal
 import threading
@@ -223,6 +224,14 @@ def wandb_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Wa
         monkeypatch.setenv("HOME", str(tmp_path))
         yield server
         server.shutdown()
+
+
+@pytest.fixture(autouse=True)
+def _restore_root_log_level():
+    """Hydra's `--info` leaves the root logger at DEBUG, which would add records to the `caplog` of later tests."""
+    level = logging.root.level
+    yield
+    logging.root.setLevel(level)
 
 
 @pytest.fixture(autouse=True)
