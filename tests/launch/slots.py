@@ -156,6 +156,9 @@ def environment(folder: Path, stage: str, slot: int) -> None:
 def locates(folder: Path, stage: str, slot: int) -> None:
     """Write the working directory, and the file that is imported as `lab_module`."""
     _write(folder, stage, slot, f"{Path.cwd()} imports {import_module('lab_module').__file__}")
+    # Stands in for the rendezvous: a rank that starts after rank 0 has succeeded skips the job.
+    while len(rows(folder, stage, slot)) < read_rank_info().size:
+        time.sleep(0.02)
 
 
 def hangs(folder: Path, stage: str, slot: int) -> None:
