@@ -1,4 +1,4 @@
-"""Keep the first case of a parametrized test in `make test`, and put the other cases in the slow tier."""
+"""Keep the first case of a parametrized test in its tier, and put the other cases in a slower tier."""
 
 import pytest
 
@@ -7,17 +7,28 @@ _ParameterSet = type(pytest.param())
 
 def slow_after_first_case(test):
     """Mark every case `slow` except the one that takes the first value of each `parametrize` below this decorator."""
+    return _mark_after_first_case(test, pytest.mark.slow)
+
+
+def release_after_first_case(test):
+    """Mark the same cases `release`. Use it for variants of one check, not for a table of different checks."""
+    return _mark_after_first_case(test, pytest.mark.release)
+
+
+def _mark_after_first_case(test, tier):
     assert any(mark.name == "parametrize" for mark in test.pytestmark), "the test has no cases"
-    test.pytestmark = [_mark_later_cases(mark) if mark.name == "parametrize" else mark for mark in test.pytestmark]
+    test.pytestmark = [
+        _mark_later_cases(mark, tier) if mark.name == "parametrize" else mark for mark in test.pytestmark
+    ]
     return test
 
 
-def _mark_later_cases(parametrize):
+def _mark_later_cases(parametrize, tier):
     names, (first_case, *later_cases) = parametrize.args
     has_one_name = isinstance(names, str) and "," not in names
     cases = [first_case]
     for case in later_cases:
         if not isinstance(case, _ParameterSet):
             case = pytest.param(case) if has_one_name else pytest.param(*case)
-        cases.append(pytest.param(*case.values, marks=[*case.marks, pytest.mark.slow], id=case.id))
+        cases.append(pytest.param(*case.values, marks=[*case.marks, tier], id=case.id))
     return pytest.mark.parametrize(names, cases, **parametrize.kwargs).mark

@@ -63,7 +63,7 @@ def test_a_checkpoint_moves_from_the_cpu_to_two_gpus_and_back(
     assert measure_difference(run, reference(*ENGINES[engine])) <= TOLERANCES["float32"]
 
 
-@pytest.mark.parametrize("size", [1, 2])
+@pytest.mark.parametrize("size", [pytest.param(1, marks=pytest.mark.release), 2])
 def test_a_resumed_run_with_dropout_matches_the_uninterrupted_run(
     size: int, gpus: Gpus, toy: list[str], tmp_path: Path
 ) -> None:

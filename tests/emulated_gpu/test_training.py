@@ -83,11 +83,17 @@ ON_ONE = {
     "graph, full batch": [*FULL_BATCH, *GRAPH],
 }
 ON_FOUR = {"packed awc": PACKED}
+
+
+def list_cases(runs, size, marks=()):
+    return [pytest.param(overrides, size, id=f"{name}-{size}", marks=marks) for name, overrides in runs.items()]
+
+
 CASES = [
-    pytest.param(overrides, size, id=f"{name}-{size}")
-    for cases, sizes in ((ON_ONE_AND_TWO, [1, 2]), (ON_ONE, [1]), (ON_FOUR, [4]))
-    for name, overrides in cases.items()
-    for size in sizes
+    *list_cases(ON_ONE_AND_TWO, 1, marks=pytest.mark.release),
+    *list_cases(ON_ONE_AND_TWO, 2),
+    *list_cases(ON_ONE, 1),
+    *list_cases(ON_FOUR, 4),
 ]
 
 

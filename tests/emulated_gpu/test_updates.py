@@ -60,7 +60,9 @@ def test_memory_estimate_is_within_a_sixth_of_the_peak_allocation(trained: Train
 
 
 @pytest.mark.parametrize(
-    "overrides", [f"model=20m {ELEVEN_MICRO_STEPS} {EAGER}", TINY], ids=["eager, 11 micro-steps", "compiled"]
+    "overrides",
+    [f"model=20m {ELEVEN_MICRO_STEPS} {EAGER}", pytest.param(TINY, marks=pytest.mark.release)],
+    ids=["eager, 11 micro-steps", "compiled"],
 )
 def test_a_whole_update_is_one_graph(trained: Trained, overrides: str) -> None:
     *_, last = trained(6, f"{overrides} runtime.cuda_graph=true")["updates"]

@@ -91,7 +91,7 @@ def test_memory_estimate_is_within_a_sixth_of_the_allocation(
 @pytest.mark.slow
 @pytest.mark.parametrize("recompute", [False, True])
 @pytest.mark.parametrize("precision", ["float32", "bfloat16", "emulated bfloat16"])
-@pytest.mark.parametrize("architecture", ["llama", "speedrun"])
+@pytest.mark.parametrize("architecture", ["llama", pytest.param("speedrun", marks=pytest.mark.release)])
 def test_memory_estimate_accounts_for_activation_checkpointing(
     architecture: str, precision: str, recompute: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -69,6 +69,7 @@ def test_every_format_states_the_caveats_even_without_the_runs(lab, capsys):
     ]
 
 
+@pytest.mark.release
 def test_own_budget_and_data_hold_in_a_grown_and_in_the_deeper_study(lab, capsys):
     arms = ["--arm=base=data.passes=1 data.fixed_tokens=512 training.total_tokens=2048", "--arm=fresh=data.passes=1"]
     assert lab.start(*arms, "--no-speedup") == 0

@@ -21,6 +21,7 @@ from llama_c4.data.tokenization.tokenizer import Tokenizer
 from tests.data.small_corpus import EOS, text
 from tests.data.tokenization.tokenizer_forms import FORMS, byte_level_with_a_gap
 from tests.hub_downloads import download_file_or_skip
+from tests.release_tier import mark_release
 
 SPACES = [" ", "  ", "   ", "\n", "\n\n", "\t", "\r\n", "\x00", "\x0b", "\u00a0", "\u2009", "\u200b", "\ufeff", "▁"]
 LETTERS = ["the", "The", "'s", "e", "é", "e\u0301", "\u0301", "Å", "ﬁ", "漢", "😀", "1", "½"]
@@ -135,7 +136,7 @@ HUB = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", HUB)
+@pytest.mark.parametrize("name", mark_release(HUB, "FacebookAI/xlm-roberta-base"))
 def test_hub_tokenizers_match_the_library(name: str) -> None:
     content = download_file_or_skip(name, "tokenizer.json").read_bytes()
     texts = [text(seed, words=200) for seed in range(50)]

@@ -182,6 +182,7 @@ def test_compare_uses_the_losses_on_the_chosen_cache(command: Any) -> None:
     assert f"{read_run(Path('outputs/a')).final_loss:.4f}" in report and f"{loss_b:.4f}" in report
 
 
+@pytest.mark.release
 def test_corpora_with_the_same_validation_tokens_are_arms_and_can_be_compared(command: Any) -> None:
     shared = ["data.validation_files=test.jsonl.gz", "data.tokenizer=outputs/a"]
     prepare("first", *MODEL, "data.files=a.jsonl.gz", *shared)

@@ -29,6 +29,7 @@ CLASSES = [
     "GatedAttention",
     "LayerNormScaling",
 ]
+HARD_TO_RECOMPUTE = ["AttentionDropout", "RunningMean", "ValueResidual", "SharedLayers", "FrozenEmbedding", "LayerDrop"]
 OVERRIDES = [
     *SHAPE,
     *TOY,
@@ -67,8 +68,17 @@ def construct(name, config):
     return model
 
 
-@pytest.mark.parametrize("recompute", [False, True])
-@pytest.mark.parametrize("name", CLASSES)
+def list_cases():
+    """List each class with and without activation checkpointing. One of the two cases is in the release tier."""
+    cases = []
+    for name in CLASSES:
+        is_recomputed = name in HARD_TO_RECOMPUTE
+        cases.append(pytest.param(name, is_recomputed))
+        cases.append(pytest.param(name, not is_recomputed, marks=pytest.mark.release))
+    return cases
+
+
+@pytest.mark.parametrize(("name", "recompute"), list_cases())
 def test_run_matches_a_plain_loop(name, recompute, micro_cache, tmp_path):
     config = llama_c4.compose(
         *OVERRIDES,

@@ -184,6 +184,7 @@ def test_a_stored_study_continues_only_with_the_code_of_its_losses(lab: Lab) -> 
     assert len(list(first.glob("code/*/lab_scale.py"))) == 2 and "1 completed trial" in lab.output
 
 
+@pytest.mark.release
 def test_a_campaign_uses_typed_keys_and_ranks_only_one_version(lab: Lab) -> None:
     first = {"axes": {"model.width": [4, 8]}, "promote": {"top": 1, "ties": ["model.width"]}}
     stages = {"first": first, "second": {"seeds": [1]}}

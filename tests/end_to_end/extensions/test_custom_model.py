@@ -25,6 +25,7 @@ from tests.command_line import Command, Start
 from tests.custom_models import FULL_BATCH, TOY, Nano, select
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
 from tests.micro_run import SHAPE, text_overrides
+from tests.slow_tier import release_after_first_case
 
 pytestmark = pytest.mark.slow
 
@@ -93,6 +94,7 @@ def test_gpt2_is_killed_resumes_bitwise_and_is_compared_with_llama(
     assert f"{gpt2_loss - llama_loss:+.4f}" in capsys.readouterr().out
 
 
+@release_after_first_case
 @pytest.mark.parametrize("overrides", [[], [*FULL_BATCH, "model.uses_state=false"]], ids=["sync", "full_batch"])
 def test_dropout_buffers_and_extra_state_resume_bitwise(overrides: list[str], paths: list[str], tmp_path: Path) -> None:
     overrides = [*select("Stateful"), *paths, *overrides]
@@ -140,6 +142,7 @@ def test_two_ranks_draw_the_dropout_masks_of_one_process(paths: list[str], tmp_p
     assert_same(final_parts(tmp_path / "run")["engine"], final_parts(tmp_path / "single")["engine"])
 
 
+@release_after_first_case
 @pytest.mark.parametrize(
     ("name", "overrides", "layer"),
     [

@@ -16,9 +16,11 @@ from llama_c4.model.llama import Llama, build_llama_config
 from tests.checkout import ROOT
 from tests.command_line import quiet_environment
 from tests.end_to_end.runs import records
+from tests.release_tier import mark_release
 from tests.warm_start import WarmStart
 
 EXAMPLES = ROOT / "examples"
+NAMES = sorted(path.stem for path in EXAMPLES.glob("*.py"))
 YAML_FILES = {
     "app": "app.yaml",
     "lion": "conf/optim/lion.yaml",
@@ -53,7 +55,7 @@ def warm_installed(installed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", sorted(path.stem for path in EXAMPLES.glob("*.py")))
+@pytest.mark.parametrize("name", mark_release(NAMES, "gpt2", "plain_loop", "lion", "squared_relu"))
 def test_example_runs_as_documented(name, installed, warm_installed, demo_cache, tmp_path):
     for file in filter(None, (f"{name}.py", YAML_FILES.get(name))):
         (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)

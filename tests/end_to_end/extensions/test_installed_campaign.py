@@ -57,7 +57,7 @@ def test_a_campaign_trains_the_submitted_idea_at_every_size(wheel, lab, tmp_path
         assert yaml.safe_load((run / "config.yaml").read_text())["model"]["num_parameters"] == expected
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_tune_compares_an_optimizer_and_a_subclass_with_the_built_in_baseline(wheel, lab, tmp_path):
     shutil.unpack_archive(wheel, tmp_path / "site", "zip")
     for name in ("squared_relu.py", "lion.py"):

@@ -19,6 +19,7 @@ from llama_c4.run.train import run_training
 from llama_c4.storage.metrics.records import from_line
 from llama_c4.storage.metrics.wandb.sink import build_log_item
 from tests.end_to_end.runs import StopAt
+from tests.slow_tier import release_after_first_case
 
 pytestmark = pytest.mark.slow
 
@@ -64,6 +65,7 @@ def test_logger_enabled_on_resume_has_the_full_history(micro, tmp_path):
     assert_events_match_records(folder)
 
 
+@release_after_first_case
 @pytest.mark.parametrize(
     ("overrides", "num_runs"),
     [

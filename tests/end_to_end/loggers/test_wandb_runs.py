@@ -52,7 +52,7 @@ def count_local_metrics(folder: Path) -> Counter[tuple[int, str]]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mode", ["online", pytest.param("offline", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("mode", ["online", pytest.param("offline", marks=pytest.mark.release)])
 def test_resumed_run_logs_every_value_once_at_increasing_steps(
     micro_cache: Path, tmp_path: Path, wandb_server: WandbServer, monkeypatch: pytest.MonkeyPatch, mode: str
 ) -> None:

@@ -18,6 +18,7 @@ from llama_c4.commands.train import train_main
 from llama_c4.storage.checkpoint.weights import load_weights
 from tests.end_to_end.packed.runs import GOSSIP, IDENTITY, SEPARATE, packed_overrides, result, rows, run
 from tests.end_to_end.runs import assert_same, final_parts, records
+from tests.slow_tier import release_after_first_case
 
 pytestmark = pytest.mark.slow
 
@@ -41,6 +42,7 @@ def format_list(values: tuple[float | None, ...]) -> str:
     return f"[{','.join(map(format_value, values))}]"
 
 
+@release_after_first_case
 @pytest.mark.parametrize("streams", ["separate", "shared"])
 @pytest.mark.parametrize("extra", [[], ACCUMULATED, ["optim=accum_adamw", "optim.window=3"], ["loader=v1"]])
 def test_each_worker_matches_its_solo_run(streams: str, extra: list[str], micro_cache: Path, tmp_path: Path) -> None:

@@ -26,6 +26,7 @@ from tests.end_to_end.pretrained.tiny_model import COMMIT, QUICK, Hub, edit_json
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
 from tests.hub_downloads import download_model_or_skip
 from tests.micro_run import BUDGET
+from tests.release_tier import mark_release
 
 pytestmark = pytest.mark.slow
 
@@ -97,7 +98,7 @@ def assert_resumes_bitwise(command: list[str], stop: int, remove_source: Callabl
     assert records(tuned) == records(reference)
 
 
-@pytest.mark.parametrize("model_type", VARIANTS)
+@pytest.mark.parametrize("model_type", mark_release(VARIANTS, "olmo2", "gpt_neox", "qwen2"))
 def test_a_toy_has_the_loss_of_transformers_and_is_fine_tuned_resumed_and_exported(
     model_type: str, save: Callable[..., Path]
 ) -> None:

@@ -99,7 +99,9 @@ def test_preflight_and_missing_data_write_nothing(micro, capsys):
     assert "llama-c4 prepare" in capsys.readouterr().err and not list(Path().iterdir())
 
 
-@pytest.mark.parametrize("launcher", ["basic", "joblib hydra.launcher.n_jobs=2"])
+@pytest.mark.parametrize(
+    "launcher", ["basic", pytest.param("joblib hydra.launcher.n_jobs=2", marks=pytest.mark.release)]
+)
 def test_a_grid_reports_failures_and_fires_each_callback_once(launcher, micro, train, tmp_path):
     Path("recorder.py").write_text(CALLBACK)
     grid = [*micro, *UNSTABLE, "run.name=null", "optim.lr=1e30,2e-3"]

@@ -17,6 +17,7 @@ from llama_c4.run.train import run_training
 from tests.end_to_end.runs import StopAt
 from tests.micro_run import micro_overrides
 from tests.model.source_edits import SQUARED_RELU, edit_llama
+from tests.release_tier import mark_release
 
 pytestmark = pytest.mark.slow
 
@@ -104,9 +105,8 @@ def launch(request, micro_cache, tmp_path, monkeypatch):
     return launch
 
 
-EVERY_LAUNCHER = [
-    pytest.param(name, marks=[pytest.mark.slurm, pytest.mark.release] if name == "slurm" else []) for name in LAUNCHERS
-]
+MARKS = {"slurm": [pytest.mark.slurm, pytest.mark.release], "joblib": [pytest.mark.release]}
+EVERY_LAUNCHER = [pytest.param(name, marks=MARKS.get(name, [])) for name in LAUNCHERS]
 
 
 @pytest.mark.parametrize("launch", EVERY_LAUNCHER, indirect=True)
@@ -158,7 +158,7 @@ def test_edit_of_the_built_in_model_trains_with_one_warning(launch, monkeypatch,
     assert [text.count("fast_path") for text in environments] == [1, 1]
 
 
-@pytest.mark.parametrize("launch", ["basic", "debug", "campaign"], indirect=True)
+@pytest.mark.parametrize("launch", mark_release(["basic", "debug", "campaign"], "campaign"), indirect=True)
 def test_run_that_was_extended_afterwards_does_not_block_the_others(launch):
     lrs, constant = [1e-3, 2e-3], ["lr_schedule=constant", "lr_schedule.warmup_steps=2"]
     assert launch(lrs, *constant) == 0

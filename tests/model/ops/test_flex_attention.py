@@ -68,7 +68,7 @@ def block_indices(mask: BlockMask, name: str) -> list[list[int]]:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("_differentiable_on_a_cpu")
-@pytest.mark.parametrize("workers", [None, 2])
+@pytest.mark.parametrize("workers", [None, pytest.param(2, marks=pytest.mark.release)])
 def test_a_compiled_llama_equals_the_reference(workers: int | None) -> None:
     config = llama_config(
         context_length=300, num_layers=2, hidden_size=16, document_end=END, segment_cap=140, window_blocks=(1, 2)

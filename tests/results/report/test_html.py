@@ -226,7 +226,9 @@ def read_files(folder: Path) -> dict[str, bytes]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("renderer", [render.render_figure_file, render.render_svg])
+@pytest.mark.parametrize(
+    "renderer", [pytest.param(render.render_figure_file, marks=pytest.mark.release), render.render_svg]
+)
 def test_figure_error_leaves_the_earlier_report_intact(
     renderer: Callable[..., object], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -95,6 +95,7 @@ def test_started_deeper_study_takes_new_arms_but_not_corrected_recipes(lab, caps
     assert report(capsys)[1] == [[*command[:-1], "study-deeper-2"]]
 
 
+@pytest.mark.release
 def test_deeper_study_without_the_rule_keeps_its_runs_and_grows_at_the_offered_cost(lab, capsys):
     assert lab.start("--arm=base=optim=sgd", "--arm=idea=optim=muon", "--no-speedup") == 0
     Path("old.yaml").write_text(Path("study/deeper.yaml").read_text().replace("  interactions: true\n", ""))
@@ -161,6 +162,7 @@ def test_deeper_study_searches_next_to_a_zero_unless_only_that_setting_distingui
     assert deeper.new_keys == [f"optim.{name}" for name in new_keys]
 
 
+@pytest.mark.release
 def test_rewritten_file_adds_no_search_to_started_arms_unless_it_is_edited(lab, capsys, monkeypatch):
     def reject_decay(settings, key):
         return ("sgd", "0") if key == "optim.weight_decay" else None
@@ -206,6 +208,7 @@ def test_file_rejects_lists_and_takes_a_false_rule(lab, capsys):
     assert "The table assumes the longest search without the budget" in capsys.readouterr().out
 
 
+@pytest.mark.release
 def test_tuned_baseline_is_found_by_its_own_axes_and_the_rule(lab, capsys):
     assert lab.start("optim=adamw,muon", "--no-speedup") == 0
     assert lab.tune("study/deeper.yaml", "--budget=22", folder="study-deeper") == 0

@@ -81,7 +81,7 @@ def test_table_has_eight_columns_and_outlives_the_runs(timed_lab, capsys):
     assert run("report", "study", "--format=markdown", label) == markdown
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_latex_of_a_grown_study_gives_each_level_and_fits_the_page(timed_lab, capsys, tmp_path):
     assert timed_lab.start("optim=adamw,muon", "--search=optim.weight_decay=0.05:0.2") == 0
     timed_lab.grow("runtime.seed=3")
