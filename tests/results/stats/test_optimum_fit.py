@@ -8,7 +8,6 @@ import pytest
 from llama_c4.results.stats.optimum_fit import fit_optimum, fit_polynomial
 from llama_c4.results.stats.seed_variance import SeedVariance, estimate_moderated_variance
 from tests.results.stats.real_losses import load_curves, resample, simulation_error
-from tests.slow_tier import release_after_first_case
 
 SPREAD = 0.00354
 NOISE = SeedVariance.from_sd(SPREAD)
@@ -149,7 +148,6 @@ def coverage(shared, repeats, sd, stride=1, correlation=0.0, is_uneven=False):
 
 
 @pytest.mark.slow
-@release_after_first_case
 @pytest.mark.parametrize(
     ("sd", "design"),
     [

@@ -89,13 +89,7 @@ def false_positive_rate(shared, histories, confirm, baseline_runs, correlation, 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("confirm", "baseline_runs", "correlation", "sd_ratio"),
-    [
-        (0, 16, 0, 1),
-        (0, 8, 0.9, 1),
-        pytest.param(6, 16, 0, 2, marks=pytest.mark.release),
-        pytest.param(6, 4, 0, 1, marks=pytest.mark.release),
-        (6, 10, 0.9, 2),
-    ],
+    [(0, 16, 0, 1), (0, 8, 0.9, 1), (6, 16, 0, 2), (6, 4, 0, 1), (6, 10, 0.9, 2)],
 )
 def test_the_family_wise_error_rate_holds(shared, confirm, baseline_runs, correlation, sd_ratio):
     rate = false_positive_rate(shared, 300, confirm, baseline_runs, correlation, sd_ratio)
