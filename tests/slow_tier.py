@@ -11,7 +11,7 @@ def slow_after_first_case(test):
 
 
 def release_after_first_case(test):
-    """Mark the same cases `release`. Use it for variants of one check, not for a table of different checks."""
+    """Mark every case `release` except the first. Use it for variants of one check, not for different checks."""
     return _mark_after_first_case(test, pytest.mark.release)
 
 
