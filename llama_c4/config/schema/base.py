@@ -1,7 +1,6 @@
 """The declarations that all sections use: the kinds and tags of a field, bounded types and `CustomClass`."""
 
-from __future__ import annotations
-
+# No postponed annotations here: pydantic before 2.12 resolves those of `CustomClass` in the module of each subclass.
 import dataclasses
 import json
 from collections.abc import Collection
