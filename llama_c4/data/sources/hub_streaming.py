@@ -45,8 +45,9 @@ def _limit_retries() -> Iterator[None]:
 
     with collapse_retry_messages(), contextlib.ExitStack() as restore:
         for key in ("STREAMING_OPEN_MAX_RETRIES", "STREAMING_READ_MAX_RETRIES"):
-            restore.callback(setattr, datasets.config, key, getattr(datasets.config, key))
-            setattr(datasets.config, key, 1)
+            if hasattr(datasets.config, key):  # before 4.3, `datasets` retries only reads
+                restore.callback(setattr, datasets.config, key, getattr(datasets.config, key))
+                setattr(datasets.config, key, 1)
         yield
 
 

@@ -271,12 +271,18 @@ def test_unknown_tokenizer_revision_names_the_setting(monkeypatch: pytest.Monkey
         download_tokenizer("owner/name", REVISION)
 
 
+def test_stream_needs_no_retry_setting_that_old_datasets_lacks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(datasets.config, "STREAMING_OPEN_MAX_RETRIES", raising=False)
+    rows = [{"text": "first"}, {"text": "second"}]
+    assert list(hub_streaming.stream_rows(lambda: rows, "name", pytest.fail)) == rows
+
+
 def test_retry_settings_and_log_filters_are_restored(monkeypatch: pytest.MonkeyPatch) -> None:
     def state() -> tuple[int, int, int]:
         filters = logging.getLogger("huggingface_hub").handlers[0].filters
         return datasets.config.STREAMING_OPEN_MAX_RETRIES, datasets.config.STREAMING_READ_MAX_RETRIES, len(filters)
 
-    monkeypatch.setattr(datasets.config, "STREAMING_OPEN_MAX_RETRIES", 7)
+    monkeypatch.setattr(datasets.config, "STREAMING_OPEN_MAX_RETRIES", 7, raising=False)
     monkeypatch.setattr(datasets.config, "STREAMING_READ_MAX_RETRIES", 8)
     rows = hub_streaming.stream_rows(rows_that_break({}), "name", pytest.fail)
     next(rows)
