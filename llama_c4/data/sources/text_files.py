@@ -23,14 +23,17 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO, cast
+from typing import Any, BinaryIO
 
 from llama_c4.config.errors import DataError, raise_if_disk_failure
 from llama_c4.config.formatting import to_hydra_value
 from llama_c4.data.sources import utf8
 from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile
 from llama_c4.data.sources.json_rows import SkippedRow, extract_value_text, parse_line
+from llama_c4.log import get_logger, log_once
 from llama_c4.runtime.file_lookup import exists, is_dir, is_file, list_folder
+
+logger = get_logger(__name__)
 
 _LINE_BUFFER_BYTES = 1 << 20
 _HEAD_BYTES = 1024
@@ -261,6 +264,7 @@ class _HashedFile(io.RawIOBase):
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
         self._digest = hashlib.sha256()
+        self.name = file.name
         self.num_bytes = 0
 
     def readable(self) -> bool:
@@ -284,39 +288,52 @@ class _HashedFile(io.RawIOBase):
         return self._digest.hexdigest()
 
 
-class _XzStreams(io.RawIOBase):
-    """The content of all streams of an xz file. `lzma.LZMAFile` silently ends at the zeros that may pad a stream."""
+class _ConcatenatedStreams(io.RawIOBase):
+    """The content of all streams of an xz or bzip2 file.
 
-    def __init__(self, file: _HashedFile) -> None:
+    `LZMAFile` and `BZ2File` silently end at a later stream that is corrupt near its start, and at xz's padding.
+    """
+
+    def __init__(self, file: _HashedFile, container: str) -> None:
         self._file = file
-        self._decompressor = lzma.LZMADecompressor()
+        self._is_xz = container == "xz"
+        self._decompressor = lzma.LZMADecompressor() if self._is_xz else bz2.BZ2Decompressor()
+        self._has_ended = False
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: bytearray) -> int:  # type: ignore[override]
         data = b""
-        while not data:
+        while not data and not self._has_ended:
             compressed = b""
             if self._decompressor.eof:
-                compressed = self._skip_padding()
-                if not compressed:
-                    return 0
-                self._decompressor = lzma.LZMADecompressor()
+                compressed = self._skip_padding() if self._is_xz else self._find_bzip2_stream()
+                self._has_ended = not compressed
+                self._decompressor = type(self._decompressor)()
             elif self._decompressor.needs_input:
                 compressed = self._file.read(io.DEFAULT_BUFFER_SIZE)
                 if not compressed:
-                    raise EOFError("the file ends inside an xz stream")
+                    raise EOFError("the file ends inside a compressed stream")
             data = self._decompressor.decompress(compressed, len(buffer))
         buffer[: len(data)] = data
         return len(data)
 
     def _skip_padding(self) -> bytes:
-        """Return the start of the next stream, or nothing at the end of the file."""
+        """Return the start of the next xz stream, or nothing at the end of the file."""
         start = self._decompressor.unused_data.lstrip(b"\0")
         while not start and (chunk := self._file.read(io.DEFAULT_BUFFER_SIZE)):
             start = chunk.lstrip(b"\0")
         return start
+
+    def _find_bzip2_stream(self) -> bytes:
+        """Return the start of the next bzip2 stream, if any. Like `bzip2`, ignore other data with a warning."""
+        start = self._decompressor.unused_data + self._file.read(len(b"BZh9"))
+        if _detect_container(start) == "bzip2" or b"BZh".startswith(start):  # the file may end inside the signature
+            return start
+        offset = self._file.num_bytes - len(start)
+        log_once(logger.warning, f"{self._file.name}: ignoring all data after byte {offset:,}, which is not bzip2.")
+        return b""
 
 
 def _detect_container(head: bytes) -> str | None:
@@ -339,6 +356,7 @@ def _check_head(path: Path, head: bytes, text_format: TextFormat) -> None:
             problem = "unknown file signature" if head else "it has 0 bytes"
         raise DataError(_format_corrupt_archive(path, problem))
 
+    _reject_tar(path, head)
     expects_rows = not text_format.plain or path.name.endswith(_ROW_SUFFIXES)
     if not head and expects_rows:
         problem = "empty. Download it again, or remove it"
@@ -347,6 +365,11 @@ def _check_head(path: Path, head: bytes, text_format: TextFormat) -> None:
         problem = "neither text nor a known archive"
     if problem is not None:
         raise DataError(f"{path} is {problem}{_GLOB_HINT}")
+
+
+def _reject_tar(path: Path, head: bytes) -> None:
+    if head.startswith((b"ustar\0", b"ustar  \0"), 257):  # the magic field of a POSIX or GNU header
+        raise DataError(f"{path} is a tar archive. Extract it with `tar -xf`{_GLOB_HINT}")
 
 
 def _check_json_size(path: Path, text_format: TextFormat) -> None:
@@ -415,10 +438,8 @@ def _read_values(path: Path, file: _HashedFile, text_format: TextFormat) -> Iter
 def _decompress(file: _HashedFile, container: str | None) -> Any:
     if container == "gzip":
         return gzip.GzipFile(fileobj=file)
-    if container == "bzip2":
-        return bz2.BZ2File(cast("Any", file))
-    if container == "xz":
-        return io.BufferedReader(_XzStreams(file))
+    if container in ("bzip2", "xz"):
+        return io.BufferedReader(_ConcatenatedStreams(file, container))
     if container == "zstd":
         import pyarrow
 
@@ -429,6 +450,7 @@ def _decompress(file: _HashedFile, container: str | None) -> Any:
 def _read_utf8_lines(path: Path, stream: io.BufferedReader[Any]) -> Iterator[bytes]:
     """Yield UTF-8 lines, splitting only at line feeds and not at U+2028 or U+0085."""
     head = stream.peek(_HEAD_BYTES)[:_HEAD_BYTES]
+    _reject_tar(path, head)
     encoding = json.detect_encoding(head[:4])
     if encoding == "utf-8-sig":
         stream.read(3)  # the byte-order mark

@@ -11,6 +11,7 @@ import lzma
 import os
 import random
 import struct
+import tarfile
 from collections.abc import Callable
 from pathlib import Path
 
@@ -83,6 +84,42 @@ def test_xz_streams_may_be_padded(tmp_path: Path, size: int) -> None:
     for content in (streams[:-9], streams + b"not the header of a stream"):
         with pytest.raises(DataError, match=r"bad: .*corrupt"):
             read_texts(write_file(tmp_path / "bad", content))
+
+
+@pytest.mark.parametrize("packer", ["gzip", "bzip2", "xz", "zstd"])
+@pytest.mark.parametrize("offset", [12, 100])
+def test_a_corrupt_later_stream_is_rejected_by_name(tmp_path: Path, packer: str, offset: int) -> None:
+    texts = [f"This is document {number}, with a few more words." for number in range(100)]
+    stream = COMPRESSORS[packer]("".join(json.dumps({"text": text}) + "\n" for text in texts).encode())
+    assert read_texts(write_file(tmp_path / "intact", stream * 3)) == texts * 3
+    corrupt = stream[:offset] + bytes(4) + stream[offset + 4 :]
+    with pytest.raises(DataError, match=r"bad: .*corrupt"):
+        read_texts(write_file(tmp_path / "bad", stream + corrupt + stream))
+
+
+def test_valid_bzip2_files_give_the_text_of_the_standard_library(tmp_path: Path, monkeypatch, caplog) -> None:
+    rng = random.Random(0)
+    tails = [b"", b"\n", b"Bx", b"BZh0", bytes(20_000), bytes(4) + bz2.compress(LINES)]
+    for number, tail in enumerate(tails * 5):
+        monkeypatch.setattr("io.DEFAULT_BUFFER_SIZE", rng.choice([1, 2, 3, 8192]))  # reads may end in a signature
+        cut = rng.randrange(len(LINES))
+        content = b"".join(map(bz2.compress, [LINES[:cut], b"", LINES[cut:]])) + tail
+        path = write_file(tmp_path / f"{number}.bz2", content)
+        assert bz2.decompress(content) == LINES
+        assert read_texts(path) == TEXTS
+        assert (str(path) in caplog.text) == bool(tail)
+    for tail in (b"B", b"BZh", b"BZh9"):
+        with pytest.raises(DataError, match=r"cut: .*truncated"):
+            read_texts(write_file(tmp_path / "cut", bz2.compress(LINES) + tail))
+
+
+@pytest.mark.parametrize("mode", ["w", "w:xz"])
+@pytest.mark.parametrize("tar_format", [tarfile.GNU_FORMAT, tarfile.PAX_FORMAT])
+def test_a_tar_archive_gets_the_command_that_extracts_it(tmp_path: Path, mode: str, tar_format: int) -> None:
+    with tarfile.open(tmp_path / "texts", mode, format=tar_format) as archive:
+        archive.add(write_file(tmp_path / "a", LINES), arcname="a")
+    with pytest.raises(DataError, match=r"texts .*tar -xf"):
+        read_texts(tmp_path / "texts", TextFormat(plain=True))
 
 
 def test_zstd_file_with_too_long_a_window_gets_the_command_that_decompresses_it(tmp_path: Path) -> None:
