@@ -43,8 +43,8 @@ _DEFINING_KEYS = {
 """Group → the keys for which its files are selected, apart from `name` and `_target_`. Other keys are only defaults."""
 _PACKED_BUDGET = "topology/_packed_budget"
 """The file whose values are replaced after merging if they do not fit the model."""
-_DEFAULT_BUDGET = "training/default.yaml"
-"""The file with the same budget for one model."""
+_DEFAULT_TRAINING = "training/default.yaml"
+"""The file whose values other files are meant to adjust, also in a user's copy."""
 _is_quiet = ContextVar("is_quiet", default=False)
 
 
@@ -74,16 +74,15 @@ def warn_of_overruled_choices(composition: Composition) -> None:
             defining = _read_defining_values(file, composition)
             subject = choice if file.is_built_in else subject
         wanted = defining if file.is_built_in else defining | file.written
+        is_copy_of_default = file.group == "training" and not file.defaults  # it has to list every key
 
         lost_by_winner: dict[int, dict[str, Any]] = defaultdict(dict)
         for key, value in wanted.items():
             winner = _find_winner(key, value, composition)
             if winner is None or winner is file:
                 continue
-            if (
-                winner.has_name(_PACKED_BUDGET)
-                and _read_settings(conf_dir() / _DEFAULT_BUDGET, "training")[key] == value
-            ):
+            is_default = (key, value) in _read_settings(conf_dir() / _DEFAULT_TRAINING, "training").items()
+            if is_default and (is_copy_of_default or winner.has_name(_PACKED_BUDGET)):
                 continue
             if key in defining and "${" in str(winner.values[key]):  # a formula may follow the choice
                 continue
@@ -157,6 +156,8 @@ def _find_winner(key: str, wanted: Any, composition: Composition) -> LoadedFile 
     merged = _read_merged(key, composition)
     if wanted == merged or wanted == _resolve(key, composition):
         return None
+    if key in composition.defaults.choices and wanted is None and merged == "none":  # both select nothing
+        return None
     is_set_by_target = key.endswith(".name") and merged in CUSTOM_VARIANTS
     is_unused_preset = key.startswith("preset.") and key not in str(composition.config)
     if is_set_by_target or is_unused_preset:
@@ -207,7 +208,6 @@ def _get_reported(subject: str, winner_path: str) -> set[str]:
 def _warn(subject: str, lost: dict[str, Any], winner: LoadedFile, composition: Composition) -> None:
     reported = _get_reported(subject, str(winner.path))
     changes = []
-    preset_keys = []
     for key, value in lost.items():
         setting = f"{key}={value}"
         if setting in reported:
@@ -218,8 +218,6 @@ def _warn(subject: str, lost: dict[str, Any], winner: LoadedFile, composition: C
             if _resolve(key, composition) is None and _resolve(other_unit, composition) is not None:
                 actual = f"{other_unit}={format_value(_resolve(other_unit, composition))}"
         changes.append(f"{key} ({actual} instead of {format_value(value)})")
-        if str(winner.values[key]).startswith("${preset."):
-            preset_keys.append(winner.values[key].strip("${}"))
     if not changes:
         return
 
@@ -234,6 +232,4 @@ def _warn(subject: str, lost: dict[str, Any], winner: LoadedFile, composition: C
         remedy = (
             "Set the values that you want on the command line, or in a file that extends that file with _self_ last"
         )
-    elif preset_keys:
-        remedy += f", or write {' and '.join(preset_keys)} instead"
     logger.warning(f"{subject} does not change {', '.join(changes)}, because {winner.path} takes precedence. {remedy}.")

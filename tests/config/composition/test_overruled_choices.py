@@ -6,6 +6,7 @@ import pytest
 
 from llama_c4.config.composition import overruled_choices
 from llama_c4.config.composition.overruled_choices import ignore_overruled_choices
+from llama_c4.config.conf_files import conf_dir
 from llama_c4.launch.campaign.resources import configure_campaign
 from llama_c4.run.compose import compose_config
 from llama_c4.run.sweep import plan_sweep
@@ -28,6 +29,8 @@ FILES = {
     "experiment/formula": "model:\n  intermediate_size: ${calc:4 * ${model.hidden_size}}",
     "model/twenty": "defaults: [20m, _self_]\ntraining: {tokens_per_parameter: 20}",
     "topology/tuned": "defaults: [packed4_awc, _self_]\npreset: {lr: 0.003}",
+    "training/twenty": "defaults: [default@training, _self_]\ntraining: {tokens_per_parameter: 20}",
+    "experiment/no_callbacks": "callbacks: null",
     "cluster/ours": "optim: {lr: 0.005}",
 }
 
@@ -39,6 +42,9 @@ def config_dir(tmp_path_factory):
         path = folder / f"{name}.yaml"
         path.parent.mkdir(exist_ok=True)
         path.write_text(f"# @package _global_\n{text}\n")
+    default = (conf_dir() / "training/default.yaml").read_text()
+    (folder / "training/copy.yaml").write_text(default)
+    (folder / "training/edited.yaml").write_text(default.replace("${preset.micro_batch_size}", "2"))
     return f"--config-dir={folder}"
 
 
@@ -56,7 +62,9 @@ def forget_warnings():
 @pytest.mark.parametrize(
     ("command", "expected"),
     [
-        ("model=rate", "rate.yaml optim.lr 0.002 0.0056 optim/adamw.yaml preset.lr"),
+        ("model=rate", "rate.yaml optim.lr 0.002 0.0056 optim/adamw.yaml"),
+        ("training=edited runtime=cpu", "edited.yaml training.micro_batch_size (4 2) cpu.yaml"),
+        ("training=twenty experiment=demo", "twenty.yaml training.tokens_per_parameter demo.yaml"),
         ("model=budget", "training.total_updates 70 training.tokens_per_parameter=20 training/default.yaml"),
         ("model=tuned topology=packed4_awc", "preset.lr 0.002 0.008 packed4_awc.yaml"),
         ("training=short topology=packed4_awc", "short.yaml training.total_tokens= _packed_budget.yaml"),
@@ -83,6 +91,9 @@ def test_warning_names_the_key_both_values_and_the_winner(config_dir, command, e
     [
         "model=rate optim.lr=0.0056",
         "model=same",
+        "training=copy runtime=cpu",
+        "training=copy trainer=full_batch",
+        "experiment=no_callbacks",
         "model=budget training.total_tokens=1048576",
         "model=tuned topology=packed4_awc optim.lr=0.1",
         "model=deep",
