@@ -14,7 +14,7 @@ from llama_c4.config.composition.draft import Draft, Inherit, finish
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RunConfig
 from llama_c4.run.compose import inherit_from_source, keep_started_run
-from llama_c4.run.legacy_presets import keeps_superseded_default, warn_uncorrected
+from llama_c4.run.legacy_presets import EarlierRuns, keeps_superseded_default, warn_uncorrected
 from llama_c4.run.packed_budget import PRESET_BUDGET, finish_with_budget
 
 
@@ -37,7 +37,7 @@ def _convert_keeping_budget(config: DictConfig) -> RunConfig:
         legacy_run = _convert(config, lambda create_draft, inherit: finish(create_draft(), inherit))
     except ConfigError:  # the preset has no budget
         return run
-    if legacy_run == run or not keeps_superseded_default(legacy_run, run):
+    if legacy_run == run or not keeps_superseded_default(legacy_run, run, EarlierRuns()):
         return run
     warn_uncorrected([PRESET_BUDGET])
     return legacy_run

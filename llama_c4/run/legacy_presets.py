@@ -10,9 +10,11 @@ corrected.
 from __future__ import annotations
 
 import json
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import cache, lru_cache
+from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -20,7 +22,13 @@ from llama_c4.config.composition.hydra_compose import get_selected_choices, merg
 from llama_c4.config.composition.hydra_node import RUN_DIRS, SWEEP_DIRS, UNSET_DIR
 from llama_c4.config.conf_files import CONTROL_GROUP
 from llama_c4.config.errors import ConfigError, UserError, raise_if_disk_failure
-from llama_c4.config.identity import list_recipe_differences, recipe_identity, run_folder, select_settings
+from llama_c4.config.identity import (
+    list_job_folders,
+    list_recipe_differences,
+    recipe_identity,
+    run_folder,
+    select_settings,
+)
 from llama_c4.config.overrides.aliases import read_override_key
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
@@ -74,12 +82,21 @@ class _Recipe(NamedTuple):
     is_budget_given: bool
 
 
+class EarlierRuns:
+    """Scans of the output directories. The jobs of a sweep share one instance, so that each scan happens once."""
+
+    def __init__(self) -> None:
+        self.read_recipes = cache(_read_recipes)
+        self.read_planned_configs = cache(_read_planned_configs)
+        self.read_sweep_records = cache(_read_sweep_records)
+
+
 def apply_legacy_presets(config: RunConfig, overrides: Sequence[str]) -> RunConfig:
     """Return the config of a run that an older release started with these overrides, or `config` if none exists."""
     if unset_overrides := keep_legacy_directories([overrides], is_sweep=False):
         overrides = [*overrides, *unset_overrides]
         config = compose_config(overrides)
-    legacy_config = find_legacy_run(config, overrides)
+    legacy_config = find_legacy_run(config, overrides, EarlierRuns())
     if legacy_config is None:
         return config
     warn_uncorrected(list_uncorrected_defaults(legacy_config, overrides))
@@ -147,14 +164,19 @@ def _started_without_hydra_dirs(folder: Path) -> bool:
 
 
 def find_legacy_run(
-    config: RunConfig, overrides: Sequence[str], *, suffix: str = "", job_num: int | None = None
+    config: RunConfig,
+    overrides: Sequence[str],
+    earlier_runs: EarlierRuns,
+    *,
+    label: str = "",
+    job_num: int | None = None,
 ) -> RunConfig | None:
     """Find the configuration of a run that an earlier release started with the same overrides, apart from the seeds.
 
     Args:
         config: The configuration that the current release composes from the overrides.
         overrides: The command's overrides.
-        suffix: Text that a sweep may have appended to the generated run name.
+        label: The label of a sweep's job, which may be part of its folder's name.
         job_num: `hydra.job.num` for a job of a sweep.
     """
     superseded = list_superseded_defaults(config, overrides)
@@ -181,9 +203,9 @@ def find_legacy_run(
         if legacy_config == config:
             continue
         if set(defaults) <= CORRECTED_OVERRIDES.keys():  # `warn_uncorrected` reports superseded defaults once
-            if keeps_superseded_default(legacy_config, config, suffix=suffix):
+            if keeps_superseded_default(legacy_config, config, earlier_runs, label=label):
                 return legacy_config
-        elif has_run(legacy_config, suffix=suffix):
+        elif has_run(legacy_config, label=label):
             changes = "; ".join(list_recipe_differences(legacy_config, config))
             logger.warning(
                 f"{run_folder(legacy_config)} was started with an earlier preset and keeps its values ({changes})"
@@ -192,62 +214,87 @@ def find_legacy_run(
     return None
 
 
-def keeps_superseded_default(legacy_config: RunConfig, config: RunConfig, *, suffix: str = "") -> bool:
+def keeps_superseded_default(
+    legacy_config: RunConfig, config: RunConfig, earlier_runs: EarlierRuns, *, label: str = ""
+) -> bool:
     """Check whether stored work needs a command's `legacy_config` instead of its current `config`."""
-    current_run = _find_run(config, suffix)
+    current_run = _find_run(config, label)
     if current_run is not None and current_run.run.overrides == config.run.overrides:  # this command has started it
         return False
-    legacy_run = _find_run(legacy_config, suffix)
+    legacy_run = _find_run(legacy_config, label)
     if legacy_run is not None and _matches(_describe_recipe(legacy_run), _describe_recipe(legacy_config)):
         return True
-    if _is_queued(legacy_config, config, suffix):
+    if _is_queued(legacy_config, config, earlier_runs, label):
         return True
+    if current_run is not None:
+        return False
     # If other seeds were trained with the old default, a new seed uses it too, so that the runs remain comparable.
-    return current_run is None and _has_other_seed(legacy_config) and not _has_other_seed(config)
+    return _has_other_seed(legacy_config, earlier_runs) and not _has_other_seed(config, earlier_runs)
 
 
-def _is_queued(legacy_config: RunConfig, config: RunConfig, suffix: str) -> bool:
+def _is_queued(legacy_config: RunConfig, config: RunConfig, earlier_runs: EarlierRuns, label: str) -> bool:
     """Check whether a sweep has planned the run of `legacy_config`, but has not started it."""
-    folder = run_folder(legacy_config)
-    folders = {folder, Path(f"{folder}{suffix}")}
-    if any(exists(path / CONFIG_FILE) for path in folders):
+    folders = list_job_folders(legacy_config, label)
+    if any(exists(folder / CONFIG_FILE) for folder in folders):
         return False
 
     output_dir = Path(legacy_config.run.output_dir)
     recipe = _describe_recipe(legacy_config)
-    names = {path.name for path in folders}
-    for plan_file in output_dir.glob(f"sweeps/*/{_PLAN_FILE}"):
-        with suppress(*_UNUSABLE_FILE_ERRORS):
-            runs = json.loads(plan_file.read_text())["runs"]
-            paths = [plan_file.parents[2] / run["config"] for run in runs if Path(run["run"]).name in names]
-            if _has_recipe(paths, recipe):
-                return True
+    planned_configs = earlier_runs.read_planned_configs(output_dir)
+    for folder in folders:
+        for path in planned_configs.get(folder.name, ()):
+            with suppress(*_UNUSABLE_FILE_ERRORS):
+                stored = _read_recipe(path.absolute(), path.stat().st_mtime_ns, legacy_config.training.total_tokens)
+                if _matches(stored, recipe):
+                    return True
 
     # A sweep without a queue records only each run's folder and size, one of which must distinguish the two configs.
-    has_own_folder = folder != run_folder(config)
+    has_own_folder = folders[0] != run_folder(config)
     old_budget = {legacy_config.training.total_tokens} - {config.training.total_tokens}
-    for record in (*output_dir.glob(_RECORD_PATTERN), *output_dir.parent.glob(_RECORD_PATTERN)):
-        for path in folders:
+    for parent in (output_dir, output_dir.parent):
+        names = [str(folder.relative_to(parent)) for folder in folders]
+        for sweep, name in product(earlier_runs.read_sweep_records(parent), names):
             with suppress(*_UNUSABLE_FILE_ERRORS):
-                sweep = json.loads(record.read_text())
-                tokens, _ = sweep["runs"][str(path.relative_to(record.parent))]
+                tokens, _ = sweep["runs"][name]
                 is_given = bool(old_budget) and BUDGET_KEY in map(read_override_key, sweep["overrides"])
                 if (has_own_folder or tokens in old_budget) and not is_given:
                     return True
     return False
 
 
-def _has_other_seed(config: RunConfig) -> bool:
+def _read_planned_configs(output_dir: Path) -> dict[str, list[Path]]:
+    """Map each run name to the config files that submitted sweeps have planned for it."""
+    paths_by_name = defaultdict(list)
+    for plan_file in output_dir.glob(f"sweeps/*/{_PLAN_FILE}"):
+        with suppress(*_UNUSABLE_FILE_ERRORS):
+            for run in json.loads(plan_file.read_text())["runs"]:
+                paths_by_name[Path(run["run"]).name].append(plan_file.parents[2] / run["config"])
+    return paths_by_name
+
+
+def _read_sweep_records(folder: Path) -> list[Any]:
+    records = []
+    for path in folder.glob(_RECORD_PATTERN):
+        with suppress(*_UNUSABLE_FILE_ERRORS):
+            records.append(json.loads(path.read_text()))
+    return records
+
+
+def _has_other_seed(config: RunConfig, earlier_runs: EarlierRuns) -> bool:
     """Check whether another folder in `run.output_dir` has a run that differs at most in its seeds."""
     folder = run_folder(config)
-    paths = (path for path in folder.parent.glob("*/config.yaml") if path.parent != folder)
-    return _has_recipe(paths, _describe_recipe(config))
+    recipe = _describe_recipe(config)
+    stored_recipes = earlier_runs.read_recipes(folder.parent, config.training.total_tokens)
+    return any(_matches(stored, recipe) and other != folder for other, stored in stored_recipes.items())
 
 
-def _has_recipe(paths: Iterable[Path], recipe: _Recipe) -> bool:
-    total_tokens = recipe.settings.get(BUDGET_KEY)
-    stored_recipes = (_read_recipe(path.absolute(), path.stat().st_mtime_ns, total_tokens) for path in paths)
-    return any(_matches(stored, recipe) for stored in stored_recipes)
+def _read_recipes(output_dir: Path, total_tokens: int | None) -> dict[Path, _Recipe]:
+    """Return run folder → recipe for the runs that may have a budget."""
+    recipes = {}
+    for path in output_dir.glob(f"*/{CONFIG_FILE}"):
+        if recipe := _read_recipe(path.absolute(), path.stat().st_mtime_ns, total_tokens):
+            recipes[path.parent] = recipe
+    return recipes
 
 
 def _matches(stored: _Recipe | None, wanted: _Recipe) -> bool:
@@ -257,7 +304,7 @@ def _matches(stored: _Recipe | None, wanted: _Recipe) -> bool:
     return wanted.is_budget_given or not stored.is_budget_given
 
 
-@lru_cache(maxsize=16384)  # every job of a sweep looks at the same folders
+@lru_cache(maxsize=16384)  # a program may compose many runs, one at a time
 def _read_recipe(path: Path, mtime_ns: int, total_tokens: int | None) -> _Recipe | None:
     """Read a config's recipe. Parsing takes milliseconds, so skip a file that cannot have the wanted budget."""
     with suppress(OSError):  # `load_config` distinguishes the causes
@@ -274,23 +321,19 @@ def _describe_recipe(config: RunConfig) -> _Recipe:
     return _Recipe(settings, is_budget_given=BUDGET_KEY in config.run.overrides)
 
 
-def has_run(config: RunConfig, *, suffix: str = "") -> bool:
+def has_run(config: RunConfig, *, label: str = "") -> bool:
     """Check whether a run of this recipe exists. A finished run does not count with `run.on_finished=restart`.
 
     Args:
         config: The run's configuration.
-        suffix: Text that a sweep may have appended to the generated run name.
+        label: The label of a sweep's job, which may be part of its folder's name.
     """
-    return _find_run(config, suffix) is not None
+    return _find_run(config, label) is not None
 
 
-def _find_run(config: RunConfig, suffix: str) -> RunConfig | None:
+def _find_run(config: RunConfig, label: str) -> RunConfig | None:
     """Return the stored config of the run that `has_run` looks for."""
-    folder = run_folder(config)
-    paths = {folder}
-    if not config.run.name:
-        paths.add(Path(f"{folder}{suffix}"))
-    for path in paths:
+    for path in list_job_folders(config, label):
         try:
             is_finished = read_status(path)["state"] == "finished"
             stored = load_config(path / CONFIG_FILE)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import re
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
+from itertools import chain
 from pathlib import Path
 
 from llama_c4.config.composition.hydra_compose import (
@@ -18,13 +20,13 @@ from llama_c4.config.conf_files import split_config_dirs
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_value
-from llama_c4.config.identity import build_run_label, recipe_identity, run_folder, select_settings
+from llama_c4.config.identity import list_job_folders, recipe_identity, run_folder, select_settings
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.validation.rules import MAX_NAME_BYTES
 from llama_c4.log import get_logger
 from llama_c4.run.compose import compose_config
 from llama_c4.run.legacy_presets import (
+    EarlierRuns,
     find_legacy_run,
     has_run,
     keep_legacy_directories,
@@ -133,6 +135,7 @@ def plan_jobs(
     job_nums: Sequence[int] | None = None,
     labels_errors: bool = True,
     kept_defaults: Collection[str] = (),
+    earlier_runs: EarlierRuns | None = None,
 ) -> list[Job]:
     """Plan jobs from one override list per job. All lists must have the same keys. See `plan_sweep`.
 
@@ -145,8 +148,10 @@ def plan_jobs(
         earlier: Previously planned jobs of the same sweep, which these jobs extend.
         job_nums: Each job's `hydra.job.num`; by default the numbering continues after `earlier`.
         labels_errors: Whether each error message starts with the jobs that it concerns.
-        kept_defaults: The superseded defaults with which the sweep is known to have started.
+        kept_defaults: The superseded defaults with which the sweep is known to have started. The caller warns of them.
+        earlier_runs: The scans to reuse, if the sweep is planned in several calls.
     """
+    earlier_runs = earlier_runs or EarlierRuns()
     unset_overrides = keep_legacy_directories(expanded, is_sweep=True)
     expanded = [[*job, *unset_overrides] for job in expanded]
     labels = _build_labels(expanded)
@@ -155,32 +160,40 @@ def plan_jobs(
     for earlier_job in earlier:
         old_defaults.update(list_uncorrected_defaults(earlier_job.config, earlier_job.overrides))
 
-    jobs = []
-    errors = []
+    composed_jobs = []
+    errors_by_number = {}
     for number, (overrides, label) in enumerate(zip(expanded, labels, strict=True)):
         try:
             config = compose_config(overrides, job_num=job_nums[number])
-            legacy_config = find_legacy_run(
-                config, overrides, suffix=_format_name_suffix(label), job_num=job_nums[number]
-            )
+            legacy_config = find_legacy_run(config, overrides, earlier_runs, label=label, job_num=job_nums[number])
             if legacy_config:
                 config = legacy_config
                 old_defaults.update(list_uncorrected_defaults(legacy_config, overrides))
             if config.run.on_finished == "refuse":
                 config = apply_settings(config, {"run.on_finished": "skip"})
-            check(config)
-            jobs.append(Job(number, tuple(overrides), label, config, job_nums[number]))
+            composed_jobs.append(Job(number, tuple(overrides), label, config, job_nums[number]))
         except ConfigError as error:
-            job_name = f"job {number} ({_show_interpolations(label)})"
-            errors += [(job_name, _show_interpolations(message)) for message in error.messages]
+            errors_by_number[number] = error.messages
+
+    # Any job may reveal an old default, and a setting may fit only that default.
+    warn_uncorrected(old_defaults.difference(kept_defaults))
+    jobs = []
+    for job in composed_jobs:
+        try:
+            job = _apply_old_defaults(job, old_defaults)
+            check(job.config)
+            jobs.append(job)
+        except ConfigError as error:
+            errors_by_number[job.number] = error.messages
+
+    errors = []
+    for number, messages in sorted(errors_by_number.items()):
+        job_name = f"job {number} ({_show_interpolations(labels[number])})"
+        errors += [(job_name, _show_interpolations(message)) for message in messages]
     if errors and not labels_errors:
         raise ConfigError(*dict.fromkeys(message for _, message in errors))
     if errors:
         raise ConfigError(*merge_job_errors(errors, len(expanded), all_jobs_label="every job"))
-
-    warn_uncorrected(old_defaults)
-    if old_defaults:
-        jobs = [_apply_old_defaults(job, old_defaults) for job in jobs]
     return _assign_unique_folders(jobs)
 
 
@@ -191,15 +204,11 @@ def _show_interpolations(text: str) -> str:
 
 def _apply_old_defaults(job: Job, old_defaults: set[str]) -> Job:
     """Compose a job again with an older release's defaults, unless its run has already started."""
-    if has_run(job.config, suffix=_format_name_suffix(job.label)):
+    if not old_defaults or has_run(job.config, label=job.label):
         return job
     config = recompose_with_defaults(job.config, job.overrides, old_defaults, job_num=job.hydra_job_num)
     config = apply_settings(config, {"run.on_finished": job.config.run.on_finished})
     return dataclasses.replace(job, config=config)
-
-
-def _format_name_suffix(label: str) -> str:
-    return "-" + re.sub(r"[^A-Za-z0-9._-]+", "_", label)
 
 
 def _build_labels(expanded: list[list[str]]) -> list[str]:
@@ -244,19 +253,17 @@ def merge_job_errors(errors: Sequence[tuple[str, str]], num_jobs: int, *, all_jo
 
 def _assign_unique_folders(jobs: list[Job]) -> list[Job]:
     """Add name suffixes to jobs that would share a run folder. Raise ConfigError if two still share one."""
-    jobs_by_folder: dict[Path, list[Job]] = {}
-    for job in jobs:
-        jobs_by_folder.setdefault(run_folder(job.config), []).append(job)
-    if len(jobs_by_folder) == len(jobs):
-        return jobs
-
-    renamed = {}
-    for job in jobs:
-        shares_folder = len(jobs_by_folder[run_folder(job.config)]) > 1
-        renamed[job.number] = _add_name_suffix(job) if shares_folder else job
+    candidates = [list_job_folders(job.config, job.label) for job in jobs]
+    num_jobs_by_folder = Counter(chain.from_iterable(candidates))
+    renamed = []
+    for job, job_folders in zip(jobs, candidates, strict=True):
+        folder = next((path for path in job_folders if num_jobs_by_folder[path] == 1), job_folders[-1])
+        if folder != job_folders[0]:
+            job = dataclasses.replace(job, config=apply_settings(job.config, {"run.name": folder.name}))
+        renamed.append(job)
 
     folders: dict[Path, Job] = {}
-    for job in renamed.values():
+    for job in renamed:
         first = folders.setdefault(run_folder(job.config), job)
         if first is not job:
             keys = "-".join(f"${{{key}}}" for key in _find_distinguishing_keys(jobs))
@@ -268,15 +275,7 @@ def _assign_unique_folders(jobs: list[Job]) -> list[Job]:
                 f"jobs {first.number} ({first.label}) and {job.number} ({job.label}) would share the run folder "
                 f"{run_folder(first.config)}. {hint}"
             )
-    return list(renamed.values())
-
-
-def _add_name_suffix(job: Job) -> Job:
-    """Append the job's label to its generated run name. An explicit `run.name` is kept."""
-    if job.config.run.name is not None:
-        return job
-    name = f"{build_run_label(job.config)}{_format_name_suffix(job.label)}"[:MAX_NAME_BYTES]
-    return dataclasses.replace(job, config=apply_settings(job.config, {"run.name": name}))
+    return renamed
 
 
 def _find_distinguishing_keys(jobs: Sequence[Job]) -> list[str]:

@@ -10,7 +10,7 @@ from pathlib import Path
 from llama_c4.config.composition.hydra_compose import is_multirun_job
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import DivergedError
-from llama_c4.config.identity import recipe_identity, run_folder
+from llama_c4.config.identity import append_hash, recipe_identity, run_folder
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import load_config
 from llama_c4.config.world import read_rank_info
@@ -106,7 +106,7 @@ def _adjust_run_config(config: RunConfig) -> RunConfig:
         and saved_config_path.exists()
         and recipe_identity(load_config(saved_config_path)) != config_hash
     ):
-        config = apply_settings(config, {"run.name": f"{config.run.name}-{config_hash[:8]}"})
+        config = apply_settings(config, {"run.name": append_hash(config.run.name, config_hash)})
     return config
 
 

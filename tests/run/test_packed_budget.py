@@ -6,6 +6,7 @@ import re
 import shlex
 from fractions import Fraction
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -242,6 +243,42 @@ def test_a_given_budget_is_not_taken_for_the_old_default(start):
     start(plan_sweep([*DEEP, f"training.total_tokens={PRESET_TOKENS}"]))
     jobs = plan_sweep([*DEEP, "runtime.seed=42,43"])
     assert [count_tokens(job.config) for job in jobs] == [DEEP_TOKENS] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "axes", ["data.cache_dir={long}", "data.cache_dir=a/{long},b/{long}", "data.cache_dir={long}/a,{long}/b"]
+)
+def test_jobs_with_long_labels_get_their_own_folders_and_find_them(axes):
+    overrides = [*DEEP, axes.format(long="/".join(["folder"] * 60))]
+    with as_version_0_16():
+        old_configs = [job.config for job in plan_sweep(overrides)]
+    for config in old_configs:
+        store(config)
+    assert [job.config for job in plan_sweep(overrides)] == old_configs
+
+
+@pytest.mark.slow
+def test_a_sweep_resumes_with_a_setting_that_fits_only_its_old_budget():
+    overrides = [
+        PACKED,
+        "model.num_layers=2,3",
+        "training.checkpoint_policy=explicit",
+        "training.checkpoint_epochs=[40]",
+    ]
+    with as_version_0_16():
+        old_jobs = plan_sweep(overrides)
+    store(old_jobs[-1].config)
+    assert plan_sweep(overrides, check=build_run_plan) == old_jobs
+
+
+@pytest.mark.slow
+def test_planning_scans_the_earlier_runs_once():
+    with mock.patch.object(Path, "glob", autospec=True, side_effect=Path.glob) as glob:
+        plan_sweep([*DEEP, "optim.lr=0.001,0.002"])
+    patterns = [call.args[1] for call in glob.call_args_list if call.args[0] == Path("outputs")]
+    assert "*/config.yaml" in patterns
+    assert len(patterns) == len(set(patterns))
 
 
 @pytest.mark.slow
