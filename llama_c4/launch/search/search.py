@@ -33,7 +33,7 @@ from llama_c4.config.composition.sweep_axes import check_sweep_size
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError, TrainingError, UserError
 from llama_c4.config.formatting import format_count
-from llama_c4.config.identity import recipe_identity, run_folder
+from llama_c4.config.identity import append_hash, recipe_identity, run_folder
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import load_config, to_yaml
@@ -43,10 +43,11 @@ from llama_c4.launch.settings.launcher_config import SelectedLauncher
 from llama_c4.launch.workload import check_runs
 from llama_c4.log import get_logger
 from llama_c4.results.runs.run_summary import read_run
+from llama_c4.run.compose import compose_config
 from llama_c4.run.final_loss import read_loss
 from llama_c4.run.hydra.settings import make_launch_directory_importable
-from llama_c4.run.legacy_presets import list_uncorrected_defaults, recompose_with_defaults
-from llama_c4.run.packed_budget import PRESET_BUDGET
+from llama_c4.run.legacy_presets import has_wrong_budget, list_uncorrected_defaults
+from llama_c4.run.packed_budget import find_wrong_budget
 from llama_c4.run.state import inspect_run, prepare_folder, raise_if_refused
 from llama_c4.run.sweep import Job
 from llama_c4.runtime.file_lookup import exists
@@ -96,9 +97,9 @@ class Search:
 
         Args:
             config: The full Hydra config.
-            examples: Valid example trials from the search space.
+            examples: The trials of `plan_provisional_examples`.
         Raises:
-            ConfigError: The sweeper rejects its settings.
+            ConfigError: The sweeper rejects its settings, or the trials do not fit the search's budget.
         """
         config = copy.deepcopy(config)
         self._config = config
@@ -144,12 +145,33 @@ class Search:
 
     def _keep_started_budget(self) -> None:
         """Continue the search that an older release has started with a wrong budget, and so under another name."""
-        job = self.examples[0]
-        old_config = recompose_with_defaults(job.config, job.overrides, [PRESET_BUDGET], job_num=job.hydra_job_num)
-        old_name = self._derive_name(old_config)
-        if old_name != self._derive_name(job.config) and exists(self._locate(old_name) / f".{old_name}.lock"):
-            self._space.kept_defaults.add(PRESET_BUDGET)
-            self.examples = plan_examples(self._space)
+        resized_jobs = [job for job in self.examples if find_wrong_budget(job.config, job.overrides)]
+        if not resized_jobs:
+            return
+        with suppress(ConfigError):  # no search can have started with a budget that its settings do not fit
+            old_examples = plan_examples(self._space.with_old_budget())
+            if self._has_started_with_old_budget(old_examples[0], resized_jobs[0]):
+                self._space.keep_old_budget()
+                self.examples = old_examples
+                return
+        if has_wrong_budget(resized_jobs[0].config, resized_jobs[0].overrides):
+            self.examples = plan_examples(self._space)  # raises if a setting fits only the old budget
+
+    def _has_started_with_old_budget(self, old_example: Job, resized_job: Job) -> bool:
+        old_name = self._derive_name(old_example.config)
+        if not exists(self._locate(old_name) / f".{old_name}.lock"):
+            return False
+        current_config = compose_config(old_example.overrides, job_num=old_example.hydra_job_num)
+        if old_name != self._derive_name(current_config):
+            return True
+
+        # A name from `study_name`, or from an example of the preset's size, is the same with both budgets. Keep the
+        # old budget only if the examples needed it and earlier runs have it. Otherwise, the stored trials decide.
+        if not has_wrong_budget(resized_job.config, resized_job.overrides):
+            return False
+        output_dir = Path(resized_job.config.run.output_dir)
+        folders = self._space.earlier_runs.read_recipes(output_dir, resized_job.config.training.total_tokens)
+        return any(has_wrong_budget(load_config(folder), resized_job.overrides) for folder in folders)
 
     def _locate(self, name: str) -> Path:
         folder = _find_shared_dir(self.examples) / "sweeps" / name
@@ -266,7 +288,7 @@ class Search:
         identity = recipe_identity(config)
         if identity not in self._jobs:
             if config.run.name is not None and (self._has_fixed_name or self._is_taken(run_folder(config), identity)):
-                config = apply_settings(config, {"run.name": f"{config.run.name}-{identity[:8]}"})
+                config = apply_settings(config, {"run.name": append_hash(config.run.name, identity)})
             self._jobs[identity] = replace(job, config=config)
         return self._jobs[identity]
 

@@ -34,7 +34,7 @@ from llama_c4.launch.idle_gpus import warn_of_idle_gpus
 from llama_c4.launch.job import import_run_training
 from llama_c4.launch.job_arrays import TRAIN_CALL, JobArray
 from llama_c4.launch.search.search import Search
-from llama_c4.launch.search.search_space import plan_examples, read_search_space
+from llama_c4.launch.search.search_space import plan_provisional_examples, read_search_space
 from llama_c4.launch.search.sweeper import check_same_sweeper, check_sweeper
 from llama_c4.launch.settings.launcher_config import select_launcher, split_launch
 from llama_c4.launch.settings.schema import LaunchConfig
@@ -127,7 +127,7 @@ def read_sweep(overrides: list[str]) -> Sweep:
         jobs = plan_sweep(job_overrides, check=check_config)
     else:
         space = read_search_space(job_overrides)
-        jobs = plan_examples(space)
+        jobs = plan_provisional_examples(space)
         max_extensions = widen or read_widen(jobs[0].overrides) or 0
         if str(max_extensions) != "0":
             hint = "Set widen=0 and search a wider interval"

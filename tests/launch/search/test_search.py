@@ -13,6 +13,7 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from llama_c4.commands.command import run_with_error_handling
 from llama_c4.config.errors import ConfigError, DivergedError, TrainingError
 from llama_c4.config.identity import run_folder
+from llama_c4.config.stored import load_config
 from llama_c4.launch.search.search_space import read_search_space
 from llama_c4.launch.sweeps.sweep import read_sweep, run_sweep
 from tests.launch.campaign.slots import write_run
@@ -121,6 +122,38 @@ def test_a_search_keeps_the_budget_with_which_its_workers_started(settings):
     assert search(train, 2, *overrides) == 0
     assert [config.training.total_tokens for config in train.configs] == [408_068_096] * 2
     assert len(list(Path("outputs/sweeps").iterdir())) == 1
+
+
+SHALLOW = [LR, "topology=packed4_awc", "model.num_layers=2"]
+LATE_CHECKPOINT = ["training.checkpoint_policy=explicit", "training.checkpoint_epochs=[40]"]
+NAMED_STUDY = [STORAGE, "hydra.sweeper.study_name=mine"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("settings", [[], pytest.param(NAMED_STUDY, marks=pytest.mark.release)])
+def test_a_search_resumes_with_a_setting_that_fits_only_its_old_budget(settings):
+    overrides = [*SHALLOW, *LATE_CHECKPOINT, *settings]
+    train = Objective()
+    with as_version_0_16():
+        assert search(train, 1, *overrides) == 0
+    assert search(train, 2, *overrides) == 0
+    assert [config.training.total_tokens for config in train.configs] == [408_068_096] * 2
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("settings", [[], NAMED_STUDY])
+def test_a_setting_does_not_give_a_new_search_the_old_budget(settings, capsys):
+    assert search(Objective(), 1, *SHALLOW, *settings) == 0
+    with pytest.raises(ConfigError, match="checkpoint_epochs"):
+        read_sweep(["hydra/sweeper=optuna", *SHALLOW, *LATE_CHECKPOINT, *settings])
+    assert "keeping" not in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_trials_of_the_longest_run_name_can_be_loaded():
+    train = Objective()
+    assert search(train, 2, LR, f"run.name='{'é' * 100}'") == 0
+    assert [load_config(run_folder(config)).optim.lr for config in train.configs] == train.lrs
 
 
 @pytest.mark.slow
