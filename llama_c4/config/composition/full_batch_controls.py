@@ -3,7 +3,7 @@
 A full-batch run computes every gradient on the same training subset, the *fixed set*. A control uses mini-batches, or
 data that never repeats, instead. The overrides describe the full-batch run. `control=NAME` is applied last and changes
 the trainer, data, batch size and token budget. The learning rate and schedule stay the same. The epoch length and
-logging interval scale with the budget, so all runs have the same number of evaluations and log records.
+logging interval scale with the budget, and are rounded up.
 """
 
 from __future__ import annotations

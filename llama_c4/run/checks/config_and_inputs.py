@@ -12,8 +12,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from llama_c4.config.conf_files import CONTROL_GROUP
 from llama_c4.config.errors import ConfigError, UserError, reraise_errors
-from llama_c4.config.identity import run_folder
+from llama_c4.config.identity import parse_choices, run_folder
 from llama_c4.config.schema import CustomOptimConfig, CustomScheduleConfig, RunConfig
 from llama_c4.config.validation.rules import check_cuda_graph, check_data_parallel, list_measured_dynamics
 from llama_c4.config.world import read_rank_info
@@ -26,6 +27,7 @@ from llama_c4.run.checks.unused_settings import warn_of_unused_settings
 from llama_c4.run.hydra.job import find_active_job, scratch_job
 from llama_c4.run.loggers import check_loggers
 from llama_c4.run.state import RunState, raise_if_refused
+from llama_c4.runtime.distributed.torchrun_env import warn_once
 
 
 def check_config(config: RunConfig, folder: Path | None = None) -> None:
@@ -69,6 +71,17 @@ def check_config(config: RunConfig, folder: Path | None = None) -> None:
         _check_parameter_names(config)
     if read_rank_info().rank == 0:
         warn_of_unused_settings(config, folder or run_folder(config))
+    _warn_of_full_batch_control(config)
+
+
+def _warn_of_full_batch_control(config: RunConfig) -> None:
+    control, _ = parse_choices(config.run.choices).get(CONTROL_GROUP, ("none", ""))
+    fixed_tokens = config.data.fixed_tokens
+    if control != "none" and config.training.batch_tokens == fixed_tokens:
+        warn_once(
+            f"control={control} trains like the full batch, because its batch is all of data.fixed_tokens="
+            f"{fixed_tokens}. For minibatches, train it in a separate command with a smaller training.batch_tokens."
+        )
 
 
 def _check_parameter_names(config: RunConfig) -> None:

@@ -13,6 +13,8 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.config.validation.rules import list_measured_dynamics
+from llama_c4.log import log_once
+from llama_c4.run.checks.config_and_inputs import check_config
 from llama_c4.run.compose import compose_config
 from llama_c4.run.sweep import plan_sweep
 from llama_c4.training_plan import build_plan
@@ -123,3 +125,20 @@ def test_controls_of_the_archived_run_record_only_metrics_unless_asked(overrides
 @pytest.mark.parametrize("overrides", [["control=none"], ["control=step_matched", "dynamics=archive"]])
 def test_the_archive_remains_for_the_run_itself_and_on_request(overrides) -> None:
     assert compose_config(["experiment=speedrun_full_batch", *overrides]).dynamics.gradients == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("overrides", "warns"),
+    [
+        ("control=compute_matched", True),
+        ("control=step_matched data.fixed_tokens=16384 training.batch_tokens=16384", True),
+        ("control=compute_matched training.batch_tokens=4096", False),
+        ("control=fresh", False),
+        ("control=none", False),
+    ],
+)
+def test_a_minibatch_control_warns_if_its_batch_is_the_fixed_set(overrides, warns, caplog):
+    log_once.cache_clear()
+    check_config(compose_config(["experiment=full_batch", f"data.fixed_tokens={SMALL}", *overrides.split()]))
+    assert ("smaller training.batch_tokens" in caplog.text) == warns
