@@ -97,18 +97,15 @@ def test_appendix_has_the_stored_differences():
     assert read_table("Parameters") == [format_row(arms) for arms in read_sizes("paper")]
 
 
-def test_appendix_has_the_stored_settings_and_speedups():
+def test_appendix_has_the_stored_settings():
     (arms,) = read_sizes("paper-deeper")
     expected = []
     for arm, result in arms.items():
         settings = result["settings"]
         momenta = ", ".join(str(settings[key]) for key in MOMENTUM_KEYS if key in settings)
-        speedup = ""
-        if result["speedup"]:
-            speedup = "{ratio:.2f} [{low:.2f}, {high:.2f}]".format(**result["speedup"])
         lr = f"{settings['optim.lr']:g}"
         weight_decay = f"{settings['optim.weight_decay']:g}"
-        expected.append([LABELS[arm], lr, momenta, weight_decay, str(result["tuning_runs"]), speedup])
+        expected.append([LABELS[arm], lr, momenta, weight_decay, str(result["tuning_runs"])])
     assert read_table("Optimizer") == expected
 
 
