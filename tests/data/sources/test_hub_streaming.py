@@ -238,6 +238,8 @@ def test_client_retry_messages_collapse_to_one_line(monkeypatch: pytest.MonkeyPa
 def test_rate_limit_that_the_client_waits_out_is_named(
     monkeypatch: pytest.MonkeyPatch, headers: dict[str, str]
 ) -> None:
+    if headers and not hasattr(huggingface_hub.utils, "parse_ratelimit_headers"):
+        pytest.skip("this release of huggingface_hub does not read the RateLimit header")
     statuses = [200, 429, 429]
     shown = io.StringIO()
     monkeypatch.setattr(logging.getLogger("huggingface_hub").handlers[0], "stream", shown)
@@ -254,7 +256,8 @@ def test_rate_limit_that_the_client_waits_out_is_named(
 
     with HTTPServer(("127.0.0.1", 0), Handler) as server, collapse_retry_messages():
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-        response = huggingface_hub.utils.http_backoff("GET", f"http://127.0.0.1:{server.server_port}")
+        url = f"http://127.0.0.1:{server.server_port}"
+        response = huggingface_hub.utils.http_backoff("GET", url, retry_on_status_codes=429)  # as a download does
         server.shutdown()
     assert response.status_code == 200
     advice, *waits = shown.getvalue().splitlines()

@@ -170,7 +170,7 @@ MISTAKES = {
     select("logs_a_vector"): "workers.metrics",
     select("send", message_bytes=-1): "workers.bytes_sent",
     select("send", colums=1): "topology.rule.columns",
-    select("perturbs"): ": perturb.",
+    select("needs_many_column"): ": needs_many_columns.",
     select("ToyRun"): "expected a function",
     select("send") + " topology=sync": "topology=custom",
     select("send") + " runtime.processes=2": "runtime.processes=1",

@@ -108,8 +108,8 @@ def test_validation_split_shorter_than_a_sequence_is_rejected(tmp_path: Path) ->
 def test_only_batches_of_the_full_size_run_compiled(cache: TokenCache, monkeypatch: pytest.MonkeyPatch) -> None:
     modes, shapes = [], []
 
-    def counting(function: Callable[[Tensor, Tensor], Tensor], *, mode: str, **_: object) -> object:
-        modes.append(mode)
+    def counting(function: Callable[[Tensor, Tensor], Tensor], *, mode: str = "default", **_: object) -> object:
+        modes.append(mode)  # torch 2.10 gets the mode's options instead
 
         def compiled(tokens: Tensor, targets: Tensor) -> Tensor:
             shapes.append(tuple(tokens.shape))
