@@ -54,7 +54,8 @@ def run(args: Namespace) -> int:
         train_overrides = _fit_budget_to_cache(minimize_overrides(overrides))
         if _list_launcher_overrides(overrides):
             train_overrides.insert(0, "-m")
-        logger.info(f"train on it: {shlex.join(['llama-c4', 'train', *train_overrides])}")
+        train_command = shlex.join(["llama-c4", "train", *train_overrides])
+        logger.info(f"repeat the command that needed this cache, or start a new run: {train_command}")
     return exit_code
 
 

@@ -200,7 +200,10 @@ def find_capacity_error(
     source = build_source(data)
     if not source.is_extendable:
         overrides = {"data.train_tokens": required_tokens, "data.cache_dir": f"{cache.path}-{required_tokens}"}
-        return f"{problem}. Prepare a larger cache: `{command(overrides)}`{alternative}"
+        return (
+            f"{problem}. Prepare a larger cache: `{command(overrides)}`, then train with that data.cache_dir and "
+            f"data.train_tokens{alternative}"
+        )
     if cache.train.complete:
         repeat_hint = ""
         if sequences_per_pass and data.fixed_tokens is None:

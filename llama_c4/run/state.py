@@ -198,14 +198,14 @@ def _describe_other_recipe(config: RunConfig, folder: Path, changes: Mapping[str
     listed = "".join(f"\n  {change}" for change in changes.values())
     message = (
         f"{folder} holds a run with a different recipe (saved → requested):{listed}\n"
-        "Revert these settings, or choose another run.name"
+        "Revert these settings, or choose another run.name (and replace any --resume with --config-path)"
     )
     if changes.keys() <= {*EXTENDABLE_KEYS} and _can_extend(config, folder):
         return f"{message}, or set training.extend=true to resume with the larger budget"
     if not list_checkpoints(folder) or any(key.startswith(("model.", "training.source_digest")) for key in changes):
         return message
 
-    advice = f"with these settings, start a new run with training.branch_from={folder}"
+    advice = f"with these settings, start a new run (another run.name, no --resume) with training.branch_from={folder}"
     if not any(key.startswith(("lr_schedule.", *EXTENDABLE_KEYS)) for key in changes):
         return f"{message}. To continue from its checkpoint {advice}"
     if (folder / TRUNK_FILE).is_file():

@@ -33,7 +33,7 @@ def train_py(*args: str, cwd: Path = ROOT) -> subprocess.CompletedProcess[str]:
 @pytest.mark.parametrize(
     ("args", "part"),
     [
-        (["optim.lr=1e-3,1e-4"], "add -m"),
+        (["optim.lr=1e-3,1e-4"], "train -m"),
         (["model=60m", "optim.beta2=1"], "2 errors"),
         (["-m", "optim.lr=1,x"], "job 1 (optim.lr=x)"),
         (["--config-dir", "no/conf", "model=20m"], "--config-dir=no/conf: "),

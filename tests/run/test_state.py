@@ -184,9 +184,9 @@ def test_missing_folder_starts_and_is_not_created(folder):
     ("status", "has_checkpoint", "overrides", "pattern"),
     [
         ("finished", True, (), r"already finished.* run\.on_finished=skip .* run\.on_finished=restart"),
-        ("failed", False, (OTHER,), r"\n  optim\.lr: \S+ → 0\.003\n.* run\.name$"),
+        ("failed", False, (OTHER,), r"\n  optim\.lr: \S+ → 0\.003\n.* run\.name .*--config-path\)$"),
         ("finished", True, (LARGER,), r"2240 → 4480\n.*run\.name.*training\.extend=true"),
-        ("finished", False, (LARGER,), r"2240 → 4480\n.* choose another run\.name$"),
+        ("finished", False, (LARGER,), r"2240 → 4480\n.* choose another run\.name .*--config-path\)$"),
         ("finished", True, (OTHER,), r"training\.branch_from=outputs/a$"),
     ],
 )

@@ -71,6 +71,7 @@ def explain_syntax(text: str, key: str, error: Exception) -> str:
         error: The parser's exception.
     """
     if "=" not in text:
+        campaign_hint = f"If it is a campaign, `llama-c4 campaign {shlex.quote(text)} --dry-run` shows what to prepare."
         for group, names in group_choices().items():
             if text in (group, *names):
                 choice = text if text in names else "|".join(names)
@@ -78,10 +79,10 @@ def explain_syntax(text: str, key: str, error: Exception) -> str:
         if text.endswith(".yaml") or os.path.isfile(f"{text}/config.yaml"):  # noqa: PTH113 - no errors
             return (
                 f"{text}: expected KEY=VALUE. To run a saved config, use {CONFIG_PATH} {shlex.quote(text)}. Select "
-                "your own file with --config-dir DIR experiment=NAME."
+                f"your own file with --config-dir DIR experiment=NAME. {campaign_hint}"
             )
         suggestion = suggest_keys(text) or "GROUP=CHOICE or a dotted key such as optim.lr"
-        return f"{text}: expected KEY=VALUE. Use {suggestion}=VALUE."
+        return f"{text}: expected KEY=VALUE. Use {suggestion}=VALUE. {campaign_hint}"
     if not re.fullmatch(r"[\w-]+([./@][\w-]+)*", key, re.ASCII):
         return f"{text}: {key!r} is not a valid key. Use GROUP=CHOICE or a dotted key such as optim.lr=0.001."
     if text.endswith("\r"):
@@ -155,7 +156,7 @@ def explain_sweep(key: str, value: str, *, has_workers: bool = False) -> str:
     If `has_workers` is true, the run simulates several workers, so the user may have meant a per-worker list.
     """
     schema_entries = leaves().get(key, ())
-    fixes = ["add -m to run one job per value"]
+    fixes = ["choose one (for prepare, the largest size)", "start a new sweep with `train -m` or a campaign's axes"]
     if any(int in leaf.types for leaf in schema_entries) and re.fullmatch(r"\d{1,3}(,\d{3})+", value):
         fixes.insert(0, f"use {key}={value.replace(',', '')}")
     if has_workers and any(leaf.is_per_worker for leaf in schema_entries):

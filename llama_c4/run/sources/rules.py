@@ -69,7 +69,9 @@ def check_source_fits(config: RunConfig, origin: Origin, parent: RunConfig) -> N
         )
 
     if differences := _compare_architectures(config.model, parent.model):
-        hint = "Remove the settings that select this model; the source provides them."
+        hint = "Use the source's model= choice and its values of these settings."
+        if origin.recipe is None:  # a foreign model has no such choice
+            hint = "Remove the settings that select this model; the source provides them."
         if list(differences) == ["model.tie_embeddings"] and not cast("LlamaConfig", config.model).tie_embeddings:
             hint += " recipe=modern unties the head; optim=muon_modern lr_schedule=linear_modern keeps it tied."
         listed = ", ".join(differences.values())
@@ -77,7 +79,7 @@ def check_source_fits(config: RunConfig, origin: Origin, parent: RunConfig) -> N
 
     if origin.kind == "init":
         return
-    if conflicts := list(_list_branch_conflicts(config, parent)):
+    if conflicts := list(list_branch_conflicts(config, parent)):
         raise ConfigError(
             f"{subject}: a branch cannot change these settings (parent → branch):"
             + "".join(f"\n  {conflict}" for conflict in conflicts)
@@ -98,7 +100,7 @@ def _compare_architectures(model: ModelConfig, source: ModelConfig) -> dict[str,
     return diff_settings(old, new)
 
 
-def _list_branch_conflicts(config: RunConfig, parent: RunConfig) -> Iterator[str]:
+def list_branch_conflicts(config: RunConfig, parent: RunConfig) -> Iterator[str]:
     """Describe each change from the parent's settings that a branch cannot make, with the reason."""
     fixed = dict(_FIXED_IN_BRANCH)
     if list_optimizer_classes(config.optim):

@@ -114,9 +114,12 @@ def check_path_exists(path: Path) -> None:
         epochs = sorted(folder.name for folder in path.parent.glob("epoch-*") if _EPOCH_NAME.fullmatch(folder.name))
         if len(epochs) > 6:
             epochs = [*epochs[:3], "…", *epochs[-2:]]
-        listed = ", ".join(epochs)
-        hint = f"Choose from {listed}" if epochs else "training.checkpoint_policy=interval saves epoch checkpoints"
-        raise CheckpointError(f"{path} does not exist. {hint}.")
+        if epochs:
+            raise CheckpointError(f"{path} does not exist. Choose from {', '.join(epochs)}.")
+        raise CheckpointError(
+            f"{path} does not exist: the run has no epoch checkpoints. Name its folder, {path.parent.parent}, or "
+            "train it again under another run.name with training.checkpoint_policy=interval."
+        )
     raise CheckpointError(f"{path} does not exist. List the runs with `llama-c4 runs`.")
 
 

@@ -86,7 +86,7 @@ VIOLATIONS: list[tuple[list[str], str]] = [
         "topology.streams=split or topology.name=identity",
     ),
     (["data.fixed_tokens=1000"], "data.fixed_tokens=1024"),
-    (["data.fixed_tokens=65536"], "training.batch_tokens=65536"),
+    (["data.fixed_tokens=65536"], "65536 is the full batch"),
     (["evaluation.sampled_train_tokens=9"], "evaluation.sampled_train_tokens=1024 or more"),
     (["evaluation.sample_blocks=9"], "evaluation.sample_blocks=null"),
     (["evaluation.context_length=2048"], "model.context_length=1024"),
@@ -94,7 +94,7 @@ VIOLATIONS: list[tuple[list[str], str]] = [
     (["model=speedrun", "model.document_begin=60000"], "eos_id"),
     (["experiment=speedrun", "model.document_begin=0"], "data.document_begin=50256"),
     (["model=speedrun", "topology=identity", "optim=adamw", "optim.lr=1e-3"], "topology=sync or model=20m"),
-    (["trainer=full_batch", "training.batch_tokens=8192"], "Set training.batch_tokens="),
+    (["trainer=full_batch", "training.batch_tokens=8192"], "Remove training.batch_tokens"),
     (
         [
             "trainer=full_batch",

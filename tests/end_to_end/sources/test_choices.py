@@ -147,7 +147,8 @@ def test_init_notes_only_if_it_repeats_the_batches_of_its_source(base: list[str]
     for overrides in "optim.lr=0.001", "training.total_tokens=4480", "runtime.seed=1 runtime.data_seed=42":
         assert "training.branch_from" in describe_start(*base, INIT, *overrides.split()), overrides
     assert "source's batches" in describe_start(*base, INIT)
-    assert "source's text" in describe_start(*base, INIT, "model.context_length=8")
+    note = describe_start(*base, INIT, "model.context_length=8")
+    assert "source's text" in note and "runtime.data_seed" in note and "training.branch_from" not in note
 
     other_cache = "data.cache_dir=other data.train_tokens=4096"
     run_preparation(compose_config([*base, *other_cache.split()]), verify=False)
@@ -159,4 +160,9 @@ def test_init_notes_only_if_it_repeats_the_batches_of_its_source(base: list[str]
         "loader=v1",
         other_cache,
     ):
-        assert "training.branch_from" not in describe_start(*base, INIT, *overrides.split()), overrides
+        assert "repeats its" not in describe_start(*base, INIT, *overrides.split()), overrides
+
+    unshuffled = [*base, "data.shuffle_blocks=false"]
+    source = fit(*unshuffled, "run.name=unshuffled")
+    note = describe_start(*unshuffled, f"training.init_from={source}")
+    assert "source's batches" in note and "runtime.data_seed" not in note

@@ -160,7 +160,7 @@ def test_unusable_model_is_rejected(folder: Path) -> None:
         with pytest.raises(UserError, match=message):
             fit(source, *overrides)
 
-    check(r"architecture differs \(source → run\): .*model.num_layers: 1 → 8", "model=20m")
+    check(r"architecture differs \(source → run\): .*model.num_layers: 1 → 8.*Remove the settings", "model=20m")
     check("recipe=modern unties the head", "recipe=modern")
     check("model.tie_embeddings: true → false", "model.tie_embeddings=false")
     check("no optimizer state", "training.init_from=null", f"training.branch_from={folder}")
