@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from statistics import fmean
 from typing import Any, Literal, Protocol
 
 from llama_c4.config.fields import get_legacy_defaults
-from llama_c4.config.formatting import escape_control_characters, format_compact
+from llama_c4.config.formatting import escape_control_characters, format_compact, format_count
 from llama_c4.model.family import FLOP_TOLERANCE, is_other_flop_count
 from llama_c4.results.descriptions import format_list, join_words
 from llama_c4.results.runs.final_losses import Recipe
@@ -18,11 +18,13 @@ from llama_c4.runtime.user_code.snapshot import LLAMA_KEY
 
 TOKEN_TOLERANCE = 0.01
 """Budgets count as equal within this fraction, because they are rounded to sequences or updates."""
+_UPDATE_TOLERANCE = 0.02
 _TOKENIZER_KEYS = ("data.tokenizer", "data.tokenizer_revision")
 
 CaveatKind = Literal[
     "parameters",
     "tokens",
+    "updates",
     "flops",
     "extra_passes",
     "data",
@@ -81,6 +83,7 @@ class Conditions:
         parameters: The size of the trained model.
         trainable_parameters: The number of those that are not frozen; None also if all are trainable.
         tokens: The training tokens of one run.
+        updates: The updates of a run that has used its budget. Unknown for a branch, whose batch size may have changed.
         flops_per_token: The FLOPs of all forward and backward passes.
         flop_growth: The FLOPs of the trained model divided by those before training; 1 if they were not counted again.
         extra_passes: The gradient passes that the optimizer adds to an update, on average.
@@ -95,6 +98,8 @@ class Conditions:
     parameters: int | None = None
     trainable_parameters: int | None = None
     tokens: int | None
+    updates: int | None = None
+    batch_tokens: int | None = None
     flops_per_token: float | None = None
     flop_growth: float = 1.0
     has_exact_flops: bool = False
@@ -124,6 +129,7 @@ class Conditions:
             parameters=parameters,
             trainable_parameters=max(trainable_counts, default=None),
             tokens=tokens,
+            batch_tokens=settings.get("training.batch_tokens"),
             flops_per_token=fmean(flops) if flops else None,
             flop_growth=compute_flop_growth(runs),
             has_exact_flops=all(run.has_exact_flops for run in runs),
@@ -143,9 +149,12 @@ class Conditions:
         finished = [run for run in runs if run.final_loss is not None] or runs
         first = finished[0]
         source = first.settings.get(SOURCE_KEY)
-        return cls.from_measurements(
+        conditions = cls.from_measurements(
             finished, first.settings, parameters=first.trained_parameters, tokens=first.total_targets, source=source
         )
+        if first.is_branch or first.targets != first.total_targets:
+            return conditions
+        return replace(conditions, updates=first.update)
 
 
 def compute_flop_growth(runs: Sequence[MeasuredRun]) -> float:
@@ -206,6 +215,8 @@ def compare_conditions(arm: str, own: Conditions, reference: Conditions, *, stag
         token_ratio = own.tokens / reference.tokens
         if is_other_budget(own.tokens, reference.tokens):
             texts["tokens"] = f"{_format_ratio(token_ratio)} times the tokens"
+        elif updates_text := _describe_updates(own, reference):
+            texts["updates"] = updates_text
         if flops_text := _describe_flop_ratio(own, reference, token_ratio, is_required="tokens" in texts):
             texts["flops"] = flops_text
     if "flops" not in texts and _may_differ_in_flops(own, reference):
@@ -242,6 +253,24 @@ def compare_recipes(recipes: Mapping[str, Recipe], reference: str) -> dict[str, 
     reference_conditions = conditions.pop(reference)
     caveats = {name: compare_conditions(name, own, reference_conditions) for name, own in conditions.items()}
     return {name: own_caveats for name, own_caveats in caveats.items() if own_caveats}
+
+
+def _describe_updates(own: Conditions, reference: Conditions) -> str | None:
+    """State unequal updates at one batch size. They arise because an evaluation interval can end with a short batch."""
+    if not (own.updates and reference.updates and own.tokens and reference.tokens and own.batch_tokens):
+        return None
+    if own.batch_tokens != reference.batch_tokens or not _is_other_update_count(own.updates, reference.updates):
+        return None
+    text = f"{format_count(own.updates, 'update')} instead of {reference.updates:,}"
+    # With intervals of whole updates, only the last batch is short. Nearly equal budgets can still differ by that one.
+    fewest_updates = [math.ceil(tokens / own.batch_tokens) for tokens in (own.tokens, reference.tokens)]
+    if _is_other_update_count(*fewest_updates):
+        return text
+    return f"{text} (one evaluation interval for both, set with training.epoch_updates, removes this difference)"
+
+
+def _is_other_update_count(first: int, second: int) -> bool:
+    return abs(first - second) > _UPDATE_TOLERANCE * min(first, second)
 
 
 def _describe_flop_ratio(

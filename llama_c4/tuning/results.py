@@ -25,6 +25,7 @@ from llama_c4.results.runs.pooling import list_pooling_warnings
 from llama_c4.results.runs.run_summary import RunSummary, find_run_folders, read_run
 from llama_c4.results.speedup import Speedup, estimate_speedup_from_contrast
 from llama_c4.results.stats.multiple_comparisons import Contrast, Verdict
+from llama_c4.run.checks.estimate import build_run_plan
 from llama_c4.tuning.ledger import Ledger, derive_plan, read_ledger
 from llama_c4.tuning.mixed_arms import list_mixed_arm_warnings
 from llama_c4.tuning.planner import LONG_FACTOR, Outcomes, Plan, RunKey, Stage, Tuning, find_unbracketed_search
@@ -220,9 +221,12 @@ def _read_conditions(study: ComposedStudy, row: ArmResult) -> Conditions:
     config = study.templates[row.stage, row.arm].start
     settings = flatten_keys(asdict(config))
     tokens = study.tuning.stages[row.stage].get_tokens(row.arm)
-    return Conditions.from_measurements(
+    conditions = Conditions.from_measurements(
         row.timings, settings, parameters=row.parameters, tokens=tokens, source=config.training.source_digest
     )
+    if any(key.startswith("training.") for key in row.settings):  # the search may have changed the start's plan
+        return conditions
+    return replace(conditions, updates=build_run_plan(config).num_updates)
 
 
 def _add_parameters(study: ComposedStudy, rows: Sequence[ArmResult]) -> list[ArmResult]:

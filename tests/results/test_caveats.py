@@ -1,11 +1,18 @@
 """What one recipe has that another lacks."""
 
+import json
+import re
 from dataclasses import replace
 
 import pytest
 
+from llama_c4.launch.sweeps.ranking import format_sweep_ranking
 from llama_c4.results.caveats import Conditions, compare_conditions, select_model_code, select_training_data
+from llama_c4.run.checks.estimate import build_run_plan
+from llama_c4.run.compose import compose_config
 from llama_c4.tuning.timing import Timing
+from tests.results.compare_command import run_compare
+from tests.results.fake_recipes import write_recipes
 
 BASE = Conditions(parameters=30_880, tokens=1000, flops_per_token=100, has_exact_flops=True, data={})
 
@@ -113,3 +120,55 @@ def test_another_cache_is_other_data_unless_only_its_length_differs(prefix, is_p
     base = replace(BASE, cache={"identity": "a", "prefix": "p", "is_partial": False})
     arm = replace(BASE, cache={"identity": "b", "prefix": prefix, "is_partial": is_partial})
     assert [caveat.kind for caveat in compare_conditions("arm", arm, base)] == kinds
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_stated"),
+    [
+        ({"updates": 103}, True),
+        ({"updates": 102}, False),
+        ({"updates": None}, False),
+        ({"updates": 200, "batch_tokens": 5}, False),
+        ({"updates": 200, "tokens": 2000}, False),
+    ],
+)
+def test_unequal_updates_are_stated_only_at_equal_batches_and_tokens(changes, is_stated):
+    base = replace(BASE, updates=100, batch_tokens=10)
+    arm = replace(base, **changes)
+    for pair in ((arm, base), (base, arm)):
+        kinds = [caveat.kind for caveat in compare_conditions("arm", *pair)]
+        assert ("updates" in kinds) == is_stated
+
+
+def test_no_interval_is_advised_if_the_budget_causes_the_extra_update():
+    base = replace(BASE, updates=10, batch_tokens=100)
+    (caveat,) = compare_conditions("arm", replace(base, updates=11, tokens=1005), base)
+    assert caveat.text == "11 updates instead of 10"
+
+
+@pytest.mark.slow
+def test_the_advised_interval_gives_resized_workers_the_updates_of_one_model():
+    def plan(*overrides):
+        config = compose_config(["model=tiny", "data=markov", "model.hidden_size=32", "model.num_layers=1", *overrides])
+        run_plan = build_run_plan(config)
+        batch_tokens = config.training.batch_tokens
+        return replace(BASE, tokens=run_plan.total_targets, updates=run_plan.num_updates, batch_tokens=batch_tokens)
+
+    (caveat,) = compare_conditions("workers", plan("topology=packed4_awc"), plan())
+    (key,) = re.findall(r"training\.\w+", caveat.text)
+    assert plan("topology=packed4_awc", f"{key}=5").updates == plan(f"{key}=5").updates
+
+
+@pytest.mark.parametrize("has_used_budget", [True, False])
+def test_rankings_and_compare_state_the_updates_of_complete_runs(tmp_path, capsys, has_used_budget):
+    batch = ("training.batch_tokens", 1024)
+    write_recipes(tmp_path, {(batch, ("optim.lr", 0.1)): {42: 3.8}, (batch, ("optim.lr", 0.2)): {42: 3.9}})
+    folders = sorted(tmp_path.iterdir())
+    for folder, updates in zip(folders, (80, 66), strict=True):
+        status = json.loads((folder / "status.json").read_text())
+        status["update"] = updates
+        if not has_used_budget:
+            status["targets"] = 512 * updates
+        (folder / "status.json").write_text(json.dumps(status))
+    for text in (format_sweep_ranking(folders), run_compare(capsys, tmp_path)):
+        assert ("66 updates instead of 80" in text) == has_used_budget

@@ -69,6 +69,13 @@ def test_every_format_states_the_caveats_even_without_the_runs(lab, capsys):
     ]
 
 
+def test_unequal_updates_are_stated(lab):
+    arms = ["--arm=base=training.epoch_tokens=512", "--arm=often=training.epoch_tokens=192"]
+    assert lab.start(*arms, "--no-speedup") == 0
+    (caveat,) = json.loads(Path("study/comparison.json").read_text())["caveats"]
+    assert caveat["kind"] == "updates" and caveat["text"].startswith("11 updates instead of 8")
+
+
 @pytest.mark.release
 def test_own_budget_and_data_hold_in_a_grown_and_in_the_deeper_study(lab, capsys):
     arms = ["--arm=base=data.passes=1 data.fixed_tokens=512 training.total_tokens=2048", "--arm=fresh=data.passes=1"]
