@@ -58,7 +58,12 @@ from llama_c4.results.report.answer import build_answer, format_recipe, format_s
 from llama_c4.results.report.private_paths import hide_paths
 from llama_c4.results.report.sections import build_predictions, score_records
 from llama_c4.results.runs.differences import find_recipe_differences, format_differences
-from llama_c4.results.runs.final_losses import format_evaluate_command, get_final_loss, group_by_corpus
+from llama_c4.results.runs.final_losses import (
+    format_evaluate_command,
+    get_final_loss,
+    group_by_corpus,
+    needs_final_validation,
+)
 from llama_c4.results.runs.labels import spell_key
 from llama_c4.results.runs.run_summary import RunSummary, scan
 from llama_c4.results.scaling.records import records_to_json
@@ -209,7 +214,7 @@ def _suggest_next_steps(recipe_set: RecipeSet) -> Iterator[str]:
     if len(recipe_set.ranking) < 2:
         yield "run a second recipe for comparison"
     elif recipe_set.runner_up_contrast is None:
-        yield "run the best recipes again with other seeds, such as `runtime.seed=43,44`"
+        yield "run the best recipes again with other seeds, as in `llama-c4 train -m -cp RUN runtime.seed=43,44`"
     elif not recipe_set.contenders:
         yield f"rerun {format_recipe(best.recipe)} on new seeds before reporting its loss"
     else:
@@ -276,7 +281,8 @@ def _list_missing_runs(recipe_set: RecipeSet) -> list[RunSummary]:
 
 
 def _describe_missing_runs(recipe_set: RecipeSet) -> str:
-    runs = [f"{quote_code(run.name)} {run.state.replace('`', '')}" for run in _list_missing_runs(recipe_set)]
+    missing = [run for run in _list_missing_runs(recipe_set) if not needs_final_validation(run)]
+    runs = [f"{quote_code(run.name)} {run.state.replace('`', '')}" for run in missing]
     text = "none"
     if runs:
         text = f"{len(runs)} of {format_count(len(recipe_set.runs), 'run')}: {format_list(runs)}"

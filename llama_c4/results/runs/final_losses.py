@@ -123,9 +123,13 @@ def get_final_subset_loss(run: RunSummary) -> float | None:
     return run.subset_loss if run.result.get("status") == "finished" else None
 
 
+def needs_final_validation(run: RunSummary) -> bool:
+    return run.result.get("status") == "finished" and get_final_loss(run) is None
+
+
 def format_evaluate_command(runs: Sequence[RunSummary]) -> str:
     """Format the command that gives finished runs their missing final loss; empty if no run needs it."""
-    pending = [run for run in runs if run.result.get("status") == "finished" and get_final_loss(run) is None]
+    pending = [run for run in runs if needs_final_validation(run)]
     if not pending:
         return ""
     paths = [quote_path(Path(os.path.relpath(run.display_path))) for run in pending[:_MAX_LISTED_RUNS]]

@@ -32,6 +32,7 @@ def test_finished_runs_without_a_final_loss_get_the_command_that_evaluates_them(
         commands.update(re.findall(r"`llama-c4 (evaluate [^`]*)`", " ".join(lab.output.split())))
         assert "llama-c4 evaluate" in " ".join(lab.output.split())
     (command,) = commands
+    assert "**missing**: none" in lab.run("report", "my runs")
     lab.run(*shlex.split(command), "evaluation.context_length=4")
     assert "llama-c4 evaluate" in " ".join(lab.run("card", "my runs").split())  # that loss is not comparable
     lab.run(*shlex.split(command))
