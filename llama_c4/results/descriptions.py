@@ -11,7 +11,6 @@ from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_count
 from llama_c4.results.diagnostics import find_outliers
 from llama_c4.results.document import Cell, Interval, Number, Table, Text, format_estimate
 from llama_c4.results.recipe_set import RankingEntry, RecipeSet
-from llama_c4.results.runs.run_summary import SEED_KEY
 from llama_c4.results.stats.distributions import DEFAULT_CONFIDENCE
 from llama_c4.results.stats.multiple_comparisons import Contrast, Verdict
 from llama_c4.results.stats.seed_variance import SeedVariance
@@ -273,14 +272,9 @@ def summarize_ranking(recipe_set: RecipeSet) -> list[str]:
         return []
     best, second = recipe_set.ranking[:2]
     if recipe_set.seed_variance is None:
-        seeds = []
-        for runs in recipe_set.losses.values():
-            seeds += [seed for seed in runs if isinstance(seed, int)]
-        last_seed = max(seeds, default=0)
         largest_sd = max_sd_for_significance(second.gap, best.num_seeds, second.num_seeds)
         return [
-            "No significance test: no recipe has two finished seeds with different losses. Rerun the best recipes "
-            f"with {SEED_KEY}={last_seed + 1},{last_seed + 2}.",
+            "No significance test: no recipe has two finished seeds with different losses.",
             f"{best.recipe} is {second.gap:.4f} lower than the next, which would be significant if the sd across "
             f"seeds were known to be less than {largest_sd:.4f}.",
         ]

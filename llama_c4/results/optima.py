@@ -319,20 +319,31 @@ def suggest_next_sweep(optimum: Optimum, *, is_standalone: bool = False) -> str:
     value_list = ",".join(map(str, values))
     seed_list = ",".join(map(str, seeds))
     overrides = [f"{optimum.key}={value_list}", f"{SEED_KEY}={seed_list}"]
-    is_moved = Path(config.run.output_dir).resolve() != run.path.parent
-    if is_moved:
+    if not is_standalone:
+        return format_sweep_command(run, overrides)
+
+    if _is_moved(run):
         overrides.append(format_override("run.output_dir", str(run.path.parent)))
-    elif is_standalone and config.run.output_dir != "outputs":
+    elif config.run.output_dir != "outputs":
         overrides.append(format_override("run.output_dir", config.run.output_dir))
 
-    if is_standalone:
-        swept_keys = (to_stored_key(optimum.key, run.settings), SEED_KEY)
-        fixed = []
-        for override in settings:
-            key, _, _ = override.partition("=")
-            if to_stored_key(key, run.settings) not in swept_keys:
-                fixed.append(override)
-        return shlex.join(["llama-c4", "train", "-m", *fixed, *overrides])
+    swept_keys = (to_stored_key(optimum.key, run.settings), SEED_KEY)
+    fixed = []
+    for override in settings:
+        key, _, _ = override.partition("=")
+        if to_stored_key(key, run.settings) not in swept_keys:
+            fixed.append(override)
+    return shlex.join(["llama-c4", "train", "-m", *fixed, *overrides])
+
+
+def _is_moved(run: RunSummary) -> bool:
+    return Path(run.settings.get("run.output_dir", "outputs")).resolve() != run.path.parent
+
+
+def format_sweep_command(run: RunSummary, overrides: Sequence[str]) -> str:
+    """Format the command of a sweep that starts from a run's saved config, and writes its runs next to that run."""
+    if _is_moved(run):
+        overrides = [*overrides, format_override("run.output_dir", str(run.path.parent))]
     folder = run.path.relative_to(Path.cwd()) if run.path.is_relative_to(Path.cwd()) else run.path
     return f"llama-c4 train -m --config-path {quote_path(folder)} {shlex.join(overrides)}"
 

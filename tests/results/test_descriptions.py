@@ -39,13 +39,14 @@ def test_summary_names_the_contenders() -> None:
     assert format_loss_with_ci(recipe_set.ranking[0]) == f"3.3474 ± {half_width:.4f}"
 
 
-def test_single_seeds_have_no_interval_and_suggest_more_seeds() -> None:
+def test_single_seeds_have_no_interval() -> None:
     recipe_set = RecipeSet.from_losses(ONE_SEED)
     assert [entry.recipe for entry in recipe_set.ranking] == ["sync 80", "4 workers 80", "8 workers 80"]
     second = recipe_set.ranking[1]
     assert (format_loss_with_ci(second), format_gap_to_best(second)) == ("3.3497", "+0.0042")
     no_test, sd_hint = summarize_ranking(recipe_set)
-    assert no_test.startswith("No significance test") and no_test.endswith("runtime.seed=43,44.")
+    assert no_test.startswith("No significance test")
+    assert "runtime.seed" not in no_test  # `campaign` rejects that override
     assert "0.0042 lower" in sd_hint and "less than 0.0015" in sd_hint  # 0.004156 / (1.96 √2)
 
 

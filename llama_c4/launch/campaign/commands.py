@@ -27,7 +27,7 @@ from llama_c4.launch.campaign.race import format_race_forecast
 from llama_c4.launch.campaign.resources import configure_campaign
 from llama_c4.launch.campaign.results import lacks_final_report, read_results, write_results
 from llama_c4.launch.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition
-from llama_c4.launch.campaign.tables import format_rankings, format_status_table
+from llama_c4.launch.campaign.tables import format_rankings, format_status_table, suggest_more_seeds
 from llama_c4.launch.job_arrays import JobArray, JobStatus, load_cluster
 from llama_c4.launch.job_folder import JobFolder, RunFiles
 from llama_c4.launch.monitor import follow_jobs, report_jobs, submit_jobs
@@ -135,7 +135,7 @@ def collect(folder: Path) -> int:
     """Print the rankings, and write comparison.json and an experiment file for each of the best recipes."""
     campaign = open_campaign(folder)
     results = read_results(campaign)
-    print(format_rankings(results))
+    print(format_rankings(campaign, results))
     for path in write_results(campaign, results):
         logger.info(f"wrote {path}")
     return 0
@@ -201,6 +201,7 @@ class CampaignFolder(JobFolder):
             if needs_every_run and not failed_rounds.isdisjoint(stage.rounds):
                 hint = format_min_ok_hint(stage.name)
                 parts.append(f"{stage.name}: the promotion waits for the failed runs. If one always fails, {hint}.")
+        parts += suggest_more_seeds(self._campaign, results)
         return "\n\n".join(parts)
 
     def resume(self, *, accept: bool, trust_code: bool) -> int:
@@ -251,7 +252,7 @@ class CampaignFolder(JobFolder):
                 f"submitted jobs run without this process; check on them with `llama-c4 status {quote_path(folder)}`"
             )
             return 0
-        print(format_rankings(read_results(self._campaign)))
+        print(format_rankings(self._campaign, read_results(self._campaign)))
         if (folder / REPORT_FILE).exists():
             logger.info(f"the report with the figures is {quote_path(folder / REPORT_FILE)}")
         else:

@@ -89,7 +89,11 @@ def collect_overview(folder: Path) -> list[Block]:
     stages = read_results(campaign)
     if os.access(folder, os.W_OK):
         write_results(campaign, stages)
-    return [Section("Campaign", [build_campaign_answer(stages), *build_overview(campaign, stages, with_figures=False)])]
+    # The printed summary includes added runs, so verdicts without them could contradict it.
+    with_verdicts = not any(stage.added_runs for stage in stages)
+    answer = build_campaign_answer(stages) if with_verdicts else None
+    overview = build_overview(campaign, stages, with_figures=False, with_verdicts=with_verdicts)
+    return [Section("Campaign", [answer, *overview])]
 
 
 def build_campaign_answer(stages: Sequence[StageResult]) -> Paragraph:
@@ -134,9 +138,13 @@ def _list_recipes(stage: StageResult) -> list[Recipe]:
     return recipes
 
 
-def build_overview(campaign: Campaign, stages: Sequence[StageResult], *, with_figures: bool = True) -> list[Block]:
+def build_overview(
+    campaign: Campaign, stages: Sequence[StageResult], *, with_figures: bool = True, with_verdicts: bool = True
+) -> list[Block]:
     """Build the campaign's cost, a section for each stage, and the presets."""
     significance_by_stage = assess_results(stages)
+    if not with_verdicts:
+        significance_by_stage = {name: replace(tests, decision="") for name, tests in significance_by_stage.items()}
     cost = compute_cost(stages)
     num_finished = sum(len(entry.losses) for stage in stages for entry in stage.ranking)
     cards = [
@@ -168,10 +176,10 @@ def _build_stage(
         f"{training_time} of training"
     )
     paragraphs = [*significance.remarks, *format_risk(stage.analyses), *describe_ranking_caveats(stage.ranked_recipes)]
-    paragraphs += [f"Warning: {warning}." for warning in stage.warnings]
 
     blocks: list[Block] = [Paragraph(f"{cost_text}{promotion_note}{pending_note}.", "muted")]
     blocks += [Paragraph(text) for text in paragraphs]
+    blocks += [Paragraph(mark_code(f"Warning: {warning}.")) for warning in stage.warnings]
     blocks.append(_build_ranking(stage, significance))
     for entry in stage.late_recipes:
         recipe = format_recipe(entry.recipe)

@@ -12,13 +12,13 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.formatting import current_timestamp
+from llama_c4.config.formatting import current_timestamp, format_count, quote_path
 from llama_c4.config.stored import load_config
 from llama_c4.launch.campaign.candidates import format_recipe
 from llama_c4.launch.campaign.changed_runs import ChangedRun, find_changed_runs, format_changed_runs
 from llama_c4.launch.campaign.driver import Campaign
 from llama_c4.launch.campaign.forecast import read_warnings
-from llama_c4.launch.campaign.paths import COMPARISON_FILE, PRESETS_FOLDER, REPORT_FILE
+from llama_c4.launch.campaign.paths import COMPARISON_FILE, PRESETS_FOLDER, REPORT_FILE, runs_folder
 from llama_c4.launch.campaign.plans import PlannedRun, build_outcome, read_plan, read_summary
 from llama_c4.launch.campaign.presets import format_preset
 from llama_c4.launch.campaign.promotion import RankedRecipe, rank_by_loss
@@ -27,9 +27,9 @@ from llama_c4.launch.campaign.select import read_selection
 from llama_c4.launch.campaign.significance import StageSignificance, assess_significance, matches_recipe
 from llama_c4.results.caveats import compare_recipes
 from llama_c4.results.runs.final_losses import Recipe
-from llama_c4.results.runs.run_summary import RunSummary
+from llama_c4.results.runs.run_summary import RunSummary, find_run_folders, read_run
 from llama_c4.runtime.atomic_io import explain_write_errors, make_folder, write_json, write_text
-from llama_c4.runtime.file_lookup import exists
+from llama_c4.runtime.file_lookup import exists, is_dir
 from llama_c4.storage.metrics.records import read_json, to_strict
 
 
@@ -45,7 +45,8 @@ class StageResult:
         selection: The contents of selection.json, which lists the promoted recipes; None until they are chosen,
             and for the last stage.
         changed_runs: The runs whose results differ from those that the selection or an interim analysis used.
-        warnings: Warnings about changed runs, and that the stage's learning rates probably miss the optimum.
+        added_runs: The runs in the stage's folder that the campaign did not plan, such as further seeds.
+        warnings: Warnings about changed or added runs, and that the stage's learning rates probably miss the optimum.
     """
 
     name: str
@@ -54,6 +55,7 @@ class StageResult:
     analyses: Sequence[InterimAnalysis]
     selection: Mapping[str, Any] | None
     changed_runs: Sequence[ChangedRun] = ()
+    added_runs: Sequence[RunSummary] = ()
     warnings: Sequence[str] = ()
 
     @property
@@ -143,6 +145,16 @@ def _read_stage_result(campaign: Campaign, stage: str) -> StageResult:
     warnings = list(read_warnings(folder, stage))
     if changed_runs:
         warnings.append(format_changed_runs(changed_runs))
+
+    stage_folder = runs_folder(folder, stage)
+    planned_names = {Path(run.run).name for run, _ in chain(*rounds.values())}
+    run_folders = find_run_folders(stage_folder) if is_dir(stage_folder) else ()
+    added_runs = [read_run(path) for path in run_folders if path.name not in planned_names]
+    if added_runs:
+        warnings.append(
+            f"the campaign's ranking omits {format_count(len(added_runs), 'added run')}, which "
+            f"`llama-c4 compare {quote_path(stage_folder)}` includes"
+        )
     return StageResult(
         name=stage,
         rounds=rounds,
@@ -150,6 +162,7 @@ def _read_stage_result(campaign: Campaign, stage: str) -> StageResult:
         analyses=analyses,
         selection=selection,
         changed_runs=changed_runs,
+        added_runs=added_runs,
         warnings=warnings,
     )
 

@@ -7,14 +7,19 @@ from collections.abc import Sequence
 
 from llama_c4.config import formatting
 from llama_c4.config.formatting import align_columns, format_count
+from llama_c4.config.overrides.from_config import format_override
 from llama_c4.launch.campaign.candidates import format_recipe
+from llama_c4.launch.campaign.driver import Campaign
+from llama_c4.launch.campaign.paths import runs_folder
 from llama_c4.launch.campaign.plans import build_outcome
 from llama_c4.launch.campaign.race import format_risk
 from llama_c4.launch.campaign.results import StageResult, assess_results, compute_cost
 from llama_c4.launch.campaign.significance import StageSignificance
 from llama_c4.launch.job_arrays import JobStatus
+from llama_c4.launch.settings.resources import read_defaults
 from llama_c4.results.caveats import describe_ranking_caveats
 from llama_c4.results.descriptions import format_loss_with_ci
+from llama_c4.results.optima import format_sweep_command
 
 
 def format_status_table(statuses: Sequence[JobStatus], stages: Sequence[StageResult]) -> str:
@@ -61,14 +66,46 @@ def _format_run_columns(status: JobStatus, stages: Sequence[StageResult]) -> tup
     return progress, formatting.format_loss(run_outcome.loss), run.label, formatting.escape_control_characters(reason)
 
 
-def format_rankings(stages: Sequence[StageResult]) -> str:
-    """Format each stage's ranking with its promotions, tie-breaks and missing runs, followed by the total cost."""
+def format_rankings(campaign: Campaign, stages: Sequence[StageResult]) -> str:
+    """Format each stage's ranking with its promotions, tie-breaks and missing runs, then the cost and any advice."""
     significance = assess_results(stages)
     tables = [_format_stage_ranking(stage, significance[stage.name]) for stage in stages if stage.runs]
     cost = compute_cost(stages)
     hours = f"{cost.training_hours:.3g} hours of training, {cost.elapsed_hours:.3g} in total"
     total = f"cost: {format_count(cost.runs, 'run')}, {formatting.format_compact(cost.targets)} tokens, {hours}"
-    return "\n\n".join([*tables, total])
+    return "\n\n".join([*tables, total, *suggest_more_seeds(campaign, stages)])
+
+
+def suggest_more_seeds(campaign: Campaign, stages: Sequence[StageResult]) -> list[str]:
+    """Return a paragraph with the commands that test the last stage's best two recipes, if they ended untested."""
+    stage = stages[-1]
+    is_over = all(build_outcome(run, summary).is_final for run, summary in stage.runs)
+    best_two = stage.ranked_recipes[:2]
+    if not is_over or len(best_two) < 2 or assess_results(stages)[stage.name].recipe_set.seed_variance:
+        return []
+    repeated_recipes = {run.recipe for run in stage.added_runs if run.final_loss is not None}
+    runs = [recipe.runs[0] for recipe in best_two if recipe.runs[0].recipe not in repeated_recipes]
+    if not runs:
+        return []
+
+    last_seed = max(run.seed for run, _ in stage.runs)
+    overrides = [f"runtime.seed={last_seed + 1},{last_seed + 2}", *_list_launcher_overrides(campaign, stage.name)]
+    lines = [f"To test the best two recipes of stage {stage.name}, add seeds, and compare once they have finished:"]
+    lines += [f"  {format_sweep_command(run, overrides)}" for run in runs]
+    lines.append(f"  llama-c4 compare {formatting.quote_path(runs_folder(campaign.folder, stage.name))}")
+    return ["\n".join(map(formatting.escape_control_characters, lines))]
+
+
+def _list_launcher_overrides(campaign: Campaign, stage: str) -> list[str]:
+    """List the overrides that give a sweep the launcher and the resources of a stage."""
+    resources = next(array.resources for array in campaign.arrays if array.name == stage)
+    overrides = [f"hydra/launcher={campaign.launcher}"]
+    for field, default in read_defaults(campaign.launcher).items():
+        value = getattr(resources, field)
+        if value not in (default, (), {}):
+            override = format_override(f"launch.{field}", value)
+            overrides.append(override.replace("${", r"\${"))  # a shell variable, since stored values are resolved
+    return overrides
 
 
 def _format_stage_ranking(stage: StageResult, significance: StageSignificance) -> str:

@@ -85,6 +85,8 @@ def describe_result(recipe_set: RecipeSet) -> str:
     if contrast := recipe_set.contrasts.get(rival.recipe):
         verdict = _VERDICTS[recipe_set.verdict(rival.recipe) or Verdict.INCONCLUSIVE]
         difference = f"{verdict}: {format_difference(rival.gap)}, {format_ci(contrast)} ({contrast.difference.test})"
+    elif recipe_set.is_far(rival.recipe):
+        difference = f"is worse: {format_difference(rival.gap)} (one run, no CI)"
     else:
         difference = f"is {rival.gap:.4f} higher, with too few seeds for a confidence interval"
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from pathlib import Path
 from typing import Any
 
@@ -83,6 +84,22 @@ def test_a_failed_run_holds_up_a_campaign_and_one_resume_runs_it_to_its_report(
     assert all(f"Stage {name}" in page for name in tree["stages"])
     comparison = json.loads((folder / "comparison.json").read_text())
     assert [len(stage["runs"]) for stage in comparison["stages"]] == [4, 2, 1]
+
+
+@pytest.mark.release
+def test_the_printed_commands_add_seeds(slurm, tree, tmp_path, capsys):
+    file = tmp_path / "micro.yaml"
+    folder = tmp_path / "my campaign"
+    file.write_text(json.dumps(tree | {"stages": {"only": {"axes": {"optim.lr": [0.002, 0.01]}}}}))
+    assert main(["campaign", str(file), "--on", "slurm", "--folder", str(folder)]) == 0
+    assert poll(300, lambda: not slurm.run("squeue", "--noheader").stdout)
+    capsys.readouterr()
+    assert main(["status", str(folder)]) == 0
+    commands = [line for line in capsys.readouterr().out.splitlines() if line.startswith("  llama-c4 ")]
+    assert [main(shlex.split(command)[1:]) for command in commands] == [0, 0, 0]
+    runs = scan(folder / "runs")
+    assert sorted(run.seed for run in runs if run.final_loss) == [42, 42, 43, 43, 44, 44]
+    assert len({run.recipe for run in runs}) == 2
 
 
 @pytest.mark.release
