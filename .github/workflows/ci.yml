@@ -76,18 +76,30 @@ jobs:
           .venv/bin/python -m pytest -m emulated_gpu tests/emulated_gpu/test_process_groups.py \
               tests/end_to_end/training/test_rank_hangs.py
 
-  torch:
-    name: make test with the ${{ matrix.name }} torch
+  oldest:
+    name: make test with the oldest torch and libraries
     runs-on: ubuntu-24.04
     timeout-minutes: 90
-    strategy:
-      fail-fast: false
-      matrix:
-        include:
-          - name: oldest
-            requirement: torch==2.10.*  # the lower bound in pyproject.toml
-          - name: newest
-            requirement: torch
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      # heavyball declares a newer NumPy than the oldest, and than the oldest SciPy accepts. Both are downgraded last.
+      - name: Install the lower bounds of pyproject.toml, with the CPU build of PyTorch
+        run: |
+          python scripts/pin_lowest_versions.py > "$RUNNER_TEMP/lowest.txt"
+          grep -vE '^(numpy|scipy)==' "$RUNNER_TEMP/lowest.txt" > constraints.txt
+          python -m venv .venv
+          .venv/bin/pip install --no-deps -c constraints.txt --index-url https://download.pytorch.org/whl/cpu torch
+          make setup
+          .venv/bin/pip install -c "$RUNNER_TEMP/lowest.txt" -e .
+      - run: make test
+
+  newest:
+    name: make test with the newest torch
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
@@ -95,11 +107,9 @@ jobs:
           python-version: "3.11"
       # make installs with constraints.txt, whose pin would replace this version.
       - name: Install the CPU build of PyTorch and pin it
-        env:
-          REQUIREMENT: ${{ matrix.requirement }}
         run: |
           python -m venv .venv
-          .venv/bin/pip install --no-deps --index-url https://download.pytorch.org/whl/cpu "$REQUIREMENT"
+          .venv/bin/pip install --no-deps --index-url https://download.pytorch.org/whl/cpu torch
           sed -i '/^torch==/d' constraints.txt
           .venv/bin/pip list --format=freeze | grep '^torch==' >> constraints.txt
       - run: make test
