@@ -29,7 +29,7 @@ from llama_c4.results.caveats import describe_ranking_caveats
 from llama_c4.results.descriptions import CAPTION, drop_redundant_columns
 from llama_c4.results.document import Block, Code, Facts, Paragraph, Section, Span, Table, mark_code, quote_code
 from llama_c4.results.question import read_question
-from llama_c4.results.report.answer import describe_bracketing, describe_result, describe_unranked_runs
+from llama_c4.results.report.answer import build_answer, describe_bracketing, describe_result, describe_unranked_runs
 from llama_c4.results.report.card import build_recipe_sets, build_summary
 from llama_c4.results.report.figures import build_chart_figure
 from llama_c4.results.report.html import Opening, write_page
@@ -41,6 +41,7 @@ from llama_c4.results.report.sections import RANKING_COLUMNS, build_predictions,
 from llama_c4.results.run_table import sort_by_rank
 from llama_c4.results.runs.final_losses import Recipe
 from llama_c4.results.runs.labels import parse_label
+from llama_c4.results.runs.run_summary import merge_runs
 
 LOSS_EXPLANATION = (
     "Recipes are ranked by the loss on the full validation split after the last update. The min subset loss is the "
@@ -67,6 +68,9 @@ def write_campaign_report(folder: Path, out: Path, *, formats: Collection[str] =
         raise CheckpointError(
             f"{folder}: no run of the campaign has started. See `llama-c4 status {quote_path(folder)}`."
         )
+    added_runs = [run for stage in stages for run in stage.added_runs]
+    if added_runs:
+        runs = merge_runs([*runs, *added_runs])
     title = f"Campaign {campaign.definition.name}"
     recipe_sets = [recipe_set for recipe_set in build_recipe_sets(runs, is_campaign=True) if len(recipe_set.runs) > 1]
     summary = Section("Summary", build_summary(recipe_sets, read_question(folder))) if recipe_sets else None
@@ -75,9 +79,8 @@ def write_campaign_report(folder: Path, out: Path, *, formats: Collection[str] =
     predictions = [score.prediction for record in records for score in record.scores if score.prediction.interval]
     plot = build_response_plot("parameters") if predictions else choose_plot(runs)
     chart = add_predictions(build_chart(replace(plot, name="campaign"), runs), predictions)
-    opening = Opening(
-        title=title, answer=[build_campaign_answer(stages)], charts=[chart], sections=sections, is_ranked=True
-    )
+    answer = build_answer(recipe_sets) if added_runs else [build_campaign_answer(stages)]
+    opening = Opening(title=title, answer=answer, charts=[chart], sections=sections, is_ranked=True)
     write_page(sort_by_rank(runs), out, opening, formats=formats)
     if os.access(folder, os.W_OK):  # read access is enough for a report
         write_results(campaign, stages)
@@ -89,11 +92,13 @@ def collect_overview(folder: Path) -> list[Block]:
     stages = read_results(campaign)
     if os.access(folder, os.W_OK):
         write_results(campaign, stages)
-    # The printed summary includes added runs, so verdicts without them could contradict it.
-    with_verdicts = not any(stage.added_runs for stage in stages)
-    answer = build_campaign_answer(stages) if with_verdicts else None
-    overview = build_overview(campaign, stages, with_figures=False, with_verdicts=with_verdicts)
-    return [Section("Campaign", [answer, *overview])]
+    answer = None if _has_added_runs(stages) else build_campaign_answer(stages)
+    return [Section("Campaign", [answer, *build_overview(campaign, stages, with_figures=False)])]
+
+
+def _has_added_runs(stages: Sequence[StageResult]) -> bool:
+    """Check for added runs. A report's summary includes them, so the campaign's own verdicts could contradict it."""
+    return any(stage.added_runs for stage in stages)
 
 
 def build_campaign_answer(stages: Sequence[StageResult]) -> Paragraph:
@@ -138,12 +143,10 @@ def _list_recipes(stage: StageResult) -> list[Recipe]:
     return recipes
 
 
-def build_overview(
-    campaign: Campaign, stages: Sequence[StageResult], *, with_figures: bool = True, with_verdicts: bool = True
-) -> list[Block]:
+def build_overview(campaign: Campaign, stages: Sequence[StageResult], *, with_figures: bool = True) -> list[Block]:
     """Build the campaign's cost, a section for each stage, and the presets."""
     significance_by_stage = assess_results(stages)
-    if not with_verdicts:
+    if _has_added_runs(stages):
         significance_by_stage = {name: replace(tests, decision="") for name, tests in significance_by_stage.items()}
     cost = compute_cost(stages)
     num_finished = sum(len(entry.losses) for stage in stages for entry in stage.ranking)

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
 from typing import Any
 
+from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import current_timestamp, format_count, quote_path
 from llama_c4.config.stored import load_config
 from llama_c4.launch.campaign.candidates import format_recipe
@@ -29,7 +31,8 @@ from llama_c4.results.caveats import compare_recipes
 from llama_c4.results.runs.final_losses import Recipe
 from llama_c4.results.runs.run_summary import RunSummary, find_run_folders, read_run
 from llama_c4.runtime.atomic_io import explain_write_errors, make_folder, write_json, write_text
-from llama_c4.runtime.file_lookup import exists, is_dir
+from llama_c4.runtime.file_lookup import exists, is_dir, list_folder
+from llama_c4.storage.checkpoint.paths import is_archived_run
 from llama_c4.storage.metrics.records import read_json, to_strict
 
 
@@ -148,8 +151,11 @@ def _read_stage_result(campaign: Campaign, stage: str) -> StageResult:
 
     stage_folder = runs_folder(folder, stage)
     planned_names = {Path(run.run).name for run, _ in chain(*rounds.values())}
-    run_folders = find_run_folders(stage_folder) if is_dir(stage_folder) else ()
-    added_runs = [read_run(path) for path in run_folders if path.name not in planned_names]
+    added_runs = []
+    for path in list_folder(stage_folder, "[!.]*"):
+        if path.name not in planned_names and is_dir(path) and not is_archived_run(path):
+            with suppress(CheckpointError, PermissionError):  # another user's private run must not block the campaign
+                added_runs += map(read_run, find_run_folders(path))
     if added_runs:
         warnings.append(
             f"the campaign's ranking omits {format_count(len(added_runs), 'added run')}, which "

@@ -80,9 +80,11 @@ def test_the_commands_test_the_best_two_recipes_and_the_report_agrees(finish_cam
     assert "significantly" in run(capsys, *compare)
 
     assert not find_commands(run(capsys, "resume", folder))
-    report = run(capsys, "report", folder)
-    assert "significantly worse" in report and "mean of 3 seeds" in report and "4 added runs" in report
-    assert "too few seeds" not in report and "would be significant" not in report
+    (folder / "runs/last/notes.txt").touch()
+    run(capsys, "report", folder, "--out", folder / "written.md")
+    for report in (run(capsys, "report", folder), (folder / "written.md").read_text()):
+        assert "significantly worse" in report and "mean of 3 seeds" in report and "4 added runs" in report
+        assert "too few seeds" not in report and "would be significant" not in report
 
 
 @pytest.mark.parametrize("launcher", ["slurm", "local"])

@@ -102,7 +102,7 @@ def test_single_recipe_suggests_a_second_recipe_not_more_seeds(tmp_path):
     write_recipes(tmp_path, {lr(0.004): runs(4.601, 4.606, 4.602)})
     text = render_markdown(tmp_path)
     assert "second recipe" in text
-    assert "other seeds, such as" not in text
+    assert "other seeds" not in text
 
 
 def test_variance_is_not_shared_across_corpora(tmp_path):
