@@ -82,7 +82,8 @@ def explain_syntax(text: str, key: str, error: Exception) -> str:
                 f"your own file with --config-dir DIR experiment=NAME. {campaign_hint}"
             )
         suggestion = suggest_keys(text) or "GROUP=CHOICE or a dotted key such as optim.lr"
-        return f"{text}: expected KEY=VALUE. Use {suggestion}=VALUE. {campaign_hint}"
+        message = f"{text}: expected KEY=VALUE. Use {suggestion}=VALUE."
+        return message if "." in text else f"{message} {campaign_hint}"  # a dotted key, or a number
     if not re.fullmatch(r"[\w-]+([./@][\w-]+)*", key, re.ASCII):
         return f"{text}: {key!r} is not a valid key. Use GROUP=CHOICE or a dotted key such as optim.lr=0.001."
     if text.endswith("\r"):
