@@ -332,7 +332,8 @@ class _ConcatenatedStreams(io.RawIOBase):
         if _detect_container(start) == "bzip2" or b"BZh".startswith(start):  # the file may end inside the signature
             return start
         offset = self._file.num_bytes - len(start)
-        log_once(logger.warning, f"{self._file.name}: ignoring all data after byte {offset:,}, which is not bzip2.")
+        problem = f"ignoring all data after byte {offset:,}, which is not bzip2"
+        log_once(logger.warning, f"{self._file.name}: {problem}. If it is more than padding, download the file again.")
         return b""
 
 
