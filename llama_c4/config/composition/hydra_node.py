@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -18,7 +19,9 @@ from llama_c4.config.composition.interpolation import explain_unresolved, read_u
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError, did_you_mean
 from llama_c4.config.formatting import to_hydra_value
+from llama_c4.config.identity import append_hash
 from llama_c4.config.overrides.parser import SWEEP_PARAMS, Override, Request, read_overrides
+from llama_c4.config.validation.rules import MAX_NAME_BYTES
 
 UNSET_DIR = "."
 """Default of `hydra.run.dir`, `hydra.sweep.dir` and `hydra.sweep.subdir`.
@@ -27,6 +30,7 @@ With this value, `run.output_dir` and `run.name` determine the run folder.
 """
 RUN_DIRS = ("hydra.run.dir",)
 SWEEP_DIRS = ("hydra.sweep.dir", "hydra.sweep.subdir")
+_MAX_FILE_NAME_BYTES = 255
 _READ_ONLY = re.compile(r"hydra\.(runtime|overrides|defaults|aliases|job\.(id|num|config_name|override_dirname))\b")
 _READ_ONLY_REASON = "is set by Hydra and cannot be changed. Remove it."
 _PLUGIN_KEYS = ("hydra.launcher", "hydra.sweeper")
@@ -208,7 +212,7 @@ def pin_timestamps(config: DictConfig, *, is_sweep: bool) -> list[str]:
     pinned = []
     for key, template in _find_set_dirs(config, is_sweep=is_sweep).items():
         with suppress(ConfigError):
-            resolved = str(_resolve_dir(config, key))
+            resolved = str(_read_dir(config, key))
             value = template
             for arguments, text in timestamps.items():
                 value = value.replace(f"${{now:{arguments[0]}}}", text)
@@ -232,6 +236,18 @@ def _find_set_dirs(config: DictConfig, *, is_sweep: bool) -> dict[str, str]:
 
 
 def _resolve_dir(config: DictConfig, key: str) -> Path:
+    """Resolve a directory, and shorten each name that is too long, as `override_dirname` is for a long command."""
+    names = list(_read_dir(config, key).parts)
+    for index, name in enumerate(names):
+        is_run_name = key != "hydra.sweep.dir" and index == len(names) - 1
+        max_bytes = MAX_NAME_BYTES if is_run_name else _MAX_FILE_NAME_BYTES
+        encoded = os.fsencode(name)
+        if len(encoded) > max_bytes:
+            names[index] = append_hash(name, hashlib.sha256(encoded).hexdigest())
+    return Path(*names)
+
+
+def _read_dir(config: DictConfig, key: str) -> Path:
     try:
         value = OmegaConf.select(config, key, throw_on_missing=True)
     except OmegaConfBaseException as error:

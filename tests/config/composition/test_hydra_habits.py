@@ -231,3 +231,14 @@ def test_sweeps_queued_while_hydras_directories_were_ignored_stay_in_place(resou
 def test_commands_check_hydras_settings(arguments, expected, capsys):
     assert main(arguments.split()) == 2
     assert expected in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("key", "limit"), [("hydra.sweep.dir", 255), ("hydra.sweep.subdir", 200)])
+def test_a_directory_is_shortened_only_if_the_overrides_make_it_too_long(key, limit, tmp_path):
+    cache_dir = "c" * (limit - len("data.cache_dir=,runtime.seed=1"))
+    jobs = plan_sweep([f"data.cache_dir={cache_dir}", "runtime.seed=1,10,11", key + "=${hydra.job.override_dirname}"])
+    folders = [tmp_path / job.config.run.output_dir / (job.config.run.name or "") for job in jobs]
+    assert folders[0].name == f"data.cache_dir={cache_dir},runtime.seed=1"
+    for folder in folders:
+        folder.mkdir(parents=True)  # raises if a name is too long or not unique
