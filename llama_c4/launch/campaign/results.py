@@ -151,7 +151,7 @@ def _read_stage_result(campaign: Campaign, stage: str) -> StageResult:
 
     stage_folder = runs_folder(folder, stage)
     planned_names = {Path(run.run).name for run, _ in chain(*rounds.values())}
-    added_runs = []
+    added_runs: list[RunSummary] = []
     for path in list_folder(stage_folder, "[!.]*"):
         if path.name not in planned_names and is_dir(path) and not is_archived_run(path):
             with suppress(CheckpointError, PermissionError):  # another user's private run must not block the campaign
