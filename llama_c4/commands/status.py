@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from llama_c4.commands.command import DEFAULT_OUTPUT_DIR, Command, resolve_run_path, run_with_error_handling
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.formatting import parse_path, quote_path
+from llama_c4.config.formatting import format_count, parse_path, quote_path
 from llama_c4.log import get_logger
 from llama_c4.runtime.stop_signals import STOP_EXIT_CODES, exit_on_stop_signal
 
@@ -135,10 +135,12 @@ def resume(args: Namespace) -> int:
 
 def _plan_resumption(progress: Progress, args: Namespace) -> list[Callable[[], int]]:
     """List the calls that resume the unfinished work, such that no two processes train the same run."""
-    from llama_c4.launch.tasks import ACTIVE_STATES, ENDED_STATES
+    from llama_c4.launch.tasks import ACTIVE_STATES, ENDED_STATES, UNWRITTEN_REPORT
     from llama_c4.launch.training import resume_run
 
     actions: list[Callable[[], int]] = []
+    final_actions: list[Callable[[], int]] = []
+    cluster_runs: set[Path] = set()
     ended_runs = {task.folder for task in progress.tasks if task.folder and task.state in ENDED_STATES}
     # A run is claimed if it is active, or once the loop has left it to a schedule.
     claimed_runs = {task.folder for task in progress.tasks if task.folder and task.state in ACTIVE_STATES}
@@ -153,21 +155,31 @@ def _plan_resumption(progress: Progress, args: Namespace) -> list[Callable[[], i
         active_runs = {task.folder for task in tasks if task.state in ACTIVE_STATES}
         runs_to_restart = unfinished_runs - active_runs
         if runs_to_restart & claimed_runs:  # its jobs would train the runs of another process, or of a newer schedule
+            if getattr(schedule, "launcher", None) == "slurm":
+                cluster_runs |= runs_to_restart
             continue
 
         is_requested = schedule.folder == args.path
         has_stopped_tasks = any(task.state not in ACTIVE_STATES for task in unfinished_tasks)
-        if is_requested or has_stopped_tasks:
-            actions.append(partial(schedule.resume, accept=bool(args.rest), trust_code=args.trust_code))
+        action = partial(schedule.resume, accept=bool(args.rest), trust_code=args.trust_code)
+        if is_requested and all(task == UNWRITTEN_REPORT for task in unfinished_tasks):
+            final_actions.append(action)  # a campaign's report includes the runs that the other actions finish
+        elif is_requested or has_stopped_tasks:
+            actions.append(action)
         claimed_runs |= unfinished_runs
 
-    unclaimed_runs = progress.runs.keys() - claimed_runs
+    if postponed_runs := cluster_runs - claimed_runs:  # this process may be on a login node
+        logger.warning(
+            f"not resuming {format_count(len(postponed_runs), 'run')} yet, whose SLURM job array shares runs with "
+            "other work. Repeat this command once that work has ended."
+        )
+    unclaimed_runs = progress.runs.keys() - claimed_runs - postponed_runs
     for task in progress.tasks:
         is_extended = task.folder == args.path.resolve() and args.rest  # a finished run may get a larger budget
         has_work = task.folder not in ended_runs or is_extended
         if task.folder in unclaimed_runs and has_work:
             actions.append(partial(resume_run, task.folder, args.rest))
-    return actions
+    return [*actions, *final_actions]
 
 
 def _read_own_progress(args: Namespace) -> Progress:

@@ -56,7 +56,8 @@ class Progress:
     """A snapshot of the work in a folder.
 
     Attributes:
-        schedules: Each schedule with its view of its tasks: sweeps' commands first, then job folders, newest first.
+        schedules: Each schedule with its view of its tasks: the folder itself if it has jobs, then sweeps' commands,
+            and then the job folders below it, newest first.
         tasks: All tasks, with each run once and in its actual state.
         runs: Resolved folder → the run, for the runs that have started.
     """
@@ -197,15 +198,20 @@ class Progress:
         return "\n".join(map(escape_control_characters, lines))
 
     def format(self) -> str:
-        """Format the details of a campaign or job folder, or else the tasks that are not done; then the summary."""
+        """Format the details of a campaign, study or job folder, the other tasks that are not done, and the summary."""
         parts = [schedule.describe() for schedule, _ in self.schedules if schedule.folder == self.folder]
-        if not any(parts):
-            parts = [self.format_tasks(state for state in STATES if state != "done")]
+        undescribed = replace(self, tasks=self._list_added_tasks()) if any(parts) else self
+        parts.append(undescribed.format_tasks(state for state in STATES if state != "done"))
         parts += [self.format_summary(), self.format_stuck_jobs()]
         if not self.is_active and any(task.state not in ENDED_STATES for task in self.tasks):
             reason = "the final report is missing or outdated; " if UNWRITTEN_REPORT in self.tasks else ""
             parts.append(f"{reason}continue with `llama-c4 resume {quote_path(self.folder)}`")
         return "\n\n".join(filter(None, parts))
+
+    def _list_added_tasks(self) -> list[Task]:
+        """List the tasks of the sweeps below a campaign or study, such as added seeds."""
+        added = {(task.name, task.folder) for _, tasks in self.schedules[1:] for task in tasks}
+        return [task for task in self.tasks if (task.name, task.folder) in added]
 
 
 def _describe_failure(task: Task, run: RunSummary | None) -> str:
@@ -232,10 +238,10 @@ def read_progress(folder: Path) -> Progress:
         run = find_run_folder(folder)
         hint = f"Pass the run folder {run}" if run else "List the runs with `llama-c4 runs`"
         raise CheckpointError(f"{folder}: expected the folder of a run, sweep, study or campaign. {hint}.")
+    schedules = []
     if (folder / DEFINITION_FILE).is_file() or (folder / JOB_MANIFEST_FILE).is_file():
-        schedules = _open_schedules([], [folder], is_named=True)
-    else:
-        schedules = _open_schedules(find_output_files(folder, RECORD_PATTERN), find_job_folders(folder))
+        schedules += _open_schedules([], [folder], is_named=True)
+    schedules += _open_schedules(find_output_files(folder, RECORD_PATTERN), find_job_folders(folder))
     planned = [task for _, tasks in schedules for task in tasks]
     # If several schedules have a run, the last view wins: a running job, or else one that will start.
     ordered = sorted(planned, key=lambda task: (task.state == "running", task.state == "queued"))
