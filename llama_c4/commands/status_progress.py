@@ -203,9 +203,10 @@ class Progress:
         undescribed = replace(self, tasks=self._list_added_tasks()) if any(parts) else self
         parts.append(undescribed.format_tasks(state for state in STATES if state != "done"))
         parts += [self.format_summary(), self.format_stuck_jobs()]
+        advice = ["the final report is missing or outdated"] if UNWRITTEN_REPORT in self.tasks else []
         if not self.is_active and any(task.state not in ENDED_STATES for task in self.tasks):
-            reason = "the final report is missing or outdated; " if UNWRITTEN_REPORT in self.tasks else ""
-            parts.append(f"{reason}continue with `llama-c4 resume {quote_path(self.folder)}`")
+            advice.append(f"continue with `llama-c4 resume {quote_path(self.folder)}`")
+        parts.append("; ".join(advice))
         return "\n\n".join(filter(None, parts))
 
     def _list_added_tasks(self) -> list[Task]:

@@ -28,6 +28,7 @@ from llama_c4.launch.campaign.race import InterimAnalysis, read_analyses
 from llama_c4.launch.campaign.select import read_selection
 from llama_c4.launch.campaign.significance import StageSignificance, assess_significance, matches_recipe
 from llama_c4.results.caveats import compare_recipes
+from llama_c4.results.report.run_details import lacks_results
 from llama_c4.results.runs.final_losses import Recipe
 from llama_c4.results.runs.run_summary import RunSummary, find_run_folders, read_run
 from llama_c4.runtime.atomic_io import explain_write_errors, make_folder, write_json, write_text
@@ -227,8 +228,9 @@ def write_results(campaign: Campaign, stages: Sequence[StageResult]) -> list[Pat
 
 
 def lacks_final_report(campaign: Campaign) -> bool:
-    """Check whether the last stage's runs have ended, but the report is missing or predates one of their outcomes."""
-    last_stage = _read_stage_result(campaign, list(campaign.definition.stages)[-1])
+    """Check whether the last stage has ended, but the report lacks an outcome of that stage or of an added run."""
+    stages = read_results(campaign)
+    last_stage = stages[-1]
     outcomes = [build_outcome(run, summary) for run, summary in last_stage.runs]
     if not outcomes or not all(outcome.is_final for outcome in outcomes):
         return False
@@ -237,7 +239,8 @@ def lacks_final_report(campaign: Campaign) -> bool:
         return True
     stored = [(run.get("state"), run.get("loss")) for run in stored_stages[-1].get("runs", ())]
     current = [(run.get("state"), run["loss"]) for run in _serialize_stage(last_stage)["runs"]]
-    return stored != current
+    added_runs = [run for stage in stages for run in stage.added_runs]
+    return stored != current or lacks_results(campaign.folder / REPORT_FILE, added_runs)
 
 
 def write_comparison(folder: Path, comparison: Mapping[str, Any], presets: Mapping[str, str]) -> list[Path]:

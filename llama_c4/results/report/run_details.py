@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import html
 import json
+import re
 import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -30,6 +32,7 @@ from llama_c4.results.published.linked_folder import is_foreign
 from llama_c4.results.report.sections import build_setting_columns
 from llama_c4.results.runs.labels import spell_key
 from llama_c4.results.runs.run_summary import CODE_SUFFIX, SOURCE_KEY, RunSummary
+from llama_c4.runtime.file_lookup import read_bytes
 from llama_c4.storage.checkpoint.run_folder import ACCEPTED_KEY
 
 MAX_DETAILS = 50
@@ -109,6 +112,25 @@ def _build_row(run: RunSummary, legend_key: str, settings: Sequence[str]) -> lis
         format_compact(run.throughput),
         format_duration(run.seconds("training_seconds")),
     ]
+
+
+def lacks_results(report_file: Path, runs: Sequence[RunSummary]) -> bool:
+    """Check whether the run table of an HTML report lacks the result of a run that has ended.
+
+    File times cannot show this: copying a folder changes them, and a run may end while the figures are drawn.
+    """
+    ended_runs = [run for run in runs if run.result or run.is_diverged]
+    if not ended_runs:
+        return False
+    page = read_bytes(report_file).decode(errors="replace")
+    table_markup = "".join(re.findall("<tr>.*?</tr>", page))
+    table_text = html.unescape(re.sub("<[^>]*>", "", table_markup))
+    for run in ended_runs:
+        loss = "" if run.final_loss is None else format_loss(run.final_loss)
+        first_cells = escape_control_characters(f"{run.name}{run.state}{loss}")  # as in `_build_row`
+        if first_cells not in table_text:
+            return True
+    return False
 
 
 def build_run_details(runs: Sequence[RunSummary]) -> Section:
