@@ -182,9 +182,9 @@ def _print_summary(args: Namespace, folder: Path, *, collect: bool) -> None:
     elif args.json:
         print(format_strict_json(card_to_json(folder, recipe_sets)))
     elif collect:
-        from llama_c4.launch.campaign.html_report import collect_overview
+        from llama_c4.launch.campaign.html_report import collect_summary
 
-        print(render_markdown(folder, recipe_sets, *collect_overview(folder)), end="")
+        print(collect_summary(folder, recipe_sets), end="")
     else:
         print(render_markdown(folder, recipe_sets), end="")
 

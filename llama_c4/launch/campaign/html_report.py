@@ -29,8 +29,9 @@ from llama_c4.results.caveats import describe_ranking_caveats
 from llama_c4.results.descriptions import CAPTION, drop_redundant_columns
 from llama_c4.results.document import Block, Code, Facts, Paragraph, Section, Span, Table, mark_code, quote_code
 from llama_c4.results.question import read_question
+from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.report.answer import build_answer, describe_bracketing, describe_result, describe_unranked_runs
-from llama_c4.results.report.card import build_recipe_sets, build_summary
+from llama_c4.results.report.card import build_recipe_sets, build_summary, render_markdown
 from llama_c4.results.report.figures import build_chart_figure
 from llama_c4.results.report.html import Opening, write_page
 from llama_c4.results.report.plotting.chart_builder import build_chart
@@ -47,6 +48,9 @@ LOSS_EXPLANATION = (
     "Recipes are ranked by the loss on the full validation split after the last update. The min subset loss is the "
     "lowest end-of-epoch loss on a subset of that split. It does not affect any decision, and the two losses are never "
     "compared with each other."
+)
+ADDED_RUNS_NOTE = (
+    "The following cost, stages and presets are without the added runs. All other figures and tables include them."
 )
 
 
@@ -73,40 +77,50 @@ def write_campaign_report(folder: Path, out: Path, *, formats: Collection[str] =
         runs = merge_runs([*runs, *added_runs])
     title = f"Campaign {campaign.definition.name}"
     recipe_sets = [recipe_set for recipe_set in build_recipe_sets(runs, is_campaign=True) if len(recipe_set.runs) > 1]
+    recipe_sets = _label_recipe_sets(recipe_sets, stages)
     summary = Section("Summary", build_summary(recipe_sets, read_question(folder))) if recipe_sets else None
     records = score_records(folder, runs)
     sections = [*build_overview(campaign, stages), build_predictions(records), summary]
     predictions = [score.prediction for record in records for score in record.scores if score.prediction.interval]
     plot = build_response_plot("parameters") if predictions else choose_plot(runs)
     chart = add_predictions(build_chart(replace(plot, name="campaign"), runs), predictions)
-    answer = build_answer(recipe_sets) if added_runs else [build_campaign_answer(stages)]
+    answer: list[Block] = [build_campaign_answer(stages)]
+    if added_runs:
+        answer += build_answer(recipe_sets)
     opening = Opening(title=title, answer=answer, charts=[chart], sections=sections, is_ranked=True)
     write_page(sort_by_rank(runs), out, opening, formats=formats)
     if os.access(folder, os.W_OK):  # read access is enough for a report
         write_results(campaign, stages)
 
 
-def collect_overview(folder: Path) -> list[Block]:
-    """Build a campaign's overview without figures and, if the folder is writable, write comparison.json and presets."""
+def collect_summary(folder: Path, recipe_sets: Sequence[RecipeSet]) -> str:
+    """Render a campaign's summary as Markdown and, if the folder is writable, write comparison.json and the presets."""
     campaign = open_campaign(folder)
     stages = read_results(campaign)
     if os.access(folder, os.W_OK):
         write_results(campaign, stages)
-    answer = None if _has_added_runs(stages) else build_campaign_answer(stages)
-    return [Section("Campaign", [answer, *build_overview(campaign, stages, with_figures=False)])]
+    blocks = [build_campaign_answer(stages), *build_overview(campaign, stages, with_figures=False)]
+    return render_markdown(folder, _label_recipe_sets(recipe_sets, stages), Section("Campaign", blocks))
 
 
 def _has_added_runs(stages: Sequence[StageResult]) -> bool:
-    """Check for added runs. A report's summary includes them, so the campaign's own verdicts could contradict it."""
+    """Check for added runs. The verdicts with and without them can differ, so each must then state which it uses."""
     return any(stage.added_runs for stage in stages)
+
+
+def _label_recipe_sets(recipe_sets: Sequence[RecipeSet], stages: Sequence[StageResult]) -> list[RecipeSet]:
+    """Mention any added runs in every set's name. A stage that has none can still borrow their seed variance."""
+    scope = ", with the added runs" if _has_added_runs(stages) else ""
+    return [replace(recipe_set, name=recipe_set.name + scope) for recipe_set in recipe_sets]
 
 
 def build_campaign_answer(stages: Sequence[StageResult]) -> Paragraph:
     """State the result of the latest stage that has ranked a recipe."""
     unranked = describe_unranked_runs([summary for stage in stages for _, summary in stage.runs if summary])
     ranked = [stage for stage in stages if any(entry.rank is not None for entry in stage.ranking)]
+    scope = ", without the added runs" if _has_added_runs(stages) else ""
     if not ranked:
-        return Paragraph(f"No recipe has finished yet.{unranked}", "answer")
+        return Paragraph(f"No recipe has finished yet{scope}.{unranked}", "answer")
 
     stage = ranked[-1]
     first_stage = ranked[0]
@@ -126,8 +140,8 @@ def build_campaign_answer(stages: Sequence[StageResult]) -> Paragraph:
             result += f" Results of stage {quote_code(earlier.name)} have changed since its recipes were selected."
 
     is_over = stage is stages[-1] and all(build_outcome(run, summary).is_final for run, summary in stage.runs)
-    lead = f"Winner at the last stage, {stage.name}:" if is_over else f"Unfinished. So far, at stage {stage.name}:"
-    return Paragraph((Span(lead, "strong"), " ", mark_code(result)), "answer")
+    lead = f"Winner at the last stage, {stage.name}" if is_over else f"Unfinished. So far, at stage {stage.name}"
+    return Paragraph((Span(f"{lead}{scope}:", "strong"), " ", mark_code(result)), "answer")
 
 
 def _list_recipes(stage: StageResult) -> list[Recipe]:
@@ -146,8 +160,9 @@ def _list_recipes(stage: StageResult) -> list[Recipe]:
 def build_overview(campaign: Campaign, stages: Sequence[StageResult], *, with_figures: bool = True) -> list[Block]:
     """Build the campaign's cost, a section for each stage, and the presets."""
     significance_by_stage = assess_results(stages)
-    if _has_added_runs(stages):
-        significance_by_stage = {name: replace(tests, decision="") for name, tests in significance_by_stage.items()}
+    for name, tests in significance_by_stage.items():
+        if tests.decision and _has_added_runs(stages):
+            significance_by_stage[name] = replace(tests, decision=f"Without the added runs: {tests.decision}")
     cost = compute_cost(stages)
     num_finished = sum(len(entry.losses) for stage in stages for entry in stage.ranking)
     cards = [
@@ -158,6 +173,7 @@ def build_overview(campaign: Campaign, stages: Sequence[StageResult], *, with_fi
     ]
     has_intervals = any(significance.recipe_set.seed_variance for significance in significance_by_stage.values())
     return [
+        Paragraph(ADDED_RUNS_NOTE) if _has_added_runs(stages) else None,
         Facts(cards),
         *(_build_stage(campaign, s, significance_by_stage[s.name], with_figures) for s in stages if s.runs),
         Paragraph(LOSS_EXPLANATION, "muted"),
