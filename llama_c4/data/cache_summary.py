@@ -10,8 +10,8 @@ from llama_c4.config.formatting import format_count
 from llama_c4.data.cache import TokenCache, is_legacy, read_provenance
 from llama_c4.data.preparation.overlap import Overlap, measure_overlap
 from llama_c4.data.sources.dataset_folder import AMBIGUOUS_NAME, infer_split
+from llama_c4.data.sources.decompression import strip_compression_suffix
 from llama_c4.data.sources.json_rows import describe_skipped_rows
-from llama_c4.data.sources.text_files import strip_compression_suffix
 
 _MAX_LISTED_FILES = 6
 _OVERLAP_WARNING_THRESHOLD = 0.01

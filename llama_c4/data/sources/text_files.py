@@ -7,10 +7,7 @@ UTF-16 or UTF-32. Any other file must be valid UTF-8.
 
 from __future__ import annotations
 
-import bz2
 import glob
-import gzip
-import hashlib
 import io
 import itertools
 import json
@@ -23,34 +20,28 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
 from llama_c4.config.errors import DataError, raise_if_disk_failure
 from llama_c4.config.formatting import to_hydra_value
 from llama_c4.data.sources import utf8
+from llama_c4.data.sources.decompression import (
+    COMPRESSED_SUFFIXES,
+    HashedFile,
+    decompress,
+    detect_container,
+    strip_compression_suffix,
+)
 from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile
 from llama_c4.data.sources.json_rows import SkippedRow, extract_value_text, parse_line
-from llama_c4.log import get_logger, log_once
 from llama_c4.runtime.file_lookup import exists, is_dir, is_file, list_folder
-
-logger = get_logger(__name__)
 
 _LINE_BUFFER_BYTES = 1 << 20
 _HEAD_BYTES = 1024
 _PARQUET_ROWS = 256
 MAX_JSON_ARRAY_BYTES = 1 << 30
 """Maximum uncompressed size of a JSON file that must be parsed whole, which takes several times as much memory."""
-_CONTAINER_SIGNATURES = {
-    "gzip": rb"\x1f\x8b",
-    "zstd": rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18",  # a data frame or a skippable frame
-    "xz": rb"\xfd7zXZ\x00",
-    "bzip2": rb"BZh[1-9]",
-    "parquet": rb"PAR1.*[\x00\x15]",  # unlike a text that starts with PAR1, Thrift headers have these bytes
-    "arrow stream": rb"\xff\xff\xff\xff",
-    "arrow file": rb"ARROW1\x00\x00",
-}
-_COMPRESSED_SUFFIXES = (".gz", ".zst", ".zstd", ".xz", ".bz2")
-_CONTAINER_SUFFIXES = (*_COMPRESSED_SUFFIXES, ".parquet", ".arrow")
+_CONTAINER_SUFFIXES = (*COMPRESSED_SUFFIXES, ".parquet", ".arrow")
 _ROW_SUFFIXES = (".json", ".jsonl", ".ndjson", ".parquet", ".arrow")
 _OTHER_SUFFIXES = (".txt", ".md", ".csv", ".tsv", ".html", ".pdf", ".log", ".bin", ".npy", ".pkl", ".zip", ".tar")
 _JSON_START = re.compile(rb"\s*(\{\s*(\"|$)|\[\s*(\{|$))")
@@ -213,9 +204,9 @@ def check_file(path: Path, text_format: TextFormat) -> None:
             f"{path} is a CSV or TSV table. Save it as parquet or JSON Lines, or pass its folder in place of "
             f"data.files: `data=hub {folder} {file_name} data.holdout_every=100`{_GLOB_HINT}"
         )
-    if path.suffix == ".bin" and b"\0" in head and not _detect_container(head):
+    if path.suffix == ".bin" and b"\0" in head and not detect_container(head):
         raise DataError(f"{path} is neither text nor a known archive. For token files, use data=tokens{_GLOB_HINT}")
-    if not _detect_container(head):
+    if not detect_container(head):
         _check_head(path, head, text_format)
 
 
@@ -242,7 +233,7 @@ def read_documents(
         with translate_read_errors(path), path.open("rb") as raw:
             source_file = SourceFile(name, path.stat().st_size)
             read_progress.snapshot = read_progress.snapshot.with_opened_file(source_file)
-            file = _HashedFile(raw)
+            file = HashedFile(raw)
             for value in _read_values(path, file, text_format):
                 read_progress.fraction = (finished_bytes + file.num_bytes) / total_bytes
                 try:
@@ -256,92 +247,6 @@ def read_documents(
         read_progress.snapshot = read_progress.snapshot.with_finished_file(file.hexdigest())
         finished_bytes += file.num_bytes
     read_progress.fraction = 1.0
-
-
-class _HashedFile(io.RawIOBase):
-    """A file that is hashed and counted as it is read."""
-
-    def __init__(self, file: BinaryIO) -> None:
-        self._file = file
-        self._digest = hashlib.sha256()
-        self.name = file.name
-        self.num_bytes = 0
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: bytearray) -> int:  # type: ignore[override]
-        data = self._file.read(len(buffer))
-        buffer[: len(data)] = data
-        self._digest.update(data)
-        self.num_bytes += len(data)
-        return len(data)
-
-    def read_up_to(self, num_bytes: int | None) -> None:
-        """Advance the hash to a byte offset, or to the end of the file if it is None."""
-        buffer = bytearray(_LINE_BUFFER_BYTES)
-        while num_bytes is None or self.num_bytes < num_bytes:
-            if not self.readinto(buffer):
-                break
-
-    def hexdigest(self) -> str:
-        return self._digest.hexdigest()
-
-
-class _ConcatenatedStreams(io.RawIOBase):
-    """The content of all streams of an xz or bzip2 file.
-
-    `LZMAFile` and `BZ2File` silently end at a later stream that is corrupt near its start, and at xz's padding.
-    """
-
-    def __init__(self, file: _HashedFile, container: str) -> None:
-        self._file = file
-        self._is_xz = container == "xz"
-        self._decompressor = lzma.LZMADecompressor() if self._is_xz else bz2.BZ2Decompressor()
-        self._has_ended = False
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: bytearray) -> int:  # type: ignore[override]
-        data = b""
-        while not data and not self._has_ended:
-            compressed = b""
-            if self._decompressor.eof:
-                compressed = self._skip_padding() if self._is_xz else self._find_bzip2_stream()
-                self._has_ended = not compressed
-                self._decompressor = type(self._decompressor)()
-            elif self._decompressor.needs_input:
-                compressed = self._file.read(io.DEFAULT_BUFFER_SIZE)
-                if not compressed:
-                    raise EOFError("the file ends inside a compressed stream")
-            data = self._decompressor.decompress(compressed, len(buffer))
-        buffer[: len(data)] = data
-        return len(data)
-
-    def _skip_padding(self) -> bytes:
-        """Return the start of the next xz stream, or nothing at the end of the file."""
-        start = self._decompressor.unused_data.lstrip(b"\0")
-        while not start and (chunk := self._file.read(io.DEFAULT_BUFFER_SIZE)):
-            start = chunk.lstrip(b"\0")
-        return start
-
-    def _find_bzip2_stream(self) -> bytes:
-        """Return the start of the next bzip2 stream, if any. Like `bzip2`, ignore other data with a warning."""
-        start = self._decompressor.unused_data + self._file.read(len(b"BZh9"))
-        if _detect_container(start) == "bzip2" or b"BZh".startswith(start):  # the file may end inside the signature
-            return start
-        offset = self._file.num_bytes - len(start)
-        problem = f"ignoring all data after byte {offset:,}, which is not bzip2"
-        log_once(logger.warning, f"{self._file.name}: {problem}. If it is more than padding, download the file again.")
-        return b""
-
-
-def _detect_container(head: bytes) -> str | None:
-    for kind, signature in _CONTAINER_SIGNATURES.items():
-        if re.match(signature, head, re.DOTALL):
-            return kind
-    return None
 
 
 def _check_head(path: Path, head: bytes, text_format: TextFormat) -> None:
@@ -376,8 +281,8 @@ def _reject_tar(path: Path, head: bytes) -> None:
 def _check_json_size(path: Path, text_format: TextFormat) -> None:
     """Raise DataError if a file is too large a JSON array or indented object. Holds only one buffer in memory."""
     with translate_read_errors(path), path.open("rb") as raw:
-        container = _detect_container(raw.peek(_HEAD_BYTES))
-        stream = _decompress(_HashedFile(raw), container)
+        container = detect_container(raw.peek(_HEAD_BYTES))
+        stream = decompress(HashedFile(raw), container)
         head = stream.read(_HEAD_BYTES)
         start = head.decode(json.detect_encoding(head[:4]), "ignore").encode()
         if _is_plain_text(path, start.partition(b"\n")[0], text_format) or not _WHOLE_JSON_START.match(start):
@@ -397,11 +302,11 @@ def _is_plain_text(path: Path, first_line: bytes, text_format: TextFormat) -> bo
     return text_format.plain and not has_row_suffix(path.name) and not _JSON_START.match(first_line)
 
 
-def _read_values(path: Path, file: _HashedFile, text_format: TextFormat) -> Iterator[object]:
+def _read_values(path: Path, file: HashedFile, text_format: TextFormat) -> Iterator[object]:
     """Yield a file's rows as JSON values, invalid rows as `SkippedRow`, and plain-text documents as bytes."""
     with path.open("rb") as raw:
         head = raw.read(_HEAD_BYTES)
-    container = _detect_container(head)
+    container = detect_container(head)
     if container in ("parquet", "arrow stream", "arrow file"):
         yield from _read_table_rows(path, file, container, text_format.field)
         return
@@ -410,7 +315,7 @@ def _read_values(path: Path, file: _HashedFile, text_format: TextFormat) -> Iter
         _check_head(path, head, text_format)
     else:
         _check_json_size(path, text_format)  # only decompressing shows the size
-    stream = io.BufferedReader(_decompress(file, container), _LINE_BUFFER_BYTES)
+    stream = io.BufferedReader(decompress(file, container), _LINE_BUFFER_BYTES)
     if container and not stream.peek(1):
         raise DataError(f"{path} is an archive of an empty file. Download it again, or remove it{_GLOB_HINT}")
 
@@ -434,18 +339,6 @@ def _read_values(path: Path, file: _HashedFile, text_format: TextFormat) -> Iter
         for line in lines:
             if line.strip():
                 yield from parse_line(line)
-
-
-def _decompress(file: _HashedFile, container: str | None) -> Any:
-    if container == "gzip":
-        return gzip.GzipFile(fileobj=file)
-    if container in ("bzip2", "xz"):
-        return io.BufferedReader(_ConcatenatedStreams(file, container))
-    if container == "zstd":
-        import pyarrow
-
-        return pyarrow.CompressedInputStream(pyarrow.PythonFile(file, mode="r"), "zstd")
-    return file
 
 
 def _read_utf8_lines(path: Path, stream: io.BufferedReader[Any]) -> Iterator[bytes]:
@@ -484,13 +377,6 @@ def has_row_suffix(name: str) -> bool:
     return strip_compression_suffix(name).endswith(_ROW_SUFFIXES)
 
 
-def strip_compression_suffix(name: str) -> str:
-    """Remove compression suffixes such as `.gz` from a file name."""
-    for ending in _COMPRESSED_SUFFIXES:
-        name = name.removesuffix(ending)
-    return name
-
-
 def _read_record_batches(path: Path, kind: str, text_field: str) -> Iterator[tuple[Any, float]]:
     """Yield the record batches of a parquet or Arrow file, each with the fraction of the file read so far."""
     import pyarrow
@@ -513,7 +399,7 @@ def _read_record_batches(path: Path, kind: str, text_field: str) -> Iterator[tup
                 yield reader.get_batch(index), (index + 1) / reader.num_record_batches
 
 
-def _read_table_rows(path: Path, file: _HashedFile, kind: str, text_field: str) -> Iterator[object]:
+def _read_table_rows(path: Path, file: HashedFile, kind: str, text_field: str) -> Iterator[object]:
     import pyarrow
 
     size = path.stat().st_size
