@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+from packaging.version import Version
 
 from scripts.pin_lowest_versions import PYPROJECT, pin_lowest_versions
 
@@ -31,3 +32,8 @@ def test_requirement_without_a_lower_bound_is_rejected(tmp_path: Path) -> None:
     pyproject.write_text(EXAMPLE.replace("c>=4", "c<4"))
     with pytest.raises(ValueError, match="c<4"):
         pin_lowest_versions(pyproject)
+
+
+def test_the_oldest_hub_client_raises_if_it_cannot_list_a_folder() -> None:
+    versions = dict(pin.split("==") for pin in pin_lowest_versions(PYPROJECT))
+    assert Version(versions["huggingface-hub"]) >= Version("0.35.3")

@@ -11,7 +11,6 @@ import re
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping
 from dataclasses import dataclass
-from functools import partialmethod
 from typing import Any
 
 from llama_c4.config.errors import DataError
@@ -52,24 +51,6 @@ def _limit_retries() -> Iterator[None]:
         yield
 
 
-@contextlib.contextmanager
-def _raise_listing_errors() -> Iterator[None]:
-    """Fail if a folder cannot be listed, as after an HTTP 429. huggingface_hub 0.34 silently omits its files."""
-    from huggingface_hub import HfFileSystem
-
-    def raise_unless_missing(error: OSError) -> None:
-        if not isinstance(error, FileNotFoundError):
-            raise error
-
-    file_system: Any = HfFileSystem
-    walk = file_system.walk
-    file_system.walk = partialmethod(walk, on_error=raise_unless_missing)
-    try:
-        yield
-    finally:
-        file_system.walk = walk
-
-
 _DatasetRow = Mapping[str, Any]
 
 
@@ -88,7 +69,7 @@ def stream_rows(
     position = _StreamPosition()
     # Both counts restart whenever an attempt yields a new row.
     failures = waits = 0
-    with _limit_retries(), _raise_listing_errors():
+    with _limit_retries():
         while True:
             rows_before = position.num_yielded
             try:

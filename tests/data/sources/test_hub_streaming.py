@@ -328,22 +328,9 @@ def test_rate_limit_is_waited_out_a_bounded_number_of_times(
     assert waits == [seconds] * (2 + hub_streaming.MAX_RATE_LIMIT_WAITS)
 
 
-def test_a_folder_that_cannot_be_listed_is_retried_instead_of_omitted(monkeypatch: pytest.MonkeyPatch) -> None:
-    errors = {"corpus/b": [ConnectionError()], "corpus/missing": [FileNotFoundError()] * 2}
+def test_streaming_does_not_change_how_the_hub_client_lists_folders() -> None:
+    def open_stream() -> list[dict[str, Any]]:
+        return [{"walk": huggingface_hub.HfFileSystem.walk}]
 
-    def list_folder(path: str, **_: Any) -> list[dict[str, str]]:
-        if errors.get(path):
-            raise errors[path].pop()
-        if path == "corpus":
-            return [{"name": f"corpus/{name}", "type": "directory"} for name in ("a", "missing", "b")]
-        return [{"name": f"{path}/rows.jsonl", "type": "file"}]
-
-    file_system = huggingface_hub.HfFileSystem()
-    monkeypatch.setattr(file_system, "ls", list_folder)
-    monkeypatch.setattr(file_system, "resolve_path", lambda path, **_: SimpleNamespace(unresolve=lambda: path))
-
-    def open_stream() -> list[dict[str, str]]:
-        return [{"folder": folder} for folder, _, files in file_system.walk("corpus") if files]
-
-    rows = hub_streaming.stream_rows(open_stream, "corpus", lambda seconds: None)
-    assert [row["folder"] for row in rows] == ["corpus/a", "corpus/b"]
+    (row,) = hub_streaming.stream_rows(open_stream, "corpus", lambda seconds: None)
+    assert row["walk"] is huggingface_hub.HfFileSystem.walk
