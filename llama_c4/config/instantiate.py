@@ -93,6 +93,7 @@ def bind_target(
     base: type = object,
     reserved: Mapping[str, str] | None = None,
     offered: Mapping[str, Any] | None = None,
+    hints: Mapping[str, str] | None = None,
 ) -> BoundTarget:
     """Import a section's target and check its arguments. The module may be in the working directory.
 
@@ -101,13 +102,16 @@ def bind_target(
         base: The type of the object that the target must create.
         reserved: Arguments that the caller passes, each mapped to what sets it, for messages.
         offered: Values for parameters of these names, if the target has them and the config does not set them.
+        hints: The values that the errors for missing arguments of these names advise.
 
     Raises:
         ConfigError: The target does not exist, or the arguments do not match its signature. Lists all errors.
     """
     factory = import_target(key, config.class_path, base=base)
     subject = f"{key}.{TARGET_KEY}={config.class_path}"
-    return _bind(key, subject, factory, config.init_args, base=base, reserved=reserved or {}, offered=offered or {})
+    return _bind(
+        key, subject, factory, config.init_args, base=base, reserved=reserved or {}, offered=offered or {}, hints=hints
+    )
 
 
 def rejects_argument(key: str, path: str, name: str) -> bool:
@@ -250,6 +254,7 @@ def _bind(
     base: type,
     reserved: Mapping[str, str],
     offered: Mapping[str, Any],
+    hints: Mapping[str, str] | None = None,
 ) -> BoundTarget:
     """Check and convert the config's `values` for the signature of `factory`; see `bind_target`."""
     signature = _read_signature(factory).parameters.values()
@@ -293,7 +298,8 @@ def _bind(
         parameter = parameters[name]
         is_given = name in (*reserved, *values, *arguments) or values.get("_partial_")
         if parameter.default is parameter.empty and not is_given:
-            errors.append(f"{key}.{name} has no value, but {label} requires it. Set {key}.{name}=VALUE.")
+            override = f"'{key}.{name}={hints[name]}'" if hints and name in hints else f"{key}.{name}=VALUE"
+            errors.append(f"{key}.{name} has no value, but {label} requires it. Set {override}.")
     if errors:
         raise ConfigError(*errors)
     return BoundTarget(subject, factory, arguments, parameters, base, positional)

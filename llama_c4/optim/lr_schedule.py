@@ -39,16 +39,21 @@ WorkerLrs = Callable[[float, Update], Sequence[float]]
 MOMENTUM_STEP_KEYS = ("momentum_warmup_steps", "momentum_cooldown_start", "momentum_cooldown_steps", "engage_step")
 
 
-def build_lr_function(optim: OptimConfig, schedule: LrScheduleConfig, plan: TrainingPlan) -> Callable[[Update], float]:
+def build_lr_function(
+    optim: OptimConfig, schedule: LrScheduleConfig, plan: TrainingPlan, *, checks_peak: bool = False
+) -> Callable[[Update], float]:
     """Build the function from an update to its learning rate. With per-worker peaks, it uses the largest peak.
 
-    This runs the user's code if the schedule is custom.
+    This runs the user's code if the schedule is custom. With `checks_peak`, it warns if that code has another peak.
     """
     peak_lr = get_reference_lr(optim)
     if isinstance(schedule, CustomScheduleConfig):
         from llama_c4.optim.custom.schedule import tabulate_schedule
 
-        lrs = tabulate_schedule(schedule, peak_lr=peak_lr, num_updates=plan.num_updates)
+        max_lr_hint = "${optim.lr}" if optim.lr == peak_lr else str(peak_lr)  # optim.lr may be a list, or 0
+        lrs = tabulate_schedule(
+            schedule, peak_lr=peak_lr, num_updates=plan.num_updates, checks_peak=checks_peak, max_lr_hint=max_lr_hint
+        )
         return lambda update: lrs[update.index]
 
     if isinstance(schedule, LinearConfig) and schedule.counts == "updates":

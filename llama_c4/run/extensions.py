@@ -41,7 +41,7 @@ def check_extensions(config: RunConfig) -> None:
     """
     with fork_global_generators(0, "extension check", device=torch.device("cpu")):
         if isinstance(config.lr_schedule, CustomScheduleConfig):
-            build_lr_function(config.optim, config.lr_schedule, build_run_plan(config))
+            build_lr_function(config.optim, config.lr_schedule, build_run_plan(config), checks_peak=True)
         for name, entry in config.aux_losses.items():
             loss = build_aux_loss(name, entry)
             if loss.needs_logits and config.runtime.loss == "chunked":

@@ -164,13 +164,14 @@ class Replica:
     def _train(self) -> bool:
         """Run the training loop, and return False if it was stopped."""
         agrees_after = _build_agreement_rule(self.config, self.ranks)
+        checks_peak = self.config.run.debug  # such a run skips `check_extensions`
         return train(
             self.engine,
             self.stream,
             self.plan,
             self.progress,
             micro_batch_size=count_micro_step_sequences(self.config, self.ranks),
-            get_lr=build_lr_function(self.config.optim, self.config.lr_schedule, self.plan),
+            get_lr=build_lr_function(self.config.optim, self.config.lr_schedule, self.plan, checks_peak=checks_peak),
             checkpoints=self.store,
             logger=gather_if_distributed(self.logger, self.engine, agrees_after, self.logger.read_clock),
             probes=self.probes,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
@@ -15,16 +15,28 @@ import torch
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.instantiate import BoundTarget, bind_target, import_target, translate_user_errors
 from llama_c4.config.schema import CustomScheduleConfig
+from llama_c4.runtime.distributed.torchrun_env import warn_once
 
 LENGTH_ARGUMENTS = ("total_steps", "num_training_steps", "T_max")
 """Parameters that receive the number of updates, unless the config sets them."""
 
 
-def tabulate_schedule(config: CustomScheduleConfig, *, peak_lr: float, num_updates: int) -> list[float]:
+def tabulate_schedule(
+    config: CustomScheduleConfig,
+    *,
+    peak_lr: float,
+    num_updates: int,
+    checks_peak: bool = False,
+    max_lr_hint: str = "${optim.lr}",
+) -> list[float]:
     """Return the learning rate of each update.
 
     A target with a parameter `optimizer` is a torch scheduler, which is stepped once per update. Any other target is a
     function, or the class of a callable, that maps the zero-based step to a multiplier of `peak_lr`, as in `LambdaLR`.
+
+    Args:
+        checks_peak: Warn if the highest rate differs from `peak_lr` by more than 10%.
+        max_lr_hint: The value that messages advise for a scheduler's `max_lr`.
 
     Raises:
         ConfigError: The target is invalid, fails, or gives a rate that is negative or not finite.
@@ -41,7 +53,8 @@ def tabulate_schedule(config: CustomScheduleConfig, *, peak_lr: float, num_updat
         supplied = parameters[:1]  # the step
     reserved = dict.fromkeys(supplied, "the trainer")
     offered = dict.fromkeys(LENGTH_ARGUMENTS, num_updates)
-    target = bind_target("lr_schedule", config, reserved=reserved, offered=offered)
+    hints = {"max_lr": max_lr_hint} if is_scheduler else {}  # with that value, a function would square the rate
+    target = bind_target("lr_schedule", config, reserved=reserved, offered=offered, hints=hints)
 
     with translate_user_errors(target.subject, "the schedule"):
         if is_scheduler:
@@ -55,7 +68,28 @@ def tabulate_schedule(config: CustomScheduleConfig, *, peak_lr: float, num_updat
             raise ConfigError(
                 f"{target.subject}: the learning rate at step {step} is {lr}; expected a finite rate >= 0."
             )
+    if checks_peak and peak_lr > 0:
+        _warn_of_other_peak(target, lrs, peak_lr, max_lr_hint)
     return lrs
+
+
+def _warn_of_other_peak(target: BoundTarget, lrs: Sequence[float], peak_lr: float, max_lr_hint: str) -> None:
+    factor = max(lrs) / peak_lr
+    if 0.9 <= round(factor, 9) <= 1.1:
+        return
+    is_still_rising = lrs[-1] > max(lrs[:-1], default=-math.inf)
+    if factor < 1 and is_still_rising:
+        advice = "That is at the last update. If the run ends during its warm-up, shorten that or raise the budget"
+    elif "optimizer" not in target.parameters:
+        advice = "It must return a multiplier of optim.lr, not a rate: scale it to a peak of 1, and set optim.lr"
+    elif "max_lr" in target.parameters and target.arguments.get("max_lr") != peak_lr:
+        advice = f"Set 'lr_schedule.max_lr={max_lr_hint}', and choose the peak with optim.lr"
+    else:
+        advice = f"Set any peak rate in its arguments to '{max_lr_hint}', and let any warm-up end within the run"
+    warn_once(
+        f"{target.subject} peaks at {factor:.3g} times optim.lr, and scales every parameter group's rate likewise. "
+        f"{advice}."
+    )
 
 
 def _step_scheduler(target: BoundTarget, peak_lr: float, num_updates: int) -> Iterator[float]:

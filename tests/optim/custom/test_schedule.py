@@ -1,14 +1,18 @@
 """Custom schedules give the learning rates of a plain PyTorch loop."""
 
 import math
+import re
 
 import pytest
 import torch
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.optim.lr_schedule import build_lr_function
+from llama_c4.run.checks.config_and_inputs import check_config
 from llama_c4.run.checks.estimate import build_run_plan
 from llama_c4.run.compose import compose_config
+
+ONE_CYCLE = ("torch.optim.lr_scheduler.OneCycleLR", "cycle_momentum=false")
 
 
 def inverse_sqrt(step, warmup_steps=4):
@@ -27,10 +31,18 @@ def negative(step):
     return 3 - step
 
 
-def compute_lrs(target, *arguments):
-    budget = ["training.total_updates=10", "training.epoch_updates=5", "optim.lr=0.5"]
+def constant(step, max_lr):
+    return max_lr
+
+
+def compose(target, *arguments, overrides=("optim.lr=0.5",)):
+    budget = ["training.total_updates=10", "training.epoch_updates=5"]
     settings = [f"lr_schedule.{setting}" for setting in (f"_target_={target}", *arguments)]
-    config = compose_config(["experiment=demo", *budget, *settings])
+    return compose_config(["experiment=demo", *budget, *overrides, *settings])
+
+
+def compute_lrs(target, *arguments):
+    config = compose(target, *arguments)
     plan = build_run_plan(config)
     get_lr = build_lr_function(config.optim, config.lr_schedule, plan)
     return [get_lr(plan.update(index)) for index in range(10)]
@@ -73,6 +85,8 @@ def test_a_transformers_schedule_matches_a_plain_loop():
         ([f"{__name__}.negative"], "step 4"),
         (["torch.optim.lr_scheduler.ReduceLROnPlateau"], "loss"),
         (["torch.optim.lr_scheduler.OneCycleLR", "max_lr=1"], "lr_schedule.cycle_momentum=false"),
+        (ONE_CYCLE, re.escape("'lr_schedule.max_lr=${optim.lr}'")),
+        ([f"{__name__}.constant"], "lr_schedule.max_lr=VALUE"),
         (["torch.optim.lr_scheduler.StepLR"], "lr_schedule.step_size"),
         (["torch.optim.lr_scheduler.ExponentialLR", "gamma=0.9", "warmup_steps=3"], "lr_schedule.warmup_steps=3"),
     ],
@@ -80,3 +94,40 @@ def test_a_transformers_schedule_matches_a_plain_loop():
 def test_unusable_schedules_are_rejected(arguments, expected):
     with pytest.raises(ConfigError, match=expected):
         compute_lrs(*arguments)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "factor", "advice"),
+    [
+        ([f"{__name__}.constant", "max_lr=0.01"], 0.01, "multiplier"),
+        ([f"{__name__}.constant", "max_lr=0.89"], 0.89, "multiplier"),
+        ([f"{__name__}.constant", "max_lr=1.11"], 1.11, "multiplier"),
+        ([f"{__name__}.inverse_sqrt", "warmup_steps=40"], 0.25, "raise the budget"),
+        (["torch.optim.lr_scheduler.ConstantLR", "factor=0.5", "total_iters=20"], 0.5, "warm-up"),
+        ([*ONE_CYCLE, "max_lr=2"], 4, "'lr_schedule.max_lr=${optim.lr}'"),
+    ],
+)
+def test_another_peak_is_kept_and_only_the_startup_check_warns_once(arguments, factor, advice, caplog):
+    assert max(compute_lrs(*arguments)) == pytest.approx(0.5 * factor)
+    assert not caplog.messages  # `analyse` and a branch's parent only compute the rates
+
+    config = compose(*arguments)
+    check_config(config)
+    check_config(config)
+    (warning,) = caplog.messages
+    assert f" {factor} times optim.lr" in warning and advice in warning
+
+
+@pytest.mark.parametrize(("lr", "multiplier"), [(0.003, 0.9), (0.003, 1.1), (0, 1)])
+def test_a_peak_within_ten_percent_gives_no_warning(lr, multiplier, caplog):
+    check_config(compose(f"{__name__}.constant", f"max_lr={multiplier}", overrides=[f"optim.lr={lr}"]))
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize("overrides", [["optim.lr=0.5"], ["topology=packed4_identity", "optim.lr=[0.1,0.2,0.3,0.5]"]])
+def test_the_advised_max_lr_removes_the_warning(overrides, caplog):
+    check_config(compose(*ONE_CYCLE, "max_lr=3", overrides=overrides))
+    (argument,) = re.findall(r"'lr_schedule\.(.*?)'", caplog.text)
+    caplog.clear()
+    check_config(compose(*ONE_CYCLE, argument, overrides=overrides))
+    assert not caplog.messages
