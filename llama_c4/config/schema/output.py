@@ -31,7 +31,9 @@ class LoggingConfig:
     log_every: int = observation(gt=0, tags={"per_run", "same_on_ranks"})
     """Logging interval: the number of updates per training record."""
     progress: Literal["auto", "bar", "plain", "off"] = observation(tags={"not_inherited"})
-    """Progress display. auto shows a progress bar on a terminal and prints plain lines otherwise."""
+    """Progress display. auto shows a progress bar on a terminal and prints plain lines otherwise. off prints only
+    warnings, on standard error.
+    """
     tensorboard: bool = observation(before=False, default=False, tags={"per_run"})  # custom logging files may omit it
     """Write TensorBoard events to tensorboard/ in the run folder."""
     wandb: WandbConfig = section(tags={"per_run", "not_inherited"})

@@ -64,23 +64,25 @@ def build_display(
     If the package's log level is above INFO, only warnings are shown. Above WARNING, nothing is shown.
 
     Args:
-        mode: `auto` draws a bar on a terminal and prints plain lines otherwise; `off` shows nothing.
+        mode: `auto` draws a bar on a terminal and prints plain lines otherwise; `off` shows only warnings.
         stream: Standard output; None if the process has none.
         plan: The training plan, for totals and the time estimate.
         final_targets: Number of tokens in the final evaluation; 0 if there is none.
     """
-    if mode == "off" or stream is None or not logger.isEnabledFor(logging.WARNING):
+    if stream is None or not logger.isEnabledFor(logging.WARNING):
         return None
     if not logger.isEnabledFor(logging.INFO):
         return WarningSink(GuardedStream(sys.stderr or stream))
     guarded_stream = GuardedStream(stream)
     is_interactive = guarded_stream.isatty() and not Console(file=guarded_stream.as_file()).is_dumb_terminal
     shown_warnings = _shown_warnings.get()
-    if mode == "auto" and shown_warnings is not None:  # within `shorten_displays`
+    if mode in ("auto", "off") and shown_warnings is not None:  # within `shorten_displays`
         warning_filter = WarningFilter(shown_warnings, *_run_names.get())
-        if is_interactive:
+        if mode == "auto" and is_interactive:
             return TransientBarSink(guarded_stream, warning_filter, plan=plan, final_targets=final_targets)
         return WarningSink(GuardedStream(sys.stderr or stream), warning_filter)
+    if mode == "off":
+        return WarningSink(GuardedStream(sys.stderr or stream))
     if mode == "bar" or (mode == "auto" and is_interactive):
         return BarSink(guarded_stream, plan=plan, final_targets=final_targets)
     return PlainSink(guarded_stream, plan=plan, final_targets=final_targets)

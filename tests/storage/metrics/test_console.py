@@ -248,8 +248,7 @@ def test_shortened_displays_show_each_warning_once_and_a_bar_only_on_a_terminal(
     assert "a detail" not in screen.getvalue()
 
 
-def test_off_and_a_process_without_standard_output_show_nothing() -> None:
-    assert build_display("off", stream=io.StringIO(), plan=PLAN) is None
+def test_a_process_without_standard_output_shows_nothing() -> None:
     assert build_display("auto", stream=None, plan=PLAN) is None
 
 

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from llama_c4.storage.metrics.console import build_display, open_log
+from llama_c4.storage.metrics.console import build_display, label_warnings, open_log, shorten_displays
 from llama_c4.storage.metrics.pack_console import PackDisplay
 from llama_c4.storage.metrics.sinks import FINAL_EVALUATION_PHASE
 from tests.storage.metrics.runs import PLAN, train, validation
@@ -29,6 +29,19 @@ def test_warning_level_shows_only_warnings(mode, caplog, capsys):
     with caplog.at_level(logging.WARNING, logger="llama_c4"):
         exercise(build_display(mode, stream=sys.stdout, plan=PLAN))
     assert capsys.readouterr() == ("", "warning: careful\n")
+
+
+def test_progress_off_shows_only_warnings(capsys):
+    exercise(build_display("off", stream=sys.stdout, plan=PLAN))
+    assert capsys.readouterr() == ("", "warning: careful\n")
+
+
+def test_progress_off_does_not_repeat_a_warning_for_each_run_of_a_study(capsys):
+    with shorten_displays():
+        for label in ("first", "second"):
+            with label_warnings(label, group="arm"):
+                build_display("off", stream=sys.stdout, plan=PLAN).message("warning: careful")
+    assert capsys.readouterr() == ("", "[first] warning: careful\n")
 
 
 def test_warning_level_shows_the_warnings_of_runs_in_a_pack(caplog, capsys):
