@@ -30,7 +30,7 @@ from llama_c4.launch.job_folder import JobFolder, find_job_folders
 from llama_c4.launch.monitor import describe_stuck_jobs
 from llama_c4.launch.paths import JOB_MANIFEST_FILE
 from llama_c4.launch.slurm.cluster import LAST_POLL_SECONDS
-from llama_c4.launch.slurm.job_states import NO_RESPONSE
+from llama_c4.launch.slurm.job_states import NO_RESPONSE, OUT_OF_MEMORY
 from llama_c4.launch.sweeps.sweep import resume_sweep
 from llama_c4.launch.sweeps.sweep_record import RECORD_PATTERN, RecordedSweep
 from llama_c4.launch.tasks import ACTIVE_STATES, ENDED_STATES, STATES, UNWRITTEN_REPORT, Schedule, Task
@@ -204,7 +204,10 @@ class Progress:
         parts.append(undescribed.format_tasks(state for state in STATES if state != "done"))
         parts += [self.format_summary(), self.format_stuck_jobs()]
         advice = ["the final report is missing or outdated"] if UNWRITTEN_REPORT in self.tasks else []
-        if not self.is_active and any(task.state not in ENDED_STATES for task in self.tasks):
+        unfinished = [task for task in self.tasks if task.state not in ENDED_STATES]
+        if not self.is_active and any(OUT_OF_MEMORY in task.failure for task in unfinished):
+            advice.append(f"{OUT_OF_MEMORY}, because `resume` would request the same memory")
+        elif not self.is_active and unfinished:
             advice.append(f"continue with `llama-c4 resume {quote_path(self.folder)}`")
         parts.append("; ".join(advice))
         return "\n\n".join(filter(None, parts))

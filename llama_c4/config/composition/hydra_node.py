@@ -33,6 +33,7 @@ SWEEP_DIRS = ("hydra.sweep.dir", "hydra.sweep.subdir")
 _MAX_FILE_NAME_BYTES = 255
 _READ_ONLY = re.compile(r"hydra\.(runtime|overrides|defaults|aliases|job\.(id|num|config_name|override_dirname))\b")
 _READ_ONLY_REASON = "is set by Hydra and cannot be changed. Remove it."
+_SEARCH_SPACE = "hydra.sweeper.search_space"
 _PLUGIN_KEYS = ("hydra.launcher", "hydra.sweeper")
 """Nodes whose keys are validated by the selected plugin."""
 
@@ -71,6 +72,13 @@ def apply_hydra_override(config: DictConfig, override: Override) -> None:
         return
     if key in _PLUGIN_KEYS and not isinstance(value, dict):
         raise ConfigError(f"{text}: this is a config group. Use {key.replace('.', '/')}={override.value}.")
+    extends_space = key.startswith(f"{_SEARCH_SPACE}.") or (key == _SEARCH_SPACE and bool(value))
+    # OmegaConf cannot merge into the Optuna sweeper's null default.
+    if extends_space and OmegaConf.select(config, _SEARCH_SPACE, default={}) is None:
+        raise ConfigError(
+            f"{text}: search_space is deprecated, and only a file can define it. Use {SWEEP_PARAMS} in a file, or an "
+            "override such as 'optim.lr=tag(log,interval(1e-4,1e-2))'."
+        )
     if key.startswith(f"{SWEEP_PARAMS}."):  # the keys of this dictionary contain dots
         value = {key.removeprefix(f"{SWEEP_PARAMS}."): value}
         key = SWEEP_PARAMS

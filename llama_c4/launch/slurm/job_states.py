@@ -36,6 +36,8 @@ TOP_UP_LOCK = "top-up.lock"
 """A command holds this lock while it waits to submit deferred jobs, so that other commands can rely on them."""
 NO_RESPONSE = "squeue did not respond"
 """The reason of an `unknown` job that may well be queued or running."""
+OUT_OF_MEMORY = "OUT_OF_MEMORY: repeat the original command with a larger hydra.launcher.mem_gb or launch.mem"
+"""The reason of a job that has exceeded its host memory. `resume` would request the same amount."""
 
 
 @dataclass(frozen=True)
@@ -274,5 +276,7 @@ def _translate_slurm_state(slurm_state: str, current_record: JobRecord | None) -
         return "cancelled", "preempted and not requeued by SLURM; run the same command to resubmit it"
     if slurm_state.startswith("CANCELLED"):
         return "cancelled", "cancelled"
+    if slurm_state == "OUT_OF_MEMORY":
+        return "failed", OUT_OF_MEMORY
     explanation = "the process was killed or crashed" if slurm_state == "FAILED" else "reported by SLURM"
     return "failed", f"{slurm_state}: {explanation}"

@@ -66,6 +66,12 @@ CASES = {
         [f"train {{2}}50m {SHORT} {{0}}={{1}} training.init_from=outputs/source"],
         {"model.num_layers": [1], "optim.lr": [0.001]},
     ),
+    "offline_logger": Case(
+        f"train {TOY} logger=wandb logger.offline=true",
+        r"use (logging\S+)\.",
+        [f"train {TOY} logger=wandb {{0}}"],
+        {"logging.wandb.mode": ["offline"]},
+    ),
     "prepared_cache": Case(
         f"prepare {TOY}",
         r"repeat the command that needed this cache, or start a new run: llama-c4 (.*)",

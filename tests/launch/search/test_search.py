@@ -307,6 +307,13 @@ def test_a_function_defines_the_search_space():
     assert [0.1 < lr < 0.2 for lr in train.lrs] == [True, True]
 
 
+@pytest.mark.parametrize("ending", ["={optim.lr:{type:float,low:0.1,high:0.2}}", ".optim.lr.low=0.1"])
+def test_the_deprecated_search_space_override_names_its_replacement(ending, capsys):
+    assert search(Objective(), 2, f"+hydra.sweeper.search_space{ending}") == 2
+    error = capsys.readouterr().err
+    assert "deprecated" in error and "hydra.sweeper.params" in error
+
+
 SEARCH_FILE = """# @package _global_
 defaults:
   - override /hydra/sweeper: optuna
