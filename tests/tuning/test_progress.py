@@ -127,3 +127,18 @@ def test_jobs_in_other_processes_reject_a_class_of_a_notebook(lab, monkeypatch):
     with pytest.raises(llama_c4.UserError, match=r"__main__\.Mine: .* hydra/launcher=debug"):
         llama_c4.tune(*lab.base, *overrides, **OPTIONS)
     assert not Path("study").exists()
+
+
+def test_a_study_manages_a_sweep_in_its_folder(lab, fake, capsys):
+    folder = llama_c4.tune(*lab.base, **OPTIONS)
+    sweep = ["runtime.seed=98,99", "run.output_dir=study/extra", "hydra/launcher=slurm", "hydra.launcher.detach=true"]
+    assert main(["train", "-m", *lab.base, *sweep]) == 0
+    (job_folder,) = folder.glob("extra/sweeps/*")
+    (submission,) = read_manifest(job_folder)
+    fake.set_output("squeue", f"1_0|RUNNING|None|{submission.name}\n1_1|PENDING|Priority|{submission.name}\n")
+    assert read_progress(folder).format_counts() == "5 of 7 runs done, 1 running, 1 queued"
+    assert main(["cancel", "study"]) == 0 and fake.calls("scancel")
+
+    fake.set_output("squeue", "")
+    assert main(["resume", "study"]) == 0
+    assert len(read_manifest(job_folder)) == 2

@@ -1,13 +1,17 @@
-"""The commands that add seeds to a campaign's best recipes, taken from the printed text."""
+"""The commands that add seeds to a campaign's best recipes, and how the campaign manages and reports these runs."""
 
 import shlex
+import shutil
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from llama_c4.commands.main import main
+from llama_c4.config.stored import load_config
 from llama_c4.launch.campaign.definition import parse_definition
+from llama_c4.launch.campaign.jobs import write_report
+from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.sweeps import sweep
 from tests.launch.campaign.slots import pretend, write_run
 from tests.launch.campaign.small_campaign import run_through, set_up
@@ -66,7 +70,12 @@ def find_commands(text):
     return [shlex.split(line)[1:] for line in text.splitlines() if line.startswith("  llama-c4 ")]
 
 
-def test_the_commands_test_the_best_two_recipes_and_the_report_agrees(finish_campaign, sweeps, capsys):
+def find_line(text, part):
+    (line,) = [line for line in text.splitlines() if part in line]
+    return line
+
+
+def test_the_commands_test_the_best_two_recipes_and_the_report_gives_both_results(finish_campaign, sweeps, capsys):
     folder = finish_campaign().folder
     best, second, compare = find_commands(run(capsys, "resume", folder))
     report = run(capsys, "report", folder)
@@ -84,7 +93,9 @@ def test_the_commands_test_the_best_two_recipes_and_the_report_agrees(finish_cam
     run(capsys, "report", folder, "--out", folder / "written.md")
     for report in (run(capsys, "report", folder), (folder / "written.md").read_text()):
         assert "significantly worse" in report and "mean of 3 seeds" in report and "4 added runs" in report
-        assert "too few seeds" not in report and "would be significant" not in report
+        assert "Winner at the last stage, last, without the added runs" in find_line(report, "too few seeds")
+        assert "Without the added runs" in find_line(report, "would be significant")
+        assert "mean of 3 seeds" in find_line(report, "**stage last, with the added runs")
 
 
 @pytest.mark.parametrize("launcher", ["slurm", "local"])
@@ -108,3 +119,84 @@ def fail_one_last_run(config, stage, starts):
 )
 def test_no_commands_for_a_tested_or_unfinished_ranking_or_a_single_recipe(finish_campaign, capsys, changes):
     assert not find_commands(run(capsys, "collect", finish_campaign(**changes).folder))
+
+
+def add_run(folder, stage, outcome, *overrides):
+    source = min((folder / "runs" / stage).iterdir())
+    write_run(load_config(source, ["runtime.seed=8", "run.name=z-1e-05", *overrides]), outcome)
+
+
+def test_an_added_run_keeps_the_notices_of_an_unfinished_campaign(finish_campaign, capsys):
+    folder = finish_campaign(fail_one_last_run).folder
+    write_run(load_config(min((folder / "runs/first").iterdir())), 2.0)
+    add_run(folder, "first", 3.0)
+    answer = find_line(run(capsys, "report", folder), "Unfinished")
+    assert "without the added runs" in answer and "have changed" in answer
+
+
+def test_a_report_is_outdated_until_it_has_the_added_results(finish_campaign, monkeypatch, capsys):
+    def resume_run(run_dir, overrides):
+        write_run(load_config(run_dir), 3.5)
+        return 0
+
+    folder = finish_campaign().folder
+    monkeypatch.setattr("llama_c4.launch.campaign.jobs.write_report", write_report)
+    monkeypatch.setattr("llama_c4.launch.training.resume_run", resume_run)
+    add_run(folder, "first", "interrupted")
+    run(capsys, "resume", folder)
+    assert "continue with" not in run(capsys, "status", folder)  # the report was written after the run
+
+    add_run(folder, "last", "interrupted")
+    copy = shutil.copytree(folder, folder.with_name("copy"), copy_function=shutil.copy)  # with new file times
+    assert "or outdated" not in run(capsys, "status", copy)
+    for outcome in ("diverged", 3.6):
+        add_run(folder, "last", outcome)
+        run(capsys, "collect", folder)  # writes only comparison.json
+        assert "or outdated" in run(capsys, "status", folder)
+
+
+@pytest.fixture
+def submitted_seeds(finish_campaign, fake, capsys):
+    """Return a finished campaign's folder, and the command that has submitted two more seeds to a mock SLURM."""
+    campaign = finish_campaign(resources={"mem_gb": 1})
+    set_up(campaign.definition, campaign.folder, launcher="slurm")
+    command = [*find_commands(run(capsys, "collect", campaign.folder))[0], "hydra.launcher.detach=true"]
+    run(capsys, *command)
+    return campaign.folder, command
+
+
+def test_added_seeds_are_shown_cancelled_and_submitted_again(submitted_seeds, fake, capsys):
+    folder, _ = submitted_seeds
+    (job_folder,) = folder.glob("runs/last/sweeps/*")
+    (submission,) = read_manifest(job_folder)
+    fake.set_output("squeue", f"1_0|RUNNING|None|{submission.name}\n1_1|PENDING|Priority|{submission.name}\n")
+    status = run(capsys, "status", folder)
+    assert "running" in find_line(status, "-s8-") and "queued" in find_line(status, "-s9-")
+
+    assert "nothing is running" not in run(capsys, "cancel", folder)
+    assert fake.calls("scancel")
+
+    fake.set_output("squeue", "")
+    write_run(load_config(job_folder / "stages/sweep/configs/000.yaml"), "interrupted")
+    run(capsys, "resume", folder)
+    assert [list(submission.indices) for submission in read_manifest(job_folder)] == [[0, 1], [0, 1]]
+
+
+def test_overlapping_seeds_are_not_trained_in_the_calling_process(submitted_seeds, fake, capsys, caplog):
+    folder, command = submitted_seeds
+    (job_folder,) = folder.glob("runs/last/sweeps/*")
+    write_run(load_config(job_folder / "stages/sweep/configs/000.yaml"), "interrupted")
+    run(capsys, "cancel", folder)
+    run(capsys, *(argument.replace("seed=8,9", "seed=9,10") for argument in command))
+    run(capsys, "resume", folder)
+    assert len(fake.calls("sbatch")) == 3 and "not resuming 1 run" in caplog.text
+
+
+def test_the_advice_after_out_of_memory_requests_more(submitted_seeds, fake, capsys):
+    folder, command = submitted_seeds
+    fake.set_output("sacct", "1_0|OUT_OF_MEMORY\n1_1|OUT_OF_MEMORY\n")
+    status = run(capsys, "status", folder)
+    assert "hydra.launcher.mem_gb" in status.splitlines()[-1] and "llama-c4 resume" not in status
+    other_arguments = [argument for argument in command if not argument.startswith("launch.mem=")]
+    run(capsys, *other_arguments, "hydra.launcher.mem_gb=2")
+    assert [script["mem"] for script in fake.scripts()] == ["1G", "2G"]
