@@ -16,9 +16,11 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.instantiate import BoundTarget, bind_target, import_target, translate_user_errors
 from llama_c4.config.schema import CustomScheduleConfig
 from llama_c4.runtime.distributed.torchrun_env import warn_once
+from llama_c4.runtime.process_state import undo_after_call
 
 LENGTH_ARGUMENTS = ("total_steps", "num_training_steps", "T_max")
 """Parameters that receive the number of updates, unless the config sets them."""
+_reported_problems: set[tuple[str, str]] = set()
 
 
 def tabulate_schedule(
@@ -77,18 +79,25 @@ def _warn_of_other_peak(target: BoundTarget, lrs: Sequence[float], peak_lr: floa
     factor = max(lrs) / peak_lr
     if 0.9 <= round(factor, 9) <= 1.1:
         return
-    is_still_rising = lrs[-1] > max(lrs[:-1], default=-math.inf)
-    if factor < 1 and is_still_rising:
-        advice = "That is at the last update. If the run ends during its warm-up, shorten that or raise the budget"
-    elif "optimizer" not in target.parameters:
-        advice = "It must return a multiplier of optim.lr, not a rate: scale it to a peak of 1, and set optim.lr"
+    if "optimizer" not in target.parameters:
+        advice = (
+            "It must return a multiplier of optim.lr that reaches 1. If it returns a rate, divide that by its peak."
+        )
     elif "max_lr" in target.parameters and target.arguments.get("max_lr") != peak_lr:
-        advice = f"Set 'lr_schedule.max_lr={max_lr_hint}', and choose the peak with optim.lr"
+        advice = f"Set 'lr_schedule.max_lr={max_lr_hint}', and choose the peak with optim.lr."
     else:
-        advice = f"Set any peak rate in its arguments to '{max_lr_hint}', and let any warm-up end within the run"
+        advice = f"If an argument sets its peak rate, pass '{max_lr_hint}'."
+    if factor < 1 and lrs[-1] == max(lrs):
+        advice += " If the run ends during its warm-up, shorten the warm-up or raise the budget."
+
+    problem = (target.subject, advice)  # without the factor, which can differ for every rate of a sweep or study
+    if problem in _reported_problems:
+        return
+    _reported_problems.add(problem)
+    undo_after_call(_reported_problems.discard, problem)
     warn_once(
-        f"{target.subject} peaks at {factor:.3g} times optim.lr, and scales every parameter group's rate likewise. "
-        f"{advice}."
+        f"{target.subject} peaks at {max(lrs):.3g}, which is {factor:.3g} times optim.lr ({peak_lr:g}), and scales "
+        f"every parameter group's rate likewise. {advice}"
     )
 
 

@@ -15,6 +15,11 @@ from llama_c4.run.compose import compose_config
 ONE_CYCLE = ("torch.optim.lr_scheduler.OneCycleLR", "cycle_momentum=false")
 
 
+@pytest.fixture(autouse=True)
+def _forget_warnings(monkeypatch):
+    monkeypatch.setattr("llama_c4.optim.custom.schedule._reported_problems", set(), raising=False)
+
+
 def inverse_sqrt(step, warmup_steps=4):
     return min((step + 1) / warmup_steps, math.sqrt(warmup_steps / (step + 1)))
 
@@ -103,6 +108,7 @@ def test_unusable_schedules_are_rejected(arguments, expected):
         ([f"{__name__}.constant", "max_lr=0.89"], 0.89, "multiplier"),
         ([f"{__name__}.constant", "max_lr=1.11"], 1.11, "multiplier"),
         ([f"{__name__}.inverse_sqrt", "warmup_steps=40"], 0.25, "raise the budget"),
+        ([f"{__name__}.inverse_sqrt", "warmup_steps=1000"], 0.01, "multiplier"),  # it may also return a rate
         (["torch.optim.lr_scheduler.ConstantLR", "factor=0.5", "total_iters=20"], 0.5, "warm-up"),
         ([*ONE_CYCLE, "max_lr=2"], 4, "'lr_schedule.max_lr=${optim.lr}'"),
     ],
@@ -111,11 +117,11 @@ def test_another_peak_is_kept_and_only_the_startup_check_warns_once(arguments, f
     assert max(compute_lrs(*arguments)) == pytest.approx(0.5 * factor)
     assert not caplog.messages  # `analyse` and a branch's parent only compute the rates
 
-    config = compose(*arguments)
-    check_config(config)
-    check_config(config)
+    check_config(compose(*arguments))
+    check_config(compose(*arguments, overrides=["optim.lr=0.25"]))  # as in a sweep
     (warning,) = caplog.messages
     assert f" {factor} times optim.lr" in warning and advice in warning
+    assert ("warm-up" in warning) == (factor < 1)
 
 
 @pytest.mark.parametrize(("lr", "multiplier"), [(0.003, 0.9), (0.003, 1.1), (0, 1)])
