@@ -124,6 +124,8 @@ def resume(args: Namespace) -> int:
     actions = _plan_resumption(progress, args)
     if not actions:
         logger.info(f"{args.path}: nothing to resume ({progress.format_counts()})")
+    elif len(actions) > 1:
+        logger.info(f"{args.path}: resuming in {len(actions)} steps, one after another; keep this command running")
     exit_codes = [0]
     for action in actions:
         with exit_on_stop_signal():  # exits if a signal arrived while the previous action was finishing

@@ -35,6 +35,7 @@ from llama_c4.launch.sweeps.sweep import resume_sweep
 from llama_c4.launch.sweeps.sweep_record import RECORD_PATTERN, RecordedSweep
 from llama_c4.launch.tasks import ACTIVE_STATES, ENDED_STATES, STATES, UNWRITTEN_REPORT, Schedule, Task
 from llama_c4.launch.time_left import estimate_seconds_left
+from llama_c4.log import get_logger, log_once
 from llama_c4.results.published.linked_folder import is_foreign, is_published
 from llama_c4.results.runs.final_losses import group_by_corpus, group_by_recipe
 from llama_c4.results.runs.run_summary import LIVE_STATES, RunSummary, find_run_folders, merge_runs, read_run
@@ -45,6 +46,8 @@ from llama_c4.storage.checkpoint.paths import CONFIG_FILE, find_output_files, fi
 from llama_c4.tuning.progress import StudyProgress, describe_ended_runs
 from llama_c4.tuning.schedule import StudyFolder
 from llama_c4.tuning.templates import locate_runs
+
+logger = get_logger(__name__)
 
 POLL_SECONDS = 1.0
 SILENCE_SECONDS = 600.0
@@ -205,10 +208,11 @@ class Progress:
         parts += [self.format_summary(), self.format_stuck_jobs()]
         advice = ["the final report is missing or outdated"] if UNWRITTEN_REPORT in self.tasks else []
         unfinished = [task for task in self.tasks if task.state not in ENDED_STATES]
-        if not self.is_active and any(OUT_OF_MEMORY in task.failure for task in unfinished):
-            advice.append(f"{OUT_OF_MEMORY}, because `resume` would request the same memory")
-        elif not self.is_active and unfinished:
-            advice.append(f"continue with `llama-c4 resume {quote_path(self.folder)}`")
+        resume_hint = f"continue with `llama-c4 resume {quote_path(self.folder)}`"
+        if any(OUT_OF_MEMORY in task.failure for task in unfinished):
+            resume_hint = f"{OUT_OF_MEMORY}. `resume` continues other work, but would request the same memory"
+        if unfinished and not self.is_active:
+            advice.append(resume_hint)
         parts.append("; ".join(advice))
         return "\n\n".join(filter(None, parts))
 
@@ -242,10 +246,11 @@ def read_progress(folder: Path) -> Progress:
         run = find_run_folder(folder)
         hint = f"Pass the run folder {run}" if run else "List the runs with `llama-c4 runs`"
         raise CheckpointError(f"{folder}: expected the folder of a run, sweep, study or campaign. {hint}.")
-    schedules = []
     if (folder / DEFINITION_FILE).is_file() or (folder / JOB_MANIFEST_FILE).is_file():
-        schedules += _open_schedules([], [folder], is_named=True)
-    schedules += _open_schedules(find_output_files(folder, RECORD_PATTERN), find_job_folders(folder))
+        schedules = _open_schedules([], [folder], is_named=True)
+        schedules += _open_added_schedules(folder)
+    else:
+        schedules = _open_schedules(find_output_files(folder, RECORD_PATTERN), find_job_folders(folder))
     planned = [task for _, tasks in schedules for task in tasks]
     # If several schedules have a run, the last view wins: a running job, or else one that will start.
     ordered = sorted(planned, key=lambda task: (task.state == "running", task.state == "queued"))
@@ -284,6 +289,18 @@ def find_enclosing_schedule(progress: Progress) -> Schedule | None:
             if any(task.folder in active and task.state not in ENDED_STATES for task in progress.tasks):
                 return schedule
     return None
+
+
+def _open_added_schedules(folder: Path) -> list[tuple[Schedule, Sequence[Task]]]:
+    """Open the sweeps below a campaign or study. An unreadable sweep must not prevent cancelling the other jobs."""
+    records = sorted(find_output_files(folder, RECORD_PATTERN))
+    schedules = []
+    for path in (*records, *reversed(find_job_folders(folder))):
+        try:
+            schedules += _open_schedules([path], []) if path in records else _open_schedules([], [path])
+        except (CheckpointError, PermissionError) as error:
+            log_once(logger.warning, f"ignoring a sweep, whose jobs may still be queued or running: {error}")
+    return schedules
 
 
 def _open_schedules(

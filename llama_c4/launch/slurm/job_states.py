@@ -36,7 +36,9 @@ TOP_UP_LOCK = "top-up.lock"
 """A command holds this lock while it waits to submit deferred jobs, so that other commands can rely on them."""
 NO_RESPONSE = "squeue did not respond"
 """The reason of an `unknown` job that may well be queued or running."""
-OUT_OF_MEMORY = "OUT_OF_MEMORY: repeat the original command with a larger hydra.launcher.mem_gb or launch.mem"
+OUT_OF_MEMORY = (
+    "OUT_OF_MEMORY: repeat the command that submitted the job, with a larger hydra.launcher.mem_gb or launch.mem"
+)
 """The reason of a job that has exceeded its host memory. `resume` would request the same amount."""
 
 

@@ -165,7 +165,7 @@ def submitted_seeds(finish_campaign, fake, capsys):
     return campaign.folder, command
 
 
-def test_added_seeds_are_shown_cancelled_and_submitted_again(submitted_seeds, fake, capsys):
+def test_added_seeds_are_shown_cancelled_and_submitted_again(submitted_seeds, fake, capsys, caplog):
     folder, _ = submitted_seeds
     (job_folder,) = folder.glob("runs/last/sweeps/*")
     (submission,) = read_manifest(job_folder)
@@ -173,12 +173,13 @@ def test_added_seeds_are_shown_cancelled_and_submitted_again(submitted_seeds, fa
     status = run(capsys, "status", folder)
     assert "running" in find_line(status, "-s8-") and "queued" in find_line(status, "-s9-")
 
+    (folder / "runs/last/.sweep-corrupt.json").write_text("{}")
     assert "nothing is running" not in run(capsys, "cancel", folder)
-    assert fake.calls("scancel")
+    assert fake.calls("scancel") and ".sweep-corrupt.json" in caplog.text
 
     fake.set_output("squeue", "")
     write_run(load_config(job_folder / "stages/sweep/configs/000.yaml"), "interrupted")
-    run(capsys, "resume", folder)
+    assert "in 2 steps" in run(capsys, "resume", folder)
     assert [list(submission.indices) for submission in read_manifest(job_folder)] == [[0, 1], [0, 1]]
 
 
