@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from llama_c4.commands.command import DEFAULT_OUTPUT_DIR, Command, resolve_run_path, run_with_error_handling
-from llama_c4.config.errors import ConfigError
+from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.formatting import format_count, parse_path, quote_path
 from llama_c4.log import get_logger
 from llama_c4.runtime.stop_signals import STOP_EXIT_CODES, exit_on_stop_signal
@@ -74,6 +74,8 @@ def cancel(args: Namespace) -> int:
 
     progress = read_progress(args.path)
     print(progress.format_counts())
+    if progress.errors:
+        raise CheckpointError("\n".join(progress.errors))
     if not exit_code:
         remark = "running jobs were asked to save a checkpoint and exit" if progress.is_active else "nothing is running"
         logger.info(f"{remark}; {advice}")
@@ -102,6 +104,8 @@ def resume(args: Namespace) -> int:
     from llama_c4.launch.tasks import ACCEPT_OVERRIDE
 
     progress = _read_own_progress(args)
+    if progress.errors:  # without their sweep, its runs would train in this process
+        raise CheckpointError("\n".join(progress.errors))
     unknown = [text for text in args.rest if text != ACCEPT_OVERRIDE]
     if progress.schedules and unknown:
         raise ConfigError(

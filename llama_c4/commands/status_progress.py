@@ -35,7 +35,6 @@ from llama_c4.launch.sweeps.sweep import resume_sweep
 from llama_c4.launch.sweeps.sweep_record import RECORD_PATTERN, RecordedSweep
 from llama_c4.launch.tasks import ACTIVE_STATES, ENDED_STATES, STATES, UNWRITTEN_REPORT, Schedule, Task
 from llama_c4.launch.time_left import estimate_seconds_left
-from llama_c4.log import get_logger, log_once
 from llama_c4.results.published.linked_folder import is_foreign, is_published
 from llama_c4.results.runs.final_losses import group_by_corpus, group_by_recipe
 from llama_c4.results.runs.run_summary import LIVE_STATES, RunSummary, find_run_folders, merge_runs, read_run
@@ -46,8 +45,6 @@ from llama_c4.storage.checkpoint.paths import CONFIG_FILE, find_output_files, fi
 from llama_c4.tuning.progress import StudyProgress, describe_ended_runs
 from llama_c4.tuning.schedule import StudyFolder
 from llama_c4.tuning.templates import locate_runs
-
-logger = get_logger(__name__)
 
 POLL_SECONDS = 1.0
 SILENCE_SECONDS = 600.0
@@ -63,12 +60,14 @@ class Progress:
             and then the job folders below it, newest first.
         tasks: All tasks, with each run once and in its actual state.
         runs: Resolved folder → the run, for the runs that have started.
+        errors: One message per unreadable sweep below a campaign or study. `schedules` omits these sweeps.
     """
 
     folder: Path
     schedules: Sequence[tuple[Schedule, Sequence[Task]]]
     tasks: Sequence[Task]
     runs: dict[Path, RunSummary]
+    errors: Sequence[str] = ()
 
     @property
     def is_active(self) -> bool:
@@ -205,7 +204,7 @@ class Progress:
         parts = [schedule.describe() for schedule, _ in self.schedules if schedule.folder == self.folder]
         undescribed = replace(self, tasks=self._list_added_tasks()) if any(parts) else self
         parts.append(undescribed.format_tasks(state for state in STATES if state != "done"))
-        parts += [self.format_summary(), self.format_stuck_jobs()]
+        parts += [self.format_summary(), self.format_stuck_jobs(), *self.errors]
         advice = ["the final report is missing or outdated"] if UNWRITTEN_REPORT in self.tasks else []
         unfinished = [task for task in self.tasks if task.state not in ENDED_STATES]
         resume_hint = f"continue with `llama-c4 resume {quote_path(self.folder)}`"
@@ -246,9 +245,10 @@ def read_progress(folder: Path) -> Progress:
         run = find_run_folder(folder)
         hint = f"Pass the run folder {run}" if run else "List the runs with `llama-c4 runs`"
         raise CheckpointError(f"{folder}: expected the folder of a run, sweep, study or campaign. {hint}.")
+    errors: list[str] = []
     if (folder / DEFINITION_FILE).is_file() or (folder / JOB_MANIFEST_FILE).is_file():
         schedules = _open_schedules([], [folder], is_named=True)
-        schedules += _open_added_schedules(folder)
+        schedules += _open_added_schedules(folder, errors)
     else:
         schedules = _open_schedules(find_output_files(folder, RECORD_PATTERN), find_job_folders(folder))
     planned = [task for _, tasks in schedules for task in tasks]
@@ -272,7 +272,7 @@ def read_progress(folder: Path) -> Progress:
             f"{folder} has no run, unfinished sweep, job folder, study or campaign. Pass the folder that has the runs, "
             f"as in `llama-c4 status {quote_path(parent)}`."
         )
-    return Progress(folder, schedules, tasks, runs)
+    return Progress(folder, schedules, tasks, runs, errors)
 
 
 def find_enclosing_schedule(progress: Progress) -> Schedule | None:
@@ -291,15 +291,15 @@ def find_enclosing_schedule(progress: Progress) -> Schedule | None:
     return None
 
 
-def _open_added_schedules(folder: Path) -> list[tuple[Schedule, Sequence[Task]]]:
-    """Open the sweeps below a campaign or study. An unreadable sweep must not prevent cancelling the other jobs."""
+def _open_added_schedules(folder: Path, errors: list[str]) -> list[tuple[Schedule, Sequence[Task]]]:
+    """Open the sweeps below a campaign or study. Errors are collected, so that the other jobs can be cancelled."""
     records = sorted(find_output_files(folder, RECORD_PATTERN))
     schedules = []
     for path in (*records, *reversed(find_job_folders(folder))):
         try:
             schedules += _open_schedules([path], []) if path in records else _open_schedules([], [path])
         except (CheckpointError, PermissionError) as error:
-            log_once(logger.warning, f"ignoring a sweep, whose jobs may still be queued or running: {error}")
+            errors.append(escape_control_characters(f"an unreadable sweep may still be queued or running: {error}"))
     return schedules
 
 

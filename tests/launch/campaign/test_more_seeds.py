@@ -165,7 +165,7 @@ def submitted_seeds(finish_campaign, fake, capsys):
     return campaign.folder, command
 
 
-def test_added_seeds_are_shown_cancelled_and_submitted_again(submitted_seeds, fake, capsys, caplog):
+def test_added_seeds_are_shown_cancelled_and_submitted_again(submitted_seeds, fake, capsys):
     folder, _ = submitted_seeds
     (job_folder,) = folder.glob("runs/last/sweeps/*")
     (submission,) = read_manifest(job_folder)
@@ -173,14 +173,26 @@ def test_added_seeds_are_shown_cancelled_and_submitted_again(submitted_seeds, fa
     status = run(capsys, "status", folder)
     assert "running" in find_line(status, "-s8-") and "queued" in find_line(status, "-s9-")
 
-    (folder / "runs/last/.sweep-corrupt.json").write_text("{}")
     assert "nothing is running" not in run(capsys, "cancel", folder)
-    assert fake.calls("scancel") and ".sweep-corrupt.json" in caplog.text
+    assert fake.calls("scancel")
 
     fake.set_output("squeue", "")
     write_run(load_config(job_folder / "stages/sweep/configs/000.yaml"), "interrupted")
     assert "in 2 steps" in run(capsys, "resume", folder)
     assert [list(submission.indices) for submission in read_manifest(job_folder)] == [[0, 1], [0, 1]]
+
+
+def test_an_unreadable_sweep_is_an_error_that_spares_no_other_job(submitted_seeds, fake, capsys):
+    folder, _ = submitted_seeds
+    (job_folder,) = folder.glob("runs/last/sweeps/*")
+    (submission,) = read_manifest(job_folder)
+    fake.set_output("squeue", f"1_0|RUNNING|None|{submission.name}\n")
+    (folder / "runs/last/.sweep-corrupt.json").write_text("{}")
+    assert ".sweep-corrupt.json" in run(capsys, "status", folder)
+    for command in ("cancel", "resume"):
+        assert main([command, str(folder)]) == 2
+        assert ".sweep-corrupt.json" in capsys.readouterr().err
+    assert fake.calls("scancel") and len(fake.calls("sbatch")) == 1
 
 
 def test_overlapping_seeds_are_not_trained_in_the_calling_process(submitted_seeds, fake, capsys, caplog):
