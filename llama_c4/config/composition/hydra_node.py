@@ -72,7 +72,8 @@ def apply_hydra_override(config: DictConfig, override: Override) -> None:
         return
     if key in _PLUGIN_KEYS and not isinstance(value, dict):
         raise ConfigError(f"{text}: this is a config group. Use {key.replace('.', '/')}={override.value}.")
-    extends_space = key.startswith(f"{_SEARCH_SPACE}.") or (key == _SEARCH_SPACE and bool(value))
+    has_entries = isinstance(value, dict) and bool(value)
+    extends_space = key.startswith(f"{_SEARCH_SPACE}.") or (key == _SEARCH_SPACE and has_entries)
     # OmegaConf cannot merge into the Optuna sweeper's null default.
     if extends_space and OmegaConf.select(config, _SEARCH_SPACE, default={}) is None:
         raise ConfigError(

@@ -11,6 +11,7 @@ import yaml
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
 from llama_c4.commands.command import run_with_error_handling
+from llama_c4.config.composition.hydra_compose import compose_command
 from llama_c4.config.errors import ConfigError, DivergedError, TrainingError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.stored import load_config
@@ -312,6 +313,12 @@ def test_the_deprecated_search_space_override_names_its_replacement(ending, caps
     assert search(Objective(), 2, f"+hydra.sweeper.search_space{ending}") == 2
     error = capsys.readouterr().err
     assert "deprecated" in error and "hydra.sweeper.params" in error
+
+
+@pytest.mark.parametrize("value", ["null", "{}", "${vars.space}"])
+def test_the_search_space_can_be_cleared_or_interpolated(value):
+    overrides = ["hydra/sweeper=optuna", "+vars.space={a:1}", f"hydra.sweeper.search_space={value}"]
+    assert not compose_command(overrides).errors
 
 
 SEARCH_FILE = """# @package _global_
