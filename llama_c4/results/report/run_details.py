@@ -122,7 +122,10 @@ def lacks_results(report_file: Path, runs: Sequence[RunSummary]) -> bool:
     ended_runs = [run for run in runs if run.result or run.is_diverged]
     if not ended_runs:
         return False
-    page = read_bytes(report_file).decode(errors="replace")
+    try:
+        page = read_bytes(report_file).decode(errors="replace")
+    except PermissionError:  # another user's private report must not block `status` or `cancel`
+        return False
     table_markup = "".join(re.findall("<tr>.*?</tr>", page))
     table_text = html.unescape(re.sub("<[^>]*>", "", table_markup))
     for run in ended_runs:

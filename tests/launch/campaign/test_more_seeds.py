@@ -4,6 +4,7 @@ import shlex
 import shutil
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -153,6 +154,9 @@ def test_a_report_is_outdated_until_it_has_the_added_results(finish_campaign, mo
         add_run(folder, "last", outcome)
         run(capsys, "collect", folder)  # writes only comparison.json
         assert "or outdated" in run(capsys, "status", folder)
+
+    monkeypatch.setattr("llama_c4.results.report.run_details.read_bytes", Mock(side_effect=PermissionError))
+    assert "or outdated" not in run(capsys, "status", folder)  # as for another user, who cannot read the report
 
 
 @pytest.fixture
