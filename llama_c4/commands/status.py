@@ -105,7 +105,11 @@ def resume(args: Namespace) -> int:
 
     progress = _read_own_progress(args)
     if progress.errors:  # without their sweep, its runs would train in this process
-        raise CheckpointError("\n".join(progress.errors))
+        hint = (
+            "Nothing was resumed. Restore the file or, once that sweep's jobs have ended, move its record, job folder "
+            f"and unfinished runs out of {args.path}."
+        )
+        raise CheckpointError("\n".join([*progress.errors, hint]))
     unknown = [text for text in args.rest if text != ACCEPT_OVERRIDE]
     if progress.schedules and unknown:
         raise ConfigError(

@@ -210,7 +210,7 @@ class Progress:
         resume_hint = f"continue with `llama-c4 resume {quote_path(self.folder)}`"
         if any(OUT_OF_MEMORY in task.failure for task in unfinished):
             resume_hint = f"{OUT_OF_MEMORY}. `resume` continues other work, but would request the same memory"
-        if unfinished and not self.is_active:
+        if unfinished and not self.is_active and not self.errors:
             advice.append(resume_hint)
         parts.append("; ".join(advice))
         return "\n\n".join(filter(None, parts))

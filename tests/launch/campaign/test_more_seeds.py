@@ -197,6 +197,8 @@ def test_an_unreadable_sweep_is_an_error_that_spares_no_other_job(submitted_seed
         assert main([command, str(folder)]) == 2
         assert ".sweep-corrupt.json" in capsys.readouterr().err
     assert fake.calls("scancel") and len(fake.calls("sbatch")) == 1
+    fake.set_output("squeue", "")
+    assert "llama-c4 resume" not in run(capsys, "status", folder)
 
 
 def test_overlapping_seeds_are_not_trained_in_the_calling_process(submitted_seeds, fake, capsys, caplog):
