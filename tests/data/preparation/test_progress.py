@@ -9,6 +9,7 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -106,3 +107,14 @@ def test_on_a_terminal_a_bar_is_drawn(tmp_path: Path) -> None:
     text = re.sub(r"\x1b\[[0-9;?]*[A-Za-z]", "", shown_on(master))
     assert process.wait() == 0
     assert re.search(r"train +━+.* documents +\d,000 tokens .* tokens/s", text)
+
+
+def test_a_forced_bar_needs_no_file_descriptor(monkeypatch):
+    written = []
+    monkeypatch.setattr(sys, "stderr", SimpleNamespace(write=written.append, flush=lambda: None))
+    monkeypatch.setenv("FORCE_COLOR", "1")
+    monkeypatch.setenv("TERM", "xterm")
+    with PreparationDisplay(enabled=True) as display:
+        display.start("train")
+        display.update(documents=5, tokens=1_000, fraction=0.1)
+    assert "train" in "".join(written)

@@ -1,10 +1,14 @@
-"""The Python API leaves its caller's process unchanged."""
+"""The Python API works with its caller's streams, and leaves its caller's process unchanged."""
 
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+
+import llama_c4
+from tests.micro_run import micro_overrides
 
 SCRIPT = """
 import gc, os, pickle, random, signal, sys, warnings
@@ -58,3 +62,21 @@ def test_no_call_changes_the_process(texts: list[str], tmp_path: Path) -> None:
     command = [sys.executable, "-P", "-c", SCRIPT, *texts, "runtime.threads=1"]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("mode", "forces_color"), [("off", False), ("plain", False), ("bar", False), ("auto", True)])
+def test_the_streams_need_only_write_and_flush(mode, forces_color, tmp_path, monkeypatch):
+    written = []
+    stream = SimpleNamespace(write=written.append, flush=lambda: None)
+    monkeypatch.setattr(sys, "stdout", stream)
+    monkeypatch.setattr(sys, "stderr", stream)
+    monkeypatch.setenv("TERM", "xterm")
+    if forces_color:
+        monkeypatch.setenv("FORCE_COLOR", "1")
+
+    config = llama_c4.compose(*micro_overrides(tmp_path / "cache", tmp_path / "runs"), f"logging.progress={mode}")
+    llama_c4.prepare(config)
+    folder = llama_c4.train(config)
+    assert (folder / "result.json").is_file()
+    assert ("validation after update" in "".join(written)) == (mode != "off")
