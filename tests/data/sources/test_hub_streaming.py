@@ -334,3 +334,26 @@ def test_streaming_does_not_change_how_the_hub_client_lists_folders() -> None:
 
     (row,) = hub_streaming.stream_rows(open_stream, "corpus", lambda seconds: None)
     assert row["walk"] is huggingface_hub.HfFileSystem.walk
+
+
+@pytest.mark.parametrize("status_code", [502, 429])
+def test_a_retry_does_not_use_the_first_page_of_a_failed_listing(status_code, request):
+    request.addfinalizer(huggingface_hub.HfFileSystem.clear_instance_cache)
+    files = [{"name": f"part-{index}.jsonl"} for index in range(6)]
+    error = OSError("the second page failed")
+    error.response = SimpleNamespace(status_code=status_code, headers={})
+    errors = [error]
+
+    def list_files():
+        """Fill the client's directory cache page by page, as huggingface-hub 0.35 does."""
+        listings = huggingface_hub.HfFileSystem().dircache
+        if "corpus" not in listings:
+            listings["corpus"] = files[:3]
+            if errors:
+                raise errors.pop()
+            listings["corpus"] += files[3:]
+        return listings["corpus"]
+
+    waits = []
+    assert list(hub_streaming.stream_rows(list_files, "corpus", waits.append)) == files
+    assert len(waits) == 1
