@@ -20,6 +20,7 @@ from llama_c4.run.loading.inference import load
 from llama_c4.storage.checkpoint.huggingface import export_hugging_face, export_safetensors, map_to_hf_names
 from tests.data import small_corpus
 from tests.data.tokenization.tokenizer_forms import FORMS
+from tests.slow_tier import slow_after_first_case
 from tests.tiny_llama import llama_config
 
 transformers = pytest.importorskip("transformers")
@@ -167,6 +168,25 @@ def test_exported_tokenizer_prepends_eos_and_matches_training_ids(form: str, tmp
     *ids, end = tokenizer.encoder.encode([text.encode()])[0].tolist()
     assert reference(text).input_ids == [end, *ids]
     assert reference(text, add_special_tokens=False).input_ids == ids
+
+
+@slow_after_first_case
+@pytest.mark.parametrize("form", FORMS)
+def test_a_masked_export_predicts_a_document_as_in_training(form: str, tmp_path: Path) -> None:
+    content = FORMS[form]()
+    tokenizer = Tokenizer(content, eos_token="</s>", name=form)
+    model = odd_model(vocab_size=tokenizer.vocab_size, document_end=tokenizer.eos_id)
+    options = {"tokenizer_json": content, "eos_token": "</s>", "eos_id": tokenizer.eos_id}
+    export_hugging_face(model.state_dict(), model.config, tmp_path / "out", **options)
+
+    text = "The end of it"
+    *ids, end = tokenizer.encoder.encode([text.encode()])[0].tolist()
+    exported_ids = transformers.AutoTokenizer.from_pretrained(tmp_path / "out")(text).input_ids
+    assert exported_ids == ids
+
+    reference = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "out")
+    expected = model(torch.tensor([[end, *ids]]))[:, 1:]
+    torch.testing.assert_close(reference(torch.tensor([exported_ids])).logits, expected, atol=1e-4, rtol=0)
 
 
 def test_an_existing_folder_is_not_overwritten(exported: tuple[Llama, Path]) -> None:
