@@ -154,6 +154,24 @@ def test_raw_file_needs_only_a_positive_whole_number_of_tokens(tmp_path: Path) -
             read_token_file(path, raw=True)
 
 
+def test_the_advice_for_wide_tokens_keeps_their_ids(tmp_path: Path) -> None:
+    path = tmp_path / "train.bin"
+    tokens = np.arange(0, 100_277, 100, dtype="<u4")
+    tokens.tofile(path)
+    with pytest.raises(DataError, match="write_token_file") as error:
+        read_token_file(path, raw=True)
+    assert "astype" not in str(error.value)
+    write_token_file(path, tokens)
+    assert read_token_file(path, raw=True).tolist() == tokens.tolist()
+
+
+@pytest.mark.parametrize("raw", [False, True])
+def test_a_numpy_file_gets_advice_to_convert_it(tmp_path: Path, raw: bool) -> None:
+    np.save(tmp_path / "shard.npy", np.arange(6))
+    with pytest.raises(DataError, match=r"numpy\.load.*write_token_file"):
+        read_token_file(tmp_path / "shard.npy", raw=raw)
+
+
 @pytest.mark.slow
 def test_missing_files_and_wrong_begin_token_are_reported(folder: Path) -> None:
     with pytest.raises(DataError, match=r"no token 12.*data.document_begin=12"):

@@ -108,7 +108,10 @@ def test_a_single_run_is_cancelled_and_resumed(micro, start, tmp_path, capsys):
     run = tmp_path / "runs" / "micro"
     process = start(*micro, pauses_at=run / "metrics.jsonl")
     process.wait_until_paused()
-    assert "1 interrupted" in command(capsys, "cancel", run) and process.wait() == 75
+    text = command(capsys, "cancel", run)
+    assert "1 interrupted" in text and process.wait() == 75
+    assert "were cancelled" in text
+    assert "nothing is running" in command(capsys, "cancel", run)
     command(capsys, "resume", run.parent)
     assert read_run(run).state == "finished" and "nothing to resume" in command(capsys, "resume", run)
 

@@ -335,7 +335,15 @@ def test_the_record_takes_precedence_over_squeue_and_squeue_over_sacct(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("nodes", "ending"), [("node7", "crashed [on node7]"), ("None assigned", "crashed")])
+@pytest.mark.parametrize(("job", "step"), [("FAILED", "OUT_OF_MEMORY"), ("NODE_FAIL", "CANCELLED")])
+def test_only_a_crashed_job_may_lack_host_memory(fake, folder, single, job, step):
+    fake.set_output("sacct", f"1|{job}\n1.0|{step}\n")
+    (status,) = SlurmCluster().read_statuses(folder, single)
+    assert ("hydra.launcher.mem_gb" in status.reason) == (job == "FAILED")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("nodes", "ending"), [("node7", "launch.mem) [on node7]"), ("None assigned", "launch.mem)")])
 def test_a_job_that_fails_before_its_record_names_its_node(fake, folder, single, nodes, ending):
     fake.set_output("squeue", row(folder, "1", "FAILED"))
     fake.set_output("sacct", f"1|{nodes}\n")

@@ -40,6 +40,14 @@ def constant(step, max_lr):
     return max_lr
 
 
+def noam(step):
+    return 512**-0.5 * min((step + 1) ** -0.5, (step + 1) * 4**-1.5)
+
+
+def rate_in_lambda(optimizer, rate):
+    return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: rate)
+
+
 def compose(target, *arguments, overrides=("optim.lr=0.5",)):
     budget = ["training.total_updates=10", "training.epoch_updates=5"]
     settings = [f"lr_schedule.{setting}" for setting in (f"_target_={target}", *arguments)]
@@ -137,3 +145,15 @@ def test_the_advised_max_lr_removes_the_warning(overrides, caplog):
     caplog.clear()
     check_config(compose(*ONE_CYCLE, argument, overrides=overrides))
     assert not caplog.messages
+
+
+def test_a_noam_schedule_is_not_required_to_reach_one(caplog):
+    check_config(compose(f"{__name__}.noam"))
+    (warning,) = caplog.messages
+    assert "multiplier" in warning and "must" not in warning
+
+
+def test_a_rate_in_lambda_lr_gets_the_advice_to_divide_it(caplog):
+    check_config(compose(f"{__name__}.rate_in_lambda", "rate=0.01"))
+    (warning,) = caplog.messages
+    assert re.search(r"LambdaLR.*divide", warning)
