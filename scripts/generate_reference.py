@@ -46,8 +46,9 @@ Set these keys as `hydra.launcher.KEY=VALUE`, in a [launcher file](../sweeps.md#
 file or a `# @package _global_` file of your own group. The defaults are those of `submitit_slurm`.
 
 * The command line overrides files, even if they use another key for the resource: `mem_per_cpu` replaces `mem_gb`.
-* `null` leaves a setting to your sbatch variables, such as `SBATCH_ACCOUNT`, and then to the cluster. Jobs go to the
-  first cluster in `SLURM_CLUSTERS` or `SBATCH_CLUSTERS`.
+* `null` leaves a setting to your sbatch variables, such as `SBATCH_ACCOUNT`, and then to the cluster. Settings that
+  need a value reject it: `nodes`, `tasks_per_node`, `restarts`, `signal_delay_s`, `code_change` and the booleans.
+* Jobs go to the first cluster in `SLURM_CLUSTERS` or `SBATCH_CLUSTERS`.
 * Values reach sbatch as typed, so `12:00:00` and `0123` need no quotes. Quote lists and text with commas:
   `'hydra.launcher.setup=["module load cuda"]'`, `'hydra.launcher.exclude="n1,n2"'`.
 * `launch.KEY`, a top-level section `launch:` and your own `launch/slurm.yaml` are other ways to set the keys.
