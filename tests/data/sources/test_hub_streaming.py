@@ -336,11 +336,11 @@ def test_streaming_does_not_change_how_the_hub_client_lists_folders() -> None:
     assert row["walk"] is huggingface_hub.HfFileSystem.walk
 
 
-@pytest.mark.parametrize("status_code", [502, 429])
-def test_a_retry_does_not_use_the_first_page_of_a_failed_listing(status_code, request):
+@pytest.mark.parametrize(("error_type", "status_code"), [(OSError, 502), (OSError, 429), (KeyboardInterrupt, None)])
+def test_a_retry_does_not_use_the_first_page_of_a_failed_listing(error_type, status_code, request):
     request.addfinalizer(huggingface_hub.HfFileSystem.clear_instance_cache)
     files = [{"name": f"part-{index}.jsonl"} for index in range(6)]
-    error = OSError("the second page failed")
+    error = error_type("the second page failed")
     error.response = SimpleNamespace(status_code=status_code, headers={})
     errors = [error]
 
@@ -354,6 +354,8 @@ def test_a_retry_does_not_use_the_first_page_of_a_failed_listing(status_code, re
             listings["corpus"] += files[3:]
         return listings["corpus"]
 
-    waits = []
-    assert list(hub_streaming.stream_rows(list_files, "corpus", waits.append)) == files
-    assert len(waits) == 1
+    if error_type is KeyboardInterrupt:
+        with pytest.raises(KeyboardInterrupt):
+            list(hub_streaming.stream_rows(list_files, "corpus", sleep=lambda seconds: None))
+    assert list(hub_streaming.stream_rows(list_files, "corpus", sleep=lambda seconds: None)) == files
+    assert not errors
