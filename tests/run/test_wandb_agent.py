@@ -31,7 +31,7 @@ def list_warnings(tmp_path, monkeypatch, caplog):
     return start_trial
 
 
-@pytest.mark.parametrize("parameters", [{"optim.lr": 0.03}, {"optim": {"lr": 0.03}}])
+@pytest.mark.parametrize("parameters", [{"optim.lr": 0.03}, {"optim": {"lr": 0.03}}, {"++optim.lr": 0.03}])
 def test_an_ignored_number_warns_with_both_values_and_the_remedy(list_warnings, parameters):
     (warning,) = list_warnings(parameters, "optim.lr=0.004")
     assert "optim.lr=0.03" in warning and "0.004" in warning and "${args}" in warning
