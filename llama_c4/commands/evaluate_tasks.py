@@ -322,7 +322,7 @@ def _can_write(folder: Path) -> bool:
 def _update_wandb(run_dir: Path) -> None:
     """Add the run's task results to its W&B run, if it has one. A failure is only a warning."""
     from llama_c4.results.task_comparison import build_wandb_summary
-    from llama_c4.storage.metrics.wandb.sink import update_summary
+    from llama_c4.storage.metrics.wandb.upload import update_summary
 
     try:
         update_summary(run_dir, build_wandb_summary(run_dir))

@@ -41,7 +41,7 @@ def _sync(args: Namespace) -> int:
     from llama_c4.results.recipes import build_statistics_records
     from llama_c4.results.task_comparison import build_wandb_summary
     from llama_c4.storage.metrics.wandb.run_identity import read_mode
-    from llama_c4.storage.metrics.wandb.sink import UploadTimeoutError, rebuild_wandb
+    from llama_c4.storage.metrics.wandb.upload import UploadTimeoutError, rebuild_wandb
 
     if not args.rest:
         raise ConfigError("wandb sync: expected run folders, or a folder that contains runs.")
