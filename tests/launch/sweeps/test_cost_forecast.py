@@ -239,3 +239,13 @@ def test_the_device_of_remote_jobs_follows_their_gpu_request() -> None:
 
 def check_data(runs):
     return Workload(runs={"runs": runs}, outputs=Path()).check()[1]
+
+
+@pytest.mark.parametrize(
+    ("device", "fits", "is_known"), [("cpu", True, False), ("cpu", False, True), ("cuda", True, True)]
+)
+def test_memory_is_unknown_if_a_cpu_run_will_fit_its_micro_batch(device, fits, is_known):
+    runs = {"sweep": plan_sweep(["model=20m", f"runtime.fit_micro_batch={fits}"])}
+    forecasts = forecast_stages({}, runs, user_rates={}, history={}, device=device)
+    row = next(line for line in format_forecast(forecasts).splitlines() if line.startswith("sweep"))
+    assert row.endswith("GiB" if is_known else "unknown")
