@@ -50,6 +50,12 @@ def read_copied_env(array_folder: Path) -> dict[str, str]:
     return read_json(path) if exists(path) and os.access(path, os.R_OK) else {}
 
 
+def read_hydra_settings(array_folder: Path) -> list[str]:
+    """Read the distinct values of an array's `HydraJob.settings`; empty if it stores none."""
+    path = array_folder / SETTINGS_FILE
+    return read_json(path)["settings"] if exists(path) else []
+
+
 def load_job(config_file: Path, overrides: Sequence[str] = ()) -> HydraJob:
     """Load the job of an array's config file. An array without stored Hydra settings gets the defaults.
 

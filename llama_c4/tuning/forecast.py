@@ -86,6 +86,7 @@ class Preview:
         }
         max_runs = dict.fromkeys(runs, 0)
         stages = {}
+        hydra_settings: dict[str, list[str]] = {group: [] for group in runs}
         for work in self.remaining:
             template = study.templates[work.stage, work.arm]
             changes = [LONG_CHANGE] if work.role == "long" else []
@@ -95,6 +96,7 @@ class Preview:
             runs[group].append(job)
             max_runs[group] += sum(work.round_sizes)
             stages[group] = work.stage
+            hydra_settings[group].append(template.hydra_settings)
         arrays = []
         for group, stage in stages.items():
             resources = read_stage_resources(study.tuning, launcher, stage)
@@ -111,6 +113,7 @@ class Preview:
             launcher=launcher if arrays else None,
             arrays=arrays,
             job_folder=study.folder,
+            list_hydra_settings=lambda group: hydra_settings[group],
         )
 
     def list_errors(self) -> list[str]:

@@ -15,8 +15,8 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import format_count, quote_path
 from llama_c4.config.identity import run_folder
 from llama_c4.config.stored import load_config
-from llama_c4.launch.campaign.candidates import CandidateRun
-from llama_c4.launch.campaign.cost import forecast_stored_campaign
+from llama_c4.launch.campaign.candidates import CandidateRun, describe_candidates
+from llama_c4.launch.campaign.cost import describe_stored_workload
 from llama_c4.launch.campaign.driver import list_folder_errors, open_campaign, set_up_campaign
 from llama_c4.launch.campaign.jobs import prepare_submission
 from llama_c4.launch.campaign.paths import DEFINITION_FILE, REPORT_FILE
@@ -128,6 +128,7 @@ def describe_workload(
         launcher=launcher,
         arrays=arrays,
         restart_hint=RESTART_HINT,
+        list_hydra_settings=lambda stage: [job.settings for job in describe_candidates(candidates[stage][:1])],
     )
 
 
@@ -210,7 +211,9 @@ class CampaignFolder(JobFolder):
             check_owner(self.folder)
         with pin_latest_code(self.folder) if trust_code else nullcontext():
             self.prepare_runs(accept=accept)
-            return self.submit(accept=accept, forecasts=forecast_stored_campaign(self._campaign))
+            workload = describe_stored_workload(self._campaign)
+            workload.report_wandb()
+            return self.submit(accept=accept, forecasts=workload.forecast())
 
     def prepare_runs(self, *, accept: bool) -> None:
         """Check the planned runs with their stored configs, and call `reopen_runs`."""
