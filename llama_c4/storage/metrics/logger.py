@@ -158,6 +158,8 @@ class RunLogger:
         self.communication.add(outcome.communication)
         for display in self._displays:
             display.advance(progress.update, update.end_targets)
+        for sink in self._external_sinks:
+            sink.poll()
         if self._is_record_due(progress):
             self.log_record(self._build_train_record(progress, update, outcome, lr))
             self._window = Window()

@@ -37,6 +37,10 @@ class PackDisplay:
         """Show a lane's message, prefixed with its label."""
         self._display.message(f"[{label}] {text}")
 
+    def notice(self, text: str) -> None:
+        """Show a lane's notice, which names its run itself."""
+        self._display.notice(text)
+
     def advance(self, label: str, update: int, num_tokens: int) -> None:
         """Forward the progress of the first open lane only, because all lanes advance together."""
         if self._is_first(label):
@@ -90,6 +94,9 @@ class LaneDisplay:
 
     def message(self, text: str) -> None:
         self._pack.message(self._label, text)
+
+    def notice(self, text: str) -> None:
+        self._pack.notice(text)
 
     def advance(self, update: int, num_tokens: int) -> None:
         self._pack.advance(self._label, update, num_tokens)

@@ -36,12 +36,18 @@ class ExternalSink(Sink, Protocol):
     def backfill(self) -> None:
         """Copy any missing records from before the run was resumed. Called once, before the first `write`."""
 
+    def poll(self) -> None:
+        """Report any news from the other tool. Called after every update, so it must be cheap."""
+
 
 class Display(Sink, Protocol):
     """A sink that shows progress to the user."""
 
     def message(self, text: str) -> None:
         """Show a line of text."""
+
+    def notice(self, text: str) -> None:
+        """Show a line that is not part of the run's output, such as a link: unwrapped, and on standard error."""
 
     def advance(self, update: int, num_tokens: int) -> None:
         """Report the updates and tokens completed so far. Called after every update, so it must be cheap."""
@@ -158,6 +164,9 @@ class StatusDisplay:
 
     def message(self, text: str) -> None:
         """Ignore the message."""
+
+    def notice(self, text: str) -> None:
+        """Ignore the notice."""
 
     def advance(self, update: int, num_tokens: int) -> None:
         self._position = (update, num_tokens)

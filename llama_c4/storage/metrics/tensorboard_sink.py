@@ -56,6 +56,9 @@ class TensorBoardSink:
             elapsed = record.get("elapsed_seconds", elapsed)
             self._append_record(record, start + elapsed)
 
+    def poll(self) -> None:
+        """Do nothing: `write` reports its own errors."""
+
     def write(self, record: Record) -> None:
         """Append a record. If it has no `update` field, it gets the previous record's step."""
         self._append_record(record, time.time())

@@ -5,6 +5,7 @@ import json
 import logging
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
@@ -55,6 +56,27 @@ def test_error_level_disables_the_display_but_not_the_log_file(caplog, tmp_path)
         assert build_display("plain", stream=io.StringIO(), plan=PLAN) is None
         exercise(open_log(tmp_path / "run.log", plan=PLAN))
     assert len((tmp_path / "run.log").read_text(encoding="utf-8").splitlines()) == 5
+
+
+@pytest.mark.parametrize(("mode", "is_shown"), [("bar", True), ("plain", True), ("off", False)])
+def test_a_notice_is_one_line_on_standard_error(mode, is_shown, capsys, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
+    text = "a long command " * 20
+    display = PackDisplay(build_display(mode, stream=sys.stdout, plan=PLAN), ["a"]).lane("a")
+    display.notice(text)
+    display.close(0)
+    out, err = capsys.readouterr()
+    assert "command" not in out and err == (f"{text}\n" if is_shown else "")
+
+
+def test_a_notice_needs_no_flush_and_stays_out_of_a_short_display(monkeypatch):
+    written = []
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "stderr", SimpleNamespace(write=written.append))
+        build_display("auto", stream=io.StringIO(), plan=PLAN).notice("link")
+        with shorten_displays():
+            build_display("auto", stream=io.StringIO(), plan=PLAN).notice("hidden")
+    assert written == ["link\n"]
 
 
 SCRIPT = """

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import select
 import subprocess
@@ -30,11 +31,17 @@ class WandbPipe:
 
     Attributes:
         result: The subprocess's final report; None while it is running.
+        import_time: The monotonic time of the poll that found wandb imported; infinite until then.
+        has_started: Whether the last poll found that the W&B run has started.
+        url: The W&B run's link; None if it is offline or has not started.
     """
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:
         """Start the subprocess. Raises OSError on failure."""
         self.result: dict[str, Any] | None = None
+        self.import_time = math.inf
+        self.has_started = False
+        self.url: str | None = None
         # -P: keeps the script's folder off sys.path, where our modules could shadow wandb's imports.
         command = [sys.executable, "-P", wandb_process.__file__]
         self._history = tempfile.TemporaryFile()  # noqa: SIM115 - closed with the subprocess's input
@@ -74,11 +81,6 @@ class WandbPipe:
             file.seek(0)  # the subprocess shares this offset
             self.put({"history": {"descriptor": file.fileno(), "is_new": is_new}})
 
-    @property
-    def has_started(self) -> bool:
-        """Whether the last poll found that the W&B run has started."""
-        return self._received.startswith(b"\n")
-
     def _flush(self) -> None:
         try:
             while self._pending:
@@ -94,13 +96,23 @@ class WandbPipe:
         """Return the reason why W&B cannot accept more records, or None."""
         exit_code = self._process.poll()  # poll first: if it has exited, its report is already in the pipe
         if self.result is None:
-            with suppress(BlockingIOError):
-                self._received += os.read(self._output.fileno(), _READ_BYTES)
-                if self._received.endswith(b"}\n"):
-                    self.result = json.loads(self._received)
+            self._read_reports()
         if self.result is not None:
             return self.result.get("failed")
         return self._pipe_error if exit_code is None else f"its process exited with code {exit_code}"
+
+    def _read_reports(self) -> None:
+        with suppress(BlockingIOError):
+            self._received += os.read(self._output.fileno(), _READ_BYTES)
+        *lines, self._received = self._received.split(b"\n")
+        for line in lines:  # a `sitecustomize` module may have printed other lines
+            if line.endswith(b'{"imported": true}'):
+                self.import_time = time.monotonic()
+            elif line.startswith(b'{"url"'):
+                self.has_started = True
+                self.url = json.loads(line)["url"]
+            elif line.startswith((b'{"done"', b'{"failed"')):
+                self.result = json.loads(line)
 
     def wait(self, seconds: float) -> bool:
         """Flush pending items and wait up to `seconds` for the final report. Return False if the time runs out.
@@ -145,6 +157,8 @@ def build_log_item(record: Record, record_number: int) -> dict[str, Any]:
     """
     update = record.get("update")
     values = select_scalars(record)
+    if "targets" in record:
+        values["tokens"] = record["targets"]
     if update is None:
         return {"step": None, "values": values}
     return {"step": update + record_number, "values": values | {"global_step": update}}

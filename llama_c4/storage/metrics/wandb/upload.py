@@ -19,6 +19,13 @@ from llama_c4.log import get_logger
 from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
 from llama_c4.storage.metrics.records import Record, read_history, select_scalars
 from llama_c4.storage.metrics.wandb import process as wandb_process
+from llama_c4.storage.metrics.wandb.description import (
+    EXIT_CODES,
+    build_end_item,
+    build_start_item,
+    read_end_state,
+    read_optional_json,
+)
 from llama_c4.storage.metrics.wandb.pipe import WARNING_SECONDS, WandbPipe, build_log_item
 from llama_c4.storage.metrics.wandb.process import SHUTDOWN_SECONDS
 from llama_c4.storage.metrics.wandb.run_identity import (
@@ -26,7 +33,6 @@ from llama_c4.storage.metrics.wandb.run_identity import (
     REBUILT_SUFFIX,
     WandbRun,
     apply_settings,
-    build_init_arguments,
     drop_rejected_settings,
     load_run,
     read_mode,
@@ -104,7 +110,7 @@ def rebuild_wandb(
     upload = partial(upload_records, run_dir, records=records, seconds=seconds, summary=summary)
     for next_number in itertools.count(2):
         try:
-            upload(run, start_seconds=FIRST_START_SECONDS)
+            url = upload(run, start_seconds=FIRST_START_SECONDS)
         except UploadTimeoutError:
             raise
         except TrainingError as error:
@@ -114,8 +120,10 @@ def rebuild_wandb(
                 continue
             if _DELETED_ANSWER in str(error):
                 raise
-            upload(run)  # waits for a slow or unavailable server; any other error occurs again
+            url = upload(run)  # waits for a slow or unavailable server; any other error occurs again
         break
+    if url:
+        logger.info(f"{run_dir}: W&B link {url}")
 
     is_partial = was_training or is_locked(run_dir / LOCK_FILE)
     if is_partial or (mode == "offline" and was_logged_online):
@@ -135,8 +143,8 @@ def upload_records(
     seconds: float = REBUILD_SECONDS,
     summary: Mapping[str, float | None] | None = None,
     start_seconds: float = wandb_process.INIT_SECONDS,
-) -> None:
-    """Log a run folder's config and the given records to a W&B run, and wait until W&B has finished.
+) -> str | None:
+    """Log a run folder's config and state and the given records to a W&B run, wait for W&B, and return its link.
 
     Args:
         summary: Values to add to the summary. Without records, the W&B run keeps its state, such as `failed`.
@@ -148,17 +156,26 @@ def upload_records(
     if run.mode == "offline" and read_variable("dir") is None and not os.access(run_dir, os.W_OK):
         raise TrainingError(f"{run_dir} is not writable, but offline W&B files go there. Set WANDB_DIR or log online.")
     config = dataclasses.asdict(load_config(run_dir))
-    arguments = build_init_arguments(run_dir, run, config)
-    arguments["settings"] = {"init_timeout": start_seconds}
-    if summary and not records:
+    environment = read_optional_json(run_dir / "environment.json")
+    is_summary_update = bool(summary) and not records
+    arguments = build_start_item(run_dir, run, config, environment, is_new=not is_summary_update)
+    arguments["settings"]["init_timeout"] = start_seconds
+
+    is_training = is_locked(run_dir / LOCK_FILE)  # before the state is read, as the run may end in between
+    state = read_end_state(run_dir)
+    if state is None:
+        state = "training" if is_training else "failed"  # a killed run records no end
+    end_item = build_end_item(run, state, EXIT_CODES.get(state, 0))
+    if is_summary_update:
         arguments["settings"]["x_update_finish_state"] = False
+        end_item["is_preempted"] = False
 
     pipe = WandbPipe(arguments)
     for number, record in enumerate(records, start=1):
         pipe.put(build_log_item(record, number))
     if summary:
         pipe.put({"summary": summary})
-    pipe.put({"exit_code": 0})
+    pipe.put(end_item)
 
     deadline = time.monotonic() + seconds
     if seconds > WARNING_SECONDS and not pipe.wait(WARNING_SECONDS):
@@ -177,6 +194,7 @@ def upload_records(
             f"{run_dir}: the W&B upload timed out after {seconds:g} seconds. Check that this machine can reach the "
             "W&B server and that the run was not deleted there, and repeat the command."
         )
+    return pipe.url
 
 
 def _read_run_id(run_dir: Path) -> str:

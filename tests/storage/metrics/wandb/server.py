@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gzip
 import itertools
 import json
 import re
+import threading
 from collections import defaultdict
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
@@ -17,7 +19,8 @@ class WandbServer(ThreadingHTTPServer):
 
     It keeps the rows, summary, settings and exit code of each run, the saved views, the sweep's YAML, and the sweep
     points that no agent has taken yet. It answers the next requests with the HTTP statuses in `failures`, and rejects
-    the run ids in `deleted` as in https://github.com/wandb/wandb/issues/10669.
+    the run ids in `deleted` as in https://github.com/wandb/wandb/issues/10669. `received` has every request,
+    and `ends` how each attempt of a run has ended. Uploads of rows wait while `accepts_rows` is cleared.
     """
 
     def __init__(self) -> None:
@@ -27,6 +30,12 @@ class WandbServer(ThreadingHTTPServer):
         self.views: list[dict[str, Any]] = []
         self.runs: dict[str, dict[str, Any]] = defaultdict(dict)
         self.exit_codes: dict[str, int] = {}
+        self.ends: dict[str, list[tuple[int, str | None, bool]]] = defaultdict(list)
+        self.preempting: set[str] = set()
+        self.logs: dict[str, str] = defaultdict(str)
+        self.received = bytearray()
+        self.accepts_rows = threading.Event()
+        self.accepts_rows.set()
         self.failures: list[int] = []
         self.deleted: set[str] = set()
         self.system_metrics: dict[str, list[dict[str, Any]]] = defaultdict(list)
@@ -90,13 +99,26 @@ class WandbServer(ThreadingHTTPServer):
         """Return the config that a run has uploaded last."""
         return {key: entry["value"] for key, entry in json.loads(self.runs[run]["config"]).items()}
 
+    def read_state(self, run: str) -> str | None:
+        """Return the `state` in a run's summary."""
+        return json.loads(self.summaries.get(run, "{}")).get("state")
+
+    def end(self, run: str, exit_code: int) -> None:
+        """Record an attempt's exit code, its state and whether it was marked as preempting."""
+        self.exit_codes[run] = exit_code
+        self.ends[run].append((exit_code, self.read_state(run), run in self.preempting))
+        self.preempting.discard(run)
+
     def take(self, run: str, files: dict[str, Any]) -> None:
-        """Append the uploaded chunks of a run's history and summary files."""
+        """Append the uploaded chunks of a run's history, log and summary files."""
         if history := files.get("wandb-history.jsonl"):
+            self.accepts_rows.wait()
             assert history["offset"] == len(self.rows[run])
             self.rows[run] += map(json.loads, history["content"])
         if events := files.get("wandb-events.jsonl"):
             self.system_metrics[run] += map(json.loads, events["content"])
+        if log := files.get("output.log"):
+            self.logs[run] += "\n".join(log["content"])
         if summary := files.get("wandb-summary.json"):
             self.summaries[run] = summary["content"][-1]
 
@@ -128,8 +150,10 @@ class _Handler(BaseHTTPRequestHandler):
             answer = {"data": self.server.answer(name, variables)}
         elif stream := re.fullmatch(r"/files/[^/]+/[^/]+/([^/]+)/file_stream", self.path):
             self.server.take(stream[1], json.loads(content).get("files") or {})
+            if json.loads(content).get("preempting"):
+                self.server.preempting.add(stream[1])
             if (code := json.loads(content).get("exitcode")) is not None:
-                self.server.exit_codes[stream[1]] = code
+                self.server.end(stream[1], code)
         self._respond(answer)
 
     def do_PUT(self) -> None:
@@ -137,7 +161,11 @@ class _Handler(BaseHTTPRequestHandler):
         self._respond({})
 
     def _content(self) -> bytes:
-        return self.rfile.read(int(self.headers["Content-Length"] or 0))
+        content = self.rfile.read(int(self.headers["Content-Length"] or 0))
+        if self.headers["Content-Encoding"] == "gzip":
+            content = gzip.decompress(content)
+        self.server.received.extend(f"{self.path}\n{self.headers}".encode() + content)
+        return content
 
     def _respond(self, answer: dict[str, Any], status: int = 200) -> None:
         body = json.dumps(answer).encode()
