@@ -162,6 +162,17 @@ def test_deeper_study_searches_next_to_a_zero_unless_only_that_setting_distingui
     assert deeper.new_keys == [f"optim.{name}" for name in new_keys]
 
 
+@pytest.mark.parametrize("follower", ["optim.grad_clip=${optim.lr}", "optim.grad_clip=${optim.weight_decay}"])
+def test_deeper_study_keeps_the_arms_setting_if_another_setting_is_interpolated(lab, follower):
+    def move_best_rate(config):
+        lab.best_rates["adamw"] = 0.01 if config.optim.weight_decay < 0.2 else 0.02
+        return False
+
+    lab.fails = move_best_rate
+    assert lab.start("optim.weight_decay=0.1,0.3", follower, "--no-speedup") == 0
+    assert list(load_definition(Path("study/deeper.yaml")).search.keys) == ["optim.lr", "optim.beta1", "optim.beta2"]
+
+
 @pytest.mark.release
 def test_rewritten_file_adds_no_search_to_started_arms_unless_it_is_edited(lab, capsys, monkeypatch):
     def reject_decay(settings, key):
