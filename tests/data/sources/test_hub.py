@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import bz2
+import gzip
+import json
+import lzma
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -14,6 +18,7 @@ from llama_c4.data.cache_match import check_cache
 from llama_c4.data.preparation.prepare import prepare
 from llama_c4.data.sources import hub
 from llama_c4.data.sources.hub_streaming import stream_rows
+from llama_c4.data.sources.source import build_source
 from llama_c4.run.compose import compose_config
 from tests.data.sources.hub_layouts import LAYOUTS, story, tinystories, write
 
@@ -104,3 +109,14 @@ def test_zstd_error_names_the_missing_package() -> None:
 
     with pytest.raises(DataError, match=r"pip install zstandard"):
         list(stream_rows(unpack, "mlfoundations/dclm-baseline-1.0", pytest.fail))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("suffix", "library"), [("xz", lzma), ("bz2", bz2), ("gz", gzip)])
+def test_formats_that_datasets_may_truncate_cause_a_warning(tmp_path, suffix, library):
+    rows = "".join(json.dumps({"text": story(number)}) + "\n" for number in range(20))
+    (tmp_path / "copy").mkdir()
+    (tmp_path / f"copy/train.jsonl.{suffix}").write_bytes(library.compress(rows.encode()))
+    data = corpus(tmp_path / "copy", "data=hub", "data.holdout_every=10")
+    _, warnings = build_source(data).summarize(prepare_cache(data))
+    assert any(f"train.jsonl.{suffix}" in warning for warning in warnings) == (suffix != "gz")

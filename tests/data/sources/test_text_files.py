@@ -336,3 +336,14 @@ def test_patterns_select_the_same_files_as_the_standard_glob(tmp_path, monkeypat
             expected = sorted(Path(name) for name in matches if os.path.isfile(name))  # noqa: PTH113
             files = [path for path in find_files(pattern) if path.name != "dangling"]  # it may hide a match
             assert sorted(files) == expected, pattern
+
+
+@pytest.mark.parametrize("line_end", ["\r", "\r\n", "\n"])
+@pytest.mark.parametrize("separator", ["", "---", "\n", "<|endoftext|>", None])
+def test_cr_line_ends_warn_if_they_hide_the_separator(tmp_path, caplog, line_end, separator):
+    text = f"one\n{separator}\ntwo\n".replace("\n", line_end)
+    path = write_file(tmp_path / "notes.txt", text.encode())
+    texts = read_texts(path, TextFormat(plain=True, separator=separator))
+    is_hidden = line_end == "\r" and separator in ("", "---")
+    assert len(texts) == (1 if is_hidden or separator is None else 2)
+    assert (f"{path} has CR" in caplog.text) == is_hidden
