@@ -11,6 +11,7 @@ import pytest
 import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.launch.campaign.plans import build_outcome
+from llama_c4.log import log_once
 from llama_c4.results.runs.final_losses import group_by_recipe
 from llama_c4.results.runs.run_summary import read_run
 from llama_c4.run.compose import compose_config
@@ -82,6 +83,16 @@ def test_a_stopped_run_cannot_be_extended(run, micro, extend):
     longer = [*micro, *SHORT, "run.name=run", stopper(), "training.total_tokens=1024", f"training.extend={extend}"]
     state = inspect_run(compose_config(longer))
     assert state.action == "refuse" and "training.branch_from" in state.reason
+
+
+@pytest.mark.parametrize("declared", [True, False])
+def test_extending_warns_of_a_callback_that_affects_training(run, caplog, declared):
+    log_once.cache_clear()
+    callback = stopper(declared=declared, step=99)
+    run("run", callback, "training.extend=true")
+    assert "run.total_steps" not in caplog.text
+    run("run", callback, "training.extend=true", "training.total_tokens=768")
+    assert any("callbacks.s" in text and "run.total_steps" in text for text in caplog.messages) == declared
 
 
 def test_a_run_that_stopped_with_a_nan_loss_counts_as_diverged(run):
