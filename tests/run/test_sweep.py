@@ -183,3 +183,12 @@ def test_jobs_of_one_recipe_get_name_suffixes() -> None:
 def test_sweep_without_axes_has_one_job() -> None:
     train = Recorder()
     assert run_sweep([], train=train) == 0 and len(train.seen) == 1
+
+
+def test_the_advice_on_a_shared_sweep_subdir_separates_the_runs():
+    axes = ["optim.lr=0.1,0.2", "optim.weight_decay=0,1"]
+    with pytest.raises(ConfigError) as caught:
+        plan_sweep([*axes, "hydra.sweep.subdir=lr${optim.lr}"])
+    advice = str(caught.value).split("'")[1]
+    assert advice.startswith("hydra.sweep.subdir=")
+    assert len({job.config.run.name for job in plan_sweep([*axes, advice])}) == 4

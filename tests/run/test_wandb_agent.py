@@ -38,6 +38,11 @@ def test_an_ignored_number_warns_with_both_values_and_the_remedy(list_warnings, 
     assert not list_warnings(parameters, "optim.lr=0.03")
 
 
+def test_a_number_that_the_client_reads_as_text_is_compared(list_warnings):
+    assert len(list_warnings({"optim.lr": "1e-3"}, "optim.lr=0.004")) == 1
+    assert not list_warnings({"optim.lr": "1e-3"}, "optim.lr=1e-3")
+
+
 def test_an_argument_of_a_custom_class_is_compared(list_warnings):
     (warning,) = list_warnings({"optim.alpha": 0.5}, "optim._target_=torch.optim.RMSprop", "optim.alpha=0.9")
     assert "optim.alpha=0.5" in warning
