@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -24,16 +23,6 @@ def command(pid: int) -> bytes:
                 return cmdline
         time.sleep(0.01)
     return b""
-
-
-def shown_on(terminal: int) -> str:
-    """Read the master side of a pseudo-terminal until the last process closes the terminal."""
-    text = b""
-    with suppress(OSError):  # Linux reports the end with EIO
-        while part := os.read(terminal, 65_536):
-            text += part
-    os.close(terminal)
-    return text.decode()
 
 
 def children(pid: int) -> list[int]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import pty
 import re
 import subprocess
 import sys
@@ -15,7 +14,7 @@ import pytest
 
 from llama_c4.data.preparation import progress
 from llama_c4.data.preparation.progress import PreparationDisplay
-from tests.processes import shown_on
+from tests.terminal import record_terminal
 
 
 class Clock:
@@ -100,12 +99,10 @@ with PreparationDisplay(enabled=True) as display:
 
 @pytest.mark.slow
 def test_on_a_terminal_a_bar_is_drawn(tmp_path: Path) -> None:
-    master, terminal = pty.openpty()
     environment = {**os.environ, "TERM": "xterm", "COLUMNS": "100"}
-    process = subprocess.Popen([sys.executable, "-c", CODE], stderr=terminal, env=environment)
-    os.close(terminal)
-    text = re.sub(r"\x1b\[[0-9;?]*[A-Za-z]", "", shown_on(master))
-    assert process.wait() == 0
+    with record_terminal() as terminal:
+        subprocess.run([sys.executable, "-c", CODE], stderr=terminal.descriptor, env=environment, check=True)
+    text = re.sub(r"\x1b\[[0-9;?]*[A-Za-z]", "", terminal.text)
     assert re.search(r"train +━+.* documents +\d,000 tokens .* tokens/s", text)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shutil
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -11,6 +12,8 @@ import pytest
 import yaml
 
 from llama_c4.commands.main import main
+from llama_c4.config.errors import CheckpointError
+from llama_c4.launch.campaign.driver import check_no_other_files
 from llama_c4.log import log_once
 from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
@@ -177,3 +180,22 @@ def test_batch_larger_than_the_evaluation_interval_is_a_warning(batch_tokens, wa
     overrides = [*SHAPE, *DATA, *BUDGET, "runtime=cpu", f"data.cache_dir={micro_cache}", f"run.output_dir={tmp_path}"]
     assert main(["preflight", *overrides, "training.epoch_tokens=448", f"training.batch_tokens={batch_tokens}"]) == 0
     assert ("updates have only about 448 tokens" in "".join(capsys.readouterr())) == warns
+
+
+@pytest.mark.slow
+def test_a_rate_in_init_args_is_named_with_its_destination(micro, capsys):
+    assert main(["train", *micro, "optim._target_=torch.optim.AdamW", "+optim.init_args.lr=0.0005"]) == 2
+    message = capsys.readouterr().err
+    assert "optim.init_args.lr=0.0005" in message and "optim.lr" in message and "Remove" not in message
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "exit_code"), [(".DS_Store", 0), ("notes.txt", 2)])
+def test_only_finders_file_leaves_a_folder_empty(micro, tmp_path, name, exit_code):
+    for folder in ("cache", "runs/micro", "study"):
+        (tmp_path / folder).mkdir(parents=True)
+        (tmp_path / folder / name).write_bytes(b"\0")
+    assert main(["prepare", *micro, f"data.cache_dir={tmp_path}/cache"]) == exit_code
+    assert main(["train", *micro]) == exit_code
+    with pytest.raises(CheckpointError) if exit_code else nullcontext():
+        check_no_other_files(tmp_path / "study")

@@ -14,7 +14,7 @@ printf '%s %s\\n' "$name" "$*" >> "$folder/calls"
 env > "$folder/$name.env"
 if [ -s "$folder/$name.fail" ]; then
     reason=$(head -n 1 "$folder/$name.fail")
-    sed -i 1d "$folder/$name.fail"
+    sed -i.old 1d "$folder/$name.fail"
     [ -z "$reason" ] || {{ echo "$reason" >&2; exit 1; }}
 fi
 if [ "$name" = sbatch ]; then
