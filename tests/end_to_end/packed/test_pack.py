@@ -7,6 +7,7 @@ import math
 import re
 import shutil
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -62,6 +63,22 @@ def test_diverging_lane_does_not_affect_other_lanes(micro_cache: Path, solo: Pat
     for label in ("a", "b"):
         assert_same_run(tmp_path / "packed" / label, solo / label)
     assert train_pack(together) == {"a": 0, "bad": 1, "b": 0}, "finished and diverged runs are not retrained"
+
+
+@pytest.mark.slow
+def test_lanes_wait_long_for_wandb_only_after_all_have_their_results(micro_cache, tmp_path, monkeypatch):
+    closes = []
+
+    def open_sink(folder, *_, can_wait, **__):
+        def close(exit_code):
+            closes.append((folder.name, can_wait(), len(list(tmp_path.glob("*/result.json")))))
+
+        return Mock(close=close)
+
+    monkeypatch.setattr("llama_c4.run.loggers.WandbSink", open_sink)
+    lanes = {"a": LANES["a"], "bad": ["optim.lr=1e300", "optim.grad_clip=null"], "b": LANES["b"]}
+    train_pack(jobs(micro_cache, tmp_path, "logger=wandb", lanes=lanes))
+    assert closes == [("bad", False, 0), ("a", True, 2), ("b", True, 2)]
 
 
 @pytest.mark.slow
