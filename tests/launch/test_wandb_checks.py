@@ -24,7 +24,6 @@ SETTINGS = ".config/wandb/settings"
 def empty_home(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.delenv("NETRC", raising=False)
-    monkeypatch.delenv("WANDB_SERVICE", raising=False)  # of an earlier test's workspace
     monkeypatch.chdir(tmp_path)
 
 
@@ -88,6 +87,7 @@ def test_no_warning_after_the_real_login(report, wandb_server, monkeypatch, has_
     [
         {"setup": ["export WANDB_API_KEY=$(cat key)"]},
         {"setup": ["wandb login $(cat key)"]},
+        {"setup": ["wandb offline"]},
         {"environment": {"any": {"WANDB_MODE": "offline"}}},
         {"additional_parameters": {"export": "ALL,WANDB_API_KEY=k"}},
     ],
@@ -97,17 +97,23 @@ def test_the_launcher_may_supply_the_key_or_the_mode(report, resources):
     assert "project llama-c4" in shown and "warning" not in shown
 
 
+@pytest.mark.parametrize("line", ["export WANDB_CONFIG_DIR=/a", "export WANDB_MODE='online'", "# WANDB_API_KEY=k"])
+def test_other_variables_do_not_hide_a_missing_login(report, monkeypatch, line):
+    set_variables(monkeypatch, cache_dir="cache")
+    assert "wandb login" in report(setup=[line], additional_parameters={"export": "PATH"})
+
+
 def test_the_project_and_the_mode_are_named_unless_wandb_is_off(report, monkeypatch):
     set_variables(monkeypatch, mode="offline", project="mine")
     assert report() == "W&B: project mine, offline\n"
-    assert "mine" not in report(setup=["export WANDB_PROJECT=other"])
+    assert "project other," in report(setup=["export WANDB_PROJECT=other"])
     assert report("logging.wandb.mode=off") == ""
 
 
 @pytest.mark.parametrize("mode", ["offline", "disabled"])
 def test_dropped_variables_are_named_without_their_values(report, monkeypatch, mode):
     set_variables(monkeypatch, mode=mode, api_key="secret")
-    shown = report(additional_parameters={"export": "PATH"})
+    shown = report(additional_parameters={"export": "PATH"}, setup=["export WANDB_MODE=${WANDB_MODE:-online}"])
     assert "WANDB_API_KEY, WANDB_MODE" in shown and "secret" not in shown
     assert "warning" not in report(additional_parameters={"export": "WANDB_MODE,WANDB_API_KEY"})
     assert "warning" not in report(additional_parameters={"export": "PATH"}, launcher="local")

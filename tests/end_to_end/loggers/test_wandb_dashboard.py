@@ -40,10 +40,11 @@ def test_a_slow_server_gets_the_final_loss_before_the_run_returns(micro_cache, t
     wandb_server.accepts_rows.clear()
     config = compose_config([*micro_overrides(micro_cache, tmp_path), "logger=wandb"])
     with ThreadPoolExecutor() as pool:
-        pool.submit(accept_rows_during_the_longer_wait)
+        accepting = pool.submit(accept_rows_during_the_longer_wait)
         assert run_training(config, stop=WaitsForWandb(None)) == 0
         (run,) = wandb_server.runs
         assert wandb_server.ends[run] == [(0, "finished", False)]
+    accepting.result()
 
     result = json.loads((tmp_path / "micro/result.json").read_text())
     summary = json.loads(wandb_server.summaries[run])
