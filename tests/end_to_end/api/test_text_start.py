@@ -5,11 +5,13 @@ import shutil
 from functools import cache
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 
 import llama_c4
 from llama_c4.commands.main import main
+from llama_c4.data.token_files import write_token_file
 from llama_c4.model.generation import generate_tokens
 from llama_c4.run.samples import SAMPLING
 from tests.data.small_corpus import EOS, tokenizer, write_rows
@@ -21,6 +23,7 @@ EOS_ID = tokenizer().eos_id
 LAYOUTS = {
     "stream": [],
     "packed": ["data.longest_document=32"],
+    "token files": ["data=fineweb10b", f"data.document_begin={EOS_ID}", "data.validation_tokens=96"],
     "masked": [f"model.document_end={EOS_ID}"],
     "padded": ["data.padded_rows=true"],
     "padded and masked": ["data.padded_rows=true", f"model.document_end={EOS_ID}"],
@@ -38,11 +41,17 @@ def train(tmp_path_factory):
         overrides = text_overrides(folder / "corpus", folder / "cache", folder)
         for file in (folder / "corpus/en").iterdir():
             write_rows(file, [TEXT] * 20)
+        if layout == "token files":
+            overrides = [text for text in overrides if not text.startswith(("data=", "data.tokenizer", "data.prepare"))]
+            for split in ("train", "val"):
+                write_token_file(folder / f"corpus/en/fineweb_{split}_000000.bin", np.array([EOS_ID, *IDS] * 40))
         # Large weights make the predictions depend on every token.
         overrides += [*LAYOUTS[layout], f"model.context_length={CONTEXT_LENGTH}", "model.init_std=0.5"]
         overrides += ["training.batch_tokens=144", "training.total_tokens=288", "evaluation.subset_blocks=2"]
         assert main(["prepare", *overrides]) == 0
         assert main(["train", *overrides, "evaluation.samples=1"]) == 0
+        if layout == "token files":
+            (folder / "micro/tokenizer.json").write_bytes(tokenizer().data)
         assert main(["export", str(folder / "micro"), "--to", str(folder / "export")]) == 0
         shutil.copytree(folder / "export", folder / "hub", ignore=shutil.ignore_patterns("config.yaml"))
 
@@ -52,7 +61,7 @@ def train(tmp_path_factory):
         tokens = run.cache.train.read(start, start + CONTEXT_LENGTH).tolist()
         prefix = tokens[: tokens.index(IDS[0])]
         assert tokens[len(prefix) :][: len(IDS)] == IDS
-        return SimpleNamespace(folder=folder, run=run, prefix=prefix, is_masked="masked" in layout)
+        return SimpleNamespace(folder=folder, overrides=overrides, run=run, prefix=prefix, is_masked="masked" in layout)
 
     return train
 
@@ -94,6 +103,7 @@ def test_loss_and_generate(trained, source):
     assert run.generate("", tokens=1, temperature=0) == "".join(run.tokenizer.decode_stream(first_id))
 
 
+@pytest.mark.parametrize("trained", [name for name in LAYOUTS if name != "token files"], indirect=True)  # it has none
 def test_samples(trained):
     run = trained.run
     (sample,) = json.loads((trained.folder / "micro/samples.json").read_text())["samples"]
@@ -134,3 +144,14 @@ def test_a_hub_export_without_a_start_token_keeps_a_leading_special_token(train)
     trained = train("padded")
     run = llama_c4.load(trained.folder / "hub", device="cpu")
     assert run.loss(EOS + TEXT) == pytest.approx(-score(trained, [EOS_ID, *IDS]).mean().item(), abs=1e-4)
+
+
+@pytest.mark.parametrize(("source", "data"), [("stream", "padded"), ("padded", "stream")])
+def test_a_fine_tune_of_a_hub_model_follows_its_source(train, tmp_path, source, data):
+    overrides = [text for text in train(data).overrides if not text.startswith("model")]
+    overrides += [f"training.init_from={train(source).folder}/hub", f"model.context_length={CONTEXT_LENGTH}"]
+    assert main(["train", *overrides, f"run.output_dir={tmp_path}", "evaluation.samples=1"]) == 0
+    run = llama_c4.load(tmp_path / "micro", device="cpu")
+    tuned = SimpleNamespace(folder=tmp_path, run=run, prefix=train(source).prefix)
+    assert run.loss(TEXT) == pytest.approx(-score(tuned, tuned.prefix + IDS).mean().item(), abs=1e-4)
+    test_samples(tuned)
