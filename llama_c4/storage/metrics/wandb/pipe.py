@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from llama_c4.runtime.stop_signals import STOP_SIGNALS
 from llama_c4.storage.metrics.records import Record, select_scalars
 from llama_c4.storage.metrics.wandb import process as wandb_process
 from llama_c4.storage.metrics.wandb.run_identity import (
@@ -80,6 +81,12 @@ class WandbPipe:
                 file.write(json.dumps(item).encode() + b"\n")
             file.seek(0)  # the subprocess shares this offset
             self.put({"history": {"descriptor": file.fileno(), "is_new": is_new}})
+
+    @property
+    def was_stopped(self) -> bool:
+        """Whether a stop signal has ended the subprocess. SLURM's proctrack/linuxproc signals every descendant."""
+        exit_code = self._process.poll()
+        return exit_code is not None and -exit_code in STOP_SIGNALS
 
     def _flush(self) -> None:
         try:

@@ -26,6 +26,7 @@ class SimulatedPipe:
     def __init__(self):
         self.times = (0, 0, 0)
         self.link = "https://wandb.test/a"
+        self.was_stopped = False
         self.now = 0
         self.items = []
 
