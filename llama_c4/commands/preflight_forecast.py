@@ -24,7 +24,6 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.launch.campaign.commands import OUTPUTS_DIR, describe_workload
 from llama_c4.launch.campaign.definition import names_definition
 from llama_c4.launch.campaign.resources import configure_campaign
-from llama_c4.launch.settings.launcher_config import format_launcher_choice
 from llama_c4.launch.slurm.limits import check_time_budget
 from llama_c4.launch.sweeps.cost_forecast import (
     Device,
@@ -99,7 +98,7 @@ def run_preflight(
     if launcher_flag is not None and not is_campaign:
         raise ConfigError(
             f"--on {launcher_flag}: applies only to campaigns. "
-            f"Remove it, or use {format_launcher_choice(launcher_flag)} for a sweep."
+            f"Remove it, or use hydra/launcher={launcher_flag} for a sweep."
         )
 
     if is_campaign:

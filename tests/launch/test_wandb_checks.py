@@ -103,10 +103,16 @@ def test_other_variables_do_not_hide_a_missing_login(report, monkeypatch, line):
     assert "wandb login" in report(setup=[line], additional_parameters={"export": "PATH"})
 
 
+def test_the_login_is_checked_for_the_jobs_server(report):
+    Path(".netrc").write_text("machine lab.test password k")
+    assert "wandb login" not in report(setup=["export WANDB_BASE_URL=http://lab.test"])
+    assert "wandb login" in report(setup=["export WANDB_BASE_URL=http://other.test"])
+
+
 def test_the_project_and_the_mode_are_named_unless_wandb_is_off(report, monkeypatch):
     set_variables(monkeypatch, mode="offline", project="mine")
     assert report() == "W&B: project mine, offline\n"
-    assert "project other," in report(setup=["export WANDB_PROJECT=other"])
+    assert "project my lab," in report(setup=["export WANDB_PROJECT='my lab'"])
     assert report("logging.wandb.mode=off") == ""
 
 

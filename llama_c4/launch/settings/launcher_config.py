@@ -109,12 +109,6 @@ def _check_same_launcher(first: LauncherSettings, other: LauncherSettings) -> No
             )
 
 
-def format_launcher_choice(launcher: str) -> str:
-    """Format the override that selects a launcher with a queue, under its name in hydra-submitit-launcher if any."""
-    choice = launcher if launcher == "debug" else f"submitit_{launcher}"
-    return f"{LAUNCHER_GROUP}={choice}"
-
-
 def is_launcher_setting(override: str) -> bool:
     """Check whether an override sets a launcher setting, as `hydra.launcher.*` or `launch.*`."""
     key = split_override(override).key

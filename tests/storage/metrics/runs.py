@@ -70,6 +70,9 @@ class Listener:
     def advance(self, update: int, targets: int) -> None:
         self.events.append(("advance", update, targets))
 
+    def poll(self) -> None:
+        """Let it serve as an external sink too."""
+
     def phase(self, name: str) -> None:
         self.events.append(("phase", name))
 
