@@ -99,7 +99,13 @@ def _offer_deeper_study(results: TuningResults, deeper: DeeperStudy, *, hides_fo
             "For the deeper study that does so, run `llama-c4 report` on the whole study in a writable folder."
         )
     if missing_arms == []:  # the file would undo any corrections of the deeper study
-        return Advice("Show or continue the deeper study:", f"llama-c4 tune --folder {quote_path(folder)}")
+        search = load_definition(folder / DEFINITION_FILE).search
+        assert search is not None
+        text = "Show or continue the deeper study:"
+        if keys := [key for key in search.keys if key in deeper.defining_keys]:
+            problem = f"The started deeper study searches {join_words(keys)}, by which its arms are defined"
+            text = f"{problem}. To compare them, run {file.name} with a new --folder. {text}"
+        return Advice(text, f"llama-c4 tune --folder {quote_path(folder)}")
 
     if missing_arms is not None:
         started = load_definition(folder / DEFINITION_FILE)

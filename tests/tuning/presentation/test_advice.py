@@ -162,15 +162,38 @@ def test_deeper_study_searches_next_to_a_zero_unless_only_that_setting_distingui
     assert deeper.new_keys == [f"optim.{name}" for name in new_keys]
 
 
-@pytest.mark.parametrize("follower", ["optim.grad_clip=${optim.lr}", "optim.grad_clip=${optim.weight_decay}"])
-def test_deeper_study_keeps_the_arms_setting_if_another_setting_is_interpolated(lab, follower):
+@pytest.mark.parametrize(
+    "overrides",
+    [
+        "+wd=0.1,0.3 optim.weight_decay=${wd} optim.grad_clip=${optim.lr}",
+        pytest.param(
+            "+wd=0.1,0.3 optim.weight_decay=${wd} optim.grad_clip=${optim.weight_decay}", marks=pytest.mark.release
+        ),
+        pytest.param(
+            "optim.weight_decay=0.1,0.3 optim.grad_clip='${calc:2*${optim.weight_decay}}'", marks=pytest.mark.release
+        ),
+    ],
+)
+def test_deeper_study_keeps_the_arms_setting_if_another_setting_is_interpolated(lab, overrides):
     def move_best_rate(config):
         lab.best_rates["adamw"] = 0.01 if config.optim.weight_decay < 0.2 else 0.02
         return False
 
     lab.fails = move_best_rate
-    assert lab.start("optim.weight_decay=0.1,0.3", follower, "--no-speedup") == 0
+    assert lab.start(*overrides.split(), "--no-speedup") == 0
     assert list(load_definition(Path("study/deeper.yaml")).search.keys) == ["optim.lr", "optim.beta1", "optim.beta2"]
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("is_searched", [True, False])
+def test_a_started_deeper_study_that_searches_the_arms_setting_is_pointed_out(lab, capsys, monkeypatch, is_searched):
+    with monkeypatch.context() as version_0_17:
+        if is_searched:
+            version_0_17.setattr("llama_c4.tuning.deeper_study.find_defining_keys", lambda *_: set())
+        assert lab.start("optim.weight_decay=0.1,0.3", "--no-speedup") == 0
+        assert main(["tune", "study/deeper.yaml", "--folder", "study-deeper"]) == 0
+    output, _ = report(capsys)
+    assert ("new --folder" in " ".join(output.split())) == is_searched
 
 
 @pytest.mark.release
