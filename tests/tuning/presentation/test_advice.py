@@ -190,7 +190,7 @@ def test_a_started_deeper_study_that_searches_the_arms_setting_is_pointed_out(la
     with monkeypatch.context() as version_0_17:
         if is_searched:
             version_0_17.setattr("llama_c4.tuning.deeper_study.find_defining_keys", lambda *_: set())
-        assert lab.start("optim.weight_decay=0.1,0.3", "--no-speedup") == 0
+        assert lab.start("optim.weight_decay=0.1,0.3", "optim.grad_clip=${optim.weight_decay}", "--no-speedup") == 0
         assert main(["tune", "study/deeper.yaml", "--folder", "study-deeper"]) == 0
     output, _ = report(capsys)
     assert ("new --folder" in " ".join(output.split())) == is_searched
