@@ -53,6 +53,12 @@ def read_files(folder):
     return {path.relative_to(folder): (path.read_bytes(), path.stat().st_mtime_ns) for path in files}
 
 
+def read_saved_config(run):
+    saved = read_yaml(run / "config.yaml")
+    saved["logging"]["wandb"].setdefault("details", False)  # saved only if it is true
+    return saved
+
+
 def read_yaml(path):
     return yaml.safe_load(path.read_text())
 
@@ -67,7 +73,7 @@ def check_everything_applied(run):
     assert (start["cwd"], start["variable"]) == (str(run.absolute()), f"lr{config.optim.lr}")
     assert (run / "lab.log").read_text().count(f"return value: {loss}") == 1
     assert pickle.loads((run / ".hydra/job_return.pickle").read_bytes()).return_value == loss
-    assert read_yaml(run / "config.yaml").items() <= read_yaml(run / ".hydra/config.yaml").items()
+    assert read_saved_config(run).items() <= read_yaml(run / ".hydra/config.yaml").items()
 
 
 def test_a_single_run_applies_everything_and_restores_the_process(lab, capsys):
@@ -192,7 +198,7 @@ def test_the_files_show_extra_nodes_but_no_secrets(lab, monkeypatch):
     secrets = ["hydra.job.env_copy=[LAB_TOKEN]", "+hydra.job.env_set.KEY=${oc.env:LAB_TOKEN}"]
     assert main(["train", *experiment, *lab, "+note=${oc.env:LAB_TOKEN}", *secrets]) == 0
     extra = {"base_lr": 0.003, "note": "${oc.env:LAB_TOKEN}"}
-    assert read_yaml(RUN / ".hydra/config.yaml") == read_yaml(RUN / "config.yaml") | extra
+    assert read_yaml(RUN / ".hydra/config.yaml") == read_saved_config(RUN) | extra
     assert compose_config(["--config-dir=conf", *read_yaml(RUN / ".hydra/overrides.yaml")]) == load_config(RUN)
     assert read_events("job_start")[0]["note"] == "s3cr3t"
     assert not [path for path, (content, _) in read_files(RUN).items() if b"s3cr3t" in content]
