@@ -81,6 +81,7 @@ def run(args: Namespace) -> int:
     from llama_c4.results.descriptions import condense_table
     from llama_c4.results.recipe_set import rename_recipes
     from llama_c4.results.report.private_paths import hide_paths
+    from llama_c4.results.rounding import round_values
     from llama_c4.results.runs.evaluations import TASKS_FOLDER
     from llama_c4.results.runs.run_summary import find_run_folders, skip_superseded
     from llama_c4.results.table_formats import print_table, render_table
@@ -113,6 +114,7 @@ def run(args: Namespace) -> int:
         results = build_table(comparison)
         if args.format != "csv":
             results = hide_paths(condense_table(results))
+            results = round_values(results, recipe_set.recipes)
         print_table(results, args.format)
         return 0
 
@@ -136,8 +138,8 @@ def run(args: Namespace) -> int:
         return 0
     print(format_text(comparison))
     if tasks is not None:
-        task_table = render_table(build_comparison_table(tasks), "text")
-        print(f"\n{task_table}")
+        task_table = round_values(build_comparison_table(tasks), recipe_set.recipes)
+        print("\n" + render_table(task_table, "text"))
     return 0
 
 
@@ -161,6 +163,7 @@ def _check_run_options(args: Namespace, paths: Sequence[Path]) -> None:
 def _estimate_optima(args: Namespace, paths: Sequence[Path]) -> int:
     from llama_c4.results.optima import estimate_optima, format_optima, optima_to_json, tabulate_optima
     from llama_c4.results.recipe_set import rename_recipes
+    from llama_c4.results.rounding import round_values
     from llama_c4.results.table_formats import print_table
 
     given = {"--tasks": args.tasks, "--cache": args.cache, "--ema": args.ema, "--speedup": args.speedup}
@@ -174,11 +177,12 @@ def _estimate_optima(args: Namespace, paths: Sequence[Path]) -> int:
     for warning in result.warnings:
         logger.warning(warning)
     if args.format:
-        print_table(tabulate_optima(result), args.format)
+        table = tabulate_optima(result)
+        print_table(table if args.format == "csv" else round_values(table, recipe_set.recipes), args.format)
     elif args.json:
         print(json.dumps(optima_to_json(result), indent=2, allow_nan=False))
     else:
-        print(format_optima(result))
+        print(round_values(format_optima(result), recipe_set.recipes))
     return 0
 
 

@@ -35,6 +35,7 @@ from llama_c4.results.diagnostics import find_outliers, format_seed
 from llama_c4.results.document import Cell, Number, Table
 from llama_c4.results.json_keys import to_json
 from llama_c4.results.recipe_set import RecipeSet
+from llama_c4.results.rounding import round_values
 from llama_c4.results.runs.differences import find_recipe_differences, format_differences
 from llama_c4.results.runs.final_losses import Recipe
 from llama_c4.results.runs.run_summary import RunSummary
@@ -265,6 +266,7 @@ def format_text(comparison: Comparison) -> str:
         facts = list(_describe_two_recipes(comparison))
     else:
         table = drop_redundant_columns(build_table(comparison)).drop_columns(_SPEEDUP_COLUMNS)
+        table = round_values(table, comparison.recipe_set.recipes)  # before its columns are aligned
         table_text = render_table(Table(table.header, table.rows), "text")  # without the notes
         lines = [f"{format_count(len(names), 'recipe')}, {loss_source}, lowest mean first"]
         lines += [f"  {line}" for line in table_text.splitlines()]
@@ -285,7 +287,8 @@ def format_text(comparison: Comparison) -> str:
     fact_rows = [(f"  {label}", escape_control_characters(text)) for label, text in facts]
     lines += align_columns(fact_rows).splitlines()
     size_warnings = [f"warning: {warning}" for warning in comparison.size_warnings]  # first: they void the rest
-    return "\n".join(map(escape_control_characters, [*size_warnings, *lines]))
+    text = "\n".join(map(escape_control_characters, [*size_warnings, *lines]))
+    return round_values(text, comparison.recipe_set.recipes)
 
 
 def _describe_two_recipes(comparison: Comparison) -> Facts:

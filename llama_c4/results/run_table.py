@@ -27,6 +27,7 @@ from llama_c4.config.formatting import (
     format_setting,
 )
 from llama_c4.results.recipe_set import RecipeSet
+from llama_c4.results.rounding import round_values
 from llama_c4.results.runs.final_losses import group_by_corpus, group_by_recipe
 from llama_c4.results.runs.labels import (
     GENERATED_SUFFIX,
@@ -240,6 +241,7 @@ def _fit_columns(runs: Sequence[RunSummary], *, width: int) -> tuple[list[Column
     """Select the columns that fit, hiding empty columns first. Also return whether run names need separate lines."""
     name_column, *other_columns = [column for column in build_columns(runs) if column.display is not None]
     columns = [name_column, *_build_study_columns(runs), *other_columns]
+    columns = [_round_column(column, runs) if column.heading in ("lr", "differs in") else column for column in columns]
     widths = {column.heading: _measure_width(column, runs) for column in columns}
     drop_priorities = {}
     for column in columns:
@@ -261,6 +263,11 @@ def _fit_columns(runs: Sequence[RunSummary], *, width: int) -> tuple[list[Column
             break
         columns.remove(least_important)
     return columns, has_name_lines
+
+
+def _round_column(column: Column, runs: Sequence[RunSummary]) -> Column:
+    cells = round_values({run.path: _format_display_cell(column, run) for run in runs}, runs)
+    return replace(column, display=lambda run: cells[run.path])
 
 
 def _format_display_cell(column: Column, run: RunSummary) -> str:

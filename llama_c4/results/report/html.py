@@ -38,6 +38,7 @@ from llama_c4.results.report.sections import (
     build_task_table,
     score_records,
 )
+from llama_c4.results.rounding import round_values
 from llama_c4.results.run_table import sort_by_rank
 from llama_c4.results.runs.dynamics_records import load_dynamics
 from llama_c4.results.runs.final_losses import group_by_corpus
@@ -156,6 +157,7 @@ def write_page(
     if restyle is not None:
         charts = [restyle(chart) for chart in charts]
     # The figures' text cannot be changed once they are drawn.
+    charts, opening = round_values((charts, opening), runs)
     charts = hide_paths(charts)
     opening = hide_paths(opening)
 
@@ -263,7 +265,7 @@ def _build_blocks(
         best.append(None if opening.is_ranked else build_seed_table(group))
         tables.append(Section(f"Runs{suffix}", [build_runs_table(group, legend_keys)]))
 
-    return [
+    blocks = [
         *opening.answer,
         *first_figures,
         Bullets(_list_alerts(runs), "alert"),
@@ -272,8 +274,8 @@ def _build_blocks(
         Section("Figures", [Paragraph(note, "muted") if note else None, *figures]),
         *tables,
         build_task_table(runs),
-        build_samples(runs),
     ]
+    return [*round_values(blocks, runs), build_samples(runs)]
 
 
 def _render_css() -> str:

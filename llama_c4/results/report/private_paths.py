@@ -35,16 +35,16 @@ def hide_paths(content: Content) -> Content:
         return ""
 
     # The first pass only collects the paths, because each short form depends on the other paths.
-    _map_text(content, lambda text: _replace_paths(text, collect))
+    map_text(content, lambda text: _replace_paths(text, collect))
     short_paths = _shorten_paths(list(paths))
 
     def shorten(path: Path) -> str:
         return short_paths.get(path, "...")
 
-    return _map_text(content, lambda text: _replace_paths(text, shorten))
+    return map_text(content, lambda text: _replace_paths(text, shorten))
 
 
-def _map_text(content: Content, change: Callable[[str], str]) -> Content:
+def map_text(content: Content, change: Callable[[str], str]) -> Content:
     """Copy nested lists, tuples, dicts and dataclasses, applying `change` to every string in them."""
     if isinstance(content, (Markup, RunSummary, float, int)):
         return cast("Content", content)
@@ -52,12 +52,12 @@ def _map_text(content: Content, change: Callable[[str], str]) -> Content:
     if isinstance(content, str):
         mapped = change(content)
     elif type(content) in (list, tuple):
-        mapped = type(mapped)(_map_text(item, change) for item in mapped)
+        mapped = type(mapped)(map_text(item, change) for item in mapped)
     elif type(content) is dict:
-        mapped = {_map_text(key, change): _map_text(value, change) for key, value in mapped.items()}
+        mapped = {map_text(key, change): map_text(value, change) for key, value in mapped.items()}
     elif is_dataclass(content):
         names = [field.name for field in fields(content) if field.init]
-        values = {name: _map_text(getattr(mapped, name), change) for name in names}
+        values = {name: map_text(getattr(mapped, name), change) for name in names}
         mapped = replace(mapped, **values)
     return cast("Content", mapped)
 

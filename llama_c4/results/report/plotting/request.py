@@ -12,6 +12,7 @@ from llama_c4.log import get_logger
 from llama_c4.results.report.plotting.chart import Chart
 from llama_c4.results.report.plotting.chart_builder import build_chart
 from llama_c4.results.report.plotting.selection import build_plot
+from llama_c4.results.rounding import round_values
 from llama_c4.results.runs.dynamics_records import load_dynamics
 from llama_c4.results.runs.labels import rename_runs
 from llama_c4.results.runs.pooling import list_pooling_warnings
@@ -62,7 +63,7 @@ def chart_runs(runs: Sequence[RunSummary], request: PlotRequest) -> Chart:
     read_errors = [error for run in runs for error in run.errors]
     for warning in (*read_errors, *list_pooling_warnings(runs)):
         logger.warning(warning)
-    return chart
+    return round_values(chart, runs)
 
 
 def check_has_data(chart: Chart) -> None:
