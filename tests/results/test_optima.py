@@ -61,7 +61,7 @@ def test_an_optimum_for_each_combination_of_the_other_settings(tmp_path, capsys)
     assert head == "optim.lr: 30 runs" and "assuming" in methods
     assert inside.startswith("beta2=0.95\n") and outside.startswith("beta2=0.999\n")
     assert set(parse_rows(inside)) <= {"beta2=0.95", "optimum", "plateau", "lack of fit", "seed sd"}
-    assert parse_rows(outside)["optimum"].startswith("above 0.0056:")
+    assert parse_rows(outside)["optimum"].startswith("above 0.0056,")
     args = shlex.split(parse_rows(outside)["next"])
     assert args[:3] == ["llama-c4", "train", "-m"]
     assert args[3] == "--config-path" and len(args) <= 8
@@ -146,6 +146,32 @@ def test_a_table_of_published_means(tmp_path, capsys):
     assert parse_rows(capsys.readouterr().out)["optimum"] == "0.00399, 95% CI [0.00318, 0.0049]"
     assert main(["response", str(table), "--over", "beta2"]) == 2
     assert "lr, beta2" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("losses", "has_noise", "location", "best", "end"),
+    [
+        ({0.0001: 3.5, 0.001: 3.08, 0.01: 3.03}, True, "above 0.001, perhaps beyond 0.01", 0.01, "highest"),
+        ({0.0001: 3.5, 0.001: 3.08, 0.01: 3.03}, False, "unknown", 0.01, "highest"),
+        ({0.001: 3.1, 0.01: 3.0, 0.1: math.nan}, True, "between 0.001 and 0.1", 0.01, ""),
+        ({0: 3.1, 0.1: 3.0}, True, "unknown", 0.1, "highest"),
+        ({0: 3.0, 0.1: 3.1}, True, "unknown", 0, "lowest"),
+        ({0: 3.0, 0.1: math.nan}, False, "unknown", 0, "lowest"),
+        ({0: 3.0, 0.1: 3.2, 1: 3.1}, True, "unknown", 0, "lowest"),
+        ({0: 3.1, 0.1: 3.0, 1: 3.1}, True, "below 1.0, perhaps beyond 0.1", 0.1, ""),
+        ({0: 2.9, 0.05: 3.02, 0.1: 3.0, 0.2: 3.02}, True, "in a fit without 0.0", 0, "lowest"),
+    ],
+)
+def test_the_best_value_is_located_among_all_tested_values(tmp_path, capsys, losses, has_noise, location, best, end):
+    table = tmp_path / "losses.csv"
+    lines = [f"decay={value},1,{loss}" for value, loss in losses.items()]
+    table.write_text("\n".join(["recipe,seed,loss", *lines]))
+    options = ["--noise", "0.001"] if has_noise else []
+    assert main(["compare", str(table), "--over", "decay", *options]) == 0
+    estimate, measurement = parse_rows(capsys.readouterr().out)["optimum"].split("; ")
+    assert estimate.endswith(location)
+    assert float(measurement.split()[0]) == best
+    assert measurement.partition(", and the ")[2] == end
 
 
 def table_lines(template, values, sd=0.001, floor=3.3):

@@ -50,7 +50,7 @@ def test_a_grid_grows_until_its_optimum_is_inside(capsys: pytest.CaptureFixture[
     assert train.lrs == [0.002, 0.004, 0.008, 0.016, 0.032]
     output = capsys.readouterr().out
     first, last = (line for line in output.splitlines() if line.startswith("optim.lr: optimum"))
-    assert "above 0.004" in first and "2 more jobs with 0.016, 0.032" in first
+    assert "highest" in first and "2 more jobs with 0.016, 0.032" in first
     assert "0.016" in last and "more job" not in last
 
 
@@ -68,7 +68,7 @@ def test_the_number_of_extensions_is_limited(capsys: pytest.CaptureFixture[str])
     assert run_sweep(["optim.lr=2e-3,4e-3", "widen=1"], train=train) == 0
     assert train.lrs == [0.002, 0.004, 0.0005, 0.001]
     last = [line for line in capsys.readouterr().out.splitlines() if line.startswith("optim.lr: ")][-1]
-    assert last.startswith("optim.lr: optimum below 0.001") and "0.0005" in last and "more job" not in last
+    assert last.startswith("optim.lr: optimum unknown; 0.0005") and "lowest" in last and "more job" not in last
 
 
 @pytest.mark.slow
