@@ -137,6 +137,19 @@ def test_a_tunable_setting_that_changes_with_the_size_is_a_warning(key, larger_v
     assert any(key in warning for warning in prediction.warnings) == is_reported
 
 
+@pytest.mark.parametrize(
+    ("key", "off", "on"), [("model.qk_norm", False, True), ("model.parametrization", "standard", "mup")]
+)
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_a_switch_of_the_model_that_changes_with_the_size_is_a_warning(key, off, on, is_changed):
+    runs = [
+        Observation(recipe={}, parameters=size, tokens=20 * size, settings={key: value}, lr=None, losses={1: loss})
+        for size, value, loss in [(10**7, off if is_changed else on, 4.0), (4 * 10**7, on, 3.5)]
+    ]
+    target = Target(recipe={}, parameters=16 * 10**7, tokens=32 * 10**8, settings={key: on})
+    assert any(key in warning for warning in predict(runs, target).warnings) == is_changed
+
+
 def test_a_stored_setting_that_does_not_affect_the_loss_does_not_prevent_scoring():
     settings = {"data.name": "files", "data.max_duplicates": 0.5}
     run = Observation(recipe={}, parameters=10, tokens=200, settings=select_settings(settings), lr=None, losses={1: 3})

@@ -296,18 +296,26 @@ def _add_loss(
 
 
 def _describe_changes(inputs: Sequence[Observation], target: Target) -> list[str]:
-    """Warn about settings other than the model and the budget that change between sizes."""
+    """Warn about the settings that change between sizes: those of the training, and the model's switches."""
     if any(ARM_SETTING in run.recipe for run in (*inputs, target)):  # other arms differ in more than their size
         inputs = [run for run in inputs if run.label == target.label]
     recipe_keys = {key for run in (*inputs, target) for key in run.recipe}
-    keys = []
+    tunable_keys = []
+    switches = []
     for key in find_differing_keys([run.settings for run in (*inputs, target)]):
-        is_tunable = key == _BATCH_KEY or key.startswith(("optim.", "lr_schedule.", "topology."))
-        if is_tunable and key not in recipe_keys:
-            keys.append(key)
-    if not keys:
-        return []
-    return [f"settings that change with the size are assumed to be tuned: {', '.join(keys[:5])}"]
+        if key in recipe_keys:
+            continue
+        if key == _BATCH_KEY or key.startswith(("optim.", "lr_schedule.", "topology.")):
+            tunable_keys.append(key)
+        elif key == _MUP_KEY or (key.startswith("model.") and isinstance(target.settings.get(key), bool)):
+            switches.append(key)
+
+    warnings = []
+    if tunable_keys:
+        warnings.append(f"settings that change with the size are assumed to be tuned: {', '.join(tunable_keys[:5])}")
+    if switches:
+        warnings.append(f"the prediction ignores that the models also differ in {', '.join(switches)}")
+    return warnings
 
 
 def _list_exceeded_limits(target: Target, sizes: Sequence[int]) -> list[str]:
