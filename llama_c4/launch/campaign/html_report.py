@@ -125,8 +125,12 @@ def build_campaign_answer(stages: Sequence[StageResult]) -> Paragraph:
     stage = ranked[-1]
     first_stage = ranked[0]
     significance = assess_results(stages)
-    first_recipes = replace(significance[first_stage.name].recipe_set, recipes=_list_recipes(first_stage))
-    recipe_set = replace(significance[stage.name].recipe_set, recipes=_list_recipes(stage))
+    recipe_sets = []
+    for ranked_stage in ranked:
+        tested = significance[ranked_stage.name].recipe_set
+        recipe_sets.append(replace(tested, recipes=_list_recipes(ranked_stage), name=f"stage {ranked_stage.name}"))
+    first_recipes = recipe_sets[0]
+    recipe_set = replace(recipe_sets[-1], earlier_stages=recipe_sets[:-1])
     result = describe_result(recipe_set)
     if len(ranked) > 1:  # the first stage has the full grid
         winner = recipe_set.ranking[0].recipe

@@ -10,9 +10,11 @@ from llama_c4.config.formatting import align_columns, escape_control_characters,
 from llama_c4.results.caveats import describe_ranking_caveats
 from llama_c4.results.descriptions import format_gap_to_best, format_loss_with_ci
 from llama_c4.results.recipe_set import RecipeSet
+from llama_c4.results.rounding import round_values
 from llama_c4.results.runs.final_losses import group_by_corpus
-from llama_c4.results.runs.labels import find_swept_values
+from llama_c4.results.runs.labels import find_swept_values, spell_key
 from llama_c4.results.runs.run_summary import find_run_folders, merge_runs, read_run
+from llama_c4.results.setting_effects import locate_in_grid
 from llama_c4.runtime.file_lookup import is_file
 
 MAX_ROWS = 5
@@ -53,4 +55,15 @@ def format_sweep_ranking(folders: Sequence[Path]) -> str:
             note = f"  # also reads {format_count(num_others, 'other run')} in that folder"
     caveats = describe_ranking_caveats(recipe_set.ranked_recipes)
     next_step = f"next: llama-c4 {escape_control_characters(command)}{note}"
-    return "\n".join([f"{title}:", align_columns(rows), *caveats, next_step])
+    rows = round_values(rows, recipe_set.recipes)
+    caveats = round_values(caveats, recipe_set.recipes)
+    return "\n".join([f"{title}:", align_columns(rows), *caveats, *_describe_edges(recipe_set), next_step])
+
+
+def _describe_edges(recipe_set: RecipeSet) -> list[str]:
+    sentences = []
+    for key, position in locate_in_grid(recipe_set, recipe_set.ranking[0].recipe).items():
+        if position != "inside":
+            setting = escape_control_characters(spell_key(key))
+            sentences.append(f"The best recipe has the {position} {setting} of this ranking, at the edge of the grid.")
+    return sentences

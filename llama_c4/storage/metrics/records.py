@@ -12,8 +12,11 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
+
+import yaml
 
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import CheckpointError, ConfigError, raise_if_disk_failure
@@ -211,6 +214,14 @@ _NONFINITE_SUFFIX_BYTES = NONFINITE_SUFFIX.encode()
 
 
 # --- reading files ----------------------------------------------------------------------------------------------------
+
+
+def read_typed_overrides(run_dir: Path) -> list[str]:
+    """Read the overrides of a run's command, with unresolved interpolations; empty if Hydra has not saved them."""
+    with suppress(OSError, TypeError, yaml.YAMLError):
+        content = (run_dir / ".hydra" / "overrides.yaml").read_bytes()
+        return [str(text) for text in yaml.load(content, yaml.BaseLoader)]
+    return []
 
 
 def read_settings(path: Path, errors: list[str]) -> dict[str, Any]:

@@ -7,13 +7,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import yaml
-
 from llama_c4.config.conf_files import LAUNCH_KEY
 from llama_c4.config.dotted_keys import get_dotted
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.stop_signals import EXIT_STOPPED
+from llama_c4.storage.metrics.records import read_typed_overrides
 from llama_c4.storage.metrics.wandb.run_identity import WandbRun, build_init_arguments
 
 EXIT_CODES = {"finished": 0, "diverged": 1, "failed": 1, "interrupted": EXIT_STOPPED}
@@ -65,17 +64,10 @@ def build_start_item(
     if get_dotted(config, "logging.wandb.details"):
         log["path"] = str(log_file)
         settings["git_commit"] = get_dotted(environment, "git.commit")
-        overrides = overrides or _read_overrides(run_dir)
+        overrides = overrides or read_typed_overrides(run_dir)
         section["overrides"] = [text for text in overrides if not text.lstrip("+~").startswith(_PRIVATE_OVERRIDES)]
     arguments = build_init_arguments(run_dir, run, {**config, "environment": section})
     return arguments | {"settings": settings, "log": log}
-
-
-def _read_overrides(run_dir: Path) -> list[str]:
-    with suppress(OSError, TypeError, yaml.YAMLError):
-        content = (run_dir / ".hydra" / "overrides.yaml").read_bytes()
-        return [str(text) for text in yaml.load(content, yaml.BaseLoader)]
-    return []
 
 
 def build_end_item(run: WandbRun, state: str, exit_code: int) -> dict[str, Any]:

@@ -1,0 +1,99 @@
+"""Recognize the settings that are computed from others, as with `lr_schedule.max_lr=${optim.lr}`.
+
+A run stores only resolved values, and no hash of the primary config. A setting that changes together with an override
+may therefore have been edited by hand, and counts as derived only with further evidence.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from llama_c4.config.fields import to_stored_key
+from llama_c4.results.runs.labels import Settings, count_distinct, find_edited_keys, find_overridden
+from llama_c4.results.runs.run_summary import CODE_SUFFIX, SOURCE_KEY
+from llama_c4.storage.metrics.records import read_typed_overrides
+
+NAME_SUFFIXES = (".name", ".class_path", "._target_")
+
+
+def find_derived_keys(runs: Sequence[Settings], folders: Sequence[Path], keys: Sequence[str]) -> set[str]:
+    """Find the derived settings among the `keys` in which runs differ. There is one run, and its folder, per recipe."""
+    overridden = find_overridden(runs, keys)
+    if len(keys) < 2 or not overridden:
+        return set()
+    interpolated = _find_interpolated_keys(runs, folders, keys)
+    typed = [key for key in keys if key in overridden - interpolated]
+    candidates = [key for key in keys if key not in overridden and not key.endswith((CODE_SUFFIX, SOURCE_KEY))]
+    edited = find_edited_keys(runs) if candidates else set()
+
+    derived = set(interpolated)
+    for key in candidates:
+        causes = _find_causes(runs, typed, key)
+        if causes and key not in edited and not _may_be_coincidence(runs, causes, key):
+            derived.add(key)
+    return derived
+
+
+def _find_interpolated_keys(runs: Sequence[Settings], folders: Sequence[Path], keys: Sequence[str]) -> set[str]:
+    """Find the keys that all commands have set to the same expression of other differing settings."""
+    expressions = {}
+    for override in read_typed_overrides(folders[0]):
+        typed_key, _, expression = override.lstrip("+").partition("=")
+        references = {to_stored_key(name, runs[0]) for name in re.findall(r"\$\{([\w.]+)}", expression)}
+        key = to_stored_key(typed_key, runs[0])
+        if key in keys and _determines(runs, [name for name in keys if name in references], key):
+            expressions[override] = key
+
+    shared = set(expressions)
+    for folder in folders[1:]:
+        if shared:
+            shared.intersection_update(read_typed_overrides(folder))
+    return {expressions[override] for override in shared}
+
+
+def _find_causes(runs: Sequence[Settings], typed: Sequence[str], key: str) -> list[str]:
+    """Find a full grid of overridden settings that determines a key, and along which the key always changes."""
+    if not _determines(runs, typed, key):
+        return []
+    causes = list(typed)
+    for cause in reversed(typed):
+        others = [other for other in causes if other != cause]
+        if _determines(runs, others, key):
+            causes = others
+
+    if count_distinct(runs, causes) < math.prod(count_distinct(runs, [cause]) for cause in causes):
+        return []
+    for cause in causes:
+        others = [other for other in causes if other != cause]
+        if not _determines(runs, [*others, key], cause):
+            return []
+    return causes
+
+
+def _may_be_coincidence(runs: Sequence[Settings], causes: Sequence[str], key: str) -> bool:
+    """Check whether one edit between two commands could have made a key follow its causes."""
+    if count_distinct(runs, causes) > 2:
+        return False
+    (cause,) = causes
+    if cause.endswith(NAME_SUFFIXES):  # a `_target_` brings the defaults of its section
+        return not key.startswith(cause.rpartition(".")[0] + ".")
+
+    pairs = [(settings.get(cause), settings.get(key)) for settings in runs]
+    if not all(type(value) in (int, float) for pair in pairs for value in pair):
+        return True
+    counts: Counter[tuple[Any, Any]] = Counter(pairs)
+    if all(x == y for x, y in counts):
+        return False
+    (x1, y1), (x2, y2) = counts
+    is_scaled = math.isclose(x1 * y2, x2 * y1) or math.isclose(x1 * y1, x2 * y2)
+    return not is_scaled or min(counts.values()) == 1  # doubling two settings for one run is common
+
+
+def _determines(runs: Sequence[Settings], causes: Sequence[str], key: str) -> bool:
+    """Check whether runs that agree in `causes` also agree in `key`."""
+    return count_distinct(runs, [*causes, key]) == count_distinct(runs, causes)
