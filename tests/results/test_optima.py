@@ -21,6 +21,7 @@ from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.runs.run_summary import read_run, scan
 from llama_c4.run.sweep import plan_sweep
 from tests.fake_runs import write_run
+from tests.results.fake_recipes import write_recipes
 
 GRID = (0.002, 0.0028, 0.004, 0.0056, 0.008)
 
@@ -89,6 +90,22 @@ def test_optimum_scaling_with_model_size(tmp_path, capsys):
     assert all(part in output["transfer"] for part in ("20M", "40M", "Δ loss 0.00"))
     write_grid(tmp_path, parabola(0.004), overrides=("model.num_layers=2", "optim.beta2=0.9"))
     assert estimate_optima(RecipeSet.from_runs(scan(tmp_path)), "optim.lr").size_scaling is None
+
+
+@pytest.mark.parametrize("has_qk_norm", [False, True])
+def test_size_scaling_needs_models_that_differ_only_in_size(tmp_path, has_qk_norm):
+    cells = {}
+    for layers, qk_norm, rates in ((2, False, GRID), (4, has_qk_norm, (*GRID, 0.011))):
+        for lr in rates:
+            recipe = (("model.num_layers", layers), ("model.qk_norm", qk_norm), ("optim.lr", lr))
+            cells[recipe] = {1: parabola(0.004)(lr)}
+    write_recipes(tmp_path, cells)
+    for file in tmp_path.glob("*/result.json"):
+        size = 10_000_000 * read_run(file.parent).settings["model.num_layers"]
+        file.write_text(json.dumps(json.loads(file.read_text()) | {"num_parameters": size}))
+    optima = estimate_optima(replace(RecipeSet.from_runs(scan(tmp_path)), sd=0.001), "optim.lr")
+    assert (optima.size_scaling is None) == has_qk_norm
+    assert any("model.qk_norm" in warning for warning in optima.warnings) == has_qk_norm
 
 
 @pytest.mark.slow
