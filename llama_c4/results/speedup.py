@@ -9,12 +9,13 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
-from itertools import combinations
+from itertools import combinations, pairwise
 from statistics import fmean, stdev
 
 from llama_c4.config.errors import DataError
 from llama_c4.results.document import Interval
 from llama_c4.results.recipe_set import RecipeSet
+from llama_c4.results.scaling.observations import BUDGET_KEYS
 from llama_c4.results.stats.distributions import DEFAULT_CONFIDENCE, t_quantile
 from llama_c4.results.stats.multiple_comparisons import Contrast
 from llama_c4.results.stats.scaling import BUDGET_EXPONENT, MIN_SPACING, Z_95, Normal, TooFewRunsError, is_close
@@ -239,7 +240,22 @@ def estimate_speedups(recipe_set: RecipeSet, baseline_labels: Collection[str]) -
         if speedup.ratio:
             speedup = Speedup(speedup.ratio, note="for a CI, add seeds or pass --noise")
         speedups[label] = speedup
+
+    if _is_baseline_ambiguous(recipe_set, baseline_labels):
+        against = "against " + " and ".join(references[tokens] for tokens in sorted(references))
+        for label in budgets.keys() & speedups.keys():
+            notes = filter(None, [against, speedups[label].note])
+            speedups[label] = replace(speedups[label], note="; ".join(notes))
     return speedups
+
+
+def _is_baseline_ambiguous(recipe_set: RecipeSet, baseline_labels: Collection[str]) -> bool:
+    """Check whether the baseline varies a setting besides its budget, which other recipes may not have tuned."""
+    design = recipe_set.design
+    if design.is_full_grid or any(run.study_role for run in recipe_set.runs):
+        return False
+    ranked = [label for label in recipe_set.entries if label in baseline_labels]
+    return any(set(design.list_differences(a, b)) - set(BUDGET_KEYS) for a, b in pairwise(ranked))
 
 
 def _contrast_with_baseline(

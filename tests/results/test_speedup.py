@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
+from llama_c4.commands.main import main
 from llama_c4.results.speedup import Speedup, convert_to_time, estimate_speedup, estimate_speedup_from_contrast
 from llama_c4.results.stats.scaling import Normal, TooFewRunsError
 from tests.results.compare_command import run_compare
@@ -162,3 +163,20 @@ def test_compare_rejects_an_unusable_baseline(tmp_path, capsys, args, named):
 def test_compare_rejects_a_table(tmp_path, capsys):
     (table := tmp_path / "losses.csv").write_text("recipe,loss\nadamw,3.4\nmuon,3.3\n")
     assert "--speedup" in run_compare(capsys, table, "--speedup", "adamw", code=2)
+
+
+@pytest.mark.parametrize(("baseline", "is_named"), [("qk_norm=false", True), ("qk_norm=false lr=0.001", False)])
+def test_a_baseline_that_matches_several_recipes_of_an_ablation_is_named(tmp_path, capsys, baseline, is_named):
+    ablation = [
+        (False, 0.001, 1000, 3.5),
+        (False, 0.001, 2000, 3.2),
+        (False, 0.004, 1000, 3.3),
+        (True, 0.001, 1000, 3.47),
+    ]
+    cells = {}
+    for qk_norm, lr, tokens, loss in ablation:
+        recipe = (("model.qk_norm", qk_norm), ("optim.lr", lr), ("training.total_tokens", tokens))
+        cells[recipe] = {1: loss}
+    write_recipes(tmp_path, cells)
+    assert main(["compare", str(tmp_path), "--speedup", baseline, "--noise", "0.001"]) == 0
+    assert ("against qk_norm=false" in capsys.readouterr().out) == is_named
