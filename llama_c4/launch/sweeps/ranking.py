@@ -8,7 +8,7 @@ from pathlib import Path
 
 from llama_c4.config.formatting import align_columns, escape_control_characters, format_count, quote_path
 from llama_c4.results.caveats import describe_ranking_caveats
-from llama_c4.results.descriptions import format_gap_to_best, format_loss_with_ci
+from llama_c4.results.descriptions import format_gap_to_best, format_loss_with_ci, join_words
 from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.rounding import round_values
 from llama_c4.results.runs.final_losses import group_by_corpus
@@ -37,6 +37,10 @@ def format_sweep_ranking(folders: Sequence[Path]) -> str:
         title += " (mean, 95% CI and difference from the best)"
     if num_unranked := len(recipe_set.recipes) - len(recipe_set.ranking):
         title += f"; {num_unranked} diverged or without a final loss"
+    positions = locate_in_grid(recipe_set, recipe_set.ranking[0].recipe)
+    edges = [f"the {end} {spell_key(key)}" for key, end in positions.items() if end != "inside"]
+    if edges:
+        title += escape_control_characters(f"; the best is on this grid's edge, with {join_words(edges)}")
 
     swept = find_swept_values([recipe.settings for recipe in recipe_set.recipes])
     folder = Path(os.path.commonpath([run.path.parent for run in runs]))
@@ -57,13 +61,4 @@ def format_sweep_ranking(folders: Sequence[Path]) -> str:
     next_step = f"next: llama-c4 {escape_control_characters(command)}{note}"
     rows = round_values(rows, recipe_set.recipes)
     caveats = round_values(caveats, recipe_set.recipes)
-    return "\n".join([f"{title}:", align_columns(rows), *caveats, *_describe_edges(recipe_set), next_step])
-
-
-def _describe_edges(recipe_set: RecipeSet) -> list[str]:
-    sentences = []
-    for key, position in locate_in_grid(recipe_set, recipe_set.ranking[0].recipe).items():
-        if position != "inside":
-            setting = escape_control_characters(spell_key(key))
-            sentences.append(f"The best recipe has the {position} {setting} of this ranking, at the edge of the grid.")
-    return sentences
+    return "\n".join([f"{title}:", align_columns(rows), *caveats, next_step])

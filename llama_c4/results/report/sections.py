@@ -16,10 +16,9 @@ from llama_c4.results.report.plotting.predictions import build_prediction_chart
 from llama_c4.results.report.private_paths import hide_paths
 from llama_c4.results.runs.final_losses import Recipe, drop_biased_runs, get_final_loss, get_final_subset_loss
 from llama_c4.results.runs.labels import (
-    apply_choices,
-    collapse_model_shape,
     find_differing_keys,
     format_setting_value,
+    name_sizes_and_choices,
     rename_value,
     spell_key,
 )
@@ -109,7 +108,7 @@ def build_setting_columns(
 
     More than `MAX_SETTING_COLUMNS` settings share one column, which wraps, so that the table fits the page.
     """
-    rows = apply_choices([collapse_model_shape(row) for row in rows])
+    rows, _ = name_sizes_and_choices(rows)
     keys = sorted(find_differing_keys(rows), key=lambda key: not key.endswith(".name"))
 
     def format_cell(row: Mapping[str, Any], key: str) -> str:
