@@ -34,8 +34,11 @@ from llama_c4.tuning.request import parse_request
 from tests.checkout import ROOT
 from tests.end_to_end.docs.pages import DOCUMENTS, commands
 from tests.micro_run import micro_overrides
+from tests.release_tier import mark_release
 
-NOT_RUN = [(document.name, line) for document in DOCUMENTS for line in commands(document, "no-run")]
+NOT_RUN = sorted({line for document in DOCUMENTS for line in commands(document, "no-run")})
+CLUSTER_STEPS = commands(ROOT / "docs/cluster.md", "no-run")
+"""Checked only for a release, because other pages have similar commands."""
 EXAMPLE_PATHS = {"C4": "/data/c4/en", "TOKENIZER": "/data/tokenizer.json"}
 
 
@@ -140,6 +143,8 @@ def check(command: str, run: Path) -> None:
         words.pop(0)
     if words[0] == "sbatch":
         words = shlex.split(words[words.index("--wrap") + 1].removeprefix("exec "))
+    if words[0] == "srun" and "python" in words:
+        words = words[words.index("python") :]
     if words[0] in ("torchrun", "srun"):  # check only the program that it starts
         words = ["llama-c4", *words[words.index("train") :]]
     if words[:3] == ["python", "-m", "pdb"]:
@@ -153,8 +158,8 @@ def check(command: str, run: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("document", "command"), NOT_RUN)
-def test_unexecuted_commands_are_valid(document: str, command: str, run: Path) -> None:
+@pytest.mark.parametrize("command", mark_release(NOT_RUN, *CLUSTER_STEPS))
+def test_unexecuted_commands_are_valid(command: str, run: Path) -> None:
     check(command, run)
 
 
