@@ -41,6 +41,11 @@ def round_values(content: Content, sources: Sequence[Recipe | RunSummary]) -> Co
     return map_text(content, lambda text: _COMMAND_OR_WORD.sub(round_word, text))
 
 
+def is_long(value: float) -> bool:
+    """Check whether a value has more digits than people type."""
+    return not value.is_integer() and _round(value, MAX_TYPED_DIGITS) != value
+
+
 def _shorten_values(sources: Sequence[Recipe | RunSummary]) -> dict[float, str]:
     """Map the magnitude of each long value to its rounded text. A value may be in a list, or in a table's text."""
     texts_by_key: dict[str, set[str]] = {}
@@ -52,13 +57,13 @@ def _shorten_values(sources: Sequence[Recipe | RunSummary]) -> dict[float, str]:
     for texts in texts_by_key.values():
         values = sorted({float(number) for number in _NUMBER.findall(" ".join(texts))})
         for index, value in enumerate(values):
-            if value.is_integer() or _round(value, MAX_TYPED_DIGITS) == value:
+            if not is_long(value):
                 continue
             neighbours = {*values[max(0, index - 1) : index + 2]} - {value}
             text = str(_round_apart(value, neighbours))
             short_texts[value] = max(text, short_texts.get(value, ""), key=len)  # two settings may share a value
             in_label = _round(value, 12)  # see `format_label`
-            if in_label != _round(value, MAX_TYPED_DIGITS):
+            if is_long(in_label):
                 short_texts.setdefault(in_label, text)
     return short_texts
 

@@ -71,6 +71,7 @@ class Chart:
         reference: The value that means no difference, drawn as a dashed line.
         is_higher_better: Whether values above the reference are better, as for a speedup, and not those below it.
         estimates: The rows of a forest plot, which has no series. The plot's y axis is then horizontal.
+        panel_axes: For each panel of a search, a chart without series that describes its x axis.
     """
 
     plot: Plot
@@ -85,6 +86,7 @@ class Chart:
     reference: float | None = None
     is_higher_better: bool = False
     estimates: Sequence[Estimate] = ()
+    panel_axes: Sequence[Chart] = ()
 
     @property
     def has_data(self) -> bool:
@@ -124,8 +126,10 @@ class Chart:
                 has_one_count = len(seed_counts) == 1 and not self.plot.is_response
                 seeds = f"{min(seed_counts)} seeds" if has_one_count else "seeds"
                 symbols["▒"] = f"mean of {seeds}, 95% CI"
-            if any(series.best for series in self.series):
-                symbols["○"] = "best tested"
+            if best_values := [series.best[1] for series in self.series if series.best]:
+                lone_values = [series.curve.y[0] for series in self.series if len(series.curve.y) == 1]
+                is_beaten = any(value < min(best_values) for value in lone_values)
+                symbols["○"] = "best of its series" if is_beaten else "best tested"
             if any(series.optimum for series in self.series):
                 symbols["◆"] = "fitted optimum, 95% CI"
             if any(series.confirmed is not None for series in self.series):
@@ -163,6 +167,7 @@ class Chart:
             estimates=[replace(item, label=change(item.label)) for item in self.estimates],
             legend=[(style, change(label)) for style, label in self.legend],
             x_ticks=self.x_ticks and {position: change(label) for position, label in self.x_ticks.items()},
+            panel_axes=[axis.map_text(change) for axis in self.panel_axes],
         )
 
 

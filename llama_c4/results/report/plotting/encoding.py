@@ -120,16 +120,16 @@ def _select_label_columns(rows: Sequence[Row]) -> tuple[list[Settings], dict[str
         recipe_keys = [key for key in stored if key.startswith("run.") or defines_recipe(key, is_full_batch=False)]
         recipes.append({key: stored[key] for key in recipe_keys})
     named, keys = select_label_settings(recipes)
+    return named, {to_label_column(key): key for key in keys}
 
-    columns = {}
-    for key in keys:
-        if key in STUDY_KEYS:
-            columns[key.removeprefix("run.")] = key
-        elif key.endswith(".name") and key.count(".") == 1:
-            columns[key.removesuffix(".name")] = key
-        else:
-            columns[to_column(key)] = key
-    return named, columns
+
+def to_label_column(key: str) -> str:
+    """Map a key of a label to its column, such as `optim` for `optim.name`."""
+    if key in STUDY_KEYS:
+        return key.removeprefix("run.")
+    if key.endswith(".name") and key.count(".") == 1:
+        return key.removesuffix(".name")
+    return to_column(key)
 
 
 def apply_names(rows: Mapping[Path, Row]) -> dict[Path, Row]:

@@ -106,12 +106,12 @@ def describe_hidden_settings(groups: Iterable[Sequence[Row]], named: Collection[
         for key in varying:
             comes_from_file = has_other_files and key not in overridden
             is_implied = comes_from_file or determines(recipes, study_columns, key)
-            if not is_implied and not any(_is_named_by(key, other) for other in named):
+            if not is_implied and not any(is_named_by(key, other) for other in named):
                 hidden[key] = None
     return [f"The runs also differ in {format_list(list(hidden))}."] if hidden else []
 
 
-def _is_named_by(key: str, column: str) -> bool:
+def is_named_by(key: str, column: str) -> bool:
     """Check whether a column shows a setting: as itself, as its list or an element of it, or as its group's class."""
     if key in (column, f"{column}._target_", f"{column}.name"):
         return True

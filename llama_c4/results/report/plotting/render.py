@@ -119,8 +119,8 @@ def _draw_standalone(chart: Chart, layout: Layout, *, embeds_fonts: bool) -> Ite
     texts = [chart.x_label, chart.y_label, plot.title, *chart.panels]
     texts += [estimate.label for estimate in chart.estimates]
     texts += [label for _, label in chart.legend]
-    if chart.x_ticks:
-        texts += chart.x_ticks.values()
+    for x_axis in (chart, *chart.panel_axes):
+        texts += (x_axis.x_ticks or {}).values()
     families, missing_glyphs = select_font_families(texts)
 
     def escape(text: str) -> str:
@@ -263,11 +263,12 @@ def _draw(chart: Chart, layout: Layout, colours: Mapping[str, str]) -> PaperFigu
     points_per_series = POINTS_PER_FIGURE // max(1, len(chart.series))
     max_points = min(MAX_POINTS, max(MIN_POINTS, points_per_series))
     panel_width = (width - 6 * layout.font) / num_columns
+    x_axes = chart.panel_axes or [chart] * len(panels)
     for index, title in enumerate(panels):
         first = figure.axes[0] if index else None
         shared_x = first if chart.is_x_shared else None
         axes = figure.add_subplot(num_rows, num_columns, index + 1, sharex=shared_x, sharey=first)
-        _set_x_scale(axes, chart)
+        _set_x_scale(axes, x_axes[index])
         axes.set_yscale("log" if plot.log else "linear")
 
         painter = Painter(axes, chart, colours, layout.scale, max_points)
@@ -284,16 +285,19 @@ def _draw(chart: Chart, layout: Layout, colours: Mapping[str, str]) -> PaperFigu
         max_title_chars = int(1.8 * panel_width / layout.font)
         is_bottom = index + num_columns >= len(panels)
         is_left = index % num_columns == 0
-        axes.set_title(escape_math(elide_middle(title, max_title_chars)))
-        axes.set_xlabel(escape_math(chart.x_label) if is_bottom else "")
+        if chart.panel_axes:
+            axes.set_xlabel(escape_math(elide_middle(x_axes[index].x_label, max_title_chars + 4)))
+        else:
+            axes.set_title(escape_math(elide_middle(title, max_title_chars)))
+            axes.set_xlabel(escape_math(chart.x_label) if is_bottom else "")
         axes.set_ylabel(escape_math(y_label) if is_left else "")
         # This also creates the first ticks, whose style those of a later drawing copy.
         axes.tick_params(which="both", labelleft=is_left)
 
     if not plot.is_heat_map:
-        for axes in figure.axes:
+        for axes, x_axis in zip(figure.axes, x_axes, strict=True):
             axes.set_ylim(*plot.y_limits)
-            _format_x_ticks(axes, chart, panel_width / layout.font)
+            _format_x_ticks(axes, x_axis, panel_width / layout.font)
             _format_y_ticks(axes, log=plot.log)
     return figure
 
@@ -365,6 +369,9 @@ def _format_progress_ticks(axes: Axes, chart: Chart, width: float) -> None:
         tick_width = 5.5 if chart.plot.x == "flops" else 3.5
         max_ticks = min(7, int(width / tick_width))
         axes.xaxis.set_major_locator(MaxNLocator(max_ticks, steps=[1, 2, 2.5, 5, 10]))
+    elif chart.plot.is_response:  # labels such as 0.0003 need room
+        num_powers = math.floor(math.log10(high)) - math.floor(math.log10(low))
+        axes.xaxis.set_major_locator(LogLocator(subs=(1.0,) if num_powers > 1 else (1.0, 3.0)))
     elif high < 100 * low:  # the powers of ten may give only one tick
         multiples = (1.0, 3.0) if high > 20 * low else (1.0, 2.0, 5.0)
         axes.xaxis.set_major_locator(LogLocator(subs=multiples))
@@ -418,7 +425,7 @@ def _set_margins(figure: Figure, chart: Chart, layout: Layout, *, above: float, 
         right=1 - 1.2 * layout.font / width,
         top=1 - (above + title_height) / height,
         bottom=(3.5 * layout.font + below) / height,
-        wspace=0.1,
+        wspace=0.2 if chart.panel_axes else 0.1,
         hspace=0.4,
     )
 

@@ -67,8 +67,8 @@ def chart_runs(runs: Sequence[RunSummary], request: PlotRequest) -> Chart:
 
 
 def check_has_data(chart: Chart) -> None:
-    """Raise DataError, with the reasons, for a chart without any series."""
-    if not chart.series:
+    """Raise DataError, with the reasons, for a chart without any data."""
+    if not chart.has_data:
         problem = f"these runs have logged no {chart.plot.y_label} against {chart.plot.x}."
         raise DataError(" ".join((problem, *chart.notes, "Check them with `llama-c4 runs`.")))
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import replace
+from statistics import fmean, median
 
 import numpy as np
 
@@ -25,12 +26,15 @@ from llama_c4.results.report.plotting.encoding import (
 )
 from llama_c4.results.report.plotting.palette import NUM_HUES, LineStyle, get_line_style
 from llama_c4.results.report.plotting.spec import Layer
+from llama_c4.results.rounding import is_long
 from llama_c4.results.runs.final_losses import Recipe, get_final_loss, split_by_recipe
 from llama_c4.results.runs.run_summary import RunSummary
 from llama_c4.results.stats.optimum_fit import choose_scale, fit_optimum
 
 MIN_LOG_RATIO_WITH_ZERO = 20
 """From this ratio of a grid's positive values on, a linear x axis would draw the smallest on top of a zero."""
+MAX_SCATTER_TICKS = 6
+"""A scatter plot with more values than this gets round ticks instead of the tested values."""
 OTHER_STYLE = LineStyle("muted", ".", ())
 
 
@@ -45,13 +49,11 @@ def get_final_value(run: RunSummary, layer: Layer) -> float | None:
 def add_responses(chart: Chart, runs: Sequence[RunSummary], rows: Rows) -> Chart:
     """Fill each of the chart's empty series with one point per value of x. `runs` includes those that are not shown."""
     plot = chart.plot
-    shown_rows = [rows[run.path] for run in list_runs(chart.series)]
-    values = [value for (value,) in order_levels(shown_rows, [plot.x])]
-    is_numeric = all(map(is_number, values))
+    chart, positions = _add_x_axis(chart, rows)
+    is_numeric = all(map(is_number, positions))
     is_numeric_setting = is_numeric and plot.x != "parameters"
     is_ordered = is_numeric or plot.x in SIZE_COLUMNS  # other names have no order
     layer = replace(plot.layers[0], marker_size=8, is_joined=is_ordered)
-    positions = {value: float(value if is_numeric else index) for index, value in enumerate(values)}
 
     series = []
     for line in chart.series:
@@ -75,6 +77,44 @@ def add_responses(chart: Chart, runs: Sequence[RunSummary], rows: Rows) -> Chart
     legend = chart.legend
     if plot.x == "parameters" and not (plot.hue or plot.style) and len(series) > 1:
         series, legend = _highlight_promoted(series)
+    return replace(chart, series=series, legend=legend, notes=notes)
+
+
+def add_scatter(chart: Chart, rows: Rows) -> Chart:
+    """Fill each of the chart's empty series with one point per recipe, without lines, intervals or fits."""
+    plot = chart.plot
+    chart, positions = _add_x_axis(chart, rows)
+    layer = replace(plot.layers[0], marker_size=6, alpha=0.75)
+    series = []
+    for group in chart.series:
+        points = []
+        for label, seeds in split_by_recipe(group.runs).items():
+            recipe = Recipe.from_runs(label, seeds, lambda run: get_final_value(run, layer))
+            if recipe.losses:
+                points.append((positions[rows[seeds[0].path][plot.x]], fmean(recipe.losses.values())))
+        x, y = np.array(sorted(points)).reshape(-1, 2).T
+        best = None
+        if layer.field.endswith("loss") and np.isfinite(y).sum() > 1:
+            best = (x[np.nanargmin(y)], np.nanmin(y))
+        series.append(replace(group, layer=layer, curve=Curve(x, y), best=best))
+    chart = replace(chart, series=series)
+
+    values = list(positions.values())
+    has_round_ticks = len(values) > MAX_SCATTER_TICKS or any(map(is_long, values))
+    if not has_round_ticks or not all(map(is_number, positions)):
+        return chart
+    # Values from a log-uniform distribution crowd the lower end of a linear axis.
+    is_x_log = 0 < 8 * values[0] < values[-1] and median(values) < values[-1] / 3
+    return replace(chart, x_ticks=None, is_x_log=is_x_log, is_x_near_one=False)
+
+
+def _add_x_axis(chart: Chart, rows: Rows) -> tuple[Chart, dict[Hashable, float]]:
+    """Choose the scale and the ticks of the x axis. Also return each value's position on it, in ascending order."""
+    plot = chart.plot
+    shown_rows = [rows[run.path] for run in list_runs(chart.series)]
+    values = [value for (value,) in order_levels(shown_rows, [plot.x])]
+    is_numeric = all(map(is_number, values))
+    positions = {value: float(value if is_numeric else index) for index, value in enumerate(values)}
 
     is_x_near_one = is_numeric and _is_crowded_below_one(values)
     is_x_log = is_numeric and not is_x_near_one and _needs_log_axis(values)
@@ -82,7 +122,7 @@ def add_responses(chart: Chart, runs: Sequence[RunSummary], rows: Rows) -> Chart
     ticks = {position: format_column_value(plot.x, value) for value, position in positions.items()}
     if is_numeric:
         ticks = {position: label.removesuffix(".0") for position, label in ticks.items()}
-    return replace(chart, series=series, legend=legend, x_ticks=ticks, notes=notes)
+    return replace(chart, x_ticks=ticks), positions
 
 
 def _fill_response(

@@ -9,14 +9,32 @@ from llama_c4.config.errors import ConfigError, did_you_mean
 from llama_c4.results.curve_frame import describe_run
 from llama_c4.results.report.plotting.axis_names import name_setting, spell_out
 from llama_c4.results.report.plotting.catalog import LOSS_PLOT, PLOTS, TRAIN_LOSS_PLOT
-from llama_c4.results.report.plotting.encoding import Row, find_swept_keys, is_number, list_levels
+from llama_c4.results.report.plotting.chart_builder import build_chart
+from llama_c4.results.report.plotting.encoding import Row, find_swept_keys, is_number, list_levels, to_label_column
+from llama_c4.results.report.plotting.partial_grids import find_ablation_baseline, is_search, read_partial_design
 from llama_c4.results.report.plotting.responses import get_final_value
 from llama_c4.results.report.plotting.spec import PROGRESS_LABELS, Layer, Plot
-from llama_c4.results.runs.final_losses import get_final_loss
+from llama_c4.results.runs.final_losses import get_final_loss, group_by_corpus
 from llama_c4.results.runs.run_summary import RunSummary
 from llama_c4.storage.metrics.records import EMA_LOSS
 
 FINAL_LOSS = Layer("final_validation", "loss", width=1.8, alpha=1.0)
+_ABLATION_PLOT = Plot(
+    "summary",
+    "Effect of each change on the final loss",
+    "Δ final validation loss",
+    "Each recipe differs from the baseline in one setting. Loss on the full validation split, in nats per token.",
+    (FINAL_LOSS,),
+    x="change",
+)
+_SEARCH_PLOT = Plot(
+    "summary",
+    "Final loss against each setting",
+    "final validation loss",
+    "Loss on the full validation split, in nats per token. Each point is a recipe. The recipes differ in several "
+    "settings at once, so a trend in one panel may be due to another setting.",
+    (FINAL_LOSS,),
+)
 _X_ALIASES = {"steps": "step", "update": "step", "updates": "step", "targets": "tokens", "FLOPs": "flops"}
 _KIND_NAMES = {"train": "training", "final_validation": "validation"}
 
@@ -25,14 +43,39 @@ def choose_plot(runs: Sequence[RunSummary]) -> Plot:
     """Choose the figure that shows the result of a set of runs.
 
     That is the final loss against model size for a campaign, against a numeric setting with three or more values for a
-    sweep, a heat map if a second numeric setting fills a grid with it, and otherwise the validation curves.
+    sweep, a heat map if a second numeric setting fills a grid with it, and otherwise the validation curves. An
+    ablation gets the difference that each change makes, and a search one scatter panel per setting.
     """
-    row_by_recipe = {run.recipe: describe_run(run) for run in runs if get_final_loss(run) is not None}
+    ended = [run for run in runs if get_final_loss(run) is not None]
+    row_by_recipe = {run.recipe: describe_run(run) for run in ended}
     recipes = list(row_by_recipe.values())
     sizes = {row["parameters"] for row in recipes} - {None}
     if len(sizes) > 1 and all(map(_is_in_campaign, runs)):
         return build_response_plot("parameters")
 
+    plot = _choose_grid_plot(runs, recipes)
+    design = read_partial_design(ended)
+    if design is None:
+        return plot
+    has_one_corpus = len(group_by_corpus(runs)) == 1
+    baseline = find_ablation_baseline(design)
+    if has_one_corpus and baseline and not any(run.is_diverged for run in runs if run.recipe == baseline):
+        return replace(_ABLATION_PLOT, baseline=baseline)
+    if not plot.is_response:
+        return plot
+
+    # `build_chart` falls back to a scatter plot where a heat map or lines would mislead.
+    line_plot = build_response_plot(plot.x)
+    if not is_search(design):
+        for candidate in dict.fromkeys((plot, line_plot)):
+            if all(series.layer.is_joined for series in build_chart(candidate, runs).series):
+                return candidate
+    if not has_one_corpus:
+        return line_plot
+    return replace(_SEARCH_PLOT, x=plot.x, searched=tuple(map(to_label_column, design.keys)))
+
+
+def _choose_grid_plot(runs: Sequence[RunSummary], recipes: Sequence[Row]) -> Plot:
     swept = find_swept_keys(recipes)
     counts = {key: len(list_levels(recipes, [key])) for key in swept}
     numeric = []

@@ -78,6 +78,8 @@ class Plot:
         style: The column that the dashes follow.
         column: The column that gives one panel per value.
         is_heat_map: Whether the values of `hue` are the rows of a heat map.
+        searched: The columns of a search, each of which is the x axis of a scatter panel.
+        baseline: The `RunSummary.recipe` of an ablation's baseline, with which a forest plot compares the others.
         log: Whether the y axis is logarithmic.
         y_limits: The ends of the y axis; None fits an end to the data.
         start_fraction: Initial fraction of the training budget to omit.
@@ -100,6 +102,8 @@ class Plot:
     style: str = ""
     column: str = ""
     is_heat_map: bool = False
+    searched: tuple[str, ...] = ()
+    baseline: str = ""
     log: bool = False
     y_limits: tuple[float | None, float | None] = (None, None)
     start_fraction: float = 0.0

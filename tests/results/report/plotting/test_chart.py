@@ -169,10 +169,10 @@ def test_panels_ascend_in_size_and_axes_have_words(make: Any) -> None:
     assert chart.panels == ["s", "m", "l"] and chart.x_label == "batch size in tokens"
 
 
-def test_a_setting_that_the_legend_lacks_is_named(make: Any) -> None:
+def test_the_legend_names_a_setting_that_changes_with_the_hue(make: Any) -> None:
     runs = [make(3.0, {"optim.lr": lr, "training.batch_tokens": batch}) for lr, batch in ((0.02, 512), (0.04, 1024))]
-    (note,) = chart_of(runs, hue="optim.lr").notes
-    assert "training.batch_tokens" in note
+    labels = [label for _, label in chart_of(runs, hue="optim.lr").legend]
+    assert labels == ["lr=0.02 batch_tokens=512", "lr=0.04 batch_tokens=1024"]
 
 
 def test_flops_follow_the_model_and_a_run_without_a_count_is_named(folder: Path, make: Any) -> None:
