@@ -211,7 +211,7 @@ def _check_same_validation_split(runs: Sequence[RunSummary]) -> None:
         examples = "; ".join(f"{run.name}: {split}" for split, run in first_two)
         raise CheckpointError(
             f"the runs have different validation splits, so their losses are not comparable ({examples}). Evaluate "
-            "them on one cache, and pass it as --cache."
+            "them on one cache, and pass it as --cache. That needs the same tokenizer."
         )
 
 

@@ -24,6 +24,7 @@ from llama_c4.results.document import Cell, Number, Table
 from llama_c4.results.runs.final_losses import find_recipes_near, get_final_loss, group_by_corpus, group_by_recipe
 from llama_c4.results.runs.pooling import list_pooling_warnings, list_version_warnings
 from llama_c4.results.runs.run_summary import DATA_SEED, SEED_KEY, RunSummary, merge_runs, read_run, scan
+from llama_c4.results.runs.validation_tokens import describe_mixed_validation
 from llama_c4.results.stats.legacy_sequential_test import FAMILY_WISE_ALPHA, MAX_CHANGES, RUNS_PER_CHANGE, LegacyRule
 from llama_c4.results.stats.seed_variance import SeedVariance, estimate_pooled_variance
 from llama_c4.results.stats.sequential_test import Decision, GainTest, SequentialRule, decide_unpaired
@@ -180,6 +181,8 @@ class _Arm:
             raise CheckpointError(
                 f"{folder}: expected one recipe, found {len(recipes)}, such as {examples}. Use one folder per recipe."
             )
+        if mixed := describe_mixed_validation(runs):
+            raise CheckpointError(f"{folder}: {mixed}. Move the runs on the earlier tokens to another folder.")
 
         # In reverse, the first finished run of a seed overwrites the others.
         first_by_seed = {run.pairing_seed: run for run in reversed(runs) if get_final_loss(run) is not None}
@@ -210,7 +213,7 @@ def _check_comparable(base: _Arm, variant: _Arm, *, pool_code: bool) -> None:
     if len(corpora) > 1:
         raise CheckpointError(
             f"{base.folder} and {variant.folder} have different validation splits ({' and '.join(corpora)}), so "
-            "their losses are not comparable. Train both on the same corpus."
+            "their losses are not comparable. Train both on the same token cache."
         )
 
     for run in (*base.unfinished, *variant.unfinished):

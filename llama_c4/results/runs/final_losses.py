@@ -20,6 +20,7 @@ from llama_c4.results.runs.labels import (
     shorten_names,
 )
 from llama_c4.results.runs.run_summary import ARM_KEY, RunSummary, get_seeds, merge_runs
+from llama_c4.results.runs.validation_tokens import describe_mixed_validation, split_by_validation
 from llama_c4.results.stats.distributions import DEFAULT_CONFIDENCE
 from llama_c4.results.stats.seed_variance import NEAR_BEST_MARGIN
 from llama_c4.storage.metrics.records import EMA_LOSS
@@ -201,7 +202,30 @@ def find_recipes_near(loss: float, runs: Sequence[RunSummary]) -> list[Recipe]:
 
 
 def group_by_corpus(runs: Iterable[RunSummary]) -> dict[str, list[RunSummary]]:
-    """Group runs with the same corpus and vocabulary under a descriptive name."""
+    """Group runs with the same corpus, vocabulary and validation tokens under a descriptive name."""
+    groups = {}
+    for corpus, corpus_runs in _group_by_corpus_settings(runs).items():
+        for tokens, group in split_by_validation(corpus_runs).items():
+            name = f"{corpus}, validation {tokens}" if tokens else corpus
+            groups[name] = group
+    return groups
+
+
+def describe_mixed_corpus(runs: Sequence[RunSummary], *, over: str | None = None) -> str:
+    """Describe runs whose validation tokens differ although no setting other than `over` shows it; "" if none do."""
+    groups: dict[str, list[RunSummary]] = {}
+    defaults = get_legacy_defaults()
+    for run in runs:
+        corpus = _get_corpus_settings(run) | {"model.context_length": run.settings.get("model.context_length")}
+        settings = [(key, value) for key, value in corpus.items() if key != over and value != defaults.get(key, ...)]
+        groups.setdefault(repr(sorted(settings)), []).append(run)
+    for group in groups.values():
+        if description := describe_mixed_validation(group):
+            return description
+    return ""
+
+
+def _group_by_corpus_settings(runs: Iterable[RunSummary]) -> dict[str, list[RunSummary]]:
     groups: dict[str, list[RunSummary]] = {}
     defaults = get_legacy_defaults()  # a run that predates a setting has this value
     for run in runs:
