@@ -207,7 +207,9 @@ def _plan_campaign(file: Path, overrides: Sequence[str], launcher_flag: str | No
     campaign = configure_campaign(
         file, overrides, outputs=OUTPUTS_DIR, launcher_flag=launcher_flag, default_launcher="local"
     )
-    return describe_workload(campaign.definition, campaign.candidates, campaign.arrays, launcher=campaign.launcher)
+    return describe_workload(
+        campaign.definition, campaign.candidates, campaign.arrays, campaign.folder, launcher=campaign.launcher
+    )
 
 
 # --- throughput -------------------------------------------------------------------------------------------------------

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.cache import TokenCache, identify_validation
+from llama_c4.data.cache import TokenCache
+from llama_c4.launch.validation_check import list_token_mismatches
 from llama_c4.tuning.planner import Remaining
 from llama_c4.tuning.storage import ComposedStudy
 
@@ -24,20 +25,14 @@ def list_validation_errors(study: ComposedStudy, remaining: Sequence[Remaining])
         if arm_dir == baseline_dir:
             continue
 
-        caches = []
         for cache_dir in (baseline_dir, arm_dir):
             try:
-                caches.append(TokenCache.open(cache_dir))
+                TokenCache.open(cache_dir)
             except DataError:
                 if cache_dir not in needed_dirs:  # the checks of the runs report the others, with their commands
                     errors.append(
                         f"data.cache_dir={cache_dir}: expected the token cache of the finished runs, to check that "
                         f"{arm} and {baseline} have the same validation tokens. Restore it, or prepare it again."
                     )
-        if len({identify_validation(cache) for cache in caches}) > 1:
-            errors.append(
-                f"data.cache_dir={arm_dir}: {arm} needs the validation tokens of {baseline}, in {baseline_dir}. "
-                "Prepare both caches with the same tokenizer, validation text, data.validation_tokens and "
-                "data.shard_tokens."
-            )
+        errors += list_token_mismatches({baseline_dir: baseline, arm_dir: arm})
     return list(dict.fromkeys(errors))

@@ -36,6 +36,8 @@ def find_changed_runs(entries: Sequence[Mapping[str, Any]], outcomes: Sequence[O
         if losses is None or not outcome.is_final:
             continue
         recorded_loss = losses.get(str(outcome.seed))
+        if recorded_loss is None and outcome.validation:  # a decision omits the losses on other validation tokens
+            continue
         if recorded_loss != outcome.loss:
             run = ChangedRun(
                 label=outcome.label,

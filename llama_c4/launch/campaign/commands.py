@@ -85,7 +85,9 @@ def run_campaign(
         default_launcher="local" if dry_run else None,
     )
     accept = ACCEPT_OVERRIDE in overrides
-    workload = describe_workload(definition, candidates, arrays, launcher=launcher, outputs=outputs, accept=accept)
+    workload = describe_workload(
+        definition, candidates, arrays, folder, launcher=launcher, outputs=outputs, accept=accept
+    )
     stage_forecasts = workload.forecast(rates)
     show = print if dry_run else logger.info  # the forecast is the result of a dry run
     place = "in this process" if launcher == "debug" else f"on {launcher}"
@@ -110,6 +112,7 @@ def describe_workload(
     definition: CampaignDefinition,
     candidates: Mapping[str, Sequence[CandidateRun]],
     arrays: Sequence[JobArray],
+    folder: Path,
     *,
     launcher: str,
     outputs: Path = OUTPUTS_DIR,
@@ -121,15 +124,25 @@ def describe_workload(
     runs = {}
     for stage, stage_runs in candidates.items():
         runs[stage] = [replace(run, config=apply_settings(run.config, policy)) for run in stage_runs]
-    return Workload(
+    is_stored = is_file(folder / DEFINITION_FILE)
+    workload = Workload(
         runs=runs,
         max_runs=max_runs,
         outputs=outputs,
         launcher=launcher,
         arrays=arrays,
+        needs_same_validation=not is_stored,
         restart_hint=RESTART_HINT,
         list_hydra_settings=lambda stage: [job.settings for job in describe_candidates(candidates[stage][:1])],
     )
+    if is_stored:
+        _warn_of_mixed_validation(workload)
+    return workload
+
+
+def _warn_of_mixed_validation(workload: Workload) -> None:
+    for error in workload.list_validation_errors():
+        logger.warning(f"each stage ranks and promotes only the recipes on one set of validation tokens. {error}")
 
 
 def collect(folder: Path) -> int:
@@ -212,6 +225,7 @@ class CampaignFolder(JobFolder):
         with pin_latest_code(self.folder) if trust_code else nullcontext():
             self.prepare_runs(accept=accept)
             workload = describe_stored_workload(self._campaign)
+            _warn_of_mixed_validation(workload)
             workload.report_wandb()
             return self.submit(accept=accept, forecasts=workload.forecast())
 

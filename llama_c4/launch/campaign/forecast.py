@@ -24,6 +24,7 @@ from llama_c4.model.accounting import num_parameters
 from llama_c4.results.loss_table.recipes import normalize_number
 from llama_c4.results.loss_table.rows import parse_positive
 from llama_c4.results.recipe_set import RecipeSet
+from llama_c4.results.runs.final_losses import describe_mixed_corpus
 from llama_c4.results.runs.run_summary import scan
 from llama_c4.results.scaling.observations import (
     BUDGET_KEYS,
@@ -81,6 +82,9 @@ def _forecast(folder: Path, stage: str, planned: Sequence[PlannedRun]) -> None:
     config_by_recipe = {serialize_recipe(run.recipe): run.config for run in planned}  # one seed of each
     configs = list(config_by_recipe.values())
     runs = scan(folder / "runs", pool_code=True)  # a campaign's runs all have the same code
+    if mixed := describe_mixed_corpus(runs):
+        logger.warning(f"stage {stage}: no prediction was recorded: {mixed}")
+        return
     finished = observe(RecipeSet.from_runs(runs))
     unlabelled_targets = [build_target(load_config(folder / config)) for config in configs]
     together = assign_recipes([*finished, *unlabelled_targets])

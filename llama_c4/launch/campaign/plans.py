@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.errors import CheckpointError
+from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.config.formatting import format_percent
 from llama_c4.config.identity import recipe_identity, run_folder
 from llama_c4.config.stored import load_config, to_yaml
@@ -23,6 +23,7 @@ from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.paths import array_folder, plan_file
 from llama_c4.launch.stored_jobs import store_jobs
 from llama_c4.results.runs.run_summary import Metrics, RunSummary, read_run
+from llama_c4.results.runs.validation_tokens import describe_mixed_validation, split_by_validation
 from llama_c4.run.state import find_earlier_result
 from llama_c4.runtime.atomic_io import make_folder, read_json, write_json, write_text
 from llama_c4.runtime.file_lookup import exists
@@ -149,20 +150,43 @@ def build_outcome(run: PlannedRun, summary: RunSummary | None) -> Outcome:
     )
 
 
+def build_outcomes(runs: Sequence[tuple[PlannedRun, RunSummary | None]]) -> list[Outcome]:
+    """Build the outcomes of a stage's runs, with the names of their validation tokens."""
+    names: dict[Path, str] = {}
+    for name, group in split_by_validation([summary for _, summary in runs if summary]).items():
+        names |= {summary.path: name for summary in group}
+    return [
+        dataclasses.replace(build_outcome(run, summary), validation=names[summary.path] if summary else "")
+        for run, summary in runs
+    ]
+
+
 def read_outcomes(definition: CampaignDefinition, folder: Path, stage: str, *, rounds: int = 1) -> list[Outcome]:
     """Read the outcomes of the runs in a stage's first `rounds` rounds.
 
     Raises:
         CheckpointError: A round has no plan.json (its list of runs) yet.
+        TrainingError: A token cache was replaced during the stage, which must not decide a promotion.
     """
-    outcomes: list[Outcome] = []
+    runs = []
     for round_ in definition.list_rounds(stage)[:rounds]:
         plan = read_plan(folder, round_.name)
         if plan is None:
             path = array_folder(folder, round_.name)
             raise CheckpointError(f"{path} has no plan.json, because its runs have not been selected yet.")
-        outcomes += [build_outcome(run, read_summary(folder, run)) for run in plan]
-    return outcomes
+        runs += [(run, read_summary(folder, run)) for run in plan]
+
+    by_cache: dict[object, list[RunSummary]] = {}
+    for _, summary in runs:
+        if summary is not None and summary.final_loss is not None:
+            by_cache.setdefault(summary.settings.get("data.cache_dir"), []).append(summary)
+    for cache_dir, summaries in by_cache.items():
+        if mixed := describe_mixed_validation(summaries):
+            raise TrainingError(
+                f"stages.{stage}: nothing is promoted, because data.cache_dir={cache_dir} has changed: {mixed}. Move "
+                "the stage's runs on the earlier tokens out of the campaign's folder, and run `llama-c4 resume` on it."
+            )
+    return build_outcomes(runs)
 
 
 def _undo_extension(run: PlannedRun, summary: RunSummary) -> RunSummary:

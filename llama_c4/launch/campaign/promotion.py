@@ -11,7 +11,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from llama_c4.config.errors import TrainingError
@@ -30,6 +30,7 @@ class Outcome:
         reason: The reason why there is no loss.
         is_final: True if a rerun would give the same outcome: the run has a loss, diverged or stopped early.
         ties: Tie-breaker key → its value in the run's config.
+        validation: Names the run's validation tokens, if those of its stage differ.
     """
 
     recipe: Hyperparameters
@@ -39,6 +40,7 @@ class Outcome:
     reason: str = ""
     is_final: bool = True
     ties: Mapping[str, Any]
+    validation: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,15 +73,18 @@ def restrict_recipe(recipe: Hyperparameters, keys: Sequence[str]) -> dict[str, A
     return {key: recipe[key] for key in keys}
 
 
-def rank_by_loss(outcomes: Sequence[Outcome], *, ties: Sequence[str]) -> list[RankedRecipe]:
+def rank_by_loss(
+    outcomes: Sequence[Outcome], *, ties: Sequence[str], promoted: Sequence[Hyperparameters] = ()
+) -> list[RankedRecipe]:
     """Rank the complete recipes from best to worst, followed by the incomplete ones in their original order.
 
     Args:
         outcomes: One per run, in the order of the campaign file.
         ties: The tie-breaker keys, in order of precedence.
+        promoted: The recipes that were already promoted, if any; see `_drop_incomparable_losses`.
     """
     runs_by_recipe: dict[str, list[Outcome]] = {}
-    for outcome in outcomes:
+    for outcome in _drop_incomparable_losses(outcomes, promoted):
         runs_by_recipe.setdefault(serialize_recipe(outcome.recipe), []).append(outcome)
     complete: list[list[Outcome]] = []
     incomplete: list[list[Outcome]] = []
@@ -99,6 +104,18 @@ def rank_by_loss(outcomes: Sequence[Outcome], *, ties: Sequence[str]) -> list[Ra
         tie = "" if is_last else _explain_tie(ties, runs, complete[index + 1])
         ranked.append(_build_ranked_recipe(runs, index + 1, tie))
     return ranked + [_build_ranked_recipe(runs, None, "") for runs in incomplete]
+
+
+def _drop_incomparable_losses(outcomes: Sequence[Outcome], promoted: Sequence[Hyperparameters]) -> list[Outcome]:
+    """Keep only the losses on the validation tokens of the first promoted recipe, or else of the first scored run."""
+    scored = [run for run in outcomes if run.loss is not None]
+    references = [run for run in scored if promoted and promoted[0].items() <= run.recipe.items()] or scored
+    comparable = []
+    for run in outcomes:
+        if run.loss is not None and run.validation != references[0].validation:
+            run = replace(run, loss=None, reason="scored on other validation tokens")
+        comparable.append(run)
+    return comparable
 
 
 def promote(ranking: Sequence[RankedRecipe], *, top: int, keys: Sequence[str]) -> list[dict[str, Any]]:
