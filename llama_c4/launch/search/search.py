@@ -40,9 +40,13 @@ from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.launch.search.search_space import SearchSpace, plan_examples
 from llama_c4.launch.search.sweeper import OPTUNA_SWEEPER, reopen_study, seed_sampler
 from llama_c4.launch.settings.launcher_config import SelectedLauncher
+from llama_c4.launch.validation_check import list_ranking_errors
 from llama_c4.launch.workload import check_runs
 from llama_c4.log import get_logger
-from llama_c4.results.runs.run_summary import read_run
+from llama_c4.results.rounding import round_values
+from llama_c4.results.runs.final_losses import Recipe
+from llama_c4.results.runs.run_summary import RunSummary, read_run
+from llama_c4.results.runs.validation_tokens import describe_mixed_validation
 from llama_c4.run.compose import compose_config
 from llama_c4.run.final_loss import read_loss
 from llama_c4.run.hydra.settings import make_launch_directory_importable
@@ -77,6 +81,10 @@ class _Trial:
     job: Job | None = None
     loss: float | None = None
 
+    @property
+    def name(self) -> str:
+        return f"trial {self.number} ({' '.join(self.overrides)})"
+
 
 class Search:
     """A validated search, which runs its trials on behalf of the sweeper.
@@ -86,7 +94,7 @@ class Search:
 
     Attributes:
         examples: Valid example trials, with any superseded default that the search keeps.
-        num_trials: The trial budget; 1 if the sweeper has no `n_trials`.
+        num_trials: The trial budget; 1 if the sweeper has no `n_trials`. A stored study's failed trials add to it.
         folder: Where the sweeper writes `optimization_results.yaml`.
     """
 
@@ -110,6 +118,7 @@ class Search:
         self._trials: list[_Trial] = []
         self._jobs: dict[str, Job] = {}  # by config hash (`recipe_identity`)
         self._first_number = 0
+        self._scored_runs: dict[Path, RunSummary] = {}
 
         sweeper = config.hydra.sweeper
         is_optuna = sweeper._target_ == OPTUNA_SWEEPER
@@ -203,12 +212,14 @@ class Search:
         """Run the search to its end, print the best trial and return 0.
 
         Raises:
-            ConfigError: A token cache is missing, or the stored study cannot be used.
+            ConfigError: A token cache is missing, the validation tokens differ, or the stored study cannot be used.
             TrainingError: More trials failed than the sweeper tolerates, or no trial has a finite loss.
             SystemExit: The search was stopped (exit code 75 or 130), or it submitted a batch without waiting for it
                 (exit code 0).
         """
         self._run_batch = run_batch
+        if errors := list_ranking_errors(self.examples):
+            raise ConfigError(*errors)
         if not self.folder.exists():
             states = [inspect_run(job.config, in_sweep=True) for job in self.examples]
             _, errors = check_runs(self.examples, states)
@@ -240,6 +251,7 @@ class Search:
         sweeper = self._config.hydra.sweeper
         sweeper.study_name = sweeper.study_name or self._name
         self._first_number, completed = reopen_study(sweeper, self._space, self.examples[0])
+        self.num_trials = self._first_number + sweeper.n_trials
         logger.info(
             f"study {sweeper.study_name}: {format_count(len(completed), 'completed trial')}, {sweeper.n_trials} to run"
         )
@@ -255,6 +267,7 @@ class Search:
         for state in states:
             if state.code_changes or state.has_ended:
                 prepare_folder(state)
+        self._check_validation(self._trials)
         if stale := [state for state in states if not state.has_ended]:
             logger.warning(
                 f"study {sweeper.study_name} keeps the losses of {format_count(len(stale), 'trial')} whose runs are "
@@ -278,7 +291,20 @@ class Search:
         outcomes = self._train(new_jobs)
         random.setstate(sampler_state)
         self._trials += trials
-        return [self._collect_result(trial, outcomes) for trial in trials]
+        results = [self._collect_result(trial, outcomes) for trial in trials]
+        self._check_validation(trials)
+        return results
+
+    def _check_validation(self, trials: Sequence[_Trial]) -> None:
+        """End the search before its sampler compares these trials' losses with losses on other validation tokens."""
+        for trial in trials:
+            if trial.job is not None and trial.loss is not None and math.isfinite(trial.loss):
+                folder = run_folder(trial.job.config)
+                if exists(folder / CONFIG_FILE):
+                    self._scored_runs[folder] = read_run(folder)
+        if mixed := describe_mixed_validation(list(self._scored_runs.values())):
+            keys = "run.output_dir and hydra.sweeper.study_name" if self._has_storage else "run.output_dir"
+            raise ConfigError(f"{self.folder}: {mixed}. Search on one token cache, with another {keys}.")
 
     def _plan_job(self, trial: _Trial) -> Job:
         """Plan a trial's job, with a separate run folder. A trial that repeats an earlier config reuses that job."""
@@ -325,7 +351,7 @@ class Search:
 
     def _collect_result(self, trial: _Trial, outcomes: Mapping[int, JobOutcome]) -> JobReturn:
         job = trial.job
-        name = f"trial {trial.number} ({' '.join(trial.overrides)})"
+        name = self._round(trial.name)
         result = JobReturn(overrides=list(trial.overrides), status=JobStatus.COMPLETED)
         if job is None:
             result.return_value = trial.loss = math.inf
@@ -349,6 +375,14 @@ class Search:
         logger.info(f"{name}: {outcome}{repeated}")
         return result
 
+    def _round(self, text: str) -> str:
+        """Round the sampled values in a message, keeping those of the trials so far distinct."""
+        recipes = []
+        for trial in self._trials:
+            settings = dict(override.split("=", 1) for override in trial.overrides if "=" in override)
+            recipes.append(Recipe(trial.name, {}, settings))
+        return round_values(text, recipes)
+
     def _report_best(self) -> None:
         trial_count = format_count(len(self._trials), "trial")
         finite = [trial for trial in self._trials if trial.loss is not None and math.isfinite(trial.loss)]
@@ -357,11 +391,9 @@ class Search:
                 f"the search found no finite loss in {trial_count}: all diverged, failed, stopped or were invalid."
             )
         best = min(finite, key=lambda trial: cast("float", trial.loss))
-        print(
-            f"best of {trial_count}: trial {best.number} ({' '.join(best.overrides)}), validation loss {best.loss:.4f}"
-        )
+        print(f"best of {trial_count}: {self._round(best.name)}, validation loss {best.loss:.4f}")
         for caveat in _list_caveats(finite):
-            print(caveat)
+            print(self._round(caveat))
         # A stored study may have trials of other commands, whose folders are unknown.
         if best.job is not None and run_folder(best.job.config).is_dir():
             print(f"run folder: {run_folder(best.job.config)}")

@@ -41,24 +41,33 @@ MAX_FRACTION = 0.9
 
 
 def run_basic_sweep(
-    jobs: Sequence[Job], run_inputs: Sequence[RunInputs | None], train: Train
+    jobs: Sequence[Job], run_inputs: Sequence[RunInputs | None], train: Train, num_trials: int | None = None
 ) -> Iterator[tuple[Job, JobOutcome]]:
     """Train the jobs and yield their outcomes, until one is stopped."""
     hydra_jobs = describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs)
     for job, hydra_job, inputs in zip(jobs, hydra_jobs, run_inputs, strict=True):
-        outcome = train_job(job, hydra_job, partial(train, job.config, inputs), num_jobs=len(jobs))
+        outcome = train_job(
+            job, hydra_job, partial(train, job.config, inputs), num_jobs=len(jobs), num_trials=num_trials
+        )
         yield job, outcome
         if outcome.state == "stopped":
             return
 
 
-def train_job(job: Job, hydra_job: HydraJob, train: Callable[[], int], *, num_jobs: int) -> JobOutcome:
-    """Train one of `num_jobs` jobs in this process.
+def train_job(
+    job: Job, hydra_job: HydraJob, train: Callable[[], int], *, num_jobs: int, num_trials: int | None
+) -> JobOutcome:
+    """Train one of `num_jobs` jobs in this process. A search counts its `num_trials` across all batches instead.
 
     Raises:
         RankLostError: A process that torchrun or srun started is lost, and every later job would wait for it.
     """
-    logger.info(f"[{job.number + 1}/{num_jobs}] job {job.hydra_job_num}: {job.label}")
+    if num_trials is None:
+        logger.info(f"[{job.number + 1}/{num_jobs}] job {job.hydra_job_num}: {job.label}")
+    else:
+        count = job.hydra_job_num + 1
+        total = num_trials if count <= num_trials else "?"  # not every sweeper has `n_trials`
+        logger.info(f"[{count}/{total}] trial {job.hydra_job_num}: {job.label}")
     return run_job(
         partial(run_hydra_job, hydra_job, train),
         log_prefix=f"job {job.hydra_job_num} failed: ",
@@ -82,7 +91,7 @@ def run_sweep_in_packs(jobs: Sequence[Job], run_inputs: Sequence[RunInputs | Non
         sizes = ", ".join(str(len(pack)) for pack in packs)
         logger.info(f"{format_count(len(jobs), 'run')} in {format_count(len(packs), 'pack')} of {sizes}")
         for pack in packs:
-            job_names = [f"job {job_by_label[run.label].number}" for run in pack]
+            job_names = [f"job {job_by_label[run.label].hydra_job_num}" for run in pack]
             logger.info(f"pack of {', '.join(job_names)}")
             outcomes = run_pack(pack)
             for label, outcome in outcomes.items():

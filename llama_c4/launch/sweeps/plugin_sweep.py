@@ -62,7 +62,9 @@ def check_plugin_launcher(config: DictConfig) -> None:
             )
 
 
-def run_plugin_sweep(jobs: Sequence[Job], train: Train) -> Iterator[tuple[Job, JobOutcome]]:
+def run_plugin_sweep(
+    jobs: Sequence[Job], train: Train, num_trials: int | None = None
+) -> Iterator[tuple[Job, JobOutcome]]:
     """Train the jobs and yield their outcomes.
 
     Raises:
@@ -70,7 +72,7 @@ def run_plugin_sweep(jobs: Sequence[Job], train: Train) -> Iterator[tuple[Job, J
         SystemExit: This process received a stop signal.
     """
     config = _build_launcher_config(jobs)
-    task = _Task(jobs, train)
+    task = _Task(jobs, train, num_trials)
     context = HydraContext(config_loader=_PlaceholderLoader(), callbacks=Callbacks())
     hydra_config: Any = HydraConfig.instance()  # restored below, as a job run in this process replaces it
     outcomes: list[JobOutcome] = []
@@ -130,10 +132,11 @@ class _PlaceholderLoader(ConfigLoaderImpl):
 class _Task:
     """The task function, which the launcher may pickle and call in another process."""
 
-    def __init__(self, jobs: Sequence[Job], train: Train) -> None:
+    def __init__(self, jobs: Sequence[Job], train: Train, num_trials: int | None) -> None:
         hydra_jobs = describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs)
         self._jobs = list(zip(jobs, hydra_jobs, strict=True))
         self._train = train
+        self._num_trials = num_trials
         self._driver_pid = os.getpid()
         self._stop_code = 0
         self._code = PinnedCode(get_pinned_modules())
@@ -145,7 +148,8 @@ class _Task:
             return JobOutcome("stopped", "not started", self._stop_code)
         job, hydra_job = self._jobs[placeholder.job]
         with self._code:
-            outcome = train_job(job, hydra_job, partial(self._train, job.config, None), num_jobs=len(self._jobs))
+            train = partial(self._train, job.config, None)
+            outcome = train_job(job, hydra_job, train, num_jobs=len(self._jobs), num_trials=self._num_trials)
         sys.stdout.flush()
         if outcome.state == "stopped":
             self._stop_code = outcome.exit_code

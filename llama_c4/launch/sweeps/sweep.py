@@ -104,6 +104,7 @@ class Sweep:
             outputs=Path(jobs[0].config.run.output_dir),
             launcher=launcher,
             arrays=arrays,
+            needs_same_validation=self.search is not None,
             trunks=plan_trunks([job.config for job in jobs], queued=queued),
         )
 
@@ -363,10 +364,11 @@ def _run_jobs(sweep: Sweep, train: Train, jobs: Sequence[Job]) -> list[tuple[Job
 def _launch(
     sweep: Sweep, train: Train, jobs: Sequence[Job], run_inputs: Sequence[RunInputs | None]
 ) -> Iterator[tuple[Job, JobOutcome]]:
+    num_trials = sweep.search.num_trials if sweep.search else None
     if sweep.launcher is None:
-        return run_plugin_sweep(jobs, train)
+        return run_plugin_sweep(jobs, train, num_trials)
     if sweep.launch is not None:
         return run_cluster_sweep(jobs, launcher=sweep.launcher, resources=sweep.launch)
     if sweep.launcher == "packed":
         return run_sweep_in_packs(jobs, run_inputs)
-    return run_basic_sweep(jobs, run_inputs, train)
+    return run_basic_sweep(jobs, run_inputs, train, num_trials)

@@ -18,7 +18,7 @@ from llama_c4.config.identity import run_folder
 from llama_c4.log import get_logger
 from llama_c4.results.optima import estimate_optima, format_optimum
 from llama_c4.results.recipe_set import RecipeSet
-from llama_c4.results.runs.final_losses import get_final_loss
+from llama_c4.results.runs.final_losses import describe_mixed_corpus, get_final_loss
 from llama_c4.results.runs.run_summary import SEED_KEY, read_run
 from llama_c4.run.sweep import Job
 from llama_c4.runtime.file_lookup import is_file
@@ -107,6 +107,11 @@ def extend_grid(jobs: Sequence[Job], key: str, *, may_grow: bool) -> list[list[s
         logger.info(
             f"{WIDEN_KEY}: {missing_runs} without a final loss, so the grid cannot be extended yet; "
             "run the same command to resume"
+        )
+        return []
+    if mixed := describe_mixed_corpus(runs, over=key):
+        logger.warning(
+            f"{WIDEN_KEY}: the grid is not extended: {mixed}. Train all on one token cache, in another run.output_dir."
         )
         return []
     stopped = [

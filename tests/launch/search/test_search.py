@@ -1,7 +1,9 @@
 """Searches with the real Optuna sweeper. Training is replaced by a function with a known optimum."""
 
+import json
 import math
 import random
+import re
 import shutil
 import signal
 from pathlib import Path
@@ -99,6 +101,19 @@ def test_an_unseeded_search_resumes_and_extends_without_retraining(code, space):
     assert search(train, 3, *space) == search(train, 5, *space) == 0
     assert train.lrs == reference.lrs[:3] + reference.lrs[2:]
     assert read_results()["best_value"] == min(map(compute_loss, train.lrs))
+
+
+@pytest.mark.slow
+def test_a_resumed_search_counts_on_and_ends_if_its_validation_tokens_differ(capsys, caplog):
+    train = Objective()
+    assert search(train, 2, LR, STORAGE) == search(train, 3, LR, STORAGE) == 0
+    assert re.findall(r"\[(\d/\d)\]", caplog.text) == ["1/2", "2/2", "3/3"]
+    assert f"(optim.lr={min(train.lrs, key=compute_loss):.4g})" in capsys.readouterr().out
+
+    for config, tokens in zip(train.configs, "aab", strict=True):
+        (run_folder(config) / "environment.json").write_text(json.dumps({"validation_identity": tokens}))
+    assert search(train, 4, LR, STORAGE) == 2
+    assert len(train.configs) == 3
 
 
 @pytest.mark.slow
