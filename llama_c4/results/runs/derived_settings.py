@@ -76,20 +76,24 @@ def _find_causes(runs: Sequence[Settings], typed: Sequence[str], key: str) -> li
 
 
 def _may_be_coincidence(runs: Sequence[Settings], causes: Sequence[str], key: str) -> bool:
-    """Check whether one edit between two commands could have made a key follow its causes."""
-    if count_distinct(runs, causes) > 2:
+    """Check whether an edit between two commands, or a script's random choices, could make a key follow its causes."""
+    cause, *other_causes = causes
+    if other_causes:
         return False
-    (cause,) = causes
     if cause.endswith(NAME_SUFFIXES):  # a `_target_` brings the defaults of its section
         return not key.startswith(cause.rpartition(".")[0] + ".")
 
-    pairs = [(settings.get(cause), settings.get(key)) for settings in runs]
-    if not all(type(value) in (int, float) for pair in pairs for value in pair):
-        return True
-    counts: Counter[tuple[Any, Any]] = Counter(pairs)
-    if all(x == y for x, y in counts):
+    pairs: list[tuple[Any, Any]] = [(settings.get(cause), settings.get(key)) for settings in runs]
+    if all(x == y and not isinstance(x, bool) for x, y in pairs):
         return False
-    (x1, y1), (x2, y2) = counts
+    if not all(type(value) in (int, float) for pair in pairs for value in pair):
+        return count_distinct(runs, causes) == 2
+
+    counts = Counter(pairs)
+    if len(counts) > 2:
+        values = [y for _, y in sorted(counts)]
+        return values not in (sorted(values), sorted(values, reverse=True))
+    (x1, y1), (x2, y2) = min(counts), max(counts)
     is_scaled = math.isclose(x1 * y2, x2 * y1) or math.isclose(x1 * y1, x2 * y2)
     return not is_scaled or min(counts.values()) == 1  # doubling two settings for one run is common
 
