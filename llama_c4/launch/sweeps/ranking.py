@@ -14,6 +14,7 @@ from llama_c4.results.rounding import round_values
 from llama_c4.results.runs.final_losses import group_by_corpus
 from llama_c4.results.runs.labels import find_swept_values, spell_key
 from llama_c4.results.runs.run_summary import find_run_folders, merge_runs, read_run
+from llama_c4.results.runs.validation_tokens import describe_mixed_validation
 from llama_c4.results.setting_effects import locate_in_grid
 from llama_c4.runtime.file_lookup import is_file
 
@@ -21,11 +22,14 @@ MAX_ROWS = 5
 
 
 def format_sweep_ranking(folders: Sequence[Path]) -> str:
-    """Rank the runs in the given folders. Return "" if fewer than two recipes have comparable final losses."""
+    """Rank the runs in the given folders. Without two comparable recipes, return the reason or ""."""
     runs = merge_runs(read_run(folder) for folder in folders if is_file(folder / "config.yaml"))
     recipe_set = RecipeSet.from_runs(runs)
-    if len(group_by_corpus(runs)) > 1 or len(recipe_set.ranking) < 2:
+    if len(recipe_set.ranking) < 2:
         return ""
+    if len(group_by_corpus(runs)) > 1:
+        mixed = describe_mixed_validation(runs)
+        return f"no ranking: {mixed}. `llama-c4 report` ranks each group." if mixed else ""
     rows = [
         (f"  {rank}", escape_control_characters(entry.recipe), format_loss_with_ci(entry), format_gap_to_best(entry))
         for rank, entry in enumerate(recipe_set.ranking[:MAX_ROWS], start=1)

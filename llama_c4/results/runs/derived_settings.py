@@ -14,19 +14,31 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.config.fields import to_stored_key
-from llama_c4.results.runs.labels import Settings, count_distinct, find_edited_keys, find_overridden
-from llama_c4.results.runs.run_summary import CODE_SUFFIX, SOURCE_KEY
+from llama_c4.results.runs.labels import (
+    Settings,
+    count_distinct,
+    find_differing_keys,
+    find_edited_keys,
+    find_overridden,
+    format_setting_value,
+)
+from llama_c4.results.runs.run_summary import CODE_SUFFIX, SOURCE_KEY, RunSummary, is_recipe_key
 from llama_c4.storage.metrics.records import read_typed_overrides
 
 NAME_SUFFIXES = (".name", ".class_path", "._target_")
 
 
-def find_derived_keys(runs: Sequence[Settings], folders: Sequence[Path], keys: Sequence[str]) -> set[str]:
-    """Find the derived settings among the `keys` in which runs differ. There is one run, and its folder, per recipe."""
-    overridden = find_overridden(runs, keys)
-    if len(keys) < 2 or not overridden:
+def find_derived_keys(runs: Sequence[Settings], summaries: Sequence[RunSummary], keys: Sequence[str]) -> set[str]:
+    """Find the derived settings among the `keys` in which recipes differ.
+
+    Args:
+        runs: The settings of each recipe, with the names of its config files.
+        summaries: One run of each recipe.
+    """
+    if len(keys) < 2:
         return set()
-    interpolated = _find_interpolated_keys(runs, folders, keys)
+    overridden = find_overridden(runs, keys)
+    interpolated = _find_interpolated_keys(runs, [summary.path for summary in summaries], keys)
     typed = [key for key in keys if key in overridden - interpolated]
     candidates = [key for key in keys if key not in overridden and not key.endswith((CODE_SUFFIX, SOURCE_KEY))]
     edited = find_edited_keys(runs) if candidates else set()
@@ -36,14 +48,33 @@ def find_derived_keys(runs: Sequence[Settings], folders: Sequence[Path], keys: S
         causes = _find_causes(runs, typed, key)
         if causes and key not in edited and not _may_be_coincidence(runs, causes, key):
             derived.add(key)
+    if SOURCE_KEY in keys and _do_branches_show_trunks(summaries):
+        derived.add(SOURCE_KEY)
     return derived
+
+
+def _do_branches_show_trunks(runs: Sequence[RunSummary]) -> bool:
+    """Check whether runs branch at the same point, and have kept all settings in which their trunks differ."""
+    trunks = []
+    branch_points = set()
+    for run in runs:
+        if run.origin is None or not run.is_branch or run.origin.origin is not None:
+            return False
+        trunks.append(run.origin.recipe or {})
+        branch_points.add(run.origin.targets)
+
+    for key in filter(is_recipe_key, find_differing_keys(trunks)):
+        for run, trunk in zip(runs, trunks, strict=True):
+            if format_setting_value(run.settings, key) != format_setting_value(trunk, key):
+                return False
+    return len(branch_points) == 1
 
 
 def _find_interpolated_keys(runs: Sequence[Settings], folders: Sequence[Path], keys: Sequence[str]) -> set[str]:
     """Find the keys that all commands have set to the same expression of other differing settings."""
     expressions = {}
-    for override in read_typed_overrides(folders[0]):
-        typed_key, _, expression = override.lstrip("+").partition("=")
+    for override in _read_expressions(folders[0]):
+        typed_key, _, expression = override.partition("=")
         references = {to_stored_key(name, runs[0]) for name in re.findall(r"\$\{([\w.]+)}", expression)}
         key = to_stored_key(typed_key, runs[0])
         if key in keys and _determines(runs, [name for name in keys if name in references], key):
@@ -52,8 +83,13 @@ def _find_interpolated_keys(runs: Sequence[Settings], folders: Sequence[Path], k
     shared = set(expressions)
     for folder in folders[1:]:
         if shared:
-            shared.intersection_update(read_typed_overrides(folder))
+            shared.intersection_update(_read_expressions(folder))
     return {expressions[override] for override in shared}
+
+
+def _read_expressions(folder: Path) -> list[str]:
+    """Read a run's overrides without their prefixes, and without the backslashes that a sweep adds."""
+    return [override.lstrip("+").replace("\\", "") for override in read_typed_overrides(folder)]
 
 
 def _find_causes(runs: Sequence[Settings], typed: Sequence[str], key: str) -> list[str]:
