@@ -39,6 +39,7 @@ from llama_c4.results.runs.labels import (
 )
 from llama_c4.results.runs.pooling import list_pooling_warnings
 from llama_c4.results.runs.run_summary import DATA_SEED, SEED_KEY, RunSummary, scan
+from llama_c4.results.runs.validation_tokens import describe_mixed_validation, split_by_validation
 from llama_c4.results.table_formats import escape_for_spreadsheet
 from llama_c4.results.tuning_errors import build_tuning_columns
 from llama_c4.storage.study_roles import STUDY_COLUMNS
@@ -191,7 +192,8 @@ def print_runs(folder: Path, *, pool_code: bool = False, labels: Sequence[str] =
     runs: list[RunSummary] = []
     if not is_first_use:
         runs = scan(folder, pool_code=pool_code)
-        runs = sort_by_rank(rename_runs(runs, labels))
+        groups = split_by_validation(rename_runs(runs, labels))
+        runs = [run for group in groups.values() for run in sort_by_rank(group)]
     if not sys.stdout.isatty():
         sys.stdout.write(format_tsv(runs))
         return
@@ -313,6 +315,8 @@ def list_footnotes(runs: Sequence[RunSummary], *, width: int) -> list[str]:
         footnotes.append("?: started on another machine; cannot check whether it is still running")
     if any(run.evaluated for run in runs):
         footnotes.append("*: not a final loss; measured by `llama-c4 evaluate` on the latest checkpoint")
+    if mixed := describe_mixed_validation(runs):
+        footnotes.append(f"ranking: {mixed}; each group is sorted separately")
     if len(group_by_corpus(runs)) == 1:
         contenders = RecipeSet.from_runs(runs).contenders
         if contenders:
