@@ -160,13 +160,13 @@ def _explain_primary_config(file: Path) -> str:
 
 
 def _complete(prefix: str, parsed_args: Namespace | None = None, **_: object) -> list[str]:
-    from llama_c4.config.overrides.hints import complete_override
+    from llama_c4.config.composition.completion import complete_argument
 
     try:
         previous_args = [] if parsed_args is None else [*format_config_dirs(parsed_args), *parsed_args.rest]
     except ConfigError:
         return []
-    return complete_override(prefix, previous_args)
+    return complete_argument(prefix, previous_args)
 
 
 def add_checkpoint_argument(parser: ArgumentParser, *, or_weights: bool = False) -> None:

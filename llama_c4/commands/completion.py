@@ -8,8 +8,8 @@ from argparse import ArgumentParser, Namespace
 import argcomplete
 
 from llama_c4.commands.command import Command
+from llama_c4.config.composition.completion import complete_argument
 from llama_c4.config.conf_files import join_config_dir_args
-from llama_c4.config.overrides.hints import complete_override
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -28,7 +28,7 @@ def print_completions(shell: str) -> None:
     if not line or line[-1].isspace():  # a new argument begins
         arguments.append("")
     *previous_args, current_arg = arguments
-    completions = complete_override(current_arg, join_config_dir_args(previous_args))
+    completions = complete_argument(current_arg, join_config_dir_args(previous_args))
     print(*completions, sep="\n" if shell == "fish" else " ")
 
 
