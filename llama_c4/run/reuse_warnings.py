@@ -22,7 +22,13 @@ from llama_c4.runtime.legacy_runs import list_legacy_doubts
 from llama_c4.runtime.process_state import undo_after_call
 from llama_c4.runtime.user_code.main_module import MAIN
 from llama_c4.runtime.user_code.snapshot import LLAMA_KEY, list_targets
-from llama_c4.storage.checkpoint.paths import CONFIG_FILE, LINEAGE_FILE, RESULT_FILE, find_run_folder
+from llama_c4.storage.checkpoint.paths import (
+    CONFIG_FILE,
+    LINEAGE_FILE,
+    RESULT_FILE,
+    TENSORBOARD_FOLDER,
+    find_run_folder,
+)
 from llama_c4.storage.metrics.records import read_json, read_lines, read_settings
 from llama_c4.storage.metrics.wandb.run_identity import REBUILT_FILE, WANDB_FILE, read_variable, resolve_mode
 from llama_c4.storage.package_edits import has_other_package, list_package_edits, read_run_versions
@@ -65,6 +71,11 @@ def warn_about_reuse(config: RunConfig, folder: Path, *, has_ended: bool) -> Non
             _warn_once(f"{action}, but {problem}. To train again, {fix}.", example=folder)
     if has_ended:
         _warn_if_not_in_wandb(config.logging.wandb, folder)
+    if has_ended and config.logging.tensorboard and not exists(folder / TENSORBOARD_FOLDER):
+        _warn_once(
+            f"{action}, which is not logged to TensorBoard. `llama-c4 plot {quote_path(folder.parent)}` draws its "
+            f"curves. To train again, {fix}."
+        )
 
 
 def _warn_if_not_in_wandb(settings: WandbConfig, folder: Path) -> None:
