@@ -89,6 +89,10 @@ class CheckpointError(UserError):
     """A checkpoint or run folder is missing, corrupt or locked, or belongs to another run."""
 
 
+class LostCacheError(DataError, CheckpointError):
+    """The token cache of a stopped run is missing or replaced. The message explains how to rebuild it."""
+
+
 class TrainingError(_ExpectedError):
     """Training cannot continue. Exit code 1.
 

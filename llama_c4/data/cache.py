@@ -47,6 +47,7 @@ cache's identity. All its keys are optional:
     dataset_files   `data=hub`: split → `name` of each file; for a local folder also `bytes` and `sha256`
     overlap         the fields of `preparation.overlap.Overlap`
     packing         training tokens `read` and `kept` by sequence packing
+    sizes           the `train_tokens` and `validation_tokens` requested for each ancestor, and then for this cache
 """
 
 from __future__ import annotations
@@ -58,6 +59,7 @@ import json
 import shlex
 import sys
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -81,6 +83,8 @@ _CORRUPT_HINT = "The cache is corrupt. Delete its folder and prepare it again."
 Tokens = NDArray[np.unsignedinteger[Any]]
 TokenDtype = np.dtype[np.unsignedinteger[Any]]
 UINT16: TokenDtype = np.dtype(np.uint16)
+CacheSize = dict[str, int | None]
+"""The settings `train_tokens` and `validation_tokens` of one `prepare` command."""
 
 
 def get_token_dtype(vocab_size: int) -> TokenDtype:
@@ -507,6 +511,33 @@ def read_provenance(cache_dir: Path) -> dict[str, Any]:
             f"{path} cannot be read ({error}). Restore it, or remove the cache and prepare it again."
         ) from None
     return record
+
+
+def read_cache_sizes(cache: TokenCache) -> list[CacheSize]:
+    """List the sizes that rebuild a cache with the same identity, if prepared in order; empty if they are unknown."""
+    with suppress(DataError):  # training does not need the provenance
+        provenance = read_provenance(cache.path)
+        if "sizes" in provenance:
+            return provenance["sizes"][: len(cache.ancestors) + 1]  # an extension replaces the manifest last
+
+    if cache.entropy_floor is not None:  # the sizes of synthetic data are part of the recipe
+        return []
+
+    # An older cache has only the resulting sizes. They reveal neither the text that sequence packing has read, nor an
+    # earlier size of the validation split.
+    is_text = cache.manifest["tokenizer"] is not None
+    train_sizes = [*cache.ancestors.values(), cache.train.num_tokens]
+    has_validation_grown = len(set(train_sizes)) < len(train_sizes)
+    if has_validation_grown or (is_text and "rows" in cache.manifest):
+        return []
+    if cache.train.complete:
+        train_sizes[-1] += 1  # only a larger request finds the end of the source
+    validation_tokens = None
+    if not cache.manifest["validation_complete"]:
+        validation_tokens = cache.validation.num_tokens
+        if not is_text and not cache.validation.complete:
+            validation_tokens -= 1  # token files add the first input
+    return [{"train_tokens": tokens, "validation_tokens": validation_tokens} for tokens in train_sizes]
 
 
 def is_legacy(cache_dir: Path) -> bool:

@@ -23,6 +23,7 @@ from llama_c4.model.family import get_family
 from llama_c4.run.checks.data import RunInputs, open_run_inputs
 from llama_c4.run.checks.disk_space import check_disk_space
 from llama_c4.run.checks.estimate import build_run_plan, describe_workload
+from llama_c4.run.checks.lost_cache import check_resumed_cache
 from llama_c4.run.checks.unused_settings import warn_of_unused_settings
 from llama_c4.run.hydra.job import find_active_job, scratch_job
 from llama_c4.run.loggers import check_loggers
@@ -109,6 +110,8 @@ def check_inputs(state: RunState, overrides: Sequence[str] | None, *, opened: Ru
     """
     config = state.config
     check_loggers(config.logging, resumes=state.resumes)
+    if state.resumes:
+        check_resumed_cache(config.data, state.folder, opened.cache if opened else None)
     inputs = opened or open_run_inputs(config, overrides)
     check_evaluation_splits(inputs.cache, config.evaluation, context_length=config.model.context_length)
     if read_rank_info().rank == 0:
