@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from llama_c4.config.conf_files import CONFIG_DIR, CONFIG_PATH
+from llama_c4.config.conf_files import CONFIG_DIR, CONFIG_NAME, CONFIG_PATH
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError, UserError, is_reraised
 from llama_c4.config.formatting import parse_path, quote_path
 from llama_c4.launch.job_arrays import CLUSTERS
@@ -100,25 +100,41 @@ def add_saved_config(parser: ArgumentParser) -> None:
     """Add `--config-path` and `--config-name`. The file that they select is prepended to the overrides."""
     help_text = "use a saved config instead of the config groups: a run folder, an export's configs/, or a file"
     parser.add_argument(CONFIG_PATH, "-cp", metavar="PATH", help=help_text)
-    name_help = "the saved config in --config-path or --config-dir; default: config"
-    parser.add_argument("--config-name", "-cn", metavar="NAME", help=name_help)
+    name_help = (
+        "a file in --config-dir or --config-path: a primary config with `defaults: [train, _self_]`, or a saved config"
+    )
+    parser.add_argument(CONFIG_NAME, "-cn", metavar="NAME", help=name_help)
 
 
 def format_config_dirs(args: Namespace) -> list[str]:
-    """Format each `--config-dir`, and the selected saved config, as a single argument for the override list."""
+    """Format each `--config-dir`, and the selected config file, as a single argument for the override list."""
     config_dirs = getattr(args, "config_dir", ())
     arguments = [f"{CONFIG_DIR}={folder}" for folder in config_dirs]
     path = getattr(args, "config_path", None)
     name = getattr(args, "config_name", None)
-    if path is not None or name is not None:
-        folders = [".", *config_dirs] if path is None else [path]
-        arguments.append(f"{CONFIG_PATH}={_find_saved_config(folders, name)}")
-    return arguments
-
-
-def _find_saved_config(paths: Sequence[str], name: str | None) -> Path:
-    """Return the file that `--config-name` selects in the first path that has it. Raise unless a run saved it."""
+    if path is None and name is None:
+        return arguments
     from llama_c4.config.yaml_io import read_tree
+
+    hint = f"Pass a run folder to {CONFIG_PATH}, or select your own file with {CONFIG_DIR} DIR {CONFIG_NAME} NAME."
+    candidates = _list_config_files([".", *config_dirs] if path is None else [path], name)
+    file = next(filter(os.path.isfile, candidates), None)
+    tree = read_tree(file, hint="Write KEY: VALUE.") if file else {}
+    if "defaults" not in tree and all(section in tree for section in ("model", "optim", "run")):
+        return [*arguments, f"{CONFIG_PATH}={file}"]
+    if path is None:
+        return [*arguments, f"{CONFIG_NAME}={name}"]
+    if file is None:
+        raise ConfigError(f"{CONFIG_PATH}: found no config at {candidates[0]}. {hint}")
+    if name is not None:
+        return [f"{CONFIG_DIR}={path}", *arguments, f"{CONFIG_NAME}={name}"]
+    if "defaults" not in tree:
+        raise ConfigError(f"{CONFIG_PATH}: {file} is not the saved config of a run. {hint}")
+    return [f"{CONFIG_DIR}={file.parent}", *arguments, f"{CONFIG_NAME}={file.stem}"]
+
+
+def _list_config_files(paths: Sequence[str], name: str | None) -> list[Path]:
+    """List the file that `--config-name` would select in each path."""
     from llama_c4.storage.checkpoint.paths import CONFIG_FILE, find_run_folder, is_hydra_output
 
     stem = (name or CONFIG_FILE).removesuffix(".yaml")
@@ -130,33 +146,7 @@ def _find_saved_config(paths: Sequence[str], name: str | None) -> Path:
         if file.name == CONFIG_FILE and is_hydra_output(file.parent) and (run_dir := find_run_folder(file)):
             file = run_dir / CONFIG_FILE  # the same settings, without the user's variables
         candidates.append(file)
-
-    flag = CONFIG_PATH if name is None else f"--config-name {name}"
-    hint = "Pass a run folder to --config-path, or select your own file with --config-dir DIR experiment=NAME."
-    existing = [file for file in candidates if os.path.isfile(file)]  # noqa: PTH113 - no errors
-    if not existing:
-        raise ConfigError(f"{flag}: found no saved config at {' or '.join(map(str, candidates))}. {hint}")
-    file = existing[0]
-    tree = read_tree(file, hint=hint)
-    if "defaults" in tree:
-        raise ConfigError(f"{flag}: {file} is not the saved config of a run. {_explain_primary_config(file)}")
-    if not all(section in tree for section in ("model", "optim", "run")):
-        raise ConfigError(f"{flag}: {file} is not the saved config of a run. {hint}")
-    return file
-
-
-def _explain_primary_config(file: Path) -> str:
-    """Explain how to select a file with a defaults list as an experiment, because `train` is the primary config."""
-    is_experiment = file.parent.name == "experiment"
-    config_dir = file.parent.parent if is_experiment else file.parent
-    selection = f"{CONFIG_DIR} {quote_path(config_dir)} experiment={file.stem}"
-    if is_experiment:
-        return f"Select it with {selection}"
-    return (
-        "Only your own Hydra application can use it as a primary config. Here, move it to "
-        f"{config_dir / 'experiment' / file.name}, remove `- train` and any `hydra:` block with a searchpath, write "
-        f"its choices as `- override /model: 50m`, and select it with {selection}"
-    )
+    return candidates
 
 
 def _complete(prefix: str, parsed_args: Namespace | None = None, **_: object) -> list[str]:

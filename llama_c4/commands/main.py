@@ -34,6 +34,7 @@ from llama_c4.commands import (
     wandb,
 )
 from llama_c4.commands.command import Command, format_config_dirs, run_with_error_handling, suggest_override
+from llama_c4.config.conf_files import reject_config_name
 from llama_c4.config.errors import did_you_mean
 from llama_c4.config.overrides.aliases import translate_flags
 
@@ -135,6 +136,8 @@ def _run(parser: ArgumentParser, arguments: Sequence[str]) -> int:
         parser.print_help(sys.stderr)
         return 2
     args.command = _NAMES[args.command]
+    if hasattr(args, "rest") and args.command not in COMPOSING_COMMANDS:
+        reject_config_name([*args.rest, *extra], args.command)
 
     unknown = [arg for arg in extra if arg.startswith("-") or not hasattr(args, "rest")]
     if unknown:

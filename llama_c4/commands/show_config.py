@@ -22,6 +22,7 @@ from llama_c4.config.composition.hydra_files import initialize_hydra
 from llama_c4.config.composition.name_clashes import prefer_user_choice
 from llama_c4.config.composition.sweep_axes import prepend_sweep_axes
 from llama_c4.config.composition.user_variables import list_extra_nodes
+from llama_c4.config.conf_files import TRAIN_CONFIG
 from llama_c4.config.dotted_keys import get_dotted
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_value
@@ -84,7 +85,9 @@ def print_config(overrides: Sequence[str], kind: str, *, package: str | None, re
     if not isinstance(section, dict) or name not in section:
         raise ConfigError(f"--package {package}: --cfg {kind} has no such key. List the keys with --cfg all.")
     value = section[name]
-    if isinstance(value, dict | list | tuple):
+    if isinstance(value, tuple):
+        value = list(value)
+    if isinstance(value, dict | list):
         print(f"# @package {package}\n{OmegaConf.to_yaml(value)}", end="")
     else:
         print(format_value(value))
@@ -114,7 +117,8 @@ def print_info(overrides: Sequence[str], topic: str) -> None:
     if topic in ("all", "config") and not _is_sweep(overrides):
         overrides = [*overrides, *list_cache_overrides(overrides)]
     with _open_hydra(overrides) as (hydra, arguments):
-        hydra.show_info(topic, config_name="train", overrides=arguments)
+        config_name = read_overrides(overrides).config_name or TRAIN_CONFIG
+        hydra.show_info(topic, config_name=config_name, overrides=arguments)
 
 
 def print_help(overrides: Sequence[str], parser: ArgumentParser, *, about_hydra: bool, resolve: bool) -> None:
@@ -129,7 +133,7 @@ def print_help(overrides: Sequence[str], parser: ArgumentParser, *, about_hydra:
 def print_completion_script(action: str) -> None:
     """Print Hydra's shell script for an action such as `install=bash`."""
     with _open_hydra([]) as (hydra, _):
-        hydra.shell_completion(config_name="train", overrides=[action])
+        hydra.shell_completion(config_name=TRAIN_CONFIG, overrides=[action])
 
 
 @contextmanager
@@ -147,7 +151,7 @@ def _open_hydra(overrides: Sequence[str]) -> Iterator[tuple[Any, list[str]]]:
             arguments.append("++" + override.for_hydra.lstrip("+"))
 
     logging.raiseExceptions = False  # Hydra prints through logging, which would show a traceback when a pipe closes
-    with initialize_hydra(request.folders):
+    with initialize_hydra(request.folders, request.config_name):
         try:
             yield GlobalHydra.instance().hydra, arguments
         except (HydraException, OmegaConfBaseException) as error:

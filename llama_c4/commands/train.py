@@ -21,6 +21,7 @@ from llama_c4.commands.command import (
     suggest_override,
 )
 from llama_c4.commands.completion import print_completions
+from llama_c4.config.conf_files import CONFIG_NAME, CONFIG_PATH
 from llama_c4.config.errors import ConfigError, UserError
 from llama_c4.config.overrides.aliases import translate_flags
 from llama_c4.config.world import read_rank_info
@@ -93,7 +94,8 @@ def run(args: Namespace) -> int:
         if args.multirun:
             raise ConfigError("--resume resumes one run, but -m starts a sweep. Remove one of them.")
         if args.config_path or args.config_name:
-            raise ConfigError("--resume continues a run, but --config-path starts a new one. Remove one of them.")
+            flag = CONFIG_PATH if args.config_path else CONFIG_NAME
+            raise ConfigError(f"--resume uses the run's own config, but {flag} selects another. Remove one of them.")
         return resume_run(args.resume, args.rest)
     with freeze_timestamps():
         is_sweep, warning = _read_mode(args)
@@ -139,7 +141,7 @@ def _print_config_or_info(args: Namespace) -> None:
         raise ConfigError(f"{flag}: applies only to --cfg. Use --cfg job {flag}")
     if args.cfg and args.info:
         raise ConfigError("--cfg and --info cannot be combined. Remove one of them.")
-    if args.info and (args.config_path or args.config_name):
+    if args.info and any(arg.startswith(f"{CONFIG_PATH}=") for arg in args.rest):
         raise ConfigError("--info: a saved config is not composed from files. Use --cfg job.")
     if args.resume:
         raise ConfigError(f"--resume uses the run's saved configuration. See {args.resume}/config.yaml")

@@ -2,7 +2,8 @@
 
 The user's config directories are part of the override list, as `--config-dir=DIR` or `hydra.searchpath`. They are laid
 out like `conf/`: `experiment=mine` selects `DIR/experiment/mine.yaml`. Campaign files are in `DIR` itself.
-A saved config that is run again is part of the list too, as `--config-path=FILE`.
+A saved config that is run again is part of the list too, as `--config-path=FILE`, and so is a primary config, as
+`--config-name=NAME`. Code that rebuilds a list must keep them: see `split_config_dirs`.
 """
 
 from __future__ import annotations
@@ -22,6 +23,10 @@ from llama_c4.config.formatting import parse_path
 
 CONFIG_DIR = "--config-dir"
 CONFIG_PATH = "--config-path"
+CONFIG_NAME = "--config-name"
+TRAIN_CONFIG = "train"
+PRIMARY_GROUP = "config_name"
+"""The name under which a user's primary config counts as a config group, as in `run.choices`."""
 SEARCH_PATH = "hydra.searchpath"
 SHAPE_FIELDS = ("num_layers", "hidden_size", "num_heads", "intermediate_size")
 LAUNCH_KEY = "launch"
@@ -157,23 +162,35 @@ def get_model_names() -> dict[tuple[int, ...], str]:
 
 
 def is_config_dir_arg(text: str) -> bool:
-    """Check whether an argument names config directories or a saved config."""
-    return text.lstrip("+").startswith((f"{CONFIG_DIR}=", f"{CONFIG_PATH}=", f"{SEARCH_PATH}="))
+    """Check whether an argument names config directories, a primary config or a saved config."""
+    return text.lstrip("+").startswith((f"{CONFIG_DIR}=", f"{CONFIG_PATH}=", f"{CONFIG_NAME}=", f"{SEARCH_PATH}="))
 
 
 def join_config_dir_args(args: Iterable[str]) -> list[str]:
-    """Merge each `--config-dir DIR` pair into the single argument `--config-dir=DIR`."""
+    """Merge each `--config-dir DIR` pair into the single argument `--config-dir=DIR`, and likewise the name."""
     joined_args: list[str] = []
     for arg in args:
         if joined_args and joined_args[-1] in (CONFIG_DIR, "-cd"):
             joined_args[-1] = f"{CONFIG_DIR}={arg}"
+        elif joined_args and joined_args[-1] in (CONFIG_NAME, "-cn"):
+            joined_args[-1] = f"{CONFIG_NAME}={arg}"
         else:
             joined_args.append(arg)
     return joined_args
 
 
+def reject_config_name(args: Iterable[str], caller: str = "a study or campaign") -> None:
+    """Raise ConfigError if the arguments select a primary config, which `caller` would not use."""
+    if any(arg.partition("=")[0] in (CONFIG_NAME, "-cn") for arg in args):
+        raise ConfigError(
+            f"{CONFIG_NAME}: applies to prepare, preflight and train, not to {caller}. Remove it. For new runs, put "
+            "the settings in DIR/experiment/NAME.yaml, without `- train` and with choices as `- override /model: 50m`, "
+            f"and use {CONFIG_DIR} DIR experiment=NAME."
+        )
+
+
 def split_config_dirs(args: Sequence[str]) -> tuple[list[str], list[str]]:
-    """Split arguments into the ones that name config directories or a saved config, and the rest."""
+    """Split arguments into the ones that name config directories, a primary config or a saved config, and the rest."""
     config_dirs = [arg for arg in args if is_config_dir_arg(arg)]
     others = [arg for arg in args if not is_config_dir_arg(arg)]
     return config_dirs, others
@@ -186,7 +203,7 @@ def parse_config_dirs(text: str) -> list[Path]:
         ConfigError: A directory does not exist or is unreadable.
     """
     key, _, value = text.partition("=")
-    if key == CONFIG_PATH:
+    if key in (CONFIG_PATH, CONFIG_NAME):
         return []
     if key == CONFIG_DIR:
         folders = [parse_path(value)]

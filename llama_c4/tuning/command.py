@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from llama_c4.config.conf_files import reject_config_name
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError, TrainingError, UserError
 from llama_c4.config.formatting import escape_control_characters, parse_path, quote_path
@@ -68,6 +69,7 @@ def run_tune(
     Returns:
         The exit code of `run_study`, and the study's folder.
     """
+    reject_config_name(overrides)
     # As a sweep, the study goes into run.output_dir, and it always names its runs after their settings.
     overrides = [text for text in overrides if text != "run.name=null"]
     outputs = OUTPUTS_DIR

@@ -115,7 +115,7 @@ def test_cfg_prints_the_saved_settings(flags: str, capsys: pytest.CaptureFixture
         ("-cp run optim._target_=torch.optim.SGD", "Remove --config-path"),
         ("-cp run -m model=20m,50m", "KEY=VALUE"),
         ("-cp run -cn other", "run/other.yaml"),
-        ("-cp . -cn mine", "experiment=NAME"),
+        ("-cp . -cn mine", "- train"),
         ("-cp run --resume run", "--resume"),
         ("-cp run --info", "--cfg job"),
     ],
@@ -125,27 +125,6 @@ def test_other_uses_get_a_hint(arguments: str, hint: str, capsys: pytest.Capture
     Path("mine.yaml").write_text("optim: {lr: 0.1}")
     assert main(["train", *arguments.split()]) == 2
     assert hint in capsys.readouterr().err
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("flag", ["--config-dir", "--config-path"])
-def test_primary_config_gets_the_steps_to_an_experiment(flag: str, capsys: pytest.CaptureFixture[str]) -> None:
-    Path("conf/experiment").mkdir(parents=True)
-    Path("conf/mine.yaml").write_text("defaults: [train, override model: 50m, _self_]\noptim: {lr: 0.123}")
-    assert main(["train", flag, "conf", "--config-name", "mine", "--cfg", "job"]) == 2
-    error = capsys.readouterr().err
-    assert "conf/mine.yaml" in error and "conf/experiment/mine.yaml" in error and "not exist" not in error
-
-    Path("conf/experiment/mine.yaml").write_text("defaults: [override /model: 50m, _self_]\noptim: {lr: 0.123}")
-    advised = error.partition("--config-dir ")[2].split()[:2]
-    assert main(["train", "--config-dir", *advised, "--cfg", "job"]) == 0
-    settings = yaml.safe_load(capsys.readouterr().out)
-    assert settings["optim"]["lr"] == 0.123
-    assert settings["model"]["hidden_size"] == compose_config(["model=50m"]).model.hidden_size
-
-    assert main(["train", flag, "conf", "--config-name", "experiment/mine"]) == 2
-    error = capsys.readouterr().err
-    assert error.split()[-2:] == advised and "move" not in error
 
 
 def test_edited_file_is_read_again() -> None:

@@ -14,7 +14,7 @@ from llama_c4.config.composition.origins import SetBy, ValueOrigin, list_file_or
 from llama_c4.config.composition.overruled_choices import warn_of_overruled_choices
 from llama_c4.config.composition.sweep_axes import read_sweep_axes
 from llama_c4.config.composition.user_variables import check_extra_nodes
-from llama_c4.config.conf_files import CONTROL_GROUP, LAUNCH_KEY
+from llama_c4.config.conf_files import CONTROL_GROUP, LAUNCH_KEY, PRIMARY_GROUP
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import get_fields, get_nullable_sections, leaves
 from llama_c4.config.overrides.hints import explain_sweep
@@ -99,6 +99,8 @@ class CommandDraft(Draft):
         request = self._composition.request
         defaults = self._composition.defaults
         overridden = [*request.choices, *request.values]
+        if PRIMARY_GROUP in defaults.choices:
+            overridden.append(PRIMARY_GROUP)
         if self.saved is None:
             return record_choices(tree, defaults.choices, defaults.files, overridden)
         saved = self.saved.run

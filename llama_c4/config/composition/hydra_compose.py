@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Any
@@ -29,7 +29,13 @@ from llama_c4.config.composition.custom_sections import (
     inherit_model_defaults,
     restore_size,
 )
-from llama_c4.config.composition.hydra_files import GLOBAL_GROUPS, FileLog, LoadedFile, initialize_hydra
+from llama_c4.config.composition.hydra_files import (
+    GLOBAL_GROUPS,
+    FileLog,
+    LoadedFile,
+    initialize_hydra,
+    list_selected_groups,
+)
 from llama_c4.config.composition.hydra_node import apply_hydra_override, check_files, delete_key, fill_runtime
 from llama_c4.config.composition.interpolation import (
     escape_interpolations,
@@ -38,7 +44,8 @@ from llama_c4.config.composition.interpolation import (
     resolve_settings,
 )
 from llama_c4.config.composition.name_clashes import USER_SUFFIX, prefer_user_choice
-from llama_c4.config.conf_files import SHAPE_FIELDS, WIDEN_KEY, conf_dir, group_choices
+from llama_c4.config.composition.primary_config import explain_missing_base
+from llama_c4.config.conf_files import PRIMARY_GROUP, SHAPE_FIELDS, TRAIN_CONFIG, WIDEN_KEY, conf_dir, group_choices
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import CUSTOM_GROUPS, CUSTOM_VARIANTS, ENTRY_SCHEMAS, get_fields
@@ -56,7 +63,7 @@ class MergedDefaults:
     """The files of a defaults list as Hydra has merged them.
 
     Attributes:
-        choices: Config group → the selected file, as in `hydra.runtime.choices`.
+        choices: Config group → the selected file, as in `hydra.runtime.choices`, and any `PRIMARY_GROUP`.
         files: The files that were read.
         saved: The saved config whose settings replace those of the files, if any.
     """
@@ -64,6 +71,8 @@ class MergedDefaults:
     def __init__(self, config: DictConfig, file_log: FileLog, saved: RunConfig | None = None) -> None:
         self.saved = saved
         self.choices = {str(group): str(choice) for group, choice in config.hydra.runtime.choices.items()}
+        if file_log.primary_file:
+            self.choices[PRIMARY_GROUP] = file_log.config_name
         self.files = file_log.loaded
         self._pickled = pickle.dumps(config)  # unpickling is several times as fast as deepcopy
         self._user_paths: list[Path] = []
@@ -217,7 +226,7 @@ def merge_defaults(request: Request) -> tuple[MergedDefaults, dict[str, str]]:
 
     missing = {}
     try:
-        defaults = _merge(request.folders, custom_groups, list(groups.values()))
+        defaults = _merge(request, custom_groups, list(groups.values()))
     except ConfigError as error:
         for key, choice in groups.items():
             if hint := explain_choice(choice, request.folders):
@@ -230,7 +239,7 @@ def merge_defaults(request: Request) -> tuple[MergedDefaults, dict[str, str]]:
     # Merge the valid choices, so that the command's other errors can be reported too.
     valid_choices = [choice for key, choice in groups.items() if key not in missing]
     try:
-        return _merge(request.folders, custom_groups, valid_choices), missing
+        return _merge(request, custom_groups, valid_choices), missing
     except ConfigError as error:
         raise ConfigError(*request.errors, *missing.values(), *error.messages) from error
 
@@ -284,19 +293,20 @@ def read_widen(overrides: Sequence[str]) -> object:
     return defaults.copy().get(WIDEN_KEY)
 
 
-def _merge(folders: Sequence[Path], custom_groups: Sequence[str], choices: Sequence[Override]) -> MergedDefaults:
+def _merge(request: Request, custom_groups: Sequence[str], choices: Sequence[Override]) -> MergedDefaults:
     """Let Hydra merge the files of these choices, and complete the custom sections. The result is cached."""
     overrides = [choice.for_hydra for choice in choices]
     overrides_text = " ".join(overrides)
-    cache_key = (*overrides, *folders, *custom_groups)
+    folders = request.folders
+    cache_key = (request.config_name, *overrides, *folders, *custom_groups)
     if cache_key in _merge_cache and not _merge_cache[cache_key].is_stale():
         return _merge_cache[cache_key]
 
     register_resolver()
     preferred = [prefer_user_choice(choice, folders).for_hydra for choice in choices]
-    with initialize_hydra(folders) as file_log:
+    with initialize_hydra(folders, request.config_name) as file_log:
         try:
-            config = compose("train", overrides=preferred, return_hydra_config=True)
+            config = compose(file_log.config_name, overrides=preferred, return_hydra_config=True)
         except ConfigError:
             raise
         except Exception as error:  # for malformed input Hydra also raises TypeError, KeyError and AssertionError
@@ -304,8 +314,10 @@ def _merge(folders: Sequence[Path], custom_groups: Sequence[str], choices: Seque
             if not hints:
                 hints = _explain_defaults_lists(file_log.loaded, folders)
             if not hints:
-                hints = [_explain_failure(overrides_text, error)]
+                subject = f"{file_log.primary_file or ''} {overrides_text}".strip()
+                hints = [_explain_failure(subject, error)]
             raise ConfigError(*hints) from error
+    _group_primary_files(config, file_log)
     _check_merged(config, file_log, overrides)
     _restore_choice_names(config)
 
@@ -327,16 +339,31 @@ def _merge(folders: Sequence[Path], custom_groups: Sequence[str], choices: Seque
     # A custom model's file takes its size from the model that it replaces: the experiment's, or else the default.
     other_choices = [choice for choice in choices if choice.key != "model"]
     command_selects_model = len(other_choices) < len(choices)
-    file_selects_model = any("/model'" in str(file.defaults) for file in file_log.loaded if file.group in GLOBAL_GROUPS)
+    global_files = [file for file in file_log.loaded if file.group in GLOBAL_GROUPS]
+    file_selects_model = any("model" in list_selected_groups(file.defaults) for file in global_files)
     is_selected = file_selects_model and command_selects_model
     lacks_size = OmegaConf.select(config, SIZE_KEY) is None and _DEFAULT_SIZE not in choices
     if OmegaConf.select(config, "model.name") == "custom" and (is_selected or lacks_size):
         replaced_choices = other_choices if is_selected else [*other_choices, _DEFAULT_SIZE]
-        replaced = _merge(folders, (), replaced_choices)
+        replaced = _merge(request, (), replaced_choices)
         inherit_model_defaults(config, replaced.copy(), user_keys, is_selected=is_selected)
 
     _merge_cache[cache_key] = MergedDefaults(config, file_log)
     return _merge_cache[cache_key]
+
+
+def _group_primary_files(config: DictConfig, file_log: FileLog) -> None:
+    """Count the files outside all groups as parts of the primary config, and check that it extends train.yaml."""
+    if file_log.primary_file is None:
+        return
+    train_file = conf_dir() / f"{TRAIN_CONFIG}.yaml"
+    if not any(file.path == train_file for file in file_log.loaded):
+        raise ConfigError(explain_missing_base(file_log.primary_file))
+    selected_groups = {re.split("[/@]", group)[0] for group, name in config.hydra.runtime.choices.items() if name}
+    for index, file in enumerate(file_log.loaded):
+        is_built_in_group = file.is_built_in and file.group in group_choices()
+        if file.group not in selected_groups and file.path != train_file and not is_built_in_group:
+            file_log.loaded[index] = replace(file, group=PRIMARY_GROUP)
 
 
 def _restore_choice_names(config: DictConfig) -> None:

@@ -31,8 +31,11 @@ from llama_c4.config.composition.name_clashes import (
     is_reserved,
     prefer_user_defaults,
 )
+from llama_c4.config.composition.primary_config import find_primary_config, normalize_primary_config
 from llama_c4.config.conf_files import (
     LAUNCH_KEY,
+    PRIMARY_GROUP,
+    TRAIN_CONFIG,
     conf_dir,
     find_choice_file,
     group_choices,
@@ -50,7 +53,7 @@ from llama_c4.log import get_logger, log_once
 
 logger = get_logger(__name__)
 
-GLOBAL_GROUPS = ("experiment", "sweep")
+GLOBAL_GROUPS = ("experiment", "sweep", PRIMARY_GROUP)
 """Groups whose files default to `# @package _global_`."""
 Names = list[str]
 _PACKAGE_DIRECTIVE = re.compile(r"\s*#\s*@package:?\s+(\S+)\s*")
@@ -61,7 +64,7 @@ class LoadedFile:
     """A YAML file that Hydra has read.
 
     Attributes:
-        group: The file's top-level config group.
+        group: The file's top-level config group; `PRIMARY_GROUP` for a user's primary config and its bases.
         package: The dotted key under which its settings are merged; empty for `_global_`.
         defaults: The file's defaults list, not validated.
         settings: Full dotted key → unresolved value.
@@ -115,17 +118,20 @@ class LoadedFile:
         for entry in self.defaults or ():
             if isinstance(entry, str):
                 name = entry.partition("@")[0]
-                names.append(name if name.startswith("/") else f"{self.path.parent.name}/{name}")
+                is_from_root = name.startswith("/") or self.group == PRIMARY_GROUP
+                names.append(name if is_from_root else f"{self.path.parent.name}/{name}")
         return any(other.has_name(name) for name in names)
 
 
 @dataclass
 class FileLog:
-    """The user's config folders, and the files that Hydra has looked for and read."""
+    """The user's config folders and primary config, and the files that Hydra has looked for and read."""
 
     folders: Sequence[Path]
     requested: set[str] = field(default_factory=set)
     loaded: list[LoadedFile] = field(default_factory=list)
+    config_name: str = TRAIN_CONFIG
+    primary_file: Path | None = None
 
 
 _log: ContextVar[FileLog | None] = ContextVar("file_log", default=None)
@@ -146,6 +152,8 @@ class YamlFolder(ConfigSource):
         super().__init__(provider, path)
         log = _log.get()
         self.folders = log.folders if log else ()
+        self.config_name = log.config_name if log else TRAIN_CONFIG
+        self.primary_file = log.primary_file if log else None
 
     @staticmethod
     def scheme() -> str:
@@ -184,7 +192,7 @@ class YamlFolder(ConfigSource):
         name = _read_name(config_path)
         self._report_name_clash(path, name)
         subfolder = config_path.rpartition("/")[0]
-        group = subfolder.partition("/")[0]
+        group = PRIMARY_GROUP if path == self.primary_file else subfolder.partition("/")[0]
         try:
             text = read_text(path)
             config = pickle.loads(_parse_yaml(text))
@@ -206,6 +214,8 @@ class YamlFolder(ConfigSource):
         tree: Any = OmegaConf.to_container(config, resolve=False)
         duplicate_keys = _nest_dotted_keys(tree)  # changes the tree in place
         errors = [f"{key} is set twice. Remove one." for key in duplicate_keys]
+        if path == self.primary_file:
+            normalize_primary_config(tree, path)
         if group and not package:
             errors += explain_sections(tree, group, self.folders)
         if errors:
@@ -233,6 +243,8 @@ class YamlFolder(ConfigSource):
 
     def _find(self, config_path: str) -> Path:
         name = config_path.removesuffix(".yaml")
+        if self.primary_file and name == self.config_name:
+            return self.primary_file
         if USER_SUFFIX in name and (chosen_file := find_user_file(_read_name(name), self.folders)):
             return chosen_file
         # A user's launcher file, such as an existing hydra/launcher/slurm.yaml, replaces a built-in file of that name.
@@ -327,12 +339,13 @@ def get_version_base_kwargs() -> dict[str, str]:
 
 
 @contextmanager
-def initialize_hydra(folders: Sequence[Path]) -> Iterator[FileLog]:
+def initialize_hydra(folders: Sequence[Path], config_name: str | None = None) -> Iterator[FileLog]:
     """Initialize Hydra with the built-in and the user's config folders, and restore the caller's Hydra afterwards."""
     # Register on every call: launchers call Singleton.set_state, which discards registered plugins.
     for plugin in (YamlFolder, SearchPath):
         Plugins.instance().register(plugin)
-    log = FileLog(folders)
+    primary_file = find_primary_config(config_name, folders)
+    log = FileLog(folders, config_name=config_name or TRAIN_CONFIG, primary_file=primary_file)
     token = _log.set(log)
     try:
         with suspend_application(), hydra.initialize_config_dir(str(conf_dir()), **get_version_base_kwargs()):

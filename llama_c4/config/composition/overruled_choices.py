@@ -23,7 +23,7 @@ from llama_c4.config.composition.custom_sections import reads_size
 from llama_c4.config.composition.hydra_compose import Composition, compose_command, use_as_hydra_config
 from llama_c4.config.composition.hydra_files import LoadedFile
 from llama_c4.config.composition.interpolation import select_unresolved
-from llama_c4.config.conf_files import SHAPE_FIELDS, conf_dir, group_choices
+from llama_c4.config.conf_files import PRIMARY_GROUP, SHAPE_FIELDS, conf_dir, group_choices
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.fields import CUSTOM_VARIANTS
 from llama_c4.config.formatting import format_value
@@ -128,6 +128,10 @@ def _read_defining_values(selected: LoadedFile, composition: Composition) -> dic
     defining = {key: values[key] for key in keys if key in values}
     if not selected.is_built_in:
         return defining
+    if group in ("experiment", "sweep"):  # unlike a group's defaults, all their values are meant to apply
+        for file in composition.defaults.files:
+            if file.group == PRIMARY_GROUP:
+                defining |= {key: value for key, value in values.items() if key in file.values}
 
     # The other values count if all are lost. Those of cosine_5pct.yaml are its differences from cosine.yaml.
     own = selected.written
@@ -172,7 +176,7 @@ def _is_deliberate(key: str, file: LoadedFile, winner: LoadedFile, files: Sequen
         return True
     if _extends(file, winner, files):
         return False
-    is_overlay = winner.group == "sweep" or winner.group not in group_choices()  # such as +cluster=NAME
+    is_overlay = winner.group == "sweep" or winner.group not in (*group_choices(), PRIMARY_GROUP)  # +cluster=NAME
     return winner.group == file.group or (is_overlay and not winner.is_built_in)
 
 
@@ -224,7 +228,7 @@ def _warn(subject: str, lost: dict[str, Any], winner: LoadedFile, composition: C
     remedy = "Set the values that you want on the command line or in your own experiment"
     if any(key.endswith("._target_") and value is None for key, value in lost.items()):
         remedy = "Remove the class from that file"  # an override cannot
-    elif not winner.is_built_in:
+    elif not winner.is_built_in or winner.group == PRIMARY_GROUP:
         remedy = "Set the values that you want on the command line, or remove the keys from that file"
     elif winner.group == "campaign":
         remedy = "Set the values that you want on the command line, or in a copy of that file"

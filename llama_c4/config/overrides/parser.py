@@ -20,7 +20,15 @@ from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from llama_c4.config.composition.interpolation import resolve_settings
-from llama_c4.config.conf_files import CONFIG_PATH, LAUNCH_KEY, group_choices, parse_config_dirs, split_config_dirs
+from llama_c4.config.conf_files import (
+    CONFIG_DIR,
+    CONFIG_NAME,
+    CONFIG_PATH,
+    LAUNCH_KEY,
+    group_choices,
+    parse_config_dirs,
+    split_config_dirs,
+)
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import (
     CUSTOM_GROUPS,
@@ -128,6 +136,7 @@ class Request:
     Attributes:
         folders: The user's config folders.
         saved_config: The file of a saved config, which replaces the config groups.
+        config_name: The value of `--config-name`, without `.yaml`.
         choices: Config group → override.
         values: Dotted key → override.
         hydra: Overrides of Hydra's own groups and settings.
@@ -136,6 +145,7 @@ class Request:
 
     folders: list[Path] = field(default_factory=list)
     saved_config: Path | None = None
+    config_name: str | None = None
     choices: dict[str, Override] = field(default_factory=dict)
     values: dict[str, Override] = field(default_factory=dict)
     hydra: list[Override] = field(default_factory=list)
@@ -163,10 +173,14 @@ def read_overrides(arguments: Iterable[str]) -> Request:
     for text in folder_arguments:
         if text.startswith(f"{CONFIG_PATH}="):
             request.saved_config = Path(text.partition("=")[2]).expanduser()
+        elif text.startswith(f"{CONFIG_NAME}="):
+            request.config_name = text.partition("=")[2].removesuffix(".yaml")
         try:
             request.folders += parse_config_dirs(text)
         except ConfigError as error:
             request.errors += error.messages
+    if request.saved_config and request.config_name is not None:
+        request.errors.append(f"{CONFIG_NAME}: conflicts with a saved config. Use {CONFIG_DIR}, not {CONFIG_PATH}.")
 
     errors: list[str] = []
     for text in override_texts:

@@ -1,0 +1,126 @@
+"""Composing a run from a primary config that extends `train`, with `--config-name`."""
+
+import inspect
+from argparse import ArgumentParser
+from pathlib import Path
+
+import pytest
+import yaml
+
+import llama_c4
+from llama_c4.commands.main import COMMANDS, COMPOSING_COMMANDS, main
+from llama_c4.config.conf_files import conf_dir
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.identity import parse_choices, recipe_identity
+from llama_c4.launch.search.search_space import read_search_space
+from llama_c4.run.sweep import plan_sweep
+
+MINE = ["--config-dir=own", "--config-name=mine"]
+HEADER = "defaults: [train, _self_]\n"
+Capture = pytest.CaptureFixture[str]
+
+
+@pytest.fixture(autouse=True)
+def _work_in_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def write(text: str, name: str = "mine") -> None:
+    file = Path(f"own/{name}.yaml")
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_text(text)
+
+
+def test_file_and_overrides_give_the_same_identity() -> None:
+    write("defaults: [train, override model: 50m]\noptim: {lr: 0.123}\nhydra: {searchpath: ['pkg://llama_c4.conf']}")
+    config = llama_c4.compose("-cd", "own", "-cn", "mine.yaml")
+    typed = llama_c4.compose("model=50m", "optim.lr=0.123")
+    assert recipe_identity(config) == recipe_identity(typed)
+    assert parse_choices(config.run.choices)["config_name"][0] == "mine"
+    assert "config_name" not in str(typed)
+
+
+@pytest.mark.slow
+def test_each_spelling_selects_the_file(capsys: Capture) -> None:
+    write(HEADER)
+    for flags in ("-cd own --config-name=mine.yaml", "--config-path own -cn mine", "-cp own/mine.yaml"):
+        assert main(["train", *flags.split(), "--cfg", "job", "-p", "run.choices"]) == 0
+        assert parse_choices(yaml.safe_load(capsys.readouterr().out))["config_name"][0] == "mine"
+
+
+@pytest.mark.slow
+def test_sweeps_and_searches_keep_the_file() -> None:
+    write(HEADER + "optim: {beta1: 0.5}\nhydra: {sweep: {dir: grid}, sweeper: {params: {optim.lr: '0.1,0.2'}}}")
+    jobs = plan_sweep(MINE)
+    assert [job.label for job in jobs] == ["optim.lr=0.1", "optim.lr=0.2"]
+    assert jobs[1].config.run.output_dir == "grid"
+    assert jobs[1].config.optim == llama_c4.compose("optim.beta1=0.5", "optim.lr=0.2").optim
+    assert list(read_search_space([*MINE, "optim.lr=interval(0.1,0.2)"]).fixed) == MINE
+
+
+@pytest.mark.slow
+def test_edit_of_a_base_changes_the_hash() -> None:
+    write("defaults: [base, _self_]")
+    write(HEADER + "optim: {lr: 0.1}", "base")
+    before = llama_c4.compose(*MINE)
+    write(HEADER + "optim: {lr: 0.2}", "base")
+    assert llama_c4.compose(*MINE).run.choices != before.run.choices
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("choice", ["model=50m", "experiment=deep", "optim=sgd"])
+def test_overruled_choice_gets_a_warning(choice: str, capsys: Capture) -> None:
+    write(HEADER + "model: {num_layers: 3}")
+    write("model: {num_layers: 30}", "experiment/deep")
+    assert main(["train", *MINE, choice, "--cfg", "job", "-p", "optim.name"]) == 0
+    assert ("model.num_layers" in capsys.readouterr().err) == (choice != "optim=sgd")
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "hint"),
+    [
+        pytest.param("mine", (conf_dir() / "train.yaml").read_text(), "- train", id="copy"),
+        ("train", HEADER, "Rename"),
+        ("mine", "optim: {lr: 0.1}", "- train"),
+        ("mine", "defaults: [", "YAML"),
+        ("mine", "defaults: [trian]", "trian"),
+        ("mine", HEADER + "model: 50m", "override /model: 50m"),
+        ("mine", HEADER + "hydra: {searchpath: [other]}", "--config-dir"),
+        ("experiment/mine", "defaults: [override /model: 50m]", "experiment=mine"),
+    ],
+)
+def test_invalid_file_gets_a_hint(name: str, text: str, hint: str) -> None:
+    write(text, name)
+    with pytest.raises(ConfigError, match=hint) as error:
+        llama_c4.compose("-cd", "own", "-cn", name)
+    assert f"own/{name}.yaml" in str(error.value)
+
+
+@pytest.mark.slow
+def test_no_command_or_function_ignores_the_flag(capsys: Capture) -> None:
+    write(HEADER + "optim: {lr: -123}")  # whatever uses the file reports this value
+    for name, command in COMMANDS.items():
+        parser = ArgumentParser()
+        command.add_arguments(parser)
+        required = []
+        for action in parser._actions:
+            if action.required:
+                required += [*action.option_strings[:1], next(iter(action.choices or ["1"]))]
+        assert main([name, *required, *MINE]) == 2, name
+        message = capsys.readouterr().err.splitlines()[-1]
+        assert ("-123" if name in COMPOSING_COMMANDS else "--config-name") in message, name
+
+    for arguments in (["preflight", "campaign_toy", *MINE], ["tune", "--dry-run", "--arm", f"a={' '.join(MINE)}"]):
+        assert main(arguments) == 2
+        assert "experiment=NAME" in capsys.readouterr().err
+
+    expected = {"compose": "-123", "tune": "experiment=NAME"}
+    for name in llama_c4.__all__:
+        function = getattr(llama_c4, name)
+        if not inspect.isfunction(function):
+            continue
+        signature = inspect.getfullargspec(inspect.unwrap(function))
+        if signature.varargs or "overrides" in (*signature.args, *signature.kwonlyargs):
+            with pytest.raises(ConfigError, match=expected.pop(name)):
+                function(*MINE)
+    assert not expected
