@@ -88,14 +88,15 @@ def _find_runs(paths: Sequence[str]) -> list[RunSummary]:
 
 
 def _save_workspace(args: Namespace) -> int:
-    from llama_c4.storage.metrics.wandb.run_identity import DEFAULT_PROJECT, find_current_id, read_variable
+    from llama_c4.storage.metrics.wandb.run_identity import build_default_run, find_current_id, read_variable
 
     if args.online or args.offline:
         flag = "--online" if args.online else "--offline"
         raise ConfigError(f"{flag}: applies only to sync. Remove it.")
     project_path, *paths = args.rest or [""]
-    project_path = project_path or read_variable("project") or DEFAULT_PROJECT
-    entity = read_variable("entity")
+    defaults = build_default_run("", "online")
+    project_path = project_path or read_variable("project") or defaults.project
+    entity = read_variable("entity") or defaults.entity
     project = project_path
     if "/" in project_path:
         entity, project = project_path.split("/", 1)

@@ -110,7 +110,7 @@ def slurm_job(call: str, folder: str, stage: str, slot: int) -> None:
     if restarts > max_restarts:
         result = _fail_at_restart_limit(restarts)
     else:
-        result = run_job_function(paths, attempt.submission)
+        result = _run_attempt(attempt, stop)
 
     if submission.resources.num_tasks > 1 and result.state == "failed" and is_preempted(task_id):
         # A preemption can kill or delay a rank that is still starting. A real error recurs in the next attempt.
@@ -122,6 +122,14 @@ def slurm_job(call: str, folder: str, stage: str, slot: int) -> None:
             attempt, result, task_id, restarts=restarts, max_restarts=max_restarts, has_progressed=has_progressed
         )
     _exit_with(result)
+
+
+def _run_attempt(attempt: Attempt, stop: StopRequest) -> JobOutcome:
+    """Run the job. If the user has stopped its run in W&B, it ends as cancelled, so that nothing restarts it."""
+    result = run_job_function(attempt.paths, attempt.submission)
+    if result.state != "stopped" or stop.cancelled_by is None:
+        return result
+    return JobOutcome("cancelled", f"stopped by {stop.cancelled_by}; run the same command to resume", result.exit_code)
 
 
 def _run_follower(paths: JobPaths, submission: Submission, job_id: str, stop: StopRequest) -> None:
@@ -196,10 +204,10 @@ def main(argv: Sequence[str] | None = None) -> None:
     if was_cancelled(paths):
         lock.release()
         return
-    _catch_stop_signals()
+    stop = _catch_stop_signals()
     attempt = begin(args.folder, args.array_name, args.index, job=None, device=args.device)
     _log_attempt(attempt)
-    result = run_job_function(paths, attempt.submission)
+    result = _run_attempt(attempt, stop)
     attempt.write_result(result)
     _exit_with(result)
 

@@ -55,8 +55,8 @@ def run_training(
         standalone: True if this is the command's only run. Only such a run may use WANDB_RUN_ID.
         in_sweep: Raise the error of an earlier divergence again, instead of training again.
     Returns:
-        The exit code: 0 if finished, 75 if stopped, or 130 if stopped by Ctrl-C. The same command resumes a stopped
-        run.
+        The exit code: 0 if finished, 75 if stopped, or 130 if stopped by Ctrl-C or in W&B. The same command resumes a
+        stopped run.
     Raises:
         UserError: The run cannot start because of its config, data or checkpoints. Nothing was written.
         TrainingError: Training failed. The run folder records the reason.
@@ -66,7 +66,11 @@ def run_training(
     with suppress(Stopped), ExitStack() as stack:
         if not in_sweep:  # the outcome of a sweep's job names the machine
             stack.enter_context(name_machine_in_errors())
-        local_stop = stop or stack.enter_context(build_stop_request(config))
+        own_stop = None
+        if stop is None:
+            own_stop = stack.enter_context(build_stop_request(config))
+            stop = own_stop
+        local_stop = stop
         ranks = stack.enter_context(_join_ranks(config, is_stopped=lambda: local_stop.reason is not None))
 
         hydra_job = find_active_job(run_dir)
@@ -91,7 +95,7 @@ def run_training(
         stop = DistributedStop(local_stop, ranks) if ranks.size > 1 else local_stop
 
         with reraise_errors(enabled=config.run.debug), ranks.translate_errors():
-            exit_code = _build_and_train(state, inputs, ranks, stop, standalone=standalone, in_sweep=in_sweep)
+            exit_code = _build_and_train(state, inputs, ranks, stop, own_stop, standalone=standalone, in_sweep=in_sweep)
         if exit_code == 0:  # a stop must not wait for the GPU
             release_gpu_memory()
         return exit_code
@@ -145,7 +149,14 @@ def _skip(state: RunState, ranks: Ranks) -> int:
 
 
 def _build_and_train(
-    state: RunState, inputs: RunInputs, ranks: Ranks, stop: Stop, *, standalone: bool, in_sweep: bool
+    state: RunState,
+    inputs: RunInputs,
+    ranks: Ranks,
+    stop: Stop,
+    own_stop: StopRequest | None,
+    *,
+    standalone: bool,
+    in_sweep: bool,
 ) -> int:
     """Build the run on every rank, claim its folder on rank 0, train, and return the exit code."""
     run_dir = state.folder
@@ -195,6 +206,7 @@ def _build_and_train(
                 recorder=build_dynamics_recorder(config, shared, stream, engine, run_dir, clock),
                 standalone=standalone,
                 start=prepared.take_start(),
+                own_stop=own_stop,
             )
         setup.close()  # ends the extended timeout
         return replica.execute()

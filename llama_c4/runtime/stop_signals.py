@@ -34,7 +34,7 @@ class Stop(Protocol):
 
 
 class StopRequest:
-    """A stop flag that is set by a signal or a deadline.
+    """A stop flag that is set by a signal, a deadline or `cancel`.
 
     As a context manager, it handles SIGTERM, SIGINT and SIGUSR2 and restores the previous handlers on exit. The first
     signal becomes the reason. Later signals are ignored, except that a second SIGINT raises KeyboardInterrupt for an
@@ -42,6 +42,10 @@ class StopRequest:
 
     Nested requests share a signal: the inner flag starts out set if the outer flag is, and sets it on exit. They find
     each other through the installed handlers, so nothing is remembered after the outermost request has ended.
+
+    Attributes:
+        poll: Called whenever `requested` is read, so that it can `cancel` in the middle of a long update.
+        cancelled_by: The reason given to `cancel`, here or in a nested request that has ended.
     """
 
     def __init__(self, *, deadline_seconds: float | None = None, clock: Callable[[], float] = time.monotonic) -> None:
@@ -51,6 +55,9 @@ class StopRequest:
             deadline_seconds: Request a stop this many seconds from now. None disables the deadline.
             clock: A monotonic clock, in seconds.
         """
+        self.poll: Callable[[], None] = lambda: None
+        self.cancelled_by: str | None = None
+        self._cancel_code = 0
         self._clock = clock
         self._deadline = None if deadline_seconds is None else clock() + deadline_seconds
         self._deadline_seconds = deadline_seconds
@@ -79,7 +86,14 @@ class StopRequest:
         if outer is not None and self._signal is not None:
             outer._signal = self._signal
             outer._is_left_over = True
+        if outer is not None and self.cancelled_by:
+            outer.cancelled_by = self.cancelled_by
         self._previous_handlers = {}
+
+    def cancel(self, reason: str, exit_code: int) -> None:
+        """Request a stop after which no launcher restarts the job. Unlike a signal, it does not set an outer flag."""
+        self.cancelled_by = reason
+        self._cancel_code = exit_code
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
         if self._signal is None:
@@ -91,21 +105,28 @@ class StopRequest:
 
     @property
     def requested(self) -> bool:
-        """True from the first signal on, or once the deadline has passed."""
-        return self._signal is not None or (self._deadline is not None and self._clock() >= self._deadline)
+        """True from the first signal or `cancel` on, or once the deadline has passed."""
+        self.poll()
+        return self.reason is not None
 
     @property
     def reason(self) -> str | None:
-        """The signal's name or a description of the deadline; None if no stop was requested."""
+        """The reason for `cancel`, the signal's name or a description of the deadline; None without a request."""
+        if self._cancel_code:
+            return self.cancelled_by
         if self._signal is not None:
             return self._signal.name
-        return f"deadline of {self._deadline_seconds:g} seconds" if self.requested else None
+        if self._deadline is not None and self._clock() >= self._deadline:
+            return f"deadline of {self._deadline_seconds:g} seconds"
+        return None
 
     @property
     def exit_code(self) -> int:
-        """0 if no stop was requested, `EXIT_INTERRUPTED` after SIGINT, and `EXIT_STOPPED` otherwise."""
-        if not self.requested:
+        """0 without a request, the code given to `cancel`, `EXIT_INTERRUPTED` after SIGINT, or else `EXIT_STOPPED`."""
+        if self.reason is None:
             return 0
+        if self._cancel_code:
+            return self._cancel_code
         return EXIT_INTERRUPTED if self._signal == signal.SIGINT else EXIT_STOPPED
 
 

@@ -34,7 +34,7 @@ from llama_c4.log import get_logger
 from llama_c4.run.hydra.description import describe_jobs
 from llama_c4.run.sweep import Job
 from llama_c4.runtime.outcome import JobOutcome
-from llama_c4.runtime.stop_signals import StopRequest
+from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED, StopRequest
 from llama_c4.runtime.user_code.pinned import PinnedCode, get_pinned_modules
 
 logger = get_logger(__name__)
@@ -151,6 +151,8 @@ class _Task:
             train = partial(self._train, job.config, None)
             outcome = train_job(job, hydra_job, train, num_jobs=len(self._jobs), num_trials=self._num_trials)
         sys.stdout.flush()
+        if os.getppid() == self._driver_pid and outcome.exit_code == EXIT_INTERRUPTED:
+            return outcome  # Ctrl-C has already flagged this worker, and a stop in W&B concerns only this job
         if outcome.state == "stopped":
             self._stop_code = outcome.exit_code
             if os.getppid() == self._driver_pid:  # later jobs get a new copy of the task, so flag the process

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import os
+import re
 import select
 import subprocess
 import sys
@@ -32,9 +33,10 @@ class WandbPipe:
 
     Attributes:
         result: The subprocess's final report; None while it is running.
-        import_time: The monotonic time of the poll that found wandb imported; infinite until then.
+        import_time: The monotonic time at which wandb was imported and `wandb.init` began; infinite until reported.
         has_started: Whether the last poll found that the W&B run has started.
         url: The W&B run's link; None if it is offline or has not started.
+        stop_request: `new` or `stale` once a poll has found that "Stop run" was pressed.
     """
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:
@@ -43,6 +45,7 @@ class WandbPipe:
         self.import_time = math.inf
         self.has_started = False
         self.url: str | None = None
+        self.stop_request: str | None = None
         # -P: keeps the script's folder off sys.path, where our modules could shadow wandb's imports.
         command = [sys.executable, "-P", wandb_process.__file__]
         self._history = tempfile.TemporaryFile()  # noqa: SIM115 - closed with the subprocess's input
@@ -113,8 +116,10 @@ class WandbPipe:
             self._received += os.read(self._output.fileno(), _READ_BYTES)
         *lines, self._received = self._received.split(b"\n")
         for line in lines:  # a `sitecustomize` module may have printed other lines
-            if line.endswith(b'{"imported": true}'):
-                self.import_time = time.monotonic()
+            if imported := re.search(rb'\{"imported": ([\d.]+)\}$', line):
+                self.import_time = float(imported[1])
+            elif line.startswith(b'{"stop"'):
+                self.stop_request = json.loads(line)["stop"]
             elif line.startswith(b'{"url"'):
                 self.has_started = True
                 self.url = json.loads(line)["url"]

@@ -1,7 +1,7 @@
 """Choose the W&B run that a run folder logs to, and store the choice in wandb.json.
 
 Explicit settings take precedence over WANDB_* variables, which take precedence over the values stored in wandb.json and
-the defaults. There are two exceptions, both for the entity, project and id:
+the defaults, which `wandb init` can select. There are two exceptions, both for the entity, project and id:
 
 * WANDB_* variables cannot change them for a resumed run.
 * Under a W&B sweep agent, the agent's values override both the settings and the stored values.
@@ -11,6 +11,7 @@ The variables are read when a run starts, not when its config is composed, so th
 
 from __future__ import annotations
 
+import configparser
 import copy
 import os
 from collections.abc import Mapping
@@ -114,6 +115,28 @@ def resolve_mode(settings: WandbConfig, stored: WandbRun | None = None) -> str:
     return "off" if settings.mode == "auto" else "enabled"
 
 
+def read_client_settings(directory: Path = Path()) -> dict[str, str]:
+    """Read the files of `wandb init`, `wandb offline` and `wandb login --host`. Like wandb, skip an invalid file."""
+    global_folder = os.environ.get("WANDB_CONFIG_DIR") or "~/.config/wandb"
+    local_name = ".wandb" if os.access(directory / ".wandb", os.F_OK) else "wandb"
+    settings: dict[str, str] = {}
+    for folder in (global_folder, directory / local_name):
+        parser = configparser.ConfigParser()
+        with suppress(configparser.Error, RuntimeError, ValueError):  # RuntimeError: there is no home directory
+            parser.read(Path(folder, "settings").expanduser())
+            settings.update(parser.items("default"))
+    return settings
+
+
+def build_default_run(run_id: str, mode: str, directory: Path = Path()) -> WandbRun:
+    """Describe a run that has never logged, with any project and entity that `wandb init` selected in `directory`."""
+    client_settings = read_client_settings(directory)
+    project = client_settings.get("project")
+    if not project or _find_broken_limit("project", project):
+        return WandbRun(id=run_id, mode=mode)
+    return WandbRun(id=run_id, mode=mode, project=project, entity=client_settings.get("entity") or None)
+
+
 def apply_settings(run: WandbRun, settings: WandbConfig) -> WandbRun:
     """Override a run's fields with the explicit settings and, where those are unset, with the environment."""
     return replace(
@@ -170,7 +193,9 @@ def drop_rejected_settings(run: WandbRun) -> WandbRun:
     return replace(run, project=project, tags=tuple(tags))
 
 
-def resolve_run(settings: WandbConfig, run_dir: Path, *, run_id: str, standalone: bool) -> WandbRun | None:
+def resolve_run(
+    settings: WandbConfig, run_dir: Path, *, run_id: str, standalone: bool, directory: Path = Path()
+) -> WandbRun | None:
     """Choose the W&B run to log to when a run starts or resumes, or return None if W&B is off. Writes nothing.
 
     Args:
@@ -179,6 +204,7 @@ def resolve_run(settings: WandbConfig, run_dir: Path, *, run_id: str, standalone
         run_id: The id of the run folder, which is the default W&B id.
         standalone: Whether this is the only run that the command starts. If not, WANDB_RUN_ID is used only as a prefix
             of the id.
+        directory: The directory in which the command was started.
     Raises:
         ConfigError: A variable is invalid.
         CheckpointError: wandb.json is corrupt.
@@ -187,7 +213,7 @@ def resolve_run(settings: WandbConfig, run_dir: Path, *, run_id: str, standalone
     mode = resolve_mode(settings, stored)
     if mode == "off":
         return None
-    run = replace(stored, mode=mode) if stored else WandbRun(id=run_id, mode=mode)
+    run = replace(stored, mode=mode) if stored else build_default_run(run_id, mode, directory)
     run = apply_settings(run, settings)
 
     requested_id = read_variable("id")

@@ -33,6 +33,7 @@ from llama_c4.storage.metrics.wandb.run_identity import (
     REBUILT_SUFFIX,
     WandbRun,
     apply_settings,
+    build_default_run,
     drop_rejected_settings,
     load_run,
     read_mode,
@@ -70,7 +71,7 @@ def rebuild_wandb(
 
     The id gets the suffix "-rebuilt", because W&B rejects steps that a run already has, or "-rebuilt-2" and so on if
     that run was deleted in W&B. The new run belongs to no sweep. Settings that the run's config leaves unset come from
-    the environment, then from wandb.json.
+    the environment, then from wandb.json or, if the run has never logged, from `wandb init`.
 
     The upload then represents the folder in workspaces, unless the run is training, or the upload is offline and the
     run was logged online.
@@ -97,6 +98,8 @@ def rebuild_wandb(
         settings = dataclasses.replace(settings, project=None)
     run = read_run(run_dir) or WandbRun(id=_read_run_id(run_dir), mode=mode)
     logged = load_run(run_dir, run_id=run.id)
+    if logged is None:
+        run = build_default_run(run.id, mode)
     was_logged_online = logged is not None and logged.mode != "offline"
     run = apply_settings(run, settings)
     run = drop_rejected_settings(run)

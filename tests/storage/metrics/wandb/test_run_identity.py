@@ -57,6 +57,17 @@ def test_mode_precedence(folder, monkeypatch, overrides, variables, mode):
     assert resolve(folder, *overrides) == (mode and WandbRun(id="abc", mode=mode, sweep_id=variables.get("sweep_id")))
 
 
+def test_wandb_init_selects_the_project_of_runs_that_have_not_logged(folder, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("wandb").mkdir()
+    Path("wandb/settings").write_text("[default]\nproject = paper\nentity = team\n")
+    assert resolve(folder, "logger=wandb").address == ("team", "paper", "abc")
+    set_variables(monkeypatch, project="variable")
+    assert resolve(folder, "logger=wandb").project == "variable"
+    save_run(folder, WandbRun(id="abc", mode="online"))
+    assert resolve(folder).address == (None, "llama-c4", "abc")
+
+
 def test_explicit_settings_beat_variables_even_with_the_default_value(folder, monkeypatch):
     set_variables(monkeypatch, mode="offline", project="007", entity="e", run_group="g", tags="1e5, lr=3,")
     run = resolve(folder)
