@@ -167,6 +167,7 @@ def minimize_overrides(overrides: list[str]) -> list[str]:
 
 def _fit_budget_to_cache(overrides: list[str]) -> list[str]:
     """Add overrides that shrink the token budget, and if needed the batch and warm-up, to fit the cached data."""
+    from llama_c4.config.overrides.parser import read_overrides
     from llama_c4.data.cache import TokenCache
     from llama_c4.data.cache_match import count_usable_sequences
     from llama_c4.run.checks.data import compute_budget_multiplier
@@ -184,6 +185,8 @@ def _fit_budget_to_cache(overrides: list[str]) -> list[str]:
     num_batch_shards = config.topology.num_data_shards
     usable_sequences = count_usable_sequences(cache, config.data, context_length)
     if not usable_sequences and cache.train.num_sequences(context_length):  # too small for loader v2's shuffle
+        if read_overrides(overrides).saved_config is not None:  # it accepts no group choice; `train` advises
+            return overrides
         overrides = [*overrides, "loader=v1"]
         config = compose_config(overrides)
         usable_sequences = count_usable_sequences(cache, config.data, context_length)
