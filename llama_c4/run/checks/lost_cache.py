@@ -58,7 +58,10 @@ def check_resumed_cache(data: DataConfig, folder: Path, cache: TokenCache | None
     advice = "repeat the original `llama-c4 prepare` commands in their order, with the same corpus and tokenizer."
     if sizes:
         commands = [_format_command(data, folder, size) for size in sizes]
-        advice = "\n  ".join(["run:", *commands])
+        heading = "run:"
+        if data.fixed_tokens is not None and len(sizes) > 1:  # `prepare` checks a fixed set against each size
+            heading = "run all of these commands, even if one reports too few tokens:"
+        advice = "\n  ".join([heading, *commands])
     raise LostCacheError(
         f"{problem}\n{folder} resumes only with the cache that it was trained on. If that still exists, set "
         f"data.cache_dir to it. To rebuild it, {first_step}{advice}"
