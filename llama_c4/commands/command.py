@@ -100,9 +100,7 @@ def add_saved_config(parser: ArgumentParser) -> None:
     """Add `--config-path` and `--config-name`. The file that they select is prepended to the overrides."""
     help_text = "use a saved config instead of the config groups: a run folder, an export's configs/, or a file"
     parser.add_argument(CONFIG_PATH, "-cp", metavar="PATH", help=help_text)
-    name_help = (
-        "a file in --config-dir or --config-path: a primary config with `defaults: [train, _self_]`, or a saved config"
-    )
+    name_help = "a primary config that extends train, or a saved config, in --config-dir or --config-path"
     parser.add_argument(CONFIG_NAME, "-cn", metavar="NAME", help=name_help)
 
 
@@ -126,11 +124,9 @@ def format_config_dirs(args: Namespace) -> list[str]:
         return [*arguments, f"{CONFIG_NAME}={name}"]
     if file is None:
         raise ConfigError(f"{CONFIG_PATH}: found no config at {candidates[0]}. {hint}")
-    if name is not None:
-        return [f"{CONFIG_DIR}={path}", *arguments, f"{CONFIG_NAME}={name}"]
-    if "defaults" not in tree:
+    if name is None:
         raise ConfigError(f"{CONFIG_PATH}: {file} is not the saved config of a run. {hint}")
-    return [f"{CONFIG_DIR}={file.parent}", *arguments, f"{CONFIG_NAME}={file.stem}"]
+    return [f"{CONFIG_DIR}={path}", *arguments, f"{CONFIG_NAME}={name}"]
 
 
 def _list_config_files(paths: Sequence[str], name: str | None) -> list[Path]:

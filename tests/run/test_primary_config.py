@@ -43,7 +43,7 @@ def test_file_and_overrides_give_the_same_identity() -> None:
 @pytest.mark.slow
 def test_each_spelling_selects_the_file(capsys: Capture) -> None:
     write(HEADER)
-    for flags in ("-cd own --config-name=mine.yaml", "--config-path own -cn mine", "-cp own/mine.yaml"):
+    for flags in ("-cd own --config-name=mine.yaml", "--config-path own -cn mine"):
         assert main(["train", *flags.split(), "--cfg", "job", "-p", "run.choices"]) == 0
         assert parse_choices(yaml.safe_load(capsys.readouterr().out))["config_name"][0] == "mine"
 
