@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from llama_c4.commands.main import main
+from llama_c4.config.stored import load_config
 from llama_c4.launch.job_arrays import TERMINAL_STATES
 from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.paths import JobPaths, make_folders
@@ -18,6 +19,7 @@ from tests.launch.job_arrays import make_array, states, wait_until
 from tests.launch.slots import PREFIX, rows
 from tests.launch.slurm.cluster import TestCluster
 from tests.micro_run import micro_overrides
+from tests.storage.metrics.wandb.server import WandbServer
 
 pytestmark = [pytest.mark.slow, pytest.mark.slurm, pytest.mark.timeout(900)]
 
@@ -63,6 +65,43 @@ def test_a_preempted_two_node_job_ends_like_an_uninterrupted_srun(
         assert json.loads((path / "environment.json").read_text())["processes"] == 2
     losses = [json.loads((path / "result.json").read_text())["loss"] for path in (run_dir, reference)]
     # The checkpoint sums the ranks' partial gradients, which changes the order of the additions in that update.
+    assert losses[0] == pytest.approx(losses[1], rel=0, abs=1e-12)
+
+
+@pytest.mark.release
+def test_the_stop_button_of_wandb_ends_one_job_until_it_is_resumed(
+    slurm: TestCluster, cluster: SlurmCluster, micro_cache: Path, tmp_path: Path, wandb_server: WandbServer
+) -> None:
+    def build_overrides(name: str) -> list[str]:
+        batch = ["training.batch_tokens=32", "training.micro_batch_size=1", "training.total_tokens=4480"]
+        return [*micro_overrides(micro_cache, tmp_path / name), "runtime.precision=float64", *batch]
+
+    def wait_for_jobs() -> list[tuple[str, int]]:
+        read_exits(slurm, folder)
+        return [(status.state, status.attempts) for status in cluster.read_statuses(folder, arrays)]
+
+    launcher = ["hydra/launcher=submitit_slurm", "hydra.launcher.nodes=2", "hydra.launcher.detach=true"]
+    callback = "+callbacks.pause._target_=tests.storage.metrics.wandb.stop_button.AwaitStopButton"
+    sweep = [callback, "logger=wandb", "run.name=null", "runtime.seed=1,2"]
+    assert main(["train", "-m", *launcher, *build_overrides("job"), *sweep]) == 0
+    (folder,) = tmp_path.glob("job/sweeps/*")
+    arrays = [read_manifest(folder)[0].array]
+    wait_until(lambda: len(list(tmp_path.glob("job/*/lineage.jsonl"))) == 2)
+    (wandb_file,) = [path for path in tmp_path.glob("job/*/wandb.json") if load_config(path.parent).runtime.seed == 1]
+    run_dir = wandb_file.parent
+    wandb_server.stopped.add(json.loads(wandb_file.read_text())["id"])
+    assert wait_for_jobs() == [("cancelled", 1), ("succeeded", 1)]
+    assert "W&B" in json.loads((run_dir / "status.json").read_text())["message"]
+
+    assert main(["resume", str(folder)]) == 0
+    command = [sys.executable, "train.py", *build_overrides("srun"), "runtime.seed=1"]
+    process = slurm.run("srun", "--nodes=2", "--ntasks=2", *command, seconds=600)
+    assert process.returncode == 0, process.stderr
+    assert wait_for_jobs() == [("succeeded", 2), ("succeeded", 1)]
+    assert "warning: ignoring" in (run_dir / "run.log").read_text()
+    _, second = map(json.loads, (run_dir / "lineage.jsonl").read_text().splitlines())
+    assert second["update"] > 0
+    losses = [json.loads((path / "result.json").read_text())["loss"] for path in (run_dir, tmp_path / "srun/micro")]
     assert losses[0] == pytest.approx(losses[1], rel=0, abs=1e-12)
 
 

@@ -74,3 +74,14 @@ def test_progress_resets_the_count(run_attempt: RunAttempt) -> None:
     states.append(run_attempt(WARNED, count_progress).state)
     states += [run_attempt(WARNED).state for _ in range(3)]
     assert states == ["stopped"] * 5 + ["failed"]
+
+
+@pytest.mark.slow
+def test_a_run_that_was_stopped_in_wandb_is_not_requeued(
+    run_attempt: RunAttempt, fake: FakeSlurm, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stop = StopRequest()
+    monkeypatch.setattr(entry, "_catch_stop_signals", lambda: stop)
+    record = run_attempt(WARNED, lambda: stop.cancel("W&B", 130))
+    assert record.state == "cancelled" and "W&B" in record.reason
+    assert "requeue 1" not in fake.calls("scontrol")

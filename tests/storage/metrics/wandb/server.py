@@ -20,7 +20,8 @@ class WandbServer(ThreadingHTTPServer):
     It keeps the rows, summary, settings and exit code of each run, the saved views, the sweep's YAML, and the sweep
     points that no agent has taken yet. It answers the next requests with the HTTP statuses in `failures`, and rejects
     the run ids in `deleted` as in https://github.com/wandb/wandb/issues/10669. `received` has every request,
-    and `ends` how each attempt of a run has ended. Uploads of rows wait while `accepts_rows` is cleared.
+    and `ends` how each attempt of a run has ended. Uploads of rows wait while `accepts_rows` is cleared. `stopped`
+    has the runs whose "Stop run" was pressed, and `stream_answer` replaces the answer and status of each upload.
     """
 
     def __init__(self) -> None:
@@ -39,6 +40,9 @@ class WandbServer(ThreadingHTTPServer):
         self.failures: list[int] = []
         self.deleted: set[str] = set()
         self.system_metrics: dict[str, list[dict[str, Any]]] = defaultdict(list)
+        self.stopped: set[str] = set()
+        self.stream_answer: tuple[Any, int] | None = None
+        self.stop_answers: list[bool] = []
         self.sweep = ""
         self.points: list[dict[str, Any]] = []
         self.url = f"http://127.0.0.1:{self.server_port}"
@@ -60,6 +64,9 @@ class WandbServer(ThreadingHTTPServer):
                 "wandbConfig": '{"t": 1}',
             }
             return {"model": project | {"bucket": head | history if run in self.rows else None}}
+        if operation == "RunStoppedStatus":
+            self.stop_answers.append(run in self.stopped)
+            return {"project": {"run": {"stopped": self.stop_answers[-1]}}}
         if operation == "UpsertSweep":
             self.create_sweep(variables["config"])
             project["name"] = variables["projectName"]
@@ -149,6 +156,10 @@ class _Handler(BaseHTTPRequestHandler):
                 return
             answer = {"data": self.server.answer(name, variables)}
         elif stream := re.fullmatch(r"/files/[^/]+/[^/]+/([^/]+)/file_stream", self.path):
+            if self.server.stream_answer is not None:
+                self._respond(*self.server.stream_answer)
+                return
+            answer = {"stopped": stream[1] in self.server.stopped}
             self.server.take(stream[1], json.loads(content).get("files") or {})
             if json.loads(content).get("preempting"):
                 self.server.preempting.add(stream[1])
