@@ -22,14 +22,9 @@ from llama_c4.runtime.legacy_runs import list_legacy_doubts
 from llama_c4.runtime.process_state import undo_after_call
 from llama_c4.runtime.user_code.main_module import MAIN
 from llama_c4.runtime.user_code.snapshot import LLAMA_KEY, list_targets
-from llama_c4.storage.checkpoint.paths import (
-    CONFIG_FILE,
-    LINEAGE_FILE,
-    RESULT_FILE,
-    TENSORBOARD_FOLDER,
-    find_run_folder,
-)
+from llama_c4.storage.checkpoint.paths import CONFIG_FILE, LINEAGE_FILE, RESULT_FILE, find_run_folder
 from llama_c4.storage.metrics.records import read_json, read_lines, read_settings
+from llama_c4.storage.metrics.sinks import TENSORBOARD_FOLDER
 from llama_c4.storage.metrics.wandb.run_identity import REBUILT_FILE, WANDB_FILE, read_variable, resolve_mode
 from llama_c4.storage.package_edits import has_other_package, list_package_edits, read_run_versions
 

@@ -12,6 +12,7 @@ from llama_c4.runtime.atomic_io import describe_write_error
 from llama_c4.runtime.file_lookup import exists, read_bytes
 from llama_c4.storage.metrics.records import Record, from_line, to_line
 
+TENSORBOARD_FOLDER = "tensorboard"
 TRAINING_PHASE = "training"
 """The default phase. The other phases are startup, evaluation, saving and `FINAL_EVALUATION_PHASE`."""
 FINAL_EVALUATION_PHASE = "final evaluation"

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -21,10 +21,8 @@ from tensorboard.plugins.text.summary_v2 import text_pb
 from tensorboard.summary.writer.record_writer import RecordWriter
 
 from llama_c4.config.formatting import format_value
-from llama_c4.config.identity import select_settings
-from llama_c4.config.schema import RunConfig
-from llama_c4.storage.checkpoint.paths import STATUS_FILE, TENSORBOARD_FOLDER
 from llama_c4.storage.metrics.records import Record, read_history, read_json, select_scalars
+from llama_c4.storage.metrics.sinks import TENSORBOARD_FOLDER
 
 FILE_PREFIX = "events.out.tfevents."
 FILE_SUFFIX = ".llama_c4"
@@ -35,10 +33,10 @@ _HPARAMS_STATUSES = {"finished": api_pb2.STATUS_SUCCESS, "diverged": api_pb2.STA
 class TensorBoardSink:
     """Writes records to RUN/tensorboard, indexed by optimizer step. A write error is reported once, never raised."""
 
-    def __init__(self, run_dir: Path, config: RunConfig, *, message: Callable[[str], None]) -> None:
+    def __init__(self, run_dir: Path, settings: Mapping[str, Any], *, message: Callable[[str], None]) -> None:
         self._run_dir = run_dir
         self._folder = run_dir / TENSORBOARD_FOLDER
-        self._config = config
+        self._settings = settings
         self._message = message
         # Not SummaryWriter: it has a background thread, whose queue is lost when the process is killed.
         self._writer: RecordWriter | None = None
@@ -81,14 +79,14 @@ class TensorBoardSink:
         """Log how the run has ended and close the event file, if it is open."""
         if self._writer is not None:
             with suppress(OSError):
-                self._append_outcome(read_json(self._run_dir / STATUS_FILE, []))
+                self._append_outcome(read_json(self._run_dir / "status.json", []))
         self._close_file()
 
     def _append_settings(self, wall_time: float) -> None:
         # HParams hides the runs with a number in a column that also has text. So null is left out, and a list, such as
         # a learning rate per worker, gets its own column.
         session = plugin_data_pb2.SessionStartInfo(start_time_secs=wall_time)
-        for key, value in select_settings(self._config, "recipe", keep_defaults=True).items():
+        for key, value in self._settings.items():
             if isinstance(value, bool):
                 session.hparams[key].bool_value = value
             elif isinstance(value, (int, float)):
