@@ -23,6 +23,7 @@ from contextvars import ContextVar
 from pathlib import Path
 
 from hydra.core.utils import JobReturn, JobStatus
+from hydra.utils import get_original_cwd
 from omegaconf import DictConfig
 
 from llama_c4.config.composition.hydra_compose import compose_hydra, use_as_hydra_config
@@ -273,6 +274,11 @@ def scratch_job(active: ActiveJob | None = None) -> Iterator[None]:
         if active is not None and active.settings.chdir:
             stack.enter_context(contextlib.chdir(scratch))
         yield
+
+
+def get_start_directory(active: ActiveJob | None) -> Path:
+    """Return the working directory from before `hydra.job.chdir`. Call it inside `start_job`."""
+    return Path(get_original_cwd()) if active is not None and active.settings.chdir else Path()
 
 
 def _build_return(active: ActiveJob, failure: BaseException | None) -> JobReturn:
