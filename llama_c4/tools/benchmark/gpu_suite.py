@@ -11,11 +11,12 @@ Markdown summary for the docs is updated at the same time.
 
 `--trial` is a smoke test with a tiny model on the CPU. It skips tuning, and its numbers are meaningless.
 
-A speed measurement that runs out of time is no failure, nor is a training run or a case of `parity` that runs out of
-GPU memory. Speed and memory goals are judged only on the GPU that they were set for.
+The checks of correctness come first: `parity`, the losses with and without a CUDA graph, and `two-ranks`. A case of
+`parity` may run out of GPU memory. Any other step may run out of time or memory, or miss a goal, without failing the
+suite. Speed and memory goals are judged only on the GPU that they were set for.
 
-Exit codes: 0 on success, 1 if a step failed or if `parity` or `two-ranks` ran out of time, 2 if there is no GPU, 130
-after Ctrl-C.
+Exit codes: 0 on success, 1 if a step failed or a check of correctness did not finish, 2 if there is no GPU, 130 after
+Ctrl-C.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ FULL_PROTOCOL = TimingProtocol(
 TRIAL_PROTOCOL = TimingProtocol(warmup=2, windows=1, updates=1, use_real_data=False, limit_seconds=180)
 ACCUMULATION_OVERRIDES = {
     "model.context_length": 512,
-    "training.batch_tokens": 11 * 4 * 512,
+    "training.batch_tokens": 11 * 512,  # micro-batches of 4, 4 and 3 sequences, as in tiny-llm
     "training.micro_batch_size": 4,
 }
 PACKED_OVERRIDES: dict[str, str | int] = {"topology": "packed4_awc", "training.batch_tokens": 128 * 1024}
@@ -81,11 +82,14 @@ TRIAL_ARGS = {
     "two-ranks": "--device cpu --cases sync-adamw sync-muon packed-awc",
     "output-head": "--device cpu --rows 64 --vocabulary 256 --rounds 1",
 }
-SUITE_STEPS = ("parity", *RUN_OVERRIDES, "two-ranks", "output-head", "tuner")
 UNFINISHED_STATUSES = ("time_out", "device_memory")
 """Outcomes that a slow or small GPU has even if it works correctly."""
-CORRECTNESS_STEPS = ("parity", "two-ranks")
+CORRECTNESS_STEPS = ("parity", *COMPARED_RUNS, "two-ranks")
 """Steps that must finish, because a deadlock shows only as a timeout."""
+SPEED_RUNS = tuple(name for name in RUN_OVERRIDES if name not in COMPARED_RUNS)
+SUITE_STEPS = (*CORRECTNESS_STEPS, *SPEED_RUNS, "output-head", "tuner")
+GRAPH_TOLERANCE = 0.01
+"""Largest relative difference of the compared losses. It is loose, for 170 nondeterministic bfloat16 updates."""
 GOAL_GPU = "H200"
 """Part of the name of the GPUs that the speed and memory goals apply to, including the GH200."""
 Results = Mapping[str, Result]
@@ -102,8 +106,9 @@ class Goal:
         bound: Threshold to meet.
         is_lower_bound: True if the value must be at least `bound`, False if at most.
         format_spec: Format of the value.
-        published: Best value published for the reference system (WangZesen/tiny-llm), on a GH200. None for a goal
+        published: Value published for the reference system (WangZesen/tiny-llm), on a GH200. None for a goal
             that applies to every GPU.
+        published_as: The backend and the statistic of that value.
     """
 
     label: str
@@ -112,6 +117,7 @@ class Goal:
     is_lower_bound: bool
     format_spec: str = ",.0f"
     published: float | None = None
+    published_as: str = ""
 
     def format_row(self, measured: Results, *, is_trial: bool, is_other_gpu: bool) -> str:
         """Format a Markdown row: label, value, goal, verdict and the published value."""
@@ -133,7 +139,7 @@ class Goal:
 
         relation = "≥" if self.is_lower_bound else "≤"
         goal_text = f"{relation} {self.bound:{self.format_spec}}"
-        published_text = "" if self.published is None else format(self.published, self.format_spec)
+        published_text = "" if self.published is None else f"{self.published:{self.format_spec}} ({self.published_as})"
         return f"| {self.label:48s} | {value_text:>9s} | {goal_text:>11s} | {verdict:12s} | {published_text:>9s} |"
 
 
@@ -152,7 +158,19 @@ def _throughput(run: str, *, baseline: str | None = None) -> Callable[[Results],
 def _compute_cuda_graph_loss_error(results: Results) -> float:
     """Compute the largest relative difference between the losses with and without a CUDA graph."""
     pairs = zip(results["accumulation-graph"]["losses"], results["accumulation"]["losses"], strict=True)
-    return max(abs(with_graph / without - 1) for with_graph, without in pairs)
+    errors = [abs(with_graph / without - 1) for with_graph, without in pairs]
+    return max(errors) if all(map(math.isfinite, errors)) else math.inf  # `max` can skip a NaN
+
+
+def _do_graph_losses_agree(results: Results) -> bool | None:
+    """Compare the losses with and without a CUDA graph; None unless both runs have finished."""
+    if any(results.get(name, {}).get("status") != "measured" for name in COMPARED_RUNS):
+        return None
+    return _compute_cuda_graph_loss_error(results) <= GRAPH_TOLERANCE
+
+
+def _get_peak_gib(results: Results) -> float:
+    return results["20m"]["peak_memory_bytes"] / 2**30
 
 
 def _maximum(key: str) -> Callable[[Results], float | None]:
@@ -165,23 +183,38 @@ def _maximum(key: str) -> Callable[[Results], float | None]:
     return get_maximum
 
 
+# The published values are from doc/performance/gh200/performance.csv in abeb722: three runs each, with tiny-llm's
+# fused backend or its older native backend.
+_FUSED = "fused, median"
 GOALS = (
-    Goal("20m, 128 × 1024 tokens per update: tokens/s", _throughput("20m"), 1.9e6, True, published=1.842e6),
-    Goal("20m, peak memory: GiB", lambda r: r["20m"]["peak_memory_bytes"] / 2**30, 12, False, ".1f", 20.5),
-    Goal("90m, 32 × 1024 tokens per update: tokens/s", _throughput("90m"), 513e3, True, published=513e3),
-    Goal("packed-4 vs one model, same batch", _throughput("packed-4", baseline="20m"), 0.98, True, ".2f", 0.98),
-    Goal("packed-8 vs one model, same batch", _throughput("packed-8", baseline="20m"), 0.96, True, ".2f", 0.93),
+    Goal("20m, 128 × 1024 tokens per update: tokens/s", _throughput("20m"), 1.9e6, True, ",.0f", 1.842e6, _FUSED),
+    Goal("20m, peak memory: GiB", _get_peak_gib, 12, False, ".1f", 20.5, "native, allocated"),
     Goal(
-        "20m, 11 × (4 × 512) as a CUDA graph: tokens/s",
-        _throughput("accumulation-graph"),
-        900e3,
+        "90m, 32 × 1024 tokens per update: tokens/s",
+        _throughput("90m"),
+        513e3,
         True,
-        published=854e3,
+        ",.0f",
+        513e3,
+        "fused, best; median 505,000",
     ),
-    # This run is host-bound. The value that tiny-llm published is for updates without gradient accumulation.
-    Goal("20m, 11 × (4 × 512), no CUDA graph: tokens/s", _throughput("accumulation"), 187e3, True, published=187e3),
-    # The bound is loose because it covers 170 nondeterministic bfloat16 updates. `parity` has tighter bounds.
-    Goal("max relative loss difference, graph vs no graph", _compute_cuda_graph_loss_error, 0.01, False, ".1e"),
+    Goal("packed-4 vs one model, same batch", _throughput("packed-4", baseline="20m"), 0.98, True, ".2f", 0.98, _FUSED),
+    Goal("packed-8 vs one model, same batch", _throughput("packed-8", baseline="20m"), 0.96, True, ".2f", 0.94, _FUSED),
+    Goal(
+        "20m, 11 × 512 as a CUDA graph: tokens/s", _throughput("accumulation-graph"), 900e3, True, ",.0f", 854e3, _FUSED
+    ),
+    Goal(
+        "20m, 11 × 512, no CUDA graph: tokens/s",
+        _throughput("accumulation"),
+        119e3,
+        True,
+        ",.0f",
+        119e3,
+        "native, median",
+    ),
+    Goal(
+        "max relative loss difference, graph vs no graph", _compute_cuda_graph_loss_error, GRAPH_TOLERANCE, False, ".1e"
+    ),
     Goal("recompilations after warm-up, max over runs", _maximum("recompilations"), 0, False),
     Goal("host syncs per update, max over runs", _maximum("host_syncs_per_update"), 0, False, ".2f"),
 )
@@ -195,7 +228,7 @@ def build_run_overrides(run: str, *, is_trial: bool) -> list[str]:
     settings = {"model": "20m", "runtime": "gpu", "model.context_length": 1024, **RUN_OVERRIDES[run]}
     if is_trial:
         micro_batch_tokens = int(settings["training.micro_batch_size"]) * int(settings["model.context_length"])
-        num_micro_batches = int(settings["training.batch_tokens"]) // micro_batch_tokens
+        num_micro_batches = math.ceil(int(settings["training.batch_tokens"]) / micro_batch_tokens)
         context_length = 16
         settings |= {
             "model": "tiny",
@@ -257,7 +290,10 @@ def run_suite(names: Sequence[str], *, records: Path, budget_minutes: float, is_
             overrides = build_run_overrides(name, is_trial=is_trial)
             run = MeasuredRun(compose_config(overrides), fits_memory=True)
             result = measure_runs({name: run}, replace(protocol, limit_seconds=remaining_seconds))[name]
-            append_json_line(records, {"benchmark": "gpu_suite", "run": name, "overrides": overrides, **result})
+            record = {"benchmark": "gpu_suite", "run": name, "overrides": overrides, **result}
+            if "losses" in result:  # JSON has no NaN
+                record["losses"] = [loss if math.isfinite(loss) else None for loss in result["losses"]]
+            append_json_line(records, record)
             results[name] = result
 
         result = results[name]
@@ -271,7 +307,8 @@ def run_suite(names: Sequence[str], *, records: Path, budget_minutes: float, is_
     print(f"\n{format_page(results, is_trial=is_trial)}")
     accepted_statuses = ("measured", "skipped", *UNFINISHED_STATUSES)
     has_failure = any(result["status"] not in accepted_statuses for result in results.values())
-    return 1 if has_failure or _list_unfinished_checks(results) else 0
+    has_wrong_graph = _do_graph_losses_agree(results) is False
+    return 1 if has_failure or has_wrong_graph or _list_unfinished_checks(results) else 0
 
 
 def _list_unfinished_checks(results: Results) -> list[str]:
@@ -311,9 +348,13 @@ def format_page(results: Results, *, is_trial: bool) -> str:
     ranks_verdicts = {"measured": "agree with one process", "error": "failed or differ from one process"}
     ranks_verdict = ranks_verdicts.get(two_ranks["status"], f"were not checked: {two_ranks['reason']}")
 
+    graph_verdicts = {True: "agree", False: "disagree, so set runtime.cuda_graph=false", None: "were not compared"}
+    graph_verdict = graph_verdicts[None if is_trial else _do_graph_losses_agree(results)]  # a CPU has no graphs
+
     lines = [
         heading,
         f"The implementations {parity} (`llama-c4 parity`).",
+        f"The losses with and without a CUDA graph {graph_verdict}.",
         f"Two ranks {ranks_verdict} (`python -m llama_c4.tools.benchmark.two_ranks`).",
     ]
     if unfinished_checks := _list_unfinished_checks(results):
@@ -322,6 +363,8 @@ def format_page(results: Results, *, is_trial: bool) -> str:
             "machine or a deadlock."
         )
     if late_steps := [name for name, result in results.items() if result["status"] == "time_out"]:
+        if set(late_steps) & set(COMPARED_RUNS):  # the comparison needs both
+            late_steps = list(dict.fromkeys([*COMPARED_RUNS, *late_steps]))
         lines.append(
             "Some steps ran out of time, as they may on a slow machine. Repeat them with "
             f"`--runs {' '.join(late_steps)}` and a larger `--budget-minutes`."

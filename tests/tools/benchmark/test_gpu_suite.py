@@ -132,6 +132,24 @@ def test_two_rank_check_fails_beyond_its_tolerance(difference: float, monkeypatc
         two_ranks.main(["--device", "cpu"])
 
 
+@pytest.mark.parametrize(
+    ("with_graph", "exit_code", "message"),
+    [
+        ({"losses": [10.4, 9.81]}, 0, "graph agree"),
+        ({"losses": [10.4, 10.4]}, 1, "graph disagree"),
+        ({"losses": [10.4, math.nan]}, 1, "graph disagree"),
+        ({"status": "time_out"}, 1, "--runs accumulation-graph accumulation`"),
+        ({"status": "device_memory"}, 1, "Correctness was not checked"),
+    ],
+)
+def test_cuda_graph_must_finish_with_the_same_losses(with_graph, exit_code, message, monkeypatch, tmp_path, capsys):
+    slow_run = {"status": "measured", "targets_per_second": 1.0, "losses": [10.4, 9.8]}
+    results = {"accumulation": slow_run, "accumulation-graph": slow_run | with_graph}
+    monkeypatch.setattr(gpu_suite, "measure_runs", lambda *_: results)
+    assert run_suite(list(results), records=tmp_path / "records.jsonl", budget_minutes=9, is_trial=False) == exit_code
+    assert message in capsys.readouterr().out
+
+
 def test_broken_cuda_graph_misses_the_loss_goal() -> None:
     result = {"status": "measured", "targets_per_second": 1e6}
     for losses, verdict in (([10.4, 9.81], "reached"), ([10.4, 10.4], "missed")):
@@ -145,8 +163,8 @@ def test_runs_have_the_batch_sizes_of_their_goals() -> None:
     configs = {name: compose_config(build_run_overrides(name, is_trial=False)) for name in RUN_OVERRIDES}
     batches = {name: config.training.batch_tokens for name, config in configs.items()}
     assert batches == {
-        "20m": 131072, "90m": 32768, "packed-4": 131072, "packed-8": 131072, "accumulation": 11 * 4 * 512,
-        "accumulation-graph": 11 * 4 * 512,
+        "20m": 131072, "90m": 32768, "packed-4": 131072, "packed-8": 131072, "accumulation": 11 * 512,
+        "accumulation-graph": 11 * 512,
     }  # fmt: skip
 
 
