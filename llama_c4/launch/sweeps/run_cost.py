@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import RunConfig
@@ -14,10 +15,21 @@ from llama_c4.model.family import get_family
 from llama_c4.run.checks.estimate import build_run_plan
 from llama_c4.run.checks.preparation_cost import estimate_validation_tokens
 
-GH200_THROUGHPUTS = {153_878_400: 1_756_000, 353_958_912: 871_826, 659_731_200: 508_930}
-"""FLOPs per token → tokens per second that tiny-llm has published for the 20M, 50M and 90M models on one GH200.
 
-They are for compiled training with AdamW in bfloat16.
+class PublishedRate(NamedTuple):
+    flops_per_token: int
+    batch_tokens: int
+    tokens_per_second: int
+
+
+GH200_RATES = (
+    PublishedRate(153_878_400, 128 * 1024, 1_756_000),
+    PublishedRate(353_958_912, 32 * 1024, 871_826),
+    PublishedRate(659_731_200, 32 * 1024, 508_930),
+)
+"""The throughputs that tiny-llm has published for the 20M, 50M and 90M models on one GH200.
+
+They are for compiled training with AdamW in bfloat16. Its 20M sweep with small batches reached only 512,000 tokens/s.
 """
 FORWARD_SHARE = 1 / 3
 """The FLOPs of a forward pass, relative to a forward and a backward pass."""
@@ -25,9 +37,18 @@ FORWARD_SHARE = 1 / 3
 
 def estimate_gh200_throughput(config: RunConfig) -> float:
     """Estimate the tokens per second on one GH200, at the FLOP/s of the published model that is closest in size."""
+    published = _find_closest_rate(config)
+    return published.tokens_per_second * published.flops_per_token / get_family(config.model).flops_per_token
+
+
+def is_below_published_batch(config: RunConfig) -> bool:
+    """Check whether each GPU gets fewer tokens per update than `estimate_gh200_throughput` assumes."""
+    return config.training.batch_tokens / config.runtime.processes < _find_closest_rate(config).batch_tokens
+
+
+def _find_closest_rate(config: RunConfig) -> PublishedRate:
     flops = get_family(config.model).flops_per_token
-    published_flops = min(GH200_THROUGHPUTS, key=lambda other: abs(math.log(other / flops)))
-    return GH200_THROUGHPUTS[published_flops] * published_flops / flops
+    return min(GH200_RATES, key=lambda rate: abs(math.log(rate.flops_per_token / flops)))
 
 
 def read_validation_size(config: RunConfig) -> int | None:
