@@ -43,6 +43,7 @@ from llama_c4.results.run_table import sort_by_rank
 from llama_c4.results.runs.final_losses import Recipe
 from llama_c4.results.runs.labels import parse_label
 from llama_c4.results.runs.run_summary import merge_runs
+from llama_c4.results.runs.validation_tokens import describe_mixed_validation
 
 LOSS_EXPLANATION = (
     "Recipes are ranked by the loss on the full validation split after the last update. The min subset loss is the "
@@ -119,6 +120,9 @@ def build_campaign_answer(stages: Sequence[StageResult]) -> Paragraph:
     unranked = describe_unranked_runs([summary for stage in stages for _, summary in stage.runs if summary])
     ranked = [stage for stage in stages if any(entry.rank is not None for entry in stage.ranking)]
     scope = ", without the added runs" if _has_added_runs(stages) else ""
+    if mixed := describe_mixed_validation([summary for _, summary in stages[-1].runs if summary]):
+        lead = f"No winner at the last stage, {stages[-1].name}{scope}:"
+        return Paragraph((Span(lead, "strong"), f" {mixed}.{unranked}"), "answer")
     if not ranked:
         return Paragraph(f"No recipe has finished yet{scope}.{unranked}", "answer")
 

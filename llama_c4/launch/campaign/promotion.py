@@ -118,6 +118,13 @@ def _drop_incomparable_losses(outcomes: Sequence[Outcome], promoted: Sequence[Hy
     return comparable
 
 
+def has_enough_recipes(outcomes: Sequence[Outcome], ranking: Sequence[RankedRecipe], min_complete: int) -> bool:
+    """Check whether a stage can promote. Recipes on other validation tokens count, because no rerun would rank them."""
+    incomplete = {serialize_recipe(run.recipe) for run in outcomes if _explain_missing_loss(run)}
+    has_winner = any(entry.rank is not None for entry in ranking)
+    return has_winner and len(ranking) - len(incomplete) >= min_complete
+
+
 def promote(ranking: Sequence[RankedRecipe], *, top: int, keys: Sequence[str]) -> list[dict[str, Any]]:
     """Reduce the ranked recipes to the settings in `keys`, and return the best `top` distinct results."""
     promoted: dict[str, dict[str, Any]] = {}

@@ -21,6 +21,7 @@ from llama_c4.launch.campaign.promotion import (
     Hyperparameters,
     RankedRecipe,
     format_too_few_error,
+    has_enough_recipes,
     rank_by_loss,
     require_final_outcomes,
     serialize_recipe,
@@ -91,9 +92,8 @@ def analyse_round(definition: CampaignDefinition, folder: Path, stage: str, roun
     if rule.min_ok is None:
         require_final_outcomes(stage, outcomes)
     ranking = rank_by_loss(outcomes, ties=rule.ties)
-    num_complete = sum(ranked.rank is not None for ranked in ranking)
     min_complete = 1 if analyses else rule.min_complete
-    if num_complete < min_complete:
+    if not has_enough_recipes(outcomes, ranking, min_complete):
         raise TrainingError(format_too_few_error(stage, ranking, min_complete))
 
     later_rounds = definition.list_rounds(stage)[round_index + 1 :]

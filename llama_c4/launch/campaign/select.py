@@ -19,7 +19,13 @@ from llama_c4.launch.campaign.definition import load_definition
 from llama_c4.launch.campaign.forecast import record_prediction
 from llama_c4.launch.campaign.paths import DEFINITION_FILE, selection_file
 from llama_c4.launch.campaign.plans import read_outcomes, select_candidates, write_plan
-from llama_c4.launch.campaign.promotion import format_too_few_error, promote, rank_by_loss, require_final_outcomes
+from llama_c4.launch.campaign.promotion import (
+    format_too_few_error,
+    has_enough_recipes,
+    promote,
+    rank_by_loss,
+    require_final_outcomes,
+)
 from llama_c4.launch.campaign.queued_jobs import lock_campaign, withdraw_surplus
 from llama_c4.launch.campaign.race import analyse_round, list_survivors, read_analyses
 from llama_c4.launch.campaign.schema import SELECTION_JOB_PREFIX, CampaignDefinition
@@ -96,7 +102,7 @@ def _build_selection(definition: CampaignDefinition, folder: Path, stage: str) -
         require_final_outcomes(stage, outcomes)
     ranking = rank_by_loss(outcomes, ties=rule.ties)
     complete = [entry for entry in ranking if entry.rank is not None]
-    if not analyses and len(complete) < rule.min_complete:
+    if not analyses and not has_enough_recipes(outcomes, ranking, rule.min_complete):
         raise TrainingError(format_too_few_error(stage, ranking, rule.min_complete))
     keys = definition.promoted_keys(stage)
     promoted = list_survivors(analyses[-1]) if analyses else promote(ranking, top=rule.top, keys=keys)

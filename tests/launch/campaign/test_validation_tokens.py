@@ -9,6 +9,7 @@ from llama_c4.commands.main import main
 from llama_c4.config.errors import TrainingError
 from llama_c4.config.identity import run_folder
 from llama_c4.launch.campaign.definition import parse_definition
+from llama_c4.launch.campaign.html_report import build_campaign_answer
 from llama_c4.launch.campaign.results import read_results
 from llama_c4.launch.campaign.select import select_runs
 from tests.launch.campaign.slots import load_planned_config, pretend, write_run
@@ -21,7 +22,7 @@ VOCABULARIES = {"model.vocab_size": [128, 64]}
 
 
 def build_tree(axes):
-    stages = {"first": {"axes": axes, "promote": {"top": 1}}, "second": {"overrides": ["model.num_layers=6"]}}
+    stages = {"first": {"axes": axes, "promote": {"top": 2}}, "second": {"overrides": ["model.num_layers=6"]}}
     return {"name": "test", "overrides": OVERRIDES, "seeds": [1], "stages": stages}
 
 
@@ -53,6 +54,7 @@ def test_a_new_campaign_is_rejected_but_a_stored_one_resumes(tmp_path, monkeypat
     assert [entry.rank for entry in first.ranking] == [1, None]
     assert len(first.warnings) == 1
     assert not second.warnings
+    assert "different validation tokens" in str(build_campaign_answer([first]))
 
 
 def test_nothing_is_promoted_if_the_cache_was_replaced_during_a_stage(tmp_path):
