@@ -38,7 +38,7 @@ from llama_c4.tuning.rounds import REPORT_CALL, TRAIN_CALL, read_stage_resources
 from llama_c4.tuning.size_names import name_stage
 from llama_c4.tuning.storage import ComposedStudy, format_corrections
 from llama_c4.tuning.templates import LONG_CHANGE, name_group
-from llama_c4.tuning.validation_check import list_validation_errors
+from llama_c4.tuning.validation_check import list_changed_validation_errors, list_validation_errors
 
 _UNEQUAL_SEARCHES = "note: the arms search different numbers of settings, which favors those with more."
 
@@ -132,7 +132,9 @@ class Preview:
                     f"data.cache_dir={cache_dir}: expected the token cache that {state.folder} was trained on, or a "
                     f"copy or extension of it. Restore that cache, or {NEW_FOLDER_HINT}."
                 )
-        return errors
+        stages = {work.stage for work in self.remaining}
+        reused = [key for key in self._plan.runs if key.stage in stages and self._ledger.names[key] in self._reused]
+        return errors or list_changed_validation_errors(self._configured.study, self._ledger, reused)
 
     def _list_unimportable_classes(self) -> list[str]:
         launcher = self._configured.launcher

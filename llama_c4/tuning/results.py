@@ -23,6 +23,7 @@ from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.runs.final_losses import Recipe
 from llama_c4.results.runs.pooling import list_pooling_warnings
 from llama_c4.results.runs.run_summary import RunSummary, find_run_folders, read_run
+from llama_c4.results.runs.validation_tokens import describe_mixed_validation
 from llama_c4.results.speedup import Speedup, estimate_speedup_from_contrast
 from llama_c4.results.stats.multiple_comparisons import Contrast, Verdict
 from llama_c4.run.checks.estimate import build_run_plan
@@ -184,6 +185,12 @@ def collect_results(study: ComposedStudy, view: Sequence[str] = ()) -> TuningRes
     baseline_parameters = {}
     for stage in study.tuning.stages:
         comparison, all_rows = compare_arms(study.tuning, plan, outcomes, stage, reference=arms[0])
+        compared = [key for key in plan.runs if key.stage == stage and key.role != "tuning"]
+        scored = [run for run in read_runs(ledger, compared) if run.final_loss is not None]
+        if mixed := describe_mixed_validation(scored):
+            all_rows = [replace(row, contrast=None, verdict=None, speedup=None) for row in all_rows]
+            all_rows = [row.add_remarks("no verdict: different validation tokens") for row in all_rows]
+            warnings.append(f"{name_stage(study, stage)}: {mixed}. For a verdict, repeat the study in a new --folder")
         all_rows = _add_times(all_rows, ledger, study.tuning.stages[stage])
         all_rows = _add_parameters(study, all_rows)
         baseline_parameters[stage] = all_rows[0].parameters

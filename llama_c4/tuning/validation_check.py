@@ -1,13 +1,16 @@
-"""Check that the arms of a study with token caches of their own are scored on the baseline's validation tokens."""
+"""Check that the arms of a study are scored on the baseline's validation tokens."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.cache import TokenCache
+from llama_c4.data.cache import TokenCache, identify_validation
 from llama_c4.launch.validation_check import list_token_mismatches
-from llama_c4.tuning.planner import Remaining
+from llama_c4.results.runs.run_summary import read_run
+from llama_c4.tuning.changes.growth import NEW_FOLDER_HINT
+from llama_c4.tuning.ledger import Ledger
+from llama_c4.tuning.planner import Remaining, RunKey
 from llama_c4.tuning.storage import ComposedStudy
 
 
@@ -36,3 +39,28 @@ def list_validation_errors(study: ComposedStudy, remaining: Sequence[Remaining])
                     )
         errors += list_token_mismatches({baseline_dir: baseline, arm_dir: arm})
     return list(dict.fromkeys(errors))
+
+
+def list_changed_validation_errors(study: ComposedStudy, ledger: Ledger, reused: Sequence[RunKey]) -> list[str]:
+    """List the caches that no longer have the validation tokens that some finished runs have recorded."""
+    keys_by_cache: dict[str, list[RunKey]] = {}
+    for key in reused:
+        keys_by_cache.setdefault(study.templates[key.stage, key.arm].start.data.cache_dir, []).append(key)
+    errors = []
+    for cache_dir, keys in keys_by_cache.items():
+        try:
+            identity = identify_validation(TokenCache.open(cache_dir))
+        except DataError:  # the checks of the runs report it
+            continue
+        for key in keys:
+            run_dir = ledger.find_folder(ledger.names[key])
+            if run_dir is None:
+                continue
+            run = read_run(run_dir)
+            if run.final_loss is not None and run.environment.get("validation_identity") not in (None, identity):
+                errors.append(
+                    f"data.cache_dir={cache_dir}: expected the validation tokens that {run_dir} was scored on, so "
+                    f"that new losses are comparable. Restore that cache, or {NEW_FOLDER_HINT}."
+                )
+                break
+    return errors

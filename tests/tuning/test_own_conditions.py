@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from llama_c4.commands.main import main
+from llama_c4.data.cache import TokenCache, identify_validation
 from llama_c4.tuning.results import collect_results
 from llama_c4.tuning.storage import read_study
 from tests.micro_run import DATA
@@ -152,3 +153,17 @@ def test_arms_with_equal_data_get_the_hint_that_applies(lab, capsys, arguments, 
     lab.base += ["model.context_length=16", "training.batch_tokens=128", "training.total_tokens=65536"]
     assert lab.start(*arguments, "--dry-run") == 2
     assert hint in capsys.readouterr().err
+
+
+def test_changed_validation_tokens_prevent_growth_and_verdicts(lab, micro_cache, capsys):
+    assert lab.start("optim.weight_decay=0.1,0.3", "--no-speedup") == 0
+    first, second, *_ = Path("study/confirm/size-1").iterdir()
+    identity = identify_validation(TokenCache.open(micro_cache))
+    (first / "environment.json").write_text(json.dumps({"validation_identity": identity}))
+    assert lab.grow("runtime.seed=1,2,3")
+
+    (second / "environment.json").write_text(json.dumps({"validation_identity": f"0{identity}"}))
+    assert lab.tune("runtime.seed=1,2,3,4") == 2
+    assert "validation tokens" in capsys.readouterr().err
+    assert main(["report", "study"]) == 0
+    assert [row["verdict"] for row in read_rows()] == [None, None]
