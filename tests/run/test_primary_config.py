@@ -1,6 +1,7 @@
 """Composing a run from a primary config that extends `train`, with `--config-name`."""
 
 import inspect
+import json
 from argparse import ArgumentParser
 from pathlib import Path
 
@@ -38,6 +39,20 @@ def test_file_and_overrides_give_the_same_identity() -> None:
     assert recipe_identity(config) == recipe_identity(typed)
     assert parse_choices(config.run.choices)["config_name"][0] == "mine"
     assert "config_name" not in str(typed)
+
+
+def test_control_keeps_the_files_batch_size() -> None:
+    write(HEADER + "training: {batch_tokens: 2048}")
+    config = llama_c4.compose(*MINE, "experiment=full_batch", "control=fresh_1x")
+    assert config.training.batch_tokens == 2048
+
+
+def test_token_cache_supplies_only_what_the_file_leaves_unset() -> None:
+    manifest = {"source": {"kind": "markov"}, "shuffle": None, "tokenizer": None, "shard_tokens": 64, "vocab_size": 256}
+    Path("manifest.json").write_text(json.dumps(manifest))
+    write(HEADER + "model: {vocab_size: 512}")
+    config = llama_c4.compose(*MINE, "data.cache_dir=.")
+    assert (config.data.name, config.model.vocab_size) == ("markov", 512)
 
 
 @pytest.mark.slow

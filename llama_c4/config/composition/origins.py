@@ -14,7 +14,7 @@ from typing import NamedTuple
 from llama_c4.config.composition.hydra_compose import Composition
 from llama_c4.config.composition.hydra_files import GLOBAL_GROUPS, LoadedFile, list_selected_groups
 from llama_c4.config.composition.tokenizer_defaults import CACHE_KEY, DERIVED_KEYS, EOS_KEY
-from llama_c4.config.conf_files import SHAPE_FIELDS
+from llama_c4.config.conf_files import PRIMARY_GROUP, SHAPE_FIELDS
 from llama_c4.config.validation.exclusive_keys import REVISION_KEY, TOKENIZER_KEY
 
 _GENERIC_KEYS = ("lr_schedule.warmup_steps", "runtime.seed", "data.cache_dir", "data.tokenizer", "data.eos_token")
@@ -152,6 +152,7 @@ def list_kept_from_tokenizer(origins: Sequence[ValueOrigin], tokenizer: object) 
 def list_kept_from_cache(origins: Sequence[ValueOrigin]) -> set[str]:
     """List what a token cache must not replace: overrides, inherited settings, and the file that names the cache."""
     kept = list_keys(origins, SetBy.OVERRIDE, SetBy.SOURCE)
+    kept |= _list_primary_keys(origins) - {CACHE_KEY}  # the loop below decides whether a file names the cache
     are_files_guessed = any(origin.set_by is SetBy.DIFFERENCE for origin in origins)
     if CACHE_KEY in kept or are_files_guessed:
         return kept
@@ -166,4 +167,13 @@ def list_kept_from_cache(origins: Sequence[ValueOrigin]) -> set[str]:
 
 def list_kept_from_presets(origins: Sequence[ValueOrigin]) -> set[str]:
     """List what a control run or a derived micro-batch size must not replace: overrides and inherited settings."""
-    return list_keys(origins, SetBy.OVERRIDE, SetBy.SOURCE)
+    return list_keys(origins, SetBy.OVERRIDE, SetBy.SOURCE) | _list_primary_keys(origins)
+
+
+def _list_primary_keys(origins: Sequence[ValueOrigin]) -> set[str]:
+    """List the keys and groups of a user's primary config, which must give the same run as overrides would."""
+    keys = set[str]()
+    for origin in origins:
+        if origin.file and origin.file.group == PRIMARY_GROUP:
+            keys.update(origin.keys, list_selected_groups(origin.file.defaults))
+    return keys
