@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from itertools import count
+from itertools import combinations, count
 from pathlib import Path
 from statistics import fmean
 
@@ -211,7 +211,7 @@ def _list_untuned(results: TuningResults, deeper: DeeperStudy, names: Names) -> 
             arm, value = obstacle
             untuned.append(f"{key} (a search cannot start from {value}, as in {names[arm]})")
         else:
-            untuned.append(f"{key} (arms differ in nothing else)")
+            untuned.append(f"{key} ({_explain_defining_key(deeper, key)})")
 
     for arm, settings in deeper.settings.items():
         zero_keys = [key for key in deeper.keys if settings.get(key) == 0]
@@ -220,6 +220,15 @@ def _list_untuned(results: TuningResults, deeper: DeeperStudy, names: Names) -> 
         if results.study.templates[deeper.stage, arm].start.optim.custom_class is not None:
             untuned.append(_describe_other_arguments(names[arm], settings))
     return untuned
+
+
+def _explain_defining_key(deeper: DeeperStudy, key: str) -> str:
+    """Give the reason why a setting stays fixed, which may define two arms only together with others."""
+    for first, second in combinations(deeper.settings.values(), 2):
+        differing = [other for other in deeper.defining_keys if first.get(other) != second.get(other)]
+        if differing == [key]:
+            return "arms differ in nothing else"
+    return "one of the settings that define the arms"
 
 
 def _list_untuned_parts(name: str, settings: Collection[str], keys: Sequence[str]) -> list[str]:

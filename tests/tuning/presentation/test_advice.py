@@ -151,6 +151,7 @@ def test_arm_without_a_decay_keeps_it_and_is_named_while_the_others_tune_theirs(
         (["", "optim.weight_decay=0.2", "optim=sgd"], ["beta1", "beta2"]),
         (["", "optim.weight_decay=0 optim.beta2=0.999"], ["beta1", "beta2"]),
         (["", "optim.weight_decay=0 optim.eps=1e-6"], ["beta1", "beta2", "weight_decay"]),
+        (["optim.grad_clip=0.1", "optim.weight_decay=0.2 optim.grad_clip=0.2"], ["beta1", "beta2", "weight_decay"]),
         (["optim=muon", "optim=sign optim.momentum=0"], ["momentum", "weight_decay"]),
         (["optim=sign", "optim=sign optim.momentum=0"], []),
     ],
@@ -406,3 +407,13 @@ def test_prodigy_reaches_a_bracket_from_the_rate_of_adamw(micro_cache, tmp_path,
     _, prodigy = read_rows()
     assert prodigy["bracketed"]
     assert prodigy["settings"]["optim.lr"] > 64 * 0.04
+
+
+def test_deeper_study_keeps_the_settings_that_define_file_arms(lab, capsys):
+    Path("conf/experiment").mkdir(parents=True)
+    for name, value in [("light", 0.8), ("heavy", 0.9)]:
+        settings = [f"weight_decay: {value}", f"beta1: {value}", "grad_clip: ${calc:2 * ${optim.weight_decay}}"]
+        Path(f"conf/experiment/{name}.yaml").write_text("\n  ".join(["# @package _global_\noptim:", *settings]))
+    assert lab.start("experiment=light,heavy", "--config-dir=conf", "--no-speedup") == 0
+    assert list(load_definition(Path("study/deeper.yaml")).search.keys) == ["optim.lr", "optim.beta2"]
+    assert "nothing else" not in report(capsys)[0]
