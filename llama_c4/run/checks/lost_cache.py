@@ -13,8 +13,9 @@ from llama_c4.config.conf_files import CONFIG_PATH
 from llama_c4.config.errors import DataError, LostCacheError, MissingCacheError
 from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.schema import DataConfig
-from llama_c4.data.cache import CacheSize, TokenCache, read_cache_sizes
+from llama_c4.data.cache import MANIFEST_FILE, CacheSize, TokenCache, get_partial_path, read_cache_sizes
 from llama_c4.data.sources.source import build_source
+from llama_c4.runtime.file_lookup import exists
 from llama_c4.storage.checkpoint.paths import CONFIG_FILE, ENVIRONMENT_FILE
 from llama_c4.storage.metrics.records import read_json, read_settings
 
@@ -36,9 +37,12 @@ def check_resumed_cache(data: DataConfig, folder: Path, cache: TokenCache | None
     except MissingCacheError:
         cwd_note = "" if path.is_absolute() else f" (in {Path.cwd()})"
         problem = f"data.cache_dir={path}: no token cache found{cwd_note}."
+        if exists(get_partial_path(path)):
+            problem = f"data.cache_dir={path}: preparation is incomplete."
         first_step = ""
     except DataError as error:
-        problem = str(error)
+        has_manifest = exists(path / MANIFEST_FILE)
+        problem = str(error) if has_manifest else f"data.cache_dir={path}: not a token cache (no {MANIFEST_FILE})."
     else:
         identities = {cache.identity, *cache.ancestors}
         if environment.get("cache_identity") in identities:
