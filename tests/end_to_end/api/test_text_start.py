@@ -1,5 +1,6 @@
 """Every use of a model starts a text as its training data did. The reference is the model on the cached tokens."""
 
+import itertools
 import json
 import shutil
 from functools import cache
@@ -33,6 +34,11 @@ IDS = tokenizer().encode(TEXT)
 CONTEXT_LENGTH = 48
 
 
+def export(folder):
+    assert main(["export", str(folder / "micro"), "--to", str(folder / "export")]) == 0
+    shutil.copytree(folder / "export", folder / "hub", ignore=shutil.ignore_patterns("config.yaml"))
+
+
 @pytest.fixture(scope="module")
 def train(tmp_path_factory):
     @cache
@@ -52,8 +58,7 @@ def train(tmp_path_factory):
         assert main(["train", *overrides, "evaluation.samples=1"]) == 0
         if layout == "token files":
             (folder / "micro/tokenizer.json").write_bytes(tokenizer().data)
-        assert main(["export", str(folder / "micro"), "--to", str(folder / "export")]) == 0
-        shutil.copytree(folder / "export", folder / "hub", ignore=shutil.ignore_patterns("config.yaml"))
+        export(folder)
 
         # What precedes a document in a training sequence. Only a stream's very first document is an exception.
         run = llama_c4.load(folder / "micro", device="cpu")
@@ -146,12 +151,33 @@ def test_a_hub_export_without_a_start_token_keeps_a_leading_special_token(train)
     assert run.loss(EOS + TEXT) == pytest.approx(-score(trained, [EOS_ID, *IDS]).mean().item(), abs=1e-4)
 
 
-@pytest.mark.parametrize(("source", "data"), [("stream", "padded"), ("padded", "stream")])
-def test_a_fine_tune_of_a_hub_model_follows_its_source(train, tmp_path, source, data):
+def list_fine_tunes():
+    """List each layout of a source against each of the new data. `hub` is an export without its config.yaml."""
+    quick = [("stream", "padded", "hub"), ("padded", "stream", "hub")]
+    cases = itertools.product(LAYOUTS, LAYOUTS, ("export", "hub"))
+    return [pytest.param(*case, marks=[] if case in quick else [pytest.mark.release]) for case in cases]
+
+
+@pytest.mark.parametrize(("source", "data", "origin"), list_fine_tunes())
+def test_fine_tunes(train, tmp_path, caplog, source, data, origin):
     overrides = [text for text in train(data).overrides if not text.startswith("model")]
-    overrides += [f"training.init_from={train(source).folder}/hub", f"model.context_length={CONTEXT_LENGTH}"]
+    overrides += [f"training.init_from={train(source).folder / origin}", f"model.context_length={CONTEXT_LENGTH}"]
+    overrides.append(f"model.document_end={EOS_ID if train(data).is_masked else 'null'}")
     assert main(["train", *overrides, f"run.output_dir={tmp_path}", "evaluation.samples=1"]) == 0
+    if data == "token files":
+        (tmp_path / "micro/tokenizer.json").write_bytes(tokenizer().data)
+    export(tmp_path)
+
+    follows_source = origin == "hub" and train(source).prefix and not train(source).is_masked
+    prefix = train(source if follows_source else data).prefix
+    assert ("reads a start token" in caplog.text) == (prefix != train(data).prefix)
     run = llama_c4.load(tmp_path / "micro", device="cpu")
-    tuned = SimpleNamespace(folder=tmp_path, run=run, prefix=train(source).prefix)
-    assert run.loss(TEXT) == pytest.approx(-score(tuned, tuned.prefix + IDS).mean().item(), abs=1e-4)
-    test_samples(tuned)
+    tuned = SimpleNamespace(folder=tmp_path, run=run, prefix=prefix, is_masked=train(data).is_masked)
+    test_loss_and_generate(tuned, "micro")
+    test_loss_and_generate(tuned, "export")
+    test_tasks(tuned, "micro")
+    if data != "token files":
+        test_samples(tuned)
+    if not (follows_source and tuned.is_masked):  # that export keeps the source's tokenizer, which prepends EOS
+        test_loss_and_generate(tuned, "hub")
+        test_transformers(tuned)
