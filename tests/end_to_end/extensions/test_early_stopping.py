@@ -95,6 +95,15 @@ def test_extending_warns_of_a_callback_that_affects_training(run, caplog, declar
     assert any("callbacks.s" in text and "run.total_steps" in text for text in caplog.messages) == declared
 
 
+@pytest.mark.parametrize("tokens", [512, 768])
+def test_a_branch_with_another_budget_warns_of_its_parents_callback(run, caplog, tokens):
+    log_once.cache_clear()
+    callback = stopper(step=99)
+    parent = run("parent", callback, "training.checkpoint_policy=interval")
+    run("branch", callback, f"training.branch_from={parent}/checkpoints/epoch-0001", f"training.total_tokens={tokens}")
+    assert any("callbacks.s" in text and "run.total_steps" in text for text in caplog.messages) == (tokens != 512)
+
+
 def test_a_run_that_stopped_with_a_nan_loss_counts_as_diverged(run):
     summary = read_run(run("run", stopper()))
     (stopped,) = group_by_recipe([summary])
