@@ -126,6 +126,7 @@ class CallbackRunner:
         self._can_stop = bool(intervening)
         self.batch_callbacks = [named.name for named in intervening if named.find_method("on_micro_batch_start")]
         self._observer_hook_ids: set[int] = set()
+        self._replacing_observers: set[str] = set()
         self._checked_attributes: set[tuple[str, str]] = set()
         # (observer, event) → whether it has changed a batch of this update. The flags stay on the device until its end.
         self._batch_edits: dict[tuple[str, str], Tensor | bool] = {}
@@ -260,8 +261,33 @@ class CallbackRunner:
                 first_hook_id = RemovableHandle.next_id
                 with self._require_unchanged(named, context, event):
                     method(context)
-                self._observer_hook_ids.update(range(first_hook_id, RemovableHandle.next_id))
+                self._watch_hooks(named.name, set(range(first_hook_id, RemovableHandle.next_id)))
         self._warn_about_ignored_attributes(named, context)
+
+    def _watch_hooks(self, name: str, hook_ids: set[int]) -> None:
+        """Record and wrap an observer's new hooks. A model with hooks runs eagerly, so no wrapper is compiled."""
+        if not hook_ids:
+            return
+        self._observer_hook_ids.update(hook_ids)
+        for hooks in list_hook_tables(self._model):
+            for hook_id in hooks.keys() & hook_ids:
+                hooks[hook_id] = self._wrap_hook(name, hooks[hook_id])
+
+    def _wrap_hook(self, name: str, hook: Callable[..., Any]) -> Callable[..., Any]:
+        def watched_hook(*args: Any) -> Any:
+            result = hook(*args)
+            # The last argument is what a result replaces: the output, or the inputs or gradient for other hooks.
+            is_replaced = result is not None and result is not args[-1]
+            if is_replaced and name not in self._replacing_observers:
+                self._replacing_observers.add(name)
+                self._log(
+                    f"warning: callbacks.{name}: its hook returned a value, which replaces the model's own and can "
+                    f"change the loss. Return None, or set callbacks.{name}.affects_training=true, which makes the "
+                    "callback part of the recipe."
+                )
+            return result
+
+        return watched_hook
 
     def _agree_on_stop(self) -> None:
         """Share a stop request among the ranks, before any checkpoint can follow it. Does not wait for the device."""

@@ -1,0 +1,32 @@
+"""An observing callback's hook must not change the loss unnoticed."""
+
+from pathlib import Path
+
+import pytest
+
+from llama_c4.run.compose import compose_config
+from llama_c4.run.train import run_training
+
+pytestmark = pytest.mark.slow
+HOOKS = {"reads": lambda *_: None, "keeps": lambda *args: args[-1], "negates": lambda *args: -args[-1]}
+
+
+class Probe:
+    def __init__(self, kind):
+        self.kind = kind
+
+    def on_train_start(self, run):
+        run.model.embedding.register_forward_hook(HOOKS[self.kind])
+
+
+COMPILED_CASES = [pytest.param(kind, True, marks=pytest.mark.release) for kind in ("reads", "negates")]
+
+
+@pytest.mark.parametrize(("kind", "is_compiled"), [*((kind, False) for kind in HOOKS), *COMPILED_CASES])
+def test_only_a_replaced_output_gives_one_warning(micro, kind, is_compiled):
+    callback = f"callbacks.probe={{_target_:{__name__}.Probe,kind:{kind}}}"
+    short = ["training.total_tokens=256", "lr_schedule.warmup_steps=1", "evaluation.batch_size=128", "run.name=run"]
+    config = compose_config([*micro, *short, callback, f"runtime.compile={is_compiled}"])
+    assert run_training(config) == 0
+    log = Path(config.run.output_dir, "run", "run.log").read_text()
+    assert log.count("callbacks.probe.affects_training") == (kind == "negates")
