@@ -47,6 +47,12 @@ def test_control_keeps_the_files_batch_size() -> None:
     assert config.training.batch_tokens == 2048
 
 
+def test_overruled_batch_size_does_not_displace_the_controls() -> None:
+    write("defaults: [_self_, train]\ntraining: {batch_tokens: 2048}")
+    overrides = ("experiment=full_batch", "control=fresh_1x")
+    assert llama_c4.compose(*MINE, *overrides).training == llama_c4.compose(*overrides).training
+
+
 def test_token_cache_supplies_only_what_the_file_leaves_unset() -> None:
     manifest = {"source": {"kind": "markov"}, "shuffle": None, "tokenizer": None, "shard_tokens": 64, "vocab_size": 256}
     Path("manifest.json").write_text(json.dumps(manifest))

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from llama_c4.config.composition.hydra_compose import Composition
 from llama_c4.config.composition.hydra_files import GLOBAL_GROUPS, LoadedFile, list_selected_groups
+from llama_c4.config.composition.interpolation import select_unresolved
 from llama_c4.config.composition.tokenizer_defaults import CACHE_KEY, DERIVED_KEYS, EOS_KEY
 from llama_c4.config.conf_files import PRIMARY_GROUP, SHAPE_FIELDS
 from llama_c4.config.validation.exclusive_keys import REVISION_KEY, TOKENIZER_KEY
@@ -73,8 +74,17 @@ def list_file_origins(composition: Composition) -> list[ValueOrigin]:
         else:
             is_selected = file.group in chosen and file.path.stem == defaults.choices.get(file.group)
             set_by = SetBy.SELECTED_FILE if is_selected else SetBy.DEFAULT_FILE
-        origins.append(ValueOrigin(set_by, file.settings, file))
+        settings = file.settings
+        if file.group == PRIMARY_GROUP:
+            settings = {key: value for key, value in settings.items() if not _is_overruled(key, value, composition)}
+        origins.append(ValueOrigin(set_by, settings, file))
     return origins
+
+
+def _is_overruled(key: str, value: object, composition: Composition) -> bool:
+    """Check whether another file has replaced a value, as with `_self_` before `train`."""
+    rivals = [file.settings[key] for file in composition.defaults.files if file.settings.get(key, value) != value]
+    return bool(rivals) and select_unresolved(composition.config, key) in rivals
 
 
 def list_keys(origins: Sequence[ValueOrigin], *set_by: SetBy) -> set[str]:
