@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
@@ -80,6 +81,23 @@ class NamedCallback:
         except UnsupportedState as error:
             raise CheckpointError(f"callbacks.{self.name}: {error}. Rename the callback to drop its state.") from error
         self.callback.load_state_dict(state)
+
+
+@dataclass(frozen=True)
+class _WatchedHook:
+    """A hook that calls `warn` if it returns anything other than None or its own last argument, such as the output."""
+
+    hook: Callable[..., Any]
+    warn: Callable[[], None]
+
+    def __call__(self, *args: Any) -> Any:
+        result = self.hook(*args)
+        if result is not None and result is not args[-1]:
+            self.warn()
+        return result
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return partial, (self.hook,)  # a pickled or copied model must not take the run along
 
 
 class CallbackRunner:
@@ -271,23 +289,16 @@ class CallbackRunner:
         self._observer_hook_ids.update(hook_ids)
         for hooks in list_hook_tables(self._model):
             for hook_id in hooks.keys() & hook_ids:
-                hooks[hook_id] = self._wrap_hook(name, hooks[hook_id])
+                hooks[hook_id] = _WatchedHook(hooks[hook_id], partial(self._warn_about_hook, name))
 
-    def _wrap_hook(self, name: str, hook: Callable[..., Any]) -> Callable[..., Any]:
-        def watched_hook(*args: Any) -> Any:
-            result = hook(*args)
-            # The last argument is what a result replaces: the output, or the inputs or gradient for other hooks.
-            is_replaced = result is not None and result is not args[-1]
-            if is_replaced and name not in self._replacing_observers:
-                self._replacing_observers.add(name)
-                self._log(
-                    f"warning: callbacks.{name}: its hook returned a value, which replaces the model's own and can "
-                    f"change the loss. Return None, or set callbacks.{name}.affects_training=true, which makes the "
-                    "callback part of the recipe."
-                )
-            return result
-
-        return watched_hook
+    def _warn_about_hook(self, name: str) -> None:
+        if name not in self._replacing_observers:
+            self._replacing_observers.add(name)
+            self._log(
+                f"warning: callbacks.{name}: its hook returned a value, which replaces the model's own and can change "
+                f"the loss. Return None, or set callbacks.{name}.affects_training=true, which makes the callback part "
+                "of the recipe. To change the saved model too, subclass it."
+            )
 
     def _agree_on_stop(self) -> None:
         """Share a stop request among the ranks, before any checkpoint can follow it. Does not wait for the device."""

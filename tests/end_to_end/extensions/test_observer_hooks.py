@@ -1,5 +1,6 @@
 """An observing callback's hook must not change the loss unnoticed."""
 
+import pickle
 from pathlib import Path
 
 import pytest
@@ -8,7 +9,7 @@ from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 
 pytestmark = pytest.mark.slow
-HOOKS = {"reads": lambda *_: None, "keeps": lambda *args: args[-1], "negates": lambda *args: -args[-1]}
+KINDS = ("reads", "keeps", "negates")
 
 
 class Probe:
@@ -16,13 +17,19 @@ class Probe:
         self.kind = kind
 
     def on_train_start(self, run):
-        run.model.embedding.register_forward_hook(HOOKS[self.kind])
+        run.model.embedding.register_forward_hook(self.hook)
+
+    def hook(self, module, inputs, output):
+        return {"reads": None, "keeps": output, "negates": -output}[self.kind]
+
+    def on_update_end(self, run):
+        pickle.dumps(run.model.embedding)
 
 
 COMPILED_CASES = [pytest.param(kind, True, marks=pytest.mark.release) for kind in ("reads", "negates")]
 
 
-@pytest.mark.parametrize(("kind", "is_compiled"), [*((kind, False) for kind in HOOKS), *COMPILED_CASES])
+@pytest.mark.parametrize(("kind", "is_compiled"), [*((kind, False) for kind in KINDS), *COMPILED_CASES])
 def test_only_a_replaced_output_gives_one_warning(micro, kind, is_compiled):
     callback = f"callbacks.probe={{_target_:{__name__}.Probe,kind:{kind}}}"
     short = ["training.total_tokens=256", "lr_schedule.warmup_steps=1", "evaluation.batch_size=128", "run.name=run"]
