@@ -158,7 +158,8 @@ def _throughput(run: str, *, baseline: str | None = None) -> Callable[[Results],
 def _compute_cuda_graph_loss_error(results: Results) -> float:
     """Compute the largest relative difference between the losses with and without a CUDA graph."""
     pairs = zip(results["accumulation-graph"]["losses"], results["accumulation"]["losses"], strict=True)
-    errors = [abs(with_graph / without - 1) for with_graph, without in pairs]
+    # The runs memorize their one batch. Relative to a loss near 0, rounding would count as a disagreement.
+    errors = [abs(with_graph - without) / max(without, 1.0) for with_graph, without in pairs]
     return max(errors) if all(map(math.isfinite, errors)) else math.inf  # `max` can skip a NaN
 
 

@@ -135,7 +135,7 @@ def test_two_rank_check_fails_beyond_its_tolerance(difference: float, monkeypatc
 @pytest.mark.parametrize(
     ("with_graph", "exit_code", "message"),
     [
-        ({"losses": [10.4, 9.81]}, 0, "graph agree"),
+        ({"losses": [10.41, 0.009]}, 0, "graph agree"),
         ({"losses": [10.4, 10.4]}, 1, "graph disagree"),
         ({"losses": [10.4, math.nan]}, 1, "graph disagree"),
         ({"status": "time_out"}, 1, "--runs accumulation-graph accumulation`"),
@@ -143,7 +143,7 @@ def test_two_rank_check_fails_beyond_its_tolerance(difference: float, monkeypatc
     ],
 )
 def test_cuda_graph_must_finish_with_the_same_losses(with_graph, exit_code, message, monkeypatch, tmp_path, capsys):
-    slow_run = {"status": "measured", "targets_per_second": 1.0, "losses": [10.4, 9.8]}
+    slow_run = {"status": "measured", "targets_per_second": 1.0, "losses": [10.4, 0.008]}
     results = {"accumulation": slow_run, "accumulation-graph": slow_run | with_graph}
     monkeypatch.setattr(gpu_suite, "measure_runs", lambda *_: results)
     assert run_suite(list(results), records=tmp_path / "records.jsonl", budget_minutes=9, is_trial=False) == exit_code
