@@ -151,17 +151,31 @@ def test_a_hub_export_without_a_start_token_keeps_a_leading_special_token(train)
     assert run.loss(EOS + TEXT) == pytest.approx(-score(trained, [EOS_ID, *IDS]).mean().item(), abs=1e-4)
 
 
+def publish(folder, tmp_path, monkeypatch):
+    """Serve a copy of a folder as a Hub repository, and return its name."""
+    snapshot = shutil.copytree(folder, tmp_path / "snapshots" / ("1" * 40))
+
+    def request_file(repository, filename, revision):
+        return snapshot / filename if (snapshot / filename).is_file() else None
+
+    monkeypatch.setattr("llama_c4.config.pretrained.hub._request_file", request_file)
+    return f"lab/{tmp_path.name}"
+
+
 def list_fine_tunes():
-    """List each layout of a source against each of the new data. `hub` is an export without its config.yaml."""
+    """List each layout of a source against each of the new data."""
     quick = [("stream", "padded", "hub"), ("padded", "stream", "hub")]
     cases = itertools.product(LAYOUTS, LAYOUTS, ("export", "hub"))
     return [pytest.param(*case, marks=[] if case in quick else [pytest.mark.release]) for case in cases]
 
 
 @pytest.mark.parametrize(("source", "data", "origin"), list_fine_tunes())
-def test_fine_tunes(train, tmp_path, caplog, source, data, origin):
+def test_fine_tunes(train, tmp_path, caplog, monkeypatch, source, data, origin):
+    name = train(source).folder / "export"
+    if origin == "hub":
+        name = publish(name, tmp_path, monkeypatch)
     overrides = [text for text in train(data).overrides if not text.startswith("model")]
-    overrides += [f"training.init_from={train(source).folder / origin}", f"model.context_length={CONTEXT_LENGTH}"]
+    overrides += [f"training.init_from={name}", f"model.context_length={CONTEXT_LENGTH}"]
     overrides.append(f"model.document_end={EOS_ID if train(data).is_masked else 'null'}")
     assert main(["train", *overrides, f"run.output_dir={tmp_path}", "evaluation.samples=1"]) == 0
     if data == "token files":
