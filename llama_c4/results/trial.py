@@ -213,7 +213,7 @@ def _check_comparable(base: _Arm, variant: _Arm, *, pool_code: bool) -> None:
     if len(corpora) > 1:
         raise CheckpointError(
             f"{base.folder} and {variant.folder} have different validation splits ({' and '.join(corpora)}), so "
-            "their losses are not comparable. Train both on the same token cache."
+            "their losses are not comparable. Train both on the same corpus and token cache."
         )
 
     for run in (*base.unfinished, *variant.unfinished):
