@@ -16,17 +16,22 @@ from llama_c4.results.runs.run_summary import ARM_KEY, RunSummary
 MAX_ABLATION_RECIPES = 25
 
 
-def read_partial_design(runs: Sequence[RunSummary]) -> Design | None:
+def read_figure_design(runs: Sequence[RunSummary]) -> Design | None:
     """Read the design of runs, all of which count as tried. Its labels are their `RunSummary.recipe`.
 
     Returns:
-        None for a full grid, which allows every comparison, and for a study, whose arms include their tuned settings.
+        None for a study, whose arms include their tuned settings.
     """
     if all(run.study_role or ARM_KEY in run.settings for run in runs):
         return None
     recipes = [Recipe(label, {0: 0.0}, seeds[0].settings, seeds) for label, seeds in split_by_recipe(runs).items()]
-    design = read_design(recipes)
-    return None if design.is_full_grid else design
+    return read_design(recipes)
+
+
+def read_partial_design(runs: Sequence[RunSummary]) -> Design | None:
+    """Call `read_figure_design`, but return None also for a full grid, which allows every comparison."""
+    design = read_figure_design(runs)
+    return None if design is None or design.is_full_grid else design
 
 
 def has_sampled_values(design: Design) -> bool:

@@ -67,6 +67,14 @@ def test_lines_against_a_setting_without_an_effect_are_flat(template: RunSummary
         assert all(series.layer.is_joined and np.ptp(series.curve.y) == 0 for series in chart.series)
 
 
+@pytest.mark.parametrize("change", [{QK_NORM: True}, {QK_NORM: True, LR: 0.004}, {"model.num_layers": 3}])
+def test_a_line_across_sizes_names_all_that_changes_except_dimensions(template: RunSummary, change: dict) -> None:
+    larger = replace(template, path=template.path.with_name("larger"), settings={**template.settings, **change})
+    larger = replace(larger, result={**larger.result, "num_parameters": template.num_parameters + 32})
+    notes = " ".join(chart_runs([template, larger], PlotRequest(x="parameters")).notes)
+    assert [key in notes for key in (QK_NORM, LR, "together")] == [QK_NORM in change, LR in change, QK_NORM in change]
+
+
 def test_a_heat_map_needs_comparable_cells(template: RunSummary) -> None:
     grid = itertools.product((0.001, 0.002, 0.004), (0.1, 0.2, 0.3))
     cells: list[dict[str, Any]] = [{LR: lr, DECAY: decay} for lr, decay in grid]
