@@ -172,7 +172,8 @@ def build_overview(campaign: Campaign, stages: Sequence[StageResult], *, with_fi
         if tests.decision and _has_added_runs(stages):
             significance_by_stage[name] = replace(tests, decision=f"Without the added runs: {tests.decision}")
     cost = compute_cost(stages)
-    num_finished = sum(len(entry.losses) for stage in stages for entry in stage.ranking)
+    outcomes = [build_outcome(run, summary) for stage in stages for run, summary in stage.runs]
+    num_finished = sum(outcome.loss is not None for outcome in outcomes)
     cards = [
         ("runs", f"{num_finished} of {cost.runs}", "started runs with a final loss"),
         ("tokens", formatting.format_compact(cost.targets), "trained on, including failed runs"),

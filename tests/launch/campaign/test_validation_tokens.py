@@ -9,7 +9,7 @@ from llama_c4.commands.main import main
 from llama_c4.config.errors import TrainingError
 from llama_c4.config.identity import run_folder
 from llama_c4.launch.campaign.definition import parse_definition
-from llama_c4.launch.campaign.html_report import build_campaign_answer
+from llama_c4.launch.campaign.html_report import build_campaign_answer, build_overview
 from llama_c4.launch.campaign.results import read_results
 from llama_c4.launch.campaign.select import select_runs
 from tests.launch.campaign.slots import load_planned_config, pretend, write_run
@@ -55,6 +55,7 @@ def test_a_new_campaign_is_rejected_but_a_stored_one_resumes(tmp_path, monkeypat
     assert len(first.warnings) == 1
     assert not second.warnings
     assert "different validation tokens" in str(build_campaign_answer([first]))
+    assert "'2 of 2'" in str(build_overview(campaign, [first], with_figures=False))
 
 
 def test_nothing_is_promoted_if_the_cache_was_replaced_during_a_stage(tmp_path):
