@@ -417,3 +417,7 @@ def test_deeper_study_keeps_the_settings_that_define_file_arms(lab, capsys):
     assert lab.start("experiment=light,heavy", "--config-dir=conf", "--no-speedup") == 0
     assert list(load_definition(Path("study/deeper.yaml")).search.keys) == ["optim.lr", "optim.beta2"]
     assert "nothing else" not in report(capsys)[0]
+
+    Path("conf").rename("moved")
+    report(capsys)
+    assert list(load_definition(Path("study/deeper.yaml")).search.keys) == ["optim.lr", "optim.beta2"]
