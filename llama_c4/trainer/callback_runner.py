@@ -19,6 +19,7 @@ from llama_c4.model.language_model import list_hook_tables
 from llama_c4.optim.custom.state import KIND, StateCodec, UnsupportedState
 from llama_c4.runtime.compilation import LossFunction
 from llama_c4.runtime.seeding import fork_global_generators
+from llama_c4.runtime.torch_internals import SkipIfMissing
 from llama_c4.storage.metrics.records import Record
 from llama_c4.storage.metrics.window import StepOutcome
 from llama_c4.trainer.callback import Callback, TrainingContext
@@ -85,14 +86,19 @@ class NamedCallback:
 
 @dataclass(frozen=True)
 class _WatchedHook:
-    """A hook that calls `warn` if it returns anything other than None or its own last argument, such as the output."""
+    """A hook that calls `warn` if it returns anything other than None or the value that its result would replace.
+
+    Attributes:
+        replaced_index: The position of that value among the hook's arguments.
+    """
 
     hook: Callable[..., Any]
     warn: Callable[[], None]
+    replaced_index: int
 
     def __call__(self, *args: Any) -> Any:
         result = self.hook(*args)
-        if result is not None and result is not args[-1]:
+        if result is not None and result is not args[self.replaced_index]:
             self.warn()
         return result
 
@@ -287,9 +293,15 @@ class CallbackRunner:
         if not hook_ids:
             return
         self._observer_hook_ids.update(hook_ids)
+        # A module's backward hook gets (module, grad_input, grad_output), and replaces grad_input.
+        backward_ids: set[int] = set()
+        with SkipIfMissing():
+            for module in self._model.modules():
+                backward_ids.update(module._backward_hooks)
         for hooks in list_hook_tables(self._model):
             for hook_id in hooks.keys() & hook_ids:
-                hooks[hook_id] = _WatchedHook(hooks[hook_id], partial(self._warn_about_hook, name))
+                replaced_index = 1 if hook_id in backward_ids else -1
+                hooks[hook_id] = _WatchedHook(hooks[hook_id], partial(self._warn_about_hook, name), replaced_index)
 
     def _warn_about_hook(self, name: str) -> None:
         if name not in self._replacing_observers:

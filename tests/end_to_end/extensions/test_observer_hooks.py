@@ -9,7 +9,7 @@ from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 
 pytestmark = pytest.mark.slow
-KINDS = ("reads", "keeps", "negates")
+KINDS = ("reads", "keeps", "negates", "skips")
 
 
 class Probe:
@@ -17,7 +17,10 @@ class Probe:
         self.kind = kind
 
     def on_train_start(self, run):
-        run.model.embedding.register_forward_hook(self.hook)
+        if self.kind == "skips":
+            run.model.norm.register_full_backward_hook(lambda module, grad_input, grad_output: grad_output)
+        else:
+            run.model.embedding.register_forward_hook(self.hook)
 
     def hook(self, module, inputs, output):
         return {"reads": None, "keeps": output, "negates": -output}[self.kind]
@@ -36,4 +39,4 @@ def test_only_a_replaced_output_gives_one_warning(micro, kind, is_compiled):
     config = compose_config([*micro, *short, callback, f"runtime.compile={is_compiled}"])
     assert run_training(config) == 0
     log = Path(config.run.output_dir, "run", "run.log").read_text()
-    assert log.count("callbacks.probe.affects_training") == (kind == "negates")
+    assert log.count("callbacks.probe.affects_training") == (kind in ("negates", "skips"))
