@@ -15,15 +15,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from llama_c4.config.conf_files import CONFIG_DIR, CONFIG_NAME, CONFIG_PATH
+from llama_c4.config.dotted_keys import get_dotted
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError, UserError, is_reraised
 from llama_c4.config.formatting import parse_path, quote_path
 from llama_c4.launch.job_arrays import CLUSTERS
-from llama_c4.log import log_full_error
+from llama_c4.log import get_logger, log_full_error
 from llama_c4.runtime.atomic_io import explain_disk_errors
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
 
 if TYPE_CHECKING:
     from llama_c4.launch.settings.schema import LaunchConfig
+
+logger = get_logger(__name__)
 
 OVERRIDES_HELP = "Hydra overrides, GROUP=CHOICE or KEY=VALUE, such as model=50m optim.lr=1e-3"
 CHECKPOINT_HELP = (
@@ -112,21 +115,32 @@ def format_config_dirs(args: Namespace) -> list[str]:
     name = getattr(args, "config_name", None)
     if path is None and name is None:
         return arguments
-    from llama_c4.config.yaml_io import read_tree
 
     hint = f"Pass a run folder to {CONFIG_PATH}, or select your own file with {CONFIG_DIR} DIR {CONFIG_NAME} NAME."
     candidates = _list_config_files([".", *config_dirs] if path is None else [path], name)
-    file = next(filter(os.path.isfile, candidates), None)
-    tree = read_tree(file, hint="Write KEY: VALUE.") if file else {}
-    if "defaults" not in tree and all(section in tree for section in ("model", "optim", "run")):
-        return [*arguments, f"{CONFIG_PATH}={file}"]
+    files = list(filter(os.path.isfile, candidates))
+    if files and _is_saved_config(files[0]):
+        if hidden := [file for file in files if not file.samefile(files[0])]:
+            logger.warning(
+                f"{CONFIG_NAME} {name}: using the saved config {files[0]}, not {hidden[0]}. Rename one of the files."
+            )
+        return [*arguments, f"{CONFIG_PATH}={files[0]}"]
     if path is None:
         return [*arguments, f"{CONFIG_NAME}={name}"]
-    if file is None:
+    if not files:
         raise ConfigError(f"{CONFIG_PATH}: found no config at {candidates[0]}. {hint}")
     if name is None:
-        raise ConfigError(f"{CONFIG_PATH}: {file} is not the saved config of a run. {hint}")
+        raise ConfigError(f"{CONFIG_PATH}: {files[0]} is not the saved config of a run. {hint}")
     return [f"{CONFIG_DIR}={path}", *arguments, f"{CONFIG_NAME}={name}"]
+
+
+def _is_saved_config(file: Path) -> bool:
+    """Check whether a run saved a file. A primary config selects its optimizer by a group, and not by its name."""
+    from llama_c4.config.yaml_io import read_tree
+
+    tree = read_tree(file, hint="write KEY: VALUE.")
+    has_sections = all(section in tree for section in ("model", "optim", "run"))
+    return has_sections and "defaults" not in tree and get_dotted(tree, "optim.name") is not None
 
 
 def _list_config_files(paths: Sequence[str], name: str | None) -> list[Path]:

@@ -2,13 +2,14 @@
 
 import inspect
 import json
-from argparse import ArgumentParser
+from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
 import pytest
 import yaml
 
 import llama_c4
+from llama_c4.commands.command import format_config_dirs
 from llama_c4.commands.main import COMMANDS, COMPOSING_COMMANDS, main
 from llama_c4.config.conf_files import conf_dir
 from llama_c4.config.errors import ConfigError
@@ -67,6 +68,22 @@ def test_each_spelling_selects_the_file(capsys: Capture) -> None:
     for flags in ("-cd own --config-name=mine.yaml", "--config-path own -cn mine"):
         assert main(["train", *flags.split(), "--cfg", "job", "-p", "run.choices"]) == 0
         assert parse_choices(yaml.safe_load(capsys.readouterr().out))["config_name"][0] == "mine"
+
+
+def test_mistyped_name_and_missing_defaults_get_their_hints(capsys: Capture) -> None:
+    write("model: {num_layers: 2}\noptim: {lr: 0.1}\nrun: {name: x}")
+    for name, hint in [("mien", "mean mine"), ("mine", "- train")]:
+        assert main(["train", "-cd", "own", "-cn", name, "--cfg", "job"]) == 2
+        assert hint in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("is_hidden", [False, True])
+def test_saved_config_that_hides_the_file_gets_a_warning(is_hidden: bool, caplog: pytest.LogCaptureFixture) -> None:
+    Path("config.yaml").write_text("model: {}\noptim: {name: adamw}\nrun: {}")
+    write(HEADER, "config" if is_hidden else "mine")
+    arguments = format_config_dirs(Namespace(config_dir=["own", "."], config_name="config"))
+    assert arguments[-1] == "--config-path=config.yaml"
+    assert ("own/config.yaml" in caplog.text) == is_hidden
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ from typing import Any
 
 from llama_c4.config.conf_files import CONFIG_DIR, CONFIG_NAME, SEARCH_PATH, TRAIN_CONFIG, conf_dir, suggest_conf
 from llama_c4.config.dotted_keys import get_dotted
-from llama_c4.config.errors import ConfigError
+from llama_c4.config.errors import ConfigError, did_you_mean
 from llama_c4.config.formatting import quote_path
 
 _BUILT_IN_SEARCH_PATH = ("pkg://llama_c4.conf", "pkg://llama_c4.sweeps")
@@ -32,7 +32,9 @@ def find_primary_config(name: str | None, folders: Sequence[Path]) -> Path | Non
     path = next(filter(os.path.isfile, candidates), None)
     if path is not None and not file.is_absolute():
         return path
-    hint = suggest_conf(name, folders) or f"Pass its directory to {CONFIG_DIR}."
+    stems = [other.stem for folder in folders for other in folder.glob("*.yaml")]
+    hint = suggest_conf(name, folders) or did_you_mean(name, stems, capital=True)
+    hint = hint or f"Name it {file.name}, and pass its directory to {CONFIG_DIR}."
     if os.path.isfile(file):  # noqa: PTH113 - no errors
         hint = f"Use {CONFIG_DIR} {quote_path(file.parent)} {CONFIG_NAME} {file.stem}"
     searched = " or ".join(dict.fromkeys(map(str, candidates)))
