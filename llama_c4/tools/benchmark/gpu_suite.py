@@ -89,7 +89,7 @@ CORRECTNESS_STEPS = ("parity", *COMPARED_RUNS, "two-ranks")
 SPEED_RUNS = tuple(name for name in RUN_OVERRIDES if name not in COMPARED_RUNS)
 SUITE_STEPS = (*CORRECTNESS_STEPS, *SPEED_RUNS, "output-head", "tuner")
 GRAPH_TOLERANCE = 0.01
-"""Largest relative difference of the compared losses. It is loose, for 170 nondeterministic bfloat16 updates."""
+"""Bound on |graph loss - eager loss| / max(eager loss, 1). It is loose, for 170 nondeterministic bfloat16 updates."""
 GOAL_GPU = "H200"
 """Part of the name of the GPUs that the speed and memory goals apply to, including the GH200."""
 Results = Mapping[str, Result]
