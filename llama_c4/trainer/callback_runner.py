@@ -92,18 +92,18 @@ class _WatchedHook:
         replaced_index: The position of that value among the hook's arguments.
     """
 
-    hook: Callable[..., Any]
+    function: Callable[..., Any]  # not `hook`, which would replace the attribute of torch's own wrapper
     warn: Callable[[], None]
     replaced_index: int
 
     def __call__(self, *args: Any) -> Any:
-        result = self.hook(*args)
+        result = self.function(*args)
         if result is not None and result is not args[self.replaced_index]:
             self.warn()
         return result
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return partial, (self.hook,)  # a pickled or copied model must not take the run along
+        return partial, (self.function,)  # a pickled or copied model must not take the run along
 
 
 class CallbackRunner:
