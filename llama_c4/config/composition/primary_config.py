@@ -34,7 +34,7 @@ def find_primary_config(name: str | None, folders: Sequence[Path]) -> Path | Non
         return path
     stems = [other.stem for folder in folders for other in folder.glob("*.yaml")]
     hint = suggest_conf(name, folders) or did_you_mean(name, stems, capital=True)
-    hint = hint or f"Name it {file.name}, and pass its directory to {CONFIG_DIR}."
+    hint = hint or f"The file must end in .yaml. Pass its directory to {CONFIG_DIR}."
     if os.path.isfile(file):  # noqa: PTH113 - no errors
         hint = f"Use {CONFIG_DIR} {quote_path(file.parent)} {CONFIG_NAME} {file.stem}"
     searched = " or ".join(dict.fromkeys(map(str, candidates)))

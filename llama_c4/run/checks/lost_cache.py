@@ -68,10 +68,10 @@ def check_resumed_cache(data: DataConfig, folder: Path, cache: TokenCache | None
         advice = "\n  ".join([heading, *commands])
     directory_note = ""
     if not path.is_absolute():
-        directory_note = " Relative paths need the working directory of its original command."
+        directory_note = " Relative paths need the working directory of the run's original command."
     raise LostCacheError(
-        f"{problem}\n{folder} resumes only with the cache that it was trained on.{directory_note} If that cache still "
-        f"exists, set data.cache_dir to it. To rebuild it, {first_step}{advice}"
+        f"{problem}\n{folder} resumes only with the cache that it was trained on. If that still exists, set "
+        f"data.cache_dir to it.{directory_note} To rebuild the cache, {first_step}{advice}"
     )
 
 

@@ -86,7 +86,7 @@ def test_the_comparison_with_a_gh200_gives_no_seconds_for_a_toy_run(overrides: l
 def test_published_rates_do_not_apply_to_smaller_batches(batch, rates, warns) -> None:
     runs = {"a": plan_sweep([f"training.batch_tokens={batch}"]), "b": plan_sweep(["training.batch_tokens=131072"])}
     forecasts = forecast_stages({}, runs, user_rates=rates, history={}, device="cuda")
-    assert ("batches of a are smaller" in format_forecast(forecasts)) == warns
+    assert (". a: the batches are smaller" in format_forecast(forecasts)) == warns
 
 
 def test_the_smaller_runs_of_a_stage_count_with_their_own_cost() -> None:
