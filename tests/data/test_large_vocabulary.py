@@ -19,6 +19,7 @@ from llama_c4.data.token_files import write_token_file
 from llama_c4.data.tokenization.tokenizer import Tokenizer
 from llama_c4.run.compose import compose_config
 from tests.data.small_corpus import EOS, VOCAB_SIZE, byte_level_json, text, write_rows
+from tests.slow_tier import release_after_first_case
 
 pytestmark = pytest.mark.slow
 
@@ -105,6 +106,7 @@ def test_llama3_token_files_and_markov_chains_keep_large_ids(tmp_path: Path) -> 
     assert max(read(TokenCache.open(tmp_path / "b"), "train")) > 65_535
 
 
+@release_after_first_case
 @pytest.mark.parametrize("loader", ["v1", "v2"])
 def test_training_and_validation_see_the_large_ids(loader: str, corpus: Path, tmp_path: Path) -> None:
     cache = prepare(corpus, tmp_path / "cache")

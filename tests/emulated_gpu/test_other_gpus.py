@@ -25,6 +25,7 @@ def start(emulated: EmulatedGpus, folder: Path, model: str, **variables: str) ->
     return {"code": process.wait(), "output": "".join(process.output())}
 
 
+@pytest.mark.release
 def test_20m_trains_in_8_gb_without_bfloat16_and_without_a_compiler(emulated: EmulatedGpus, tmp_path: Path) -> None:
     # Both caches must be empty: Triton does not need a C compiler once its driver module is cached.
     no_compiler = {

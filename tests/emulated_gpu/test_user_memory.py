@@ -101,6 +101,7 @@ def train_without_probe(config: RunConfig) -> int:
         return train(config)
 
 
+@pytest.mark.release
 def test_measuring_changes_no_result(gpus: Gpus, toy: list[str], tmp_path: Path) -> None:
     overrides = [*toy, *LLAMA, f"+aux_losses.drift._target_={__name__}.Drifting"]
     assert_exit(train_on_gpus(gpus(1), 1, overrides))

@@ -87,6 +87,7 @@ def test_cache_without_effect_is_rejected(harness, trained, workspace, tmp_path,
     assert "data.cache_dir=other: with --tasks" in capsys.readouterr().err
 
 
+@pytest.mark.release
 @slow
 def test_tags_groups_patterns_and_fractions_select_items(evaluate, run, workspace):
     by_tag = evaluate(run, "choices", "--limit", "0.5")

@@ -53,6 +53,7 @@ def test_four_times_the_corpus_takes_the_same_memory(tmp_path: Path) -> None:
     assert large[1] < 1.1 * small[1]
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @needs_linux
 def test_a_document_of_forty_megabytes_takes_a_bounded_multiple_of_its_size(tmp_path: Path) -> None:

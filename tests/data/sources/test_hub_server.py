@@ -11,6 +11,7 @@ from urllib.parse import unquote, urlsplit
 import pytest
 
 from tests.data.sources.hub_layouts import LAYOUTS
+from tests.slow_tier import release_after_first_case
 
 COMMIT = "1" * 40
 
@@ -59,6 +60,7 @@ sys.exit(main(["prepare", "model=tiny", "model.vocab_size=270", "data.prepare_pr
 """
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize("name", LAYOUTS)
 def test_a_remote_dataset_gets_the_splits_of_its_local_copy(name, tmp_path, warm_python):

@@ -134,6 +134,7 @@ def test_stop_signal_raises_and_repeating_the_call_resumes(
     assert json.loads((run_dir / "status.json").read_text())["state"] == "finished"
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_first_api_calls_preserve_the_random_state(micro):
     script = f"""

@@ -186,6 +186,7 @@ def test_curvature_matches_the_explicit_hessian_and_saved_optimizer(overrides: l
     )
 
 
+@pytest.mark.release
 def test_stability_threshold_uses_the_moments_of_each_worker(micro_cache: Path, tmp_path: Path) -> None:
     from llama_c4.analysis.curvature import build_threshold
 
@@ -208,6 +209,7 @@ def test_stability_threshold_uses_the_moments_of_each_worker(micro_cache: Path, 
         assert ("sharpness/relative" in read_latest_result(tmp_path / "micro", "curvature")) == has_threshold
 
 
+@pytest.mark.release
 def test_sign_descent_reports_sharpness_in_its_norm(micro: list[str], tmp_path: Path) -> None:
     args = [*micro, *SMALL, "optim=sign", "training.total_tokens=560", "logging.progress=off"]
     assert run_training(compose_config(args)) == 0

@@ -108,6 +108,7 @@ def list_other_modes(folder: Path) -> list[str]:
     return paths
 
 
+@pytest.mark.release
 def test_a_colleague_reads_and_continues_the_study(group):
     study = group.copy_study("in_place", user=OWNER)
     assert "1 interrupted" in group.run("status", "in_place")

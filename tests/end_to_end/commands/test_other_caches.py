@@ -221,6 +221,7 @@ def test_runs_on_other_files_are_never_seeds_of_one_recipe(command: Any) -> None
     assert "same corpus" in command("trial", "pool/a", "pool/b", "--noise=0.01", code=2)
 
 
+@pytest.mark.release
 def test_other_text_under_the_same_file_name_is_stated(command: Any, caplog: pytest.LogCaptureFixture) -> None:
     for name in "ab":
         shutil.copy(f"{name}.jsonl.gz", "text.jsonl.gz")

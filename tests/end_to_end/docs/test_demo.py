@@ -63,8 +63,9 @@ def test_toy_campaign_brackets_its_rate_and_improves_with_size(tmp_path, monkeyp
     assert list(map(float, shown)) == pytest.approx([small, large], abs=0.05)  # other processors round differently
 
 
+@pytest.mark.release
 @pytest.mark.slow
-@pytest.mark.parametrize("topology", ["packed4_awc", pytest.param("packed4_atc", marks=pytest.mark.release)])
+@pytest.mark.parametrize("topology", ["packed4_awc", "packed4_atc"])
 def test_mean_of_packed_workers_beats_the_average_worker(
     topology: str, tmp_path: Path, demo_cache: Path, train: Command
 ) -> None:

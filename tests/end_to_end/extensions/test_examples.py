@@ -17,6 +17,7 @@ from tests.checkout import ROOT
 from tests.command_line import quiet_environment
 from tests.end_to_end.runs import records
 from tests.release_tier import mark_release
+from tests.slow_tier import release_after_first_case
 from tests.warm_start import WarmStart
 
 EXAMPLES = ROOT / "examples"
@@ -54,6 +55,7 @@ def warm_installed(installed):
         yield warm
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize("name", mark_release(NAMES, "gpt2", "plain_loop", "lion", "squared_relu"))
 def test_example_runs_as_documented(name, installed, warm_installed, demo_cache, tmp_path):

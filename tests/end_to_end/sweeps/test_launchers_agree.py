@@ -18,6 +18,7 @@ from tests.end_to_end.runs import StopAt
 from tests.micro_run import micro_overrides
 from tests.model.source_edits import SQUARED_RELU, edit_llama
 from tests.release_tier import mark_release
+from tests.slow_tier import release_after_first_case
 
 pytestmark = pytest.mark.slow
 
@@ -109,6 +110,7 @@ MARKS = {"slurm": [pytest.mark.slurm, pytest.mark.release], "joblib": [pytest.ma
 EVERY_LAUNCHER = [pytest.param(name, marks=MARKS.get(name, [])) for name in LAUNCHERS]
 
 
+@release_after_first_case
 @pytest.mark.parametrize("launch", EVERY_LAUNCHER, indirect=True)
 def test_repeated_command_acts_on_the_state_of_each_run(launch):
     lrs = [lr for lr, _, _ in SCENARIOS.values()]
@@ -129,6 +131,7 @@ def test_repeated_command_acts_on_the_state_of_each_run(launch):
     assert [describe_change(folders[lr], attempts[lr]) for lr in restarted] == ["started, kept the old folder"] * 2
 
 
+@release_after_first_case
 @pytest.mark.parametrize("launch", EVERY_LAUNCHER, indirect=True)
 def test_edited_code_is_refused_and_then_restarts(launch, capsys, monkeypatch):
     module = Path(f"hook_of_{launch.name}.py")

@@ -7,8 +7,10 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.launch.sweeps import ranking
 from llama_c4.results.runs.run_summary import scan
+from tests.slow_tier import release_after_first_case
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize("launcher", ["basic", "packed", "debug"])
 def test_a_sweep_keeps_the_names_and_ends_with_its_ranking(launcher, micro, tmp_path, capsys, monkeypatch):

@@ -228,6 +228,7 @@ def test_preflight_shows_the_saving(micro_cache: Path, short: Path, capsys: pyte
     assert "2 of 2 runs can start from a shorter run" in output and f"({1 - 13 * 128 / 3584:.1%}) to train" in output
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("warm_jobs")
 def test_local_jobs_wait_for_shorter_runs_of_their_own_and_an_earlier_sweep(
     micro_cache: Path, tmp_path: Path, scratch: Path, train: Command

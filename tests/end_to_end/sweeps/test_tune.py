@@ -208,6 +208,7 @@ def test_distant_starts_end_near_the_best_of_a_grid(micro_cache, tmp_path):
         assert json.loads(run.read_text())["loss"] <= grid[center] + 0.02
 
 
+@pytest.mark.release
 def test_study_with_workers_reports_the_bytes_of_every_arm(micro_cache, tmp_path, capsys):
     arms = ["--arm=sync=", "--arm=diloco=topology=diloco topology.local_steps=2"]
     budget = ["training.total_tokens=512", "training.epoch_tokens=512", "training.micro_batch_size=2"]

@@ -30,6 +30,7 @@ def contents(folder: Path) -> dict[Path, bytes]:
     return {file: file.read_bytes() for file in folder.rglob("*") if file.is_file()}
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_commands_read_a_published_run_without_modifying_it(
     overrides: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -70,6 +71,7 @@ def test_run_killed_20_times_resumes_bitwise(overrides: list[str], warm_python: 
     assert measured(killed) == measured(whole)
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_control_started_with_the_archive_resumes_and_keeps_its_files(overrides: list[str]) -> None:
     kept = [override for override in overrides if not override.startswith(("dynamics.", "training.checkpoint"))]

@@ -271,6 +271,7 @@ def test_a_dry_run_reports_best_and_worst_cost_and_too_few_seeds(
     assert "stages.first.promote.seeds: 2 recipes with 2 seeds" in output
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("fake")
 @pytest.mark.slow
 def test_the_risk_including_carry_is_reported_with_its_fixes(

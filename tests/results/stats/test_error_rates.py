@@ -9,6 +9,7 @@ import pytest
 from llama_c4.results.stats.multiple_comparisons import contrast_with_best
 from llama_c4.results.stats.seed_variance import estimate_moderated_variance
 from llama_c4.results.stats.t_tests import compare_means
+from tests.slow_tier import release_after_first_case
 
 pytestmark = pytest.mark.slow
 
@@ -87,6 +88,7 @@ SWEEPS = {
 STATED_LIMITS = {"3 × 3, one with 7 times the sd": 0.07, "2 rates × 3 nearly inert weight decays": 0.07}
 
 
+@release_after_first_case
 @pytest.mark.parametrize("design", SWEEPS)
 def test_family_wise_error(residuals, design):
     seeds, truth = SWEEPS[design]

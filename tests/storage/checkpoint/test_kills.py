@@ -17,6 +17,7 @@ import torch
 
 from llama_c4.config.errors import TrainingError
 from llama_c4.runtime.atomic_io import write_json
+from tests.slow_tier import release_after_first_case
 
 from .killed_saver import build
 from .parts import MiniRun, Weights, list_files, training
@@ -24,6 +25,7 @@ from .parts import MiniRun, Weights, list_files, training
 SAVER = Path(__file__).with_name("killed_saver.py")
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize(("policy", "rounds"), [("rescue", 24), ("export", 8)])
 def test_latest_complete_checkpoint_loads_after_a_kill_at_any_time(tmp_path: Path, policy: str, rounds: int) -> None:

@@ -17,6 +17,7 @@ from llama_c4.commands.main import main
 from llama_c4.config.identity import recipe_identity
 from llama_c4.launch.debug import DebugCluster
 from llama_c4.tuning.storage import Correction, read_study
+from tests.slow_tier import release_after_first_case
 from tests.tuning.study_folder import list_losses, list_runs, read_files, read_rows, run_until_killed
 
 pytestmark = pytest.mark.slow
@@ -78,6 +79,7 @@ def list_property_seeds():
     return [0, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(1, num_seeds))]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", list_property_seeds())
 def test_changed_and_killed_study_ends_with_the_runs_of_a_fresh_one(lab, seed):
     """Set GROWTH_SEEDS to try more orders."""
@@ -121,6 +123,7 @@ def test_correction_is_all_or_nothing_wherever_it_is_killed(lab):
     assert outcomes[0] == old_losses
 
 
+@pytest.mark.release
 def test_wider_bounds_and_another_key_reuse_runs_and_apply_to_all_arms(lab, capsys):
     lab.best_rates["sgd"] = 0.16
     lab.best_decay = 0.2
@@ -189,6 +192,7 @@ def test_stored_correction_keeps_its_values():
     assert replace(dropped, old=["a", "c"], new=["a", "c", "b"]).reverses(dropped)
 
 
+@pytest.mark.release
 def test_corrected_config_file_needs_a_restart_and_an_idle_study(lab, capsys):
     assert start(lab, "--no-speedup") == 0
     first_rows = read_rows()
@@ -302,6 +306,7 @@ def make_released_study():
     path.write_text(json.dumps({key: stored[key] for key in ("has_legacy_rule", "stages")}))
 
 
+@release_after_first_case
 @pytest.mark.parametrize("is_released", [False, True])
 def test_edits_are_named_until_tune_applies_them(lab, capsys, is_released):
     assert start(lab, "--no-speedup") == 0

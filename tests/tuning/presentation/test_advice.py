@@ -46,6 +46,7 @@ def list_keys(study, arm):
     return [axis.key for axis in study.tuning.stages[study.tuning.ladder[0]].axes[arm]]
 
 
+@pytest.mark.release
 def test_deeper_study_starts_from_the_recommended_runs_and_advises_no_third(lab, capsys):
     arms = ["--arm", "adamw=", "--arm", "it's $μ=optim=muon optim.groups.norm.lr=0.003", "--arm", "sgd=optim=sgd"]
     lab.best_rates |= {"muon": 0.018, "sgd": 0.012}

@@ -52,6 +52,7 @@ def test_one_size_has_a_row_per_arm_and_its_notes_in_the_caption(lab, capsys):
     assert caption.startswith(r"\caption{Loss difference from adamw") and r"95\% CIs" in caption
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_intervals_of_a_grown_study_are_apart_and_name_their_levels(lab):
     lab.best_rates["sgd"] = 0.16
