@@ -10,10 +10,10 @@ from scipy import stats
 import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.launch.campaign.definition import parse_definition
+from llama_c4.results.comparability.effects import list_effects
 from llama_c4.results.descriptions import format_interval
 from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.runs.final_losses import Recipe
-from llama_c4.results.setting_effects import list_effects
 from llama_c4.results.stats.multiple_comparisons import Contrast
 from llama_c4.results.stats.t_tests import Difference
 from tests.launch.campaign.slots import pretend

@@ -15,6 +15,7 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import recipe_identity, run_folder
 from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.launch.sweeps.ranking import format_sweep_ranking
+from llama_c4.results.comparability.effects import list_effects
 from llama_c4.results.optima import estimate_optima
 from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.recipes import build_recipe_rows, select_workspace_settings
@@ -26,7 +27,6 @@ from llama_c4.results.runs.differences import diff_runs
 from llama_c4.results.runs.final_losses import group_by_recipe
 from llama_c4.results.runs.labels import rename_runs
 from llama_c4.results.runs.run_summary import Metrics, RunSummary, scan
-from llama_c4.results.setting_effects import list_effects
 from llama_c4.run.compose import compose_config
 
 FILES = {

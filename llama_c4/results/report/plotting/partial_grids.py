@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import combinations
 
+from llama_c4.results.comparability.design import Design, read_design
 from llama_c4.results.curve_frame import to_column
-from llama_c4.results.design import Design, read_design
 from llama_c4.results.report.plotting.encoding import Rows, determines, to_label_column
 from llama_c4.results.report.plotting.notes import is_named_by
 from llama_c4.results.rounding import is_long

@@ -1,6 +1,6 @@
 """Estimate the effect of each setting that varies in a set of runs. `results.report.card` formats the results.
 
-Each value of a setting gets the first comparison that `results.design` allows:
+Each value of a setting gets the first comparison that `results.comparability.design` allows:
 
 1. Its best recipe against the best recipe overall, if each was also tried with the other's value, as in a full grid.
    This is the loss increase that remains after tuning all other settings.
@@ -10,16 +10,14 @@ Each value of a setting gets the first comparison that `results.design` allows:
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from llama_c4.results.design import Axis
+from llama_c4.results.comparability.design import Axis
 from llama_c4.results.json_keys import json_key
 from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.runs.labels import find_differing_keys, format_setting_value, parse_value, rename_value
 from llama_c4.results.runs.run_summary import is_recipe_key
-from llama_c4.results.scales import group_by_scale, is_scale_key
-from llama_c4.results.scaling.observations import BUDGET_KEYS
 from llama_c4.results.stats.multiple_comparisons import Verdict
 
 _JSON_VERDICTS = {
@@ -91,7 +89,7 @@ def list_effects(recipe_set: RecipeSet) -> list[SettingEffect]:
     pairs = []
     joint_pairs = []  # a search has many, so they come last
     for axis in design.axes:
-        for pair in _choose_pairs(recipe_set, axis):
+        for pair in choose_pairs(recipe_set, axis):
             if pair.is_joint and axis[0] not in design.method_keys:
                 joint_pairs.append(pair)
             else:
@@ -100,7 +98,7 @@ def list_effects(recipe_set: RecipeSet) -> list[SettingEffect]:
     return [_build_effect(recipe_set, pair) for pair in dict.fromkeys(pairs)]
 
 
-def _choose_pairs(recipe_set: RecipeSet, axis: Axis) -> list[_Pair]:
+def choose_pairs(recipe_set: RecipeSet, axis: Axis) -> list[_Pair]:
     """Choose the recipes to compare for the values of an axis, by the module's rules."""
     design = recipe_set.design
     key = axis[0]
@@ -232,7 +230,7 @@ def find_best_alternative(recipe_set: RecipeSet) -> str | None:
     if any("=" in row.get("recipe", "") for row in recipe_set.design.values.values()):
         return None  # these are whole labels of a table, and not methods
     for axis in recipe_set.design.axes:
-        for pair in _choose_pairs(recipe_set, axis):
+        for pair in choose_pairs(recipe_set, axis):
             is_word = isinstance(parse_value(_format_value(recipe_set, pair.recipe, axis[0])), str)
             if is_word and not pair.context:
                 return pair.recipe
@@ -283,228 +281,3 @@ def list_diverging_values(recipe_set: RecipeSet) -> list[str]:
     for label, keys in suspects:
         texts.append(" ".join(f"{key}={design.values[label][key]}" for key in keys))
     return list(dict.fromkeys(texts))
-
-
-# --- where to search next ---------------------------------------------------------------------------------------------
-
-
-def find_untried_gains(recipe_set: RecipeSet) -> dict[str, str]:
-    """Find the values that significantly beat those of the best recipe elsewhere, and were not tried with it."""
-    design = recipe_set.design
-    best = recipe_set.ranking[0].recipe
-    other_scales = _list_other_scales(recipe_set, best)
-    sources: dict[str, str] = {}  # key → a recipe with its better value
-    for axis in design.axes:
-        own_line = design.find_line(best, axis)
-        for pair in _choose_pairs(recipe_set, axis):  # the largest gain comes last
-            has_own_value = design.values[pair.recipe][axis[0]] == design.values[best].get(axis[0])
-            if not has_own_value or design.values[pair.reference][axis[0]] in own_line:
-                continue
-            # What suits another method says little about one that has been tuned itself.
-            if axis[0] in design.method_keys:
-                is_tuned = _has_ruled_out_best_values(recipe_set, pair.reference)
-            elif design.has_same_method(pair.reference, best):
-                is_tuned = _is_beyond_worse_value(recipe_set, best, pair.reference, axis)
-            else:
-                is_tuned = len(own_line) > 1 or _is_method_tuned(recipe_set, other_scales, pair.reference, axis)
-            if not is_tuned and recipe_set.measure_gap(pair.reference, pair.recipe).verdict == Verdict.SIGNIFICANT:
-                sources |= dict.fromkeys(pair.keys, pair.reference)
-                if axis[0] in design.names and pair.reference in other_scales:
-                    sources |= _find_tuned_values(recipe_set, pair.reference)
-
-    combined = {key: design.values[sources.get(key, best)][key] for key in design.values[best]}
-    for settings in design.settings.values():
-        if all(format_setting_value(settings, key) == value for key, value in combined.items()):
-            return {}
-    return {key: design.values[label][key] for key, label in sources.items()}
-
-
-def _list_other_scales(recipe_set: RecipeSet, label: str) -> list[str]:
-    """List the tried recipes that have another scale than this one."""
-    others = []
-    for group in group_by_scale(recipe_set.recipes):
-        labels = [recipe.label for recipe in group if recipe.losses]
-        if label not in labels:
-            others += labels
-    return others
-
-
-def _is_method_tuned(recipe_set: RecipeSet, labels: Iterable[str], source: str, axis: Axis) -> bool:
-    """Check whether the best recipe's method has a line through one of `labels`, and `source` has another method."""
-    design = recipe_set.design
-    names = [key for key in design.names if not is_scale_key(key)]
-    methods = {label: [row.get(key) for key in names] for label, row in design.values.items()}
-    own_method = methods[recipe_set.ranking[0].recipe]
-    if methods[source] == own_method:
-        return False
-    return any(methods[label] == own_method and len(design.find_line(label, axis)) > 1 for label in labels)
-
-
-def _find_tuned_values(recipe_set: RecipeSet, label: str) -> dict[str, str]:
-    """Map each hyperparameter that was tuned through a recipe to its line's best, unless the best recipe has that."""
-    design = recipe_set.design
-    best_values = design.values[recipe_set.ranking[0].recipe]
-    sources = {}
-    for key in design.values[label]:
-        if key in design.method_keys or is_scale_key(key) or key not in best_values:
-            continue
-        (value, line_best), *others = design.find_line(label, (key,)).items()
-        if others and value != best_values[key]:
-            sources[key] = line_best
-    return sources
-
-
-def _has_ruled_out_best_values(recipe_set: RecipeSet, label: str) -> bool:
-    """Check whether another method's recipe got worse on the way to one of the best recipe's hyperparameters."""
-    design = recipe_set.design
-    best = recipe_set.ranking[0].recipe
-    keys = [key for key in design.list_differences(label, best) if key not in design.method_keys]
-    return any(_is_beyond_worse_value(recipe_set, label, best, (key,)) for key in keys)
-
-
-def _is_beyond_worse_value(recipe_set: RecipeSet, origin: str, target: str, axis: Axis) -> bool:
-    """Check whether the line through `origin` has a worse value after its best one, up to the value of `target`."""
-    line_best, *worse = recipe_set.design.find_line(origin, axis).values()
-    ends = _select_numbers(recipe_set, [line_best, target], axis[0])
-    if len(ends) < 2:
-        return False
-    low, high = sorted(ends.values())
-    return any(low <= number <= high for number in _select_numbers(recipe_set, worse, axis[0]).values())
-
-
-def find_edges_to_extend(recipe_set: RecipeSet) -> dict[str, str]:
-    """Extend `find_boundary_optima` by the edges of a best recipe that has one seed, which need not be significant."""
-    edges = find_boundary_optima(recipe_set)
-    best = recipe_set.ranking[0]
-    if best.num_seeds > 1:
-        return edges
-
-    settings = recipe_set.design.settings
-    planned = [label for label in settings if label not in recipe_set.design.values]
-    for key, position in locate_in_grid(recipe_set, best.recipe).items():
-        numbers = _select_numbers(recipe_set, planned, key).values()
-        value = settings[best.recipe][key]
-        is_extended = any(number > value if position == "highest" else number < value for number in numbers)
-        pairs = _choose_pairs(recipe_set, (key,))
-        is_confounded = bool(pairs) and all(pair.diverged for pair in pairs)
-        if position != "inside" and not is_extended and not is_confounded:
-            edges[key] = position
-    return edges
-
-
-def find_boundary_optima(recipe_set: RecipeSet) -> dict[str, str]:
-    """Map a numeric setting to `highest` or `lowest`, if the best recipe has that end of its method's values.
-
-    That end must significantly beat the other values, including the nearest, in effects of only this setting.
-    """
-    if not recipe_set.ranking:
-        return {}
-    design = recipe_set.design
-    best = recipe_set.ranking[0].recipe
-    edges = {}
-    for key, *joint_keys in design.axes:
-        peers = [label for label in design.settings if design.has_same_method(label, best, ignoring=key)]
-        numbers = _select_numbers(recipe_set, peers, key)
-        if joint_keys or len(numbers) < len(peers):
-            continue
-        end = _name_end(numbers[best], numbers.values())
-        if end is None:
-            continue
-
-        gaps = {}  # another value → the gap between it and the best recipe's value
-        for pair in _choose_pairs(recipe_set, (key,)):
-            if pair.is_joint or pair.diverged or pair.reference not in numbers:
-                continue
-            tested = design.settings[pair.recipe][key]
-            if numbers[pair.reference] == numbers[best]:
-                gaps[tested] = recipe_set.measure_gap(pair.reference, pair.recipe)
-            elif tested == numbers[best]:
-                gaps.clear()
-                break
-        if not gaps:
-            continue
-        smallest_gap = min(gaps.values(), key=lambda gap: gap.mean)
-        finished = {label: number for label, number in numbers.items() if label in recipe_set.entries}
-        if smallest_gap.verdict == Verdict.SIGNIFICANT and numbers[_find_nearest(best, finished)] in gaps:
-            edges[key] = end
-    return edges
-
-
-def locate_in_grid(recipe_set: RecipeSet, label: str) -> dict[str, str]:
-    """Map each numeric setting to the position of a ranked recipe's value: `lowest`, `highest` or `inside`.
-
-    The value is compared with those of the recipes that differ only in this setting and have finished or diverged. A
-    setting without such a recipe is omitted, and so is an end that is equivalent to the next value, or that another
-    recipe of the same method goes beyond. Other model sizes and token budgets do not count: these have no optimum.
-    """
-    design = recipe_set.design
-    settings = design.settings
-    sizes = {recipe.label: recipe.runs[0].num_parameters for recipe in recipe_set.recipes if recipe.runs}
-    same_scale = []
-    for other in design.values:
-        has_same_size = sizes.get(other) in (None, sizes.get(label))
-        has_same_budget = all(settings[other].get(key) == settings[label].get(key) for key in BUDGET_KEYS)
-        if has_same_size and has_same_budget:
-            same_scale.append(other)
-
-    positions = {}
-    for key in filter(is_recipe_key, design.keys):
-        peers = {other for other in same_scale if design.has_same_method(other, label, ignoring=key)}
-        neighbors = [other for other in design.find_line(label, (key,)).values() if other in peers]
-        numbers = _select_numbers(recipe_set, [label, *neighbors], key)
-        value = numbers.get(label)
-        if not value or len(set(numbers.values())) < 2:
-            continue
-        if min(numbers.values()) < value < max(numbers.values()):
-            positions[key] = "inside"
-        elif end := _name_end(value, _select_numbers(recipe_set, peers, key).values()):
-            nearest = _find_nearest(label, numbers)
-            gap = recipe_set.measure_gap(label, nearest) if nearest in recipe_set.entries else None
-            if gap is None or (gap.mean != 0 and gap.verdict != Verdict.EQUIVALENT):
-                positions[key] = end
-    return positions
-
-
-def has_value_beyond(recipe_set: RecipeSet, label: str, key: str, end: str) -> bool:
-    """Check whether any tried recipe, also of another method, has a value beyond that `end` of a recipe's values."""
-    numbers = _select_numbers(recipe_set, recipe_set.design.values, key)
-    return _name_end(numbers[label], numbers.values()) != end
-
-
-def find_wider_stage(recipe_set: RecipeSet, label: str, key: str, end: str) -> str | None:
-    """Name the latest earlier stage of a campaign that has tried both a recipe's value and values beyond that `end`."""
-    settings = recipe_set.design.settings[label]
-    for stage in reversed(recipe_set.earlier_stages):
-        design = stage.design
-        peers = []
-        for other in design.values:
-            if all(design.settings[other].get(name) == settings.get(name) for name in design.names):
-                peers.append(other)
-        # A stage with only one method does not have the name of its config file.
-        numbers = _select_numbers(stage, peers or design.values, key).values()
-        if settings[key] in numbers and len(set(numbers)) > 1 and _name_end(settings[key], numbers) != end:
-            return stage.name
-    return None
-
-
-def _select_numbers(recipe_set: RecipeSet, labels: Iterable[str], key: str) -> dict[str, float]:
-    """Map recipes to their values of a setting, omitting those that are not numbers, such as Booleans."""
-    numbers = {}
-    for label in labels:
-        value = recipe_set.design.settings[label].get(key)
-        if isinstance(value, (int, float)) and not isinstance(value, bool):
-            numbers[label] = value
-    return numbers
-
-
-def _name_end(value: float, numbers: Collection[float]) -> str | None:
-    """Return `highest` or `lowest` if a value is that end of some numbers, and not 0, below which no grid can go."""
-    if value == 0 or min(numbers) < value < max(numbers):
-        return None
-    return "highest" if value == max(numbers) else "lowest"
-
-
-def _find_nearest(label: str, numbers: Mapping[str, float]) -> str:
-    """Find the recipe whose number is the closest to that of another without being equal; that recipe if none is."""
-    others = [other for other, number in numbers.items() if number != numbers[label]]
-    return min(others, key=lambda other: abs(numbers[other] - numbers[label]), default=label)

@@ -15,7 +15,7 @@ from statistics import median
 from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names
 from llama_c4.config.formatting import format_tick
 from llama_c4.results.caveats import TOKEN_TOLERANCE
-from llama_c4.results.design import MODEL_SIZE_PATTERN
+from llama_c4.results.comparability.design import MODEL_SIZE_PATTERN
 from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.runs.final_losses import Recipe, group_by_recipe
 from llama_c4.results.runs.labels import (

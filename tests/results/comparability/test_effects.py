@@ -11,12 +11,13 @@ import yaml
 
 from llama_c4.commands.main import main
 from llama_c4.launch.sweeps.ranking import format_sweep_ranking
+from llama_c4.results.comparability.advice import find_boundary_optima
+from llama_c4.results.comparability.effects import list_diverging_values, list_effects
 from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.report.answer import describe_result
 from llama_c4.results.report.card import card_to_json, read_recipe_sets, render_markdown
 from llama_c4.results.runs.final_losses import Recipe
 from llama_c4.results.runs.labels import parse_label
-from llama_c4.results.setting_effects import find_boundary_optima, list_diverging_values, list_effects
 from tests.fake_runs import write_run
 from tests.results.fake_recipes import write_recipes
 
