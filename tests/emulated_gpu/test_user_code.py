@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from pathlib import Path
 from typing import Any
@@ -144,6 +145,21 @@ def test_measurements_keep_the_tf32_setting_of_the_caller(
 ) -> None:
     assert emulated.call(measure_dynamics_with_tf32, micro_cache, tmp_path) == "tf32"
     assert {"dynamics_time", "forward_agreement"} <= {row["kind"] for row in records(tmp_path / "micro")}
+
+
+def train_with_and_without_tf32(cache: Path, runs: Path) -> None:
+    for precision, matmul_precision in (("float32", "highest"), ("float32", "high"), ("bfloat16", "high")):
+        torch.set_float32_matmul_precision(matmul_precision)
+        overrides = [*micro_overrides(cache, runs), *GPU, "training.total_tokens=64", "training.epoch_tokens=64"]
+        overrides += [f"runtime.precision={precision}", f"run.name={precision}-{matmul_precision}"]
+        llama_c4.train(llama_c4.compose(*overrides))
+
+
+def test_tf32_is_recorded_and_noted_in_float32(emulated: EmulatedGpus, micro_cache: Path, tmp_path: Path) -> None:
+    emulated.call(train_with_and_without_tf32, micro_cache, tmp_path)
+    runs = [tmp_path / name for name in ("float32-highest", "float32-high", "bfloat16-high")]
+    assert [json.loads((run / "environment.json").read_text())["allow_tf32"] for run in runs] == [False, True, True]
+    assert ["may use TF32" in (run / "run.log").read_text() for run in runs] == [False, True, False]
 
 
 def train_with_hidden_names(cache: Path, runs: Path, names: list[str]) -> int:

@@ -10,6 +10,7 @@ import pytest
 import torch
 from torch import nn
 
+from llama_c4.runtime.hardware.matmul import allows_tf32
 from llama_c4.runtime.torch_modes import default_torch_modes, full_precision, preserve_buffers
 from tests.hidden_names import hide
 
@@ -56,6 +57,15 @@ def test_full_precision_disables_tf32_and_restores_it(interface: str) -> None:
         assert read_precision() == ["ieee", "ieee", "highest", False]
         raise KeyError
     assert read_precision() == before
+
+
+@pytest.mark.parametrize("interface", ALLOW_TF32)
+def test_tf32_is_detected_on_gpus_that_have_it(interface: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    turing, ampere = torch.device("cuda:0"), torch.device("cuda:1")
+    monkeypatch.setattr(torch.cuda, "get_device_capability", {turing: (7, 5), ampere: (8, 0)}.get)
+    ALLOW_TF32[interface]()
+    assert allows_tf32(ampere) == (interface not in ("nothing", "fp32_precision of oneDNN"))
+    assert not allows_tf32(turing) and not allows_tf32(CPU)
 
 
 def test_backends_still_follow_the_global_precision_after_full_precision() -> None:

@@ -31,7 +31,9 @@ _SECTIONS = {
     "versions": "versions and hardware",
 }
 _DATA_FIELDS = ("cache_identity", "tokenizer")
-_VERSION_FIELDS = ("git", "source_sha256", "versions", "hardware", "device", "precision", "threads", "processes")
+_VERSION_FIELDS = (
+    "git", "source_sha256", "versions", "hardware", "device", "precision", "allow_tf32", "threads", "processes",
+)  # fmt: skip
 
 
 def find_recipe_differences(runs: Sequence[RunSummary]) -> dict[str, list[Any]]:

@@ -1,4 +1,4 @@
-"""Which matmul kernels are fast on this machine: native bfloat16, and oneDNN for float32.
+"""Which matmul kernels are fast on this machine: native bfloat16, TF32, and oneDNN for float32.
 
 torch multiplies float32 matrices with Intel MKL, which uses generic kernels on AMD CPUs unless `runtime.mkl=avx512` is
 set. oneDNN, which torch also includes, is faster there: with AVX-512 in general, and with AVX2 for large projections.
@@ -53,6 +53,15 @@ def has_fast_bfloat16(device: torch.device) -> bool:
         return torch.cuda.is_bf16_supported(including_emulation=False)
     # Some AVX2 CPUs only convert bfloat16 values (AVX-NE-CONVERT), and multiply them in float32.
     return cpu_supports_bfloat16() and torch.backends.cpu.get_cpu_capability() != "AVX2"
+
+
+def allows_tf32(device: torch.device) -> bool:
+    """Check whether torch lets float32 matmuls on this device use TF32, which GPUs have since Ampere."""
+    # The older interface and TORCH_ALLOW_TF32_CUBLAS_OVERRIDE also set this flag. Reading `allow_tf32` instead would
+    # raise an error if only this flag was set.
+    if device.type != "cuda" or torch.backends.cuda.matmul.fp32_precision != "tf32":
+        return False
+    return torch.cuda.get_device_capability(device) >= (8, 0)
 
 
 @cache
