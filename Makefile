@@ -4,7 +4,7 @@ BIN := .venv/bin
 WORKERS ?= 2
 # Selects the runs of `make test-pairs`.
 SEED ?= 0
-# Selects a part of `make test-slow`, such as TESTS=tests/trainer or TESTS=--ignore=tests/end_to_end.
+# Selects a part of `make test-slow` or `make test-release`, such as TESTS=tests/trainer or TESTS=--ignore=tests/end_to_end.
 TESTS ?=
 # The demo's run name and extra overrides, such as DEMO="training.total_tokens=131072".
 DEMO_NAME ?= demo
@@ -71,7 +71,7 @@ test-slow: $(SETUP)  ## run the slow tests: end-to-end runs, torch.compile, SLUR
 	$(PYTEST) --dist loadfile --no-loadscope-reorder -m '(slow or external_data) and not release' --durations=0 --durations-min=1 $(TESTS)
 
 test-release: $(SETUP)  ## run the release tier: expensive variants of the slow tests
-	$(PYTEST) --dist loadfile --no-loadscope-reorder -m release --durations=0 --durations-min=1
+	$(PYTEST) --dist loadfile --no-loadscope-reorder -m release --durations=0 --durations-min=1 $(TESTS)
 
 test-all: test test-slow test-release  ## run all tests
 
