@@ -22,7 +22,7 @@ from llama_c4.trainer.sync import SyncEngine
 from tests.combinations.features import LAB, build_overrides, parse_row
 from tests.combinations.runs import locate, read_losses, reserve_folder, train, train_on_two_ranks
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
-from tests.slow_tier import release_after_first_case
+from tests.tiers import release_after_first_case
 from tests.warm_start import WarmStart
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("project")]

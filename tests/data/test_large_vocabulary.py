@@ -19,7 +19,7 @@ from llama_c4.data.token_files import write_token_file
 from llama_c4.data.tokenization.tokenizer import Tokenizer
 from llama_c4.run.compose import compose_config
 from tests.data.small_corpus import EOS, VOCAB_SIZE, byte_level_json, text, write_rows
-from tests.slow_tier import release_after_first_case
+from tests.tiers import release_after_first_case
 
 pytestmark = pytest.mark.slow
 

@@ -11,7 +11,7 @@ from llama_c4.dynamics.hvp import DoubleBackward, FiniteDifferences
 from llama_c4.dynamics.linear_operators import operator_noise, random_direction
 from llama_c4.dynamics.objective import Objective
 from tests.dynamics.cases import dense_hessian, ragged_set, relative_error, trained_llama
-from tests.slow_tier import slow_after_first_case
+from tests.tiers import slow_after_first_case
 
 
 def error(dtype: torch.dtype, **options) -> float:  # type: ignore[no-untyped-def]

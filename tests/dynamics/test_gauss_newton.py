@@ -12,7 +12,7 @@ from llama_c4.dynamics.hvp import DoubleBackward, GaussNewton
 from llama_c4.dynamics.linear_operators import random_direction
 from llama_c4.dynamics.objective import Objective
 from tests.dynamics.cases import Bigram, Quadratic, ragged_set, relative_error, to_dense, trained_llama
-from tests.slow_tier import slow_after_first_case
+from tests.tiers import slow_after_first_case
 
 
 def dense_gauss_newton(model: nn.Module) -> Tensor:

@@ -11,7 +11,7 @@ from llama_c4.dynamics.linear_operators import random_direction
 from llama_c4.dynamics.objective import Objective
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
 from tests.dynamics.cases import Quadratic, dense_hessian, ragged_set, relative_error, to_dense, trained_llama
-from tests.slow_tier import slow_after_first_case
+from tests.tiers import slow_after_first_case
 
 EXACT = [DoubleBackward]
 

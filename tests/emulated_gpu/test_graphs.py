@@ -13,7 +13,7 @@ from llama_c4.data.batch import Batch
 from llama_c4.trainer.cuda_graphs import WARMUP_RUNS, GraphRunner, capture_cuda_graph
 from tests.emulated_gpu.machine import EmulatedGpus
 from tests.emulated_gpu.operators import stop_computing
-from tests.release_tier import mark_release
+from tests.tiers import mark_release
 
 pytestmark = [pytest.mark.emulated_gpu, pytest.mark.slow]
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.release_tier import mark_release
+from tests.tiers import mark_release
 
 pytestmark = [pytest.mark.emulated_gpu, pytest.mark.slow]
 

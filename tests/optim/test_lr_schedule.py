@@ -18,7 +18,7 @@ from llama_c4.optim.lr_schedule import (
 )
 from llama_c4.run.checks.estimate import build_run_plan
 from llama_c4.run.compose import compose_config
-from tests.slow_tier import slow_after_first_case
+from tests.tiers import slow_after_first_case
 from tests.tiny_packed import update_at
 from tests.tiny_training import adamw
 

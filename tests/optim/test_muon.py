@@ -17,7 +17,7 @@ from llama_c4.run.checks.estimate import build_run_plan
 from llama_c4.run.compose import compose_config
 from tests.optim.cases import LRS, gradients_at, optim_config, trained
 from tests.optim.references import REFERENCES
-from tests.slow_tier import slow_after_first_case
+from tests.tiers import slow_after_first_case
 from tests.tiny_llama import tiny_llama
 
 NAMES = ["muon", "normuon", "anvil", "speedrun"]

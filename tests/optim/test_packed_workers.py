@@ -15,7 +15,7 @@ from llama_c4.optim.build import RULES
 from llama_c4.run.compose import compose_config
 from llama_c4.trainer.lanes import Lane
 from tests.optim.cases import BUILT_IN, optim_config
-from tests.slow_tier import slow_after_first_case
+from tests.tiers import slow_after_first_case
 from tests.tiny_llama import llama_engine, tiny_llama
 from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at
 

@@ -22,7 +22,7 @@ from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.optimizer import get_lr, set_lr
 from llama_c4.optim.packed_optimizer import LocalOptimizers
 from llama_c4.run.compose import compose_config
-from tests.slow_tier import slow_after_first_case
+from tests.tiers import slow_after_first_case
 from tests.tiny_llama import llama_config
 
 WQ, WO = "layers.0.attention.wq.weight", "layers.0.attention.wo.weight"

@@ -15,7 +15,7 @@ from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.roles import describe_parameters, list_role_warnings
 from llama_c4.run.compose import compose_config
 from tests.optim.cases import optim_config, step
-from tests.slow_tier import slow_after_first_case
+from tests.tiers import slow_after_first_case
 from tests.tiny_llama import tiny_llama
 from tests.tiny_packed import packed_llama
 

@@ -25,7 +25,7 @@ from llama_c4.run.build import build_engine, build_run_model
 from llama_c4.run.checks.estimate import build_run_plan
 from llama_c4.run.compose import compose_config
 from tests.optim.references import ANVIL
-from tests.slow_tier import slow_after_first_case
+from tests.tiers import slow_after_first_case
 from tests.tiny_speedrun import tiny_speedrun
 from tests.tiny_training import bitwise_equal, tiny_runtime, weights
 

@@ -10,7 +10,7 @@ from torch import nn
 
 from llama_c4.optim.build import RULES
 from llama_c4.optim.optimizer import RuleOptimizer
-from tests.slow_tier import slow_after_first_case
+from tests.tiers import slow_after_first_case
 
 LR = 0.1
 

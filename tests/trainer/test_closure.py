@@ -21,7 +21,7 @@ from llama_c4.trainer import sync
 from llama_c4.trainer.cuda_graphs import GraphedSyncEngine
 from llama_c4.trainer.sync import SyncEngine
 from llama_c4.training_plan import Progress
-from tests.slow_tier import slow_after_first_case
+from tests.tiers import slow_after_first_case
 from tests.tiny_llama import accumulate, run_plan
 from tests.tiny_training import T, TinyModel, TinyStream, bitwise_equal, tiny_plan, tiny_runtime, weights
 from tests.trainer.fake_capture import FakeCapture

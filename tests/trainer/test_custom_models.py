@@ -20,7 +20,7 @@ from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.training_plan import TrainingPlan
 from tests.custom_models import FULL_BATCH, select
 from tests.end_to_end.runs import assert_same
-from tests.slow_tier import slow_after_first_case
+from tests.tiers import slow_after_first_case
 
 ROWS = torch.randint(64, (8, 17), generator=torch.Generator().manual_seed(0))
 BATCHES = [Batch(rows[:, :-1], rows[:, 1:], rows[:, 1:].numel()) for rows in ROWS.split(3)]

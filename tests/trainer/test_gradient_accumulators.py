@@ -11,7 +11,7 @@ from torch import Tensor
 
 from llama_c4.config.errors import TrainingError
 from llama_c4.trainer.gradient_accumulators import ACCUMULATORS, Accumulator, FixedPointSum
-from tests.slow_tier import slow_after_first_case
+from tests.tiers import slow_after_first_case
 
 N = 2000
 PARAMETERS = [torch.zeros(7, 5), torch.zeros(11)]

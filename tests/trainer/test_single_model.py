@@ -12,7 +12,7 @@ import torch
 from llama_c4.config.errors import TrainingError
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.gradient_accumulators import PlainSum
-from tests.slow_tier import slow_after_first_case
+from tests.tiers import slow_after_first_case
 from tests.tiny_llama import llama_engine, run_plan, tiny_llama
 from tests.tiny_training import TinyStream, adamw, bitwise_equal, tiny_plan, weights
 from tests.trainer.recorders import step_hooks

@@ -11,7 +11,7 @@ from urllib.parse import unquote, urlsplit
 import pytest
 
 from tests.data.sources.hub_layouts import LAYOUTS
-from tests.slow_tier import release_after_first_case
+from tests.tiers import release_after_first_case
 
 COMMIT = "1" * 40
 

@@ -21,7 +21,7 @@ from llama_c4.data.tokenization.tokenizer import Tokenizer
 from tests.data.small_corpus import EOS, text
 from tests.data.tokenization.tokenizer_forms import FORMS, byte_level_with_a_gap
 from tests.hub_downloads import download_file_or_skip
-from tests.release_tier import mark_release
+from tests.tiers import mark_release
 
 SPACES = [" ", "  ", "   ", "\n", "\n\n", "\t", "\r\n", "\x00", "\x0b", "\u00a0", "\u2009", "\u200b", "\ufeff", "▁"]
 LETTERS = ["the", "The", "'s", "e", "é", "e\u0301", "\u0301", "Å", "ﬁ", "漢", "😀", "1", "½"]

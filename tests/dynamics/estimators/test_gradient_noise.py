@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from llama_c4.dynamics.estimators.gradient_noise import NoiseAverage, NoiseScale, measure_anti_alignment, noise_scale
-from tests.slow_tier import slow_after_first_case
+from tests.tiers import slow_after_first_case
 
 TRUE_SCALE = 5_000.0
 """tr Σ / |E g|², in targets."""

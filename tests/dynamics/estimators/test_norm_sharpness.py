@@ -17,7 +17,7 @@ from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.optimizer import set_lr
 from llama_c4.run.compose import compose_config
 from tests.dynamics.cases import Dense, ragged_set, trained_llama
-from tests.slow_tier import slow_after_first_case
+from tests.tiers import slow_after_first_case
 
 
 def symmetric(size: int, seed: int) -> Tensor:

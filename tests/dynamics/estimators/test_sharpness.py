@@ -15,7 +15,7 @@ from llama_c4.optim.build import RULES
 from llama_c4.optim.optimizer import RuleOptimizer
 from llama_c4.optim.stability_threshold import compute_stability_scale
 from tests.dynamics.cases import Dense, Quadratic, dense_hessian, ragged_set, trained_llama
-from tests.slow_tier import slow_after_first_case
+from tests.tiers import slow_after_first_case
 
 
 def trained_adamw(objective: Objective, *, updates: int = 5) -> torch.optim.AdamW:

@@ -38,7 +38,7 @@ from llama_c4.run.compose import compose_config
 from llama_c4.runtime.stop_signals import Stopped
 from tests.dynamics.cases import dense_hessian, ragged_set
 from tests.dynamics.known_update import LR, build_context
-from tests.slow_tier import slow_after_first_case
+from tests.tiers import slow_after_first_case
 from tests.tiny_speedrun import tiny_speedrun
 
 

@@ -17,7 +17,7 @@ from llama_c4.results.runs.run_summary import read_run
 from llama_c4.runtime.folder_lock import FolderLock
 from tests.end_to_end.runs import records
 from tests.fake_runs import write_run
-from tests.slow_tier import release_after_first_case
+from tests.tiers import release_after_first_case
 
 SWEEP = ["-m", "run.name=lr${optim.lr}", "optim.lr=0.001,0.002,0.004"]
 

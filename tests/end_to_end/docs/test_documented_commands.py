@@ -34,7 +34,7 @@ from llama_c4.tuning.request import parse_request
 from tests.checkout import ROOT
 from tests.end_to_end.docs.pages import DOCUMENTS, commands
 from tests.micro_run import micro_overrides
-from tests.release_tier import mark_release
+from tests.tiers import mark_release
 
 NOT_RUN = sorted({line for document in DOCUMENTS for line in commands(document, "no-run")})
 CLUSTER_STEPS = commands(ROOT / "docs/cluster.md", "no-run")

@@ -17,7 +17,7 @@ import pytest
 from tests.checkout import ROOT
 from tests.command_line import quiet_environment
 from tests.end_to_end.docs.pages import CHECKOUT_PAGES, DOCUMENTS
-from tests.release_tier import mark_release
+from tests.tiers import mark_release
 from tests.warm_start import WarmStart
 
 DATA = (

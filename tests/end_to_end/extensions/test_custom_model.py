@@ -25,7 +25,7 @@ from tests.command_line import Command, Start
 from tests.custom_models import FULL_BATCH, TOY, Nano, select
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
 from tests.micro_run import SHAPE, text_overrides
-from tests.slow_tier import release_after_first_case
+from tests.tiers import release_after_first_case
 
 pytestmark = pytest.mark.slow
 

@@ -16,8 +16,7 @@ from llama_c4.model.llama import Llama, build_llama_config
 from tests.checkout import ROOT
 from tests.command_line import quiet_environment
 from tests.end_to_end.runs import records
-from tests.release_tier import mark_release
-from tests.slow_tier import release_after_first_case
+from tests.tiers import mark_release, release_after_first_case
 from tests.warm_start import WarmStart
 
 EXAMPLES = ROOT / "examples"

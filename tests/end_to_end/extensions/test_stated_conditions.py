@@ -18,7 +18,7 @@ from llama_c4.tuning.storage import read_study
 from tests.changing_code import DEEPENED, select_callback
 from tests.micro_run import DATA, SHAPE
 from tests.model.source_edits import NGRAM_TABLE, edit_llama
-from tests.release_tier import mark_release
+from tests.tiers import mark_release
 
 pytestmark = pytest.mark.slow
 

@@ -18,7 +18,7 @@ from llama_c4.commands.train import train_main
 from llama_c4.storage.checkpoint.weights import load_weights
 from tests.end_to_end.packed.runs import GOSSIP, IDENTITY, SEPARATE, packed_overrides, result, rows, run
 from tests.end_to_end.runs import assert_same, final_parts, records
-from tests.slow_tier import release_after_first_case
+from tests.tiers import release_after_first_case
 
 pytestmark = pytest.mark.slow
 

@@ -32,7 +32,7 @@ from tests.end_to_end.packed.on_ranks import (
     train_each,
 )
 from tests.end_to_end.packed.runs import ADAPTIVE, GOSSIP, IDENTITY, result, rows, run
-from tests.release_tier import mark_release
+from tests.tiers import mark_release
 from tests.warm_start import WarmStart
 
 pytestmark = pytest.mark.slow

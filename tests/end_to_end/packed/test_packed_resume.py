@@ -22,7 +22,7 @@ from tests.end_to_end.resume.fork_server import ForkServer
 from tests.end_to_end.runs import assert_same, final_parts, records
 from tests.linux import needs_linux
 from tests.processes import has_ended
-from tests.release_tier import mark_release
+from tests.tiers import mark_release
 
 ATC = ["topology=packed4_atc"]
 DETERMINISTIC = ["runtime.deterministic=true"]

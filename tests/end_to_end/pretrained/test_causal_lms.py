@@ -26,7 +26,7 @@ from tests.end_to_end.pretrained.tiny_model import COMMIT, QUICK, Hub, edit_json
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
 from tests.hub_downloads import download_model_or_skip
 from tests.micro_run import BUDGET
-from tests.release_tier import mark_release
+from tests.tiers import mark_release
 
 pytestmark = pytest.mark.slow
 

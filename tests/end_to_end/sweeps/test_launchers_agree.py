@@ -17,8 +17,7 @@ from llama_c4.run.train import run_training
 from tests.end_to_end.runs import StopAt
 from tests.micro_run import micro_overrides
 from tests.model.source_edits import SQUARED_RELU, edit_llama
-from tests.release_tier import mark_release
-from tests.slow_tier import release_after_first_case
+from tests.tiers import mark_release, release_after_first_case
 
 pytestmark = pytest.mark.slow
 

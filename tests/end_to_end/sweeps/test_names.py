@@ -7,7 +7,7 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.launch.sweeps import ranking
 from llama_c4.results.runs.run_summary import scan
-from tests.slow_tier import release_after_first_case
+from tests.tiers import release_after_first_case
 
 
 @release_after_first_case

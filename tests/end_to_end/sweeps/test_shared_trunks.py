@@ -18,7 +18,7 @@ from tests.command_line import Command, Start
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records, train_pack
 from tests.end_to_end.sweeps.trunks import ANY_SOURCE, LONG, MIDDLE, SHORT, WSD, overrides, read_attempts, read_start
 from tests.micro_run import text_overrides
-from tests.slow_tier import release_after_first_case
+from tests.tiers import release_after_first_case
 
 pytestmark = pytest.mark.slow
 

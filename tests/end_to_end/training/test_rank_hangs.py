@@ -36,7 +36,7 @@ from llama_c4.training_plan import Progress
 from tests.emulated_gpu import controls
 from tests.end_to_end.runs import records
 from tests.end_to_end.training.two_ranks import assert_success, start_on_two_ranks
-from tests.release_tier import mark_release
+from tests.tiers import mark_release
 from tests.warm_start import WarmStart
 
 pytestmark = pytest.mark.slow

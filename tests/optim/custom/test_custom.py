@@ -21,7 +21,7 @@ from llama_c4.runtime.seeding import get_rng_state
 from tests.end_to_end.runs import assert_same
 from tests.optim.cases import optim_config, step, trained
 from tests.optim.survey import classify
-from tests.slow_tier import slow_after_first_case
+from tests.tiers import slow_after_first_case
 from tests.tiny_llama import llama_config, tiny_llama
 from tests.tiny_training import bitwise_equal, weights
 

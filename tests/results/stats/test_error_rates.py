@@ -9,7 +9,7 @@ import pytest
 from llama_c4.results.stats.multiple_comparisons import contrast_with_best
 from llama_c4.results.stats.seed_variance import estimate_moderated_variance
 from llama_c4.results.stats.t_tests import compare_means
-from tests.slow_tier import release_after_first_case
+from tests.tiers import release_after_first_case
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ from llama_c4.results.stats.legacy_sequential_test import (
     find_final_threshold,
 )
 from llama_c4.results.stats.seed_variance import SeedVariance
-from tests.release_tier import mark_release
+from tests.tiers import mark_release
 
 NOISE = 0.0035
 GAINS = (0.005, 0.0075, 0.010, 0.0125)

@@ -7,7 +7,7 @@ import pytest
 
 from llama_c4.results.stats.race import Race, compute_h2
 from llama_c4.results.stats.seed_variance import SeedVariance
-from tests.slow_tier import release_after_first_case
+from tests.tiers import release_after_first_case
 
 SIGMA, LOOKS, CARRY = 0.00354, (3, 5, 8), 4
 HARDEST = [0, 0, 0.005, 0.005, 0.005, 0.005]

@@ -20,7 +20,7 @@ from llama_c4.run.loading.inference import load
 from llama_c4.storage.checkpoint.huggingface import export_hugging_face, export_safetensors, map_to_hf_names
 from tests.data import small_corpus
 from tests.data.tokenization.tokenizer_forms import FORMS
-from tests.slow_tier import slow_after_first_case
+from tests.tiers import slow_after_first_case
 from tests.tiny_llama import llama_config
 
 transformers = pytest.importorskip("transformers")

@@ -17,7 +17,7 @@ import torch
 
 from llama_c4.config.errors import TrainingError
 from llama_c4.runtime.atomic_io import write_json
-from tests.slow_tier import release_after_first_case
+from tests.tiers import release_after_first_case
 
 from .killed_saver import build
 from .parts import MiniRun, Weights, list_files, training

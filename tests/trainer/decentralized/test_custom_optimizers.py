@@ -7,7 +7,7 @@ import torch
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.run.checks.config_and_inputs import check_config
-from tests.slow_tier import slow_after_first_case
+from tests.tiers import slow_after_first_case
 from tests.trainer.decentralized.toy_runs import ATC, BETAS, ToyRun, assert_same_training, compose_toy
 
 DILOCO = "topology=diloco topology.local_steps=3"

@@ -16,7 +16,7 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.config.schema import OuterConfig
 from llama_c4.storage.metrics.window import StepOutcome
 from llama_c4.trainer.decentralized.packed import PackedEngine
-from tests.slow_tier import slow_after_first_case
+from tests.tiers import slow_after_first_case
 from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at
 from tests.tiny_training import bitwise_equal
 from tests.trainer.packed_reference import build_reference_workers, update, weight

@@ -17,7 +17,7 @@ from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.trainer.decentralized.packed import PackedEngine
 from llama_c4.trainer.engine import Engine
 from tests.compiler import needs_compiler
-from tests.slow_tier import slow_after_first_case
+from tests.tiers import slow_after_first_case
 from tests.tiny_llama import llama_engine, tiny_llama
 from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at
 from tests.tiny_training import TinyStream, accum_adamw, adamw, bitwise_equal

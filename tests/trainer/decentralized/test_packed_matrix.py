@@ -18,7 +18,7 @@ from llama_c4.optim.optimizer import set_lr
 from llama_c4.trainer.cuda_graphs import GraphedPackedEngine
 from llama_c4.trainer.decentralized.packed import PackedEngine
 from tests.optim.cases import optim_config
-from tests.slow_tier import slow_after_first_case
+from tests.tiers import slow_after_first_case
 from tests.tiny_llama import llama_config
 from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at
 from tests.trainer.fake_capture import FakeCapture

@@ -11,7 +11,7 @@ from torch import Tensor
 from examples.rules import select_top_k
 from llama_c4.run.checks.config_and_inputs import check_config
 from llama_c4.runtime.seeding import make_generator
-from tests.slow_tier import slow_after_first_case
+from tests.tiers import slow_after_first_case
 from tests.tiny_packed import packed_batch
 from tests.trainer.decentralized.toy_runs import (
     ATC,

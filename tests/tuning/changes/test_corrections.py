@@ -17,7 +17,7 @@ from llama_c4.commands.main import main
 from llama_c4.config.identity import recipe_identity
 from llama_c4.launch.debug import DebugCluster
 from llama_c4.tuning.storage import Correction, read_study
-from tests.slow_tier import release_after_first_case
+from tests.tiers import release_after_first_case
 from tests.tuning.study_folder import list_losses, list_runs, read_files, read_rows, run_until_killed
 
 pytestmark = pytest.mark.slow

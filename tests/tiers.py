@@ -1,8 +1,15 @@
-"""Keep the first case of a parametrized test in its tier, and put the other cases in a slower tier."""
+"""Put some cases of a parametrized test in a slower tier. CONTRIBUTING.md says which tier a test belongs in."""
 
 import pytest
 
 _ParameterSet = type(pytest.param())
+
+
+def mark_release(cases, *expensive):
+    """Return the cases for `parametrize`, with the marker `release` on the given ones."""
+    cases = list(cases)
+    assert all(case in cases for case in expensive), "a case of the release tier no longer exists"
+    return [pytest.param(case, marks=pytest.mark.release if case in expensive else ()) for case in cases]
 
 
 def slow_after_first_case(test):
