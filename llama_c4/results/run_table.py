@@ -29,15 +29,11 @@ from llama_c4.config.formatting import (
 from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.rounding import round_values
 from llama_c4.results.runs.final_losses import group_by_corpus, group_by_recipe
-from llama_c4.results.runs.labels import (
-    GENERATED_SUFFIX,
-    apply_choices,
-    label_runs,
-    rename_label,
-    rename_runs,
-    strip_recipe_hash,
-)
+from llama_c4.results.runs.labels import label_runs, rename_label
 from llama_c4.results.runs.pooling import list_pooling_warnings
+from llama_c4.results.runs.presets import apply_choices
+from llama_c4.results.runs.renaming import rename_runs
+from llama_c4.results.runs.run_names import GENERATED_SUFFIX, strip_recipe_hash
 from llama_c4.results.runs.run_summary import DATA_SEED, SEED_KEY, RunSummary, scan
 from llama_c4.results.runs.validation_tokens import describe_mixed_validation, split_by_validation
 from llama_c4.results.table_formats import escape_for_spreadsheet

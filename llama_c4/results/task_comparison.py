@@ -20,17 +20,11 @@ from llama_c4.log import get_logger
 from llama_c4.results.baseline import find_baseline
 from llama_c4.results.descriptions import format_interval
 from llama_c4.results.document import Cell, Number, Table
-from llama_c4.results.runs.evaluations import (
-    TASKS_FOLDER,
-    Score,
-    TaskResult,
-    read_ratios,
-    read_results,
-    select_largest,
-)
+from llama_c4.results.runs.evaluations import TASKS_FOLDER, Score, TaskResult, read_ratios, read_results, select_largest
 from llama_c4.results.runs.final_losses import Recipe, drop_biased_runs, group_by_recipe, group_by_seed
-from llama_c4.results.runs.labels import choose_naming, parse_renames, rename_label
+from llama_c4.results.runs.labels import rename_label
 from llama_c4.results.runs.pooling import list_pooling_warnings
+from llama_c4.results.runs.renaming import choose_naming, parse_renames
 from llama_c4.results.runs.run_summary import RunSummary, merge_runs, read_run, scan
 from llama_c4.results.stats.sampling_error import Ratio, estimate_difference
 from llama_c4.results.stats.t_tests import compare_means

@@ -8,8 +8,8 @@ from llama_c4.results.comparability.design import Axis
 from llama_c4.results.comparability.effects import choose_pairs
 from llama_c4.results.comparability.scales import group_by_scale, is_scale_key
 from llama_c4.results.recipe_set import RecipeSet
-from llama_c4.results.runs.labels import format_setting_value
 from llama_c4.results.runs.run_summary import is_recipe_key
+from llama_c4.results.runs.setting_values import format_setting_value
 from llama_c4.results.scaling.observations import BUDGET_KEYS
 from llama_c4.results.stats.multiple_comparisons import Verdict
 

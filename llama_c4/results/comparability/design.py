@@ -16,27 +16,14 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
-from llama_c4.config.fields import (
-    CUSTOM_GROUPS,
-    CUSTOM_VARIANTS,
-    RULE_KEY,
-    find_leaf,
-    leaves,
-    to_schema_key,
-)
+from llama_c4.config.fields import CUSTOM_GROUPS, CUSTOM_VARIANTS, RULE_KEY, find_leaf, leaves, to_schema_key
 from llama_c4.config.validation.dependent_keys import DEPENDENT_KEYS
 from llama_c4.results.runs.derived_settings import NAME_SUFFIXES, find_derived_keys
 from llama_c4.results.runs.final_losses import Recipe
-from llama_c4.results.runs.labels import (
-    Settings,
-    count_distinct,
-    find_differing_keys,
-    format_setting_value,
-    label_sort_key,
-    name_sizes_and_choices,
-    parse_value,
-)
+from llama_c4.results.runs.labels import label_sort_key, parse_value
+from llama_c4.results.runs.presets import name_sizes_and_choices
 from llama_c4.results.runs.run_summary import CODE_SUFFIX, is_recipe_key
+from llama_c4.results.runs.setting_values import Settings, count_distinct, find_differing_keys, format_setting_value
 
 Axis = tuple[str, ...]
 Line = Mapping[str, str]

@@ -16,8 +16,9 @@ from dataclasses import dataclass, field
 from llama_c4.results.comparability.design import Axis
 from llama_c4.results.json_keys import json_key
 from llama_c4.results.recipe_set import RecipeSet
-from llama_c4.results.runs.labels import find_differing_keys, format_setting_value, parse_value, rename_value
+from llama_c4.results.runs.labels import parse_value, rename_value
 from llama_c4.results.runs.run_summary import is_recipe_key
+from llama_c4.results.runs.setting_values import find_differing_keys, format_setting_value
 from llama_c4.results.stats.multiple_comparisons import Verdict
 
 _JSON_VERDICTS = {

@@ -18,15 +18,9 @@ from llama_c4.results.caveats import TOKEN_TOLERANCE
 from llama_c4.results.comparability.design import MODEL_SIZE_PATTERN
 from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.runs.final_losses import Recipe, group_by_recipe
-from llama_c4.results.runs.labels import (
-    Settings,
-    find_differing_keys,
-    format_label,
-    join_label,
-    parse_label,
-    rename_label,
-)
+from llama_c4.results.runs.labels import format_label, join_label, parse_label, rename_label
 from llama_c4.results.runs.run_summary import RunSummary
+from llama_c4.results.runs.setting_values import Settings, find_differing_keys
 
 PARAMETER_TOLERANCE = 0.1
 """A custom model has the size of another architecture if their parameters are equal within this fraction."""

@@ -18,7 +18,8 @@ from llama_c4.results.loss_table.columns import Columns, find_config_key, normal
 from llama_c4.results.loss_table.options import TableOptions
 from llama_c4.results.loss_table.parsing import Row, format_cell
 from llama_c4.results.loss_table.rows import EMPTY_CELLS, NUMBER_PATTERN, parse_number
-from llama_c4.results.runs.labels import GENERATED_SUFFIX, MAX_LABEL_KEYS, join_label, parse_label
+from llama_c4.results.runs.labels import MAX_LABEL_KEYS, join_label, parse_label
+from llama_c4.results.runs.run_names import GENERATED_SUFFIX
 
 _SEPARATE_HINT = "--recipe-column can separate them"
 _GENERATED_SETTINGS = {"lr": "lr", "m": "momentum", "b2_": "beta2", "wd": "weight_decay"}  # in default run names

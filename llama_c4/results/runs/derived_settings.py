@@ -14,15 +14,9 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.config.fields import to_stored_key
-from llama_c4.results.runs.labels import (
-    Settings,
-    count_distinct,
-    find_differing_keys,
-    find_edited_keys,
-    find_overridden,
-    format_setting_value,
-)
+from llama_c4.results.runs.presets import find_edited_keys, find_overridden
 from llama_c4.results.runs.run_summary import CODE_SUFFIX, SOURCE_KEY, RunSummary, is_recipe_key
+from llama_c4.results.runs.setting_values import Settings, count_distinct, find_differing_keys, format_setting_value
 from llama_c4.storage.metrics.records import read_typed_overrides
 
 NAME_SUFFIXES = (".name", ".class_path", "._target_")

@@ -11,8 +11,10 @@ from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.fields import CUSTOM_GROUPS, get_legacy_defaults, has_tag
 from llama_c4.config.formatting import MISSING_VALUE_TEXT, escape_control_characters, format_setting
 from llama_c4.results.runs.final_losses import label_each_run
-from llama_c4.results.runs.labels import find_differing_keys, select_effective_groups, spell_key
+from llama_c4.results.runs.labels import spell_key
+from llama_c4.results.runs.presets import select_effective_groups
 from llama_c4.results.runs.run_summary import RunSummary, defines_recipe, list_user_targets, merge_runs
+from llama_c4.results.runs.setting_values import find_differing_keys
 from llama_c4.runtime.user_code.llama_files import LLAMA_DIGEST, list_edited_llama_files, read_llama_sources
 from llama_c4.runtime.user_code.record import get_copy_folder, read_copy
 from llama_c4.runtime.user_code.snapshot import LLAMA_KEY

@@ -12,13 +12,9 @@ from typing import Any
 
 from llama_c4.config.fields import get_legacy_defaults, leaves
 from llama_c4.config.formatting import escape_control_characters, quote_path
-from llama_c4.results.runs.labels import (
-    build_run_labels,
-    disambiguate,
-    label_runs,
-    remove_study_names,
-    shorten_names,
-)
+from llama_c4.results.runs.labels import build_run_labels, disambiguate, label_runs
+from llama_c4.results.runs.renaming import remove_study_names
+from llama_c4.results.runs.run_names import shorten_names
 from llama_c4.results.runs.run_summary import ARM_KEY, RunSummary, get_seeds, merge_runs
 from llama_c4.results.runs.validation_tokens import describe_mixed_validation, split_by_validation
 from llama_c4.results.stats.distributions import DEFAULT_CONFIDENCE

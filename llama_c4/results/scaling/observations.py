@@ -16,8 +16,9 @@ from typing import Any, TypeVar
 from llama_c4.config.fields import get_legacy_defaults
 from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.runs.final_losses import Recipe, get_final_loss, is_corpus_key
-from llama_c4.results.runs.labels import Settings, build_run_labels, disambiguate, find_differing_keys
+from llama_c4.results.runs.labels import build_run_labels, disambiguate
 from llama_c4.results.runs.run_summary import RunSummary, is_recipe_key
+from llama_c4.results.runs.setting_values import Settings, find_differing_keys
 from llama_c4.storage.study_roles import LONG, TUNING, StudyRole
 
 LR_KEY = "optim.lr"

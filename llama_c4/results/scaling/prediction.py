@@ -8,7 +8,8 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from llama_c4.config.errors import DataError
-from llama_c4.results.runs.labels import Settings, find_differing_keys, parse_label
+from llama_c4.results.runs.labels import parse_label
+from llama_c4.results.runs.setting_values import Settings, find_differing_keys
 from llama_c4.results.scaling.observations import ARM_SETTING, LR_KEY, Observation, Target, affects_loss
 from llama_c4.results.stats import scaling
 from llama_c4.results.stats.optimum_fit import fit_optimum

@@ -40,8 +40,9 @@ from llama_c4.results.published.dataset_card import (
 from llama_c4.results.published.layout import copy_run, format_checksum_line, write_checksums
 from llama_c4.results.recipes import build_recipe_rows
 from llama_c4.results.runs.final_losses import group_by_recipe
-from llama_c4.results.runs.labels import apply_choices, find_differing_keys
+from llama_c4.results.runs.presets import apply_choices
 from llama_c4.results.runs.run_summary import ARM_KEY, RunSummary, find_run_folders, read_run, scan
+from llama_c4.results.runs.setting_values import find_differing_keys
 from llama_c4.results.tuning_errors import build_tuning_columns
 from llama_c4.run.build import open_trained_cache
 from llama_c4.run.checks.estimate import build_run_plan, is_batch_whole_set

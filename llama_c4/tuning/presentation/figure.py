@@ -15,7 +15,7 @@ from llama_c4.results.report.plotting.request import PlotRequest, chart_runs, ch
 from llama_c4.results.report.plotting.selection import build_plot, resolve_x_alias
 from llama_c4.results.report.plotting.spec import PROGRESS_LABELS
 from llama_c4.results.runs.dynamics_records import load_dynamics
-from llama_c4.results.runs.labels import rename_runs
+from llama_c4.results.runs.renaming import rename_runs
 from llama_c4.results.runs.run_summary import read_folders
 from llama_c4.tuning.presentation.charts import (
     apply_arm_colours,

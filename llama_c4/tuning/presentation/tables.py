@@ -15,7 +15,8 @@ from llama_c4.results.descriptions import describe_tuning_error, drop_redundant_
 from llama_c4.results.document import Cell, Number, Table
 from llama_c4.results.ladder_search import MAX_EXCESS_LOSS, TUNING_ERROR_FACTOR, Candidate, SizeResult
 from llama_c4.results.question import read_question
-from llama_c4.results.runs.labels import parse_renames, rename_label
+from llama_c4.results.runs.labels import rename_label
+from llama_c4.results.runs.renaming import parse_renames
 from llama_c4.results.stats.t_tests import DEFAULT_TIE_MARGIN
 from llama_c4.tuning.arm_settings import describe_tuned, group_columns, select_key
 from llama_c4.tuning.ladder_settings import describe_ladder_settings, list_ladder_settings

@@ -25,7 +25,7 @@ from llama_c4.results.report.run_details import build_runs_table
 from llama_c4.results.run_table import build_columns
 from llama_c4.results.runs.differences import diff_runs
 from llama_c4.results.runs.final_losses import group_by_recipe
-from llama_c4.results.runs.labels import rename_runs
+from llama_c4.results.runs.renaming import rename_runs
 from llama_c4.results.runs.run_summary import Metrics, RunSummary, scan
 from llama_c4.run.compose import compose_config
 

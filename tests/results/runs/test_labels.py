@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from llama_c4.results.runs.labels import Settings, build_run_labels
+from llama_c4.results.runs.labels import build_run_labels
+from llama_c4.results.runs.setting_values import Settings
 
 
 def custom(group: str, target: str) -> Settings:

@@ -16,7 +16,8 @@ from llama_c4.config.formatting import format_percent
 from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.report.plotting.palette import NUM_STYLES
 from llama_c4.results.runs.final_losses import group_by_corpus
-from llama_c4.results.runs.labels import build_run_labels, disambiguate, shorten_names
+from llama_c4.results.runs.labels import build_run_labels, disambiguate
+from llama_c4.results.runs.run_names import shorten_names
 from llama_c4.results.runs.run_summary import SEED_KEY, RunSummary, get_seeds
 from llama_c4.storage.metrics.records import Record
 

@@ -22,14 +22,10 @@ from llama_c4.results.report.plotting.palette import (
     get_ordered_style,
 )
 from llama_c4.results.report.plotting.spec import Plot
-from llama_c4.results.runs.labels import (
-    STUDY_KEYS,
-    Settings,
-    format_label,
-    select_effective_groups,
-    select_label_settings,
-)
+from llama_c4.results.runs.labels import STUDY_KEYS, format_label, select_label_settings
+from llama_c4.results.runs.presets import select_effective_groups
 from llama_c4.results.runs.run_summary import RunSummary, defines_recipe
+from llama_c4.results.runs.setting_values import Settings
 from llama_c4.results.scaling.observations import BUDGET_KEYS
 from llama_c4.storage.study_roles import STUDY_COLUMNS
 

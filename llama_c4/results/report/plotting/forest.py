@@ -13,7 +13,7 @@ from llama_c4.results.report.plotting.axes import escape_math
 from llama_c4.results.report.plotting.chart import Chart, Estimate
 from llama_c4.results.report.plotting.palette import REFERENCE_DASHES
 from llama_c4.results.report.plotting.spec import POINTS_PER_INCH, Layout
-from llama_c4.results.runs.labels import elide_middle
+from llama_c4.results.runs.run_names import elide_middle
 
 _NAME_CHARS = 22
 """A longer name is wrapped, on up to about three lines."""

@@ -45,7 +45,7 @@ from llama_c4.results.report.plotting.curves import MAX_POINTS, Points
 from llama_c4.results.report.plotting.forest import draw_forest, set_forest_margins
 from llama_c4.results.report.plotting.palette import LIGHT_COLORS
 from llama_c4.results.report.plotting.spec import PAPER_LAYOUT, POINTS_PER_INCH, WIDE_LAYOUT, Layout
-from llama_c4.results.runs.labels import elide_middle
+from llama_c4.results.runs.run_names import elide_middle
 
 MIN_POINTS = 150
 """Number of points that a curve may keep, however many curves there are."""

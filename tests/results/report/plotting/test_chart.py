@@ -24,7 +24,7 @@ from llama_c4.results.report.plotting.chart_builder import build_chart
 from llama_c4.results.report.plotting.render import render_figure, render_svg
 from llama_c4.results.report.plotting.selection import build_plot
 from llama_c4.results.report.plotting.spec import WIDE_LAYOUT
-from llama_c4.results.runs.labels import rename_runs
+from llama_c4.results.runs.renaming import rename_runs
 from llama_c4.results.runs.run_summary import Metrics, RunSummary, read_run, scan
 from tests.fake_runs import BATCH_TOKENS, UPDATES, healthy, metrics, write_run
 

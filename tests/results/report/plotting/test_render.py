@@ -15,7 +15,7 @@ from llama_c4.results.report.plotting.chart_builder import build_chart
 from llama_c4.results.report.plotting.render import render_figure, render_figure_file, render_svg, select_font_families
 from llama_c4.results.report.plotting.selection import build_plot
 from llama_c4.results.report.plotting.spec import LAYOUTS, NARROW_LAYOUT, WIDE_LAYOUT, Plot
-from llama_c4.results.runs.labels import shorten_names
+from llama_c4.results.runs.run_names import shorten_names
 from llama_c4.results.runs.run_summary import RunSummary, read_run, scan
 from tests.fake_runs import always_nan, healthy, inf_at_60, nan_at_5_to_9, write_run
 from tests.results.fake_recipes import write_recipes

@@ -1,0 +1,49 @@
+"""Read the values of settings, and find those that vary between runs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import chain
+from typing import Any
+
+from llama_c4.config.fields import get_legacy_defaults
+from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_setting
+
+Settings = Mapping[str, Any]
+
+
+def get_setting_value(settings: Settings, key: str) -> Any:
+    """Return a setting's value, its legacy default if the run predates the setting, or `...` if it is unknown."""
+    return settings[key] if key in settings else get_legacy_defaults().get(key, ...)
+
+
+def format_setting_value(settings: Settings, key: str) -> str:
+    value = get_setting_value(settings, key)
+    return MISSING_VALUE_TEXT if value is ... else format_setting(value)
+
+
+def find_differing_keys(runs: Sequence[Settings]) -> list[str]:
+    """List the dotted keys, except `run.*`, whose values differ between runs, in config order."""
+    if len(runs) < 2:
+        return []
+    all_keys = dict.fromkeys(chain.from_iterable(runs))
+    differing = []
+    for key in all_keys:
+        if key.startswith("run."):
+            continue
+        # Compare raw values first: most are equal, and formatting them is much slower.
+        first_value = get_setting_value(runs[0], key)
+        if all(get_setting_value(settings, key) == first_value for settings in runs):
+            continue
+        texts = {format_setting_value(settings, key) for settings in runs}
+        if len(texts) > 1:
+            differing.append(key)
+    return differing
+
+
+def count_distinct(runs: Sequence[Settings], keys: Sequence[str]) -> int:
+    """Count the combinations of values that the keys take in the runs."""
+    combinations = set()
+    for settings in runs:
+        combinations.add(tuple(format_setting_value(settings, key) for key in keys))
+    return len(combinations)
