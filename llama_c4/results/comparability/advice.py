@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 
 from llama_c4.results.comparability.design import Axis
-from llama_c4.results.comparability.effects import choose_pairs
 from llama_c4.results.comparability.scales import group_by_scale, is_scale_key
 from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.runs.run_summary import is_recipe_key
@@ -22,7 +21,7 @@ def find_untried_gains(recipe_set: RecipeSet) -> dict[str, str]:
     sources: dict[str, str] = {}  # key → a recipe with its better value
     for axis in design.axes:
         own_line = design.find_line(best, axis)
-        for pair in choose_pairs(recipe_set, axis):  # the largest gain comes last
+        for pair in recipe_set.pairs[axis]:  # the largest gain comes last
             has_own_value = design.values[pair.recipe][axis[0]] == design.values[best].get(axis[0])
             if not has_own_value or design.values[pair.reference][axis[0]] in own_line:
                 continue
@@ -111,7 +110,7 @@ def find_edges_to_extend(recipe_set: RecipeSet) -> dict[str, str]:
         numbers = _select_numbers(recipe_set, planned, key).values()
         value = settings[best.recipe][key]
         is_extended = any(number > value if position == "highest" else number < value for number in numbers)
-        pairs = choose_pairs(recipe_set, (key,))
+        pairs = recipe_set.pairs.get((key,), [])
         is_confounded = bool(pairs) and all(pair.diverged for pair in pairs)
         if position != "inside" and not is_extended and not is_confounded:
             edges[key] = position
@@ -138,7 +137,7 @@ def find_boundary_optima(recipe_set: RecipeSet) -> dict[str, str]:
             continue
 
         gaps = {}  # another value → the gap between it and the best recipe's value
-        for pair in choose_pairs(recipe_set, (key,)):
+        for pair in recipe_set.pairs[(key,)]:
             if pair.is_joint or pair.diverged or pair.reference not in numbers:
                 continue
             tested = design.settings[pair.recipe][key]

@@ -1,19 +1,10 @@
-"""Estimate the effect of each setting that varies in a set of runs. `results.report.card` formats the results.
-
-Each value of a setting gets the first comparison that `results.comparability.design` allows:
-
-1. Its best recipe against the best recipe overall, if each was also tried with the other's value, as in a full grid.
-   This is the loss increase that remains after tuning all other settings.
-2. Two recipes that differ only in this setting, with the other settings as their context.
-3. Its best recipe against the best recipe overall, as the joint effect of all settings in which they differ.
-"""
+"""Estimate the effect of each setting that varies in a set of runs. `results.report.card` formats the results."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from llama_c4.results.comparability.design import Axis
+from llama_c4.results.comparability.pairs import Pair
 from llama_c4.results.json_keys import json_key
 from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.runs.labels import parse_value, rename_value
@@ -66,136 +57,22 @@ class SettingEffect:
     diverged: tuple[str, ...]
 
 
-@dataclass(frozen=True)
-class _Pair:
-    """The two recipes of an effect.
-
-    Attributes:
-        keys: The settings to which their gap is attributed.
-        context: Key → the one of the two recipes whose value of it is stated.
-        is_joint: Whether they are compared by rule 3.
-    """
-
-    recipe: str
-    reference: str
-    keys: Axis
-    context: Mapping[str, str] = field(default_factory=dict, compare=False)
-    diverged: tuple[str, ...] = ()
-    is_joint: bool = field(default=False, compare=False)
-
-
 def list_effects(recipe_set: RecipeSet) -> list[SettingEffect]:
     """List the effects of the settings that differ between the ranked recipes, smallest first within each setting."""
     design = recipe_set.design
     pairs = []
     joint_pairs = []  # a search has many, so they come last
     for axis in design.axes:
-        for pair in choose_pairs(recipe_set, axis):
+        for pair in recipe_set.pairs[axis]:
             if pair.is_joint and axis[0] not in design.method_keys:
                 joint_pairs.append(pair)
             else:
                 pairs.append(pair)
-    pairs += _sort_by_gap(recipe_set, joint_pairs)
+    pairs += sorted(joint_pairs, key=lambda pair: recipe_set.measure_gap(pair.reference, pair.recipe).mean)
     return [_build_effect(recipe_set, pair) for pair in dict.fromkeys(pairs)]
 
 
-def choose_pairs(recipe_set: RecipeSet, axis: Axis) -> list[_Pair]:
-    """Choose the recipes to compare for the values of an axis, by the module's rules."""
-    design = recipe_set.design
-    key = axis[0]
-    labels_by_value: dict[str, list[str]] = {}  # both are best first
-    for label in recipe_set.entries:
-        if key in design.values[label]:
-            labels_by_value.setdefault(design.values[label][key], []).append(label)
-    if len(labels_by_value) < 2 or not is_recipe_key(key):
-        return []
-
-    best = recipe_set.ranking[0].recipe
-    rivals = [] if design.is_sampled(axis) else list(labels_by_value.values())[1:]
-    pairs = []
-    for labels in rivals:
-        label = labels[0]
-        if crossing := design.find_crossing(best, label, axis):
-            keys = design.list_differences(best, crossing[0])
-            diverged = tuple(other for other in crossing if other not in recipe_set.entries)
-            pairs.append(_Pair(label, best, keys, diverged=diverged))
-        elif pair := _pair_within_line(recipe_set, axis, labels):
-            pairs.append(pair)
-            # Methods that were tuned on different grids may share only values that suit neither.
-            if key in design.method_keys and design.is_tuned_separately(label, best):
-                pairs.append(_Pair(label, best, design.list_differences(label, best), is_joint=True))
-
-    # Each group of values that these pairs do not link to the best value is compared through its best recipe.
-    links = [(design.values[pair.recipe][key], design.values[pair.reference][key]) for pair in pairs]
-    for value in _find_unlinked_values(list(labels_by_value), links):
-        label = labels_by_value[value][0]
-        differences = design.list_differences(label, best)
-        has_other_choice = key not in design.names and any(name in differences for name in design.names)
-        is_preset = has_other_choice and key in design.presets[label]
-        if key in differences and not is_preset:
-            pairs.append(_Pair(label, best, differences, is_joint=True))
-    return sorted(_sort_by_gap(recipe_set, pairs), key=lambda pair: bool(pair.context))
-
-
-def _pair_within_line(recipe_set: RecipeSet, axis: Axis, labels: list[str]) -> _Pair | None:
-    """Pair one of a value's recipes, best first, with a ranked recipe that differs from it only in the axis.
-
-    A line that has the best recipe's value is preferred, and then a line with a low loss.
-    """
-    design = recipe_set.design
-    entries = recipe_set.entries
-    best = recipe_set.ranking[0].recipe
-    best_value = design.values[best].get(axis[0], "")
-    own_value = design.values[labels[0]][axis[0]]
-
-    candidates = []
-    for label in labels:
-        line = design.find_line(label, axis)
-        partner = next((other for value, other in line.items() if value != own_value), None)
-        if partner is None or partner not in entries:
-            continue
-        has_best_value = line.get(best_value) in entries
-        if has_best_value and entries[label].loss <= entries[partner].loss:
-            partner = line[best_value]
-        reference, recipe = sorted((partner, label), key=lambda other: (entries[other].loss, other != best, other))
-        candidates.append((not has_best_value, entries[reference].loss, recipe, reference))
-    if not candidates:
-        return None
-    _, _, recipe, reference = min(candidates)
-
-    # The context is where the pair departs from the recipes of rule 1. If the two have different presets there, it
-    # states those of the best recipe's method.
-    context: dict[str, str] = {}
-    for member in sorted((reference, recipe), key=lambda other: not design.has_same_method(other, best)):
-        departures = {*design.list_differences(member, best), *design.list_differences(member, labels[0])}
-        for key in design.keys:
-            if key in departures and key not in axis:
-                context.setdefault(key, member)
-    return _Pair(recipe, reference, design.list_differences(recipe, reference), context)
-
-
-def _find_unlinked_values(values: list[str], links: Iterable[tuple[str, str]]) -> list[str]:
-    """List the first value of each connected component, except for the component of `values[0]`."""
-    neighbors: dict[str, list[str]] = {value: [] for value in values}
-    for a, b in links:
-        neighbors[a].append(b)
-        neighbors[b].append(a)
-
-    firsts = []
-    for value in values:
-        if value in neighbors:
-            firsts.append(value)
-        pending = [value]
-        while pending:
-            pending += neighbors.pop(pending.pop(), [])
-    return firsts[1:]
-
-
-def _sort_by_gap(recipe_set: RecipeSet, pairs: Iterable[_Pair]) -> list[_Pair]:
-    return sorted(pairs, key=lambda pair: recipe_set.measure_gap(pair.reference, pair.recipe).mean)
-
-
-def _build_effect(recipe_set: RecipeSet, pair: _Pair) -> SettingEffect:
+def _build_effect(recipe_set: RecipeSet, pair: Pair) -> SettingEffect:
     changes = {}
     for key in pair.keys:
         changes[key] = (_format_value(recipe_set, pair.recipe, key), _format_value(recipe_set, pair.reference, key))
@@ -226,12 +103,12 @@ def _format_value(recipe_set: RecipeSet, label: str, key: str) -> str:
 def find_best_alternative(recipe_set: RecipeSet) -> str | None:
     """Find the best recipe with another method: a value that is a word, such as `muon`, and not a number.
 
-    A method that rule 2 compares elsewhere does not count, because its gap to the best recipe has other causes too.
+    A method whose pair has a context does not count, because its gap to the best recipe has other causes too.
     """
     if any("=" in row.get("recipe", "") for row in recipe_set.design.values.values()):
         return None  # these are whole labels of a table, and not methods
     for axis in recipe_set.design.axes:
-        for pair in choose_pairs(recipe_set, axis):
+        for pair in recipe_set.pairs[axis]:
             is_word = isinstance(parse_value(_format_value(recipe_set, pair.recipe, axis[0])), str)
             if is_word and not pair.context:
                 return pair.recipe

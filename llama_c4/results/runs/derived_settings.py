@@ -16,7 +16,13 @@ from typing import Any
 from llama_c4.config.fields import to_stored_key
 from llama_c4.results.runs.presets import find_edited_keys, find_overridden
 from llama_c4.results.runs.run_summary import CODE_SUFFIX, SOURCE_KEY, RunSummary, is_recipe_key
-from llama_c4.results.runs.setting_values import Settings, count_distinct, find_differing_keys, format_setting_value
+from llama_c4.results.runs.setting_values import (
+    Settings,
+    count_distinct,
+    determines,
+    find_differing_keys,
+    format_setting_value,
+)
 from llama_c4.storage.metrics.records import read_typed_overrides
 
 NAME_SUFFIXES = (".name", ".class_path", "._target_")
@@ -71,7 +77,7 @@ def _find_interpolated_keys(runs: Sequence[Settings], folders: Sequence[Path], k
         typed_key, _, expression = override.partition("=")
         references = {to_stored_key(name, runs[0]) for name in re.findall(r"\$\{([\w.]+)}", expression)}
         key = to_stored_key(typed_key, runs[0])
-        if key in keys and _determines(runs, [name for name in keys if name in references], key):
+        if key in keys and determines(runs, [name for name in keys if name in references], key):
             expressions[override] = key
 
     shared = set(expressions)
@@ -88,19 +94,19 @@ def _read_expressions(folder: Path) -> list[str]:
 
 def _find_causes(runs: Sequence[Settings], typed: Sequence[str], key: str) -> list[str]:
     """Find a full grid of overridden settings that determines a key, and along which the key always changes."""
-    if not _determines(runs, typed, key):
+    if not determines(runs, typed, key):
         return []
     causes = list(typed)
     for cause in reversed(typed):
         others = [other for other in causes if other != cause]
-        if _determines(runs, others, key):
+        if determines(runs, others, key):
             causes = others
 
     if count_distinct(runs, causes) < math.prod(count_distinct(runs, [cause]) for cause in causes):
         return []
     for cause in causes:
         others = [other for other in causes if other != cause]
-        if not _determines(runs, [*others, key], cause):
+        if not determines(runs, [*others, key], cause):
             return []
     return causes
 
@@ -126,8 +132,3 @@ def _may_be_coincidence(runs: Sequence[Settings], causes: Sequence[str], key: st
     (x1, y1), (x2, y2) = min(counts), max(counts)
     is_scaled = math.isclose(x1 * y2, x2 * y1) or math.isclose(x1 * y1, x2 * y2)
     return not is_scaled or min(counts.values()) == 1  # doubling two settings for one run is common
-
-
-def _determines(runs: Sequence[Settings], causes: Sequence[str], key: str) -> bool:
-    """Check whether runs that agree in `causes` also agree in `key`."""
-    return count_distinct(runs, [*causes, key]) == count_distinct(runs, causes)

@@ -47,3 +47,8 @@ def count_distinct(runs: Sequence[Settings], keys: Sequence[str]) -> int:
     for settings in runs:
         combinations.add(tuple(format_setting_value(settings, key) for key in keys))
     return len(combinations)
+
+
+def determines(runs: Sequence[Settings], causes: Sequence[str], key: str) -> bool:
+    """Check whether runs that agree in `causes` also agree in `key`."""
+    return count_distinct(runs, [*causes, key]) == count_distinct(runs, causes)

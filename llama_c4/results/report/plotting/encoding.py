@@ -25,7 +25,7 @@ from llama_c4.results.report.plotting.spec import Plot
 from llama_c4.results.runs.labels import STUDY_KEYS, format_label, select_label_settings
 from llama_c4.results.runs.presets import select_effective_groups
 from llama_c4.results.runs.run_summary import RunSummary, defines_recipe
-from llama_c4.results.runs.setting_values import Settings
+from llama_c4.results.runs.setting_values import Settings, determines
 from llama_c4.results.scaling.observations import BUDGET_KEYS
 from llama_c4.storage.study_roles import STUDY_COLUMNS
 
@@ -177,13 +177,6 @@ def add_implied_keys(recipes: Sequence[Row], keys: Sequence[str], shown: Sequenc
         if key not in extended and determines(recipes, keys, key) and not determines(recipes, shown, key):
             extended.append(key)
     return extended
-
-
-def determines(rows: Sequence[Row], keys: Sequence[str], other: str) -> bool:
-    """Check whether rows with equal values in `keys` also have equal values in another column."""
-    levels = {get_level(row, keys) for row in rows}
-    levels_with_other = {get_level(row, [*keys, other]) for row in rows}
-    return len(levels_with_other) == len(levels)
 
 
 def format_column_value(key: str, value: Any) -> str:

@@ -9,10 +9,11 @@ from llama_c4.config.identity import OVERRIDES_KEY
 from llama_c4.model.family import is_other_flop_count
 from llama_c4.results.caveats import compute_flop_growth
 from llama_c4.results.descriptions import format_list, name_hardware
-from llama_c4.results.report.plotting.encoding import Row, determines, find_varying_keys
+from llama_c4.results.report.plotting.encoding import Row, find_varying_keys
 from llama_c4.results.report.plotting.flops import count_flops
 from llama_c4.results.runs.final_losses import group_by_recipe
 from llama_c4.results.runs.run_summary import RunSummary
+from llama_c4.results.runs.setting_values import determines
 
 
 def describe_omissions(omissions: Iterable[tuple[str, str]]) -> list[str]:

@@ -7,11 +7,12 @@ from itertools import combinations
 
 from llama_c4.results.comparability.design import Design, read_design
 from llama_c4.results.curve_frame import to_column
-from llama_c4.results.report.plotting.encoding import Rows, determines, to_label_column
+from llama_c4.results.report.plotting.encoding import Rows, to_label_column
 from llama_c4.results.report.plotting.notes import is_named_by
 from llama_c4.results.rounding import is_long
 from llama_c4.results.runs.final_losses import Recipe, split_by_recipe
 from llama_c4.results.runs.run_summary import ARM_KEY, RunSummary
+from llama_c4.results.runs.setting_values import determines
 
 MAX_ABLATION_RECIPES = 25
 

@@ -1,0 +1,128 @@
+"""Choose the two recipes whose gap is reported for each value of a setting.
+
+Each value of a setting gets the first comparison that `results.comparability.design` allows:
+
+1. Its best recipe against the best recipe overall, if each was also tried with the other's value, as in a full grid.
+   This is the loss increase that remains after tuning all other settings.
+2. Two recipes that differ only in this setting, with the other settings as their context.
+3. Its best recipe against the best recipe overall, as the joint effect of all settings in which they differ.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+
+from llama_c4.results.comparability.design import Axis, Design
+from llama_c4.results.runs.run_summary import is_recipe_key
+
+
+@dataclass(frozen=True)
+class Pair:
+    """The two recipes of an effect.
+
+    Attributes:
+        keys: The settings to which their gap is attributed.
+        context: Key → the one of the two recipes whose value of it is stated.
+        is_joint: Whether they are compared by rule 3.
+    """
+
+    recipe: str
+    reference: str
+    keys: Axis
+    context: Mapping[str, str] = field(default_factory=dict, compare=False)
+    diverged: tuple[str, ...] = ()
+    is_joint: bool = field(default=False, compare=False)
+
+
+def choose_pairs(design: Design, losses: Mapping[str, float], axis: Axis) -> list[Pair]:
+    """Choose the recipes to compare for the values of an axis, by the module's rules.
+
+    Args:
+        losses: Label of each ranked recipe → its mean loss, lowest first.
+    """
+    key = axis[0]
+    labels_by_value: dict[str, list[str]] = {}  # both are best first
+    for label in losses:
+        if key in design.values[label]:
+            labels_by_value.setdefault(design.values[label][key], []).append(label)
+    if len(labels_by_value) < 2 or not is_recipe_key(key):
+        return []
+
+    best = next(iter(losses))
+    rivals = [] if design.is_sampled(axis) else list(labels_by_value.values())[1:]
+    pairs = []
+    for labels in rivals:
+        label = labels[0]
+        if crossing := design.find_crossing(best, label, axis):
+            keys = design.list_differences(best, crossing[0])
+            diverged = tuple(other for other in crossing if other not in losses)
+            pairs.append(Pair(label, best, keys, diverged=diverged))
+        elif pair := _pair_within_line(design, losses, axis, labels):
+            pairs.append(pair)
+            # Methods that were tuned on different grids may share only values that suit neither.
+            if key in design.method_keys and design.is_tuned_separately(label, best):
+                pairs.append(Pair(label, best, design.list_differences(label, best), is_joint=True))
+
+    # Each group of values that these pairs do not link to the best value is compared through its best recipe.
+    links = [(design.values[pair.recipe][key], design.values[pair.reference][key]) for pair in pairs]
+    for value in _find_unlinked_values(list(labels_by_value), links):
+        label = labels_by_value[value][0]
+        differences = design.list_differences(label, best)
+        has_other_choice = key not in design.names and any(name in differences for name in design.names)
+        is_preset = has_other_choice and key in design.presets[label]
+        if key in differences and not is_preset:
+            pairs.append(Pair(label, best, differences, is_joint=True))
+    return pairs
+
+
+def _pair_within_line(design: Design, losses: Mapping[str, float], axis: Axis, labels: list[str]) -> Pair | None:
+    """Pair one of a value's recipes, best first, with a ranked recipe that differs from it only in the axis.
+
+    A line that has the best recipe's value is preferred, and then a line with a low loss.
+    """
+    best = next(iter(losses))
+    best_value = design.values[best].get(axis[0], "")
+    own_value = design.values[labels[0]][axis[0]]
+
+    candidates = []
+    for label in labels:
+        line = design.find_line(label, axis)
+        partner = next((other for value, other in line.items() if value != own_value), None)
+        if partner is None or partner not in losses:
+            continue
+        has_best_value = line.get(best_value) in losses
+        if has_best_value and losses[label] <= losses[partner]:
+            partner = line[best_value]
+        reference, recipe = sorted((partner, label), key=lambda other: (losses[other], other != best, other))
+        candidates.append((not has_best_value, losses[reference], recipe, reference))
+    if not candidates:
+        return None
+    _, _, recipe, reference = min(candidates)
+
+    # The context is where the pair departs from the recipes of rule 1. If the two have different presets there, it
+    # states those of the best recipe's method.
+    context: dict[str, str] = {}
+    for member in sorted((reference, recipe), key=lambda other: not design.has_same_method(other, best)):
+        departures = {*design.list_differences(member, best), *design.list_differences(member, labels[0])}
+        for key in design.keys:
+            if key in departures and key not in axis:
+                context.setdefault(key, member)
+    return Pair(recipe, reference, design.list_differences(recipe, reference), context)
+
+
+def _find_unlinked_values(values: list[str], links: Iterable[tuple[str, str]]) -> list[str]:
+    """List the first value of each connected component, except for the component of `values[0]`."""
+    neighbors: dict[str, list[str]] = {value: [] for value in values}
+    for a, b in links:
+        neighbors[a].append(b)
+        neighbors[b].append(a)
+
+    firsts = []
+    for value in values:
+        if value in neighbors:
+            firsts.append(value)
+        pending = [value]
+        while pending:
+            pending += neighbors.pop(pending.pop(), [])
+    return firsts[1:]
