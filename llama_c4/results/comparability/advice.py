@@ -110,7 +110,7 @@ def find_edges_to_extend(recipe_set: RecipeSet) -> dict[str, str]:
         numbers = _select_numbers(recipe_set, planned, key).values()
         value = settings[best.recipe][key]
         is_extended = any(number > value if position == "highest" else number < value for number in numbers)
-        pairs = recipe_set.pairs.get((key,), [])
+        pairs = [pair for pair in recipe_set.pairs.get((key,), []) if not pair.context]
         is_confounded = bool(pairs) and all(pair.diverged for pair in pairs)
         if position != "inside" and not is_extended and not is_confounded:
             edges[key] = position
@@ -138,7 +138,7 @@ def find_boundary_optima(recipe_set: RecipeSet) -> dict[str, str]:
 
         gaps = {}  # another value → the gap between it and the best recipe's value
         for pair in recipe_set.pairs[(key,)]:
-            if pair.is_joint or pair.diverged or pair.reference not in numbers:
+            if pair.is_joint or pair.reference not in numbers:
                 continue
             tested = design.settings[pair.recipe][key]
             if numbers[pair.reference] == numbers[best]:

@@ -38,7 +38,7 @@ class SettingEffect:
         reference: The recipe that `recipe` is compared with, which has the lower mean loss.
         changes: Each key of `setting` → its values in `recipe` and in `reference`.
         context: The other settings at which the effect was measured; empty if it compares the best recipes.
-        diverged: The diverged recipes that would have differed from `recipe` or `reference` only in `setting`.
+        diverged: The diverged recipes without which a joint effect cannot be attributed to one of its settings.
     """
 
     setting: str

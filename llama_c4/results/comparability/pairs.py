@@ -2,10 +2,12 @@
 
 Each value of a setting gets the first comparison that `results.comparability.design` allows:
 
-1. Its best recipe against the best recipe overall, if each was also tried with the other's value, as in a full grid.
+1. Its best recipe against the best recipe overall, if each has also finished with the other's value, as in a full grid.
    This is the loss increase that remains after tuning all other settings.
 2. Two recipes that differ only in this setting, with the other settings as their context.
 3. Its best recipe against the best recipe overall, as the joint effect of all settings in which they differ.
+
+If a diverged recipe prevents rule 1, the value gets both other comparisons: the third shows the cost of avoiding it.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ class Pair:
     Attributes:
         keys: The settings to which their gap is attributed.
         context: Key → the one of the two recipes whose value of it is stated.
+        diverged: The diverged recipes that prevent rule 1.
         is_joint: Whether they are compared by rule 3.
     """
 
@@ -31,7 +34,7 @@ class Pair:
     reference: str
     keys: Axis
     context: Mapping[str, str] = field(default_factory=dict, compare=False)
-    diverged: tuple[str, ...] = ()
+    diverged: tuple[str, ...] = field(default=(), compare=False)
     is_joint: bool = field(default=False, compare=False)
 
 
@@ -54,15 +57,19 @@ def choose_pairs(design: Design, losses: Mapping[str, float], axis: Axis) -> lis
     pairs = []
     for labels in rivals:
         label = labels[0]
-        if crossing := design.find_crossing(best, label, axis):
-            keys = design.list_differences(best, crossing[0])
-            diverged = tuple(other for other in crossing if other not in losses)
-            pairs.append(Pair(label, best, keys, diverged=diverged))
-        elif pair := _pair_within_line(design, losses, axis, labels):
+        crossing = design.find_crossing(best, label, axis)
+        diverged = tuple(other for other in crossing or () if other not in losses)
+        if crossing and not diverged:
+            pairs.append(Pair(label, best, design.list_differences(best, crossing[0])))
+            continue
+
+        pair = _pair_within_line(design, losses, axis, labels)
+        if pair:
             pairs.append(pair)
-            # Methods that were tuned on different grids may share only values that suit neither.
-            if key in design.method_keys and design.is_tuned_separately(label, best):
-                pairs.append(Pair(label, best, design.list_differences(label, best), is_joint=True))
+        # Methods that were tuned on different grids may share only values that suit neither.
+        has_own_grid = pair and key in design.method_keys and design.is_tuned_separately(label, best)
+        if diverged or has_own_grid:
+            pairs.append(Pair(label, best, design.list_differences(label, best), diverged=diverged, is_joint=True))
 
     # Each group of values that these pairs do not link to the best value is compared through its best recipe.
     links = [(design.values[pair.recipe][key], design.values[pair.reference][key]) for pair in pairs]

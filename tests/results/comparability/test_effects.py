@@ -77,11 +77,9 @@ def test_random_partial_grids_get_no_false_row_no_missed_effect_and_no_false_adv
             keys = row["setting"].split(", ")
             values = zip(keys, row["value"].split(", "), row["best"].split(", "), strict=True)
             planted = sum(terms[key][a.strip("'")] - terms[key][b.strip("'")] for key, a, b in values)
-            if "diverged" in row:
-                assert all(math.isnan(losses[label]) for label in row["diverged"])
-            else:
-                assert row["costs"] == pytest.approx(planted, abs=1e-9), losses
-                assert planted > 0 or row["verdict"] != "worse"
+            assert all(math.isnan(losses[label]) for label in row.get("diverged", ()))
+            assert row["costs"] == pytest.approx(planted, abs=1e-9), losses
+            assert planted > 0 or row["verdict"] != "worse"
             reference = row.get("reference", finished[0])
             assert row["costs"] == pytest.approx(losses[row["recipe"]] - losses[reference], abs=1e-9)
             assert set(list_changes(reference, finished[0])) <= {*keys, *row.get("context", ())}
@@ -189,10 +187,13 @@ def test_labels_with_different_keys_name_no_alternative():
 
 
 @pytest.mark.parametrize("seeds", [(1,), (1, 2)])
-def test_row_names_the_diverged_cell_that_it_avoids(seeds):
-    recipes = table({"lr=1 decay=1": 4.0, "lr=1 decay=2": 4.0, "lr=2 decay=1": 3.8, "lr=2 decay=2": math.nan}, seeds)
-    assert re.search(r"`decay=2`.*\+0\.2000.*lr=2 decay=2 diverged", render_markdown(Path("losses.csv"), [recipes]))
-    assert "`decay`" not in report(recipes)["facts"]["next"]
+def test_diverged_corner_gives_a_joint_row_and_keeps_the_sign_of_a_gain(seeds):
+    recipes = table({"lr=1 decay=1": 4.0, "lr=1 decay=2": 3.98, "lr=2 decay=1": 3.8, "lr=2 decay=2": math.nan}, seeds)
+    rows = [(effect.setting, effect.value, round(effect.loss_increase, 6)) for effect in list_effects(recipes)]
+    assert rows == [("lr", "1", 0.2), ("decay", "1", 0.02), ("lr, decay", "1, 2", 0.18)]
+    assert report(recipes)["claims"][-1]["diverged"] == ("lr=2 decay=2",)
+    assert "(as " not in render_markdown(Path("losses.csv"), [recipes])
+    assert "`decay" not in report(recipes)["facts"]["next"]
 
 
 def test_divergence_is_attributed_only_with_a_finished_neighbor():
