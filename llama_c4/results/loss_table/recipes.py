@@ -22,6 +22,7 @@ from llama_c4.results.runs.labels import MAX_LABEL_KEYS, join_label, parse_label
 from llama_c4.results.runs.run_names import GENERATED_SUFFIX
 
 _SEPARATE_HINT = "--recipe-column can separate them"
+_SWITCH_VALUES = {"true", "false", "yes", "no", "on", "off"}
 _GENERATED_SETTINGS = {"lr": "lr", "m": "momentum", "b2_": "beta2", "wd": "weight_decay"}  # in default run names
 _SEED_IN_NAME = re.compile(r"(?:^|[-_ ,/])(?:seed[-_= ]?|s)(\d+)(?=$|[-_ ,/])", re.IGNORECASE)
 _RUN_LENGTH_HEADING = re.compile(r"(train |trainer )?((global )?step|update|epoch|iter|iteration)")
@@ -130,7 +131,9 @@ def identify_runs(
     else:
         # The recipe columns are missing or do not distinguish the rows, so add the settings that vary.
         added_columns = _choose_added_columns(cells, recipes, varying)
-        recipes, variants, warnings = _infer_recipes(cells, added_columns)
+        label_columns, implied_warnings = _drop_implied(added_columns, columns, values)
+        recipes, variants, warnings = _infer_recipes(cells, label_columns)
+        warnings += implied_warnings
 
     warnings += _check_ignored_columns(rows, columns, list(zip(recipes, scales, strict=True)))
     if len(columns.recipe) == 1:
@@ -168,8 +171,6 @@ def _choose_added_columns(cells: _RunCells, recipes: list[str], varying: list[in
                 f"{cells.path}: column {heading!r} differs in every run, so it may be a result rather than a "
                 "hyperparameter. Name the columns that define a recipe with --recipe-column NAME[,NAME...]."
             )
-    if len(added_columns) > MAX_LABEL_KEYS:
-        return _drop_implied(added_columns, columns, cells.values)
     return added_columns
 
 
@@ -383,18 +384,40 @@ def _read_names_and_seeds(
     return _unify_spellings(names), _unify_spellings(seeds)
 
 
-def _drop_implied(indices: list[int], columns: Columns, values: dict[int, list[str]]) -> list[int]:
-    """Shorten recipe names by dropping columns that other columns determine, such as each optimizer's defaults."""
-    independent = []
-    groups: list[tuple[str, ...]] = [()] * len(values[indices[0]])
-    names_first = sorted(indices, key=lambda index: not columns.header[index].endswith("name"))
-    for index in names_first:
-        if index == columns.over:  # keep columns that vary with the swept key: they may be confounders
-            independent.append(index)
-        elif _varies_within_groups(values[index], groups):
-            independent.append(index)
-            groups = [(*group, value) for group, value in zip(groups, values[index], strict=True)]
-    return independent
+def _drop_implied(indices: list[int], columns: Columns, values: dict[int, list[str]]) -> tuple[list[int], list[str]]:
+    """Shorten long recipe names by dropping the columns that a choice determines, such as each optimizer's defaults.
+
+    Returns:
+        The remaining columns, and warnings that name the others.
+    """
+    if len(indices) <= MAX_LABEL_KEYS:
+        return indices, []
+    header = columns.header
+    kept = sorted(indices, key=lambda index: not header[index].endswith("name"))
+    choices = [index for index in kept if index != columns.over and _is_choice(values[index])]
+    warnings = []
+    for choice in choices:
+        if choice not in kept:
+            continue
+        section = header[choice].rpartition(".")[0]  # `optim.name` does not set `training.batch_tokens`
+        candidates = [
+            index for index in kept if index not in (choice, columns.over) and header[index].startswith(section)
+        ]
+        implied = [index for index in candidates if not _varies_within_groups(values[index], values[choice])]
+        if implied:
+            kept = [index for index in kept if index not in implied]
+            headings = ", ".join(repr(header[index]) for index in implied)
+            warnings.append(
+                f"{header[choice]!r} determines {headings}, so its effect includes theirs; "
+                "--recipe-column can add them to the names"
+            )
+    return kept, warnings
+
+
+def _is_choice(cells: Sequence[str]) -> bool:
+    """Check whether a column has names, such as `adamw` and `muon`, and no numbers, lists or switches."""
+    texts = {cell.lower() for cell in cells} - EMPTY_CELLS - _SWITCH_VALUES
+    return bool(texts) and all(text[0].isalnum() and parse_number(text) is None for text in texts)
 
 
 def _choose_prefix(index: int, indices: Sequence[int], header: list[str], values: list[str]) -> str:

@@ -11,6 +11,7 @@ import pytest
 
 from llama_c4.commands.main import main
 from llama_c4.config.errors import DataError
+from llama_c4.results.comparability.effects import list_effects
 from llama_c4.results.comparable_runs import read_comparable_runs
 from llama_c4.results.diagnostics import format_seed
 from llama_c4.results.loss_table.options import MAX_RUNS, TableOptions
@@ -138,8 +139,8 @@ def test_numbers_in_recipe_names_are_compared_by_value(read, first, second, coun
         ("recipe,seed,loss\nlr=1 wd=0.1,1,3\nlr=2 wd=1e-1,1,3", {}, ["lr=1 wd=0.1", "lr=2 wd=0.1"]),
         ("name,lr,seed,loss\na,1,1,3\nb,1,1,3\na,2,1,3", {}, ["a lr=1", "b lr=1", "a lr=2"]),
         ("name,lr,seed,loss\na,1,1,3\nbest,1,2,3\na,2,1,3", {}, ["lr=1", "lr=2"]),
-        ("x,y,optim.name,lr,loss\n1,,a,1,3\n1,,a,2,3\n,2,b,1,3", {}, ["a lr=1", "a lr=2", "b lr=1"]),
-        ("lr,x,y,z,loss\n1,1,1,1,3\n2,2,2,2,3", {"over": "lr"}, ["lr=1 x=1", "lr=2 x=2"]),
+        ("optim.x,optim.y,optim.name,lr,loss\n1,,a,1,3\n1,,a,2,3\n,2,b,1,3", {}, ["a lr=1", "a lr=2", "b lr=1"]),
+        ("lr,x,y,z,loss\n1,1,1,1,3\n2,2,2,2,3", {"over": "lr"}, ["lr=1 x=1 y=1 z=1", "lr=2 x=2 y=2 z=2"]),
         ("Name,loss\na-s1,3\na-s2,3\nb_seed1,3", {}, ["a", "b"]),
         ("commit\tval_bpb\tmemory_gb\tstatus\nab\t1\t4\tkeep\ncd\t2\t5\tdiscard\nef\t0\t0\tcrash", {}, ["ab", "cd"]),
         ("x,y,z,seed,loss\n1,2,3,1,3\n1,2,4,2,3", {"recipe_column": ["x,y"]}, ["x=1 y=2"]),
@@ -147,6 +148,21 @@ def test_numbers_in_recipe_names_are_compared_by_value(read, first, second, coun
 )
 def test_settings_may_be_columns(read, content, options, recipes):
     assert list(read(content, **options).losses) == recipes
+
+
+@pytest.mark.parametrize("values", [("1", "2"), ("false", "true"), ("no", "yes"), ("none", "1"), ("[1]", "[2]")])
+def test_number_or_switch_hides_no_other_setting(read, values):
+    table = read("first,lr,decay,beta,loss\n{},1,1,1,3\n{},2,2,2,4".format(*values))
+    assert [effect.setting for effect in list_effects(table)] == ["first, lr, decay, beta"]
+    assert not any("determines" in note for note in table.notes)
+
+
+def test_choice_implies_only_its_section_and_a_warning_names_those_columns(read):
+    content = "optim.beta1,optim.beta2,optim.name,training.batch_tokens,loss\n1,1,adamw,1,3\n2,2,muon,2,4"
+    table = read(content)
+    assert list(table.losses) == ["adamw batch_tokens=1", "muon batch_tokens=2"]
+    assert "'optim.beta1', 'optim.beta2'" in table.notes[-1]
+    assert list(read(content, recipe_column=["optim.name,optim.beta1"]).losses) == ["adamw beta1=1", "muon beta1=2"]
 
 
 def test_wandb_export_needs_no_options(read):
