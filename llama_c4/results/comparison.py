@@ -213,8 +213,9 @@ def build_table(comparison: Comparison) -> Table:
         rows.append([name, *counts, *numbers, *test_cells, result])
 
     caption = (
-        f"Mean and sd of the final loss ({comparison.recipe_set.source}) over n finished runs, in nats per token; "
-        f"differences from {reference}; equivalence margin {comparison.equivalence_margin:g}. "
+        f"Mean and sd of the final loss ({comparison.recipe_set.source}) over n finished runs, "
+        f"in {comparison.recipe_set.unit}; differences from {reference}; "
+        f"equivalence margin {comparison.equivalence_margin:g}. "
         f"{describe_methods(comparison.contrasts.values())}"
     )
     test_columns = list_test_columns(comparison.contrasts.values())

@@ -10,12 +10,14 @@ from difflib import get_close_matches
 from llama_c4.config.errors import DataError
 from llama_c4.config.fields import leaves, to_schema_key
 from llama_c4.results.loss_table.options import TableOptions
+from llama_c4.results.runs.final_losses import LOSS_UNIT
 from llama_c4.results.runs.run_summary import is_recipe_key
 from llama_c4.storage.study_roles import STUDY_COLUMNS
 
 # Patterns match normalized names. A tuple lists patterns by priority: the first that matches any column is used.
 _VALIDATION_LOSS = r"(final )?(val|valid|validation|eval) (loss|bpb)|loss (val|valid|validation|eval)"
 _LOSS_HEADINGS = ("loss", "final validation loss", "final loss", _VALIDATION_LOSS, r"(.+ )?loss( .+)?")
+_OTHER_UNITS = {"bpb|bits per byte": "bits per byte", "bpc": "bits per character", "ppl|perplexity": "perplexity"}
 _SEED_HEADINGS = ("seed", "runtime seed", r"(?!.*(data|subset|matching) seed).+ seed|random state")
 _NAME_HEADINGS = ("name", "run name", "run", "commit")
 _SIZE_HEADINGS = {
@@ -82,6 +84,15 @@ class Columns:
     size: dict[str, int]
     settings: list[int]
     is_native: bool
+
+    @property
+    def loss_unit(self) -> str:
+        """The unit that the loss column's name implies."""
+        name = normalize(self.header[self.loss])
+        for pattern, unit in _OTHER_UNITS.items():
+            if re.search(rf"\b({pattern})\b", name):
+                return unit
+        return LOSS_UNIT
 
 
 def normalize(name: str) -> str:

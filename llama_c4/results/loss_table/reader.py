@@ -30,11 +30,11 @@ class UnknownSeed:
         return str(self.number)
 
 
-def read_table(path: Path, options: TableOptions) -> tuple[list[Recipe], bool, list[str]]:
+def read_table(path: Path, options: TableOptions) -> tuple[list[Recipe], Columns, list[str]]:
     """Read a table with one row per run, or one mean per recipe with its number of `seeds` and optional `sd`.
 
     Returns:
-        The recipes, whether the rows are means, and warnings. Every non-empty row is either used or listed in a
+        The recipes, the roles of the columns, and warnings. Every non-empty row is either used or listed in a
         warning.
 
     Raises:
@@ -107,8 +107,7 @@ def read_table(path: Path, options: TableOptions) -> tuple[list[Recipe], bool, l
             label, losses[label], parse_label(name), sd=sd, size=size, tuning_error=tuning_error, confidence=confidence
         )
 
-    is_mean = columns.count is not None
-    return list(recipes.values()), is_mean, [*warnings, *skipped, *grouping_warnings]
+    return list(recipes.values()), columns, [*warnings, *skipped, *grouping_warnings]
 
 
 def _read_size(row: Row, columns: Columns, location: str, has_decimal_comma: bool) -> dict[str, float]:

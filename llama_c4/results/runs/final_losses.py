@@ -25,6 +25,7 @@ GetLoss = Callable[[RunSummary], float | None]
 
 
 _MAX_LISTED_RUNS = 4
+LOSS_UNIT = "nats per token"
 
 
 @dataclass(frozen=True)

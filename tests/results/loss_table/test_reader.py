@@ -5,6 +5,7 @@ import json
 import math
 import os
 import random
+import re
 from contextlib import suppress
 
 import pytest
@@ -163,6 +164,16 @@ def test_choice_implies_only_its_section_and_a_warning_names_those_columns(read)
     assert list(table.losses) == ["adamw batch_tokens=1", "muon batch_tokens=2"]
     assert "'optim.beta1', 'optim.beta2'" in table.notes[-1]
     assert list(read(content, recipe_column=["optim.name,optim.beta1"]).losses) == ["adamw beta1=1", "muon beta1=2"]
+
+
+@pytest.mark.parametrize(("column", "unit"), [("val_loss", "nats per token"), ("val_bpb", "bits per byte")])
+@pytest.mark.parametrize("command", ["report", "report --format=latex", "compare --format=latex"])
+def test_losses_have_the_unit_of_their_column(command, column, unit, tmp_path, capsys):
+    path = tmp_path / "t.csv"
+    for content in (PLAIN, "depth,lr,loss\n8,1,3.3\n8,2,3.4\n9,1,3.1\n9,2,3.2\n"):
+        path.write_text(content.replace("loss", column))
+        assert main([*command.split(), str(path), "--noise=0.01"]) == 0
+        assert set(re.findall("nats per token|bits per byte", capsys.readouterr().out)) == {unit}
 
 
 def test_wandb_export_needs_no_options(read):
