@@ -1,11 +1,14 @@
-"""Advise where to search next: gains that were not combined, and best values at the edge of a grid."""
+"""Advise where to search next: gains that were not combined, and best values at the edge of a grid.
+
+Optima move with the model size and the token budget, so advice for a recipe rests only on recipes of its scale.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 
 from llama_c4.results.comparability.design import Axis
-from llama_c4.results.comparability.scales import group_by_scale, is_scale_key
+from llama_c4.results.comparability.scales import group_by_scale
 from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.runs.run_summary import is_recipe_key
 from llama_c4.results.runs.setting_values import format_setting_value
@@ -17,11 +20,13 @@ def find_untried_gains(recipe_set: RecipeSet) -> dict[str, str]:
     """Find the values that significantly beat those of the best recipe elsewhere, and were not tried with it."""
     design = recipe_set.design
     best = recipe_set.ranking[0].recipe
-    other_scales = _list_other_scales(recipe_set, best)
+    same_scale = _find_same_scale(recipe_set, best)
     sources: dict[str, str] = {}  # key → a recipe with its better value
     for axis in design.axes:
         own_line = design.find_line(best, axis)
         for pair in recipe_set.pairs[axis]:  # the largest gain comes last
+            if not {pair.recipe, pair.reference} <= same_scale:
+                continue
             has_own_value = design.values[pair.recipe][axis[0]] == design.values[best].get(axis[0])
             if not has_own_value or design.values[pair.reference][axis[0]] in own_line:
                 continue
@@ -31,11 +36,9 @@ def find_untried_gains(recipe_set: RecipeSet) -> dict[str, str]:
             elif design.has_same_method(pair.reference, best):
                 is_tuned = _is_beyond_worse_value(recipe_set, best, pair.reference, axis)
             else:
-                is_tuned = len(own_line) > 1 or _is_method_tuned(recipe_set, other_scales, pair.reference, axis)
+                is_tuned = len(own_line) > 1
             if not is_tuned and recipe_set.measure_gap(pair.reference, pair.recipe).verdict == Verdict.SIGNIFICANT:
                 sources |= dict.fromkeys(pair.keys, pair.reference)
-                if axis[0] in design.names and pair.reference in other_scales:
-                    sources |= _find_tuned_values(recipe_set, pair.reference)
 
     combined = {key: design.values[sources.get(key, best)][key] for key in design.values[best]}
     for settings in design.settings.values():
@@ -44,39 +47,13 @@ def find_untried_gains(recipe_set: RecipeSet) -> dict[str, str]:
     return {key: design.values[label][key] for key, label in sources.items()}
 
 
-def _list_other_scales(recipe_set: RecipeSet, label: str) -> list[str]:
-    """List the tried recipes that have another scale than this one."""
-    others = []
+def _find_same_scale(recipe_set: RecipeSet, label: str) -> set[str]:
+    """Find the recipes that have the same scale as this one, including itself."""
     for group in group_by_scale(recipe_set.recipes):
-        labels = [recipe.label for recipe in group if recipe.losses]
-        if label not in labels:
-            others += labels
-    return others
-
-
-def _is_method_tuned(recipe_set: RecipeSet, labels: Iterable[str], source: str, axis: Axis) -> bool:
-    """Check whether the best recipe's method has a line through one of `labels`, and `source` has another method."""
-    design = recipe_set.design
-    names = [key for key in design.names if not is_scale_key(key)]
-    methods = {label: [row.get(key) for key in names] for label, row in design.values.items()}
-    own_method = methods[recipe_set.ranking[0].recipe]
-    if methods[source] == own_method:
-        return False
-    return any(methods[label] == own_method and len(design.find_line(label, axis)) > 1 for label in labels)
-
-
-def _find_tuned_values(recipe_set: RecipeSet, label: str) -> dict[str, str]:
-    """Map each hyperparameter that was tuned through a recipe to its line's best, unless the best recipe has that."""
-    design = recipe_set.design
-    best_values = design.values[recipe_set.ranking[0].recipe]
-    sources = {}
-    for key in design.values[label]:
-        if key in design.method_keys or is_scale_key(key) or key not in best_values:
-            continue
-        (value, line_best), *others = design.find_line(label, (key,)).items()
-        if others and value != best_values[key]:
-            sources[key] = line_best
-    return sources
+        labels = {recipe.label for recipe in group}
+        if label in labels:
+            return labels
+    raise KeyError(label)
 
 
 def _has_ruled_out_best_values(recipe_set: RecipeSet, label: str) -> bool:
@@ -126,9 +103,11 @@ def find_boundary_optima(recipe_set: RecipeSet) -> dict[str, str]:
         return {}
     design = recipe_set.design
     best = recipe_set.ranking[0].recipe
+    same_scale = _find_same_scale(recipe_set, best)
+    rivals = [label for label in design.settings if label in same_scale]
     edges = {}
     for key, *joint_keys in design.axes:
-        peers = [label for label in design.settings if design.has_same_method(label, best, ignoring=key)]
+        peers = [label for label in rivals if design.has_same_method(label, best, ignoring=key)]
         numbers = _select_numbers(recipe_set, peers, key)
         if joint_keys or len(numbers) < len(peers):
             continue
@@ -138,7 +117,7 @@ def find_boundary_optima(recipe_set: RecipeSet) -> dict[str, str]:
 
         gaps = {}  # another value → the gap between it and the best recipe's value
         for pair in recipe_set.pairs[(key,)]:
-            if pair.is_joint or pair.reference not in numbers:
+            if pair.is_joint or pair.reference not in numbers or pair.recipe not in same_scale:
                 continue
             tested = design.settings[pair.recipe][key]
             if numbers[pair.reference] == numbers[best]:
@@ -166,7 +145,7 @@ def locate_in_grid(recipe_set: RecipeSet, label: str) -> dict[str, str]:
     settings = design.settings
     sizes = {recipe.label: recipe.runs[0].num_parameters for recipe in recipe_set.recipes if recipe.runs}
     same_scale = []
-    for other in design.values:
+    for other in _find_same_scale(recipe_set, label).intersection(design.values):
         has_same_size = sizes.get(other) in (None, sizes.get(label))
         has_same_budget = all(settings[other].get(key) == settings[label].get(key) for key in BUDGET_KEYS)
         if has_same_size and has_same_budget:
@@ -223,8 +202,12 @@ def _select_numbers(recipe_set: RecipeSet, labels: Iterable[str], key: str) -> d
 
 
 def _name_end(value: float, numbers: Collection[float]) -> str | None:
-    """Return `highest` or `lowest` if a value is that end of some numbers, and not 0, below which no grid can go."""
-    if value == 0 or min(numbers) < value < max(numbers):
+    """Return `highest` or `lowest` if a value is that end of some numbers, and not 0, below which no grid can go.
+
+    The integers 0 and 1 alone are taken for a switch, which has no further values.
+    """
+    is_switch = all(isinstance(number, int) for number in numbers) and set(numbers) == {0, 1}
+    if is_switch or value == 0 or min(numbers) < value < max(numbers):
         return None
     return "highest" if value == max(numbers) else "lowest"
 

@@ -207,6 +207,21 @@ def test_equivalent_values_are_not_an_edge(loss, is_edge):
     assert ("not bracketed" in describe_result(table({"decay=1": 4.0, "decay=2": loss}))) == is_edge
 
 
+@pytest.mark.parametrize("seeds", [(1,), (1, 2)])
+@pytest.mark.parametrize(("value", "is_edge"), [("1", False), ("1.0", True), ("2", True)])
+def test_zero_and_one_are_a_switch(value, is_edge, seeds):
+    recipes = table({"center=0": 4.0, f"center={value}": 3.9}, seeds)
+    assert ("try higher" in report(recipes)["facts"]["next"]) == is_edge
+    assert ("not bracketed" in describe_result(recipes)) == is_edge
+
+
+@pytest.mark.parametrize(("key", "is_advised"), [("batch", True), ("depth", False), ("tokens", False)])
+def test_gain_at_another_scale_is_not_advised(key, is_advised):
+    advice = report(table({f"{key}=2 lr=1": 4.0, f"{key}=2 lr=2": 3.9, f"{key}=4 lr=1": 3.5}))["facts"]["next"]
+    assert ("`lr=2`" in advice) == is_advised
+    assert (f"highest `{key}`" in advice) == is_advised
+
+
 def test_boolean_has_no_higher_value(tmp_path):
     write_recipes(tmp_path, {(("model.qk_norm", on),): {1: 4.0 - on, 2: 4.001 - 1.001 * on} for on in (False, True)})
     (recipes,) = read_recipe_sets(tmp_path)
