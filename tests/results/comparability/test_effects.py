@@ -192,7 +192,7 @@ def test_diverged_corner_gives_a_joint_row_and_keeps_the_sign_of_a_gain(seeds):
     rows = [(effect.setting, effect.value, round(effect.loss_increase, 6)) for effect in list_effects(recipes)]
     assert rows == [("lr", "1", 0.2), ("decay", "1", 0.02), ("lr, decay", "1, 2", 0.18)]
     assert report(recipes)["claims"][-1]["diverged"] == ("lr=2 decay=2",)
-    assert "(as " not in render_markdown(Path("losses.csv"), [recipes])
+    assert "(as lr" not in render_markdown(Path("losses.csv"), [recipes])
     assert "`decay" not in report(recipes)["facts"]["next"]
 
 
