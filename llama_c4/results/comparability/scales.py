@@ -1,39 +1,45 @@
 """Split recipes by *scale*: a model size together with a token budget. Only recipes of one scale compete.
 
-The size is the model's depth and widths, or the preset that has them. The budget is the one that the user has set. An
-option that changes the parameters or the FLOPs, such as QK-norm, grouped queries or the batch size, stays in its scale.
+The size is the model's depth and widths. An option that changes the parameters or the FLOPs, such as QK-norm or the
+batch size, stays in its scale. When in doubt, recipes stay together, so that no comparison at equal cost is lost.
 """
 
 from __future__ import annotations
 
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
-from statistics import median
+from functools import cache
+from statistics import mode
 
-from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names
+from llama_c4.config.conf_files import CONTROL_GROUP, SHAPE_FIELDS, get_model_names
 from llama_c4.config.formatting import format_tick
 from llama_c4.results.caveats import TOKEN_TOLERANCE
 from llama_c4.results.comparability.design import MODEL_SIZE_PATTERN
+from llama_c4.results.loss_table.rows import parse_positive
 from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.runs.final_losses import Recipe, group_by_recipe
-from llama_c4.results.runs.labels import format_label, join_label, parse_label, rename_label
-from llama_c4.results.runs.run_summary import RunSummary
+from llama_c4.results.runs.labels import disambiguate, format_label, join_label, parse_label, rename_label
 from llama_c4.results.runs.setting_values import Settings, find_differing_keys
+from llama_c4.storage.study_roles import LONG
 
-PARAMETER_TOLERANCE = 0.1
-"""A custom model has the size of another architecture if their parameters are equal within this fraction."""
-_BUDGET_KEY = re.compile(r"(training\.)?(tokens_per_parameter|tpp|(total_)?(tokens|updates|steps))")
-_BUDGET_UNITS = {
-    "training.tokens_per_parameter": "tokens per parameter",
-    "training.total_tokens": "tokens",
-    "training.total_updates": "updates",
+SHAPE_TOLERANCE = 0.01
+"""Two shapes of one architecture have the same size if their parameters are equal within this fraction."""
+ARCHITECTURE_TOLERANCE = 0.1
+"""The same fraction for two architectures."""
+_BUDGET_KEYS = {
+    "tokens per parameter": re.compile(r"(training\.)?tokens_per_param(eter)?|tpp"),
+    "tokens": re.compile(r"(training\.)?((total|max|num|n|train)_)?tokens|token_budget"),
+    "updates": re.compile(r"(training\.)?((total|max|num|n|train)_)?(updates|steps|iters|iterations)"),
 }
-_SIZE_NAME = re.compile(r"(?<![a-z\d])(\d[\d.]*[kmb]|tiny|x*small|medium|x*large)(?![a-z])", re.IGNORECASE)
+"""Unit → its keys in runs and tables. If a table has several units, the first counts."""
+_BATCH_KEY = re.compile(r"(\w+\.)?((global|total)_)?(batch([_ ]?(size|tokens))?|bsz?|seq_len|grad\w*_accum\w*)")
+_PARAMETERS_KEY = re.compile(r"(model_|n_?|num_)?(params|parameters)", re.IGNORECASE)
+_SIZE_WORDS = ("tiny", "small", "medium", "large")
+_SIZE_NAME = re.compile(rf"(?<![a-z\d])(\d[\d.]*[kmb]|x*({'|'.join(_SIZE_WORDS)}))(?![a-z])", re.IGNORECASE)
 _NAME_KEYS = ("model", "model.name")
 _OTHER_DIMENSIONS = ("intermediate_size", "mlp_width", "num_hidden_layers")
-_UNITS = {"": 1, "k": 1e3, "m": 1e6, "b": 1e9}
 
 
 @dataclass(frozen=True)
@@ -57,22 +63,46 @@ class Scale:
         return len(self.recipe_set.recipes) > 1
 
 
+@dataclass(frozen=True, order=True, kw_only=True)
+class _Cost:
+    """What is known of a recipe's size and budget. Zero means unknown.
+
+    Attributes:
+        size: The keys and values of the dimensions, or the name of the preset that has them.
+        budget: The amount that the user has set, and its unit.
+        batch: The tokens of an update. A table may count sequences instead.
+        is_control: Whether the budget was derived from that of a full-batch run.
+    """
+
+    parameters: float
+    size: tuple[tuple[str, str], ...]
+    architecture: str
+    budget: tuple[float, str]
+    batch: float
+    is_full_batch: bool
+    is_control: bool
+
+    @property
+    def tokens(self) -> float:
+        amount, unit = self.budget
+        return amount * {"tokens per parameter": self.parameters, "updates": self.batch}.get(unit, 1)
+
+
 def split_by_scale(recipe_sets: Sequence[RecipeSet]) -> list[Scale]:
     """Split sets into their scales, largest first.
 
     Returns:
-        Nothing if there is one scale; if each has one recipe, so that the scale is what is compared; and for a study or
-        a campaign, which have their own stages.
+        Nothing if there is one scale; if each has one recipe, so that the scale is what is compared; and for the stages
+        of a campaign.
     """
-    runs = [run for whole in recipe_sets for run in whole.runs]
-    if runs and (all(run.study_role for run in runs) or all(map(is_in_campaign, runs))):
+    if any(whole.is_stage for whole in recipe_sets):
         return []
-    groups = group_by_scale([recipe for whole in recipe_sets for recipe in whole.recipes])
+    groups = _find_scales([recipe for whole in recipe_sets for recipe in whole.recipes])
     if len(groups) < 2:
         return []
 
     scales = []
-    for name, group in zip(_name_scales(groups), groups, strict=True):
+    for name, group in groups.items():
         member_ids = set(map(id, group))  # two corpora may have the same labels
         for whole in recipe_sets:
             if members := [recipe for recipe in whole.recipes if id(recipe) in member_ids]:
@@ -82,19 +112,7 @@ def split_by_scale(recipe_sets: Sequence[RecipeSet]) -> list[Scale]:
 
 def group_by_scale(recipes: Sequence[Recipe]) -> list[list[Recipe]]:
     """Group recipes by their scale, largest first."""
-    exact_groups: dict[str, list[Recipe]] = {}
-    for recipe in recipes:
-        exact_groups.setdefault(repr(sorted(_read_scale(recipe).items())), []).append(recipe)
-
-    groups: list[list[Recipe]] = []
-    for members in sorted(exact_groups.values(), key=len, reverse=True):
-        for group in groups:
-            if _have_same_size(group[0], members[0]) and _have_same_budget(group, members):
-                group.extend(members)
-                break
-        else:
-            groups.append(members)
-    return _sort_largest_first(groups)
+    return list(_find_scales(recipes).values())
 
 
 def is_shape_key(key: str) -> bool:
@@ -103,150 +121,282 @@ def is_shape_key(key: str) -> bool:
 
 
 def is_scale_key(key: str) -> bool:
-    return is_shape_key(key) or bool(_BUDGET_KEY.fullmatch(key))
-
-
-def is_in_campaign(run: RunSummary) -> bool:
-    return any((folder / "campaign.yaml").is_file() for folder in run.path.parents[:3])
-
-
-def _remove_scale(label: str) -> str:
-    """Remove the parts of a label that state the size or the budget."""
-    parts = parse_label(label)
-    return join_label({key: text for key, text in parts.items() if not _states_scale(key, text)})
-
-
-def _states_scale(key: str, text: object) -> bool:
-    """Check a part of a label, such as `20m`, `model=20m`, `n_layer=6` or `tokens=1e9`, but not `model=mamba`."""
-    if text is ...:
-        return bool(MODEL_SIZE_PATTERN.fullmatch(key))
-    if key in _NAME_KEYS:
-        return bool(_SIZE_NAME.search(str(text)))
-    return _is_dimension(key) or bool(_BUDGET_KEY.fullmatch(key))
-
-
-def _is_dimension(key: str) -> bool:
-    if "." in key and not key.startswith("model."):
-        return False
-    return key.endswith(_OTHER_DIMENSIONS) or bool(MODEL_SIZE_PATTERN.fullmatch(f"{key}="))
-
-
-def _have_same_size(a: Recipe, b: Recipe) -> bool:
-    """Compare the dimensions. A custom model has its own names and defaults for them, so its parameters count too."""
-    has_same_dimensions = _read_size(a) == _read_size(b)
-    has_custom_model = "custom" in (a.settings.get("model.name"), b.settings.get("model.name"))
-    counts = [run.num_parameters for run in (*a.runs[:1], *b.runs[:1]) if run.num_parameters]
-    if not has_custom_model or len(counts) < 2:
-        return has_same_dimensions
-    if a.settings.get("model.class_path") == b.settings.get("model.class_path"):
-        return has_same_dimensions or counts[0] == counts[1]
-    return math.isclose(counts[0], counts[1], rel_tol=PARAMETER_TOLERANCE)
-
-
-def _have_same_budget(a: Sequence[Recipe], b: Sequence[Recipe]) -> bool:
-    """Compare the settings, and then the tokens: packed workers have the usual budget in another unit."""
-    if _read_budget(a[0]) == _read_budget(b[0]):
-        return True
-    return math.isclose(_count_tokens(a), _count_tokens(b), rel_tol=TOKEN_TOLERANCE)
-
-
-def _read_scale(recipe: Recipe) -> Settings:
-    return {**_read_size(recipe), **_read_budget(recipe)}
-
-
-def _read_budget(recipe: Recipe) -> Settings:
-    return {key: value for key, value in recipe.settings.items() if value and _BUDGET_KEY.fullmatch(key)}
-
-
-def _read_size(recipe: Recipe) -> Settings:
-    """Read the size in a preset's name, which `tiny` and `speedrun_tiny` share, or else the dimensions."""
-    settings = recipe.settings
-    if not recipe.runs:
-        parts = {key: text for key, text in settings.items() if _states_scale(key, text)}
-        return {key: text for key, text in parts.items() if not _BUDGET_KEY.fullmatch(key)}
-
-    dimensions = {key: value for key, value in settings.items() if type(value) is int and _is_dimension(key)}
-    shape_keys = [f"model.{field}" for field in SHAPE_FIELDS]
-    shape = {key: dimensions[key] for key in shape_keys if key in dimensions}  # the heads only divide the width
-    if not shape:  # a custom model, which may have dimensions with unknown names
-        size_name = _SIZE_NAME.search(recipe.runs[0].choices.get("model", ""))
-        return {"model.name": size_name[0], **dimensions} if size_name else dimensions
-
-    for preset_shape, preset in get_model_names().items():
-        if shape.items() <= dict(zip(shape_keys, preset_shape, strict=True)).items():
-            size_name = _SIZE_NAME.search(preset)
-            return {"model.name": size_name[0] if size_name else preset}
-    return shape
-
-
-def _count_tokens(recipes: Sequence[Recipe]) -> float:
-    """Compute the median number of tokens in some recipes' budgets; NaN if it is unknown, as for a table."""
-    counts = []
-    for recipe in recipes:
-        settings = recipe.settings
-        parameters = recipe.runs[0].planned_parameters if recipe.runs else None
-        if recipe.runs and (tokens := settings.get("training.total_tokens")):
-            counts.append(tokens)
-        elif recipe.runs and (updates := settings.get("training.total_updates")):
-            counts.append(updates * settings["training.batch_tokens"])
-        elif parameters and (ratio := settings.get("training.tokens_per_parameter")):
-            counts.append(ratio * parameters)
-    return median(counts) if counts else math.nan
-
-
-def _sort_largest_first(groups: Sequence[list[Recipe]]) -> list[list[Recipe]]:
-    """Sort scales by the parameters of their size, or else by the numbers in it, and then by their budget."""
-    parameters: dict[str, int] = {}  # options change the count, so a size gets one for all its budgets
-    for group in groups:
-        size = repr(_read_size(group[0]))
-        counts = [run.num_parameters or 0 for recipe in group for run in recipe.runs]
-        parameters[size] = max([parameters.get(size, 0), *counts])
-
-    def measure(group: Sequence[Recipe]) -> tuple[int, list[float], list[float]]:
-        size = _read_size(group[0])
-        tokens = _count_tokens(group)
-        budget = _parse_numbers(_read_budget(group[0])) if math.isnan(tokens) else [tokens]
-        return parameters[repr(size)], _parse_numbers(size), budget
-
-    return sorted(groups, key=measure, reverse=True)
-
-
-def _parse_numbers(settings: Settings) -> list[float]:
-    matches = re.findall(r"(\d+(?:\.\d+)?(?:e[-+]?\d+)?)([kmb]?)", join_label(settings).lower())
-    return [float(number) * _UNITS[unit] for number, unit in matches]
-
-
-def _name_scales(groups: Sequence[Sequence[Recipe]]) -> list[str]:
-    """Name scales by the settings in which they differ."""
-    scales = [_read_scale(group[0]) for group in groups]
-    if not groups[0][0].runs:
-        return [join_label(scale) or "unknown" for scale in scales]
-    differing = find_differing_keys([group[0].settings for group in groups])
-    names = []
-    for scale in scales:
-        keys = [key for key in scale if key in differing or key in _NAME_KEYS]
-        parts = [format_label(scale, [key for key in keys if key not in _BUDGET_UNITS])]
-        for key, unit in _BUDGET_UNITS.items():
-            if key in keys:
-                rounded = float(f"{scale[key]:.3g}")
-                parts.append(f"{format_tick(rounded)} {unit}")
-        names.append(", ".join(filter(None, parts)) or "unknown")
-    return names
+    return is_shape_key(key) or bool(_find_budget_unit(key))
 
 
 def _build_scale(name: str, members: Sequence[Recipe], whole: RecipeSet) -> Scale:
+    renames = dict(members[0].renames)
     runs = [run for recipe in members for run in recipe.runs]
-    renames = runs[0].renames if runs else {}
-    labels = [recipe.label for recipe in group_by_recipe(runs)] or [_remove_scale(recipe.label) for recipe in members]
+    if renames:
+        runs = [replace(run, renames={}) for run in runs]
+    labels = [recipe.label for recipe in group_by_recipe(runs)] if runs else _shorten_table_labels(members)
+
+    # The name that `--label` has given to a whole recipe also replaces its shorter label here.
+    for label, recipe in zip(labels, members, strict=True):
+        if label and recipe.is_renamed:
+            renames[label] = recipe.label
 
     recipes = []
     whole_labels = {}
     for label, recipe in zip(labels, members, strict=True):
-        is_renamed = recipe.label in renames.values()
-        own_label = recipe.label if is_renamed or label in whole_labels else label
-        recipes.append(replace(recipe, label=own_label))
-        whole_labels[own_label] = recipe.label
+        if runs and renames:
+            label = rename_label(label, renames)
+            recipe = replace(recipe, runs=[replace(run, renames=renames) for run in recipe.runs])
+        if recipe.is_renamed or label in whole_labels:
+            label = recipe.label
+        recipes.append(replace(recipe, label=label))
+        whole_labels[label] = recipe.label
 
-    name = rename_label(name, renames)
+    name = ", ".join(rename_label(part, members[0].renames) for part in name.split(", "))
     title = f"{name} on {whole.name}" if whole.name else name
     return Scale(name, replace(whole, recipes=recipes, name=title, notes=()), whole, whole_labels)
+
+
+def _shorten_table_labels(recipes: Sequence[Recipe]) -> list[str]:
+    """Remove the size and the budget from labels, as far as all have the same."""
+    all_parts = [parse_label(recipe.label) for recipe in recipes]
+    labelled = [parts for parts, recipe in zip(all_parts, recipes, strict=True) if not recipe.is_renamed]
+    for key, text in recipes[0].settings.items():
+        states_scale = _read_table_size({key: text}) or _find_budget_unit(key)
+        if states_scale and all(parts.get(key) == text for parts in labelled):
+            for parts in labelled:
+                del parts[key]
+    return list(map(join_label, all_parts))
+
+
+# --- grouping ---------------------------------------------------------------------------------------------------------
+
+
+def _find_scales(recipes: Sequence[Recipe]) -> dict[str, list[Recipe]]:
+    """Map the name of each scale to its recipes, largest first."""
+    costs = _read_costs(recipes)
+    sizes = _group_by_size(sorted(costs))
+    size_keys = find_differing_keys([dict(size[0].size) for size in sizes])
+    groups = []
+    size_names = []
+    for size in sizes:
+        for group in _group_by_budget(size, is_table=not recipes[0].runs):
+            groups.append(group)
+            size_names.append(_name_size(size[0], size_keys))
+
+    names = size_names
+    budget_names = list(map(_name_budget, groups))
+    if len(set(budget_names)) > 1:
+        names = [", ".join(filter(None, parts)) for parts in zip(size_names, budget_names, strict=True)]
+    names = [name or "unknown" for name in names]
+    names = disambiguate(names, lambda indices: [f"({number + 1})" for number in range(len(indices))])
+
+    name_by_cost = {cost: name for name, group in zip(names, groups, strict=True) for cost in group}
+    scales: dict[str, list[Recipe]] = {name: [] for name in names}
+    for recipe, cost in zip(recipes, costs, strict=True):
+        scales[name_by_cost[cost]].append(recipe)
+    return scales
+
+
+def _group_by_size(costs: Sequence[_Cost]) -> list[list[_Cost]]:
+    """Group costs by size, largest first. A group starts with its most common shape, which each other shape matches."""
+    shapes: dict[object, list[_Cost]] = {}
+    for cost in sorted(costs, key=lambda cost: not cost.parameters):  # a run that has not started has no count
+        shapes.setdefault(cost.size, []).append(cost)
+
+    groups: list[list[_Cost]] = []
+    # Of two equally common shapes, a preset's is the shorter, and names the size.
+    for shape in sorted(shapes.values(), key=lambda shape: (-len(shape), len(shape[0].size))):
+        for group in groups:
+            if _have_same_size(shapes[group[0].size], shape):
+                group.extend(shape)
+                break
+        else:
+            groups.append(list(shape))
+
+    def measure(group: Sequence[_Cost]) -> list[float]:
+        numbers = [group[0].parameters]
+        for _, text in group[0].size:
+            numbers.append(_SIZE_WORDS.index(text) if text in _SIZE_WORDS else parse_positive(text) or 0)
+        return numbers
+
+    return sorted(groups, key=measure, reverse=True)
+
+
+def _have_same_size(a: Sequence[_Cost], b: Sequence[_Cost]) -> bool:
+    is_other_architecture = {cost.architecture for cost in a}.isdisjoint(cost.architecture for cost in b)
+    tolerance = ARCHITECTURE_TOLERANCE if is_other_architecture else SHAPE_TOLERANCE
+    return _share_count({cost.parameters for cost in a}, {cost.parameters for cost in b}, tolerance)
+
+
+def _group_by_budget(costs: Sequence[_Cost], *, is_table: bool) -> list[list[_Cost]]:
+    """Group the costs of one size by budget, largest first. The same setting links two, and so do the same tokens."""
+    follows_batch = _do_updates_follow_batch(costs)
+    cells: dict[object, list[_Cost]] = {}
+    has_controls = any(cost.is_control for cost in costs)
+    for cost in costs:
+        key: object = cost.budget
+        if cost.is_control or (has_controls and cost.is_full_batch):
+            key = CONTROL_GROUP
+        elif follows_batch and cost.budget[1] == "updates":
+            key = cost.tokens
+        cells.setdefault(key, []).append(cost)
+
+    # A table's batch may have factors that we do not know, so one length for each batch size is no budget either.
+    lengths = {(cost.batch, cost.budget) for cost in costs}
+    has_only_updates = all(cost.budget[1] == "updates" for cost in costs)
+    if is_table and has_only_updates and len(lengths) == len({cost.batch for cost in costs}):
+        return [list(costs)]
+
+    def list_tokens(group: Sequence[_Cost]) -> set[float]:
+        return {cost.tokens for cost in group if not cost.is_control}
+
+    groups: list[list[_Cost]] = []
+    for cell in cells.values():
+        tokens = list_tokens(cell)
+        for linked in [group for group in groups if _share_count(list_tokens(group), tokens, TOKEN_TOLERANCE)]:
+            groups.remove(linked)
+            cell = linked + cell
+        groups.append(cell)
+    return sorted(groups, key=lambda group: max((cost.tokens, cost.budget) for cost in group), reverse=True)
+
+
+def _do_updates_follow_batch(costs: Sequence[_Cost]) -> bool:
+    """Check whether each budget in updates has the tokens of another batch size, so that those are the budget."""
+    lengths = {(cost.batch, cost.tokens) for cost in costs if cost.budget[1] == "updates"}
+    for batch, tokens in lengths:
+        others = [other_tokens for other_batch, other_tokens in lengths if other_batch != batch]
+        if not _share_count([tokens], others, TOKEN_TOLERANCE):
+            return False
+    return True
+
+
+def _share_count(a: Collection[float], b: Collection[float], tolerance: float) -> bool:
+    return any(x and math.isclose(x, y, rel_tol=tolerance) for x in a for y in b)
+
+
+def _name_size(cost: _Cost, differing_keys: Collection[str]) -> str:
+    """Name a size by its preset, by the only dimension that distinguishes it, or else by its parameters."""
+    size = dict(cost.size)
+    keys = [key for key in size if key in differing_keys or key in _NAME_KEYS]
+    if cost.parameters and (len(keys) > 1 or any(map(_PARAMETERS_KEY.fullmatch, keys))):
+        return _format_amount(cost.parameters)
+    return format_label(size, keys)
+
+
+def _name_budget(costs: Sequence[_Cost]) -> str:
+    """Name a budget by its most common setting, or by the range of its updates."""
+    if any(cost.is_control for cost in costs):
+        return "full batch and controls"
+    amount, unit = mode(cost.budget for cost in costs)
+    updates = {cost.budget[0] for cost in costs if cost.budget[1] == "updates"}
+    if unit == "updates" and len(updates) > 1:
+        return f"{_format_amount(min(updates))} to {_format_amount(max(updates))} updates"
+    return f"{_format_amount(amount)} {unit}" if unit else ""
+
+
+def _format_amount(amount: float) -> str:
+    return format_tick(float(f"{amount:.3g}"))
+
+
+# --- reading a recipe's size and budget -------------------------------------------------------------------------------
+
+
+def _read_costs(recipes: Sequence[Recipe]) -> list[_Cost]:
+    """Read each recipe's cost. The arms that a study compares at one stage all get the most common of their costs."""
+    costs = [_read_run_cost(recipe) if recipe.runs else _read_table_cost(recipe) for recipe in recipes]
+    stages: dict[object, list[int]] = {}
+    for index, recipe in enumerate(recipes):
+        role = next((run.study_role for run in recipe.runs if run.study_role), None)
+        if role and role.role != LONG:
+            stages.setdefault((role.study, role.size), []).append(index)
+    for indices in stages.values():
+        stage_cost = mode(sorted(costs[index] for index in indices))
+        for index in indices:
+            costs[index] = stage_cost
+    return costs
+
+
+def _read_run_cost(recipe: Recipe) -> _Cost:
+    settings = recipe.settings
+    choices = recipe.runs[0].choices
+    size = {key: value for key, value in settings.items() if type(value) is int and _is_dimension(key)}
+    shape_keys = [f"model.{field}" for field in SHAPE_FIELDS]
+    if shape := {key: size[key] for key in shape_keys if key in size}:  # without the heads, which divide the width
+        size = shape
+        for preset_shape, preset in get_model_names().items():
+            if shape.items() <= dict(zip(shape_keys, preset_shape, strict=True)).items():
+                size = {"model.name": _find_size_name(preset) or preset}  # `tiny` and `speedrun_tiny` share a size
+    elif name := _find_size_name(choices.get("model", "")):  # a custom model may have dimensions with unknown names
+        size["model.name"] = name
+
+    return _Cost(
+        parameters=max(run.planned_parameters or 0 for run in recipe.runs),
+        size=tuple((key, str(size[key])) for key in sorted(size)),
+        architecture=str(settings.get("model.class_path") or settings.get("model.name")),
+        budget=_read_budget(settings),
+        batch=settings.get("training.batch_tokens") or 0,
+        is_full_batch=settings.get("trainer.name") == "full_batch",
+        is_control=choices.get(CONTROL_GROUP, "none") != "none",
+    )
+
+
+def _read_table_cost(recipe: Recipe) -> _Cost:
+    old_names = {new: old for old, new in recipe.renames.items()}  # `--label` may have replaced a word such as `20m`
+    settings = {old_names.get(key, key) if text is ... else key: text for key, text in recipe.settings.items()}
+    parameters = 0.0
+    batch = 1.0
+    words = {}  # any of them may name an architecture
+    for key, text in settings.items():
+        number = parse_positive(str(text))
+        if number is None:
+            words[key] = text
+        elif _PARAMETERS_KEY.fullmatch(key):
+            parameters = number
+        elif _BATCH_KEY.fullmatch(key.lower()):
+            batch *= number
+
+    return _Cost(
+        parameters=parameters,
+        size=tuple(sorted(_read_table_size(settings).items())),
+        architecture=join_label(words),
+        budget=_read_budget(settings),
+        batch=batch,
+        is_full_batch=settings.get(CONTROL_GROUP) == "none",
+        is_control=settings.get(CONTROL_GROUP, "none") not in ("none", ...),
+    )
+
+
+def _read_table_size(settings: Settings) -> dict[str, str]:
+    """Select the parts of a label such as `20m`, `model=llama-20m` and `n_layer=6`, but not `model=mamba`."""
+    size = {}
+    for key, text in settings.items():
+        if text is ...:
+            if MODEL_SIZE_PATTERN.fullmatch(key) or key in get_model_names().values():
+                size["model.name"] = _find_size_name(key) or key
+        elif key in _NAME_KEYS:
+            if name := _find_size_name(text):
+                size["model.name"] = name
+        elif _is_dimension(key):
+            size[key] = text
+    return size
+
+
+def _read_budget(settings: Settings) -> tuple[float, str]:
+    amounts = {}
+    for key in filter(_find_budget_unit, settings):
+        if amount := parse_positive(str(settings[key])):
+            amounts[_find_budget_unit(key)] = amount
+    return next(((amounts[unit], unit) for unit in _BUDGET_KEYS if unit in amounts), (0, ""))
+
+
+def _find_size_name(model: str) -> str:
+    match = _SIZE_NAME.search(model)
+    return match[0] if match else ""
+
+
+@cache
+def _find_budget_unit(key: str) -> str:
+    return next((unit for unit, pattern in _BUDGET_KEYS.items() if pattern.fullmatch(key.lower())), "")
+
+
+@cache
+def _is_dimension(key: str) -> bool:
+    if "." in key and not key.startswith("model."):
+        return False
+    return key.endswith(_OTHER_DIMENSIONS) or bool(MODEL_SIZE_PATTERN.fullmatch(f"{key}="))

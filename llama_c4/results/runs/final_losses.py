@@ -42,6 +42,7 @@ class Recipe:
         tuning_error: By how much the loss may miss that of optimally tuned settings, as a standard error in nats.
         confidence: The level of the intervals that compare this recipe with another.
         is_bracketed: False if a study has chosen its settings, and their optimum may be beyond the tested values.
+        renames: As in `RunSummary`. The label already has the new texts.
     """
 
     label: str
@@ -53,6 +54,12 @@ class Recipe:
     tuning_error: float = 0.0
     confidence: float = DEFAULT_CONFIDENCE
     is_bracketed: bool = True
+    renames: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def is_renamed(self) -> bool:
+        """Whether `--label` has replaced the whole label."""
+        return self.label in self.renames.values()
 
     @classmethod
     def from_runs(cls, label: str, runs: Sequence[RunSummary], get_loss: GetLoss) -> Recipe:
@@ -70,7 +77,7 @@ class Recipe:
         means = {}
         for seed, group in group_by_seed(runs_with_loss).items():
             means[seed] = fmean(losses[run.path] for run in group)
-        return cls(label, means, runs[0].settings, runs)
+        return cls(label, means, runs[0].settings, runs, renames=runs[0].renames)
 
 
 def drop_biased_runs(runs: Sequence[RunSummary]) -> list[RunSummary]:
