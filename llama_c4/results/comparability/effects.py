@@ -1,4 +1,4 @@
-"""Estimate the effect of each setting that varies in a set of runs. `results.report.card` formats the results."""
+"""Estimate the effect of each setting that varies in a set of runs. `results.report.effect_table` formats them."""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ _NAME_KEYS = ("model", "model.name")
 _OTHER_DIMENSIONS = ("intermediate_size", "mlp_width", "num_hidden_layers")
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class Scale:
     """The recipes of one scale and corpus.
 
@@ -124,6 +124,11 @@ def is_scale_key(key: str) -> bool:
     return is_shape_key(key) or bool(_find_budget_unit(key))
 
 
+def states_scale(key: str, text: object) -> bool:
+    """Check whether a part of a label, as `parse_label` gives it, states the size or the budget."""
+    return bool(_read_table_size({key: text}) or _find_budget_unit(key))
+
+
 def _build_scale(name: str, members: Sequence[Recipe], whole: RecipeSet) -> Scale:
     renames = dict(members[0].renames)
     runs = [run for recipe in members for run in recipe.runs]
@@ -157,8 +162,7 @@ def _shorten_table_labels(recipes: Sequence[Recipe]) -> list[str]:
     all_parts = [parse_label(recipe.label) for recipe in recipes]
     labelled = [parts for parts, recipe in zip(all_parts, recipes, strict=True) if not recipe.is_renamed]
     for key, text in recipes[0].settings.items():
-        states_scale = _read_table_size({key: text}) or _find_budget_unit(key)
-        if states_scale and all(parts.get(key) == text for parts in labelled):
+        if states_scale(key, text) and all(parts.get(key) == text for parts in labelled):
             for parts in labelled:
                 del parts[key]
     return list(map(join_label, all_parts))

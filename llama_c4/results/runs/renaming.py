@@ -49,11 +49,11 @@ def remove_study_names(run: RunSummary) -> RunSummary:
 
 def refers_to_settings(options: Sequence[str], labels: Collection[str], setting_labels: Collection[str]) -> bool:
     """Check whether the values of `--label` apply only if a study's runs are labelled by their settings."""
-    matches_labels = all(_match_option(option, labels) for option in options)
-    return not matches_labels and all(_match_option(option, setting_labels) for option in options)
+    matches_labels = all(match_option(option, labels) for option in options)
+    return not matches_labels and all(match_option(option, setting_labels) for option in options)
 
 
-def _match_option(option: str, labels: Collection[str]) -> list[tuple[str, str]]:
+def match_option(option: str, labels: Collection[str]) -> list[tuple[str, str]]:
     """List each OLD with which an option can start, and the text of the labels that it would replace.
 
     The option `mup32=narrow` and the label `muon width=mup32` give `[("mup32", "width=mup32")]`.
@@ -77,7 +77,7 @@ def parse_renames(options: Sequence[str], labels: Collection[str]) -> dict[str, 
     parts = dict.fromkeys(" ".join(labels).split())
     renames: dict[str, str] = {}
     for option in options:
-        matches = _match_option(option, labels)
+        matches = match_option(option, labels)
         longest = max((old for old, _ in matches), key=len, default="")
         new = option.removeprefix(f"{longest}=").strip()
         if not longest or not new:

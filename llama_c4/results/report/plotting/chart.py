@@ -67,11 +67,12 @@ class Chart:
         x_ticks: Position → label of the tested values, if x is a setting.
         notes: Statements for the caption, about runs that are not shown or whose values are derived.
         is_x_shared: Whether all panels have the same range of x.
+        is_y_shared: Whether all panels have the same range of y. Those of different scales do not.
         is_x_near_one: Whether the x axis is logarithmic in 1 - x, as for a decay rate. It excludes `is_x_log`.
         reference: The value that means no difference, drawn as a dashed line.
         is_higher_better: Whether values above the reference are better, as for a speedup, and not those below it.
         estimates: The rows of a forest plot, which has no series. The plot's y axis is then horizontal.
-        panel_axes: For each panel of a search, a chart without series that describes its x axis.
+        panel_axes: For each panel of a search or a scale, a chart without series that describes its x axis.
     """
 
     plot: Plot
@@ -82,6 +83,7 @@ class Chart:
     x_ticks: dict[float, str] | None = None
     notes: Sequence[str] = ()
     is_x_shared: bool = True
+    is_y_shared: bool = True
     is_x_near_one: bool = False
     reference: float | None = None
     is_higher_better: bool = False
@@ -128,7 +130,7 @@ class Chart:
                 symbols["▒"] = f"mean of {seeds}, 95% CI"
             if best_values := [series.best[1] for series in self.series if series.best]:
                 lone_values = [series.curve.y[0] for series in self.series if len(series.curve.y) == 1]
-                is_beaten = any(value < min(best_values) for value in lone_values)
+                is_beaten = not self.is_y_shared or any(value < min(best_values) for value in lone_values)
                 symbols["○"] = "best of its series" if is_beaten else "best tested"
             if any(series.optimum for series in self.series):
                 symbols["◆"] = "fitted optimum, 95% CI"

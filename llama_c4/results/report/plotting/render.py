@@ -250,6 +250,8 @@ def _draw(chart: Chart, layout: Layout, colours: Mapping[str, str]) -> PaperFigu
     min_panel_width = MIN_PANEL_WIDTH * layout.font
     if plot.is_heat_map:
         min_panel_width *= 2
+    elif not chart.is_y_shared:
+        min_panel_width += 5 * layout.font
     max_columns = max(1, int(width / min_panel_width))
     num_rows = math.ceil(len(panels) / max_columns)
     num_columns = math.ceil(len(panels) / num_rows)
@@ -267,7 +269,8 @@ def _draw(chart: Chart, layout: Layout, colours: Mapping[str, str]) -> PaperFigu
     for index, title in enumerate(panels):
         first = figure.axes[0] if index else None
         shared_x = first if chart.is_x_shared else None
-        axes = figure.add_subplot(num_rows, num_columns, index + 1, sharex=shared_x, sharey=first)
+        shared_y = first if chart.is_y_shared else None
+        axes = figure.add_subplot(num_rows, num_columns, index + 1, sharex=shared_x, sharey=shared_y)
         _set_x_scale(axes, x_axes[index])
         axes.set_yscale("log" if plot.log else "linear")
 
@@ -288,11 +291,12 @@ def _draw(chart: Chart, layout: Layout, colours: Mapping[str, str]) -> PaperFigu
         if chart.panel_axes:
             axes.set_xlabel(escape_math(elide_middle(x_axes[index].x_label, max_title_chars + 4)))
         else:
-            axes.set_title(escape_math(elide_middle(title, max_title_chars)))
             axes.set_xlabel(escape_math(chart.x_label) if is_bottom else "")
+        if not plot.searched:
+            axes.set_title(escape_math(elide_middle(title, max_title_chars)))
         axes.set_ylabel(escape_math(y_label) if is_left else "")
         # This also creates the first ticks, whose style those of a later drawing copy.
-        axes.tick_params(which="both", labelleft=is_left)
+        axes.tick_params(which="both", labelleft=is_left or not chart.is_y_shared)
 
     if not plot.is_heat_map:
         for axes, x_axis in zip(figure.axes, x_axes, strict=True):
@@ -428,6 +432,8 @@ def _set_margins(figure: Figure, chart: Chart, layout: Layout, *, above: float, 
         wspace=0.2 if chart.panel_axes else 0.1,
         hspace=0.4,
     )
+    if not chart.is_y_shared:  # every panel has a title and labels on both axes
+        figure.subplots_adjust(wspace=0.3, hspace=0.55)
 
 
 # --- fallback fonts ---------------------------------------------------------------------------------------------------
