@@ -17,7 +17,7 @@ from llama_c4.config.fields import get_legacy_defaults
 from llama_c4.results.loss_table.columns import Columns, find_config_key, normalize
 from llama_c4.results.loss_table.options import TableOptions
 from llama_c4.results.loss_table.parsing import Row, format_cell
-from llama_c4.results.loss_table.rows import EMPTY_CELLS, NUMBER_PATTERN, parse_number
+from llama_c4.results.loss_table.rows import EMPTY_CELLS, NUMBER_PATTERN, parse_number, parse_positive
 from llama_c4.results.runs.labels import MAX_LABEL_KEYS, join_label, parse_label
 from llama_c4.results.runs.run_names import GENERATED_SUFFIX
 
@@ -400,9 +400,8 @@ def _drop_implied(indices: list[int], columns: Columns, values: dict[int, list[s
         if choice not in kept:
             continue
         section = header[choice].rpartition(".")[0]  # `optim.name` does not set `training.batch_tokens`
-        candidates = [
-            index for index in kept if index not in (choice, columns.over) and header[index].startswith(section)
-        ]
+        candidates = [index for index in kept if index != choice and header[index].startswith(section)]
+        candidates = [index for index in candidates if index != columns.over and _may_be_default(values[index])]
         implied = [index for index in candidates if not _varies_within_groups(values[index], values[choice])]
         if implied:
             kept = [index for index in kept if index not in implied]
@@ -412,6 +411,14 @@ def _drop_implied(indices: list[int], columns: Columns, values: dict[int, list[s
                 "--recipe-column can add them to the names"
             )
     return kept, warnings
+
+
+def _may_be_default(cells: Sequence[str]) -> bool:
+    """Check whether a choice may have set a column. Counts and names that all rows have may be sizes or budgets."""
+    if any(cell.lower() in EMPTY_CELLS for cell in cells):
+        return True
+    has_counts = all((parse_positive(cell) or 0) > 1 for cell in set(cells))
+    return not has_counts and not _is_choice(cells)
 
 
 def _is_choice(cells: Sequence[str]) -> bool:

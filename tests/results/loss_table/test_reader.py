@@ -158,6 +158,11 @@ def test_number_or_switch_hides_no_other_setting(read, values):
     assert not any("determines" in note for note in table.notes)
 
 
+def test_choice_implies_no_size_or_budget(read):
+    table = read("opt,beta,ns_steps,model,tokens,loss\nadamw,0.9,,small,1B,4\nmuon,0.95,5,large,2B,3")
+    assert list(table.losses) == ["opt=adamw model=small tokens=1B", "opt=muon model=large tokens=2B"]
+
+
 def test_choice_implies_only_its_section_and_a_warning_names_those_columns(read):
     content = "optim.beta1,optim.beta2,optim.name,training.batch_tokens,loss\n1,1,adamw,1,3\n2,2,muon,2,4"
     table = read(content)
