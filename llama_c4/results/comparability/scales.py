@@ -154,7 +154,7 @@ def _build_scale(name: str, members: Sequence[Recipe], whole: RecipeSet) -> Scal
 
     name = ", ".join(rename_label(part, members[0].renames) for part in name.split(", "))
     title = f"{name} on {whole.name}" if whole.name else name
-    return Scale(name, replace(whole, recipes=recipes, name=title, notes=()), whole, whole_labels)
+    return Scale(name, replace(whole, recipes=recipes, name=title, notes=(), is_scale=True), whole, whole_labels)
 
 
 def _shorten_table_labels(recipes: Sequence[Recipe]) -> list[str]:

@@ -24,6 +24,7 @@ from llama_c4.results.comparability.effects import (
     find_fixed_settings,
     list_diverging_values,
 )
+from llama_c4.results.comparability.scales import group_by_scale
 from llama_c4.results.descriptions import (
     advise_on_contender,
     describe_methods,
@@ -171,12 +172,14 @@ def _suggest_next_steps(recipe_set: RecipeSet) -> Iterator[str]:
     if gains := find_untried_gains(recipe_set):
         yield f"combine the gains: try the best recipe with {format_overrides(gains)}"
 
+    has_other_scales = recipe_set.is_scale or len(group_by_scale(recipe_set.recipes)) > 1
+    scope = " at its size and budget" if has_other_scales else ""
     how = _REUSE_HINT if recipe_set.is_campaign_stage else ""
     for key, end in find_edges_to_extend(recipe_set).items():
         if find_wider_stage(recipe_set, best.recipe, key, end):
             yield f"the best recipe has {describe_edge(recipe_set, best.recipe, key, end)}"
         else:
-            yield f"the best recipe has the {end} {quote_code(spell_key(key))}: try {BEYOND[end]} values{how}"
+            yield f"the best recipe has the {end} {quote_code(spell_key(key))}: try {BEYOND[end]} values{scope}{how}"
 
     if len(recipe_set.ranking) < 2:
         yield "run a second recipe for comparison"

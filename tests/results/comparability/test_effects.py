@@ -105,6 +105,95 @@ def test_random_partial_grids_get_no_false_row_no_missed_effect_and_no_false_adv
     assert seen == {"context", "diverged", "edge", "combine"}
 
 
+RUN_KEYS = {"opt": "optim.name", "lr": "optim.lr", "decay": "optim.weight_decay", "norm": "model.qk_norm"}
+
+
+def plant_scales(rng):
+    """Return the cells of `write_recipes` for three scales, largest first. Each has its own grid, optimum and gains."""
+    scales = []
+    for depth, tokens in sorted(rng.sample(list(itertools.product((3, 6), (1000, 4000))), 3), reverse=True):
+        _, losses = plant_partial_grid(rng)
+        offset = 12 / depth + 2000 / tokens
+        num_recipes = rng.choice([1, 6, 12]) if len(scales) < 2 else 12
+        cells = {}
+        for label, loss in list(losses.items())[:num_recipes]:
+            settings = {RUN_KEYS[key]: yaml.safe_load(text) for key, text in parse_label(label).items()}
+            settings |= {"model.num_layers": depth, "training.total_tokens": tokens}
+            if loss is not None:
+                cells[tuple(settings.items())] = {seed: offset + loss + rng.gauss(0, 1e-4) for seed in (1, 2)}
+        scales.append(cells)
+    return scales
+
+
+def list_advice(study):
+    """List the advised overrides, and the keys whose grid should be extended with their direction."""
+    text = study["facts"]["next"]
+    gains = re.findall("`([^`]+)`", text.partition(";")[0]) if text.startswith("combine") else []
+    return {*gains, *re.findall(r"`[\w.]+`: try \w+", text)}
+
+
+@pytest.mark.slow
+def test_random_scales_get_the_rows_and_the_advice_of_their_runs_alone(tmp_path):
+    rng = random.Random(0)
+    num_advised = 0
+    for trial in range(15):
+        folder = tmp_path / str(trial)
+        alone = []
+        for index, cells in enumerate(plant_scales(rng)):
+            write_recipes(folder / str(index), cells)
+            alone += card_to_json(folder / str(index))["studies"]
+
+        card = card_to_json(folder)
+        for scale, study in zip(card["scales"], alone, strict=True):
+            assert scale["claims"] == study["claims"]
+            assert scale["recipes"] == study["recipes"]
+            assert list_advice(scale) == list_advice(study)
+
+        winning_scale = min(alone, key=lambda study: study["recipes"][0]["loss"])
+        advice = list_advice(card["studies"][0])
+        assert advice <= list_advice(winning_scale)
+        num_advised += len(advice)
+    assert num_advised
+
+
+def test_random_scales_as_a_table_hide_no_setting(tmp_path):
+    rng = random.Random(0)
+    path = tmp_path / "losses.csv"
+    keys = [*RUN_KEYS, "depth", "tokens"]
+    for _ in range(15):
+        lines = [",".join([*keys, "loss"])]
+        values_by_loss = {}
+        for cells in plant_scales(rng):
+            for settings, losses in list(cells.items())[:2]:  # so few that some columns distinguish all rows
+                values = [str(value) for _, value in settings]
+                values_by_loss[losses[1]] = dict(zip(keys, values, strict=True))
+                lines.append(",".join([*values, str(losses[1])]))
+        path.write_text("\n".join(lines))
+
+        recipes = RecipeSet.from_table(path)
+        implied = " ".join(note.partition("determines")[2] for note in recipes.notes)
+        scales = card_to_json(path, [recipes])["scales"]
+        assert len(scales) == 3
+        for scale in scales:
+            first, *others = [values_by_loss[entry["loss"]] for entry in scale["recipes"]]
+            for other, row in zip(others, scale["claims"], strict=True):
+                differing = [key for key in keys if first[key] != other[key] and repr(key) not in implied]
+                assert list(row["changes"]) == differing
+
+
+def test_each_scale_of_step_law_has_the_best_rate_and_batch_size_of_pandas(shared, capsys):
+    pandas = pytest.importorskip("pandas")
+    path = shared / "data/losses/steplaw_dense.csv"
+    frame = pandas.read_csv(path)
+    winners = frame.loc[frame.groupby(["parameters", "tokens"]).loss.idxmin()]
+    assert main(["report", str(path)]) == 0
+    overview = capsys.readouterr().out.partition("\n## ")[0]
+    _, _, *rows = [line for line in overview.splitlines() if line.startswith("|")]
+    for row, winner in zip(reversed(rows), winners.itertuples(), strict=True):
+        assert f"`{winner.recipe} lr={winner.lr}`" in row
+        assert f"{winner.loss:.4f}" in row
+
+
 def test_gain_that_the_best_recipe_lacks_is_shown_and_advised():
     recipes = table(ABLATION)
     _, norm, decay = list_effects(recipes)
@@ -220,6 +309,14 @@ def test_gain_at_another_scale_is_not_advised(key, is_advised):
     advice = report(table({f"{key}=2 lr=1": 4.0, f"{key}=2 lr=2": 3.9, f"{key}=4 lr=1": 3.5}))["facts"]["next"]
     assert ("`lr=2`" in advice) == is_advised
     assert (f"highest `{key}`" in advice) == is_advised
+
+
+@pytest.mark.parametrize("smaller", [{}, {"depth=8 lr=4": 3.32, "depth=8 lr=6": 3.33}])
+def test_advice_names_its_scope_if_there_are_other_scales(smaller):
+    recipes = table({"depth=9 lr=3": 3.31, "depth=9 lr=4": 3.3} | smaller)
+    for text in (render_markdown(Path("losses.csv"), [recipes]), report(recipes)["facts"]["next"]):
+        (scope,) = re.findall("try higher([^;]*)", text)
+        assert ("size" in scope) == bool(smaller)
 
 
 def test_boolean_has_no_higher_value(tmp_path):
