@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import shlex
 from argparse import ArgumentParser, Namespace
+from collections import Counter
 from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Literal
@@ -88,7 +90,7 @@ def _find_runs(paths: Sequence[str]) -> list[RunSummary]:
 
 
 def _save_workspace(args: Namespace) -> int:
-    from llama_c4.storage.metrics.wandb.run_identity import build_default_run, find_current_id, read_variable
+    from llama_c4.storage.metrics.wandb.run_identity import build_default_run, find_current_run, read_variable
 
     if args.online or args.offline:
         flag = "--online" if args.online else "--offline"
@@ -111,11 +113,20 @@ def _save_workspace(args: Namespace) -> int:
     folder_names = [resolve_run_path(arg).resolve().name for arg in paths]
     name = " ".join([WORKSPACE_NAME, *folder_names])
     run_ids = []
+    other_projects: Counter[str] = Counter()
     for summary in runs:
         if summary.run_id is None:
             logger.warning(f"{summary.display_path}: left out of the workspace, because its status.json has no run_id")
-        else:
-            run_ids.append(find_current_id(summary.path, run_id=summary.run_id, project=project))
+            continue
+        wandb_run = find_current_run(summary.path, run_id=summary.run_id, project=project, entity=entity)
+        run_ids.append(wandb_run.id)
+        if not wandb_run.is_in(entity, project):
+            other_projects[f"{wandb_run.entity or entity}/{wandb_run.project}"] += 1
+    for other_project, num_runs in other_projects.items():
+        logger.warning(
+            f"a workspace in {entity}/{project} cannot show the {format_count(num_runs, 'run')} logged to "
+            f"{other_project}. Save one there with `llama-c4 wandb workspace {shlex.join([other_project, *paths])}`."
+        )
     if runs and not run_ids:
         raise CheckpointError(f"{', '.join(paths)}: no run has an id. Pass runs that llama_c4 has trained.")
     url = save_workspace(entity, project, name=name, run_ids=run_ids, **select_workspace_settings(runs))

@@ -14,11 +14,13 @@ from __future__ import annotations
 import configparser
 import copy
 import os
+import re
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
+from urllib.parse import unquote
 
 import yaml
 from pydantic import TypeAdapter, ValidationError
@@ -40,7 +42,7 @@ WANDB_FILE = "wandb.json"
 REBUILT_SUFFIX = "-rebuilt"
 """Distinguishes the id of the W&B run that `llama-c4 wandb sync` uploads from the id that training logs to."""
 REBUILT_FILE = Path("wandb", "rebuilt.json")
-"""Has the project and id of that upload, until the run trains again."""
+"""Has the entity, project and id of that upload, until the run trains again."""
 STUDY_SECTION = "study"
 """The section of the logged config that has `WandbRun.study`."""
 WANDB_ENV_VARS = {
@@ -100,6 +102,10 @@ class WandbRun:
     def address(self) -> tuple[str | None, str, str]:
         """Return the entity, project and id, which identify the run on the server."""
         return self.entity, self.project, self.id
+
+    def is_in(self, entity: str | None, project: str) -> bool:
+        """Check whether the run is in a project. An unknown entity matches any."""
+        return self.project == project and (self.entity == entity or None in (self.entity, entity))
 
 
 def resolve_mode(settings: WandbConfig, stored: WandbRun | None = None) -> str:
@@ -287,6 +293,14 @@ def load_run(run_dir: Path, *, run_id: str) -> WandbRun | None:
     return WandbRun(id=run_id, mode=saved.mode, project=saved.project or DEFAULT_PROJECT, entity=entity)
 
 
+def add_entity(run: WandbRun, url: str | None) -> WandbRun:
+    """Give a run without an entity the one in its link, `…/ENTITY/PROJECT/runs/ID`. An offline run has no link."""
+    link = re.search(r"/([^/]+)/[^/]+/runs/[^/]+$", url or "")
+    if run.entity or link is None:
+        return run
+    return replace(run, entity=unquote(link[1]))
+
+
 def save_run(run_dir: Path, run: WandbRun) -> None:
     """Write wandb.json for a new attempt, which outdates any upload. Raises TrainingError if it cannot be written."""
     write_json(run_dir / WANDB_FILE, asdict(run))
@@ -299,26 +313,26 @@ def save_rebuilt_run(run_dir: Path, run: WandbRun) -> None:
     path = run_dir / REBUILT_FILE
     with explain_write_errors(path):
         path.parent.mkdir(exist_ok=True)
-    write_json(path, {"project": run.project, "id": run.id})
+    write_json(path, {"entity": run.entity, "project": run.project, "id": run.id})
 
 
-def find_current_id(run_dir: Path, *, run_id: str, project: str) -> str:
-    """Return the id of the one W&B run that represents a run folder in a project.
+def find_current_run(run_dir: Path, *, run_id: str, project: str, entity: str | None = None) -> WandbRun:
+    """Return the one W&B run that represents a run folder, if possible in the given project.
 
     That is the upload of `llama-c4 wandb sync`, which has every record, or else the run that training has logged to.
-    For a folder that has neither, it is the id that an upload will get.
+    For a folder that has neither, it is the run that an upload will create.
 
     Raises:
         CheckpointError: A file is corrupt.
     """
+    rebuilt = None
     if (run_dir / REBUILT_FILE).exists():
-        rebuilt = read_json(run_dir / REBUILT_FILE)
-        if rebuilt["project"] == project:
-            return str(rebuilt["id"])
+        stored = read_json(run_dir / REBUILT_FILE)
+        rebuilt = WandbRun(id=stored["id"], mode="online", project=stored["project"], entity=stored.get("entity"))
+        if rebuilt.is_in(entity, project):
+            return rebuilt
     logged = load_run(run_dir, run_id=run_id)
-    if logged is None:
-        return run_id + REBUILT_SUFFIX
-    return logged.id
+    return logged or rebuilt or WandbRun(id=run_id + REBUILT_SUFFIX, mode="online", project=project)
 
 
 def build_init_arguments(run_dir: Path, run: WandbRun, config: Mapping[str, Any]) -> dict[str, Any]:

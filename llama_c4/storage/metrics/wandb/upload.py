@@ -32,6 +32,7 @@ from llama_c4.storage.metrics.wandb.run_identity import (
     DEFAULT_PROJECT,
     REBUILT_SUFFIX,
     WandbRun,
+    add_entity,
     apply_settings,
     build_default_run,
     drop_rejected_settings,
@@ -132,7 +133,7 @@ def rebuild_wandb(
     if is_partial or (mode == "offline" and was_logged_online):
         return run.id
     try:
-        save_rebuilt_run(run_dir, run)
+        save_rebuilt_run(run_dir, add_entity(run, url))
     except TrainingError as error:
         logger.warning(f"{error}. The run is uploaded, but a workspace of this folder may not show it.")
     return run.id
