@@ -138,7 +138,8 @@ def _draw_standalone(chart: Chart, layout: Layout, *, embeds_fonts: bool) -> Ite
         figure = _draw(chart, layout, LIGHT_COLORS)
         title_height = 0.0
         if layout is WIDE_LAYOUT:
-            figure.suptitle(escape_math(plot.title), fontsize=layout.font + 1)
+            fitting_size = 1.8 * layout.width / max(1, len(plot.title))
+            figure.suptitle(escape_math(plot.title), fontsize=min(layout.font + 1, fitting_size))
             title_height = 2 * layout.font
         legend_height = add_legend(figure, chart, layout)
         _set_margins(figure, chart, layout, above=title_height, below=legend_height)
@@ -420,7 +421,7 @@ def _set_margins(figure: Figure, chart: Chart, layout: Layout, *, above: float, 
         set_forest_margins(axes, layout, above=above, below=below)
         return
     tick_labels = axes.yaxis.get_major_formatter().format_ticks(axes.get_yticks().tolist())
-    tick_chars = max(4, *map(len, tick_labels))
+    tick_chars = max(4 if chart.is_y_shared else 6, *map(len, tick_labels))
     width, height = figure.get_size_inches() * POINTS_PER_INCH
     title_height = (1.8 if axes.get_title() else 0.5) * layout.font
     left = (0.58 * tick_chars + 2.4) * layout.font  # a digit is 0.58 em of the labels' font wide

@@ -33,8 +33,9 @@ def build_opening_charts(scales: Sequence[Scale]) -> list[Chart]:
                 remaining = [scale for scale in remaining if scale not in group]
             break
 
+    # If there are too many, prefer comparisons and the largest scale.
     remaining.sort(key=lambda scale: not scale.has_rivals and scale is not scales[0])
-    for scale in remaining[: MAX_OPENING_CHARTS - len(charts)]:
+    for scale in sorted(remaining[: MAX_OPENING_CHARTS - len(charts)], key=scales.index):
         plot = choose_plot(scale.recipe_set.runs)
         name = f"summary-{len(charts) + 1}" if charts else "summary"
         plot = replace(plot, name=name, title=f"{scale.recipe_set.name}: {plot.title}")

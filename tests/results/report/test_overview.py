@@ -1,0 +1,218 @@
+"""The report, the figures and a sweep's ranking of runs at several model sizes and token budgets."""
+
+import json
+import re
+from dataclasses import replace
+from itertools import product
+
+import pytest
+
+from llama_c4.commands.main import main
+from llama_c4.launch.sweeps.ranking import format_sweep_ranking
+from llama_c4.results.report import html
+from llama_c4.results.report.plotting import render
+from llama_c4.results.report.plotting.chart import list_runs
+from llama_c4.results.report.plotting.request import PlotRequest, chart_folders
+from tests.results.mixed_folders import plant, plant_month, write_table
+
+RATES = {0.002: 3.52, 0.004: 3.5, 0.008: 3.52}
+
+
+@pytest.fixture(scope="module")
+def month(tmp_path_factory):
+    return plant_month(tmp_path_factory.mktemp("month"))
+
+
+@pytest.fixture
+def report(capsys):
+    def run(*arguments):
+        assert main(["report", *map(str, arguments)]) == 0
+        return capsys.readouterr().out
+
+    return run
+
+
+@pytest.fixture
+def page_charts(monkeypatch, tmp_path):
+    """Return the charts of a folder's page by name, without drawing them."""
+    charts = {}
+
+    def record(chart, _):
+        charts[chart.plot.name] = chart
+        return b""
+
+    monkeypatch.setattr(render, "render_figure_file", record)
+    monkeypatch.setattr(render, "render_svg", lambda *_: "")
+
+    def build(folder, *labels):
+        html.write_report([folder], tmp_path / "page.md", labels=labels)
+        return charts
+
+    return build
+
+
+def list_rows(text):
+    """List the rows of the overview."""
+    return text.split("\n\n")[2].splitlines()[2:]
+
+
+def count_recipes(text):
+    return {scale["name"]: len(scale["losses"]) for scale in json.loads(text).get("scales", ())}
+
+
+@pytest.mark.slow
+def test_controls_and_models_of_equal_parameters_share_a_scale(tmp_path, report):
+    for control in ("none", "compute_matched", "step_matched", "fresh_10x"):
+        plant(tmp_path, f"experiment=full_batch control={control}", {0.004: 5.8})
+    plant(tmp_path, "model=20m optim=adamw", {0.004: 3.5})
+    plant(tmp_path, "model=20m model.num_kv_heads=1 model.intermediate_size=1064", {0.004: 3.4}, parameters=20_383_040)
+    expected = {"20m, 20 tokens per parameter": 2, "tiny, full batch and controls": 4}
+    assert count_recipes(report(tmp_path, "--json")) == expected
+
+
+@pytest.mark.parametrize(
+    ("columns", "levels", "expected"),
+    [
+        ("batch_size,steps", [(128, 8000), (256, 4000)], []),
+        ("batch_size,steps", [(128, 8000), (256, 4500)], []),
+        ("batch_size,steps", [(128, 8000), (256, 4000), (128, 4000), (256, 2000)], [6, 6]),
+        ("batch_size,steps", [(128, 8000), (256, 8000), (128, 100)], [6, 3]),
+        ("n_layer,parameters", [(6, 1000000), (12, 1005000), (24, 1050000)], [3, 6]),
+        ("model,parameters", [("llama", 1000000), ("mamba", 1050000), ("llama", 2000000)], [3, 6]),
+        ("model,tokens", [("llama-20m", 1000), ("mamba-20m", 1005), ("llama-90m", 1000)], [3, 6]),
+    ],
+)
+def test_a_table_is_not_split_at_equal_cost(columns, levels, expected, tmp_path, report):
+    rows = [(*level, lr, loss) for level, (lr, loss) in product(levels, RATES.items())]
+    table = write_table(tmp_path, f"{columns},lr,loss", rows)
+    assert list(count_recipes(report(table, "--json")).values()) == expected
+
+
+@pytest.mark.slow
+def test_only_the_own_folder_of_a_campaign_is_not_split(tmp_path, report):
+    campaign = tmp_path / "campaign"
+    plant(campaign / "runs/a", "model=20m optim=adamw", RATES)
+    plant(campaign / "runs/b", "model=50m optim=adamw", {0.004: 3.2})
+    (campaign / "campaign.yaml").write_text("stages: {a: {}, b: {}}")
+    assert count_recipes(report(campaign, "--json")) == {}
+    for folder in (tmp_path, campaign / "runs"):
+        assert count_recipes(report(folder, "--json")) == {"50m": 1, "20m": 3}
+    assert chart_folders([tmp_path], PlotRequest()).plot.x == "parameters"
+
+
+@pytest.mark.slow
+def test_the_headline_has_the_largest_scale_and_the_gain_that_no_section_repeats(month, report):
+    text = report(month)
+    headline = text.split("\n\n")[1]
+    assert re.match(r"At 90m.*`adamw lr=0.003`.*3.1000.*20m.*`muon lr=0.016.*`adamw lr=0.004.*\+0.04", headline)
+    card = json.loads(report(month, "--json"))
+    tuned = card["scales"][2]
+    assert text.count(f"{tuned['recipes'][0]['loss']:.4f}") == 2
+    assert "ns_steps" in tuned["facts"]["differences"]
+    assert "ns_steps" not in text
+    assert tuned.keys() > card["studies"][0].keys()
+
+
+def test_the_overview_names_what_makes_another_method(tmp_path, report):
+    rows = [("20m", "v2", 0.01, 0.95, 0.1, 3.4), ("20m", "v1", 0.01, 0.95, 0.2, 3.5), ("50m", "v1", 0.01, 0.9, 0.1, 3)]
+    rows += [("20m", "v1", lr, 0.9, 0.1, 3.6) for lr in (0.02, 0.04, 0.08)]
+    row = list_rows(report(write_table(tmp_path, "model,loader,lr,beta2,decay,loss", rows)))[1]
+    assert re.search("loader=v2.*loader=v1", row)
+
+
+def test_the_overview_has_the_other_optimizer_although_its_best_recipe_has_another_schedule(tmp_path, report):
+    rows = [("20m", "adamw", "cosine", lr, loss) for lr, loss in RATES.items()]
+    rows += [("20m", "muon", "cosine", 4 * lr, loss - 0.04) for lr, loss in RATES.items()]
+    rows += [("20m", "adamw", "wsd", 0.004, 3.49), ("50m", "adamw", "cosine", 0.004, 3.2)]
+    row = list_rows(report(write_table(tmp_path, "model,optimizer,schedule,lr,loss", rows)))[1]
+    assert re.search(r"muon.*adamw.*wsd.*\+0.0300", row)
+
+
+def test_the_overview_marks_an_inconclusive_lead_and_an_edge(tmp_path, report):
+    losses = {"90m": (3.2, 3.0, 3.2), "50m": (3.5, 3.3, 3.301), "20m": (3.9, 3.7, 3.5)}
+    rows = [(size, lr, loss) for size in losses for lr, loss in zip(RATES, losses[size], strict=True)]
+    text = report(write_table(tmp_path, "model,lr,loss", rows), "--noise", 0.01)
+    assert [re.findall(r"\((.*?)\)", row) for row in list_rows(text)] == [[], ["inconclusive"], ["edge"]]
+
+
+def test_the_text_counts_the_scales_that_only_csv_has(tmp_path, report):
+    rows = [(1073741824 // n, 56900000000 // n, lr, 2 + n + lr) for n in range(1, 24) for lr in (0.1, 0.2)]
+    table = write_table(tmp_path, "parameters,tokens,lr,loss", rows)
+    text = report(table)
+    assert list_rows(text)[0].startswith("| 1.07B, 56.9B tokens |")
+    assert len(list_rows(text)) == 20
+    assert len(re.findall(r"## .* tokens", text)) == 6
+    assert re.findall(r"(\d+) more scales", text) == ["3", "17"]
+    assert report(table, "--format", "csv").count('B tokens"') == 23
+
+
+def test_label_takes_short_labels_and_keeps_the_scales_of_a_table(tmp_path, report):
+    rows = [
+        (f"{name} {size} lr={lr}", RATES[lr] + len(name))
+        for name in ("muon", "adamw")
+        for size in ("20m", "50m")
+        for lr in RATES
+    ]
+    table = write_table(tmp_path, "recipe,loss", rows)
+    assert all("Ours" in row for row in list_rows(report(table, "--label", "muon lr=0.004=Ours")))
+    assert count_recipes(report(table, "--json", "--label", "20m=S", "--label", "50m=M")) == {"M": 6, "S": 6}
+
+
+@pytest.mark.slow
+def test_label_takes_the_names_in_the_overview(month, report, page_charts):
+    rows = list_rows(report(month))
+    for index in (0, 2):
+        option = rows[index].split("`")[1] + "=Our best"
+        assert "`Our best`" in list_rows(report(month, "--label", option))[index]
+    assert "Our best" in [series.label for series in page_charts(month, option)["loss"].series]
+
+
+@pytest.mark.slow
+def test_the_page_opens_with_the_largest_scale_and_mixes_no_scales(month, page_charts):
+    charts = page_charts(month)
+    assert {run.final_loss for run in list_runs(charts["summary"].series)} == {3.1}
+    assert charts.keys() > {"loss", "train_loss", "loss_last_half", "lr", "grad_norm", "rate"}
+    for chart in charts.values():
+        losses = [run.final_loss for run in list_runs(chart.series)]
+        assert max(losses) - min(losses) < 0.11
+
+
+@pytest.mark.slow
+def test_a_repeated_sweep_shares_a_figure_without_the_debugging_runs(tmp_path, page_charts):
+    folder = tmp_path / "outputs"
+    for size in ("20m", "50m"):
+        plant(folder, f"model={size} optim=adamw", RATES)
+    assert len(chart_folders([folder], PlotRequest()).panels) == 1
+    plant(folder, "model=20m optim=adamw training.total_updates=400", {0.004: 7.2, 0.008: 7.3})
+    assert [series.label for series in page_charts(folder)["summary"].series] == ["20m", "50m"]
+
+
+@pytest.mark.slow
+def test_plot_draws_every_run_in_the_panel_of_its_scale(month):
+    chart = chart_folders([month], PlotRequest())
+    assert {run.path for run in list_runs(chart.series)} == set(month.iterdir())
+    limits = [axes.get_ylim() for axes in render.render_figure(chart).axes]
+    assert len(limits) == 4
+    assert all(high - low < 0.5 for low, high in limits)
+
+
+@pytest.mark.slow
+def test_long_legend_entries_differ_and_optima_sit_on_the_axis(tmp_path):
+    plant(tmp_path, "model=20m optim=adamw", RATES, seeds=(1, 2))
+    chart = chart_folders([tmp_path], PlotRequest())
+    series = replace(chart.series[0], optimum=(0.004, 0.003, 0.005))
+    legend = [(series.style, f"{'a=1 ' * 12}decay={value}{' b=2' * 12}") for value in (0, 1)]
+    figure = render.render_figure(replace(chart, series=[series], legend=legend))
+    first, second, *_ = figure.legends[0].get_texts()
+    assert first.get_text() != second.get_text()
+    (optimum,) = [line for line in figure.axes[0].lines if line.get_marker() == "D"]
+    assert list(optimum.get_ydata()) == [0]
+
+
+@pytest.mark.slow
+def test_a_sweep_ranks_each_scale_and_judges_edges_among_the_runs_of_its_folder(tmp_path):
+    runs = plant(tmp_path, "model=20m optim=adamw", {0.004: 3.5, 0.008: 3.6})
+    runs += plant(tmp_path, "model=50m optim=adamw", {0.004: 3.2, 0.008: 3.3})
+    assert re.findall(r"(\w+): .*lowest optim.lr", format_sweep_ranking(runs)) == ["50m", "20m"]
+    plant(tmp_path, "model=20m optim=adamw", {0.002: 3.7})
+    assert re.findall(r"(\w+): .*lowest optim.lr", format_sweep_ranking(runs)) == ["50m"]
