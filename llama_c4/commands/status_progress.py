@@ -24,8 +24,8 @@ from llama_c4.config.formatting import (
     format_percent,
     quote_path,
 )
-from llama_c4.launch.campaign.commands import CampaignFolder
-from llama_c4.launch.campaign.paths import DEFINITION_FILE
+from llama_c4.launch.campaign.commands import COPYING_HINT, CampaignFolder
+from llama_c4.launch.campaign.paths import COPYING_MARKER, DEFINITION_FILE
 from llama_c4.launch.job_folder import JobFolder, find_job_folders
 from llama_c4.launch.monitor import describe_stuck_jobs
 from llama_c4.launch.paths import JOB_MANIFEST_FILE
@@ -210,7 +210,9 @@ class Progress:
         resume_hint = f"continue with `llama-c4 resume {quote_path(self.folder)}`"
         if any(OUT_OF_MEMORY in task.failure for task in unfinished):
             resume_hint = f"{OUT_OF_MEMORY}. `resume` continues other work, but would request the same memory"
-        if unfinished and not self.is_active and not self.errors:
+        if (self.folder / COPYING_MARKER).exists():
+            advice.append(COPYING_HINT)
+        elif unfinished and not self.is_active and not self.errors:
             advice.append(resume_hint)
         parts.append("; ".join(advice))
         return "\n\n".join(filter(None, parts))

@@ -57,7 +57,7 @@ def warn_about_reuse(config: RunConfig, folder: Path, *, has_ended: bool) -> Non
             f"train on that cache, {fix}.",
             example=folder,
         )
-    for key, doubt in _list_doubts(config, folder):
+    for key, doubt in list_code_doubts(config, folder):
         is_data = key.partition(".")[0] == "data"
         advice = f"prepare a new data.cache_dir, and {fix}" if is_data else fix
         _warn_once(f"{action}, but {doubt}. If an edit affects the results, {advice}.")
@@ -120,7 +120,7 @@ def _warn_once(warning: str, *, example: Path | None = None) -> None:
         logger.warning(warning if example is None else f"{warning} First such run: {example}")
 
 
-def _list_doubts(config: RunConfig, folder: Path) -> Iterator[tuple[str, str]]:
+def list_code_doubts(config: RunConfig, folder: Path) -> Iterator[tuple[str, str]]:
     """Yield each target's key, or "" for llama_c4, with the reason why its code may differ from the run's."""
     snapshots = take_run_snapshots(config)
     recorded = read_run_versions(folder) if snapshots else {}

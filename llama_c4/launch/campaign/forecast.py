@@ -16,7 +16,7 @@ from llama_c4.config.overrides.aliases import read_override_key
 from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import load_config
-from llama_c4.launch.campaign.paths import warnings_file
+from llama_c4.launch.campaign.paths import copy_folder, warnings_file
 from llama_c4.launch.campaign.plans import PlannedRun
 from llama_c4.launch.campaign.promotion import serialize_recipe
 from llama_c4.log import get_logger
@@ -95,6 +95,8 @@ def _forecast(folder: Path, stage: str, planned: Sequence[PlannedRun]) -> None:
         write_json(warnings_file(folder, stage), warnings)
     for warning in warnings:
         logger.warning(f"stage {stage}: {warning}")
+    if any(copy_folder(folder / run.run).exists() for run in planned):  # a record must precede its runs
+        return
     sizes = [run.parameters for run in observations]
     has_two_sizes = bool(sizes) and not is_close(min(sizes), max(sizes))
     predictions = [prediction for prediction in predictions if not has_started([prediction], observations, ())]

@@ -240,7 +240,7 @@ def _build_risk_record(rule: Promotion, num_recipes: int, noise: SeedVariance) -
 def format_race_forecast(
     definition: CampaignDefinition, stage_forecasts: Sequence[Forecast], gpus: Mapping[str, int]
 ) -> Iterator[str]:
-    """Yield the best-case and worst-case cost of a campaign with races, and warn about races with too few seeds.
+    """Yield the lowest and highest remaining cost of a campaign with races, and warn about races with too few seeds.
 
     Args:
         gpus: Stage → GPUs per job.
@@ -249,7 +249,7 @@ def format_race_forecast(
     for name, stage in definition.stages.items():
         if stage.promote and stage.promote.seeds:
             races.append((name, stage.promote, stage.promote.seeds[0]))
-    if not races:
+    if not races or not stage_forecasts:
         return
 
     uses_gpus = all(gpus[forecast.stage] or forecast.device == "cuda" for forecast in stage_forecasts)
@@ -259,9 +259,11 @@ def format_race_forecast(
         "if every race needs all its seeds": definition.max_runs,
     }
     for scenario, count_runs in scenarios.items():
-        num_runs = {forecast.stage: count_runs(forecast.stage) for forecast in stage_forecasts}
+        num_runs = {}
         stage_hours = []
         for forecast in stage_forecasts:
+            num_ended = definition.max_runs(forecast.stage) - forecast.num_jobs
+            num_runs[forecast.stage] = max(0, count_runs(forecast.stage) - num_ended)
             if forecast.hours_per_run is not None:
                 held_gpus = max(1, gpus[forecast.stage], forecast.whole_node_gpus)
                 stage_hours.append(num_runs[forecast.stage] * forecast.hours_per_run * held_gpus)

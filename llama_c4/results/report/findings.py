@@ -52,11 +52,11 @@ from llama_c4.results.runs.final_losses import (
     needs_final_validation,
 )
 from llama_c4.results.runs.labels import spell_key
-from llama_c4.results.runs.run_summary import RunSummary
+from llama_c4.results.runs.run_summary import RunSummary, drop_copies
 from llama_c4.results.stats.multiple_comparisons import Verdict
 
 MAX_FIXED_SETTINGS = 10
-_REUSE_HINT = " (edit the campaign's file, and repeat its command with `--folder NEW --reuse THIS_FOLDER`)"
+_REUSE_HINT = " (add them to a copy of the campaign's file, and run it with `--folder NEW --reuse THIS_FOLDER`)"
 IMPORTANT_KEYS = (
     "model.name",
     "data.name",
@@ -266,9 +266,9 @@ def describe_missing_runs(recipe_set: RecipeSet) -> str:
 
 def describe_cost(recipe_sets: Sequence[RecipeSet]) -> str:
     def seconds(runs: Sequence[RunSummary]) -> float:
-        return sum(run.seconds("elapsed_seconds") or 0 for run in runs)
+        return sum(run.seconds("elapsed_seconds") or 0 for run in drop_copies(runs))
 
-    runs = [run for recipe_set in recipe_sets for run in recipe_set.runs]
+    runs = drop_copies([run for recipe_set in recipe_sets for run in recipe_set.runs])
     total = seconds(runs)
     text = f"{format_count(len(runs), 'run')}, {format_duration(total)} in total"
     seconds_on_worse = 0.0

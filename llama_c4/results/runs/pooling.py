@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from itertools import chain
 
+from llama_c4 import __version__
 from llama_c4.config.formatting import escape_control_characters, format_count
 from llama_c4.config.param_groups import ROLES_VERSION_KEY
 from llama_c4.results.runs.run_summary import CODE_SUFFIX, LABEL_DIGITS, RunSummary, distinguish_code, get_seeds
@@ -142,6 +143,17 @@ def list_version_warnings(runs: Sequence[RunSummary]) -> list[str]:
             f"as {mixed[0]}. To train such a run again, repeat its command with run.code_change=restart"
         )
     return [*map(escape_control_characters, warnings), *list_legacy_warnings(runs)]
+
+
+def describe_other_releases(reused: Sequence[RunSummary]) -> str:
+    """State which other releases of llama_c4 have trained some reused runs; "" if there are none."""
+    releases = set()
+    for run in reused:
+        releases.update(str(line["code_version"]).partition(" ")[0] for line in run.lineage if "code_version" in line)
+    listed = escape_control_characters(", ".join(sorted(releases - {__version__})))
+    if not listed:
+        return ""
+    return f"reused runs were trained with llama_c4 {listed}, not {__version__}, which can affect losses"
 
 
 def list_legacy_warnings(runs: Sequence[RunSummary]) -> list[str]:

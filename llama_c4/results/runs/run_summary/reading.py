@@ -8,6 +8,7 @@ does not prevent reading the remaining data. Published runs are read through `re
 
 from __future__ import annotations
 
+import os
 import socket
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -119,10 +120,7 @@ def scan(folder: Path, *, pool_code: bool = False) -> list[RunSummary]:
     """
     if not folder.is_dir():
         raise CheckpointError(f"{folder} is not a folder. Pass the folder that contains the runs (run.output_dir).")
-    plan = read_json(folder / "stages" / "sweep" / "plan.json", [])  # only a sweep's job folder has one
-    planned = [Path(entry["run"]) for entry in plan.get("runs", [])]
-    started = [path for path in planned if is_file(path / "config.yaml")]
-    runs = [read_run(path) for path in started or find_run_folders(folder)]
+    runs = [read_run(path) for path in list_run_folders(folder)]
     if not runs and find_study_table(folder):
         raise CheckpointError(
             f"{folder} is an exported study, which has tables but no run folders. Read it with compare, report "
@@ -176,8 +174,20 @@ def _warn_about_foreign_runs(runs: Sequence[RunSummary]) -> None:
         logger.warning(escape_control_characters(f"{names}: unknown log format. Assumed: {assumptions}"))
 
 
-def find_run_folders(folder: Path) -> Iterator[Path]:
-    """Yield the run folders at or below a folder, with the exclusions listed in `scan`."""
+def list_run_folders(folder: Path, denied: list[Path] | None = None) -> list[Path]:
+    """List the started runs of a sweep's job folder, or else call `find_run_folders`."""
+    plan = read_json(folder / "stages" / "sweep" / "plan.json", [])  # only a sweep's job folder has one
+    planned = [Path(entry["run"]) for entry in plan.get("runs", [])]
+    started = [path for path in planned if is_file(path / "config.yaml")]
+    return started or list(find_run_folders(folder, denied))
+
+
+def find_run_folders(folder: Path, denied: list[Path] | None = None) -> Iterator[Path]:
+    """Yield the run folders at or below a folder, with the exclusions listed in `scan`.
+
+    Args:
+        denied: Collects the subfolders that the user may not read. Without it, they raise PermissionError.
+    """
     if is_package_copy(folder) or is_hydra_output(folder):
         return
     if is_published(folder):
@@ -190,9 +200,12 @@ def find_run_folders(folder: Path) -> Iterator[Path]:
     for child in sorted(folder.iterdir()):
         if is_archived_run(child) or child.name in ("caches", "lost+found") or child.name[0] == ".":
             continue
+        if denied is not None and not child.is_symlink() and is_dir(child) and not os.access(child, os.R_OK | os.X_OK):
+            denied.append(child)
+            continue
         is_dataset_export = (child / CHECKSUMS_FILE).is_file()
         if is_dir(child) and not child.is_symlink() and not is_dataset_export:
-            yield from find_run_folders(child)
+            yield from find_run_folders(child, denied)
 
 
 def _is_other_setting(key: str, settings: Mapping[str, Any]) -> bool:

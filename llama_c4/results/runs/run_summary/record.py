@@ -402,6 +402,16 @@ class RunSummary:
         return str(run_id) if run_id else None
 
     @property
+    def last_attempt(self) -> Record:
+        """The line of lineage.jsonl for the latest attempt; empty if there is none."""
+        return next((line for line in reversed(self.lineage) if "run_id" in line), {})
+
+    @property
+    def is_copy(self) -> bool:
+        """Whether a campaign has reused this run, which gave it a new id, and it has not trained since."""
+        return self.run_id is not None and self.last_attempt.get("run_id") not in (None, self.run_id)
+
+    @property
     def update(self) -> int | None:
         """Number of optimizer steps so far."""
         return _first_not_none(self.status.get("update"), self._get_latest("train", "update"))

@@ -58,6 +58,16 @@ def merge_runs(runs: Iterable[RunSummary], *, pool_code: bool = False) -> list[R
     return _add_study_names(merged)
 
 
+def drop_copies(runs: Sequence[RunSummary]) -> list[RunSummary]:
+    """Keep only the first of an original and the copies that campaigns have made of it."""
+    copied_attempts = {repr(run.last_attempt) for run in runs if run.is_copy}
+    distinct: dict[object, RunSummary] = {}
+    for index, run in enumerate(runs):
+        attempt = repr(run.last_attempt)
+        distinct.setdefault(attempt if attempt in copied_attempts else index, run)
+    return list(distinct.values())
+
+
 def _with_settings(run: RunSummary, settings: Mapping[str, Any]) -> RunSummary:
     """Replace a run's settings. An unchanged run is not copied, so it keeps its cached properties."""
     return run if settings == run.settings else replace(run, settings=settings)

@@ -42,7 +42,7 @@ WANDB_FILE = "wandb.json"
 REBUILT_SUFFIX = "-rebuilt"
 """Distinguishes the id of the W&B run that `llama-c4 wandb sync` uploads from the id that training logs to."""
 REBUILT_FILE = Path("wandb", "rebuilt.json")
-"""Has the entity, project and id of that upload, until the run trains again."""
+"""Has the entity, project and id of that upload, or of a reused run's original, until the run trains again."""
 STUDY_SECTION = "study"
 """The section of the logged config that has `WandbRun.study`."""
 WANDB_ENV_VARS = {
@@ -314,6 +314,15 @@ def save_rebuilt_run(run_dir: Path, run: WandbRun) -> None:
     with explain_write_errors(path):
         path.parent.mkdir(exist_ok=True)
     write_json(path, {"entity": run.entity, "project": run.project, "id": run.id})
+
+
+def refer_to_original(copy: Path, original: Path, *, run_id: str) -> None:
+    """Let an original's W&B run represent its copy, until the copy trains or is uploaded under its own id."""
+    if exists(original / REBUILT_FILE):
+        (copy / REBUILT_FILE).parent.mkdir()
+        write_json(copy / REBUILT_FILE, read_json(original / REBUILT_FILE))
+    elif logged := load_run(original, run_id=run_id):
+        save_rebuilt_run(copy, logged)
 
 
 def find_current_run(run_dir: Path, *, run_id: str, project: str, entity: str | None = None) -> WandbRun:

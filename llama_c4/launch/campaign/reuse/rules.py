@@ -1,0 +1,201 @@
+"""Decide whether a run was trained and measured as a campaign's job would do it. When in doubt, it was not.
+
+torch is imported only if the precision depends on this machine's hardware.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple
+
+from llama_c4 import __version__
+from llama_c4.config.fields import has_tag
+from llama_c4.config.identity import diff_settings, select_settings
+from llama_c4.config.param_groups import ROLES_VERSION_KEY, uses_roles
+from llama_c4.config.schema import RunConfig
+from llama_c4.config.schema.dynamics import DYNAMICS_NEEDS
+from llama_c4.config.stored import load_config
+from llama_c4.config.validation.rules import list_measured_dynamics
+from llama_c4.data.cache import TokenCache, identify_validation, read_manifest
+from llama_c4.launch.campaign.plans import describe_divergence
+from llama_c4.launch.sweeps.cost_forecast import Device
+from llama_c4.results.runs.run_summary import RunSummary
+from llama_c4.run.checks.estimate import build_run_plan
+from llama_c4.run.code_changes import ACCEPT_HINT, take_run_snapshots
+from llama_c4.run.reuse_warnings import list_code_doubts
+from llama_c4.runtime.code_version import hash_package
+from llama_c4.runtime.file_lookup import exists
+from llama_c4.runtime.user_code.record import find_changes
+from llama_c4.storage.checkpoint.paths import FINAL_FILE, METRICS_FILE, SCALARS_FILE, STATE_FILE, get_epoch_folder
+from llama_c4.storage.metrics.records import iter_lines
+from llama_c4.storage.metrics.sinks import TENSORBOARD_FOLDER
+from llama_c4.storage.package_edits import list_package_edits, read_package_states, read_run_versions
+from llama_c4.training_plan import select_checkpoint_epochs
+
+
+class Machine(NamedTuple):
+    """The device of a stage's jobs under `runtime.device=auto`, and whether they run on this machine."""
+
+    device: Device
+    is_local: bool
+
+
+def explain_rejection(run: RunSummary, config: RunConfig, machine: Machine) -> str:
+    """Return the reason why a run with a candidate's identity cannot replace it, or "" if it can.
+
+    Raises:
+        UserError: The run or the token cache cannot be read.
+    """
+    return (
+        _check_outcome(run)
+        or _check_measurements(load_config(run.path), config)
+        or _check_tokens(run, config)
+        or _check_precision(run, config, machine)
+        or _check_outputs(run, config)
+        or _check_code(run, config)  # last, so that accepting an edit is enough
+    )
+
+
+def _check_outcome(run: RunSummary) -> str:
+    if run.errors:
+        return run.errors[0]
+    if run.has_process:
+        return "still running"
+    if run.status.get("state") not in ("finished", "diverged"):
+        return "not finished"
+    if run.is_stopped_early:  # by a callback, which need not be part of the recipe
+        return "stopped early"
+    if any(attempt.get("extended") for attempt in run.lineage):  # its first budget may have ended with a short update
+        return "extended from a smaller budget"
+    if run.final_loss is None and not describe_divergence(run):
+        return "finished without a final evaluation"
+    return ""
+
+
+def _check_measurements(saved: RunConfig, config: RunConfig) -> str:
+    """Compare the evaluation data, and each measurement that the campaign asks for. The run may have further ones."""
+    prefixes = ["evaluation.per_worker", "evaluation.samples", "logging.log_every"]
+    if list_measured_dynamics(config.dynamics):
+        prefixes.append("dynamics.")
+    if uses_roles(config.optim):
+        prefixes.append(ROLES_VERSION_KEY)
+
+    requested = select_settings(config, "observation")
+    differences = []
+    for key, line in diff_settings(select_settings(saved, "observation"), requested).items():
+        is_turned_off = not requested.get(key) and key != "dynamics.files_without"
+        if has_tag(key, "evaluation_data") or (key.startswith(tuple(prefixes)) and not is_turned_off):
+            differences.append(line)
+    if differences:
+        return f"other measurements (run → campaign): {'; '.join(differences)}"
+    for name, callback in config.callbacks.items():
+        if saved.callbacks.get(name) != callback:
+            return f"callbacks.{name} was absent or had other settings"
+    return ""
+
+
+def _check_tokens(run: RunSummary, config: RunConfig) -> str:
+    cache_dir = Path(config.data.cache_dir)
+    identity = run.environment.get("cache_identity")
+    if identity == read_manifest(cache_dir)["identity"]:
+        return ""
+    # Extending a cache keeps the order of the first pass, but moves the second and can add validation tokens.
+    cache = TokenCache.open(cache_dir)
+    if identity not in cache.ancestors or config.data.passes != 1:
+        return f"trained on another token cache than data.cache_dir={cache_dir}"
+    if run.environment.get("validation_identity") != identify_validation(cache):
+        return f"its record does not match the validation tokens of data.cache_dir={cache_dir}"
+    return ""
+
+
+def _check_precision(run: RunSummary, config: RunConfig, machine: Machine) -> str:
+    recorded = str(run.environment.get("precision"))
+    if recorded == "float32" and run.environment.get("device") != "cpu":
+        if "allow_tf32" not in run.environment:
+            return "trained in float32 on a GPU, without recording whether TF32 was allowed"
+        if run.environment["allow_tf32"]:
+            recorded = "TF32"
+    expected, is_assumed = predict_precision(config, machine)
+    if recorded == expected:
+        return ""
+    verb = "are assumed to use" if is_assumed else "use"
+    return f"trained in {recorded}, but the jobs {verb} {expected} (runtime.precision={config.runtime.precision})"
+
+
+def predict_precision(config: RunConfig, machine: Machine) -> tuple[str, bool]:
+    """Predict a job's precision, which may be `TF32`, and whether that is an assumption about another machine."""
+    choice = config.runtime.precision
+    device = machine.device if config.runtime.device == "auto" else config.runtime.device
+    if choice in ("bfloat16", "float64"):
+        return choice, False
+    if device == "cpu" and choice != "fastest":
+        return "float32", False
+
+    is_visible = machine.is_local and device in ("cpu", machine.device)
+    if is_visible:
+        import torch
+
+        from llama_c4.runtime.hardware.matmul import allows_tf32, has_fast_bfloat16
+
+        has_bfloat16 = has_fast_bfloat16(torch.device(device))
+        has_tf32 = allows_tf32(torch.device(device))
+    else:
+        has_bfloat16 = True
+        has_tf32 = os.environ.get("TORCH_ALLOW_TF32_CUBLAS_OVERRIDE") == "1"  # jobs inherit the environment
+    if has_bfloat16 and choice != "float32":
+        return "bfloat16", not is_visible
+    return "TF32" if has_tf32 else "float32", not is_visible
+
+
+def _check_outputs(run: RunSummary, config: RunConfig) -> str:
+    if run.status["state"] == "diverged":  # it would end before writing them again
+        return ""
+    records: list[Path | str] = [METRICS_FILE]
+    if config.logging.tensorboard:
+        records.append(TENSORBOARD_FOLDER)
+    for name, needs in DYNAMICS_NEEDS.items():
+        if getattr(config.dynamics, name) is not None:
+            records.append(name if needs.file else SCALARS_FILE)
+    for record in records:
+        if not exists(run.path / record):
+            return f"{record} is missing"
+
+    # The config is that of the latest attempt, which may have added a measurement.
+    if run.last_attempt.get("resumed_from"):
+        added_code = run.last_attempt.get("user_code", {}).keys() - run.lineage[0].get("user_code", {}).keys()
+        lacks_callback = any(f"callbacks.{name}" in added_code for name in config.callbacks)
+        first_scalars = next(iter_lines(run.path / SCALARS_FILE, []), {})
+        if lacks_callback or (SCALARS_FILE in records and first_scalars.get("update", 0) > 1):
+            return "a callback or the dynamics were added only when it resumed"
+    return _check_checkpoints(run, config)
+
+
+def _check_checkpoints(run: RunSummary, config: RunConfig) -> str:
+    if config.training.checkpoint_policy == "none":
+        return ""
+    epochs = select_checkpoint_epochs(config.training, num_epochs=build_run_plan(config).num_epochs)
+    epoch_checkpoints = [get_epoch_folder(Path(), epoch) / STATE_FILE for epoch in epochs]
+    for checkpoint in (Path(FINAL_FILE), *epoch_checkpoints):
+        if not exists(run.path / checkpoint):
+            return f"{checkpoint} is missing; add training.checkpoint_policy=none if you need no checkpoints"
+    return ""
+
+
+def _check_code(run: RunSummary, config: RunConfig) -> str:
+    """Reject edits of the user's code, and of llama_c4 within this version. Another release is not an edit."""
+    if run.legacy_doubts or run.is_legacy_subclass:
+        return "its version of llama_c4 may not have trained the custom code as written"
+    if config.run.code_change == "accept":
+        return ""
+    # The code of a callback that only observes still determines its output.
+    snapshots = {key: replace(code, affects_training=True) for key, code in take_run_snapshots(config).items()}
+    edits = [*find_changes(read_run_versions(run.path), snapshots), *list_package_edits(run.path)]
+    hashes = {state.modules_hash for state in read_package_states(run.path) if state.version == __version__}
+    if not edits and hashes - {hash_package()}:
+        edits.append(f"another commit or edit of llama_c4 {__version__}")
+    if edits:
+        return f"the code has changed ({'; '.join(edits)}); {ACCEPT_HINT}"
+    doubts = [doubt for key, doubt in list_code_doubts(config, run.path) if key]
+    return f"{doubts[0]}; add run.code_change=accept if the code is the same" if doubts else ""

@@ -1,0 +1,446 @@
+"""`campaign --reuse` with real runs of four updates. Most tests share one finished campaign, which must not change."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import re
+import shlex
+import shutil
+from pathlib import Path
+
+import pytest
+
+from llama_c4 import __version__
+from llama_c4.commands.main import main
+from llama_c4.launch.campaign import jobs
+from llama_c4.launch.campaign.results import read_results, write_results
+from llama_c4.launch.campaign.reuse import copies
+from llama_c4.launch.manifest import read_manifest
+from llama_c4.results.runs.run_summary import read_run, scan
+from llama_c4.runtime.code_version import MODULES_HASH_KEY
+from llama_c4.runtime.folder_lock import FolderLock
+from tests.micro_run import BUDGET, DATA, SHAPE, text_overrides
+from tests.tiers import mark_release
+from tests.user_project import open_project
+
+pytestmark = pytest.mark.slow
+
+RATES = (0.0001, 0.001)
+MORE_RATES = (*RATES, 0.01)
+DEBUG = "hydra/launcher=debug"
+SLURM = "hydra/launcher=submitit_slurm"
+ACCEPT = "run.code_change=accept"
+RACE = {"top": 1, "tie": 0.0001, "seeds": [2, 3]}
+CALLBACK = """
+import torch
+from llama_c4 import Callback
+
+class Saver(Callback):
+    def on_train_end(self, run):
+        torch.save(run.step, run.folder / "step.pt")
+"""
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _omit_figures():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(jobs, "write_report", lambda campaign: write_results(campaign, read_results(campaign)))
+        yield
+
+
+@pytest.fixture(autouse=True)
+def _enter_tmp_path(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture(scope="module")
+def settings(micro_cache):
+    budget = ["training.total_tokens=512", "training.epoch_tokens=256", "lr_schedule=constant"]
+    return [*SHAPE, *DATA, *BUDGET, *budget, f"data.cache_dir={micro_cache}", "runtime.threads=1"]
+
+
+@pytest.fixture(scope="module")
+def campaign(settings, tmp_path_factory):
+    """A function that writes a campaign's file and runs its command."""
+    file = tmp_path_factory.mktemp("definition") / "my campaign.yaml"
+
+    def run(folder, *arguments, rates=RATES, promote=None, num_stages=2, launcher=DEBUG, exit_code=0, **keys):
+        stages = {"small": {"axes": {"optim.lr": rates}}}
+        for depth, name in enumerate(["large", "huge"][: num_stages - 1], start=2):
+            stages[name] = {"overrides": [f"model.num_layers={depth}"]}
+        for name in list(stages)[:-1]:
+            stages[name]["promote"] = promote or {"top": 1}
+        file.write_text(json.dumps({"name": "c", "overrides": settings, "seeds": [1], "stages": stages} | keys))
+        assert main(["campaign", str(file), launcher, *map(str, arguments), "--folder", str(folder)]) == exit_code
+
+    return run
+
+
+@pytest.fixture(scope="module")
+def finished(campaign, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("finished") / "old"
+    campaign(folder)
+    return folder
+
+
+@pytest.fixture
+def old(finished):
+    before = read_files(finished)
+    yield finished
+    assert read_files(finished) == before
+
+
+@pytest.fixture
+def source(old):
+    """One of the first stage's runs, which a test may edit."""
+    run_dir = min((old / "runs" / "small").iterdir())
+    return shutil.copytree(run_dir, Path("sources", run_dir.name))
+
+
+@pytest.fixture
+def forecast(campaign, capsys):
+    """A function that returns the output of a dry run, whose only candidate has the recipe of `source`."""
+
+    def run(*arguments, **options):
+        capsys.readouterr()
+        options = {"rates": RATES[:1], "num_stages": 1} | options
+        campaign("unwritten", *arguments, "--reuse", "sources", "--dry-run", **options)
+        assert not Path("unwritten").exists()
+        return "".join(capsys.readouterr())
+
+    return run
+
+
+def read_files(folder):
+    return {path: path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
+
+
+def count_trained(folder, *sources):
+    """Count the runs whose records, which include timings, are in none of the sources."""
+    known = {path.read_bytes() for source in sources for path in Path(source).rglob("metrics.jsonl")}
+    return sum(path.read_bytes() not in known for path in Path(folder).rglob("metrics.jsonl"))
+
+
+def read_decisions(folder):
+    decisions = {path.name: path.read_text() for path in Path(folder, "presets").iterdir()}
+    for stage in json.loads(Path(folder, "comparison.json").read_text())["stages"]:
+        promoted = (stage["selection"] or {}).get("promoted")
+        decisions[stage["stage"]] = (stage["ranking"], promoted, [run["label"] for run in stage["runs"]])
+    return decisions
+
+
+def edit_json(path, **values):
+    path.write_text(json.dumps(json.loads(path.read_text()) | values) + "\n")
+
+
+def find_reason(output):
+    assert "found 0 equal runs" in output
+    (reason,) = re.findall(r"not reused: (.*)", output)
+    return reason
+
+
+CHANGES = {
+    "rate": ({"rates": MORE_RATES}, 2),
+    "top": ({"promote": {"top": 2}}, 1),
+    "seeds": ({"seeds": [1, 2]}, 3),
+    "stage": ({"num_stages": 3}, 1),
+    "race": ({"promote": RACE}, None),
+    "selection_jobs": ({"promote": {"top": 2}, "select_resources": {"cpus": 1}}, 1),
+}
+
+
+@pytest.mark.parametrize("change", mark_release(CHANGES, "seeds", "selection_jobs"))
+def test_a_changed_campaign_trains_only_the_missing_runs_and_equals_one_from_scratch(campaign, old, change):
+    options, num_missing = CHANGES[change]
+    campaign("new", "--reuse", old, **options)
+    campaign("scratch", **options)
+    assert read_decisions("new") == read_decisions("scratch")
+    assert count_trained("new", old) == (num_missing or count_trained("scratch") - 3)
+    if change == "race":
+        campaign("again", "--reuse", "new", **options)
+        assert count_trained("again", "new") == 0
+        assert read_decisions("again") == read_decisions("scratch")
+
+
+def test_a_sweep_is_a_source_even_of_a_divergence(campaign, settings, old):
+    main(["train", "-m", *settings, "runtime.seed=1", "optim.lr=0.001,1e30", "run.output_dir=sweep"])
+    campaign("new", "--reuse", "sweep", rates=[0.001, 1e30], exit_code=1)  # as after any divergence
+    assert count_trained("new", "sweep") == 1
+    assert sum(run.is_diverged for run in scan(Path("new"))) == 1
+    assert read_decisions("new")["large"] == read_decisions(old)["large"]
+
+
+def test_the_refusal_prints_a_command_that_never_trains_a_run_twice(campaign, old, capsys):
+    def follow_refusal(folder, rates):
+        capsys.readouterr()
+        campaign(folder, rates=rates, num_stages=1, exit_code=2)
+        output = "".join(capsys.readouterr())
+        assert "tokens/run" not in output
+        command = shlex.split(output.splitlines()[-1])
+        assert main(command[1:]) == 0
+        return command[command.index("--folder") + 1]
+
+    shutil.copytree(old, "my c")
+    assert follow_refusal("my c", MORE_RATES) == "my c.new-1"
+    assert follow_refusal("my c", MORE_RATES) == "my c.new-1"
+    assert follow_refusal("my c", [*MORE_RATES, 0.02]) == "my c.new-2"
+    assert count_trained("my c.new-2", "my c.new-1") == 1
+    assert follow_refusal("my c.new-1", [0.02]) == "my c.new-3"
+    assert count_trained("my c.new-3", "my c.new-2") == 0
+
+
+def test_the_report_advises_reuse_and_counts_a_copy_once(campaign, old, capsys):
+    shutil.copytree(old, "outputs/old")
+    assert main(["campaign", str(old / "campaign.yaml"), DEBUG, "--folder", "outputs/new", "--reuse", "outputs"]) == 0
+    assert "3 reused runs" in capsys.readouterr().out
+    assert main(["report", "outputs/new"]) == 0
+    assert "--reuse" in capsys.readouterr().out
+    assert main(["report", "outputs"]) == 0
+    assert re.search(r"cost\W+3 runs", capsys.readouterr().out)
+
+
+def test_using_the_copies_leaves_the_originals_unchanged(campaign, old):
+    campaign("new", "--reuse", old)
+    assert not any(str(old).encode() in file.read_bytes() for file in Path("new").glob("runs/*/*/config.yaml"))
+    extended, evaluated, deleted = (run.path for run in scan(Path("new")))
+    assert main(["evaluate", str(evaluated)]) == 0
+    assert main(["train", "--resume", str(extended), "training.extend=true", "training.total_tokens=768"]) == 0
+    assert (read_run(extended).targets, read_run(extended).is_copy) == (768, False)
+    shutil.rmtree(deleted)
+    assert main(["resume", "new"]) == 0
+    assert count_trained("new", old) == 2
+
+
+@pytest.mark.parametrize(
+    ("override", "reason"),
+    [
+        ("optim.beta1=0.5", "optim.beta1"),
+        ("evaluation.subset_blocks=8", "evaluation.subset_blocks: 16 → 8"),
+        ("dynamics=basic", "dynamics.norms"),
+        ("training.checkpoint_policy=interval", "epoch-0001"),
+        ("data.cache_dir=absent", "absent"),
+    ],
+)
+def test_a_run_with_other_settings_is_not_reused(forecast, source, override, reason):
+    assert reason in find_reason(forecast(override))
+
+
+@pytest.mark.parametrize(
+    ("file", "values", "reason"),
+    [
+        ("environment.json", {"cache_identity": "0" * 64}, "token cache"),
+        ("environment.json", {"device": "cuda:0", "allow_tf32": True}, "TF32"),
+        ("environment.json", {"precision": "bfloat16"}, "bfloat16"),
+        ("status.json", {"state": "training"}, "not finished"),
+        ("lineage.jsonl", {"extended": True}, "extended"),
+    ],
+)
+def test_a_run_with_another_history_is_not_reused(forecast, source, file, values, reason):
+    edit_json(source / file, **values)
+    assert reason in find_reason(forecast())
+
+
+def test_a_run_that_is_in_use_or_incomplete_is_not_reused(forecast, source, old):
+    with FolderLock(source):
+        assert "still running" in find_reason(forecast())
+    (source / "final.pt").unlink()
+    assert "training.checkpoint_policy=none" in find_reason(forecast())
+    assert "found 1 equal run" in forecast("training.checkpoint_policy=none")
+    (source / "final.pt").symlink_to(next(old.rglob("final.pt")))
+    assert "link" in find_reason(forecast())
+
+
+def test_private_and_corrupt_folders_do_not_hide_the_other_runs(forecast, source, monkeypatch):
+    Path("sources/private").mkdir()
+    Path("sources/corrupt").mkdir()
+    Path("sources/corrupt/config.yaml").write_text("[")
+    access = os.access
+    monkeypatch.setattr(os, "access", lambda path, mode, **kwargs: Path(path).name != "private" and access(path, mode))
+    output = forecast()
+    assert "found 1 equal run" in output
+    assert set(re.findall(r"not reused: sources/(\w+)", output)) == {"private", "corrupt"}
+
+
+def test_a_missing_source_is_an_error_before_anything_is_written(campaign, capsys):
+    campaign("new", "--reuse", "absent", exit_code=2)
+    assert "--reuse absent" in capsys.readouterr().err
+    assert not Path("new").exists()
+
+
+def test_a_gpu_that_is_not_visible_is_assumed_to_use_bfloat16(forecast, source, fake):
+    assert re.search("float32.*assumed.*bfloat16", find_reason(forecast("hydra.launcher.gres=gpu:1", launcher=SLURM)))
+    edit_json(source / "environment.json", device="cuda:0", precision="bfloat16", allow_tf32=True)
+    assert re.search("found 1 equal run.*\n.*assumed", forecast("hydra.launcher.gres=gpu:1", launcher=SLURM))
+
+
+def test_an_extended_cache_must_keep_its_validation_tokens(campaign, forecast, tmp_path):
+    settings = text_overrides(tmp_path / "corpus", tmp_path / "cache", tmp_path)
+    settings = [text for text in settings if not text.startswith("run.")]
+    assert main(["prepare", *settings, "data.train_tokens=1024", "data.validation_tokens=64"]) == 0
+    settings += ["data.validation_tokens=64"]
+    campaign("sources", overrides=settings, rates=RATES[:1], num_stages=1)
+    assert main(["prepare", *settings, "data.train_tokens=4096"]) == 0
+    assert "found 1 equal run" in forecast(overrides=settings)
+    assert main(["prepare", *settings, "data.validation_tokens=256"]) == 0
+    assert "validation tokens" in find_reason(forecast(overrides=settings))
+
+
+def test_another_commit_must_be_accepted_but_another_release_only_warns(campaign, forecast, source, capsys):
+    assert "without --reuse" not in forecast()
+    edit_json(source / "environment.json", **{MODULES_HASH_KEY: "0" * 12})
+    assert ACCEPT in find_reason(forecast())
+    assert "found 1 equal run" in forecast(ACCEPT)
+
+    edit_json(source / "lineage.jsonl", code_version="0.18.0")
+    warning = f"0.18.0, not {__version__}"
+    assert re.search(f"{warning}.*without --reuse", forecast())
+    campaign("new", "--reuse", source, rates=RATES[:1], num_stages=1)
+    capsys.readouterr()
+    assert main(["report", "new"]) == 0
+    assert warning in capsys.readouterr().out
+
+
+def test_callbacks_and_dynamics_need_their_whole_output(campaign, forecast, source, tmp_path):
+    callback = "+callbacks.saver._target_=saver.Saver"
+    options = {"rates": RATES[:1], "num_stages": 1}
+    with open_project(tmp_path / "project") as project:
+        os.chdir(tmp_path)
+        project.write("saver.py", CALLBACK)
+        assert "callbacks.saver" in find_reason(forecast(callback))
+        shutil.rmtree("sources")
+        observers = [callback, "dynamics.norms=1", "dynamics.gradients=2", "training.checkpoint_policy=interval"]
+        campaign("sources", *observers, **options)
+        assert "found 1 equal run" in forecast()
+
+        project.edit("saver.py", "run.step", "-run.step")
+        assert "saver.py" in find_reason(forecast(*observers))
+        campaign("new", *observers, ACCEPT, "--reuse", "sources", **options)
+        assert count_trained("new", "sources") == 0
+        (copy,) = scan(Path("new"))
+        assert [(copy.path / name).stat().st_nlink for name in ("step.pt", "final.pt")] == [1, 2]
+
+        shutil.rmtree("sources")
+        for _ in range(2):  # each attempt trains one micro-batch
+            campaign(
+                "sources", "training.stop_after_minutes=1e-9", "training.micro_batch_size=8", exit_code=75, **options
+            )
+        campaign("sources", *observers, **options)
+        assert "resumed" in find_reason(forecast(callback))
+        assert "resumed" in find_reason(forecast("dynamics.norms=1"))
+
+
+def test_the_forecast_has_the_remaining_cost(forecast, old):
+    def count_jobs(output):
+        return re.findall(r"^(small|large) +(\d+) ", output, flags=re.MULTILINE)
+
+    Path("sources").symlink_to(old)
+    output = forecast(rates=RATES, num_stages=3)
+    assert count_jobs(output) == []
+    assert "upper bound" not in output
+    output = forecast(rates=MORE_RATES, num_stages=2)
+    assert count_jobs(output) == [("small", "1"), ("large", "1")]
+    assert "upper bound" in output
+    assert "3 runs if every race ends at its first" in forecast(rates=RATES, num_stages=2, promote=RACE)
+
+
+def list_slurm_jobs(folder):
+    return [(entry.array.name, entry.indices) for entry in read_manifest(Path(folder)) if entry.job]
+
+
+def test_reused_runs_get_no_slurm_job(campaign, old, fake, capsys):
+    campaign("wider", "runtime.device=cpu", "--reuse", old, rates=MORE_RATES, launcher=SLURM)
+    assert list_slurm_jobs("wider") == [("small", (2,)), ("large", (0,))]
+    capsys.readouterr()
+    main(["status", "wider"])
+    assert len(re.findall(r"^small .* reused", capsys.readouterr().out, flags=re.MULTILINE)) == 2
+
+    campaign("deeper", "runtime.device=cpu", "--reuse", old, num_stages=3, launcher=SLURM)
+    assert list_slurm_jobs("deeper") == [("huge", (0,))]
+    assert len(fake.scripts()) == 3
+
+
+def test_reuse_can_be_added_after_cancelling(campaign, old, fake):
+    campaign("new", "runtime.device=cpu", rates=MORE_RATES, launcher=SLURM)
+    assert main(["cancel", "new"]) == 0
+    campaign("new", "runtime.device=cpu", "--reuse", old, rates=MORE_RATES, launcher=SLURM)
+    assert list_slurm_jobs("new")[2:] == [("small", (2,)), ("large", (0,))]
+
+
+def fill_disk_at_last_copy(campaign, old, monkeypatch):
+    def sync_or_fail(path):
+        if "large" in path.parts:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(copies, "sync_file", sync_or_fail)
+        patch.setattr(shutil, "rmtree", lambda *args, **kwargs: None)  # a killed process cleans nothing up
+        campaign("new", "--reuse", old, exit_code=1)
+
+
+def test_repeating_the_command_completes_an_interrupted_copy(campaign, old, monkeypatch, capsys):
+    def refuse_link(*args):
+        raise OSError(errno.EXDEV, os.strerror(errno.EXDEV))
+
+    monkeypatch.setattr(Path, "hardlink_to", refuse_link)
+    fill_disk_at_last_copy(campaign, old, monkeypatch)
+    for command in ("status", "resume"):
+        capsys.readouterr()
+        main([command, "new"])
+        output = "".join(capsys.readouterr())
+        assert "`llama-c4 campaign`" in output
+        assert "llama-c4 resume" not in output
+    campaign("new", "--reuse", old)
+    assert count_trained("new", old) == 0
+    assert read_decisions("new") == read_decisions(old)
+    assert not list(Path("new").rglob("*.partial"))
+    assert main(["resume", "new"]) == 0
+
+
+def test_waiting_copies_must_suit_the_latest_command(campaign, old, monkeypatch):
+    fill_disk_at_last_copy(campaign, old, monkeypatch)
+    campaign("new", "training.checkpoint_policy=interval")
+    assert count_trained("new", old) == 3
+
+
+def test_a_source_that_changes_during_its_copy_is_not_used(campaign, source, monkeypatch):
+    monkeypatch.setattr(copies, "sync_file", lambda path: edit_json(source / "status.json", state="training"))
+    campaign("new", "--reuse", source, exit_code=2)
+    assert not list(Path("new").rglob("metrics.jsonl"))
+
+
+@pytest.mark.release
+@pytest.mark.usefixtures("warm_jobs")
+def test_local_jobs_adopt_the_copies_that_they_promote(campaign, old):
+    options = {"rates": MORE_RATES, "promote": {"top": 2}}
+    campaign("new", "--reuse", old, launcher="hydra/launcher=submitit_local", **options)
+    campaign("scratch", **options)
+    assert count_trained("new", old) == 2
+    assert read_decisions("new") == read_decisions("scratch")
+
+
+@pytest.mark.release
+def test_runs_of_packed_workers_are_reused(campaign):
+    packed = ["topology=packed4_awc", "training.micro_batch_size=2"]
+    campaign("first", *packed)
+    campaign("new", *packed, "--reuse", "first", promote={"top": 2})
+    campaign("scratch", *packed, promote={"top": 2})
+    assert count_trained("new", "first") == 1
+    assert read_decisions("new") == read_decisions("scratch")
+
+
+@pytest.mark.release
+def test_a_longer_run_starts_from_the_trunk_of_a_copy(campaign, settings):
+    def run(folder, budgets, *arguments):
+        overrides = [text for text in settings if not text.startswith(("training.total_tokens", "lr_schedule="))]
+        stages = {"only": {"axes": {"training.total_tokens": budgets}}}
+        campaign(folder, "lr_schedule=wsd", *arguments, overrides=overrides, stages=stages)
+
+    run("first", [1024])
+    before = read_files("first")
+    run("new", [1024, 2048], "--reuse", "first")
+    run("scratch", [1024, 2048])
+    assert ["trunk" in run.lineage[0] for run in scan(Path("new")) if not run.is_copy] == [True]
+    assert read_decisions("new") == read_decisions("scratch")
+    assert read_files("first") == before
