@@ -103,6 +103,8 @@ def test_an_experiment_of_the_campaign_can_select_the_launcher():
         (["hydra/launcher=ours", "runtime.seed=3"], "runtime.seed=3"),
         (["hydra/launcher=ours", "run.name=a"], "run.name=a"),
         (["hydra/launcher=ours", "seeds=[1,2]"], "seeds is a key of the campaign file"),
+        (["hydra/launcher=ours", "stages.20m.axes.optim.lr=[0.1,0.2]"], "Edit a copy of"),
+        (["hydra/launcher=ours", '++stages.20m.axes.optim.lr="[0.1,0.2]"'], "Edit a copy of"),
         (["hydra/launcher=ours", "optim.beta1=0.8,0.9"], "optim.beta1=0.8,0.9"),
     ],
 )
