@@ -31,7 +31,7 @@ from llama_c4.results.document import Block, Code, Facts, Markup, Paragraph, Sec
 from llama_c4.results.published.linked_folder import is_foreign
 from llama_c4.results.report.sections import build_setting_columns
 from llama_c4.results.runs.labels import spell_key
-from llama_c4.results.runs.run_summary import CODE_SUFFIX, SOURCE_KEY, RunSummary
+from llama_c4.results.runs.run_summary import CODE_SUFFIX, NO_CHECKPOINT, SOURCE_KEY, RunSummary
 from llama_c4.runtime.file_lookup import read_bytes
 from llama_c4.storage.checkpoint.run_folder import ACCEPTED_KEY
 
@@ -127,11 +127,11 @@ def lacks_results(report_file: Path, runs: Sequence[RunSummary]) -> bool:
     except PermissionError:  # another user's private report must not block `status` or `cancel`
         return False
     table_markup = "".join(re.findall("<tr>.*?</tr>", page))
-    table_text = html.unescape(re.sub("<[^>]*>", "", table_markup))
+    table_text = html.unescape(re.sub("<[^>]*>", "", table_markup)).replace(NO_CHECKPOINT, "")
     for run in ended_runs:
         loss = "" if run.final_loss is None else format_loss(run.final_loss)
         first_cells = escape_control_characters(f"{run.name}{run.state}{loss}")  # as in `_build_row`
-        if first_cells not in table_text:
+        if first_cells.replace(NO_CHECKPOINT, "") not in table_text:
             return True
     return False
 

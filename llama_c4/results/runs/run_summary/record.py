@@ -38,6 +38,8 @@ CODE_SUFFIX = "._code_"
 LABEL_DIGITS = 8
 
 LIVE_STATES = ("starting", "training", "evaluating")
+NO_CHECKPOINT = " (no state)"
+"""The suffix of a finished run's state once its checkpoints are deleted, which changes no result."""
 WORKER_LOSS = re.compile(r"worker_\d+_loss")
 
 
@@ -233,7 +235,7 @@ class RunSummary:
 
         expects_checkpoint = self.settings.get("training.checkpoint_policy") != "none" and self.published is None
         if state == "finished" and expects_checkpoint and not self.has_checkpoint:
-            return "finished (no state)"
+            return state + NO_CHECKPOINT
         return state
 
     @property
