@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean
@@ -72,7 +72,12 @@ class Progress:
     @property
     def is_active(self) -> bool:
         is_attended = any(schedule.is_attended() for schedule, _ in self.schedules)
-        return is_attended or any(task.state in ACTIVE_STATES for task in self.tasks)
+        return is_attended or self._has_active_job or any(task.state in ACTIVE_STATES for task in self.tasks)
+
+    @property
+    def _has_active_job(self) -> bool:
+        """True if a run's job is active. It outlasts the run, as when it writes a campaign's report."""
+        return any(task.job and task.state in ACTIVE_STATES for _, tasks in self.schedules for task in tasks)
 
     @property
     def study(self) -> StudyProgress | None:
@@ -119,6 +124,8 @@ class Progress:
             if self.study is not None:
                 qualifier = self.study.qualifier or "about "
             parts.append("time left unknown" if seconds is None else f"{qualifier}{format_duration(seconds)} left")
+        elif self._has_active_job:
+            parts.append("waiting for the last jobs to end")
         parts += self._describe_best() if self.study is None else self.study.describe_best()
         return escape_control_characters("; ".join(parts))
 
@@ -281,16 +288,21 @@ def find_enclosing_schedule(progress: Progress) -> Schedule | None:
     """Find a schedule outside the folder that is training or has queued some of the folder's runs."""
     if progress.schedules:
         return None
-    for parent in progress.folder.resolve().parents[:3]:  # CAMPAIGN/runs/STAGE/RUN
+    for schedule, tasks in open_enclosing_schedules(progress.folder):
+        active = {task.folder for task in tasks if task.state in ACTIVE_STATES}
+        if any(task.folder in active and task.state not in ENDED_STATES for task in progress.tasks):
+            return schedule
+    return None
+
+
+def open_enclosing_schedules(folder: Path) -> Iterator[tuple[Schedule, Sequence[Task]]]:
+    """Yield the schedules outside a folder that may have its runs, the nearest and newest first."""
+    for parent in folder.resolve().parents[:3]:  # CAMPAIGN/runs/STAGE/RUN
         records = [*parent.glob(RECORD_PATTERN), *parent.glob(f"sweeps/*/{RECORD_PATTERN}")]
         job_folders = find_job_folders(parent, "sweeps/*")
         if (parent / DEFINITION_FILE).is_file() and (parent / "stages").is_dir():
             job_folders.append(parent)
-        for schedule, tasks in _open_schedules(records, job_folders):
-            active = {task.folder for task in tasks if task.state in ACTIVE_STATES}
-            if any(task.folder in active and task.state not in ENDED_STATES for task in progress.tasks):
-                return schedule
-    return None
+        yield from _open_schedules(records, job_folders)
 
 
 def _open_added_schedules(folder: Path, errors: list[str]) -> list[tuple[Schedule, Sequence[Task]]]:

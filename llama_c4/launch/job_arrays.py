@@ -104,6 +104,20 @@ class JobStatus:
             exit_code = 1
         return JobOutcome(self.state, self.reason, exit_code)
 
+    def name_state(self, *, is_queued: bool) -> str:
+        """Return the state's name in messages: `skipped` or one of `tasks.STATES`. Files and `jobs` keep `state`.
+
+        Args:
+            is_queued: The job will start without any action by the user.
+        """
+        if is_queued and self.state not in ("running", *DONE_STATES):
+            return "queued"
+        if self.state in ("stopped", "cancelled"):
+            return "interrupted" if self.attempts else "not started"
+        if self.state in ("pending", "deferred"):
+            return "not started"
+        return "done" if self.state == "succeeded" else self.state
+
 
 StatusObserver = Callable[[Sequence[JobStatus]], None]
 """Receives the statuses of all jobs whenever they may have changed."""

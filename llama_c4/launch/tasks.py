@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Protocol
 
 from llama_c4.config.schema import RunConfig
+from llama_c4.launch.paths import JobPaths
 from llama_c4.model.accounting import num_parameters
 from llama_c4.run.checks.estimate import build_run_plan
 
@@ -29,6 +30,7 @@ class Task:
         size: The number of training tokens and of parameters; zeros if unknown.
         queued_at: Seconds since the epoch. A run that has failed since then is no longer queued.
         failure: The reason why its job has failed, with the machine; empty if there is no such job.
+        job: The job that trains the run, if any.
     """
 
     name: str
@@ -37,6 +39,7 @@ class Task:
     size: tuple[int, int] = (0, 0)
     queued_at: float = math.inf
     failure: str = ""
+    job: JobPaths | None = None
 
 
 UNWRITTEN_REPORT = Task("report", "not started")

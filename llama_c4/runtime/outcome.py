@@ -101,13 +101,15 @@ def report_outcomes(outcomes: Sequence[tuple[str, JobOutcome]]) -> int:
         if outcome.state == "stopped":
             stopped.append(outcome)
         elif outcome.exit_code:
-            state_prefix = "" if outcome.state == "failed" else f"{outcome.state}: "
+            state_prefix = f"{outcome.state}: " if outcome.state in ("diverged", "unknown") else ""
             reason = outcome.reason or "reason unknown"
             failures.append(f"{name}: {state_prefix}{reason}")
 
     if failures:
-        logger.error("\n  ".join([f"{len(failures)} of {len(outcomes)} jobs failed:", *failures]))
+        is_incomplete = any(outcome.state in ("cancelled", "pending", "deferred") for _, outcome in outcomes)
+        verb = "did not finish" if is_incomplete else "failed"
+        logger.error("\n  ".join([f"{len(failures)} of {len(outcomes)} jobs {verb}:", *failures]))
     if stopped:
-        logger.error(f"{format_count(len(stopped), 'job')} stopped; run the same command to resume")
+        logger.error(f"{format_count(len(stopped), 'job')} interrupted; run the same command to resume")
         return stopped[0].exit_code
     return 1 if failures else 0

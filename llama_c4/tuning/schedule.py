@@ -49,16 +49,15 @@ class StudyFolder(JobFolder):
         return self._assignments.get(JobPaths(self.folder, status.array_name, status.index))
 
     def read_tasks(self) -> list[Task]:
-        job_states: dict[JobStatus, str] = {}
-        for array in self.arrays:
-            job_states |= self.read_task_states(array)
+        job_states = {status: state for status, state in self.state_names.items() if state != "skipped"}
         run_states = {self._find_run(status): state for status, state in job_states.items()}
         is_active = any(state in ACTIVE_STATES for state in job_states.values())
         # Running local jobs outlive their command, but only a command starts the others.
         can_start_jobs = not load_cluster(self.launcher).is_local or self.is_attended()
         tasks = self.progress.list_tasks(run_states, "queued" if is_active and can_start_jobs else "not started")
         failures = {self._find_run(status): status.failure for status in job_states}
-        tasks = [replace(task, failure=failures.get(task.name, "")) for task in tasks]
+        jobs = {name: job for job, name in self._assignments.items()}
+        tasks = [replace(task, failure=failures.get(task.name, ""), job=jobs.get(task.name)) for task in tasks]
         if self.progress.plan.next_runs:
             return tasks
         if is_active:

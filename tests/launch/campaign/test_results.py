@@ -82,7 +82,7 @@ def test_the_status_lists_every_job(campaign: Campaign, capsys: pytest.CaptureFi
     assert main(["status", str(campaign.folder)]) == 0
     text = capsys.readouterr().out
     rows = [" ".join(line.split()) for line in text.splitlines()]
-    assert "first 4 succeeded, 1 failed, 1 diverged" in rows
+    assert "first 4 done, 1 failed, 1 diverged" in rows
     assert sum(line.startswith("second ") for line in text.splitlines()) == 5  # its summary and four slots
 
 
@@ -166,7 +166,7 @@ def test_a_read_only_campaign_has_a_report_and_a_status(
 ) -> None:
     with read_only_view(campaign.folder) as view:
         write_campaign_report(view, tmp_path / "r.html")
-        assert main(["status", str(view)]) == 0 and "succeeded" in capsys.readouterr().out
+        assert main(["status", str(view)]) == 0 and "4 done" in capsys.readouterr().out
         with pytest.raises(TrainingError, match=r"presets.*Read-only file system"):
             collect(view)
     assert "Campaign test" in (tmp_path / "r.html").read_text() and not (campaign.folder / "comparison.json").exists()

@@ -398,7 +398,7 @@ def test_waiting_follows_a_preempted_job_to_its_end(
     fake.set_output("squeue", row(folder, "1", "RUNNING"))
     monkeypatch.setattr("llama_c4.launch.slurm.cluster.time", SimpleNamespace(sleep=advance, monotonic=time.monotonic))
     SlurmCluster().wait(folder, single)
-    states = ["running", "stopped", "running", "succeeded"]
+    states = ["running", "interrupted", "running", "done"]
     assert capsys.readouterr().out.splitlines() == [f"slurm: 1 {state}" for state in states]
 
 

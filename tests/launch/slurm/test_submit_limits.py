@@ -66,7 +66,7 @@ def test_a_campaign_finishes(
     command = ["campaign", str(file), "hydra/launcher=submitit_slurm", "--folder", str(folder)]
     with five.drained():
         assert main([*command, "hydra.launcher.detach=true"]) == 0 and "defers 2 jobs" in capsys.readouterr().err
-        assert main(["status", str(folder)]) == 0 and "5 pending, 1 deferred" in capsys.readouterr().out
+        assert main(["status", str(folder)]) == 0 and "5 queued, 1 not started" in capsys.readouterr().out
     assert main(command) == 0 and list(count_submissions(folder).values()) == [1] * 7
     # The command does not wait if enough jobs have already ended for the rest to fit in the queue.
     wait_until(lambda: not five.run("squeue", "--noheader").stdout)
