@@ -114,6 +114,36 @@ def test_overruled_choice_gets_a_warning(choice: str, capsys: Capture) -> None:
     assert ("model.num_layers" in capsys.readouterr().err) == (choice != "optim=sgd")
 
 
+@pytest.mark.slow
+def test_own_train_yaml_gets_a_warning_whose_advice_works(caplog: pytest.LogCaptureFixture) -> None:
+    write(HEADER + "optim: {weight_decay: 0.37}", "train")
+    assert llama_c4.compose("-cd", "own").optim == llama_c4.compose().optim
+    assert caplog.text.count("own/train.yaml") == 1 and "--config-name" in caplog.text
+
+    caplog.clear()
+    Path("own/train.yaml").rename("own/mine.yaml")
+    assert llama_c4.compose(*MINE).optim.weight_decay == 0.37
+    assert not caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("defaults", "is_lost"),
+    [("_self_, train, override model: 50m", True), ("train, override model: 50m, _self_", False)],
+)
+def test_values_that_lose_by_order_name_self(defaults: str, is_lost: bool, caplog: pytest.LogCaptureFixture) -> None:
+    write(f"defaults: [{defaults}]\noptim: {{lr: 0.123}}")
+    assert (llama_c4.compose(*MINE, "optim=sgd").optim.lr != 0.123) == is_lost
+    assert ("_self_" in caplog.text) == is_lost
+
+
+def test_one_wrong_choice_gives_one_error() -> None:
+    write("defaults: [_self_, train, override model: 50m, override optim: adamx]")
+    with pytest.raises(ConfigError, match="adamx") as error:
+        llama_c4.compose(*MINE)
+    assert len(error.value.messages) == 1
+
+
 @pytest.mark.parametrize(
     ("name", "text", "hint"),
     [

@@ -92,7 +92,7 @@ def warn_of_overruled_choices(composition: Composition) -> None:
             if is_demanded or not _is_deliberate(key, file, winner, files):
                 lost_by_winner[files.index(winner)][key] = value
         for index, lost in lost_by_winner.items():
-            _warn(subject, lost, files[index], composition)
+            _warn(subject, file, lost, files[index], composition)
 
 
 def warn_of_overruling_file(path: Path, file_overrides: Sequence[str], overrides: Sequence[str]) -> None:
@@ -209,7 +209,13 @@ def _get_reported(subject: str, winner_path: str) -> set[str]:
     return set()
 
 
-def _warn(subject: str, lost: dict[str, Any], winner: LoadedFile, composition: Composition) -> None:
+def _loses_by_order(file: LoadedFile, winner: LoadedFile) -> bool:
+    """Check whether a user's file has `_self_` before its bases, and would take precedence with `_self_` last."""
+    entries = [entry for entry in file.defaults or () if "override " not in str(entry)]  # overrides add no file
+    return not file.is_built_in and "_self_" in entries[:-1] and file.group in (PRIMARY_GROUP, winner.group)
+
+
+def _warn(subject: str, file: LoadedFile, lost: dict[str, Any], winner: LoadedFile, composition: Composition) -> None:
     reported = _get_reported(subject, str(winner.path))
     changes = []
     for key, value in lost.items():
@@ -228,6 +234,8 @@ def _warn(subject: str, lost: dict[str, Any], winner: LoadedFile, composition: C
     remedy = "Set the values that you want on the command line or in your own experiment"
     if any(key.endswith("._target_") and value is None for key, value in lost.items()):
         remedy = "Remove the class from that file"  # an override cannot
+    elif _loses_by_order(file, winner) and lost.keys() <= file.settings.keys():
+        remedy = f"Move _self_ to the end of the defaults in {file.path.name}"
     elif not winner.is_built_in or winner.group == PRIMARY_GROUP:
         remedy = "Set the values that you want on the command line, or remove the keys from that file"
     elif winner.group == "campaign":

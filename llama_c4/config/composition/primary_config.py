@@ -11,6 +11,9 @@ from llama_c4.config.conf_files import CONFIG_DIR, CONFIG_NAME, SEARCH_PATH, TRA
 from llama_c4.config.dotted_keys import get_dotted
 from llama_c4.config.errors import ConfigError, did_you_mean
 from llama_c4.config.formatting import quote_path
+from llama_c4.log import get_logger, log_once
+
+logger = get_logger(__name__)
 
 _BUILT_IN_SEARCH_PATH = ("pkg://llama_c4.conf", "pkg://llama_c4.sweeps")
 _EXTEND_HINT = "keep only the settings that you change, and start it with:\n  defaults:\n    - train\n    - _self_"
@@ -18,13 +21,17 @@ _EXTEND_HINT = "keep only the settings that you change, and start it with:\n  de
 
 def find_primary_config(name: str | None, folders: Sequence[Path]) -> Path | None:
     """Return the file of `--config-name`, or None for the built-in train.yaml. Raise ConfigError if there is none."""
-    if name is None:
-        return None
     for folder in folders:
         copy = folder / f"{TRAIN_CONFIG}.yaml"
         if copy.is_file() and not folder.samefile(conf_dir()):
-            raise ConfigError(f"{copy} cannot replace the built-in train.yaml. Rename it, {_EXTEND_HINT}")
-    if name == TRAIN_CONFIG:
+            message = (
+                f"{copy} cannot replace the built-in train.yaml. Rename it to NAME.yaml to use it as the primary "
+                f"config, with {CONFIG_NAME} NAME. In that file, {_EXTEND_HINT}"
+            )
+            if name is not None:
+                raise ConfigError(message)
+            log_once(logger.warning, message)
+    if name is None or name == TRAIN_CONFIG:
         return None
 
     file = Path(f"{name}.yaml")

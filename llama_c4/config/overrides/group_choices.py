@@ -11,7 +11,15 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.conf_files import CONFIG_DIR, CONTROL_GROUP, group_choices, list_choices, suggest_conf, sweeps_dir
+from llama_c4.config.conf_files import (
+    CONFIG_DIR,
+    CONTROL_GROUP,
+    PRIMARY_GROUP,
+    group_choices,
+    list_choices,
+    suggest_conf,
+    sweeps_dir,
+)
 from llama_c4.config.fields import ENTRY_SCHEMAS, get_fields, get_sections, list_selectable_variants
 from llama_c4.config.formatting import format_value, quote_path
 from llama_c4.config.overrides.aliases import resolve_alias
@@ -98,7 +106,10 @@ def explain_defaults(entries: Any, file_group: str, folders: Sequence[Path]) -> 
             yield f"`{text}`: unknown config group {group}. Available: {', '.join(group_choices())}."
             continue
         error, correct_text = _explain_entry(similar[0], choice, file_group, folders)
-        is_miswritten = text != correct_text or isinstance(entry, str)  # a choice must be a mapping
+        spellings = [correct_text]
+        if file_group == PRIMARY_GROUP:  # at the root, a group needs no slash
+            spellings.append(correct_text.replace("override /", "override "))
+        is_miswritten = text not in spellings or isinstance(entry, str)  # a choice must be a mapping
         if error:
             yield f"`{text}` in the defaults: {error}"
         elif is_miswritten:
