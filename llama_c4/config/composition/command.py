@@ -4,17 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
+from dataclasses import asdict
+from functools import partial
+from typing import Any
+
+from omegaconf import OmegaConf
 
 from llama_c4.config.composition.choice_record import record_choices
-from llama_c4.config.composition.draft import FIT_MICRO_BATCH, Draft, finish
+from llama_c4.config.composition.draft import FIT_MICRO_BATCH, Draft, Inherited, finish
 from llama_c4.config.composition.hydra_compose import Composition, compose_command, use_as_hydra_config
 from llama_c4.config.composition.hydra_node import apply_directories, check_mode
-from llama_c4.config.composition.interpolation import resolve_settings
-from llama_c4.config.composition.origins import SetBy, ValueOrigin, list_file_origins
+from llama_c4.config.composition.interpolation import escape_interpolations, resolve_settings
+from llama_c4.config.composition.origins import SetBy, ValueOrigin, list_file_origins, list_kept_from_source
 from llama_c4.config.composition.overruled_choices import warn_of_overruled_choices
 from llama_c4.config.composition.sweep_axes import read_sweep_axes
 from llama_c4.config.composition.user_variables import check_extra_nodes
 from llama_c4.config.conf_files import CONTROL_GROUP, LAUNCH_KEY, PRIMARY_GROUP
+from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import get_fields, get_nullable_sections, leaves
 from llama_c4.config.overrides.hints import explain_sweep
@@ -118,9 +124,29 @@ class CommandDraft(Draft):
         apply_directories(self.config, run, self._composition.request, self.applied, is_sweep=self._job_num is not None)
 
 
-def compose_without_inputs(overrides: Sequence[str]) -> RunConfig:
-    """Compose a config only from config files: read no source, token cache or tokenizer, and run no user code."""
-    return finish(CommandDraft(overrides), None, follows_cache=False)
+def compose_without_inputs(overrides: Sequence[str], stored: RunConfig | None = None) -> RunConfig:
+    """Compose a config only from config files: read no source, token cache or tokenizer, and run no user code.
+
+    Args:
+        stored: The config of the same command with other values. It stands in for the source of `training.init_from`.
+    """
+    inherit = None if stored is None else partial(_inherit_stored_model, stored)
+    return finish(CommandDraft(overrides), inherit, follows_cache=False, runs_user_code=False)
+
+
+def _inherit_stored_model(stored: RunConfig, draft: Draft, _kind: str, _name: str) -> Inherited:
+    """Give a fine-tune its stored model in place of its source's, but keep overrides and the user's interpolations."""
+    model = asdict(stored.model)
+    stored_keys = flatten_keys(model, "model.").keys()
+    merged: Any = OmegaConf.to_container(draft.config.model)
+    chosen = list_kept_from_source(draft.origins)
+    draft.config.model = escape_interpolations(model)
+    for key, value in flatten_keys(merged, "model.").items():
+        is_argument = key not in stored_keys  # a class's arguments are stored in `init_args`
+        if key in chosen and (key in draft.applied or is_argument or "${" in str(value)):
+            OmegaConf.update(draft.config, key, value, merge=False, force_add=True)
+    draft.config.training.source_digest = stored.training.source_digest
+    return Inherited(stored_keys, {"model": model}, is_quiet=True)
 
 
 def check_single_run(overrides: Sequence[str]) -> None:

@@ -118,7 +118,9 @@ Inherit = Callable[[Draft, Literal["init", "branch"], str], Inherited]
 """Copies the digest and the settings of the named source into a draft. Reading a source is the job of `run`."""
 
 
-def finish(draft: Draft, inherit: Inherit | None, *, follows_cache: bool = True) -> RunConfig:
+def finish(
+    draft: Draft, inherit: Inherit | None, *, follows_cache: bool = True, runs_user_code: bool = True
+) -> RunConfig:
     """Fill in the settings that the user has not chosen, and validate the result.
 
     Args:
@@ -126,6 +128,7 @@ def finish(draft: Draft, inherit: Inherit | None, *, follows_cache: bool = True)
         inherit: The step that reads a source. With None, no source is read and no custom model is constructed to count
             its parameters, so the draft may come from someone else.
         follows_cache: Whether the token cache and the tokenizer provide defaults.
+        runs_user_code: If False, no custom class is imported or constructed, even with `inherit`.
 
     Raises:
         ConfigError: The config is invalid. The message lists every error.
@@ -133,6 +136,7 @@ def finish(draft: Draft, inherit: Inherit | None, *, follows_cache: bool = True)
     config = draft.config
     origins = draft.origins
     applied = draft.applied
+    runs_user_code = runs_user_code and inherit is not None
     inherited = Inherited()
     size: Tree = {}
     for key, value in draft.replaced_defaults.items():
@@ -141,7 +145,7 @@ def finish(draft: Draft, inherit: Inherit | None, *, follows_cache: bool = True)
     # Interpolations must see the values from the model size, the source and the tokenizer.
     with draft.resolving():
         try:
-            took_size = follow_size(config, list_written_keys(origins), runs_user_code=inherit is not None)
+            took_size = follow_size(config, list_written_keys(origins), runs_user_code=runs_user_code)
             if took_size:
                 size, _ = resolve_settings(OmegaConf.select(config, SIZE_KEY), prefix="model.")
             if inherit is not None and (source := _find_unread_source(config)):
@@ -160,7 +164,7 @@ def finish(draft: Draft, inherit: Inherit | None, *, follows_cache: bool = True)
         if other_corpus:  # start again, with the cache's corpus selected
             new_draft = draft.with_corpus(other_corpus)
             new_draft.replaced_defaults = draft.replaced_defaults
-            return finish(new_draft, inherit)
+            return finish(new_draft, inherit, runs_user_code=runs_user_code)
     errors = draft.errors + _apply_presets(config, tree, origins, draft.get_choices(tree))
 
     # Record whether a custom optimizer's weight decay of 0 is only the default, rather than the user's choice.
@@ -192,10 +196,10 @@ def finish(draft: Draft, inherit: Inherit | None, *, follows_cache: bool = True)
         errors=errors,
         invalid_keys=invalid_keys,
         files={key: file.path for key, file in files.items()},
-        unknown_arguments=list_unknown_arguments(tree, applied, files) if inherit is not None else (),
+        unknown_arguments=list_unknown_arguments(tree, applied, files) if runs_user_code else (),
     ).validate()
 
-    if inherit is not None:
+    if runs_user_code:
         with reraise_errors(enabled=run.run.debug):
             run = with_parameter_counts(run)
     inherited.check(run)

@@ -15,6 +15,7 @@ from llama_c4.tuning.deeper_study import plan_deeper_study
 from llama_c4.tuning.presentation.tables import list_caveats, name_arms
 from llama_c4.tuning.results import collect_results
 from llama_c4.tuning.storage import read_study
+from tests.micro_run import micro_overrides
 from tests.tuning.micro_study import tune
 from tests.tuning.study_folder import chart_of, read_rows
 
@@ -422,3 +423,21 @@ def test_deeper_study_keeps_the_settings_that_define_file_arms(lab, capsys):
     Path("conf").rename("moved")
     report(capsys)
     assert list(load_definition(Path("study/deeper.yaml")).search.keys) == ["optim.lr", "optim.beta2"]
+
+
+def test_deeper_study_composes_fine_tunes_with_what_they_inherit(lab, micro_cache, caplog, capsys, monkeypatch):
+    source = [*micro_overrides(micro_cache, Path("source")), "training.total_tokens=128"]
+    assert main(["train", *source]) == 0
+    lab.base = [text for text in lab.base if not text.startswith("model")]
+    arms = ["optim.weight_decay=0.1,0.3", "optim.grad_clip=${optim.weight_decay}"]
+    assert lab.start("training.init_from=source/micro", *arms, "--no-speedup") == 0
+    deeper = Path("study/deeper.yaml")
+    assert list(load_definition(deeper).search.keys) == ["optim.lr", "optim.beta1", "optim.beta2"]
+
+    # A report neither needs the source nor constructs a model, which may be someone else's code.
+    shutil.rmtree("source")
+    monkeypatch.delattr("llama_c4.config.composition.draft.with_parameter_counts")
+    deeper.unlink()
+    report(capsys)
+    assert "optim.weight_decay" not in load_definition(deeper).search.keys
+    assert "cannot compose" not in caplog.text
