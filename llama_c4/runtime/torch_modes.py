@@ -73,7 +73,14 @@ def _is_persistent(module: nn.Module, buffer_name: str) -> bool:
 
 @contextmanager
 def full_precision(device: torch.device) -> Iterator[None]:
-    """Disable autocast and TF32, so that matmuls run in the precision of their operands.
+    """Disable autocast and TF32, so that matmuls run in the precision of their operands."""
+    with torch.autocast(device.type, enabled=False), disable_tf32():
+        yield
+
+
+@contextmanager
+def disable_tf32() -> Iterator[None]:
+    """Disable TF32 in matmuls, even with TORCH_ALLOW_TF32_CUBLAS_OVERRIDE=1, which only sets torch's initial flags.
 
     torch has two interfaces for TF32: `fp32_precision` per backend, and the older `set_float32_matmul_precision`. Both
     are set and restored, because reading the older one raises an error while they disagree.
@@ -83,14 +90,13 @@ def full_precision(device: torch.device) -> Iterator[None]:
     for backend in backends:
         backend.fp32_precision = "ieee"
     precision = torch.get_float32_matmul_precision()
-    with torch.autocast(device.type, enabled=False):
-        try:
-            torch.set_float32_matmul_precision("highest")
-            yield
-        finally:
-            torch.set_float32_matmul_precision(precision)
-            for backend, backend_precision in zip(backends, backend_precisions, strict=True):
-                restore_fp32_precision(backend, backend_precision)
+    try:
+        torch.set_float32_matmul_precision("highest")
+        yield
+    finally:
+        torch.set_float32_matmul_precision(precision)
+        for backend, backend_precision in zip(backends, backend_precisions, strict=True):
+            restore_fp32_precision(backend, backend_precision)
 
 
 def restore_fp32_precision(backend: Any, precision: str) -> None:

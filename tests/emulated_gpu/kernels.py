@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -95,7 +96,22 @@ def _addmm_out(addend, a, b, dtype, *, out, **factors) -> Tensor:
     return torch.addmm(addend, a.to(dtype), b.to(dtype), out=out, **factors)
 
 
+def _round_to_tf32(x: Tensor) -> Tensor:
+    """Round away the last 13 of the 23 mantissa bits."""
+    return ((x.view(torch.int32) + 0x1000) & ~0x1FFF).view(torch.float32)
+
+
+def _multiply(operator, *operands: Tensor, **options) -> Tensor:
+    *addends, a, b = operands
+    if a.dtype == torch.float32 and torch.backends.cuda.matmul.fp32_precision == "tf32":
+        a, b = _round_to_tf32(a), _round_to_tf32(b)
+    return operator(*addends, a, b, **options)
+
+
+MATMULS = (aten.mm, aten.bmm, aten.addmm, aten.baddbmm)
 HOST_KERNELS: dict[Any, Callable[..., Any]] = {
+    **{matmul.default: partial(_multiply, matmul.default) for matmul in MATMULS},
+    **{matmul.out: partial(_multiply, matmul.out) for matmul in MATMULS},
     aten._scaled_dot_product_flash_attention.default: _flash_attention,
     aten._scaled_dot_product_flash_attention_backward.default: _flash_attention_backward,
     aten._scaled_dot_product_efficient_attention.default: _efficient_attention,

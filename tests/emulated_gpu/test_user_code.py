@@ -150,7 +150,7 @@ def test_measurements_keep_the_tf32_setting_of_the_caller(
 def train_with_and_without_tf32(cache: Path, runs: Path) -> None:
     for precision, matmul_precision in (("float32", "highest"), ("float32", "high"), ("bfloat16", "high")):
         torch.set_float32_matmul_precision(matmul_precision)
-        overrides = [*micro_overrides(cache, runs), *GPU, "training.total_tokens=64", "training.epoch_tokens=64"]
+        overrides = [*micro_overrides(cache, runs), *GPU, "training.total_tokens=64", "training.epoch_tokens=32"]
         overrides += [f"runtime.precision={precision}", f"run.name={precision}-{matmul_precision}"]
         llama_c4.train(llama_c4.compose(*overrides))
 
@@ -160,6 +160,7 @@ def test_tf32_is_recorded_and_noted_in_float32(emulated: EmulatedGpus, micro_cac
     runs = [tmp_path / name for name in ("float32-highest", "float32-high", "bfloat16-high")]
     assert [json.loads((run / "environment.json").read_text())["allow_tf32"] for run in runs] == [False, True, True]
     assert ["may use TF32" in (run / "run.log").read_text() for run in runs] == [False, True, False]
+    assert read_losses(runs[0]) != read_losses(runs[1])
 
 
 def train_with_hidden_names(cache: Path, runs: Path, names: list[str]) -> int:

@@ -24,6 +24,7 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.data.preparation.prepare import prepare
 from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
+from llama_c4.runtime.torch_modes import disable_tf32
 from llama_c4.tools.profiling.cli import build_benchmark_parser
 from llama_c4.tools.profiling.local_ranks import run_on_ranks
 
@@ -45,6 +46,7 @@ TOLERANCES = {"float64": 1e-10, "float32": 1e-4}
 """Largest relative difference of a loss, by precision. Only the order of summation may differ."""
 
 
+@disable_tf32()  # the tolerance assumes the rounding of float32
 def _train(configs: Sequence[RunConfig]) -> None:
     logging.disable(logging.INFO)
     for config in configs:

@@ -35,6 +35,7 @@ from llama_c4.run.compose import compose_config
 from llama_c4.runtime.compilation import CompilationError
 from llama_c4.runtime.device_and_precision import Precision, Runtime, build_runtime, resolve_device_type
 from llama_c4.runtime.seeding import make_generator
+from llama_c4.runtime.torch_modes import disable_tf32
 from llama_c4.tools.parity.cases import (
     CASES,
     NUM_SEQUENCES,
@@ -84,7 +85,7 @@ def run_parity(overrides: Sequence[str], *, skip: Collection[str] = ()) -> int:
     for case in CASES:
         if case.kind == "subclass" and not tracer.is_subclass:
             continue
-        if case.group in skip:
+        if case.group in skip or (case.group == "flex" and "attention" in skip):
             outcomes["skipped"] += 1
             continue
         line, outcome = _compare(case, tracer)
@@ -282,6 +283,7 @@ def _build_deterministic_engine(config: RunConfig, runtime: Runtime, plan: Train
     return engine
 
 
+@disable_tf32()  # its rounding exceeds the tolerances of float32
 def trace_losses(config: RunConfig, *, worker: int = 0, build: Build = _build_deterministic_engine) -> Trace:
     """Train a configuration for all its updates and return the trace. The first update ignores every eighth target.
 
@@ -306,13 +308,13 @@ def trace_losses(config: RunConfig, *, worker: int = 0, build: Build = _build_de
     if not workers:
         tokens = tokens[0]
     labels = tokens[..., 1:].clone()
-    labels[..., : plan.update(0).end_sequence, ::8] = IGNORE_INDEX
+    num_splits = config.topology.num_data_shards
+    labels[..., : plan.update(0).end_sequence // num_splits, ::8] = IGNORE_INDEX
 
     initial_weights = _flatten(_get_weights(engine))
     gradient = initial_weights  # a placeholder until the first update
     losses = []
     sequences_per_micro_step = count_micro_step_sequences(config)
-    num_splits = config.topology.num_data_shards
     get_lr = build_lr_function(config.optim, config.lr_schedule, plan)
     for update in plan.remaining(Progress()):
         for first in range(update.first_sequence, update.end_sequence, sequences_per_micro_step):

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import math
+import time
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -87,8 +89,23 @@ def test_the_tuner_gets_all_the_time_that_is_left(monkeypatch: pytest.MonkeyPatc
         return {"status": "measured", "reason": ""}
 
     monkeypatch.setattr(gpu_suite, "_run_command", command)
-    run_suite(["parity", "tuner"], records=tmp_path / "benchmarks.jsonl", budget_minutes=60, is_trial=False)
-    assert limits["parity"] == 1200 and limits["tuner"] > 3000
+    run_suite(["output-head", "tuner"], records=tmp_path / "benchmarks.jsonl", budget_minutes=60, is_trial=True)
+    assert limits["output-head"] == 1200 and limits["tuner"] > 3000
+
+
+@pytest.mark.parametrize(("budget_minutes", "expected"), [(1, [600, 600, 60]), (15, [900, 900, 900])])
+def test_checks_of_correctness_have_their_own_time(budget_minutes, expected, monkeypatch, tmp_path):
+    limits = []
+
+    def use_all_time(name: str, output_path: Path, *, is_trial: bool, limit_seconds: float) -> Result:
+        limits.append(limit_seconds)
+        return {"status": "measured", "reason": ""}
+
+    monkeypatch.setattr(gpu_suite, "_run_command", use_all_time)
+    monkeypatch.setattr(gpu_suite, "time", SimpleNamespace(monotonic=lambda: sum(limits), strftime=time.strftime))
+    steps = ["parity", "two-ranks", "tuner"]
+    run_suite(steps, records=tmp_path / "records.jsonl", budget_minutes=budget_minutes, is_trial=True)
+    assert limits == expected
 
 
 @pytest.mark.parametrize(
@@ -125,6 +142,17 @@ def test_two_rank_check_passes_with_gloo(capsys: pytest.CaptureFixture[str]) -> 
     assert capsys.readouterr().out.count(" agrees ") == 3
 
 
+def test_two_rank_check_trains_without_tf32(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
+    matmul = torch.backends.cuda.matmul
+    precisions = []
+    request.addfinalizer(lambda: setattr(matmul, "fp32_precision", "none"))
+    matmul.fp32_precision = "tf32"
+    monkeypatch.setattr(two_ranks.logging, "disable", lambda level: None)
+    monkeypatch.setattr(two_ranks, "run_training", lambda config: precisions.append(matmul.fp32_precision))
+    two_ranks._train([None])
+    assert precisions == ["ieee"]
+
+
 @pytest.mark.parametrize("difference", [1e-9, math.nan])
 def test_two_rank_check_fails_beyond_its_tolerance(difference: float, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(two_ranks, "compare_world_sizes", lambda *_: {"sync-adamw": (difference, 1e-10)})
@@ -135,15 +163,17 @@ def test_two_rank_check_fails_beyond_its_tolerance(difference: float, monkeypatc
 @pytest.mark.parametrize(
     ("with_graph", "exit_code", "message"),
     [
-        ({"losses": [10.41, 0.009]}, 0, "graph agree"),
-        ({"losses": [10.4, 10.4]}, 1, "graph disagree"),
-        ({"losses": [10.4, math.nan]}, 1, "graph disagree"),
+        ({"losses": [10.41, 8.01, 2.0]}, 0, "graph agree"),
+        ({"losses": [10.4, 8.0, 2.05]}, 0, "graph agree"),
+        ({"losses": [10.4, 8.0, math.nan]}, 1, "graph disagree"),
+        ({"losses": [10.4, 10.4, 2.0]}, 1, "graph disagree"),
+        ({"losses": [10.4, math.nan, 2.0]}, 1, "graph disagree"),
         ({"status": "time_out"}, 1, "--runs accumulation-graph accumulation`"),
         ({"status": "device_memory"}, 1, "Correctness was not checked"),
     ],
 )
 def test_cuda_graph_must_finish_with_the_same_losses(with_graph, exit_code, message, monkeypatch, tmp_path, capsys):
-    slow_run = {"status": "measured", "targets_per_second": 1.0, "losses": [10.4, 0.008]}
+    slow_run = {"status": "measured", "targets_per_second": 1.0, "losses": [10.4, 8.0, 2.0]}
     results = {"accumulation": slow_run, "accumulation-graph": slow_run | with_graph}
     monkeypatch.setattr(gpu_suite, "measure_runs", lambda *_: results)
     assert run_suite(list(results), records=tmp_path / "records.jsonl", budget_minutes=9, is_trial=False) == exit_code

@@ -90,6 +90,17 @@ def test_compiled_loss_case_has_full_chunks_and_a_remainder(monkeypatch: pytest.
     assert [precision for precision, whole, rest in calls if whole >= 2 and rest] == ["float32", "bfloat16"]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("group", ["flex", "attention", "loss"])
+def test_flex_attention_is_skipped_alone_or_with_all_attention(group, monkeypatch, capsys) -> None:
+    monkeypatch.setattr(runner, "trace_losses", lambda config, **_: None)
+    monkeypatch.setattr(runner, "_compare", lambda case, tracer: (case.label, "passed"))
+    assert main(["parity", "--skip", group]) == 0
+    output = capsys.readouterr().out
+    assert ("attention=flex" in output) == (group == "loss")
+    assert ("attention=math" in output) == (group != "attention")
+
+
 def test_unsupported_overrides_are_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["parity", "runtime.loss=chunked", "training.batch_tokens=64"]) == 2
     output = capsys.readouterr().err
