@@ -95,7 +95,7 @@ def split_by_scale(recipe_sets: Sequence[RecipeSet]) -> list[Scale]:
         Nothing if there is one scale; if each has one recipe, so that the scale is what is compared; and for the stages
         of a campaign.
     """
-    if any(whole.is_stage for whole in recipe_sets):
+    if any(whole.is_campaign_stage or whole.earlier_stages for whole in recipe_sets):
         return []
     groups = _find_scales([recipe for whole in recipe_sets for recipe in whole.recipes])
     if len(groups) < 2:
@@ -154,7 +154,7 @@ def _build_scale(name: str, members: Sequence[Recipe], whole: RecipeSet) -> Scal
 
     name = ", ".join(rename_label(part, members[0].renames) for part in name.split(", "))
     title = f"{name} on {whole.name}" if whole.name else name
-    return Scale(name, replace(whole, recipes=recipes, name=title, notes=(), is_scale=True), whole, whole_labels)
+    return Scale(name, replace(whole, recipes=recipes, name=title, notes=()), whole, whole_labels)
 
 
 def _shorten_table_labels(recipes: Sequence[Recipe]) -> list[str]:

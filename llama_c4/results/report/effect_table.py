@@ -111,6 +111,10 @@ def build_table(recipe_sets: Sequence[RecipeSet], *, is_csv: bool = False) -> Ta
     if not any(effect.context for effect in all_effects):
         empty_columns.append("at")
     caption = describe_table(recipe_sets, all_effects)
+    if not is_csv:  # a wide LaTeX table continues below, and repeats only its first columns
+        header.insert(0, header.pop())
+        for row in rows:
+            row.insert(0, row.pop() or "across scales")
     return Table(header, rows, [caption, *notes]).drop_columns(empty_columns)
 
 

@@ -111,6 +111,8 @@ def list_scale_findings(recipe_set: RecipeSet, *, has_row: bool) -> Iterator[tup
             leaders = [recipe_set.ranking[0].recipe, *filter(None, [find_other_method(recipe_set)])]
             if bracketing := describe_bracketing(recipe_set, leaders):
                 yield "grid", bracketing.strip().removesuffix(".")
+        elif name == "next":
+            yield "next, at this size and budget", text
         elif name not in ("methods", "cost", "made by"):
             yield name, text
 
@@ -172,7 +174,7 @@ def _suggest_next_steps(recipe_set: RecipeSet) -> Iterator[str]:
     if gains := find_untried_gains(recipe_set):
         yield f"combine the gains: try the best recipe with {format_overrides(gains)}"
 
-    has_other_scales = recipe_set.is_scale or len(group_by_scale(recipe_set.recipes)) > 1
+    has_other_scales = len(group_by_scale(recipe_set.recipes)) > 1
     scope = " at its size and budget" if has_other_scales else ""
     how = _REUSE_HINT if recipe_set.is_campaign_stage else ""
     for key, end in find_edges_to_extend(recipe_set).items():

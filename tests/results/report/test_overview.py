@@ -144,6 +144,7 @@ def test_the_text_counts_the_scales_that_only_csv_has(tmp_path, report):
     assert len(re.findall(r"## .* tokens", text)) == 6
     assert re.findall(r"(\d+) more scales", text) == ["3", "17"]
     assert report(table, "--format", "csv").count('B tokens"') == 23
+    assert report(table, "--format", "markdown").startswith("| scale ")
 
 
 def test_label_takes_short_labels_and_keeps_the_scales_of_a_table(tmp_path, report):

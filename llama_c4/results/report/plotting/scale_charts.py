@@ -26,7 +26,7 @@ def build_opening_charts(scales: Sequence[Scale]) -> list[Chart]:
     # A lone recipe below all comparisons, such as a debugging run, gets no figure.
     remaining = list(scales[: scales.index(compared[-1]) + 1])
     charts = []
-    for group in (scales, compared, swept):
+    for group in dict.fromkeys(map(tuple, (scales, compared, swept))):
         if chart := _build_shared_chart(group):
             charts.append(chart)
             if chart.plot.x != "parameters":
