@@ -315,7 +315,7 @@ def test_gain_at_another_scale_is_not_advised(key, is_advised):
 def test_advice_names_its_scope_if_there_are_other_scales(smaller):
     recipes = table({"depth=9 lr=3": 3.31, "depth=9 lr=4": 3.3} | smaller)
     for text in (render_markdown(Path("losses.csv"), [recipes]), report(recipes)["facts"]["next"]):
-        (scope,) = re.findall("try higher([^;]*)", text)
+        (scope,) = re.findall("[^;\\n]*try higher[^;]*", text)
         assert ("size" in scope) == bool(smaller)
 
 
