@@ -32,6 +32,7 @@ _BUDGET_KEYS = {
     "tokens per parameter": re.compile(r"(training\.)?tokens_per_param(eter)?|tpp"),
     "tokens": re.compile(r"(training\.)?((total|max|num|n|train)_)?tokens|token_budget"),
     "updates": re.compile(r"(training\.)?((total|max|num|n|train)_)?(updates|steps|iters|iterations)"),
+    "× Chinchilla": re.compile("chinchilla"),
 }
 """Unit → its keys in runs and tables. If a table has several units, the first counts."""
 _BATCH_KEY = re.compile(r"(\w+\.)?((global|total)_)?(batch([_ ]?(size|tokens))?|bsz?|seq_len|grad\w*_accum\w*)")

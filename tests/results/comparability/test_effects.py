@@ -304,7 +304,9 @@ def test_zero_and_one_are_a_switch(value, is_edge, seeds):
     assert ("not bracketed" in describe_result(recipes)) == is_edge
 
 
-@pytest.mark.parametrize(("key", "is_advised"), [("batch", True), ("depth", False), ("tokens", False)])
+@pytest.mark.parametrize(
+    ("key", "is_advised"), [("batch", True), ("depth", False), ("tokens", False), ("chinchilla", False)]
+)
 def test_gain_at_another_scale_is_not_advised(key, is_advised):
     advice = report(table({f"{key}=2 lr=1": 4.0, f"{key}=2 lr=2": 3.9, f"{key}=4 lr=1": 3.5}))["facts"]["next"]
     assert ("`lr=2`" in advice) == is_advised
@@ -335,7 +337,7 @@ def test_sweep_with_one_seed_names_the_edge(last_loss, is_edge, tmp_path):
 
 @pytest.mark.parametrize(("first_rates", "expected"), [((1, 2, 4), "`stage a` tried lower"), ((2, 4, 8), "try lower")])
 def test_advice_names_the_stage_that_tried_other_values(first_rates, expected, tmp_path):
-    (tmp_path / "campaign.yaml").touch()
+    (tmp_path / "campaign.yaml").write_text("stages: {a: {}, b: {}}")
     for stage, rates in {"a": first_rates, "b": (2, 4)}.items():
         write_recipes(tmp_path / stage, {(("optim.lr", rate),): {1: 4 + abs(rate - 2)} for rate in rates})
     assert expected in card_to_json(tmp_path)["studies"][1]["facts"]["next"]
