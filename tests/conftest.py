@@ -36,6 +36,7 @@ from tests.launch.slurm.fixtures import (
 from tests.micro_run import BUDGET, DATA, SHAPE
 from tests.package_state import hide_uncommitted_edits
 from tests.shared_merges import share_merges
+from tests.shortcuts import take_shortcuts
 from tests.storage.metrics.wandb.server import WandbServer
 from tests.warm_start import GC_THRESHOLD, WarmStart
 
@@ -241,6 +242,11 @@ def _fast_tests_stay_offline(request: pytest.FixtureRequest) -> Iterator[None]:
     """Fail a test that is not marked slow if it contacts the Hugging Face Hub from this process."""
     with nullcontext() if request.node.get_closest_marker("slow") else forbid_remote_requests():
         yield
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _shortcuts() -> None:
+    take_shortcuts()
 
 
 @pytest.fixture(autouse=True, scope="session")

@@ -7,10 +7,7 @@ import hashlib
 import os
 import pickle
 from contextlib import suppress
-from functools import cache
 from pathlib import Path
-
-import omegaconf.base
 
 from llama_c4.config.composition import hydra_compose
 
@@ -45,6 +42,4 @@ class SharedMerges(dict):
 
 def share_merges(folder):
     """Let this process and its forks use the merges in a folder, and add their own."""
-    # The merged files contain the same few interpolations, which OmegaConf parses again for every config.
-    omegaconf.base.parse = cache(omegaconf.base.parse)
     hydra_compose._merge_cache = SharedMerges(folder, hydra_compose._merge_cache)

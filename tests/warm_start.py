@@ -39,24 +39,32 @@ import llama_c4.storage.checkpoint.huggingface, llama_c4.storage.checkpoint.rebu
 import llama_c4.data.preparation.prepare, llama_c4.data.fixed_set_files
 import llama_c4.run.preparation, llama_c4.api, llama_c4.launch.sweeps.in_process, llama_c4.run.train
 import llama_c4.launch.local, llama_c4.launch.entry, llama_c4.launch.sweeps.sweep, llama_c4.launch.sweeps.ranking
-import scipy.sparse.csgraph, scipy.special
+import llama_c4.launch.campaign.jobs, llama_c4.data.sources.markov, llama_c4.run.wandb_agent
+import scipy.sparse.csgraph, scipy.special, submitit
 from llama_c4.storage.checkpoint.store import AsyncWriter
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.run.compose import compose_config
 from llama_c4.run.data_parallel import spawn
 from llama_c4.run.hydra.description import build_full_config, describe_job
+from llama_c4.runtime.code_version import compute_source_sha256, hash_package
 from llama_c4.runtime.environment_record import _describe_software
 from llama_c4.runtime.stop_signals import StopRequest
 from tests.package_state import hide_uncommitted_edits
 from tests.shared_merges import share_merges
+from tests.shortcuts import take_shortcuts
 from tests.warm_start import estimate_in_process
 
+take_shortcuts()
 share_merges(sys.argv[2])
 hide_uncommitted_edits()
 # Build the validators and parsers, and merge the config files that nearly all tests use.
 overrides = ["model=tiny", "data=markov", "runtime=cpu", "optim.lr=1e-3", "run.output_dir=/runs/a_1", "run.name=a"]
 build_full_config(describe_job(compose_config(overrides), overrides))
+# Read the package once. Each command still checks whether a file has changed since.
+compute_source_sha256()
+hash_package()
+hash_package.cache_clear()
 llama_c4.launch.sweeps.in_process.run_in_child_process = estimate_in_process
 if torch.version.cuda is None:  # reading cuDNN's version may initialize CUDA, after which a process cannot fork
     _describe_software()

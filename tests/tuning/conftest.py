@@ -81,7 +81,6 @@ def lab(micro_cache, tmp_path, monkeypatch):
     """A `Lab`. Its reports hold only the results as JSON, because figures and presets are slow."""
     lab = Lab(micro_cache)
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("os.fsync", lambda descriptor: None)
     monkeypatch.setattr("llama_c4.tuning.jobs.train_slot", lab.train)
     monkeypatch.setattr("llama_c4.tuning.presentation.report.format_preset", lambda *_, comment: comment)
     monkeypatch.setattr(
