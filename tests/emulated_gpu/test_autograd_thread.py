@@ -23,6 +23,5 @@ def check_backward_thread() -> None:
     assert threads == [threading.main_thread()] and torch.autograd.is_multithreading_enabled()
 
 
-@pytest.mark.release
 def test_backward_runs_on_the_calling_thread_and_the_api_restores_the_default(emulated: EmulatedGpus) -> None:
     emulated.call(check_backward_thread)

@@ -49,7 +49,6 @@ def train_compiled(config: RunConfig, min_graphs: int = 2) -> int:
     return code
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(("size", "has_graph"), [(2, False), (1, True)], ids=["DDP", "CUDA graph"])
 def test_losses_match_the_cpu(
     size: int, has_graph: bool, gpus: Gpus, toy: list[str], reference: Callable[..., Path], tmp_path: Path

@@ -18,7 +18,6 @@ def run_pytest(args: list[str]) -> int:
     return int(pytest.main(args))
 
 
-@pytest.mark.release
 def test_all_cuda_tests_run_and_pass(emulated: EmulatedGpus, tmp_path: Path) -> None:
     # Collecting all files would take longer than these tests.
     files = [str(path) for path in sorted(ROOT.glob("tests/**/test_*.py")) if "mark." + "cuda" in path.read_text()]

@@ -66,7 +66,6 @@ def test_one_and_two_processes_give_identical_caches(data: C4FilesConfig, cache:
     assert serial.identity == cache.identity
 
 
-@pytest.mark.release
 @pytest.mark.slow
 def test_embedded_corpus_has_the_expected_size(tmp_path: Path) -> None:
     data = replace(configuration(tmp_path), prepare_processes=2, shuffle_documents=100_000)

@@ -28,7 +28,7 @@ def unigram_loss(cache: TokenCache, vocab_size: int) -> float:
     return float(-np.log(counts[validation] / counts.sum()).mean())
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_demo_beats_a_unigram_model_after_a_tenth_of_its_budget(
     tmp_path: Path, demo_cache: Path, train: Command
 ) -> None:
@@ -43,7 +43,7 @@ def test_demo_beats_a_unigram_model_after_a_tenth_of_its_budget(
     assert best["loss"] < unigram - 0.1
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_toy_campaign_brackets_its_rate_and_improves_with_size(tmp_path, monkeypatch, warm_jobs):
     monkeypatch.chdir(tmp_path)

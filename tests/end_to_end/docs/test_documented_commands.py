@@ -34,11 +34,8 @@ from llama_c4.tuning.request import parse_request
 from tests.checkout import ROOT
 from tests.end_to_end.docs.pages import DOCUMENTS, commands
 from tests.micro_run import micro_overrides
-from tests.tiers import mark_release
 
 NOT_RUN = sorted({line for document in DOCUMENTS for line in commands(document, "no-run")})
-CLUSTER_STEPS = commands(ROOT / "docs/cluster.md", "no-run")
-"""Checked only for a release, because other pages have similar commands."""
 EXAMPLE_PATHS = {"C4": "/data/c4/en", "TOKENIZER": "/data/tokenizer.json"}
 
 
@@ -158,7 +155,7 @@ def check(command: str, run: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", mark_release(NOT_RUN, *CLUSTER_STEPS))
+@pytest.mark.parametrize("command", NOT_RUN)
 def test_unexecuted_commands_are_valid(command: str, run: Path) -> None:
     check(command, run)
 

@@ -72,7 +72,7 @@ def build_script(page: Path) -> str:
 
 
 PAGES = [page for page in DOCUMENTS if page not in CHECKOUT_PAGES and page.name != "how_to.md" and build_script(page)]
-LONG_PAGES = [ROOT / f"docs/{name}.md" for name in ("decentralized", "full_batch", "runs", "sweeps", "tutorial")]
+LONG_PAGES = [ROOT / f"docs/{name}.md" for name in ("decentralized", "full_batch", "runs")]
 
 
 @pytest.fixture(scope="module")

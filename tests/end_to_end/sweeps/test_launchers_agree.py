@@ -109,7 +109,6 @@ MARKS = {"slurm": [pytest.mark.slurm, pytest.mark.release], "joblib": [pytest.ma
 EVERY_LAUNCHER = [pytest.param(name, marks=MARKS.get(name, [])) for name in LAUNCHERS]
 
 
-@release_after_first_case
 @pytest.mark.parametrize("launch", EVERY_LAUNCHER, indirect=True)
 def test_repeated_command_acts_on_the_state_of_each_run(launch):
     lrs = [lr for lr, _, _ in SCENARIOS.values()]

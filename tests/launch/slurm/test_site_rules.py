@@ -68,7 +68,6 @@ def test_the_sweep_finishes(slurm, submit):
     assert count_runs(Path("outputs")) == 6
 
 
-@pytest.mark.release
 def test_the_four_main_commands_of_the_readme_work_in_order(slurm, run_toy, submit, wandb_server):
     run_toy(read_command("README.md", "model=50m"))
     run_toy(read_command("README.md", " -m "))
