@@ -89,6 +89,29 @@ def _find_runs(paths: Sequence[str]) -> list[RunSummary]:
     return runs
 
 
+def _choose_among_copies(runs: Sequence[RunSummary], entity: str, project: str) -> list[RunSummary]:
+    """Keep one of a reused run and its copies, if possible one that is in the project. Otherwise advise an upload."""
+    from llama_c4.results.runs.run_summary import drop_copies
+    from llama_c4.storage.metrics.wandb.run_identity import REBUILT_FILE, WANDB_FILE, find_current_run
+
+    def is_missing(run: RunSummary) -> bool:
+        if not any((run.path / file).exists() for file in (WANDB_FILE, REBUILT_FILE)):
+            return True
+        wandb_run = find_current_run(run.path, run_id=run.run_id or "", project=project, entity=entity)
+        return not wandb_run.is_in(entity, project)
+
+    preferred_first = sorted(runs, key=lambda run: (is_missing(run), not run.is_copy))
+    chosen_paths = {run.path for run in drop_copies(preferred_first)}
+    chosen = [run for run in runs if run.path in chosen_paths]
+    if missing := [str(run.path) for run in chosen if run.is_copy and is_missing(run)]:
+        variables = f"WANDB_ENTITY={shlex.quote(entity)} WANDB_PROJECT={shlex.quote(project)}"
+        logger.warning(
+            f"{entity}/{project} lacks {format_count(len(missing), 'reused run')}. Upload with "
+            f"`{variables} llama-c4 wandb sync {shlex.join(missing)}`, and save the workspace again."
+        )
+    return chosen
+
+
 def _save_workspace(args: Namespace) -> int:
     from llama_c4.storage.metrics.wandb.run_identity import build_default_run, find_current_run, read_variable
 
@@ -109,7 +132,7 @@ def _save_workspace(args: Namespace) -> int:
     from llama_c4.results.recipes import select_workspace_settings
     from llama_c4.storage.metrics.wandb.workspace import WORKSPACE_NAME, save_workspace
 
-    runs = _find_runs(paths) if paths else []
+    runs = _choose_among_copies(_find_runs(paths), entity, project) if paths else []
     folder_names = [resolve_run_path(arg).resolve().name for arg in paths]
     name = " ".join([WORKSPACE_NAME, *folder_names])
     run_ids = []

@@ -14,6 +14,7 @@ import pytest
 
 from llama_c4 import __version__
 from llama_c4.commands.main import main
+from llama_c4.config.stored import load_config
 from llama_c4.launch.campaign import jobs
 from llama_c4.launch.campaign.results import read_results, write_results
 from llama_c4.launch.campaign.reuse import copies
@@ -21,6 +22,8 @@ from llama_c4.launch.manifest import read_manifest
 from llama_c4.results.runs.run_summary import read_run, scan
 from llama_c4.runtime.code_version import MODULES_HASH_KEY
 from llama_c4.runtime.folder_lock import FolderLock
+from llama_c4.storage.metrics.wandb import workspace
+from llama_c4.storage.metrics.wandb.run_identity import WandbRun, resolve_run, save_run
 from tests.micro_run import BUDGET, DATA, SHAPE, text_overrides
 from tests.tiers import mark_release
 from tests.user_project import open_project
@@ -343,6 +346,46 @@ def test_the_forecast_has_the_remaining_cost(forecast, old):
     assert count_jobs(output) == [("small", "1"), ("large", "1")]
     assert "upper bound" in output
     assert "3 runs if every race ends at its first" in forecast(rates=RATES, num_stages=2, promote=RACE)
+
+
+@pytest.fixture
+def dashboard(monkeypatch, capsys):
+    """A function that returns the W&B ids that a workspace of some folders shows, and the command's warnings."""
+
+    def run(*folders):
+        shown = []
+        monkeypatch.setattr(workspace, "save_workspace", lambda *args, run_ids, **kwargs: shown.extend(run_ids))
+        capsys.readouterr()
+        assert main(["wandb", "workspace", "lab/llama-c4", *folders]) == 0
+        return shown, capsys.readouterr().err
+
+    return run
+
+
+def test_a_dashboard_shows_the_original_until_its_copy_trains(campaign, source, dashboard):
+    save_run(source, WandbRun(id="original", mode="online", entity="lab"))
+    campaign("new", "--reuse", source, rates=RATES[:1], num_stages=1)
+    assert dashboard("new") == dashboard("new", "sources") == (["original"], "")
+
+    (copy,) = scan(Path("new"))
+    settings = load_config(copy.path, ["logging.wandb.mode=online"]).logging.wandb
+    continued = resolve_run(settings, copy.path, run_id=copy.run_id, standalone=True)
+    assert continued.id not in ("original", read_run(source).run_id)
+
+
+@pytest.mark.parametrize("step", mark_release(["advice", "upload"], "upload"))
+def test_a_dashboard_says_how_to_upload_a_copy(campaign, source, dashboard, wandb_server, monkeypatch, step):
+    campaign("new", "--reuse", source, rates=RATES[:1], num_stages=1)
+    (copy,) = scan(Path("new"))
+    _, warning = dashboard("new", "sources")
+    entity, project, _, *command = shlex.split(warning.split("`")[1])
+    assert command == ["wandb", "sync", str(copy.path)]
+    if step == "upload":
+        for variable in (entity, project):
+            monkeypatch.setenv(*variable.split("="))
+        assert main(command) == 0
+        assert list(wandb_server.rows) == [f"{copy.run_id}-rebuilt"]
+        assert dashboard("new", "sources") == (list(wandb_server.rows), "")
 
 
 def list_slurm_jobs(folder):
