@@ -147,7 +147,7 @@ def list_version_warnings(runs: Sequence[RunSummary]) -> list[str]:
 
 def describe_other_releases(reused: Sequence[RunSummary]) -> str:
     """State which other releases of llama_c4 have trained some reused runs; "" if there are none."""
-    releases = set()
+    releases: set[str] = set()
     for run in reused:
         releases.update(str(line["code_version"]).partition(" ")[0] for line in run.lineage if "code_version" in line)
     listed = escape_control_characters(", ".join(sorted(releases - {__version__})))

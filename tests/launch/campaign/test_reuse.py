@@ -18,6 +18,7 @@ from llama_c4.config.stored import load_config
 from llama_c4.launch.campaign import jobs
 from llama_c4.launch.campaign.results import read_results, write_results
 from llama_c4.launch.campaign.reuse import copies
+from llama_c4.launch.campaign.reuse.rules import Machine, predict_precision
 from llama_c4.launch.manifest import read_manifest
 from llama_c4.results.runs.run_summary import read_run, scan
 from llama_c4.runtime.code_version import MODULES_HASH_KEY
@@ -161,6 +162,9 @@ def test_a_changed_campaign_trains_only_the_missing_runs_and_equals_one_from_scr
     campaign("scratch", **options)
     assert read_decisions("new") == read_decisions("scratch")
     assert count_trained("new", old) == (num_missing or count_trained("scratch") - 3)
+    if change == "stage":  # a prediction must precede its runs
+        campaign("again", "--reuse", "new", **options)
+        assert [Path(name, "predictions/huge.json").exists() for name in ("new", "again")] == [True, False]
     if change == "race":
         campaign("again", "--reuse", "new", **options)
         assert count_trained("again", "new") == 0
@@ -276,6 +280,18 @@ def test_a_gpu_that_is_not_visible_is_assumed_to_use_bfloat16(forecast, source, 
     assert re.search("float32.*assumed.*bfloat16", find_reason(forecast("hydra.launcher.gres=gpu:1", launcher=SLURM)))
     edit_json(source / "environment.json", device="cuda:0", precision="bfloat16", allow_tf32=True)
     assert re.search("found 1 equal run.*\n.*assumed", forecast("hydra.launcher.gres=gpu:1", launcher=SLURM))
+
+
+def test_a_gpus_precision_follows_its_hardware_and_the_tf32_variable(source, monkeypatch):
+    automatic = load_config(source)
+    float32 = load_config(source, ["runtime.precision=float32"])
+    remote = Machine("cuda", is_local=False)
+    for value, precision in (("0", "float32"), ("1", "TF32")):
+        monkeypatch.setenv("TORCH_ALLOW_TF32_CUBLAS_OVERRIDE", value)
+        assert predict_precision(float32, remote) == (precision, True)
+    monkeypatch.setattr("torch.cuda.is_bf16_supported", lambda including_emulation: False)
+    monkeypatch.setattr("torch.cuda.get_device_capability", lambda device: (7, 0))
+    assert predict_precision(automatic, Machine("cuda", is_local=True)) == ("float32", False)
 
 
 def test_an_extended_cache_must_keep_its_validation_tokens(campaign, forecast, tmp_path):

@@ -52,7 +52,7 @@ class Reuse:
         """Format the lines below a forecast that omits `num_decided` of the sources."""
         lines = [f"reuse: found {format_count(len(self.sources), 'equal run')}; the forecast omits {num_decided}."]
         if len(self.sources) > num_decided:
-            lines[0] += " It is an upper bound, because any other saves its cost too if it is selected."
+            lines[0] += " It is an upper bound, because a promotion or a race may select more of them."
         if self.assumed_precisions:
             precisions = " and ".join(sorted(self.assumed_precisions))
             lines.append(f"reuse: the jobs' device is not visible here, so they are assumed to use {precisions}.")
