@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from llama_c4.commands.main import main
+from llama_c4.commands.status_progress import open_enclosing_schedules
 from llama_c4.launch.job import begin
 from llama_c4.launch.paths import JobPaths, jobs_folder
 from llama_c4.launch.slurm.job_states import TOP_UP_LOCK
@@ -27,6 +28,15 @@ def test_status_suggests_resume_only_for_deferred_jobs_that_no_command_will_subm
 
     with FolderLock(jobs_folder(study.folder), TOP_UP_LOCK):
         assert "submit limit" not in study.describe()
+
+
+@pytest.mark.slow
+def test_resuming_one_run_finds_its_job_in_the_study(lab):
+    assert lab.start() == 0
+    run = next(Path("study/confirm").glob("*/*/config.yaml")).parent.resolve()
+    ((_, tasks),) = open_enclosing_schedules(run)
+    (job,) = [task.job for task in tasks if task.folder == run]
+    assert job.record.exists()
 
 
 @pytest.mark.slow
