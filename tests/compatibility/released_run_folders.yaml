@@ -82,3 +82,6 @@ model=50m optim=adamw_b2_099: outputs/50m-adamw-lr0.001-b2_0.99-wd0.1-s42-bcb450
 topology=diloco topology.num_workers=3 training.batch_tokens=98304: outputs/20m-packed3-diloco-h30-olr0.7-om0.9-adamw-lr0.0056-b2_0.99-wd0.1-s42-95bebadb
 topology=packed4_awc model.num_layers=16: outputs/llama-L16-C320-packed4-awc-one_peer_exponential-adamw-lr0.008-b2_0.99-wd0.1-s42-cff1be9c
 topology=packed8_awc training.tokens_per_parameter=40: outputs/20m-packed8-awc-one_peer_exponential-adamw-lr0.0056-b2_0.999-wd0.1-s42-22a19351
+
+# Recorded with 0.20.0
+model=50m optim=muon runtime.seed=20: outputs/50m-muon-lr0.001-m0.95-wd0.1-s20-7574ed2d
