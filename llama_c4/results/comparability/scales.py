@@ -107,7 +107,7 @@ def split_by_scale(recipe_sets: Sequence[RecipeSet]) -> list[Scale]:
         member_ids = set(map(id, group))  # two corpora may have the same labels
         for whole in recipe_sets:
             if members := [recipe for recipe in whole.recipes if id(recipe) in member_ids]:
-                scales.append(_build_scale(name, members, whole))
+                scales.append(_build_scale(name, members, whole, has_one_corpus=len(members) == len(group)))
     return scales if any(scale.has_rivals for scale in scales) else []
 
 
@@ -130,7 +130,7 @@ def states_scale(key: str, text: object) -> bool:
     return bool(_read_table_size({key: text}) or _find_budget_unit(key))
 
 
-def _build_scale(name: str, members: Sequence[Recipe], whole: RecipeSet) -> Scale:
+def _build_scale(name: str, members: Sequence[Recipe], whole: RecipeSet, *, has_one_corpus: bool) -> Scale:
     renames = dict(members[0].renames)
     runs = [run for recipe in members for run in recipe.runs]
     if renames:
@@ -154,7 +154,7 @@ def _build_scale(name: str, members: Sequence[Recipe], whole: RecipeSet) -> Scal
         whole_labels[label] = recipe.label
 
     name = ", ".join(rename_label(part, members[0].renames) for part in name.split(", "))
-    title = f"{name} on {whole.name}" if whole.name else name
+    title = name if has_one_corpus else f"{name} on {whole.name}"
     return Scale(name, replace(whole, recipes=recipes, name=title, notes=()), whole, whole_labels)
 
 

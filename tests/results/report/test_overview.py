@@ -217,3 +217,11 @@ def test_a_sweep_ranks_each_scale_and_judges_edges_among_the_runs_of_its_folder(
     assert re.findall(r"(\w+): .*lowest optim.lr", format_sweep_ranking(runs)) == ["50m", "20m"]
     plant(tmp_path, "model=20m optim=adamw", {0.002: 3.7})
     assert re.findall(r"(\w+): .*lowest optim.lr", format_sweep_ranking(runs)) == ["50m"]
+
+
+@pytest.mark.slow
+def test_only_a_scale_on_several_corpora_is_titled_with_them(tmp_path, report):
+    for overrides in ("model=50m optim=adamw", "model=20m optim=adamw", "model=20m model.vocab_size=16000"):
+        plant(tmp_path, overrides, RATES)
+    titles = re.findall(r"## (\d+m.*)", report(tmp_path))
+    assert titles == ["50m", "20m on c4, vocabulary of 32,000", "20m on c4, vocabulary of 16,000"]
