@@ -320,7 +320,9 @@ def _read_costs(recipes: Sequence[Recipe]) -> list[_Cost]:
 def _read_run_cost(recipe: Recipe) -> _Cost:
     settings = recipe.settings
     choices = recipe.runs[0].choices
-    size = {key: value for key, value in settings.items() if type(value) is int and _is_dimension(key)}
+    size: dict[str, object] = {
+        key: value for key, value in settings.items() if type(value) is int and _is_dimension(key)
+    }
     shape_keys = [f"model.{field}" for field in SHAPE_FIELDS]
     if shape := {key: size[key] for key in shape_keys if key in size}:  # without the heads, which divide the width
         size = shape

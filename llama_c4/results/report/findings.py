@@ -123,7 +123,7 @@ def _list_differences(recipe_set: RecipeSet, *, is_brief: bool) -> list[str]:
     own_keys = set()
     if is_brief and recipe_set.design.names:
         key_sets = [set(run.settings) for run in first_runs]
-        unshared = set.union(*key_sets) - set.intersection(*key_sets)
+        unshared = key_sets[0].union(*key_sets) - key_sets[0].intersection(*key_sets)
         own_keys = set(map(spell_key, unshared.difference(recipe_set.design.keys))) & differences.keys()
     listed = {key: values for key, values in differences.items() if key not in own_keys}
     texts = list(map(quote_code, format_differences(listed)))

@@ -114,9 +114,10 @@ def test_the_headline_has_the_largest_scale_and_the_gain_that_no_section_repeats
 
 
 def test_the_overview_names_what_makes_another_method(tmp_path, report):
-    rows = [("20m", "v2", 0.01, 0.95, 0.1, 3.4), ("20m", "v1", 0.01, 0.95, 0.2, 3.5), ("50m", "v1", 0.01, 0.9, 0.1, 3)]
-    rows += [("20m", "v1", lr, 0.9, 0.1, 3.6) for lr in (0.02, 0.04, 0.08)]
-    row = list_rows(report(write_table(tmp_path, "model,loader,lr,beta2,decay,loss", rows)))[1]
+    rows = [("20m loader=v2 lr=0.01 beta2=0.95 decay=0.1", 3.4), ("20m loader=v1 lr=0.01 beta2=0.95 decay=0.2", 3.5)]
+    rows += [(f"20m loader=v1 lr={lr} beta2=0.9 decay=0.1", 3.6) for lr in (0.02, 0.04, 0.08)]
+    rows.append(("50m loader=v1 lr=0.01 beta2=0.9 decay=0.1", 3.0))
+    row = list_rows(report(write_table(tmp_path, "recipe,loss", rows)))[1]
     assert re.search("loader=v2.*loader=v1", row)
 
 
