@@ -95,6 +95,11 @@ def check_gpu_requests(arrays: Sequence[JobArray], num_gpus: int) -> list[str]:
     return errors
 
 
+def is_in_slurm_job() -> bool:
+    """Check whether this process runs inside a SLURM allocation."""
+    return "SLURM_JOB_ID" in os.environ
+
+
 def stops_jobs_on_signal() -> bool:
     """Check whether SIGTERM to a waiting command also stops its local jobs, as it must inside a SLURM job."""
-    return "SLURM_JOB_ID" in os.environ and threading.current_thread() is threading.main_thread()
+    return is_in_slurm_job() and threading.current_thread() is threading.main_thread()
