@@ -198,6 +198,20 @@ def test_the_refusal_prints_a_command_that_never_trains_a_run_twice(campaign, ol
     assert count_trained("my c.new-3", "my c.new-2") == 0
 
 
+def test_a_dry_run_of_a_changed_campaign_advises_another_dry_run(campaign, old, capsys):
+    campaign(old, "--dry-run", rates=MORE_RATES)
+    refusal = capsys.readouterr().out
+    assert refusal.startswith("would be rejected")
+    assert main(shlex.split(refusal.splitlines()[-1])[1:]) == 0
+    assert "found 3 equal runs" in capsys.readouterr().out
+    assert list(old.parent.iterdir()) == [old]
+
+
+def test_a_dry_run_keeps_its_forecast_if_the_folder_has_other_files(campaign, source, capsys):
+    campaign("sources", "--dry-run")
+    assert re.search("tokens/run.*would be rejected", capsys.readouterr().out, flags=re.DOTALL)
+
+
 def test_the_report_advises_reuse_and_counts_a_copy_once(campaign, old, capsys):
     shutil.copytree(old, "outputs/old")
     assert main(["campaign", str(old / "campaign.yaml"), DEBUG, "--folder", "outputs/new", "--reuse", "outputs"]) == 0
@@ -225,6 +239,7 @@ def test_using_the_copies_leaves_the_originals_unchanged(campaign, old):
     [
         ("optim.beta1=0.5", "optim.beta1"),
         ("evaluation.subset_blocks=8", "evaluation.subset_blocks: 16 → 8"),
+        ("evaluation.forward_tolerance=0.02", "evaluation.forward_tolerance"),
         ("dynamics=basic", "dynamics.norms"),
         ("training.checkpoint_policy=interval", "epoch-0001"),
         ("data.cache_dir=absent", "absent"),
@@ -247,6 +262,14 @@ def test_a_run_with_other_settings_is_not_reused(forecast, source, override, rea
 def test_a_run_with_another_history_is_not_reused(forecast, source, file, values, reason):
     edit_json(source / file, **values)
     assert reason in find_reason(forecast())
+
+
+def test_a_resumed_run_must_have_kept_its_validation_subset(forecast, source):
+    edit_json(source / "lineage.jsonl", resumed_from="recovery")
+    assert "found 1 equal run" in forecast()
+    metrics = source / "metrics.jsonl"
+    metrics.write_text(metrics.read_text().replace('"num_targets": 256', '"num_targets": 32', 1))
+    assert "validation subset" in find_reason(forecast())
 
 
 def test_a_run_that_is_in_use_or_incomplete_is_not_reused(forecast, source, old):

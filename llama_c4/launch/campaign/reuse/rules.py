@@ -76,7 +76,7 @@ def _check_outcome(run: RunSummary) -> str:
 
 def _check_measurements(saved: RunConfig, config: RunConfig) -> str:
     """Compare the evaluation data, and each measurement that the campaign asks for. The run may have further ones."""
-    prefixes = ["evaluation.per_worker", "evaluation.samples", "logging.log_every"]
+    prefixes = ["evaluation.per_worker", "evaluation.forward_tolerance", "evaluation.samples", "logging.log_every"]
     if list_measured_dynamics(config.dynamics):
         prefixes.append("dynamics.")
     if uses_roles(config.optim):
@@ -162,13 +162,17 @@ def _check_outputs(run: RunSummary, config: RunConfig) -> str:
         if not exists(run.path / record):
             return f"{record} is missing"
 
-    # The config is that of the latest attempt, which may have added a measurement.
+    # The config is that of the latest attempt, which may have added or changed a measurement.
     if run.last_attempt.get("resumed_from"):
         added_code = run.last_attempt.get("user_code", {}).keys() - run.lineage[0].get("user_code", {}).keys()
         lacks_callback = any(f"callbacks.{name}" in added_code for name in config.callbacks)
         first_scalars = next(iter_lines(run.path / SCALARS_FILE, []), {})
         if lacks_callback or (SCALARS_FILE in records and first_scalars.get("update", 0) > 1):
             return "a callback or the dynamics were added only when it resumed"
+        metrics = iter_lines(run.path / METRICS_FILE, [])
+        subset_sizes = {line.get("num_targets") for line in metrics if line.get("kind") == "validation"}
+        if len(subset_sizes) > 1:
+            return "its validation subset changed when it resumed"
     return _check_checkpoints(run, config)
 
 
