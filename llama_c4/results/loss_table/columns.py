@@ -52,6 +52,13 @@ _NOT_A_SETTING = re.compile(
     r"sd|std|stdev|(.+ )?(id|notes?|comments?|description|created|updated|date|time|timestamp|duration|seconds|host|"
     r"remarks?|hostname|url|seeds?|loss|bpb|ppl|perplexity|acc|accuracy|memory|mfu|throughput)( .+)?"
 )
+LIKELY_OUTPUT = re.compile(
+    r"number|datetime .+|group|tag|(exp|experiment|job|trial)( name)?|"
+    r"(out|output|log|logging|save|run|ckpt|checkpoint) (dir|path)|"
+    r"(grad|weight|param) norm|(.+ )?(per s|secs?|second|ms|minutes|hours|runtime|elapsed|[tp]?flop?s|vram|mem|gb|"
+    r"score|error|f1|hellaswag|lambada|mmlu|piqa|arc \w+|winogrande)"
+)
+"""Names of columns that usually hold a run's results or its name. They are settings if only they distinguish runs."""
 
 
 @dataclass(frozen=True, kw_only=True)

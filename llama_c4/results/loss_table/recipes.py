@@ -14,7 +14,7 @@ from pathlib import Path
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.fields import get_legacy_defaults
-from llama_c4.results.loss_table.columns import Columns, find_config_key, normalize
+from llama_c4.results.loss_table.columns import LIKELY_OUTPUT, Columns, find_config_key, normalize
 from llama_c4.results.loss_table.options import TableOptions
 from llama_c4.results.loss_table.parsing import Row, format_cell
 from llama_c4.results.loss_table.rows import EMPTY_CELLS, NUMBER_PATTERN, parse_number, parse_positive
@@ -22,6 +22,7 @@ from llama_c4.results.runs.labels import MAX_LABEL_KEYS, join_label, parse_label
 from llama_c4.results.runs.run_names import GENERATED_SUFFIX
 
 _SEPARATE_HINT = "--recipe-column can separate them"
+_OPTUNA_HEADINGS = ("number", "datetime_start", "datetime_complete")  # they precede the settings of a trial
 _SWITCH_VALUES = {"true", "false", "yes", "no", "on", "off"}
 _GENERATED_SETTINGS = {"lr": "lr", "m": "momentum", "b2_": "beta2", "wd": "weight_decay"}  # in default run names
 _SEED_IN_NAME = re.compile(r"(?:^|[-_ ,/])(?:seed[-_= ]?|s)(\d+)(?=$|[-_ ,/])", re.IGNORECASE)
@@ -385,7 +386,7 @@ def _read_names_and_seeds(
 
 
 def _drop_implied(indices: list[int], columns: Columns, values: dict[int, list[str]]) -> tuple[list[int], list[str]]:
-    """Shorten long recipe names by dropping the columns that a choice determines, such as each optimizer's defaults.
+    """Shorten long recipe names by dropping results, and the later columns that a choice, such as an optimizer, sets.
 
     Returns:
         The remaining columns, and warnings that name the others.
@@ -393,14 +394,25 @@ def _drop_implied(indices: list[int], columns: Columns, values: dict[int, list[s
     if len(indices) <= MAX_LABEL_KEYS:
         return indices, []
     header = columns.header
-    kept = sorted(indices, key=lambda index: not header[index].endswith("name"))
-    choices = [index for index in kept if index != columns.over and _is_choice(values[index])]
+    ordered = sorted(indices, key=lambda index: not header[index].endswith("name"))
+    ordered.sort(key=lambda index: header[index] in _OPTUNA_HEADINGS)
+    kept: list[int] = []
+    for index in ordered:
+        is_known = index == columns.over or "." in header[index]
+        is_output = kept and not is_known and LIKELY_OUTPUT.fullmatch(normalize(header[index]))
+        recipes = list(zip(*(values[other] for other in kept), strict=True))
+        if not is_output or _varies_within_groups(values[index], recipes):
+            kept.append(index)
     warnings = []
+    if outputs := ", ".join(repr(header[index]) for index in indices if index not in kept):
+        warnings.append(f"ignored as results or names: {outputs}; --recipe-column can add them to the recipes")
+
+    choices = [index for index in kept if index != columns.over and _is_choice(values[index])]
     for choice in choices:
         if choice not in kept:
             continue
         section = header[choice].rpartition(".")[0]  # `optim.name` does not set `training.batch_tokens`
-        candidates = [index for index in kept if index != choice and header[index].startswith(section)]
+        candidates = [index for index in kept[kept.index(choice) + 1 :] if header[index].startswith(section)]
         candidates = [index for index in candidates if index != columns.over and _may_be_default(values[index])]
         implied = [index for index in candidates if not _varies_within_groups(values[index], values[choice])]
         if implied:
