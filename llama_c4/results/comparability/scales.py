@@ -15,7 +15,7 @@ from statistics import mode
 
 from llama_c4.config.conf_files import CONTROL_GROUP, SHAPE_FIELDS, get_model_names
 from llama_c4.config.formatting import format_tick
-from llama_c4.results.caveats import TOKEN_TOLERANCE
+from llama_c4.results.caveats import TOKEN_TOLERANCE, Conditions
 from llama_c4.results.comparability.design import MODEL_SIZE_PATTERN
 from llama_c4.results.loss_table.rows import parse_positive
 from llama_c4.results.recipe_set import RecipeSet
@@ -28,19 +28,21 @@ SHAPE_TOLERANCE = 0.01
 """Two shapes of one architecture have the same size if their parameters are equal within this fraction."""
 ARCHITECTURE_TOLERANCE = 0.1
 """The same fraction for two architectures."""
+COMPUTE_TOLERANCE = 0.1
+"""The same fraction for the compute of two scales, which users estimate in different ways."""
 _BUDGET_KEYS = {
     "tokens per parameter": re.compile(r"(training\.)?tokens_per_param(eter)?|tpp"),
-    "tokens": re.compile(r"(training\.)?((total|max|num|n|train)_)?tokens|token_budget"),
-    "updates": re.compile(r"(training\.)?((total|max|num|n|train)_)?(updates|steps|iters|iterations)"),
+    "tokens": re.compile(r"(training\.)?((total|max|num|n|train|training)_)*tokens|token_budget"),
+    "updates": re.compile(r"(training\.)?((total|max|num|n|train|training)_)*(updates|steps|iters|iterations)"),
     "× Chinchilla": re.compile("chinchilla"),
 }
 """Unit → its keys in runs and tables. If a table has several units, the first counts."""
 _BATCH_KEY = re.compile(r"(\w+\.)?((global|total)_)?(batch([_ ]?(size|tokens))?|bsz?|seq_len|grad\w*_accum\w*)")
-_PARAMETERS_KEY = re.compile(r"(model_|n_?|num_)?(params|parameters)", re.IGNORECASE)
-_SIZE_WORDS = ("tiny", "small", "medium", "large")
+_PARAMETERS_KEY = re.compile(r"(model_|total_|n_?|num_)?(params|parameters)", re.IGNORECASE)
+_SIZE_WORDS = ("tiny", "small", "medium", "large", "xl")
 _SIZE_NAME = re.compile(rf"(?<![a-z\d])(\d[\d.]*[kmb]|x*({'|'.join(_SIZE_WORDS)}))(?![a-z])", re.IGNORECASE)
 _NAME_KEYS = ("model", "model.name")
-_OTHER_DIMENSIONS = ("intermediate_size", "mlp_width", "num_hidden_layers")
+_OTHER_DIMENSIONS = ("intermediate_size", "mlp_width", "num_hidden_layers", "total_params", "total_parameters")
 
 
 @dataclass(frozen=True, eq=False)
@@ -114,6 +116,17 @@ def split_by_scale(recipe_sets: Sequence[RecipeSet]) -> list[Scale]:
 def group_by_scale(recipes: Sequence[Recipe]) -> list[list[Recipe]]:
     """Group recipes by their scale, largest first."""
     return list(_find_scales(recipes).values())
+
+
+def have_equal_compute(a: Recipe, b: Recipe) -> bool:
+    """Check whether two recipes cost about the same, by their parameters times their tokens or by their FLOPs."""
+    costs = _read_costs([a, b])
+    has_same_size = costs[0].size == costs[1].size
+    estimates = [[cost.tokens if has_same_size else cost.tokens * cost.parameters for cost in costs]]
+    if a.runs:
+        conditions = [Conditions.from_runs(recipe.runs) for recipe in (a, b)]
+        estimates.append([(own.flops_per_token or 0) * (own.tokens or 0) for own in conditions])
+    return any(_share_count([first], [second], COMPUTE_TOLERANCE) for first, second in estimates)
 
 
 def is_shape_key(key: str) -> bool:
@@ -239,7 +252,7 @@ def _group_by_budget(costs: Sequence[_Cost], *, is_table: bool) -> list[list[_Co
         if cost.is_control or (has_controls and cost.is_full_batch):
             key = CONTROL_GROUP
         elif follows_batch and cost.budget[1] == "updates":
-            key = cost.tokens
+            key = (cost.budget, cost.batch)
         cells.setdefault(key, []).append(cost)
 
     # A table's batch may have factors that we do not know, so one length for each batch size is no budget either.
@@ -262,11 +275,12 @@ def _group_by_budget(costs: Sequence[_Cost], *, is_table: bool) -> list[list[_Co
 
 
 def _do_updates_follow_batch(costs: Sequence[_Cost]) -> bool:
-    """Check whether each budget in updates has the tokens of another batch size, so that those are the budget."""
-    lengths = {(cost.batch, cost.tokens) for cost in costs if cost.budget[1] == "updates"}
-    for batch, tokens in lengths:
-        others = [other_tokens for other_batch, other_tokens in lengths if other_batch != batch]
-        if not _share_count([tokens], others, TOKEN_TOLERANCE):
+    """Check whether batch sizes that share their updates do so by chance, as each has the tokens of another one."""
+    lengths = {(cost.batch, cost.budget): cost for cost in costs if cost.budget[1] == "updates"}
+    for cost in lengths.values():
+        others = [other for other in lengths.values() if other.batch != cost.batch]
+        shares_updates = any(other.budget == cost.budget for other in others)
+        if shares_updates and not _share_count([cost.tokens], [other.tokens for other in others], TOKEN_TOLERANCE):
             return False
     return True
 

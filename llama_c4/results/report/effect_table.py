@@ -11,7 +11,7 @@ from llama_c4.results.comparability.effects import (
     SettingEffect,
     list_effects,
 )
-from llama_c4.results.comparability.scales import Scale, is_scale_key, split_by_scale
+from llama_c4.results.comparability.scales import Scale, have_equal_compute, is_scale_key, split_by_scale
 from llama_c4.results.descriptions import (
     LEVEL_COLUMN,
     build_contrast_cells,
@@ -119,13 +119,21 @@ def build_table(recipe_sets: Sequence[RecipeSet], *, is_csv: bool = False) -> Ta
 
 
 def list_scale_effects(whole: RecipeSet, scales: Sequence[Scale]) -> list[SettingEffect]:
-    """List the effects of nothing but the size or the budget."""
+    """List the effects across scales: of the scale and what always changes with it, or at equal compute."""
     scale_names: dict[str, str] = {}
     for scale in scales:
         if scale.whole is whole:
             scale_names |= dict.fromkeys(scale.whole_labels.values(), scale.name)
-    effects = [effect for effect in list_effects(whole) if all(map(is_scale_key, effect.changes))]
-    return [effect for effect in effects if scale_names[effect.recipe] != scale_names[effect.reference]]
+    scale_keys = {key for axis in whole.design.axes if any(map(is_scale_key, axis)) for key in axis}
+    recipes = {recipe.label: recipe for recipe in whole.recipes}
+
+    effects = []
+    for effect in list_effects(whole):
+        if scale_names[effect.recipe] == scale_names[effect.reference]:
+            continue
+        if effect.changes.keys() <= scale_keys or have_equal_compute(recipes[effect.recipe], recipes[effect.reference]):
+            effects.append(effect)
+    return effects
 
 
 def list_contrasts(recipe_sets: Sequence[RecipeSet]) -> list[Contrast]:
