@@ -4,13 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from llama_c4.config.formatting import (
-    format_count,
-)
-from llama_c4.results.comparability.effects import (
-    SettingEffect,
-    list_effects,
-)
+from llama_c4.config.formatting import format_count
+from llama_c4.results.comparability.effects import SettingEffect, list_effects
 from llama_c4.results.comparability.scales import Scale, have_equal_compute, is_scale_key, split_by_scale
 from llama_c4.results.descriptions import (
     LEVEL_COLUMN,
@@ -23,24 +18,10 @@ from llama_c4.results.descriptions import (
     list_test_columns,
     name_intervals,
 )
-from llama_c4.results.document import (
-    Block,
-    Cell,
-    Number,
-    Span,
-    Table,
-    Text,
-    mark_code,
-)
+from llama_c4.results.document import Block, Cell, Number, Span, Table, Text, mark_code
 from llama_c4.results.recipe_set import RecipeSet
-from llama_c4.results.report.findings import (
-    format_overrides,
-    list_caveats,
-    list_missing_runs,
-)
-from llama_c4.results.runs.final_losses import (
-    LOSS_UNIT,
-)
+from llama_c4.results.report.findings import format_overrides, list_caveats, list_missing_runs
+from llama_c4.results.runs.final_losses import LOSS_UNIT
 from llama_c4.results.stats.multiple_comparisons import Contrast
 from llama_c4.results.stats.t_tests import DEFAULT_TIE_MARGIN
 

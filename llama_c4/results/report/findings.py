@@ -12,17 +12,10 @@ from typing import Any
 
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.fields import CUSTOM_GROUPS, CUSTOM_VARIANTS, leaves
-from llama_c4.config.formatting import (
-    format_compact,
-    format_count,
-    format_duration,
-)
+from llama_c4.config.formatting import format_compact, format_count, format_duration
 from llama_c4.results.caveats import describe_ranking_caveats
 from llama_c4.results.comparability.advice import find_edges_to_extend, find_untried_gains, find_wider_stage
-from llama_c4.results.comparability.effects import (
-    find_fixed_settings,
-    list_diverging_values,
-)
+from llama_c4.results.comparability.effects import find_fixed_settings, list_diverging_values
 from llama_c4.results.comparability.scales import group_by_scale
 from llama_c4.results.descriptions import (
     advise_on_contender,
@@ -33,24 +26,12 @@ from llama_c4.results.descriptions import (
     format_interval,
     format_list,
 )
-from llama_c4.results.document import (
-    quote_code,
-)
+from llama_c4.results.document import quote_code
 from llama_c4.results.recipe_set import RecipeSet
-from llama_c4.results.report.answer import (
-    BEYOND,
-    describe_bracketing,
-    describe_edge,
-    format_recipe,
-    format_seed_count,
-)
+from llama_c4.results.report.answer import BEYOND, describe_bracketing, describe_edge, format_recipe, format_seed_count
 from llama_c4.results.report.overview import find_other_method
 from llama_c4.results.runs.differences import find_recipe_differences, format_differences
-from llama_c4.results.runs.final_losses import (
-    format_evaluate_command,
-    get_final_loss,
-    needs_final_validation,
-)
+from llama_c4.results.runs.final_losses import format_evaluate_command, get_final_loss, needs_final_validation
 from llama_c4.results.runs.labels import spell_key
 from llama_c4.results.runs.run_summary import RunSummary, drop_copies
 from llama_c4.results.stats.multiple_comparisons import Verdict
