@@ -163,6 +163,7 @@ def _suggest_next_steps(recipe_set: RecipeSet) -> Iterator[str]:
             yield f"the best recipe has {describe_edge(recipe_set, best.recipe, key, end)}"
         else:
             yield f"the best recipe has the {end} {quote_code(spell_key(key))}: try {BEYOND[end]} values{scope}{how}"
+            how = ""
 
     if len(recipe_set.ranking) < 2:
         yield "run a second recipe for comparison"
