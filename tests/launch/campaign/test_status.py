@@ -104,6 +104,13 @@ def test_resuming_a_run_outside_slurm_names_the_submission(resources, gpus, subm
     assert resume_run.call_count == 2
 
 
+def test_a_failed_job_says_if_its_run_is_done(submit, command):
+    folder = submit()
+    record_run(folder, 0, "failed", 3.0)
+    record_run(folder, 1, "failed", "failed")
+    assert command("status", folder).count("the run is done, but its job has failed: its reason") == 1
+
+
 def test_only_a_job_that_has_started_is_interrupted(submit, command, fake):
     folder = submit()
     record_run(folder, 0, "stopped", "interrupted")
