@@ -92,18 +92,23 @@ def _find_runs(paths: Sequence[str]) -> list[RunSummary]:
 def _choose_among_copies(runs: Sequence[RunSummary], entity: str, project: str) -> list[RunSummary]:
     """Keep one of a reused run and its copies, if possible one that is in the project. Otherwise advise an upload."""
     from llama_c4.results.runs.run_summary import drop_copies
-    from llama_c4.storage.metrics.wandb.run_identity import REBUILT_FILE, WANDB_FILE, find_current_run
+    from llama_c4.storage.metrics.wandb.run_identity import REBUILT_FILE, REBUILT_SUFFIX, WANDB_FILE, find_current_run
 
-    def is_missing(run: RunSummary) -> bool:
-        if not any((run.path / file).exists() for file in (WANDB_FILE, REBUILT_FILE)):
-            return True
-        wandb_run = find_current_run(run.path, run_id=run.run_id or "", project=project, entity=entity)
-        return not wandb_run.is_in(entity, project)
+    logged = {}
+    for run in runs:
+        if any((run.path / file).exists() for file in (WANDB_FILE, REBUILT_FILE)):
+            logged[run.path] = find_current_run(run.path, run_id=run.run_id or "", project=project, entity=entity)
+    in_project = {path for path, wandb_run in logged.items() if wandb_run.is_in(entity, project)}
+    uploaded = {path for path in in_project if REBUILT_SUFFIX in logged[path].id}  # these have every record
 
-    preferred_first = sorted(runs, key=lambda run: (is_missing(run), not run.is_copy))
-    chosen_paths = {run.path for run in drop_copies(preferred_first)}
+    by_preference = sorted(
+        runs, key=lambda run: (run.path not in uploaded, run.path not in in_project, not run.is_copy)
+    )
+    chosen_paths = {run.path for run in drop_copies(by_preference)}
     chosen = [run for run in runs if run.path in chosen_paths]
-    if missing := [str(run.path) for run in chosen if run.is_copy and is_missing(run)]:
+    missing = [str(run.path) for run in chosen if run.is_copy and run.path not in in_project]
+    is_wrong_project = not in_project and any(run.path in logged and not run.is_copy for run in runs)
+    if missing and not is_wrong_project:
         variables = f"WANDB_ENTITY={shlex.quote(entity)} WANDB_PROJECT={shlex.quote(project)}"
         logger.warning(
             f"{entity}/{project} lacks {format_count(len(missing), 'reused run')}. Upload with "

@@ -20,11 +20,12 @@ from llama_c4.launch.campaign.results import read_results, write_results
 from llama_c4.launch.campaign.reuse import copies
 from llama_c4.launch.campaign.reuse.rules import Machine, predict_precision
 from llama_c4.launch.manifest import read_manifest
+from llama_c4.launch.sweeps.cost_forecast import read_throughputs
 from llama_c4.results.runs.run_summary import read_run, scan
 from llama_c4.runtime.code_version import MODULES_HASH_KEY
 from llama_c4.runtime.folder_lock import FolderLock
 from llama_c4.storage.metrics.wandb import workspace
-from llama_c4.storage.metrics.wandb.run_identity import WandbRun, resolve_run, save_run
+from llama_c4.storage.metrics.wandb.run_identity import WandbRun, resolve_run, save_rebuilt_run, save_run
 from tests.micro_run import BUDGET, DATA, SHAPE, text_overrides
 from tests.tiers import mark_release
 from tests.user_project import open_project
@@ -185,6 +186,7 @@ def test_the_refusal_prints_a_command_that_never_trains_a_run_twice(campaign, ol
         campaign(folder, rates=rates, num_stages=1, exit_code=2)
         output = "".join(capsys.readouterr())
         assert "tokens/run" not in output
+        assert f"`llama-c4 resume '{folder}'`" in output
         command = shlex.split(output.splitlines()[-1])
         assert main(command[1:]) == 0
         return command[command.index("--folder") + 1]
@@ -219,7 +221,10 @@ def test_the_report_advises_reuse_and_counts_a_copy_once(campaign, old, capsys):
     assert main(["report", "outputs/new"]) == 0
     assert "--reuse" in capsys.readouterr().out
     assert main(["report", "outputs"]) == 0
-    assert re.search(r"cost\W+3 runs", capsys.readouterr().out)
+    report = capsys.readouterr().out
+    assert re.search(r"cost\W+3 runs", report)
+    assert re.findall(r"^\| num_layers=\d \| (\d+) \|", report, flags=re.MULTILINE) == ["1", "2"]
+    assert sum(map(len, read_throughputs(Path("outputs")).values())) == 3
 
 
 def test_using_the_copies_leaves_the_originals_unchanged(campaign, old):
@@ -410,6 +415,24 @@ def test_a_dashboard_shows_the_original_until_its_copy_trains(campaign, source, 
     settings = load_config(copy.path, ["logging.wandb.mode=online"]).logging.wandb
     continued = resolve_run(settings, copy.path, run_id=copy.run_id, standalone=True)
     assert continued.id not in ("original", read_run(source).run_id)
+
+
+@pytest.mark.parametrize("mode", ["online", "offline"])
+def test_a_dashboard_shows_a_later_upload_of_the_original(campaign, source, dashboard, mode):
+    save_run(source, WandbRun(id="original", mode=mode))
+    campaign("new", "--reuse", source, rates=RATES[:1], num_stages=1)
+    save_rebuilt_run(source, WandbRun(id="original-rebuilt", mode="online"))
+    assert dashboard("new", "sources") == (["original-rebuilt"], "")
+    _, warning = dashboard("new")
+    assert ("wandb sync" in warning) == (mode == "offline")
+
+
+def test_a_dashboard_in_the_wrong_project_advises_no_upload(campaign, source, dashboard):
+    save_run(source, WandbRun(id="original", mode="online", entity="team"))
+    campaign("new", "--reuse", source, rates=RATES[:1], num_stages=1)
+    _, warning = dashboard("new", "sources")
+    assert "wandb workspace team/llama-c4" in warning
+    assert "wandb sync" not in warning
 
 
 @pytest.mark.parametrize("step", mark_release(["advice", "upload"], "upload"))

@@ -321,7 +321,9 @@ def refer_to_original(copy: Path, original: Path, *, run_id: str) -> None:
     if exists(original / REBUILT_FILE):
         (copy / REBUILT_FILE).parent.mkdir()
         write_json(copy / REBUILT_FILE, read_json(original / REBUILT_FILE))
-    elif logged := load_run(original, run_id=run_id):
+        return
+    logged = load_run(original, run_id=run_id)
+    if logged is not None and logged.mode != "offline":  # an offline run reaches the server under another id
         save_rebuilt_run(copy, logged)
 
 
