@@ -95,13 +95,14 @@ def split_by_scale(recipe_sets: Sequence[RecipeSet]) -> list[Scale]:
     """Split sets into their scales, largest first.
 
     Returns:
-        Nothing if there is one scale; if each has one recipe, so that the scale is what is compared; and for the stages
-        of a campaign.
+        Nothing if there is one scale; if the scales are what is compared, because each has one recipe or all have the
+        same compute; and for the stages of a campaign.
     """
     if any(whole.is_campaign_stage or whole.earlier_stages for whole in recipe_sets):
         return []
     groups = _find_scales([recipe for whole in recipe_sets for recipe in whole.recipes])
-    if len(groups) < 2:
+    examples = [group[0] for group in groups.values()]
+    if all(have_equal_compute(examples[0], other) for other in examples[1:]):
         return []
 
     scales = []

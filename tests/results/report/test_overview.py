@@ -79,6 +79,8 @@ def test_controls_and_models_of_equal_parameters_share_a_scale(tmp_path, report)
         ("batch_size,steps", [(128, 8000), (256, 8000), (128, 100)], [6, 3]),
         ("batch_size,max_train_steps", [(128, 8000), (256, 4000), (128, 4000), (256, 2000), (128, 9)], [6, 6, 3]),
         ("total_params,training_tokens", [("20M", "1B"), ("20M", "2B"), ("90M", "2B")], [3, 3, 3]),
+        ("parameters,tokens", [("20M", "2B"), ("40M", "1B"), ("80M", "500M")], []),
+        ("optimizer,steps", [("adamw", 5000), ("muon", 4800)], []),
         ("n_layer,parameters", [(6, 1000000), (12, 1005000), (24, 1050000)], [3, 6]),
         ("model,parameters", [("llama", 1000000), ("mamba", 1050000), ("llama", 2000000)], [3, 6]),
         ("model,tokens", [("llama-20m", 1000), ("mamba-20m", 1005), ("llama-90m", 1000)], [3, 6]),
@@ -103,6 +105,8 @@ def test_a_table_is_not_split_at_equal_cost(columns, levels, expected, tmp_path,
 def test_a_designed_comparison_of_scales_keeps_its_row(columns, first, second, rate_factor, has_row, tmp_path, report):
     rows = [(*first, lr, loss) for lr, loss in RATES.items()]
     rows += [(*second, rate_factor * lr, loss - 0.07) for lr, loss in RATES.items()]
+    if columns != "n_layer,n_head":  # a debugging run, without which equal compute would not be split
+        rows.append((first[0], 10, min(RATES), 9.0))
     assert ("+0.0700" in report(write_table(tmp_path, f"{columns},lr,loss", rows))) == has_row
 
 
