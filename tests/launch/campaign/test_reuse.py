@@ -287,6 +287,14 @@ def test_a_run_that_is_in_use_or_incomplete_is_not_reused(forecast, source, old)
     assert "link" in find_reason(forecast())
 
 
+def test_a_run_without_its_weight_ema_is_not_reused(campaign, forecast):
+    ema = "training.ema_half_life=0.5"
+    campaign("sources", ema, rates=RATES[:1], num_stages=1)
+    assert "found 1 equal run" in forecast(ema)
+    next(Path("sources").rglob("ema/model.safetensors")).unlink()
+    assert "ema/model.safetensors is missing" in find_reason(forecast(ema))
+
+
 def test_private_and_corrupt_folders_do_not_hide_the_other_runs(forecast, source, monkeypatch):
     Path("sources/private").mkdir()
     Path("sources/corrupt").mkdir()

@@ -28,7 +28,15 @@ from llama_c4.run.reuse_warnings import list_code_doubts
 from llama_c4.runtime.code_version import hash_package
 from llama_c4.runtime.file_lookup import exists
 from llama_c4.runtime.user_code.record import find_changes
-from llama_c4.storage.checkpoint.paths import FINAL_FILE, METRICS_FILE, SCALARS_FILE, STATE_FILE, get_epoch_folder
+from llama_c4.storage.checkpoint.paths import (
+    EMA_FOLDER,
+    FINAL_FILE,
+    METRICS_FILE,
+    SCALARS_FILE,
+    STATE_FILE,
+    WEIGHTS_FILE,
+    get_epoch_folder,
+)
 from llama_c4.storage.metrics.records import iter_lines
 from llama_c4.storage.metrics.sinks import TENSORBOARD_FOLDER
 from llama_c4.storage.package_edits import list_package_edits, read_package_states, read_run_versions
@@ -180,8 +188,11 @@ def _check_checkpoints(run: RunSummary, config: RunConfig) -> str:
     if config.training.checkpoint_policy == "none":
         return ""
     epochs = select_checkpoint_epochs(config.training, num_epochs=build_run_plan(config).num_epochs)
-    epoch_checkpoints = [get_epoch_folder(Path(), epoch) / STATE_FILE for epoch in epochs]
-    for checkpoint in (Path(FINAL_FILE), *epoch_checkpoints):
+    checkpoints = [Path(FINAL_FILE)]
+    checkpoints += [get_epoch_folder(Path(), epoch) / STATE_FILE for epoch in epochs]
+    if config.training.ema_half_life is not None:
+        checkpoints.append(Path(EMA_FOLDER, WEIGHTS_FILE))
+    for checkpoint in checkpoints:
         if not exists(run.path / checkpoint):
             return f"{checkpoint} is missing; add training.checkpoint_policy=none if you need no checkpoints"
     return ""
