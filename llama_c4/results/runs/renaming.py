@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import escape_control_characters
-from llama_c4.results.runs.labels import STUDY_KEYS, label_runs, rename_label
+from llama_c4.results.runs.labels import STUDY_KEYS, label_runs, rename_label, sort_label
 from llama_c4.results.runs.run_summary import ARM_KEY, RunSummary
 
 
@@ -59,7 +59,11 @@ def match_option(option: str, labels: Collection[str]) -> list[tuple[str, str]]:
     The option `mup32=narrow` and the label `muon width=mup32` give `[("mup32", "width=mup32")]`.
     """
     parts = dict.fromkeys(" ".join(labels).split())
-    candidates = [(text, text) for text in (*labels, *parts)]
+    candidates = [(text, text) for text in parts]
+    for label in labels:
+        start = option[: len(label)]
+        if sort_label(start) == sort_label(label):
+            candidates.append((start, label))
     for part in parts:
         _, _, value = part.partition("=")
         candidates.append((value, part))

@@ -249,3 +249,23 @@ def test_only_a_scale_on_several_corpora_is_titled_with_them(tmp_path, report):
         plant(tmp_path, overrides, RATES)
     titles = re.findall(r"## (\d+m.*)", report(tmp_path))
     assert titles == ["50m", "20m on c4, vocabulary of 32,000", "20m on c4, vocabulary of 16,000"]
+
+
+@pytest.fixture(scope="module")
+def promoted(tmp_path_factory):
+    """Two optimizers at 20M, and AdamW's best rate and decay at 50M. Muon has its keys in another order."""
+    folder = tmp_path_factory.mktemp("promoted")
+    for beta2, decay in ((0.95, 0.1), (0.99, 0.1), (0.95, 0.0)):
+        overrides = f"optim=adamw optim.beta2={beta2} optim.weight_decay={decay}"
+        plant(folder, f"model=20m {overrides}", {lr: loss + beta2 - decay for lr, loss in RATES.items()})
+        if decay:
+            plant(folder, f"model=50m {overrides}", {0.004: 3 + beta2})
+    plant(folder, "model=20m optim=muon logging.wandb.group=mine", RATES, seeds=(1, 2))
+    return folder
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("parts", ["beta2=0.95 weight_decay=0.1", "weight_decay=0.1 beta2=0.95"])
+def test_label_takes_the_order_of_the_text_and_of_the_page(parts, promoted, page_charts, tmp_path):
+    page_charts(promoted, f"adamw lr=0.004 {parts}=Ours")
+    assert "`Ours" in list_rows((tmp_path / "page.md").read_text())[1]
