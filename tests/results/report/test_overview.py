@@ -269,3 +269,9 @@ def promoted(tmp_path_factory):
 def test_label_takes_the_order_of_the_text_and_of_the_page(parts, promoted, page_charts, tmp_path):
     page_charts(promoted, f"adamw lr=0.004 {parts}=Ours")
     assert "`Ours" in list_rows((tmp_path / "page.md").read_text())[1]
+
+
+@pytest.mark.slow
+def test_a_promoted_recipe_keeps_its_name_in_the_overview_and_in_the_legend(promoted, report):
+    assert all("`adamw lr=0.004 beta2=0.95 weight_decay=0.1`" in row for row in list_rows(report(promoted)))
+    assert len(chart_folders([promoted], PlotRequest()).legend) == 4

@@ -69,8 +69,9 @@ class LineStyle:
 
 def get_line_style(index: int) -> LineStyle:
     """Return the style of the line at an index. Styles repeat after `NUM_STYLES` lines."""
-    cycle, hue = divmod(index, NUM_HUES)
-    return LineStyle(f"s{hue}", MARKERS[hue], DASHES[cycle % len(DASHES)])
+    cycle, hue = divmod(index % NUM_STYLES, NUM_HUES)
+    marker = MARKERS[(hue + cycle) % NUM_HUES]  # a single point has no dashes to distinguish it
+    return LineStyle(f"s{hue}", marker, DASHES[cycle])
 
 
 def get_ordered_style(index: int, count: int) -> LineStyle:

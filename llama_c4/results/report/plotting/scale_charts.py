@@ -7,12 +7,13 @@ from dataclasses import replace
 from pathlib import Path
 
 from llama_c4.results.comparability.scales import Scale, is_scale_key
-from llama_c4.results.report.overview import name_shared_settings
+from llama_c4.results.report.overview import add_shared_settings
 from llama_c4.results.report.plotting.chart import Chart, list_runs
 from llama_c4.results.report.plotting.chart_builder import build_chart
 from llama_c4.results.report.plotting.palette import LineStyle, get_line_style
 from llama_c4.results.report.plotting.partial_grids import read_partial_design
 from llama_c4.results.report.plotting.selection import build_response_plot, choose_plot, is_in_campaign
+from llama_c4.results.runs.labels import parse_label, sort_label
 from llama_c4.results.runs.run_summary import RunSummary
 
 MAX_OPENING_CHARTS = 6
@@ -83,24 +84,30 @@ def separate_scales(chart: Chart, scales: Sequence[Scale]) -> Chart:
     if not scales or not chart.plot.is_response or chart.plot.baseline or _can_share_axis(chart, scales):
         return chart
     drawn = {run.path for run in list_runs(chart.series)}
-    styles: dict[str, LineStyle] = {}
+    panels = {scale: _build_panel(scale.recipe_set.runs, chart.plot.x, drawn) for scale in scales}
+    legend_keys: set[str] = set()
+    for panel in panels.values():
+        legend_keys.update(*(parse_label(line.label) for line in panel.series))
+
+    entries: dict[tuple[str, ...], tuple[LineStyle, str]] = {}  # the same settings look the same in every panel
     series = []
     panel_axes = []
     notes = []
-    for scale in scales:
+    for scale, panel in panels.items():
         name = scale.recipe_set.name
-        panel = _build_panel(scale.recipe_set.runs, chart.plot.x, drawn)
         notes += [f"{name}: {note}" for note in panel.notes]
         if panel.series:
             panel_axes.append(replace(panel, series=[]))
         for line in panel.series:
-            label = f"{name_shared_settings(scale)} {line.label}".strip()
+            label = add_shared_settings(scale, line.label, legend_keys)
+            style = _UNLABELLED_STYLE
             if label:
-                styles.setdefault(label, get_line_style(len(styles)))
-            series.append(replace(line, label=label, style=styles.get(label, _UNLABELLED_STYLE), panel=name))
+                new_entry = (get_line_style(len(entries)), label)
+                style, label = entries.setdefault(tuple(sort_label(label)), new_entry)
+            series.append(replace(line, label=label, style=style, panel=name))
 
     plot = replace(build_response_plot(chart.plot.x), title="Final loss at each model size and token budget")
-    legend = [(style, label) for label, style in styles.items()]
+    legend = list(entries.values())
     return Chart(plot, series, legend, "", notes=notes, is_x_shared=False, is_y_shared=False, panel_axes=panel_axes)
 
 

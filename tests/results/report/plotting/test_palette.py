@@ -62,3 +62,4 @@ def test_colours_are_distinct_for_colour_blind_readers(page: str, vision: str) -
 
 def test_the_first_24_runs_look_different() -> None:
     assert len({get_line_style(index) for index in range(24)}) == 24
+    assert len({(style.colour, style.marker) for style in map(get_line_style, range(24))}) == 24
