@@ -91,7 +91,7 @@ def build_table(recipe_sets: Sequence[RecipeSet], *, is_csv: bool = False) -> Ta
         all_effects += [effect for whole in recipe_sets for effect in list_effects(whole)]
     if not any(effect.context for effect in all_effects):
         empty_columns.append("at")
-    caption = describe_table(recipe_sets, all_effects)
+    caption = describe_table(recipe_sets, all_effects, is_split=bool(scales))
     if not is_csv:  # a wide LaTeX table continues below, and repeats only its first columns
         header.insert(0, header.pop())
         for row in rows:
@@ -124,11 +124,12 @@ def list_contrasts(recipe_sets: Sequence[RecipeSet]) -> list[Contrast]:
     return contrasts
 
 
-def describe_table(recipe_sets: Sequence[RecipeSet], effects: Sequence[SettingEffect]) -> str:
+def describe_table(recipe_sets: Sequence[RecipeSet], effects: Sequence[SettingEffect], *, is_split: bool) -> str:
     has_context = any(effect.context for effect in effects)
     unit = recipe_sets[0].unit if recipe_sets else LOSS_UNIT
     subject = "A row without “at”" if has_context else "Each row"
-    text = f"{subject} compares the best recipe that has this value with the best recipe overall, in {unit}."
+    scope = "of its scale (or, across scales, of all)" if is_split else "overall"
+    text = f"{subject} compares the best recipe that has this value with the best recipe {scope}, in {unit}."
     if has_context:
         text += " A row with “at” gives the best recipe the settings listed there, and changes only the tested value."
     if any(len(effect.changes) > 1 for effect in effects):

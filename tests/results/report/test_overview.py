@@ -275,3 +275,10 @@ def test_label_takes_the_order_of_the_text_and_of_the_page(parts, promoted, page
 def test_a_promoted_recipe_keeps_its_name_in_the_overview_and_in_the_legend(promoted, report):
     assert all("`adamw lr=0.004 beta2=0.95 weight_decay=0.1`" in row for row in list_rows(report(promoted)))
     assert len(chart_folders([promoted], PlotRequest()).legend) == 4
+
+
+@pytest.mark.parametrize("options", [(), ("--format", "latex")])
+@pytest.mark.parametrize("sizes", [["20m"], ["20m", "50m"]])
+def test_only_the_caption_of_one_scale_refers_to_the_best_recipe_overall(sizes, options, tmp_path, report):
+    table = write_table(tmp_path, "model,lr,loss", [(size, *row) for size in sizes for row in RATES.items()])
+    assert ("overall" in report(table, *options)) == (len(sizes) == 1)
