@@ -260,7 +260,7 @@ def promoted(tmp_path_factory):
         plant(folder, f"model=20m {overrides}", {lr: loss + beta2 - decay for lr, loss in RATES.items()})
         if decay:
             plant(folder, f"model=50m {overrides}", {0.004: 3 + beta2})
-    plant(folder, "model=20m optim=muon logging.wandb.group=mine", RATES, seeds=(1, 2))
+    plant(folder, "model=20m optim=muon", RATES, seeds=(1, 2))
     return folder
 
 
@@ -282,3 +282,10 @@ def test_a_promoted_recipe_keeps_its_name_in_the_overview_and_in_the_legend(prom
 def test_only_the_caption_of_one_scale_refers_to_the_best_recipe_overall(sizes, options, tmp_path, report):
     table = write_table(tmp_path, "model,lr,loss", [(size, *row) for size in sizes for row in RATES.items()])
     assert ("overall" in report(table, *options)) == (len(sizes) == 1)
+
+
+def test_the_overview_keeps_a_value_with_spaces_whole(tmp_path, report):
+    rows = [(f'"20m lr={lr} betas=(0.9, 0.95)"', loss) for lr, loss in RATES.items()]
+    rows += [(f'"50m lr=0.004 betas=(0.9, {beta2})"', 2 + beta2) for beta2 in (0.95, 0.99)]
+    text = report(write_table(tmp_path, "recipe,loss", rows))
+    assert [row.split("`")[1] for row in list_rows(text)] == ["lr=0.004 betas=(0.9, 0.95)"] * 2
