@@ -289,3 +289,10 @@ def test_the_overview_keeps_a_value_with_spaces_whole(tmp_path, report):
     rows += [(f'"50m lr=0.004 betas=(0.9, {beta2})"', 2 + beta2) for beta2 in (0.95, 0.99)]
     text = report(write_table(tmp_path, "recipe,loss", rows))
     assert [row.split("`")[1] for row in list_rows(text)] == ["lr=0.004 betas=(0.9, 0.95)"] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("x", ["tokens", "parameters"])
+def test_plot_warns_if_its_options_select_the_best_of_several_scales(x, promoted):
+    notes = chart_folders([promoted], PlotRequest(x=x, hue="optim.name")).notes
+    assert any("Warning" in note for note in notes) == (x == "tokens")

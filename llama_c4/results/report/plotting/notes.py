@@ -8,6 +8,7 @@ from llama_c4.config.formatting import format_count
 from llama_c4.config.identity import OVERRIDES_KEY
 from llama_c4.model.family import is_other_flop_count
 from llama_c4.results.caveats import compute_flop_growth
+from llama_c4.results.comparability.scales import is_scale_key
 from llama_c4.results.descriptions import format_list, name_hardware
 from llama_c4.results.report.plotting.encoding import Row, find_varying_keys
 from llama_c4.results.report.plotting.flops import count_flops
@@ -87,7 +88,10 @@ def describe_losers(runs: Sequence[RunSummary], best: Sequence[RunSummary], keys
     if num_diverged:
         others += f", {num_diverged} diverged"
     settings = ", ".join(keys) or "the other settings"
-    return [f"Best final loss over {settings} ({others})."]
+    notes = [f"Best final loss over {settings} ({others})."]
+    if any(map(is_scale_key, keys)):
+        notes.append("Warning: this favors larger models and longer runs. For a fair comparison, pass fewer folders.")
+    return notes
 
 
 def describe_hidden_settings(groups: Iterable[Sequence[Row]], named: Collection[str]) -> list[str]:
