@@ -148,6 +148,7 @@ class Table:
         noun: What the rows are, in the plural. If given, HTML collapses a table with more than `MAX_ROWS` rows.
         footnotes: The mark that cells refer to with a `sup` span → its text.
         group_starts: The indices of the rows that LaTeX sets apart from the row above.
+        num_keys: How many leading columns a wide LaTeX table repeats where it continues; 0 infers it.
     """
 
     header: Sequence[str]
@@ -157,6 +158,7 @@ class Table:
     noun: str = ""
     footnotes: Mapping[str, str] = field(default_factory=dict)
     group_starts: Sequence[int] = ()
+    num_keys: int = 0
 
     @classmethod
     def from_columns(

@@ -66,6 +66,8 @@ def choose_widths(table: Table, page: Page) -> list[float]:
 
 def count_key_columns(table: Table) -> int:
     """Count the leading columns that name a row: the first, and the second if it is text, such as a study's arm."""
+    if table.num_keys:
+        return table.num_keys
     has_second_key = len(table.header) > 2 and not any(table.numeric_columns[:2])
     return 2 if has_second_key else 1
 

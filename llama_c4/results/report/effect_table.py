@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from llama_c4.config.formatting import format_count
 from llama_c4.results.comparability.effects import SettingEffect, list_effects
@@ -96,7 +97,8 @@ def build_table(recipe_sets: Sequence[RecipeSet], *, is_csv: bool = False) -> Ta
         header.insert(0, header.pop())
         for row in rows:
             row.insert(0, row.pop() or "across scales")
-    return Table(header, rows, [caption, *notes]).drop_columns(empty_columns)
+    table = Table(header, rows, [caption, *notes]).drop_columns(empty_columns)
+    return replace(table, num_keys=table.header.index("value") + 1) if scales else table
 
 
 def list_scale_effects(whole: RecipeSet, scales: Sequence[Scale]) -> list[SettingEffect]:

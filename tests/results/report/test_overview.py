@@ -296,3 +296,9 @@ def test_the_overview_keeps_a_value_with_spaces_whole(tmp_path, report):
 def test_plot_warns_if_its_options_select_the_best_of_several_scales(x, promoted):
     notes = chart_folders([promoted], PlotRequest(x=x, hue="optim.name")).notes
     assert any("Warning" in note for note in notes) == (x == "tokens")
+
+
+@pytest.mark.slow
+def test_a_continued_latex_table_repeats_the_tested_value(month, report):
+    text = report(month, "--format", "latex")
+    assert text.count("scale & setting & value") == text.count("toprule") > 1
