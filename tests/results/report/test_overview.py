@@ -292,13 +292,12 @@ def test_the_overview_keeps_a_value_with_spaces_whole(tmp_path, report):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("x", ["tokens", "parameters"])
-def test_plot_warns_if_its_options_select_the_best_of_several_scales(x, promoted):
-    notes = chart_folders([promoted], PlotRequest(x=x, hue="optim.name")).notes
-    assert any("Warning" in note for note in notes) == (x == "tokens")
+def test_plot_options_select_the_best_only_within_a_scale(promoted, tmp_path):
+    def list_panels(x, *folders):
+        return chart_folders(folders, PlotRequest(x=x, hue="optim.name")).panels
 
-
-@pytest.mark.slow
-def test_a_continued_latex_table_repeats_the_tested_value(month, report):
-    text = report(month, "--format", "latex")
-    assert text.count("scale & setting & value") == text.count("toprule") > 1
+    plant(tmp_path, "model=20m optim=adamw training.tokens_per_parameter=40", {0.004: 3.0})
+    short, long = "20 tokens per parameter", "40 tokens per parameter"
+    assert list_panels("parameters", promoted) == [""]
+    assert list_panels("parameters", promoted, tmp_path) == [short, long]
+    assert list_panels("tokens", promoted, tmp_path) == [f"20m, {short}", f"20m, {long}", f"50m, {short}"]

@@ -37,6 +37,7 @@ Level = tuple[Any, ...]
 """A run's values of some columns; `...` if it has no such setting."""
 Legend = Sequence[tuple[LineStyle, str]]
 
+SCALE_COLUMN = "size and budget"
 SIZE_COLUMNS = ("model", "size")
 _IDENTITY_COLUMNS = ("run", "path", "seed", "state", "parameters", *STUDY_COLUMNS)
 _TEXT_COLUMNS = ("run", "path", "state", "role", "corpus", "line")
@@ -198,10 +199,12 @@ def format_level(keys: Sequence[str], level: Level) -> str:
             key = f"{column}.name"
         values[key] = format_column_value(column, value) if column == "parameters" else value
 
+    scale = values.pop(SCALE_COLUMN, "")  # a label would shorten it
     ordered = [key for key in STUDY_KEYS if key in values]
     ordered += [key for key in values if "." not in key or key.endswith(".name")]
     ordered += [key for key in values if key not in ordered]
-    return format_label({key: value for key, value in values.items() if value is not ...}, ordered)
+    label = format_label({key: value for key, value in values.items() if value is not ...}, ordered)
+    return f"{scale} {label}".strip()
 
 
 def choose_hue_and_style(plot: Plot, recipes: Sequence[Row], swept: list[str]) -> tuple[list[str], list[str]]:

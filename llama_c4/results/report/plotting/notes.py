@@ -8,9 +8,8 @@ from llama_c4.config.formatting import format_count
 from llama_c4.config.identity import OVERRIDES_KEY
 from llama_c4.model.family import is_other_flop_count
 from llama_c4.results.caveats import compute_flop_growth
-from llama_c4.results.comparability.scales import is_scale_key
 from llama_c4.results.descriptions import format_list, name_hardware
-from llama_c4.results.report.plotting.encoding import Row, find_varying_keys
+from llama_c4.results.report.plotting.encoding import SCALE_COLUMN, Row, find_varying_keys
 from llama_c4.results.report.plotting.flops import count_flops
 from llama_c4.results.runs.final_losses import group_by_recipe
 from llama_c4.results.runs.run_summary import RunSummary
@@ -88,19 +87,16 @@ def describe_losers(runs: Sequence[RunSummary], best: Sequence[RunSummary], keys
     if num_diverged:
         others += f", {num_diverged} diverged"
     settings = ", ".join(keys) or "the other settings"
-    notes = [f"Best final loss over {settings} ({others})."]
-    if any(map(is_scale_key, keys)):
-        notes.append("Warning: this favors larger models and longer runs. For a fair comparison, pass fewer folders.")
-    return notes
+    return [f"Best final loss over {settings} ({others})."]
 
 
 def describe_hidden_settings(groups: Iterable[Sequence[Row]], named: Collection[str]) -> list[str]:
     """List the settings that differ within any group of recipes, but that the figure does not name.
 
     A setting that a differing config file implies, such as the momentum of `optim=muon`, is left out, and so is one
-    that follows from a study's arm and size.
+    that follows from a study's arm and size, or from a panel's scale.
     """
-    study_columns = [column for column in ("arm", "size") if column in named]
+    summary_columns = [column for column in ("arm", "size", SCALE_COLUMN) if column in named]
     hidden: dict[str, None] = {}
     for recipes in groups:
         varying = find_varying_keys(recipes)
@@ -110,7 +106,7 @@ def describe_hidden_settings(groups: Iterable[Sequence[Row]], named: Collection[
         has_other_files = any("." not in key for key in varying)  # a key without a dot is a config group
         for key in varying:
             comes_from_file = has_other_files and key not in overridden
-            is_implied = comes_from_file or determines(recipes, study_columns, key)
+            is_implied = comes_from_file or determines(recipes, summary_columns, key)
             if not is_implied and not any(is_named_by(key, other) for other in named):
                 hidden[key] = None
     return [f"The runs also differ in {format_list(list(hidden))}."] if hidden else []
