@@ -88,7 +88,8 @@ class _Cost:
     @property
     def tokens(self) -> float:
         amount, unit = self.budget
-        return amount * {"tokens per parameter": self.parameters, "updates": self.batch}.get(unit, 1)
+        factors = {"tokens per parameter": self.parameters, "× Chinchilla": 20 * self.parameters, "updates": self.batch}
+        return amount * factors.get(unit, 1)
 
 
 def split_by_scale(recipe_sets: Sequence[RecipeSet]) -> list[Scale]:

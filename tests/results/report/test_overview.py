@@ -301,3 +301,9 @@ def test_plot_options_select_the_best_only_within_a_scale(promoted, tmp_path):
     assert list_panels("parameters", promoted) == [""]
     assert list_panels("parameters", promoted, tmp_path) == [short, long]
     assert list_panels("tokens", promoted, tmp_path) == [f"20m, {short}", f"20m, {long}", f"50m, {short}"]
+
+
+def test_a_chinchilla_budget_grows_with_the_model(tmp_path, report):
+    rows = [("130M", 4, "adamw", 3.3), ("130M", 4, "muon", 3.2), ("520M", 1, "adamw", 3.1)]
+    text = report(write_table(tmp_path, "params,chinchilla,optimizer,loss", rows), "--json")
+    assert list(count_recipes(text).values()) == [1, 2]
