@@ -307,3 +307,9 @@ def test_a_chinchilla_budget_grows_with_the_model(tmp_path, report):
     rows = [("130M", 4, "adamw", 3.3), ("130M", 4, "muon", 3.2), ("520M", 1, "adamw", 3.1)]
     text = report(write_table(tmp_path, "params,chinchilla,optimizer,loss", rows), "--json")
     assert list(count_recipes(text).values()) == [1, 2]
+
+
+def test_label_keeps_the_order_of_a_repeated_key(tmp_path, report):
+    rows = [("muon lr=0.02 adam lr=0.01", 3.2), ("muon lr=0.01 adam lr=0.02", 3.3)]
+    text = report(write_table(tmp_path, "recipe,loss", rows), "--label", f"{rows[0][0]}=Ours")
+    assert "`Ours` has the lowest" in text
