@@ -38,6 +38,7 @@ from llama_c4.trainer.loop import train
 from llama_c4.training_plan import Progress, TrainingPlan, Update, build_plan
 from tests.end_to_end.runs import assert_same
 from tests.hidden_names import hide
+from tests.tiers import mark_release
 from tests.tiny_training import tiny_runtime, training
 from tests.warm_start import WarmStart
 
@@ -336,6 +337,7 @@ def run_custom_optimizers(ranks: Ranks, configs: dict[str, Any], starts: dict[st
     return results
 
 
+@pytest.mark.release
 def test_custom_optimizers_resume_on_the_same_and_on_other_ranks(warm: WarmStart) -> None:
     configs = {case: compose(case) for case in ("closure", "sharded")}
     single = {case: run(SINGLE_PROCESS, config, saves=True) for case, config in configs.items()}
@@ -352,17 +354,23 @@ def test_custom_optimizers_resume_on_the_same_and_on_other_ranks(warm: WarmStart
         run(SINGLE_PROCESS, configs["sharded"], start=results["sharded"][0].checkpoints[3])
 
 
+Worlds = Callable[[int], list[dict[str, Any]]]
+WORLD_SIZES = mark_release([2, 4], 4)
+
+
 @pytest.fixture(scope="module")
-def worlds(warm: WarmStart) -> dict[int, list[dict[str, Any]]]:
-    """World size → each rank's results."""
+def worlds(warm: WarmStart) -> Worlds:
+    """`worlds(size)` returns each rank's results, cached for the module."""
     configs = {case: compose(case) for case in CASES}
-    results = {1: [run_cases(SINGLE_PROCESS, configs, [])]}
-    for size in (2, 4):
-        results[size] = warm.call_on_ranks(size, run_cases, configs, results[size // 2][0]["saving"].checkpoints)
-    return results
 
+    @cache
+    def run_world(size: int) -> list[dict[str, Any]]:
+        if size == 1:
+            return [run_cases(SINGLE_PROCESS, configs, [])]
+        checkpoints = run_world(size // 2)[0]["saving"].checkpoints
+        return warm.call_on_ranks(size, run_cases, configs, checkpoints)
 
-Worlds = dict[int, list[dict[str, Any]]]
+    return run_world
 
 
 def assert_close(actual: Outcome, expected: Outcome) -> None:
@@ -371,38 +379,39 @@ def assert_close(actual: Outcome, expected: Outcome) -> None:
     torch.testing.assert_close(actual.metrics, remaining, rtol=0, atol=1e-12)
 
 
-@pytest.mark.parametrize("size", [2, 4])
+@pytest.mark.parametrize("size", WORLD_SIZES)
 @pytest.mark.parametrize("case", CASES)
 def test_ranks_match_one_process(worlds: Worlds, case: str, size: int) -> None:
-    expected, first = worlds[1][0][case], worlds[size][0][case]
+    expected, first = worlds(1)[0][case], worlds(size)[0][case]
     assert len(first.metrics) == (50 if case in ("adamw", "muon") else 5)
     assert_close(first, expected)
-    for results in worlds[size][1:]:
+    for results in worlds(size)[1:]:
         assert_same(results[case].state, first.state)
 
 
-@pytest.mark.parametrize("size", [2, 4])
+@pytest.mark.parametrize("size", WORLD_SIZES)
 def test_observing_callbacks_see_the_gradients_of_one_process(worlds: Worlds, size: int) -> None:
-    actual, expected = ([(r["summed"], r["mean"]) for r in worlds[n][0]["irregular"].records] for n in (size, 1))
+    actual, expected = ([(r["summed"], r["mean"]) for r in worlds(n)[0]["irregular"].records] for n in (size, 1))
     assert len(expected) == 5
     torch.testing.assert_close(actual, expected, rtol=1e-12, atol=0)
 
 
-@pytest.mark.parametrize("size", [2, 4])
+@pytest.mark.parametrize("size", WORLD_SIZES)
 def test_checkpoint_after_any_micro_step_resumes_with_another_world_size(worlds: Worlds, size: int) -> None:
     """This includes each update's last micro-step, after which no backward pass is left."""
-    expected, source = worlds[1][0]["irregular"], worlds[size // 2][0]["saving"]
-    assert len(worlds[size][0]["resumed"]) == len(source.checkpoints) > 10
-    for results in worlds[size]:
+    expected, source = worlds(1)[0]["irregular"], worlds(size // 2)[0]["saving"]
+    assert len(worlds(size)[0]["resumed"]) == len(source.checkpoints) > 10
+    for results in worlds(size):
         for outcome in (results["saving"], *results["resumed"]):
             assert_close(outcome, expected)
     config = replace(compose("irregular"), callbacks={})
-    for start in worlds[size][0]["saving"].checkpoints:
+    for start in worlds(size)[0]["saving"].checkpoints:
         assert_close(run(SINGLE_PROCESS, config, start=start), expected)
 
 
+@pytest.mark.release
 def test_four_ranks_resume_between_updates_bit_for_bit(worlds: Worlds) -> None:
-    assert_same(*worlds[4][0]["exact"])
+    assert_same(*worlds(4)[0]["exact"])
 
 
 def assert_overlaps(events: str) -> None:
@@ -414,15 +423,15 @@ def assert_overlaps(events: str) -> None:
 
 @pytest.mark.parametrize("case", ["adamw", "hooks", "tied"])
 def test_all_reduce_starts_before_backward_reaches_the_first_layer(worlds: Worlds, case: str) -> None:
-    for results in worlds[2]:
+    for results in worlds(2):
         assert_overlaps(results["events"][case])
 
 
 def test_reduction_follows_backward_if_torch_cannot_identify_backward_passes(worlds: Worlds) -> None:
-    for results in worlds[2]:
+    for results in worlds(2):
         assert "GAA" in results["events"]["without pass ids"] and "AG" not in results["events"]["without pass ids"]
         for case, outcome in results["without pass ids"].items():
-            assert_close(outcome, worlds[1][0][case])
+            assert_close(outcome, worlds(1)[0][case])
 
 
 def run_compiled(ranks: Ranks, config: Any) -> str:
@@ -437,21 +446,22 @@ def run_compiled(ranks: Ranks, config: Any) -> str:
         return list_events(ranks, config, "layers.0.attention.wq.weight", compile_mode="default")
 
 
+@pytest.mark.release
 def test_compiled_backward_overlaps_too(warm: WarmStart) -> None:
     for events in warm.call_on_ranks(2, run_compiled, compose("adamw")):
         assert_overlaps(events)
 
 
 def test_engine_is_built_without_communication_and_can_be_freed(worlds: Worlds) -> None:
-    assert worlds[2][0]["is freed"]
+    assert worlds(2)[0]["is freed"]
 
 
-@pytest.mark.parametrize(("size", "factor"), [(1, 0), (2, 1), (4, 1.5)])
+@pytest.mark.parametrize(("size", "factor"), [(1, 0), (2, 1), pytest.param(4, 1.5, marks=pytest.mark.release)])
 def test_bytes_are_those_of_a_ring_all_reduce(worlds: Worlds, size: int, factor: float) -> None:
-    outcome = worlds[size][0]["adamw"]
+    outcome = worlds(size)[0]["adamw"]
     assert outcome.bytes_sent == [factor * sum(weight.nbytes for weight in outcome.state["model"].values())] * 50
 
 
 def test_a_closure_sends_the_gradients_again(worlds: Worlds) -> None:
-    usual = worlds[2][0]["irregular"].bytes_sent
-    assert worlds[2][0]["closure"].bytes_sent == [2 * num_bytes for num_bytes in usual]
+    usual = worlds(2)[0]["irregular"].bytes_sent
+    assert worlds(2)[0]["closure"].bytes_sent == [2 * num_bytes for num_bytes in usual]

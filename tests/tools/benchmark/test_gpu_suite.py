@@ -42,14 +42,16 @@ def test_a_trial_measures_and_records_on_a_cpu(tmp_path: Path, monkeypatch: pyte
 
 @pytest.mark.cuda
 def test_gpu_phase_times_add_up_and_host_syncs_are_counted() -> None:
-    config = compose_config(
-        [*build_run_overrides("packed-4", is_trial=True), "runtime.device=cuda", "runtime.compile=false"]
-    )
+    overrides = [*build_run_overrides("packed-4", is_trial=True), "runtime.device=cuda", "runtime.compile=false"]
+    is_emulated = torch.cuda.get_device_name() == "emulated GPU"
+    if is_emulated:  # the CPU computes every value
+        overrides += ["model.num_layers=1", "model.hidden_size=16", "model.intermediate_size=32", "model.vocab_size=64"]
+    config = compose_config(overrides)
     protocol = TimingProtocol(warmup=3, windows=1, updates=5, use_real_data=False, limit_seconds=600)
     result = measure_runs({"run": MeasuredRun(config)}, protocol)["run"]
     seconds = config.training.batch_tokens / result["targets_per_second"]
     assert min(result["part_seconds"].values()) >= 0 and sum(result["part_seconds"].values()) > 0
-    if torch.cuda.get_device_name() != "emulated GPU":  # whose times depend on the load of the CPU
+    if not is_emulated:  # emulated times depend on the load of the CPU
         assert sum(result["part_seconds"].values()) == pytest.approx(seconds, rel=0.05)
     assert result["host_syncs_per_update"] is not None
 
