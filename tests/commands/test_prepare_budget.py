@@ -14,6 +14,7 @@ from llama_c4.run.checks.estimate import build_run_plan
 from llama_c4.run.compose import compose_config
 from tests.checkout import ROOT
 from tests.end_to_end.docs.pages import commands
+from tests.tiers import release_after_first_case
 
 pytestmark = pytest.mark.slow
 
@@ -25,6 +26,7 @@ CORPUS_TOKENS = {"/path/to/fineweb10B": 103 * 10**8, "/path/to/fineweb100B": 102
 """The Hub repositories kjj0/fineweb10B-gpt2 and kjj0/fineweb100B-gpt2 have training files of up to 100M tokens."""
 
 
+@release_after_first_case
 @pytest.mark.parametrize(
     "control",
     [

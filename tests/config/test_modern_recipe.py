@@ -7,8 +7,10 @@ from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.run.checks.estimate import build_run_plan
 from llama_c4.run.compose import compose_config
+from tests.tiers import release_after_first_case
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize("size", ["tiny", "20m", "50m", "90m", "250m", "500m"])
 def test_both_recipes_train_on_the_same_batches(size):

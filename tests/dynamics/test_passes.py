@@ -65,7 +65,7 @@ def measure(ranks: Ranks) -> dict[str, Any]:
     return results | {"batches": loss_sum.call_count}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_three_ranks_share_the_passes_and_match_one_process(warm: WarmStart) -> None:
     results, expected = warm.call_on_ranks(3, measure), measure(SINGLE_PROCESS)
     assert [result["batches"] for result in results] == [3, 2, 2]

@@ -23,6 +23,7 @@ from tests.emulated_gpu.comparison import (
 )
 from tests.emulated_gpu.machine import EmulatedGpus
 from tests.end_to_end.runs import StopAt, records
+from tests.tiers import release_after_first_case
 from tests.warm_start import Started
 
 pytestmark = pytest.mark.slow
@@ -50,6 +51,7 @@ def count_updates(run: Path) -> int:
     return sum(row["kind"] == "train" for row in records(run))
 
 
+@release_after_first_case
 @pytest.mark.parametrize("engine", ENGINES)
 def test_a_checkpoint_moves_from_the_cpu_to_two_gpus_and_back(
     engine: str, gpus: Gpus, toy: list[str], reference: Callable[..., Path], tmp_path: Path

@@ -85,15 +85,21 @@ ON_ONE = {
 ON_FOUR = {"packed awc": PACKED}
 
 
-def list_cases(runs, size, marks=()):
-    return [pytest.param(overrides, size, id=f"{name}-{size}", marks=marks) for name, overrides in runs.items()]
+def list_cases(runs, size, main_cases):
+    """List a case per run. All but the main cases are in the release tier."""
+    assert set(main_cases) <= runs.keys()
+    cases = []
+    for name, overrides in runs.items():
+        marks = () if name in main_cases else pytest.mark.release
+        cases.append(pytest.param(overrides, size, id=f"{name}-{size}", marks=marks))
+    return cases
 
 
 CASES = [
-    *list_cases(ON_ONE_AND_TWO, 1, marks=pytest.mark.release),
-    *list_cases(ON_ONE_AND_TWO, 2),
-    *list_cases(ON_ONE, 1),
-    *list_cases(ON_FOUR, 4),
+    *list_cases(ON_ONE_AND_TWO, 1, ["adamw", "bfloat16", "anvil", "speedrun", "nesterov", "custom model"]),
+    *list_cases(ON_ONE_AND_TWO, 2, ["adamw", "muon", "packed awc", "diloco", "full batch"]),
+    *list_cases(ON_ONE, 1, ["modern recipe", "rule", "graph"]),
+    *list_cases(ON_FOUR, 4, []),
 ]
 
 
@@ -107,11 +113,12 @@ def test_losses_match_the_cpu(
 
 
 # SOAP's first eigenbases come from singular matrices, so rounding errors change them, on a CPU too.
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("optim", "package", "size", "tolerance"),
     [
         ("schedule_free", "schedulefree", 2, TOLERANCES["float32"]),
-        pytest.param("soap", "heavyball", 1, 5e-3, marks=pytest.mark.release),
+        ("soap", "heavyball", 1, 5e-3),
     ],
 )
 def test_losses_of_library_optimizers_match_the_cpu(

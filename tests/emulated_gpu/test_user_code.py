@@ -24,6 +24,7 @@ from tests.emulated_gpu.machine import EmulatedGpus
 from tests.end_to_end.runs import records
 from tests.hidden_names import hide
 from tests.micro_run import micro_overrides
+from tests.tiers import release_after_first_case
 
 pytestmark = [pytest.mark.emulated_gpu, pytest.mark.slow]
 
@@ -60,6 +61,7 @@ def read_losses(run_dir: Path) -> list[float]:
     return losses
 
 
+@pytest.mark.release
 def test_extra_state_of_rank_zero_arrives_on_each_ranks_own_gpu(
     emulated: EmulatedGpus, micro_cache: Path, tmp_path: Path
 ) -> None:
@@ -169,6 +171,7 @@ def train_with_hidden_names(cache: Path, runs: Path, names: list[str]) -> int:
     return 0
 
 
+@release_after_first_case
 @pytest.mark.parametrize("names", [["_foreach_norm", "_foreach_copy_"], ["_post_accumulate_grad_hooks"]])
 def test_gpu_run_without_private_names_matches_the_cpu(
     names: list[str], emulated: EmulatedGpus, micro_cache: Path, tmp_path: Path

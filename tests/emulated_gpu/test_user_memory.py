@@ -20,6 +20,7 @@ from tests.emulated_gpu.comparison import LLAMA, Gpus, assert_exit, measure_diff
 from tests.emulated_gpu.counting import train_without_values
 from tests.emulated_gpu.machine import EmulatedGpus
 from tests.emulated_gpu.operators import stop_computing
+from tests.tiers import release_after_first_case
 
 pytestmark = [pytest.mark.emulated_gpu, pytest.mark.slow]
 
@@ -46,6 +47,7 @@ def predict_and_train(overrides: list[str]) -> tuple[int, int]:
     return predicted_bytes, torch.cuda.max_memory_allocated()
 
 
+@release_after_first_case
 @pytest.mark.parametrize("example", ["z_loss", "squared_relu"])
 def test_small_passes_predict_the_peak_of_a_full_micro_batch(example: str, emulated: EmulatedGpus) -> None:
     predicted_bytes, peak_bytes = emulated.call(predict_and_train, EXAMPLES[example].split())

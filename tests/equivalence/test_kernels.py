@@ -75,13 +75,13 @@ def test_deterministic_gradients_are_bitwise_equal_over_5_repeats() -> None:
     assert all(bitwise_equal(r, results[0]) for r in results[1:])
 
 
+@pytest.mark.release
 @needs_compiler
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("loss", "mode", "precision", "tolerance"),
     [
         ("plain", "default", "float64", 1e-10),
-        pytest.param("chunked", "reduce-overhead", "bfloat16", 0.03, marks=pytest.mark.release),
+        ("chunked", "reduce-overhead", "bfloat16", 0.03),
     ],
 )
 def test_compiled_training_matches_eager_training(loss: Any, mode: str, precision: str, tolerance: float) -> None:

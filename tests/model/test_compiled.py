@@ -17,6 +17,7 @@ from llama_c4.model.llama import RMSNorm, SwiGLU
 from llama_c4.model.ops.cross_entropy import chunked_cross_entropy_sum
 from llama_c4.model.ops.tiling import CHUNK_ROWS
 from tests.compiler import needs_compiler
+from tests.tiers import release_after_first_case
 from tests.tiny_llama import llama_config, tiny_llama
 
 pytestmark = pytest.mark.slow
@@ -84,6 +85,7 @@ MODELS: dict[str, Callable[[], LanguageModel]] = {
 }
 
 
+@release_after_first_case
 @pytest.mark.parametrize("kind", MODELS)
 def test_hooks_added_after_compilation_fire_and_compiled_code_returns(kind: str, graph_calls: list[None]) -> None:
     model = MODELS[kind]()
@@ -98,6 +100,7 @@ def test_hooks_added_after_compilation_fire_and_compiled_code_returns(kind: str,
         assert torch.equal(loss(TOKENS, TOKENS), expected) and graph_calls and not fired
 
 
+@release_after_first_case
 @pytest.mark.parametrize("kind", ["chunked", "wrapped"])
 def test_changes_after_compilation_take_effect(
     kind: str, graph_calls: list[None], monkeypatch: pytest.MonkeyPatch

@@ -30,6 +30,7 @@ from llama_c4.optim.roles import describe_parameters
 from llama_c4.run.compose import compose_config
 from llama_c4.runtime.hardware import matmul
 from tests.model.peak_memory import measure_training_peak
+from tests.tiers import release_after_first_case
 from tests.tiny_llama import llama_config
 
 # Of the four frequencies of a head of size 8, this keeps one, interpolates one and divides two.
@@ -217,6 +218,7 @@ def test_bfloat16_autocast_stays_near_the_reference(
         assert (actual - reference).norm() < 0.1 * reference.norm()  # the per-tensor tolerance of `llama-c4 parity`
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize(("kernel", "fast"), [("auto", True), ("auto", False), ("flex", True)])
 def test_traced_model_matches_the_reference(kernel: str, fast: bool, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -321,6 +323,7 @@ def test_counts_match_the_model_and_its_matmuls(name: str) -> None:
     assert get_family(config).flops_per_token == 6 * (inner + model.output_head.numel()) + scores
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize("precision", ["float32", "bfloat16"])
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from llama_c4.run.build import build_engine, build_run_model
 from llama_c4.run.checks.estimate import build_run_plan
 from tests.optim.custom.pickle_payload import CALLS, Payload
 from tests.optim.survey import classify, compose_toy, make_batch, train
-from tests.tiers import slow_after_first_case
+from tests.tiers import release_after_first_case, slow_after_first_case
 from tests.tiny_training import bitwise_equal, tiny_runtime
 
 heavyball, schedulefree, po = map(pytest.importorskip, ("heavyball", "schedulefree", "pytorch_optimizer"))
@@ -109,6 +109,7 @@ def test_resumed_run_matches_a_plain_loop(name: str) -> None:
     assert bitwise_equal(actual, train(config, precision="float64"))
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("class_path", "outcome"),

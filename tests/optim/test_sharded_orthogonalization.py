@@ -63,7 +63,7 @@ def train_cases(ranks: Ranks, cases: dict[str, tuple[Any, str]]) -> dict[str, tu
     return results
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_three_ranks_take_the_step_of_one_process_and_share_its_flops(warm: WarmStart) -> None:
     configs = {name: optim_config(name) for name in ("muon", "normuon", "anvil", "speedrun")}
     cases = {f"{name} {kernel}": (configs[name], kernel) for name, kernel in product(configs, ("auto", "plain"))}

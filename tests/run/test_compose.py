@@ -20,6 +20,7 @@ from llama_c4.config.identity import select_settings
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.run.compose import compose_config
+from tests.tiers import release_after_first_case
 
 # name: layers, hidden, heads, intermediate, lr, beta1, beta2, batch_tokens, micro_batch_size (published recipes).
 PRESETS = {
@@ -94,6 +95,7 @@ def test_packed_topology_sets_its_recipe_and_budget(choice: str, order: int) -> 
     assert (o.eps, o.weight_decay, o.grad_clip, c.runtime.seed) == (1e-8, 0.1, 1.0, 42)
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize("choice", PACKED_PRESETS)
 @pytest.mark.parametrize("size", ["50m", "90m", "250m", "500m", "tiny"])

@@ -34,6 +34,7 @@ from llama_c4.tuning.rounds import Queue, write_queue
 from llama_c4.tuning.storage import write_study
 from tests.config.composition.plain_hydra import compose_plain
 from tests.preset_budget import as_version_0_16
+from tests.tiers import release_after_first_case
 
 PACKED = "topology=packed4_awc"
 DEEP = [PACKED, "model.num_layers=16"]
@@ -219,6 +220,7 @@ def stop_before_the_first_run(jobs):
     recorder.close(has_ended=False)
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["null", "lr${optim.lr}-${topology.name}"])
 @pytest.mark.parametrize("start", [queue_on_slurm, stop_before_the_first_run, lambda jobs: store(jobs[-1].config)])
@@ -308,7 +310,7 @@ def list_starts(study):
     return [template.start for template in study.templates.values()]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_study_keeps_its_budget(capsys):
     overrides = ["model.num_layers=16", "topology=packed4_awc,packed4_atc,sync"]
     assert list(map(count_tokens, list_starts(configure(*overrides)))) == [DEEP_TOKENS] * 3

@@ -38,6 +38,7 @@ from llama_c4.trainer.sync import SyncEngine
 from llama_c4.training_plan import Progress, Update
 from tests.combinations.lab import KeepsGradient
 from tests.end_to_end.runs import assert_same
+from tests.tiers import release_after_first_case
 from tests.tiny_llama import llama_engine, tiny_llama
 from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at
 from tests.tiny_training import T, TinyStream, accum_adamw, adamw, bitwise_equal, tiny_plan, tiny_runtime, weights
@@ -138,6 +139,7 @@ RUNS = {
 }
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize("run", RUNS)
 def test_graphed_run_matches_eager_run_bitwise(run: str) -> None:

@@ -10,6 +10,7 @@ import pytest
 from llama_c4.tuning.planner import list_remaining, plan_study
 from scripts import simulate_studies as simulation
 from scripts.simulate_studies import LOW_SEED_SD, SEED_SD, SIZES, Curve, average, compute_cost, measure_study
+from tests.tiers import release_after_first_case
 
 NORMAL_RESIDUALS = [NormalDist().inv_cdf((index + 0.5) / 200) for index in range(200)]
 
@@ -138,6 +139,7 @@ def draw_published(shared):
     return lambda curves, sd, count: simulation.draw_trainers(ladders[curves], residuals, sd, count)
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("curves", "sd", "count"),
@@ -159,7 +161,7 @@ def test_coverage_power_and_cost_on_dense_curves(draw_published):
     assert average(simulation.measure_speedup, trainers[:100])["coverage"] >= 0.93 - compute_margin(0.93, 100)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_deeper_study_on_crossed_grids(shared):
     grids = simulation.read_crossed_grids(shared / "data" / "losses")
     figures = average(partial(simulation.measure_deeper_study, grids, interactions=True), range(80))

@@ -50,6 +50,7 @@ def check_start(output):
     return start
 
 
+@pytest.mark.release
 def test_study_starts_with_eight_lines_and_ends_with_its_table_verdict_and_advice(lab, run, monkeypatch):
     Path("my_optimizer.py").write_text(MINE)
     monkeypatch.syspath_prepend(Path.cwd())
@@ -91,6 +92,7 @@ def test_study_starts_with_eight_lines_and_ends_with_its_table_verdict_and_advic
     assert max(map(len, output.split("\n\n")[1].splitlines())) <= TERMINAL_COLUMNS
 
 
+@pytest.mark.release
 def test_grown_study_keeps_its_warnings(lab, run):
     assert lab.start("--arm=base=", "--arm=wide=model.intermediate_size=64", "--no-speedup") == 0
     num_runs = len(lab.trained)
@@ -110,6 +112,7 @@ def test_unequal_weight_decay_is_stated_before_training_and_with_every_result(la
         assert "mine also differs from base" in run("report", "study", f"--format={table_format}")
 
 
+@pytest.mark.release
 def test_preset_with_another_parameter_count_is_named_by_its_count(lab, run):
     settings = [text for text in lab.base if text not in SHAPE]
     settings += ["model.vocab_size=64", "model.context_length=16", "model.num_layers=1"]
@@ -117,6 +120,7 @@ def test_preset_with_another_parameter_count_is_named_by_its_count(lab, run):
     assert re.findall(r"^(\S+) \(tuning\)", output, re.MULTILINE) == ["1.3M", "3.2M"]
 
 
+@pytest.mark.release
 def test_size_keeps_the_name_of_its_config_file(lab, run):
     settings = dict(text.removeprefix("model.").split("=") for text in SHAPE[1:])
     Path("conf/model").mkdir(parents=True)

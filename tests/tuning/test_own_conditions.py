@@ -70,6 +70,7 @@ def test_every_format_states_the_caveats_even_without_the_runs(lab, capsys):
     ]
 
 
+@pytest.mark.release
 def test_unequal_updates_are_stated(lab):
     arms = ["--arm=base=training.epoch_tokens=512", "--arm=often=training.epoch_tokens=192"]
     assert lab.start(*arms, "--no-speedup") == 0
@@ -114,6 +115,7 @@ def test_validation_tokens_are_compared_once_the_caches_exist(lab, capsys):
     assert not lab.trained and not Path("study").exists()
 
 
+@pytest.mark.release
 def test_added_cache_needs_its_own_recipe_and_the_baselines_cache(lab, micro_cache, capsys):
     shutil.copytree(micro_cache, "copy")
     assert lab.start("--arm=base=data.cache_dir=copy", "--no-speedup") == 0
@@ -125,6 +127,7 @@ def test_added_cache_needs_its_own_recipe_and_the_baselines_cache(lab, micro_cac
     assert "to check that repeated and base have the same validation tokens" in capsys.readouterr().err
 
 
+@pytest.mark.release
 def test_data_from_the_baselines_preset_is_not_inherited_but_stated(lab):
     Path("conf/experiment").mkdir(parents=True)
     Path("conf/experiment/repeated.yaml").write_text("# @package _global_\ndata:\n  fixed_tokens: 512\n")
@@ -134,6 +137,7 @@ def test_data_from_the_baselines_preset_is_not_inherited_but_stated(lab):
     assert [caveat.kind for caveat in collect_results(read_study(Path("study"))).rows[1].caveats] == ["data"]
 
 
+@pytest.mark.release
 def test_a_custom_model_without_a_count_does_not_read_as_equal_flops(lab):
     assert lab.start("--arm=base=", "--arm=own=model._target_=llama_c4.model.llama.Llama", "--no-speedup") == 0
     record_costs("base", 1.0, flops_per_token=1000, has_exact_flops=False)
@@ -155,6 +159,7 @@ def test_arms_with_equal_data_get_the_hint_that_applies(lab, capsys, arguments, 
     assert hint in capsys.readouterr().err
 
 
+@pytest.mark.release
 def test_changed_validation_tokens_prevent_growth_and_verdicts(lab, micro_cache, capsys):
     assert lab.start("optim.weight_decay=0.1,0.3", "--no-speedup") == 0
     first, second, *_ = Path("study/confirm/size-1").iterdir()

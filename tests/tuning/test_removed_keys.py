@@ -5,7 +5,7 @@ import pytest
 from tests.launch.lab_files import write_config
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_an_arm_removes_a_key_of_the_baselines_experiment(lab):
     write_config("experiment/mine", "optim: {beta2: 0.97}")
     arms = ["--arm", "base=", "--arm", "muon=optim=muon ~optim.beta2"]

@@ -20,6 +20,7 @@ from llama_c4.commands.main import main
 from llama_c4.config.errors import DivergedError
 from tests.analysis.tasks.local_tasks import CONTEXT, NUM_ROWS, build_rows, read_items, run_harness, write_task
 from tests.storage.metrics.wandb.files import pieces
+from tests.tiers import release_after_first_case
 
 slow = pytest.mark.slow
 
@@ -192,6 +193,7 @@ SPEEDRUN += ["model.num_layers=11", "model.num_heads=6", "model.document_begin=0
 SPEEDRUN += ["model.short_window.positions=8", "model.long_window.positions=16"]
 
 
+@release_after_first_case
 @slow
 @pytest.mark.parametrize("kind", ["speedrun", "custom", "packed"])
 def test_other_models_match_their_own_forward_pass(evaluate, train_run, kind):
@@ -235,6 +237,7 @@ def test_jobs_give_the_direct_result_and_rerun_an_edited_task(evaluate, run, tmp
         assert result["num_items"] == size and result["scores"] == list(evaluate(run, str(path)).values())
 
 
+@pytest.mark.release
 @slow
 def test_scores_join_the_existing_wandb_run(evaluate, train_run, wandb_server, monkeypatch):
     from llama_c4.storage.metrics.wandb.sink import WandbSink

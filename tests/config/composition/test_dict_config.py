@@ -11,6 +11,7 @@ from llama_c4.launch.api_arguments import to_run_config
 from llama_c4.log import log_once
 from tests.config.composition.input_files import write_tokenizer
 from tests.config.composition.plain_hydra import compose_plain
+from tests.tiers import release_after_first_case
 
 pytestmark = pytest.mark.slow
 
@@ -21,6 +22,7 @@ TOY = (
 )
 
 
+@release_after_first_case
 @pytest.mark.parametrize(
     "overrides",
     [

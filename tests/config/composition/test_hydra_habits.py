@@ -21,6 +21,7 @@ from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.stored import parse_config, to_yaml
 from llama_c4.run.compose import compose_config
 from llama_c4.run.sweep import plan_sweep
+from tests.tiers import release_after_first_case
 
 
 def write_config(folder, name, text):
@@ -44,6 +45,7 @@ def test_compose_preserves_the_callers_hydra(tmp_path):
     assert not GlobalHydra.instance().is_initialized()
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["lr/high", "lr/0.1", "1e-3", "0.10", "007", "2024_01", "true"])
 def test_choices_may_be_in_subfolders_or_look_like_numbers(name, tmp_path):

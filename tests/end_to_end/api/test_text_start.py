@@ -17,6 +17,7 @@ from llama_c4.model.generation import generate_tokens
 from llama_c4.run.samples import SAMPLING
 from tests.data.small_corpus import EOS, tokenizer, write_rows
 from tests.micro_run import text_overrides
+from tests.tiers import release_after_first_case
 
 pytestmark = pytest.mark.slow
 
@@ -93,6 +94,7 @@ def continue_greedily(trained, ids):
     return new_ids
 
 
+@release_after_first_case
 @pytest.mark.parametrize("source", ["micro", "export", "hub"])
 def test_loss_and_generate(trained, source):
     run = llama_c4.load(trained.folder / source, device="cpu")

@@ -116,6 +116,7 @@ def test_quadratic_forms_match_plain_autograd(overrides: list[str], run_dir: Pat
     assert "consensus/form" not in record and record["num_targets"] == reference.targets.numel()
 
 
+@pytest.mark.release
 def test_packed_run_uses_the_mean_weights_and_per_worker_batches(micro_cache: Path, tmp_path: Path) -> None:
     overrides = [*packed_overrides(micro_cache, tmp_path, GOSSIP), *SMALL]
     assert run_training(compose_config(overrides)) == 0
@@ -218,6 +219,7 @@ def test_sign_descent_reports_sharpness_in_its_norm(micro: list[str], tmp_path: 
     assert record["sharpness/norm"] > 0 and "sharpness/relative" not in record
 
 
+@pytest.mark.release
 def test_finite_differences_match_the_exact_curvature(run_dir: Path) -> None:
     def analyse(*args: str) -> dict[str, Any]:
         assert main(["analyse", str(run_dir), "--at", "15", *ROUGH, *args]) == 0

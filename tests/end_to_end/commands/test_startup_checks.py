@@ -21,6 +21,7 @@ from llama_c4.runtime.folder_lock import FolderLock
 from tests.end_to_end.runs import StopAt
 from tests.micro_run import BUDGET, DATA, SHAPE, micro_overrides
 from tests.model.source_edits import SQUARED_RELU, edit_llama
+from tests.tiers import release_after_first_case
 
 pytestmark = pytest.mark.slow
 
@@ -127,6 +128,7 @@ def test_preflight_rejects_what_train_rejects(name, case, capsys):
     assert fragment in errors[0] and errors[0] == errors[1] and read_tree() == before
 
 
+@release_after_first_case
 @pytest.mark.parametrize("name", ["parameter name", "short validation split", "full disk"])
 def test_sweeps_and_campaigns_reject_it_before_any_job(name, case, capsys):
     prepare, overrides, fragment = CASES[name]

@@ -31,6 +31,7 @@ def unnamed(micro):
     return [override for override in micro if not override.startswith("run.name=")]
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize("launcher", ["basic", "debug"])
 def test_a_sweep_is_watched_cancelled_and_resumed(launcher, micro, start, tmp_path, capsys, monkeypatch):

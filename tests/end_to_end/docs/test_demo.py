@@ -28,7 +28,7 @@ def unigram_loss(cache: TokenCache, vocab_size: int) -> float:
     return float(-np.log(counts[validation] / counts.sum()).mean())
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_demo_beats_a_unigram_model_after_a_tenth_of_its_budget(
     tmp_path: Path, demo_cache: Path, train: Command
 ) -> None:

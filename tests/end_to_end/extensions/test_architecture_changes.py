@@ -29,6 +29,7 @@ CLASSES = [
     "GatedAttention",
     "LayerNormScaling",
 ]
+MAIN_CLASSES = ("Unchanged", "AttentionDropout", "DifferentialAttention", "RunningMean")
 HARD_TO_RECOMPUTE = ["AttentionDropout", "RunningMean", "ValueResidual", "SharedLayers", "FrozenEmbedding", "LayerDrop"]
 OVERRIDES = [
     *SHAPE,
@@ -69,11 +70,12 @@ def construct(name, config):
 
 
 def list_cases():
-    """List each class with and without activation checkpointing. One of the two cases is in the release tier."""
+    """List each class with and without activation checkpointing. CI runs one case of each main class."""
     cases = []
     for name in CLASSES:
         is_recomputed = name in HARD_TO_RECOMPUTE
-        cases.append(pytest.param(name, is_recomputed))
+        marks = () if name in MAIN_CLASSES else pytest.mark.release
+        cases.append(pytest.param(name, is_recomputed, marks=marks))
         cases.append(pytest.param(name, not is_recomputed, marks=pytest.mark.release))
     return cases
 

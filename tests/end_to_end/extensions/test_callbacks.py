@@ -11,6 +11,7 @@ from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from llama_c4.storage.metrics.records import select_scalars
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
+from tests.tiers import release_after_first_case
 
 PLUGINS = "tests.end_to_end.extensions.plugins"
 TRACER = f"+callbacks.trace._target_={PLUGINS}.Tracer"
@@ -55,6 +56,7 @@ def test_all_metric_names_reach_the_dashboards():
     assert select_scalars({"kind": "norms", "update": 1, "a/b/c": 2.0}) == {"norms/a/b/c": 2.0}
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize("trainer", [[], ["trainer=full_batch", "data.fixed_tokens=128"]], ids=["sync", "full_batch"])
 def test_callbacks_and_losses_resume_exactly_from_every_stop(run, trainer):

@@ -15,6 +15,7 @@ from tests.clone import Clone
 from tests.end_to_end.extensions.lab import ACCEPT, BUDGET, DETACHED, RESTART, read_loss
 from tests.micro_run import DATA, SHAPE
 from tests.model.source_edits import LLAMA_FILE, edit_llama
+from tests.tiers import mark_release
 
 pytestmark = pytest.mark.slow
 
@@ -76,7 +77,7 @@ class Way:
             edit_llama(self.patch, "Llama.hidden", "return self.norm(x)", f"x = self.norm(x); return {expression}")
 
 
-@pytest.fixture(params=["subclass", "module", "notebook", "edit"])
+@pytest.fixture(params=mark_release(["subclass", "module", "notebook", "edit"], "module", "notebook", "edit"))
 def way(request, lab, micro_cache):
     way = Way(request.param, lab, micro_cache)
     yield way

@@ -14,6 +14,7 @@ from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
 from tests.end_to_end.extensions.lab import ACCEPT, RESTART, Lab, read_loss
 from tests.end_to_end.runs import StopAt
+from tests.tiers import release_after_first_case
 
 pytestmark = pytest.mark.slow
 
@@ -94,6 +95,7 @@ def test_a_run_that_crashed_without_output_starts_with_the_new_code(lab: Lab) ->
     assert ["BUG" in path.read_text() for path in RUN.glob("code/*/lab_loss.py")] == [False]
 
 
+@pytest.mark.release
 def test_a_diverged_run_is_moved_aside_and_restarts_after_an_edit(lab: Lab) -> None:
     lab.edit("lab_scale.py", "1.0", "float('nan')")
     sweep = ["-m", "runtime.seed=1"]
@@ -117,6 +119,7 @@ class Dynamic(Net):
 """
 
 
+@release_after_first_case
 @pytest.mark.parametrize(("name", "kind"), [("f'lab_blocks.{kind}'", "gate"), ("kind", "lab_blocks.gate")])
 def test_an_edit_of_a_module_with_a_computed_name_is_noticed(lab: Lab, name: str, kind: str) -> None:
     lab.write("lab_dynamic.py", PLUGIN_MODEL.replace("NAME", name))
@@ -135,6 +138,7 @@ def test_an_edit_of_a_module_with_a_computed_name_is_noticed(lab: Lab, name: str
     assert type(llama_c4.load(RUN, trust_code=True).model.act).__name__ == "Tanh"
 
 
+@pytest.mark.release
 def test_a_run_without_a_record_resumes(lab: Lab) -> None:
     interrupt(lab)
     shutil.rmtree(RUN / "code")
@@ -170,6 +174,7 @@ def test_a_search_uses_typed_keys_and_notices_an_edit(lab: Lab) -> None:
     assert "lab_scale.py" in lab.output
 
 
+@pytest.mark.release
 def test_a_stored_study_continues_only_with_the_code_of_its_losses(lab: Lab) -> None:
     pytest.importorskip("hydra_plugins.hydra_optuna_sweeper")
     search = ["-m", "hydra/sweeper=optuna", "hydra.sweeper.n_trials=1", "optim.lr=interval(0.001,0.01)"]
@@ -204,6 +209,7 @@ def test_a_campaign_uses_typed_keys_and_ranks_only_one_version(lab: Lab) -> None
     lab.run("collect", "outputs/campaigns/c")
 
 
+@pytest.mark.release
 def test_studies_take_and_show_the_keys_that_users_type(lab: Lab) -> None:
     lab.train("-m", "model.width=4,8,16", "+optim.groups.head.lr_ratio=0.5", "widen=1")
     result = json.loads(lab.run("response", "outputs", "--over", "model.width", "--json"))

@@ -59,6 +59,7 @@ def read_resume_point(folder: Path) -> str:
     return json.loads((folder / "lineage.jsonl").read_text().splitlines()[-1])["resumed_from"]
 
 
+@pytest.mark.release
 def test_gpt2_is_killed_resumes_bitwise_and_is_compared_with_llama(
     paths: list[str], tmp_path: Path, start: Start, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -109,6 +110,7 @@ def test_dropout_buffers_and_extra_state_resume_bitwise(overrides: list[str], pa
     assert "BatchNorm" in log and "not bit-exactly" not in log and "same gradient twice" not in log
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("warm_ranks")
 def test_ranks_with_buffers_resume_bitwise(paths: list[str], tmp_path: Path, start: Start, train: Command) -> None:
     overrides, folder = (
@@ -134,6 +136,7 @@ def test_ranks_with_buffers_resume_bitwise(paths: list[str], tmp_path: Path, sta
     assert "unused.weight" not in final_parts(folder)["engine"]["optimizer"]["parameters"]
 
 
+@pytest.mark.release
 def test_two_ranks_draw_the_dropout_masks_of_one_process(paths: list[str], tmp_path: Path, train: Command) -> None:
     overrides = [*select("Irregular"), *paths, "model.dropout=0.5", *FULL_BATCH, "trainer.accumulator=int64"]
     assert train_main([*overrides, "run.name=single"]) == 0
@@ -165,6 +168,7 @@ def test_all_measurements_work_and_leave_training_unchanged(
     assert "forward passes differ" not in (tmp_path / "run/run.log").read_text()
 
 
+@pytest.mark.release
 def test_analyse_measures_a_model_with_buffers_and_reproduces_its_recorded_loss(
     paths: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

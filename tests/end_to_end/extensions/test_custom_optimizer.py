@@ -92,6 +92,7 @@ def test_added_parameter_group_warns_and_does_not_resume(micro: list[str], caplo
         run_training(config)
 
 
+@pytest.mark.release
 def test_run_with_two_optimizers_resumes_bitwise(micro: list[str], tmp_path: Path) -> None:
     overrides = ["optim=soap", "optim.groups.embedding._target_=schedulefree.AdamWScheduleFree"]
     assert train_main([*micro, *overrides, "run.name=reference"]) == 0
@@ -105,6 +106,7 @@ def test_run_with_two_optimizers_resumes_bitwise(micro: list[str], tmp_path: Pat
     assert "lr_schedule=constant" in (folder / "run.log").read_text()  # the warning
 
 
+@pytest.mark.release
 def test_schedule_free_reports_its_average_and_trains_independently_of_evaluations(
     micro: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

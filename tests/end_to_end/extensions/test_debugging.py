@@ -17,6 +17,7 @@ from llama_c4.config.stored import load_config
 from llama_c4.log import log_once
 from llama_c4.run.final_loss import read_loss
 from tests.end_to_end.extensions.lab import Lab, open_lab
+from tests.tiers import release_after_first_case
 
 pytestmark = pytest.mark.slow
 
@@ -75,6 +76,7 @@ def test_user_code_sees_only_real_batches_and_the_result_is_that_of_an_eager_run
     assert load_config(debugged).runtime.compile is True
 
 
+@release_after_first_case
 @pytest.mark.parametrize("flags", [[], ["-m"]], ids=["single", "sweep"])
 @pytest.mark.parametrize(("override", "function"), FAILURES)
 def test_errors_show_the_users_frame(

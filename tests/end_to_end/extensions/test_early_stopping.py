@@ -95,6 +95,7 @@ def test_extending_warns_of_a_callback_that_affects_training(run, caplog, declar
     assert any("callbacks.s" in text and "run.total_steps" in text for text in caplog.messages) == declared
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("tokens", [512, 768])
 def test_a_branch_with_another_budget_warns_of_its_parents_callback(run, caplog, tokens):
     log_once.cache_clear()
@@ -150,6 +151,7 @@ def test_no_ranking_includes_a_stopped_run(micro, tmp_path, capsys):
         assert "stopped early" in output, arguments
 
 
+@pytest.mark.release
 def test_one_rank_stops_all(micro, warm, tmp_path):
     overrides = [*micro, *SHORT, "run.name=run", stopper(event="on_before_optimizer_step", step=3, rank=1)]
     ranks = warm.start_ranks(["train.py", *overrides], 2, environment=quiet_environment())

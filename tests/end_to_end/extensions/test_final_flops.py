@@ -36,6 +36,7 @@ def read_flops(folder):
     return run.flops_per_token, run.final_flops_per_token, run.has_exact_flops
 
 
+@pytest.mark.release
 def test_a_changed_count_is_an_estimate_with_both_figures_also_after_a_resume(overrides, tmp_path):
     whole = llama_c4.train(llama_c4.compose(*overrides, *DEEPENED, "run.name=whole"))
     assert read_flops(whole) == (SHALLOW, DEEP, False)
@@ -83,6 +84,7 @@ def test_only_a_callback_that_can_replace_batches_is_recorded(overrides, name, a
     assert (run.batch_callbacks, run.has_exact_flops) == (batch_callbacks, not affects_training)
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("warm_ranks")
 def test_two_ranks_count_a_model_that_communicates(overrides, tmp_path, train):
     done = train(*overrides, *DEEPENED, "model.communicates=true", "runtime.processes=2")
@@ -90,6 +92,7 @@ def test_two_ranks_count_a_model_that_communicates(overrides, tmp_path, train):
     assert read_flops(tmp_path / "micro") == (SHALLOW, DEEP, False)
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("warm_ranks")
 def test_two_ranks_count_a_depth_that_only_one_of_them_draws(overrides, tmp_path, train):
     done = train(*overrides, "model._target_=tests.changing_code.SharedRandomDepth", "runtime.processes=2")

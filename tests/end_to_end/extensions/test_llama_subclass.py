@@ -251,6 +251,7 @@ def test_sweep_of_sizes_that_build_one_model_is_rejected_unless_started(micro_ca
     assert len(plan_sweep(["model=20m,50m", *common])) == 2
 
 
+@pytest.mark.release
 def test_campaign_follows_the_sizes_or_is_rejected_unless_started(tmp_path):
     def list_widths(*overrides):
         campaign = configure_campaign(

@@ -55,6 +55,7 @@ def test_earlier_run_warns_only_if_it_is_affected(name, recompute, is_affected, 
     assert (WRONG in caplog.text) == is_affected
 
 
+@pytest.mark.release
 def test_affected_run_warns_in_every_use_until_it_is_trained_again(compose, caplog, capsys, tmp_path):
     options = [select("NoPositions"), "run.name=old"]
     folder = tmp_path / "old"
@@ -80,6 +81,7 @@ def test_affected_run_warns_in_every_use_until_it_is_trained_again(compose, capl
     assert caplog.text.count(WRONG) == 4
 
 
+@pytest.mark.release
 def test_custom_optimizer_from_before_0_13_resumes_and_warns_in_every_use(compose, caplog, capsys, tmp_path):
     optimizer = ["optim._target_=tests.optim.classes.Base", "optim.weight_decay=0"]
     config = compose(*optimizer, "run.name=old")
@@ -120,6 +122,7 @@ def test_reuse_warns_without_a_code_record_and_after_an_edit_of_the_package(comp
     assert "llama_c4 itself" in caplog.text
 
 
+@pytest.mark.release
 def test_uncommitted_edit_restarts_on_request_and_is_shown_but_not_published(compose, caplog, capsys, tmp_path):
     folder = llama_c4.train(compose())
     with pytest.MonkeyPatch.context() as patch:

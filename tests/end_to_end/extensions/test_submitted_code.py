@@ -14,6 +14,7 @@ from llama_c4.launch.paths import JobPaths, read_record
 from llama_c4.launch.slurm.cluster import SlurmCluster
 from tests.end_to_end.extensions.lab import ACCEPT, DETACHED, RESTART, read_loss
 from tests.launch.job_arrays import wait_until
+from tests.tiers import release_after_first_case
 
 pytestmark = pytest.mark.slow
 
@@ -64,6 +65,7 @@ def test_resume_does_not_replace_the_code_of_jobs_that_never_began(lab, queue):
     assert read_loss(Path("outputs/a")) == read_loss(Path("outputs/reference"))
 
 
+@pytest.mark.release
 def test_spawned_ranks_import_the_submitted_code(lab, queue):
     lab.train("-m", *DETACHED, "runtime.processes=2", "training.micro_batch_size=2", "run.name=a")
     for name in ("lab_model.py", "lab_scale.py"):
@@ -72,6 +74,7 @@ def test_spawned_ranks_import_the_submitted_code(lab, queue):
     assert read_loss(Path("outputs/a")) > 0
 
 
+@release_after_first_case
 @pytest.mark.parametrize("cause", ["too large", "edited copy", "earlier release"])
 def test_a_job_without_a_usable_copy_rejects_an_edit(lab, queue, monkeypatch, cause):
     if cause == "too large":
@@ -97,6 +100,7 @@ def test_later_runs_of_a_sweep_ignore_an_edit(lab):
     assert first == second
 
 
+@pytest.mark.release
 def test_evaluation_and_analysis_jobs_import_the_submitted_code(lab, queue):
     lab.train("run.name=a")
     expected = lab.run("evaluate", "outputs/a").splitlines()[-1]
@@ -108,6 +112,7 @@ def test_evaluation_and_analysis_jobs_import_the_submitted_code(lab, queue):
     assert (queue.drain() / "stages/evaluate/results/0000.txt").read_text().splitlines()[-1] == expected
 
 
+@pytest.mark.release
 def test_a_campaign_resumes_with_its_copy_only_on_request(lab):
     stages = {"first": {"axes": {"model.width": [4]}, "promote": {"top": 1}}, "second": {"seeds": [1]}}
     lab.write("plan.yaml", yaml.safe_dump({"name": "c", "overrides": lab.base, "seeds": [0], "stages": stages}))

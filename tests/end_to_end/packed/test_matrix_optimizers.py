@@ -24,6 +24,7 @@ UNTIED = ["model.tie_embeddings=false", "optim.groups.head.lr_ratio=0.2"]
 DILOCO = ["topology=diloco", "topology.local_steps=4"]
 
 
+@pytest.mark.release
 def test_lanes_match_ordinary_runs_and_exchange_checkpoints_with_them(micro_cache: Path, tmp_path: Path) -> None:
     lanes = {
         "a": ["optim.lr=0.01"],
@@ -56,6 +57,7 @@ def test_a_worker_has_the_optimizer_state_of_an_ordinary_run(micro_cache: Path, 
     assert_close(actual, load_optimizer(load_weights(tmp_path / "single" / "final.pt"), None))
 
 
+@pytest.mark.release
 def test_two_ranks_match_the_simulation(micro_cache: Path, tmp_path: Path, warm: WarmStart) -> None:
     parent = [*GOSSIP, "optim=muon", "training.checkpoint_policy=interval"]
     assert run(build_overrides(micro_cache, tmp_path, "parent", parent))[0] == 0

@@ -104,7 +104,7 @@ def test_repeatedly_stopped_pack_resumes_bitwise(micro_cache: Path, tmp_path: Pa
         assert_same(final_parts(tmp_path / "stopped" / label), final_parts(tmp_path / "whole" / label))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_stop_that_kills_the_compiler_interrupts_every_lane(
     micro_cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -137,7 +137,7 @@ def test_out_of_memory_error_names_the_micro_batch_size(
         assert status["state"] == "failed" and re.search(pattern, status["message"])
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_lanes_can_resume_outside_the_pack(micro_cache: Path, solo: Path, tmp_path: Path) -> None:
     together = jobs(micro_cache, tmp_path / "packed")
     assert set(train_pack(together, stop=StopAt(20)).values()) == {75}
@@ -148,7 +148,7 @@ def test_lanes_can_resume_outside_the_pack(micro_cache: Path, solo: Path, tmp_pa
         assert_same_run(tmp_path / "packed" / label, solo / label)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_lane_can_be_extended_outside_the_pack(micro_cache: Path, tmp_path: Path) -> None:
     constant = {name: [*LANES[name], "lr_schedule=constant"] for name in ("a", "b")}
     longer = ["training.total_tokens=1680", "training.extend=true"]
@@ -159,7 +159,7 @@ def test_lane_can_be_extended_outside_the_pack(micro_cache: Path, tmp_path: Path
     assert_same_run(tmp_path / "packed" / "b", tmp_path / "solo" / "b")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_runs_started_separately_resume_as_a_pack(micro_cache: Path, solo: Path, tmp_path: Path) -> None:
     for lane_run in jobs(micro_cache, tmp_path / "packed"):
         assert run_training(lane_run.config, stop=StopAt(11)) == 75
@@ -182,7 +182,7 @@ def test_settings_tuned_for_another_machine_are_rejected(micro_cache: Path, tmp_
     assert not (tmp_path / "packed").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_lane_killed_before_its_first_status_is_restarted(micro_cache: Path, solo: Path, tmp_path: Path) -> None:
     (tmp_path / "packed" / "b").mkdir(parents=True)
     (tmp_path / "packed" / "b" / ".lock").touch()
@@ -213,7 +213,7 @@ def test_lanes_with_unusable_folders_are_reported_and_the_rest_finish(
     assert_same_run(runs / "c", solo / "c")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_pack_skips_a_corrupt_checkpoint_of_one_lane(micro_cache: Path, tmp_path: Path) -> None:
     """The corruption is in the tensor data, so it is only detected when the checkpoint is loaded."""
     settings = [

@@ -111,6 +111,7 @@ def test_diverged_worker_is_frozen_and_reported_while_others_continue(
     assert sorted(ours) == [0, 2] and all(torch.equal(ours[0][key], theirs[0][key]) for key in theirs[0])
 
 
+@pytest.mark.release
 def test_commands_exclude_a_diverged_worker(
     diverged_run: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

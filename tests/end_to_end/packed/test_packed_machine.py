@@ -66,6 +66,7 @@ def baseline(micro_cache: Path, tmp_path_factory: pytest.TempPathFactory) -> Pat
     return runs / "micro"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("machine", MACHINES)
 def test_runtime_settings_change_only_rounding(machine: str, baseline: Path, micro_cache: Path, tmp_path: Path) -> None:
     changes, rel = MACHINES[machine]
@@ -110,6 +111,7 @@ def test_wandb_receives_every_metric(micro_cache: Path, tmp_path: Path) -> None:
     assert {"train/worker_003_loss", "train/mixing_gamma", "consensus/consensus_distance/norm.weight"} <= set(last)
 
 
+@pytest.mark.release
 def test_wandb_accepts_a_diverged_worker(micro_cache: Path, tmp_path: Path) -> None:
     pytest.importorskip("wandb")
     diverging = [

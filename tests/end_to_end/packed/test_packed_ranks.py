@@ -32,7 +32,6 @@ from tests.end_to_end.packed.on_ranks import (
     train_each,
 )
 from tests.end_to_end.packed.runs import ADAPTIVE, GOSSIP, IDENTITY, result, rows, run
-from tests.tiers import mark_release
 from tests.warm_start import WarmStart
 
 pytestmark = pytest.mark.slow
@@ -47,7 +46,8 @@ FIFTY_UPDATES = {
 SEPARATE = [*IDENTITY, "topology.streams=separate", "runtime.seed=[42,5,42,7]"]
 
 
-@pytest.mark.parametrize("name", mark_release(FIFTY_UPDATES, "atc", "diloco"))
+@pytest.mark.release
+@pytest.mark.parametrize("name", FIFTY_UPDATES)
 def test_one_two_and_four_processes_agree_after_fifty_updates(
     name: str, micro_cache: Path, tmp_path: Path, warm: WarmStart
 ) -> None:
@@ -65,6 +65,7 @@ def test_one_two_and_four_processes_agree_after_fifty_updates(
         assert waits == sorted(waits) and 0 < waits[-1] < training[-1]["training_seconds"]
 
 
+@pytest.mark.release
 def test_checkpoints_move_between_the_simulation_and_any_world_size(
     micro_cache: Path, tmp_path: Path, warm: WarmStart
 ) -> None:
@@ -93,6 +94,7 @@ def test_checkpoints_move_between_the_simulation_and_any_world_size(
         assert_close(load_file(tmp_path / "awc" / file), load_file(tmp_path / "awc-whole" / file), str(file))
 
 
+@pytest.mark.release
 def test_sources_trunks_and_shared_streams_work_across_ranks(
     micro_cache: Path, tmp_path: Path, warm: WarmStart
 ) -> None:
@@ -148,6 +150,7 @@ def train_with_a_held_rank(ranks: Ranks, overrides: list[str], marker: Path) -> 
         return run_training(compose_config(overrides))
 
 
+@pytest.mark.release
 def test_ranks_advance_while_a_rank_that_is_not_their_peer_is_held(
     micro_cache: Path, tmp_path: Path, warm: WarmStart
 ) -> None:

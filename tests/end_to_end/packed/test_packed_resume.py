@@ -22,7 +22,7 @@ from tests.end_to_end.resume.fork_server import ForkServer
 from tests.end_to_end.runs import assert_same, final_parts, records
 from tests.linux import needs_linux
 from tests.processes import has_ended
-from tests.tiers import mark_release
+from tests.tiers import mark_release, release_after_first_case
 
 ATC = ["topology=packed4_atc"]
 DETERMINISTIC = ["runtime.deterministic=true"]
@@ -129,6 +129,7 @@ def wait_until(condition: Callable[[], bool]) -> None:
         time.sleep(0.002)
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["awc", pytest.param("atc", marks=pytest.mark.slow)])
 def test_sigterm_saves_a_checkpoint_and_the_run_resumes(

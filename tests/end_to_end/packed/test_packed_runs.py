@@ -23,6 +23,7 @@ from llama_c4.runtime.device_and_precision import build_runtime
 from llama_c4.storage.checkpoint.weights import load_weights
 from tests.checkout import ROOT
 from tests.end_to_end.packed.runs import ADAPTIVE, GOSSIP, IDENTITY, SEPARATE, packed_overrides, result, rows
+from tests.tiers import release_after_first_case
 
 pytestmark = pytest.mark.slow
 
@@ -326,6 +327,7 @@ EXTRA_FIGURES = {
 }
 
 
+@release_after_first_case
 @pytest.mark.parametrize("name", EXTRA_FIGURES)
 def test_report_shows_the_workers(name: str, finished: dict[str, Path], tmp_path: Path) -> None:
     assert main(["report", str(finished[name]), "--out", str(tmp_path / "r.html")]) == 0
@@ -336,6 +338,7 @@ def test_report_shows_the_workers(name: str, finished: dict[str, Path], tmp_path
     assert "packed; losses" in page and "nan" not in page.split("<h2>Details")[0]
 
 
+@pytest.mark.release
 def test_report_and_run_list_mix_packed_and_single_model_runs(
     finished: dict[str, Path], micro: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

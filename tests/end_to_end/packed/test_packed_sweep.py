@@ -29,7 +29,7 @@ def test_diverging_lane_is_reported_and_the_others_finish(micro_cache: Path, tmp
     assert "Traceback" not in done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_sigterm_stops_a_pack_and_the_same_command_resumes_it(
     micro_cache: Path, tmp_path: Path, start: Start, train: Command
 ) -> None:

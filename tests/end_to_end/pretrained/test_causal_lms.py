@@ -132,6 +132,7 @@ def test_distilgpt2_has_the_loss_of_transformers_and_is_fine_tuned_and_resumed(
         shutil.rmtree("outputs", ignore_errors=True)  # over a gigabyte
 
 
+@pytest.mark.release
 def test_muon_updates_the_experts_of_a_pretrained_model(save: Callable[..., Path]) -> None:
     source = save("mixtral", **GATED, num_local_experts=3)
     assert main(["train", *prepare(source, "optim=muon", "logging.progress=plain", "run.name=tuned")]) == 0
@@ -168,6 +169,7 @@ def test_tasks_score_the_likelihood_of_transformers(save: Callable[..., Path]) -
     )
 
 
+@pytest.mark.release
 def test_settings_change_the_model_and_pass_on_to_branches(save: Callable[..., Path]) -> None:
     command = prepare(save("gpt2"), "model.config.resid_pdrop=0.0")
     for override, message in (

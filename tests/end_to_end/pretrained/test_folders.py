@@ -198,7 +198,7 @@ def test_a_head_that_differs_from_the_embedding_is_untied_as_in_transformers(
         torch.testing.assert_close(run.model(tokens), expected, rtol=0, atol=1e-4)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_huge_context_limit_needs_no_memory(folder: Path) -> None:
     expected = load(folder).loss("the cat")
     edit_json(folder / "config.json", max_position_embeddings=10**9)

@@ -74,6 +74,7 @@ def test_text_loss_logits_and_greedy_text(run: LoadedRun) -> None:
     assert run.tokenizer.decode(without_bos) == " the capital of the country.\n\nThe capital of France"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("length", "losses"), [(256, [3.166959, 3.024159, 3.690646, 3.871573]), (1024, [3.316463])])
 def test_block_losses(length: int, losses: list[float], run: LoadedRun, stream: torch.Tensor) -> None:
     blocks = stream[:1025].unfold(0, length + 1, length)[:, None]
@@ -82,6 +83,7 @@ def test_block_losses(length: int, losses: list[float], run: LoadedRun, stream: 
     assert computed == pytest.approx(losses, abs=1e-4)
 
 
+@pytest.mark.release
 def test_gradient_and_curvature_in_keys_and_values(run: LoadedRun, stream: torch.Tensor) -> None:
     for name, parameter in run.model.named_parameters():
         parameter.requires_grad_(name.endswith(("wk.weight", "wv.weight")))
@@ -93,6 +95,7 @@ def test_gradient_and_curvature_in_keys_and_values(run: LoadedRun, stream: torch
     assert curvature == pytest.approx(4.37957, rel=1e-3)
 
 
+@pytest.mark.release
 def test_evaluate_on_a_cache(name: str, shared: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     cache = f"data.cache_dir={tmp_path / 'cache'}"
     data = ["data=c4_files", f"data.files={shared / 'data' / 'c4' / 'en'}", f"data.tokenizer={name}"]
@@ -106,6 +109,7 @@ def test_evaluate_on_a_cache(name: str, shared: Path, tmp_path: Path, capsys: py
     assert COMMIT in line and "0.9814 bits per byte" in line and "320 tokens" in line
 
 
+@pytest.mark.release
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_loading_needs_at_most_twice_the_float32_size(name: str) -> None:
     code = f"""

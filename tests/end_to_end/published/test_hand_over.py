@@ -19,6 +19,7 @@ from tests.command_line import quiet_environment
 from tests.data.small_corpus import text
 from tests.fake_runs import write_run
 from tests.micro_run import BUDGET
+from tests.tiers import release_after_first_case
 from tests.user_project import open_project
 
 
@@ -36,7 +37,7 @@ def read_commands(study: Path) -> str:
     return re.findall(r"(?ms)^(`{3,})bash\n(.*)\n\1$", (study / "README.md").read_text())[0][1]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_card_repeats_a_run_with_custom_code_in_another_folder(tmp_path: Path, warm_python: Path) -> None:
     author, reader = tmp_path / "author", tmp_path / "reader"
     with open_project(author) as project:
@@ -93,6 +94,7 @@ def test_run_folder_is_enough_to_repeat_generate_and_export(texts: list[str]) ->
     assert read_outcome("outputs/micro")[0] == expected[0]
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("prepared", "trained"),

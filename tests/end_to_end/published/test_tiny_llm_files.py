@@ -23,6 +23,7 @@ from llama_c4.data.tokenization.tokenizer import train_tokenizer
 from llama_c4.run.compose import compose_config
 from llama_c4.run.loading import model_tokenizer
 from llama_c4.storage.checkpoint.json_records import read_origin
+from tests.tiers import release_after_first_case
 from tests.tiny_llm_reference import generate_tokens, generate_weights, write_inputs
 
 TINY_LLAMA = "TinyLlama/TinyLlama-1.1B-intermediate-step-1431k-3T"
@@ -283,6 +284,7 @@ def test_their_optimizer_cannot_be_resumed(arguments: str, capsys) -> None:
     assert "optimizer state" in error and "training.init_from" in error
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize("has_weights", [True, False])
 def test_train_leaves_their_folder_alone(has_weights: bool, capsys) -> None:

@@ -82,6 +82,7 @@ def train_on_ranks(ranks: Ranks, short: list[str]) -> list[int]:
     return [attempt([*short, "run.name=reference"]), count_attempts(short, 3), attempt([*short, "run.name=moved"], 3)]
 
 
+@pytest.mark.release
 def test_two_ranks_resume_and_one_rank_may_finish(short: list[str], tmp_path: Path, warm: WarmStart) -> None:
     runs = tmp_path / "runs"
     assert warm.call_on_ranks(2, train_on_ranks, short) == [[0, 3, 75]] * 2

@@ -26,6 +26,7 @@ from tests.command_line import Command, quiet_environment
 from tests.data.small_corpus import write_corpus
 from tests.end_to_end.runs import assert_same, final_parts, records
 from tests.micro_run import micro_overrides
+from tests.tiers import mark_release, release_after_first_case
 from tests.warm_start import WarmStart
 
 pytestmark = pytest.mark.slow
@@ -110,6 +111,7 @@ def test_run_fails_cleanly_on_a_full_disk_and_resumes(
     assert_same(final_parts(folder), final_parts(reference_run))
 
 
+@pytest.mark.release
 def test_no_measurement_is_lost_on_a_full_disk(
     micro: list[str], small_disk: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch
 ) -> None:
@@ -154,6 +156,7 @@ def build_pack_args(cache: Path, runs: Path) -> list[str]:
     ]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("pages", [30, 80])
 def test_pack_reports_a_full_disk_once_and_resumes(
     pages: int, micro_cache: Path, reference_pack: Path, small_disk: Path, train: Command
@@ -244,6 +247,7 @@ def reference_shards(corpus: list[str], tmp_path_factory: pytest.TempPathFactory
     return {path.name: path.read_bytes() for path in cache.glob("*.bin")}
 
 
+@release_after_first_case
 @pytest.mark.parametrize("pages", [0, 1, 2, 4, 8, 19, 20, 40])
 def test_preparation_resumes_after_the_reported_shards(
     pages: int,
@@ -287,7 +291,7 @@ def test_preparation_resumes_after_moving_to_another_disk(
 
 
 @pytest.mark.parametrize("pages", [0, 1, 3, 30])
-@pytest.mark.parametrize("source", ["sample", "markov"])
+@pytest.mark.parametrize("source", mark_release(["sample", "markov"], "sample"))
 def test_preparation_that_cannot_resume_leaves_no_files(
     source: str, pages: int, small_disk: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -28,6 +28,7 @@ from llama_c4.run.train import run_training
 from llama_c4.storage.checkpoint.json_records import Origin
 from tests.end_to_end.runs import StopAt
 from tests.end_to_end.sources.runs import EPOCH_1, KEEP_EPOCHS, PARENT, assert_continues, fit
+from tests.tiers import release_after_first_case
 
 pytestmark = pytest.mark.slow
 
@@ -90,6 +91,7 @@ def set_source(monkeypatch: pytest.MonkeyPatch) -> SetSource:
     return lambda command: set_command(f"training.total_updates=1000 training.epoch_updates=100 {command}")
 
 
+@release_after_first_case
 @pytest.mark.parametrize(
     ("repeated", "tuned"),
     [
@@ -270,6 +272,7 @@ def test_branch_that_names_the_classes_equals_its_parent(base: list[str]) -> Non
     assert_continues(fit(BRANCH, SCALED, ADAM), PARENT, 5)
 
 
+@pytest.mark.release
 def test_run_that_reset_its_arguments_stays_until_it_is_restarted(
     base: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:

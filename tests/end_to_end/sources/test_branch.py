@@ -30,6 +30,7 @@ from tests.end_to_end.packed.runs import GOSSIP, packed_overrides
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records, train_pack
 from tests.end_to_end.sources.runs import EPOCH_1, FULL_BATCH, KEEP_EPOCHS, PARENT, assert_continues, fit, hash_files
 from tests.micro_run import text_overrides
+from tests.tiers import release_after_first_case
 
 pytestmark = pytest.mark.slow
 
@@ -43,6 +44,7 @@ def select(name: str, base: list[str], cache: Path) -> list[str]:
     return [*base, *FULL_BATCH] if name == "full_batch" else base
 
 
+@release_after_first_case
 @pytest.mark.parametrize("name", ["sync", "gossip"])
 def test_constant_branched_to_wsd_equals_wsd_despite_kills(
     name: str, base: list[str], micro_cache: Path, start: Start
@@ -72,6 +74,7 @@ def test_constant_branched_to_wsd_equals_wsd_despite_kills(
     assert_continues(branch, whole, 5)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["sync", "full_batch"])
 def test_branch_of_a_run_stopped_mid_update_repeats_that_update(name: str, base: list[str], micro_cache: Path) -> None:
     overrides = select(name, base, micro_cache)
@@ -103,6 +106,7 @@ def test_gossip_graph_may_change(micro_cache: Path) -> None:
     assert records(fit(BRANCH, "topology.name=complete"))[-1]["loss"] != records(PARENT)[-1]["loss"]
 
 
+@pytest.mark.release
 def test_custom_optimizer_keeps_its_state_but_takes_the_new_arguments(base: list[str]) -> None:
     """Without weight decay, torch's Adam and the built-in AdamW have the same update rule."""
     fit(*base, *TORCH_ADAM, "optim.weight_decay=0", *KEEP_EPOCHS)
@@ -124,6 +128,7 @@ def test_arguments_of_a_second_optimizer_are_inherited(base: list[str]) -> None:
     assert (group.init_args, group.lr_ratio) == ({"momentum": 0.5}, 2)
 
 
+@pytest.mark.release
 def test_custom_model_with_dropout_and_buffers(micro_cache: Path) -> None:
     model = custom_models.select("Stateful")
     fit(*model, f"data.cache_dir={micro_cache}", *KEEP_EPOCHS)
@@ -144,6 +149,7 @@ def test_branch_from_a_wsd_trunk_file(base: list[str]) -> None:
     assert_continues(fit(f"training.branch_from={PARENT}/trunk.pt"), PARENT, 10)
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("warm_ranks")
 def test_two_ranks_continue_their_parent(base: list[str], train: Command) -> None:
     for overrides in [*base, *KEEP_EPOCHS], [BRANCH, "run.name=branch", "runtime.threads=1"]:
@@ -152,6 +158,7 @@ def test_two_ranks_continue_their_parent(base: list[str], train: Command) -> Non
     assert_continues(Path("outputs/branch"), PARENT, 5)
 
 
+@pytest.mark.release
 def test_lanes_of_a_pack_branch_like_single_runs(base: list[str]) -> None:
     fit(*base, *KEEP_EPOCHS)
     jobs = [PackJob(lr, compose_config([BRANCH, f"optim.lr={lr}", f"run.name={lr}x"])) for lr in ("0.01", "0.002")]
@@ -164,6 +171,7 @@ def test_lanes_of_a_pack_branch_like_single_runs(base: list[str]) -> None:
         assert [row["loss"] for row in records(lane)] == pytest.approx([row["loss"] for row in records(single)])
 
 
+@pytest.mark.release
 def test_sweep_over_branch_points(base: list[str], train: Command) -> None:
     fit(*base, *KEEP_EPOCHS)
     done = train("-m", f"{BRANCH},{PARENT}/checkpoints/epoch-0002", "runtime.threads=1", cwd=Path.cwd())

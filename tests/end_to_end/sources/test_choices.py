@@ -45,6 +45,7 @@ def test_recorded_origin_never_runs_code(base: list[str], monkeypatch: pytest.Mo
     assert compose_config(command) == expected and not Path("imported").exists()
 
 
+@pytest.mark.release
 def test_dict_config_keeps_the_users_values(base: list[str], caplog: pytest.LogCaptureFixture) -> None:
     fit(*base, "lr_schedule=linear", "optim.weight_decay=0.5", "runtime.seed=1", *KEEP_EPOCHS)
     for overrides in (

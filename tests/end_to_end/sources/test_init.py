@@ -69,6 +69,7 @@ def test_packed_source_gives_its_mean_or_one_worker(base: list[str], micro_cache
         assert_same(load_weights(run), load_weights(EPOCH_1, worker))
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("warm_ranks")
 def test_initial_weights_as_the_source_reproduce_training_from_scratch(base: list[str], train: Command) -> None:
     """This holds on two ranks too, and with an optimizer whose state is new."""
@@ -128,6 +129,7 @@ def test_checkpoint_and_its_export_have_the_same_digest(base: list[str], llama_c
     assert len(set(same)) == 1 and earlier not in same
 
 
+@pytest.mark.release
 def test_transformers_folder_may_move_or_vanish(folder: Path) -> None:
     data = [*corpus_overrides("corpus"), *TINY_RUN]
     command = [f"training.init_from={folder}", *data]

@@ -122,6 +122,7 @@ def test_a_slurm_job_applies_everything(slurm, lab):
     assert hydra_id.removesuffix("_0") == slurm_id
 
 
+@pytest.mark.release
 def test_the_runs_of_a_campaign_apply_everything(lab):
     folder, experiment = write_experiment(EVERYTHING)
     overrides = [experiment, *(text for text in lab if not text.startswith("run.")), "hydra.verbose=lab"]
@@ -274,6 +275,7 @@ def test_a_custom_optimizer_can_use_the_output_directory(lab, mode):
     assert (RUN / "rank0").read_text() == f"{RUN.absolute()} None"
 
 
+@pytest.mark.release
 def test_variables_are_set_before_torch_and_reach_every_rank(lab):
     settings = ["hydra.job.chdir=true", "+hydra.job.env_set.LAB=${oc.env:LAB}b", "runtime.processes=2", RECORDER]
     command = [sys.executable, "-m", "llama_c4", "train", *lab, *CUSTOM, *settings]

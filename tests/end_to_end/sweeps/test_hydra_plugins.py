@@ -20,6 +20,7 @@ from tests.launch.job_arrays import wait_until
 from tests.launch.slurm.fake_slurm import FakeSlurm
 from tests.launch.slurm.submissions import row
 from tests.micro_run import UNSTABLE
+from tests.tiers import release_after_first_case
 
 pytestmark = pytest.mark.slow
 
@@ -52,6 +53,7 @@ def count_attempts():
     return [len(path.read_text().splitlines()) for path in Path("runs").glob("*/lineage.jsonl")]
 
 
+@release_after_first_case
 @pytest.mark.parametrize("launcher", ["basic", "packed", "debug", "submitit_local", "joblib hydra.launcher.n_jobs=1"])
 @pytest.mark.usefixtures("warm_jobs")
 def test_a_search_survives_divergence_and_resumes_with_every_launcher(launcher, micro):
@@ -64,6 +66,7 @@ def test_a_search_survives_divergence_and_resumes_with_every_launcher(launcher, 
     assert list(Path().iterdir()) == [Path("runs")]
 
 
+@pytest.mark.release
 def test_a_detached_search_submits_each_batch_once(micro, tmp_path, monkeypatch):
     slurm = FakeSlurm(tmp_path)
     slurm.install()
@@ -114,9 +117,10 @@ def test_a_grid_reports_failures_and_fires_each_callback_once(launcher, micro, t
     assert {path.name for path in Path().iterdir()} <= {"recorder.py", "__pycache__", "events", "runs"}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("send", "number", "code"),
-    [(os.kill, signal.SIGTERM, 75), pytest.param(os.killpg, signal.SIGINT, 130, marks=pytest.mark.release)],
+    [(os.kill, signal.SIGTERM, 75), (os.killpg, signal.SIGINT, 130)],
 )
 def test_a_signal_lets_joblib_workers_save_and_starts_no_further_job(send, number, code, micro):
     endless = ["data.fixed_tokens=560", "training.total_tokens=56000000", "training.epoch_tokens=56000000"]

@@ -15,6 +15,7 @@ from llama_c4.commands.train import train_main
 from llama_c4.config.dotted_keys import set_dotted
 from tests.end_to_end import hydra_lab
 from tests.end_to_end.hydra_lab import RECORDER, read_events, write_experiment
+from tests.tiers import mark_release
 
 lab = hydra_lab.lab
 ONE_UPDATE = ["training.total_tokens=32", "training.epoch_tokens=32", "lr_schedule.warmup_steps=0"]
@@ -101,11 +102,12 @@ def list_keys(schema):
             yield name
 
 
+HELP_VARIANTS = ("help.header", "help.footer", "help.template", "hydra_help.hydra_help")
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("source", ["typed", "file"])
-@pytest.mark.parametrize(
-    "name", [pytest.param(key, marks=[pytest.mark.slow] if "help" in key else []) for key in list_keys(HydraConf)]
-)
+@pytest.mark.parametrize("source", mark_release(["typed", "file"], "file"))
+@pytest.mark.parametrize("name", mark_release(list_keys(HydraConf), *HELP_VARIANTS))
 def test_a_changed_value_takes_effect_or_is_rejected_by_name(lab, name, source, capsys):
     assert name in CASES, f"hydra.{name} has no case: honour or reject the key, and add it to CASES"
     case = CASES[name]

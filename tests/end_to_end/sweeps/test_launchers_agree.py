@@ -17,7 +17,7 @@ from llama_c4.run.train import run_training
 from tests.end_to_end.runs import StopAt
 from tests.micro_run import micro_overrides
 from tests.model.source_edits import SQUARED_RELU, edit_llama
-from tests.tiers import mark_release, release_after_first_case
+from tests.tiers import release_after_first_case
 
 pytestmark = pytest.mark.slow
 
@@ -148,6 +148,7 @@ def test_edited_code_is_refused_and_then_restarts(launch, capsys, monkeypatch):
         assert describe_change(folder, attempts) == "started, kept the old folder"
 
 
+@release_after_first_case
 @pytest.mark.parametrize("launch", ["basic", "packed", "debug"], indirect=True)
 def test_edit_of_the_built_in_model_trains_with_one_warning(launch, monkeypatch, capsys):
     edit_llama(monkeypatch, *SQUARED_RELU)
@@ -159,7 +160,8 @@ def test_edit_of_the_built_in_model_trains_with_one_warning(launch, monkeypatch,
     assert [text.count("fast_path") for text in environments] == [1, 1]
 
 
-@pytest.mark.parametrize("launch", mark_release(["basic", "debug", "campaign"], "campaign"), indirect=True)
+@release_after_first_case
+@pytest.mark.parametrize("launch", ["basic", "debug", "campaign"], indirect=True)
 def test_run_that_was_extended_afterwards_does_not_block_the_others(launch):
     lrs, constant = [1e-3, 2e-3], ["lr_schedule=constant", "lr_schedule.warmup_steps=2"]
     assert launch(lrs, *constant) == 0
@@ -189,6 +191,7 @@ def test_copied_campaign_does_not_train_into_the_original(launch, capsys):
     assert main(["resume", copy]) == 2 and "was set up as" in capsys.readouterr().err and not find_folders()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("launch", ["campaign"], indirect=True)
 def test_campaign_is_checked_with_its_new_resources(launch, monkeypatch):
     assert launch([1e-3], "hydra.launcher.code_change=refuse") == 0

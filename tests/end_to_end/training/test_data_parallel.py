@@ -29,6 +29,7 @@ from tests.end_to_end.runs import final_parts, records
 from tests.linux import needs_linux
 from tests.micro_run import text_overrides
 from tests.processes import children, has_ended
+from tests.tiers import release_after_first_case
 from tests.warm_start import Started, WarmStart
 
 pytestmark = pytest.mark.slow
@@ -107,6 +108,7 @@ def test_error_on_rank_zero_is_reported_only_by_rank_zero(micro: list[str], sing
     assert (first.returncode, second.returncode, second.stderr) == (2, 2, "")
 
 
+@pytest.mark.release
 @pytest.mark.skipif(torch.cuda.is_available(), reason="needs a machine without CUDA")
 def test_error_after_rendezvous_is_reported_once(micro: list[str], train: Command) -> None:
     errors = train(*micro, "runtime.processes=2", "runtime.device=cuda").stderr
@@ -128,6 +130,7 @@ def find_child_rank(process: Started) -> int:
     return pids[0]
 
 
+@pytest.mark.release
 @needs_linux
 def test_ctrl_z_suspends_all_ranks(micro: list[str], single: Path, tmp_path: Path, start: Start) -> None:
     folder = tmp_path / "runs" / "micro"
@@ -143,6 +146,7 @@ def test_ctrl_z_suspends_all_ranks(micro: list[str], single: Path, tmp_path: Pat
     assert_same_numbers(folder, single)
 
 
+@release_after_first_case
 @pytest.mark.parametrize("victim", ["rank 1", "rank 0"])
 @needs_linux
 def test_killed_rank_ends_the_run_which_resumes_with_another_world_size(
@@ -197,7 +201,8 @@ def interrupt_compiler(patched: pytest.MonkeyPatch) -> None:
     exec(INTERRUPT_COMPILER, {})
 
 
-@pytest.mark.parametrize(("victim", "code"), [("rank 0", 130), pytest.param("rank 1", 75, marks=pytest.mark.release)])
+@pytest.mark.release
+@pytest.mark.parametrize(("victim", "code"), [("rank 0", 130), ("rank 1", 75)])
 def test_stop_that_kills_one_ranks_compiler_counts_each_gradient_once(
     victim: str,
     code: int,
@@ -220,6 +225,7 @@ def test_stop_that_kills_one_ranks_compiler_counts_each_gradient_once(
     assert_same_numbers(tmp_path / "runs" / "micro", single)
 
 
+@pytest.mark.release
 def test_stop_that_kills_the_compiler_at_full_batch_startup_stops_all_ranks(
     micro: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -61,7 +61,7 @@ def test_cache_dir_is_enough_to_train_and_to_extend_the_cache(texts: Path, capsy
     assert re.search(r"data\.shard_tokens=5000.*\b4000\b", capsys.readouterr().err)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_suggested_command_keeps_a_full_batch_recipe(texts: Path, capsys: pytest.CaptureFixture[str]) -> None:
     length = ["trainer=full_batch", "training.total_updates=30", "data.fixed_tokens=1024"]
     overrides = ["model=tiny", "model.context_length=32", *length, *TEXTS, "data.train_tokens=2000", CACHE_DIR]
@@ -125,7 +125,7 @@ def test_moved_or_edited_sources_are_checked_against_the_default_cache(
     assert not capsys.readouterr().err
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_cache_mismatch_suggests_a_new_cache_dir_per_corpus(texts: Path) -> None:
     assert main(["prepare", *SIZE, *TEXTS]) == 0
     for number in (2, 3):
@@ -185,7 +185,7 @@ def test_suggested_budget_fits_a_small_corpus(texts: Path, capsys: pytest.Captur
     assert work.plan.total_sequences == blocks
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_hydra_flags_show_settings_read_from_the_cache(texts: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["prepare", *SIZE, *TEXTS, CACHE_DIR]) == 0
     Path("conf/experiment").mkdir(parents=True)
@@ -210,7 +210,7 @@ def test_loader_v1_is_suggested_for_less_than_one_shard_group(texts: Path, capsy
         open_run_inputs(compose_config(usual := [*SIZE, CACHE_DIR, "training.total_tokens=1024"]), usual)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_command_suggested_for_another_vocabulary_keeps_the_source(texts: Path) -> None:
     assert main(["prepare", *SIZE, *TEXTS, CACHE_DIR]) == 0
     overrides = [*SIZE, CACHE_DIR, "model.vocab_size=290"]

@@ -22,6 +22,7 @@ from llama_c4.run.train import run_training
 from llama_c4.storage.metrics.records import from_line
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
 from tests.end_to_end.training.recorded_dynamics import EVERYTHING, measured, without_times
+from tests.tiers import release_after_first_case
 
 pytestmark = pytest.mark.slow
 
@@ -47,6 +48,7 @@ def read_log(run_dir: Path) -> str:
     return (run_dir / "run.log").read_text()
 
 
+@release_after_first_case
 @pytest.mark.parametrize("batch", [WHOLE_SET, SMALL_BATCHES], ids=["full batch", "small batches"])
 def test_statistics_do_not_change_training_and_survive_stops(
     batch: list[str], micro: list[str], tmp_path: Path
@@ -68,6 +70,7 @@ def test_statistics_do_not_change_training_and_survive_stops(
     assert "scalars.jsonl" not in read_log(runs / "micro"), "no warning about missing rows"
 
 
+@pytest.mark.release
 def test_eigenvalue_search_resumes_across_short_attempts(micro: list[str], tmp_path: Path) -> None:
     """The search polls for a stop before each HVP, and a resumed run continues it."""
     runs = tmp_path / "runs"
@@ -104,6 +107,7 @@ def test_dynamics_can_be_toggled_between_attempts(micro: list[str], tmp_path: Pa
     assert_same(final_parts(tmp_path / "runs" / "micro"), final_parts(plain.parent))
 
 
+@pytest.mark.release
 def test_deleted_measurements_are_reported_on_resume_and_in_the_report(micro: list[str], tmp_path: Path) -> None:
     overrides, folder = [*micro, *WHOLE_SET, "dynamics.norms=1"], tmp_path / "runs" / "micro"
     assert run(overrides, stop_at=9) == 75

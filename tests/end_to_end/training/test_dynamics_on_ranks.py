@@ -88,7 +88,7 @@ def train_all(ranks: Ranks, runs: list[list[str]]) -> list[int]:
     return [train(ranks, arguments) for arguments in runs]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_exact_hessians_and_custom_models_on_two_ranks_match_one_process(
     micro: list[str], tmp_path: Path, warm: WarmStart
 ) -> None:

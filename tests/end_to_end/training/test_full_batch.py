@@ -165,7 +165,7 @@ def test_analysis_recomputes_the_recorded_loss(micro: list[str], tmp_path: Path)
     assert re.match(r"warning: \D*12 micro-batches", str(compare(2)))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.usefixtures("warm_ranks")
 def test_int64_accumulator_is_bitwise_independent_of_world_size(micro: list[str], tmp_path: Path, start: Start) -> None:
     """Stop a run of five ranks, which do not divide the twelve micro-batches, and resume it with two."""

@@ -9,12 +9,14 @@ import torch
 import llama_c4
 from llama_c4.commands.main import main
 from tests.end_to_end.packed.runs import rows
+from tests.tiers import release_after_first_case
 
 pytestmark = pytest.mark.slow
 
 SHORT = ["recipe=modern", "training.total_tokens=2048", "training.epoch_tokens=1024", "logging.log_every=1"]
 
 
+@release_after_first_case
 @pytest.mark.parametrize(
     "variant", ["dynamics=basic", "topology=packed4_awc", "optim=normuon optim.rescaled_from=1194"]
 )

@@ -16,6 +16,7 @@ from llama_c4.data.cache import TokenCache
 from llama_c4.data.tokenization.tokenizer import train_tokenizer
 from tests.data.small_corpus import EOS, text, write_corpus
 from tests.micro_run import remove_tokenizer
+from tests.tiers import release_after_first_case
 
 
 def assert_rejected(code: int, capsys: pytest.CaptureFixture[str], *fragments: str) -> str:
@@ -37,6 +38,7 @@ def last_evaluation(run: Path) -> dict[str, object]:
 # --- caches -----------------------------------------------------------------------------------------------------------
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize("corpus", ["another chain", "another text of the same settings"])
 def test_replaced_cache_is_rejected_and_the_suggested_command_restores_it(

@@ -36,6 +36,7 @@ from tests.data.small_corpus import write_corpus
 from tests.end_to_end.runs import assert_same
 from tests.end_to_end.training.two_ranks import assert_success, start_on_two_ranks
 from tests.micro_run import text_overrides
+from tests.tiers import release_after_first_case
 from tests.warm_start import WarmStart
 
 pytestmark = pytest.mark.slow
@@ -106,6 +107,7 @@ def read_loss(folder: Path) -> float:
     return read_json(folder / "result.json")["loss"]
 
 
+@release_after_first_case
 @pytest.mark.parametrize(
     ("everywhere", "on_rank_one", "expected"),
     [
@@ -135,6 +137,7 @@ def test_error_at_the_start_ends_all_ranks_and_is_printed_once(
     assert not (tmp_path / "runs").exists()
 
 
+@pytest.mark.release
 def test_ranks_with_other_data_or_user_code_are_rejected(
     warm: WarmStart, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -161,6 +164,7 @@ def test_ranks_with_other_data_or_user_code_are_rejected(
     assert not (tmp_path / "runs").exists()
 
 
+@release_after_first_case
 @pytest.mark.parametrize(
     ("what", "expected"),
     [("raise", f"ValueError: only here [rank 1 on {socket.gethostname()}]"), ("drift", "the weights of rank 1 on")],
@@ -199,6 +203,7 @@ def test_rank_zero_finishes_a_pending_checkpoint_after_another_rank_has_failed(
     assert first.wait() == 1 and second.wait() != 0 and marker.exists(), first.output()
 
 
+@pytest.mark.release
 def test_run_resumes_and_is_skipped_without_a_shared_file_system(
     short: list[str], launch: Launch, warm: WarmStart, tmp_path: Path
 ) -> None:
@@ -255,6 +260,7 @@ def train_repeatedly(overrides: list[str], group_file: Path | None) -> int:
     return 0
 
 
+@release_after_first_case
 @pytest.mark.parametrize("has_own_group", [False, True])
 def test_script_trains_several_runs(has_own_group: bool, short: list[str], warm: WarmStart, tmp_path: Path) -> None:
     assert_success(start_on_two_ranks(warm, train_repeatedly, short, tmp_path / "group" if has_own_group else None))

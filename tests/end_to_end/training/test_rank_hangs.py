@@ -36,7 +36,7 @@ from llama_c4.training_plan import Progress
 from tests.emulated_gpu import controls
 from tests.end_to_end.runs import records
 from tests.end_to_end.training.two_ranks import assert_success, start_on_two_ranks
-from tests.tiers import mark_release
+from tests.tiers import mark_release, release_after_first_case
 from tests.warm_start import WarmStart
 
 pytestmark = pytest.mark.slow
@@ -88,6 +88,7 @@ def train_until_launches_block(overrides: list[str]) -> int:
     return train_main(overrides)
 
 
+@pytest.mark.release
 @pytest.mark.emulated_gpu
 def test_ranks_that_block_with_the_gil_are_killed(on_gpu: list[str], emulated: WarmStart) -> None:
     ranks = start_on_two_ranks(emulated, train_until_launches_block, on_gpu)
@@ -316,6 +317,7 @@ def run_out_of_memory_on_rank_one_and_resume(overrides: list[str], trigger: tupl
     return 0
 
 
+@release_after_first_case
 @pytest.mark.parametrize(
     ("topology", "trigger"),
     [

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from llama_c4.commands.main import main
 from llama_c4.runtime.distributed.watchdog import Watchdog
 from tests.command_line import quiet_environment
+from tests.tiers import release_after_first_case
 from tests.warm_start import WarmStart
 
 RUN = [
@@ -51,6 +52,7 @@ class CompareReplicas:
             assert torch.equal(*replicas)
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize("communicates", [False, True])
 def test_ranks_start_from_the_model_of_rank_zero_and_warn_of_its_collectives(

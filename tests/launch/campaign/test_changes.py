@@ -24,6 +24,7 @@ from llama_c4.launch.slurm import job_states
 from llama_c4.runtime.folder_lock import FolderLock
 from tests.launch.campaign.slots import load_planned_config, pretend, write_run
 from tests.launch.campaign.small_campaign import set_up
+from tests.tiers import release_after_first_case
 
 pytestmark = pytest.mark.slow
 
@@ -125,6 +126,7 @@ def test_min_ok_can_be_set_for_a_run_that_always_fails_until_the_stage_has_promo
     assert "stages.first.promote.min_ok: 1 → 2" in capsys.readouterr().err
 
 
+@release_after_first_case
 @pytest.mark.parametrize("end", [9.0, "killed", "diverged"])
 def test_an_extended_run_is_ranked_by_its_result_at_the_planned_budget(end):
     assert run() == 1
@@ -155,6 +157,7 @@ def test_launcher_changes_only_without_active_jobs_and_keeps_finished_jobs(monke
     assert submissions == [("debug", (0, 1)), ("slurm", (1,)), ("debug", (1,))]
 
 
+@release_after_first_case
 @pytest.mark.parametrize(("race_seeds", "end", "loss"), [(None, 9.0, 9.0), ([2, 3], "diverged", None)])
 def test_changed_result_behind_a_decision_is_reported(race_seeds, end, loss, capsys):
     assert run(SMALL, race_seeds=race_seeds) == 0

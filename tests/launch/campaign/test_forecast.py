@@ -87,6 +87,7 @@ def test_the_command_predicts_a_preset_from_the_smaller_stages(finished, run):
     assert "not comparable" in run("scaling", finished, "--predict", "model=90m", "model.context_length=512", code=2)
 
 
+@pytest.mark.release
 def test_an_untied_recipe_with_parameter_groups_is_predicted_and_scored(tmp_path, run):
     stages = {size: {"overrides": [f"model={size}"], "promote": {"top": 2}} for size in ("20m", "50m")}
     stages["20m"]["axes"] = {"recipe": ["published", "modern"]}
@@ -128,6 +129,7 @@ def test_a_failed_prediction_does_not_stop_the_promotion(promoted, monkeypatch, 
     assert (promoted / "stages" / "90m" / "plan.json").exists()
 
 
+@pytest.mark.release
 def test_toy_sizes_are_recorded_as_uncalibrated_and_a_diverged_run_is_a_miss(tmp_path, run):
     stages = {f"w{width}": {"overrides": [f"model.hidden_size={width}"]} for width in (16, 32, 64)}
     stages["w16"] |= {"axes": {"optim.lr": [0.001, 0.002]}, "promote": {"top": 2}}

@@ -12,6 +12,7 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.launch.campaign.candidates import adapt_to_campaign
 from llama_c4.launch.campaign.presets import format_preset
 from llama_c4.run.compose import compose_config
+from tests.tiers import release_after_first_case
 
 pytestmark = pytest.mark.slow
 
@@ -63,6 +64,7 @@ def compose_preset(*overrides: str) -> RunConfig:
     return compose_config(["--config-dir=conf", "experiment=best", *overrides])
 
 
+@release_after_first_case
 @pytest.mark.parametrize("command", RUNS.values(), ids=RUNS)
 def test_preset_composes_to_the_recipe_of_its_run(command):
     config = write_preset(command)

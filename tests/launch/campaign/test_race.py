@@ -92,7 +92,7 @@ def test_only_undecided_recipes_get_more_seeds(
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_race_that_is_decided_early_needs_no_further_runs(
     racing: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -104,7 +104,7 @@ def test_a_race_that_is_decided_early_needs_no_further_runs(
     assert list(looks(campaign.folder)) == ["look-3.json"]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_selection_killed_at_any_point_writes_the_same_files(
     racing: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -147,7 +147,7 @@ def test_a_selection_killed_at_any_point_writes_the_same_files(
     assert states(campaign) == states(reference) and looks(campaign.folder) == looks(reference.folder)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_failed_run_is_rerun_and_a_diverged_run_eliminates_its_recipe(
     racing: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -30,6 +30,7 @@ from tests.config.package_copy import copy_config_package
 from tests.launch.campaign.slots import pretend
 from tests.launch.campaign.small_campaign import run_through, set_up, states
 from tests.mounts import read_only_view
+from tests.tiers import release_after_first_case
 
 pytestmark = pytest.mark.slow
 
@@ -161,6 +162,7 @@ def test_report_without_out_collects_and_card_only_reads(
     assert "### Stage third" in capsys.readouterr().out and len(list((campaign.folder / "presets").iterdir())) == 5
 
 
+@pytest.mark.release
 def test_a_read_only_campaign_has_a_report_and_a_status(
     campaign: Campaign, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -187,6 +189,7 @@ def test_an_undecided_stage_has_no_presets_and_stale_ones_are_removed(campaign: 
     assert names == ["test-second-1", "test-second-2", "test-third-1"]
 
 
+@release_after_first_case
 @pytest.mark.parametrize("with_experiment", [False, True])
 def test_a_preset_reproduces_the_winning_recipe(
     with_experiment: bool, tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch

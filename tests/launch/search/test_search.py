@@ -22,6 +22,7 @@ from llama_c4.launch.sweeps.sweep import read_sweep, run_sweep
 from tests.launch.campaign.slots import write_run
 from tests.preset_budget import as_version_0_16
 from tests.run.fake_training import with_tokens
+from tests.tiers import release_after_first_case
 
 optuna = pytest.importorskip("optuna")
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
@@ -92,6 +93,7 @@ def test_trials_and_optimum_match_plain_optuna(capsys):
     assert [path.name for path in Path().iterdir()] == ["outputs"]
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize(("code", "space"), [(75, [LR, EARLY_TPE]), (130, ["optim.lr=range(1,40)", GRID])])
 def test_an_unseeded_search_resumes_and_extends_without_retraining(code, space):
@@ -128,6 +130,7 @@ def test_the_best_trial_is_reported_with_unequal_budgets(capsys):
     assert "times the tokens" in capsys.readouterr().out
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [["run.name=mine"], [STORAGE], [STORAGE, "hydra.sweeper.study_name=mine"]])
 def test_a_search_keeps_the_budget_with_which_its_workers_started(settings):
@@ -172,6 +175,7 @@ def test_trials_of_the_longest_run_name_can_be_loaded():
     assert [load_config(run_folder(config)).optim.lr for config in train.configs] == train.lrs
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["null", "mine"])
 def test_a_stored_study_resumes_without_abandoned_or_repeated_trials(name, capsys):
@@ -191,7 +195,7 @@ def test_a_stored_study_resumes_without_abandoned_or_repeated_trials(name, capsy
     assert search(train, 6, *overrides) == 0 and "losses of 1 trial whose runs are gone" in capsys.readouterr().err
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_an_interrupted_stored_grid_covers_every_cell():
     train, overrides = Objective({2: 75}), ["optim.lr=1,2,3,4,5,6", GRID, STORAGE]
     assert search(train, 6, *overrides) == 75
@@ -269,6 +273,7 @@ def test_invalid_points_are_skipped(capsys):
     assert 0 < len(train.configs) == 6 - capsys.readouterr().err.count("invalid") < 6
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["demo", "wd${optim.weight_decay}", "lr${optim.lr}"])
 def test_every_trial_gets_a_separate_folder(name):

@@ -8,6 +8,7 @@ from llama_c4.commands.main import main
 from llama_c4.run.checks.disk_space import estimate_disk_bytes, estimate_dynamics_bytes
 from llama_c4.run.compose import compose_config
 from tests.micro_run import micro_overrides
+from tests.tiers import release_after_first_case
 
 # Wide enough for tensors to outweigh file headers.
 RUN = "model.hidden_size=128 model.intermediate_size=512 training.total_tokens=512 training.epoch_tokens=256"
@@ -15,6 +16,7 @@ EPOCHS = "training.checkpoint_policy=interval training.checkpoint_every_epochs=1
 FILES = "dynamics.gradients=1 dynamics.updates=2 training.checkpoint_policy=none"
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",

@@ -19,6 +19,7 @@ from tests.launch.campaign.slots import write_run
 from tests.launch.job_arrays import make_array
 from tests.launch.slurm.submissions import record
 from tests.run.fake_training import with_tokens
+from tests.tiers import release_after_first_case
 
 LAYOUTS = ["hydra.sweep.dir=o", "hydra.sweep.dir=o/${hydra.job.override_dirname}"]
 NUMBERED = ["hydra.sweep.dir=o", "hydra.sweep.subdir=${hydra.job.num}"]
@@ -67,6 +68,7 @@ def submit(fake, tmp_path, monkeypatch):
     return run
 
 
+@release_after_first_case
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.slow
 def test_only_missing_runs_are_submitted(submit, layout):

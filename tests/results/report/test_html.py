@@ -24,6 +24,7 @@ from llama_c4.results.report.run_details import build_runs_table
 from llama_c4.results.runs.run_summary import RunSummary, read_run, scan
 from llama_c4.run.compose import compose_config
 from tests.fake_runs import healthy, write_run
+from tests.tiers import release_after_first_case
 
 HOSTILE = "<script>alert(1)</script>&\"'"
 
@@ -249,6 +250,7 @@ def test_figure_error_leaves_the_earlier_report_intact(
     assert not list(tmp_path.glob("fresh*.html")) + list(tmp_path.glob("fresh_figures"))
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize("report_exists", [False, True])
 @pytest.mark.parametrize("obstacle", ["r_figures", "r_figures/rate.png"])

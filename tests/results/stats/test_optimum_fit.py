@@ -8,6 +8,7 @@ import pytest
 from llama_c4.results.stats.optimum_fit import fit_optimum, fit_polynomial
 from llama_c4.results.stats.seed_variance import SeedVariance, estimate_moderated_variance
 from tests.results.stats.real_losses import load_curves, resample, simulation_error
+from tests.tiers import release_after_first_case
 
 SPREAD = 0.00354
 NOISE = SeedVariance.from_sd(SPREAD)
@@ -108,6 +109,7 @@ def test_a_coarse_grid_has_a_bracket():
     assert fit.values_between == pytest.approx((0.000548, 0.00173), rel=0.01)
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize(("skew", "least"), [(0.0, 0.94), (0.3, 0.94), (0.6, 0.94), (1.0, 0.92)])
 def test_intervals_cover_the_true_optimum(skew, least):
@@ -147,6 +149,7 @@ def coverage(shared, repeats, sd, stride=1, correlation=0.0, is_uneven=False):
     return fits, brackets
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("sd", "design"),

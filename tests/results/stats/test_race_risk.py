@@ -40,7 +40,7 @@ def test_the_estimate_matches_actual_races(shared, recipes, sd, correlation):
     assert rate == pytest.approx(risk, abs=simulation_error(risk, RACES))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_suggested_settings_restore_the_target(shared):
     risk, limit = estimate(12, 0.006), 0.05 + simulation_error(0.05, RACES)
     assert loss_rate(shared, 12, 0.006, carry=risk.carry) <= limit

@@ -9,6 +9,7 @@ from scipy import stats
 
 from llama_c4.results.stats.sequential_test import SequentialRule, dunnett_risk
 from tests.results.stats.real_losses import resample, simulation_error
+from tests.tiers import release_after_first_case
 
 SD = 0.0035
 BASELINE, OTHER = np.random.default_rng(0).normal(3, SD, (2, 10))
@@ -86,6 +87,7 @@ def false_positive_rate(shared, histories, confirm, baseline_runs, correlation, 
     return failures / histories
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("confirm", "baseline_runs", "correlation", "sd_ratio"),

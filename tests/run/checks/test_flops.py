@@ -23,6 +23,7 @@ from llama_c4.runtime.device_and_precision import build_runtime
 from llama_c4.tools.profiling.protocol import MeasuredRun, TimingProtocol
 from llama_c4.tools.profiling.timed_run import measure
 from llama_c4.tools.profiling.tuner import format_utilization
+from tests.tiers import release_after_first_case
 
 pytestmark = pytest.mark.slow
 
@@ -157,6 +158,7 @@ def compute_formula() -> int:
     return get_family(compose_config([*BASE, *LLAMA]).model).flops_per_token
 
 
+@release_after_first_case
 @pytest.mark.parametrize(
     "setting",
     ["runtime.recompute=true", "runtime.precision=bfloat16", "runtime.attention=reference", "runtime.loss=chunked"],
@@ -206,6 +208,7 @@ def test_without_a_count_the_formula_is_an_estimate(target: str, debug: str, rea
     assert flops == compute_formula() and reason in caveat
 
 
+@release_after_first_case
 @pytest.mark.parametrize(
     ("kind", "size", "reason"),
     [("merged", 4, "second pass"), ("random", 4, "mean of 16"), ("random", 1, "mean of 16"), ("pairs", 4, "Index")],
@@ -215,6 +218,7 @@ def test_a_count_that_a_second_pass_does_not_confirm_is_an_estimate(kind: str, s
     assert reason in caveat and 6 * (WIDTH**2 + HEAD) <= flops < 6 * VOCABULARY**2 * WIDTH
 
 
+@release_after_first_case
 @pytest.mark.parametrize("draw", DRAWS)
 def test_a_rarely_skipped_layer_makes_the_count_a_mean(draw: str) -> None:
     flops, caveat = count(*LLAMA, f"model._target_={__name__}.LayerDrop", f"model.draw={draw}")

@@ -21,6 +21,7 @@ from llama_c4.runtime.device_and_precision import build_runtime
 from tests import llama_variants
 from tests.custom_models import TOY
 from tests.micro_run import SHAPE
+from tests.tiers import release_after_first_case
 
 MASKS = ["model.context_length=256", "training.batch_tokens=256"]
 
@@ -138,6 +139,7 @@ def test_unchanged_subclass_keeps_every_shortcut(overrides):
     assert build_run_model(config, runtime).module.can_use_fast_path()
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("cls", "shortcut", "expected"),

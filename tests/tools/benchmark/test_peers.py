@@ -35,7 +35,7 @@ def test_every_peer_does_the_same_updates_and_is_recorded(compare: Compare) -> N
     assert all(heading in lines[0] for heading in ("candidate", "s/pass", "speedup", "MiB", "loss"))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_peers_accumulate_gradients_like_us(compare: Compare) -> None:
     args = "--model tiny --context-length 16 --micro-steps 2 --warmup 0 --rounds 4 --candidates"
     _, record = compare(peers, args, "plain torch")
@@ -51,7 +51,7 @@ def test_evaluation_matches_plain_torch(compare: Compare) -> None:
     assert ours["values"] == pytest.approx(theirs["values"], rel=1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_pretrained_model_is_evaluated_like_transformers(compare: Compare, tmp_path: Path) -> None:
     pytest.importorskip("transformers")
     shape = {"num_layers": 1, "hidden_size": 16, "num_heads": 2, "num_kv_heads": 1, "intermediate_size": 8}

@@ -17,7 +17,7 @@ from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.trainer.decentralized.packed import PackedEngine
 from llama_c4.trainer.engine import Engine
 from tests.compiler import needs_compiler
-from tests.tiers import slow_after_first_case
+from tests.tiers import release_after_first_case, slow_after_first_case
 from tests.tiny_llama import llama_engine, tiny_llama
 from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at
 from tests.tiny_training import TinyStream, accum_adamw, adamw, bitwise_equal
@@ -386,6 +386,7 @@ def test_outcome_reports_phase_mixing_strength_and_consensus_distance() -> None:
 # --- checkpoints ------------------------------------------------------------------------------------------------------
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["awc", "atc"])
 @pytest.mark.parametrize("optim", [adamw(), accum_adamw(window=3)])
@@ -494,9 +495,9 @@ def test_model_detached_from_its_arena_is_rejected() -> None:
         engine.accumulate(packed_batch(0, 4, 2), update_at(0, 4))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @needs_compiler
-@pytest.mark.parametrize("batch_workers", [True, pytest.param(False, marks=pytest.mark.release)])
+@pytest.mark.parametrize("batch_workers", [True, False])
 def test_compiled_matches_eager_and_compiles_once(
     batch_workers: bool,
 ) -> None:

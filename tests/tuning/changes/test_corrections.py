@@ -17,7 +17,6 @@ from llama_c4.commands.main import main
 from llama_c4.config.identity import recipe_identity
 from llama_c4.launch.debug import DebugCluster
 from llama_c4.tuning.storage import Correction, read_study
-from tests.tiers import release_after_first_case
 from tests.tuning.study_folder import list_losses, list_runs, read_files, read_rows, run_until_killed
 
 pytestmark = pytest.mark.slow
@@ -168,6 +167,7 @@ def test_correction_is_undone_by_an_edit_but_not_by_a_command_next_to_an_edit(la
     assert lab.grow() == []
 
 
+@pytest.mark.release
 def test_printed_command_works_if_it_returns_to_replaced_bounds(lab, capsys):
     lab.best_rates["sgd"] = 0.16
     lab.base += ["optim=adamw,sgd", "--no-speedup"]
@@ -218,6 +218,7 @@ def test_corrected_config_file_needs_a_restart_and_an_idle_study(lab, capsys):
     assert read_rows() == first_rows
 
 
+@pytest.mark.release
 def test_superseded_run_with_a_corrupt_config_is_named_and_not_reused(lab, capsys):
     assert lab.start() == 0
     lab.grow("optim.eps=1e-6", RESTART)
@@ -234,6 +235,7 @@ def test_superseded_run_with_a_corrupt_config_is_named_and_not_reused(lab, capsy
     assert [config.optim.lr for config in lab.grow("optim.eps=1e-8", RESTART)] == [0.02]
 
 
+@pytest.mark.release
 def test_moved_start_changes_one_arm_and_survives_the_first_command(lab, capsys):
     assert lab.start("model.qk_norm=false,true", "--no-speedup") == 0
     assert lab.tune("model.qk_norm=true", "optim.lr=0.02") == 2
@@ -248,6 +250,7 @@ def test_moved_start_changes_one_arm_and_survives_the_first_command(lab, capsys)
     assert_equals_fresh_study(lab)
 
 
+@pytest.mark.release
 def test_corrected_baseline_changes_what_an_omitted_arm_inherits(lab):
     arms = ["--arm=base=", "--arm=idea=optim._target_=torch.optim.Adamax"]
     lab.best_rates["custom"] = 0.01
@@ -256,6 +259,7 @@ def test_corrected_baseline_changes_what_an_omitted_arm_inherits(lab):
     assert {(config.optim.name, config.optim.weight_decay) for config in trained} == {("adamw", 0.05), ("custom", 0.05)}
 
 
+@pytest.mark.release
 def test_start_moves_with_the_rates_of_its_groups_or_else_changes_the_recipe(lab, capsys):
     assert lab.start("--arm=base=optim.groups.norm.lr=0.02") == 0
     assert lab.tune("--arm=base=optim.groups.norm.lr=0.02 optim.lr=0.02") == 2
@@ -285,6 +289,7 @@ def test_removal_is_noted_and_the_record_of_deleted_runs_is_kept(lab, capsys):
         assert capsys.readouterr().out.count("Changed after the start, mine: size-1: removed.") == 1
 
 
+@pytest.mark.release
 def test_superseded_searches_do_not_count_against_the_budget(lab):
     lab.best_rates["adamw"] = 0.04
     assert lab.start("--budget=6") == 0
@@ -306,7 +311,7 @@ def make_released_study():
     path.write_text(json.dumps({key: stored[key] for key in ("has_legacy_rule", "stages")}))
 
 
-@release_after_first_case
+@pytest.mark.release
 @pytest.mark.parametrize("is_released", [False, True])
 def test_edits_are_named_until_tune_applies_them(lab, capsys, is_released):
     assert start(lab, "--no-speedup") == 0
@@ -343,6 +348,7 @@ def test_edits_are_named_until_tune_applies_them(lab, capsys, is_released):
     assert_equals_fresh_study(lab)
 
 
+@pytest.mark.release
 def test_edits_that_a_study_cannot_take_are_rejected_by_name(lab, capsys):
     assert start(lab, "--no-speedup", "runtime.seed=1,2,3") == 0
     text = FILE.read_text()

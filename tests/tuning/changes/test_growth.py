@@ -55,6 +55,7 @@ def test_grown_killed_and_resumed_study_ends_with_the_runs_of_a_fresh_one(lab, s
     assert json.loads(Path("study/report.html").read_text())["results"] == read_rows()
 
 
+@pytest.mark.release
 def test_growth_trains_only_what_the_command_names(lab, capsys):
     assert lab.start("optim=adamw,sgd") == 0
     first_rows = read_rows()
@@ -120,6 +121,7 @@ def test_predicting_study_rejects_a_new_size(lab, capsys):
     assert "under --predict" in capsys.readouterr().err
 
 
+@pytest.mark.release
 def test_higher_budget_continues_the_search_and_supersedes_its_confirmation(lab, capsys):
     lab.best_rates["adamw"] = 0.04
     assert lab.start("--budget=5") == 0
@@ -135,6 +137,7 @@ def test_higher_budget_continues_the_search_and_supersedes_its_confirmation(lab,
     assert "expected at least 6" in capsys.readouterr().err
 
 
+@pytest.mark.release
 def test_deleted_runs_still_report_and_another_result_changes_what_followed(lab):
     assert lab.start("optim=adamw,sgd") == 0
     rows = read_rows()
@@ -170,6 +173,7 @@ def test_failed_runs_hold_the_study_until_a_copy_continues_with_a_smaller_micro_
     assert all(Path(config.run.output_dir).is_relative_to(Path("copy").resolve()) for config in trained)
 
 
+@pytest.mark.release
 def test_skipped_failure_brackets_nothing_and_is_tried_again(lab, capsys):
     lab.best_rates["adamw"] = 0.02
     lab.fails = lambda config: config.optim.lr > 0.01
@@ -185,6 +189,7 @@ def test_skipped_failure_brackets_nothing_and_is_tried_again(lab, capsys):
     assert read_rows()[0]["settings"] == {"optim.lr": 0.02}
 
 
+@pytest.mark.release
 def test_edited_file_changes_no_queued_run_and_only_its_machine_settings_are_accepted(lab, capsys):
     file = Path("conf/experiment/mine.yaml")
     file.parent.mkdir(parents=True)
@@ -211,6 +216,7 @@ def test_command_without_a_folder_points_to_its_study_and_inherits_no_overrides(
     assert lab.start(folder=None) == 2
 
 
+@pytest.mark.release
 def test_new_folder_points_to_a_neighbor_that_has_tuned_its_baseline(lab, capsys):
     assert lab.start("--no-speedup", folder="thesis/first") == 0
     assert lab.start("optim=adamw,sgd", "--dry-run", folder="thesis/other") == 0
@@ -239,6 +245,7 @@ def test_tune_takes_a_file_with_overrides_and_options_but_no_other_arms(lab, cap
         assert hint in capsys.readouterr().err
 
 
+@pytest.mark.release
 def test_removed_arm_leaves_no_results_to_another_recipe_with_its_name(lab, capsys):
     assert lab.start("--arm=base=", "--arm=idea=optim=sgd", "--no-speedup") == 0
     file = Path("study/campaign.yaml")
@@ -258,6 +265,7 @@ def test_removed_arm_leaves_no_results_to_another_recipe_with_its_name(lab, caps
     assert lab.grow("optim=sgd") == []  # its runs were kept
 
 
+@pytest.mark.release
 def test_new_shared_override_must_not_change_an_omitted_arm(lab, capsys):
     assert lab.start("--arm=adamw=", "--arm=sgd=optim=sgd optim.grad_clip=0.5", "--no-speedup") == 0
     assert lab.tune("optim=adamw,muon", "optim.weight_decay=0.1") == 2
@@ -265,6 +273,7 @@ def test_new_shared_override_must_not_change_an_omitted_arm(lab, capsys):
     assert {config.optim.name for config in lab.grow("optim=muon")} == {"muon"}
 
 
+@pytest.mark.release
 def test_decentralized_arm_takes_the_baselines_tokens_in_whole_sequences_per_worker(lab):
     assert lab.start("training.total_tokens=4080", "training.epoch_tokens=1360", "--no-speedup") == 0
     lab.grow("topology=sync,packed4_awc")
@@ -272,6 +281,7 @@ def test_decentralized_arm_takes_the_baselines_tokens_in_whole_sequences_per_wor
     assert {(training.total_tokens, training.epoch_tokens) for training in packed} == {(4096, 1408)}
 
 
+@pytest.mark.release
 def test_zero_of_a_searched_setting_is_part_of_an_arms_recipe(lab):
     arms = ["--arm=muon=optim=muon", "--arm=zero=optim.weight_decay=0"]
     assert lab.start(*arms, "--search=optim.weight_decay=0.05:0.2", "--no-speedup") == 0

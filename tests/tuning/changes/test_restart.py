@@ -57,6 +57,7 @@ def test_named_arm_restarts_after_its_cost_is_printed(study, monkeypatch, capsys
     assert {config.optim.name for config in study.grow("optim=adamw,sgd", RESTART)} == {"adamw"}
 
 
+@pytest.mark.release
 def test_arm_that_mixes_edits_is_named_with_the_command_that_restarts_it(study, monkeypatch, capsys):
     set_package(monkeypatch, "edited", format_diff("edit"))
     study.grow("optim=sgd", RESTART)
@@ -72,6 +73,7 @@ def test_arm_that_mixes_edits_is_named_with_the_command_that_restarts_it(study, 
     assert "different uncommitted" not in "".join(capsys.readouterr())
 
 
+@pytest.mark.release
 def test_another_commit_restarts_nothing_and_gives_one_warning(study, monkeypatch, capsys):
     set_package(monkeypatch, "upgraded", "")
     capsys.readouterr()
@@ -80,6 +82,7 @@ def test_another_commit_restarts_nothing_and_gives_one_warning(study, monkeypatc
     assert "llama_c4 itself" in warning
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("edited", ["package", "model"])
 def test_edited_clone_is_not_offered_the_baseline_of_the_original(study, monkeypatch, capsys, edited):
     def is_offered():

@@ -16,6 +16,7 @@ from llama_c4.tuning.presentation.tables import list_caveats, name_arms
 from llama_c4.tuning.results import collect_results
 from llama_c4.tuning.storage import read_study
 from tests.micro_run import micro_overrides
+from tests.tiers import release_after_first_case
 from tests.tuning.micro_study import tune
 from tests.tuning.study_folder import chart_of, read_rows
 
@@ -122,6 +123,7 @@ def test_deeper_study_without_the_rule_keeps_its_runs_and_grows_at_the_offered_c
     assert "search.interactions: false → true" in capsys.readouterr().err
 
 
+@pytest.mark.release
 def test_arm_without_a_decay_keeps_it_and_is_named_while_the_others_tune_theirs(lab, capsys):
     lab.best_decay = 0.2
     assert lab.start("optim=adamw,sgd", "--no-speedup") == 0
@@ -146,6 +148,7 @@ def test_arm_without_a_decay_keeps_it_and_is_named_while_the_others_tune_theirs(
     assert "optim.weight_decay: 0 → tuned" in study.list_differences("adamw", "sgd")
 
 
+@release_after_first_case
 @pytest.mark.parametrize(
     ("arms", "new_keys"),
     [
@@ -233,6 +236,7 @@ def test_rewritten_file_adds_no_search_to_started_arms_unless_it_is_edited(lab, 
         assert "optim.momentum → optim.lr, optim.momentum, optim.weight_decay" in capsys.readouterr().out
 
 
+@pytest.mark.release
 def test_file_rejects_lists_and_takes_a_false_rule(lab, capsys):
     assert lab.start("optim=sgd,muon", "--no-speedup") == 0
     for argument, fix in [("optim=adamw,soap", "token budgets"), ("runtime.seed=1,2", "search.seeds")]:
@@ -263,6 +267,7 @@ def test_tuned_baseline_is_found_by_its_own_axes_and_the_rule(lab, capsys):
         assert warning in errors if is_tuned else "already tuned" not in errors
 
 
+@pytest.mark.release
 def test_deeper_study_derives_the_budget_of_a_decentralized_arm_again(lab, capsys):
     assert lab.start("training.total_tokens=3216", "topology=sync,packed4_awc", "--no-speedup") == 0
     _, (command,) = report(capsys)
@@ -343,6 +348,7 @@ def test_arm_at_a_bound_is_not_called_worse_and_the_advice_reaches_its_optimum(l
     assert report(capsys)[1][0][1] == "study/deeper.yaml"
 
 
+@pytest.mark.release
 def test_distant_baseline_gets_another_start_with_its_groups_rates(lab, capsys):
     lab.best_rates["adamw"] = 2.56
     arms = ["--arm", "adamw=optim.groups.norm.lr=0.02", "--arm", "sgd=optim=sgd"]
@@ -357,6 +363,7 @@ def test_distant_baseline_gets_another_start_with_its_groups_rates(lab, capsys):
     assert [row["bracketed"] for row in read_rows()] == [True, True]
 
 
+@pytest.mark.release
 def test_prediction_that_a_bound_clips_is_not_bracketed(lab, capsys):
     lab.best_rates["adamw"] = 0.007
     assert lab.start("model.hidden_size=8,64", "model.num_heads=2,2", "--predict", "--no-speedup") == 0
@@ -375,6 +382,7 @@ def test_moved_arm_keeps_its_sizes(lab, capsys):
     assert rows == [("size-1", "adamw", True), ("size-1", "sgd", True), ("size-2", "adamw", True)]
 
 
+@release_after_first_case
 @pytest.mark.parametrize("option", ["--budget=5", "--skip-failed"])
 def test_advice_continues_after_the_budget_or_a_failure(lab, capsys, option):
     lab.best_rates["adamw"] = 0.02
@@ -411,6 +419,7 @@ def test_prodigy_reaches_a_bracket_from_the_rate_of_adamw(micro_cache, tmp_path,
     assert prodigy["settings"]["optim.lr"] > 64 * 0.04
 
 
+@pytest.mark.release
 def test_deeper_study_keeps_the_settings_that_define_file_arms(lab, capsys):
     Path("conf/experiment").mkdir(parents=True)
     for name, value in [("light", 0.8), ("heavy", 0.9)]:

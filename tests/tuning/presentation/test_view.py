@@ -136,7 +136,7 @@ def test_view_has_the_interval_of_compare_in_every_output_and_changes_no_file(la
     assert read_files() == files
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_reference_without_the_largest_size_is_compared_at_its_own(lab, capsys):
     assert lab.start("optim=adamw,sgd", "--no-speedup") == 0
     lab.grow("model.hidden_size=16,24", "optim=adamw")

@@ -18,6 +18,7 @@ from llama_c4.results.report.plotting.spec import NARROW_LAYOUT, WIDE_LAYOUT, Pl
 from llama_c4.results.runs.dynamics_records import load_dynamics
 from llama_c4.results.runs.run_summary import RunSummary, read_run
 from tests.fake_runs import BATCH_TOKENS, UPDATES, write_dynamics, write_run
+from tests.tiers import release_after_first_case
 
 BY_NAME = {plot.name: plot for plot in DYNAMICS_PLOTS}
 
@@ -36,6 +37,7 @@ def test_run_without_measurements_has_no_dynamics_figures(tmp_path: Path, run: R
     assert set(DYNAMICS_PLOTS) <= set(select_plots([plain, run]))
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize("plot", DYNAMICS_PLOTS, ids=lambda plot: plot.name)
 def test_styles_distinguish_quantities_of_one_run_or_several_runs(tmp_path: Path, run: RunSummary, plot: Plot) -> None:
@@ -83,7 +85,7 @@ def test_online_and_posthoc_densities_share_a_figure(run: RunSummary) -> None:
     assert [name for _, name in keys] == ["update 115", "update 60", "update 120"]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_corrupt_arrays_are_reported_and_the_rest_is_drawn(run: RunSummary, tmp_path: Path) -> None:
     (run.path / "dynamics" / "arrays" / "update_00000031.npz").write_bytes(b"no archive")
     np.savez(run.path / "dynamics" / "arrays" / "update_00000061.npz", other=np.zeros(1))
