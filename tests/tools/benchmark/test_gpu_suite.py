@@ -15,6 +15,7 @@ import torch
 from llama_c4.run.compose import compose_config
 from llama_c4.tools.benchmark import gpu_suite, two_ranks
 from llama_c4.tools.benchmark.gpu_suite import RUN_OVERRIDES, build_run_overrides, format_page, run_suite
+from llama_c4.tools.profiling import timed_run
 from llama_c4.tools.profiling.interleave import Result
 from llama_c4.tools.profiling.measure import measure_runs
 from llama_c4.tools.profiling.protocol import MeasuredRun, TimingProtocol
@@ -40,11 +41,17 @@ def test_a_trial_measures_and_records_on_a_cpu(tmp_path: Path, monkeypatch: pyte
     assert "Zen of Python" in (output_dir / "output-head.txt").read_text()
 
 
+def measure_without_reference_matmul(run, protocol, turns):
+    timed_run.measure_matmul_flops = lambda runtime: 1e12  # only in the child process
+    return timed_run.measure(run, protocol, turns)
+
+
 @pytest.mark.cuda
-def test_gpu_phase_times_add_up_and_host_syncs_are_counted() -> None:
+def test_gpu_phase_times_add_up_and_host_syncs_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     overrides = [*build_run_overrides("packed-4", is_trial=True), "runtime.device=cuda", "runtime.compile=false"]
     is_emulated = torch.cuda.get_device_name() == "emulated GPU"
     if is_emulated:  # the CPU computes every value
+        monkeypatch.setattr("llama_c4.tools.profiling.measure._measure", measure_without_reference_matmul)
         overrides += ["model.num_layers=1", "model.hidden_size=16", "model.intermediate_size=32", "model.vocab_size=64"]
     config = compose_config(overrides)
     protocol = TimingProtocol(warmup=3, windows=1, updates=5, use_real_data=False, limit_seconds=600)
