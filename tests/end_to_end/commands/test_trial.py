@@ -28,7 +28,6 @@ def run_loop(overrides: list[str], changes: list[str]) -> dict[str, object]:
     return namespace
 
 
-@pytest.mark.release
 @pytest.mark.slow
 def test_killed_loop_resumes_to_the_same_verdicts(
     micro_cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

@@ -12,7 +12,6 @@ from llama_c4.tools.benchmark import gossip
 from tests.tools.benchmark.commands import Compare
 
 
-@pytest.mark.release
 @pytest.mark.slow
 def test_sending_is_limited_by_the_throttled_link(compare: Compare) -> None:
     throttle = ["tc", "qdisc", "add", "dev", "lo", "root", "tbf", "rate", "1gbit", "burst", "32kb", "limit", "1mb"]
