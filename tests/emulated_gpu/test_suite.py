@@ -13,9 +13,10 @@ from llama_c4.tools.benchmark import gpu_suite
 from llama_c4.tools.parity import runner
 from llama_c4.tools.parity.cases import CASE_GROUPS
 from llama_c4.tools.parity.runner import run_parity
-from llama_c4.tools.profiling import timed_run
+from llama_c4.tools.profiling import measure
 from llama_c4.trainer import cuda_graphs
 from tests.emulated_gpu.machine import EmulatedGpus
+from tests.emulated_gpu.timing import measure_without_reference_matmul
 from tests.micro_run import SHAPE
 
 pytestmark = [pytest.mark.emulated_gpu, pytest.mark.slow]
@@ -28,6 +29,7 @@ def run_compared_steps(records):
     for name in gpu_suite.COMPARED_RUNS:
         gpu_suite.RUN_OVERRIDES[name] |= TOY
     gpu_suite.FULL_PROTOCOL = replace(gpu_suite.TRIAL_PROTOCOL, warmup=4, limit_seconds=600)
+    measure._measure = measure_without_reference_matmul
     return gpu_suite.run_suite(gpu_suite.COMPARED_RUNS, records=records, budget_minutes=14, is_trial=False)
 
 
@@ -40,8 +42,10 @@ def test_graph_and_eager_losses_agree(emulated, tmp_path):
 
 
 def measure_in_this_process(runs, protocol):
-    timed_run.measure_matmul_flops = lambda runtime: 1.0  # its matrices take long to emulate
-    return {name: {"status": "measured", **timed_run.measure(run, protocol, Mock())} for name, run in runs.items()}
+    results = {}
+    for name, run in runs.items():
+        results[name] = {"status": "measured", **measure_without_reference_matmul(run, protocol, Mock())}
+    return results
 
 
 def run_with_nearly_equal_rates(records, has_stale_rate):

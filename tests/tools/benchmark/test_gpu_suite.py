@@ -15,10 +15,10 @@ import torch
 from llama_c4.run.compose import compose_config
 from llama_c4.tools.benchmark import gpu_suite, two_ranks
 from llama_c4.tools.benchmark.gpu_suite import RUN_OVERRIDES, build_run_overrides, format_page, run_suite
-from llama_c4.tools.profiling import timed_run
 from llama_c4.tools.profiling.interleave import Result
 from llama_c4.tools.profiling.measure import measure_runs
 from llama_c4.tools.profiling.protocol import MeasuredRun, TimingProtocol
+from tests.emulated_gpu.timing import measure_without_reference_matmul
 
 
 def cells(row: str) -> list[str]:
@@ -39,11 +39,6 @@ def test_a_trial_measures_and_records_on_a_cpu(tmp_path: Path, monkeypatch: pyte
     (output_dir,) = (tmp_path / "outputs/gpu_suite").iterdir()
     assert (output_dir / "page.md").read_text().count("not measured") == 9
     assert "Zen of Python" in (output_dir / "output-head.txt").read_text()
-
-
-def measure_without_reference_matmul(run, protocol, turns):
-    timed_run.measure_matmul_flops = lambda runtime: 1e12  # only in the child process
-    return timed_run.measure(run, protocol, turns)
 
 
 @pytest.mark.cuda
