@@ -62,7 +62,11 @@ def read_attempts(folder):
 
 def describe_change(folder, earlier_attempts):
     """Name what a command has done with a run folder."""
-    if not (attempts := [attempt for attempt in read_attempts(folder) if attempt not in earlier_attempts]):
+    attempts = read_attempts(folder)
+    # Compare by position: two attempts of one process within a second can have equal records.
+    if attempts[: len(earlier_attempts)] == earlier_attempts:
+        attempts = attempts[len(earlier_attempts) :]
+    if not attempts:
         return "nothing"
     (attempt,) = attempts
     return (
