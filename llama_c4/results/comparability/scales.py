@@ -17,6 +17,7 @@ from llama_c4.config.conf_files import CONTROL_GROUP, SHAPE_FIELDS, get_model_na
 from llama_c4.config.formatting import format_tick
 from llama_c4.results.caveats import TOKEN_TOLERANCE, Conditions
 from llama_c4.results.comparability.design import MODEL_SIZE_PATTERN
+from llama_c4.results.loss_table.columns import find_size_role
 from llama_c4.results.loss_table.rows import parse_positive
 from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.runs.final_losses import Recipe, group_by_recipe
@@ -38,10 +39,11 @@ _BUDGET_KEYS = {
 }
 """Unit → its keys in runs and tables. If a table has several units, the first counts."""
 _BATCH_KEY = re.compile(r"(\w+\.)?((global|total)_)?(batch([_ ]?(size|tokens))?|bsz?|seq_len|grad\w*_accum\w*)")
-_PARAMETERS_KEY = re.compile(r"(model_|total_|n_?|num_)?(params|parameters)", re.IGNORECASE)
+_MIN_COUNT = 10_000
+"""Below this, a table's `N` or `D` is taken for another number, such as the workers or the width."""
 _SIZE_WORDS = ("tiny", "small", "medium", "large", "xl")
 _SIZE_NAME = re.compile(rf"(?<![a-z\d])(\d[\d.]*[kmb]|x*({'|'.join(_SIZE_WORDS)}))(?![a-z])", re.IGNORECASE)
-_NAME_KEYS = ("model", "model.name")
+_NAME_KEYS = ("model", "model.name", "model_name")
 _OTHER_DIMENSIONS = ("intermediate_size", "mlp_width", "num_hidden_layers", "total_params", "total_parameters")
 
 
@@ -295,7 +297,7 @@ def _name_size(cost: _Cost, differing_keys: Collection[str]) -> str:
     """Name a size by its preset, by the only dimension that distinguishes it, or else by its parameters."""
     size = dict(cost.size)
     keys = [key for key in size if key in differing_keys or key in _NAME_KEYS]
-    if cost.parameters and (len(keys) > 1 or any(map(_PARAMETERS_KEY.fullmatch, keys))):
+    if cost.parameters and (len(keys) > 1 or any(map(_counts_parameters, keys))):
         return _format_amount(cost.parameters)
     return format_label(size, keys)
 
@@ -362,14 +364,18 @@ def _read_run_cost(recipe: Recipe) -> _Cost:
 def _read_table_cost(recipe: Recipe) -> _Cost:
     old_names = {new: old for old, new in recipe.renames.items()}  # `--label` may have replaced a word such as `20m`
     settings = {old_names.get(key, key) if text is ... else key: text for key, text in recipe.settings.items()}
+    for key in settings.keys() & {"N", "n", "D", "d"}:
+        if (parse_positive(str(settings[key])) or 0) < _MIN_COUNT:
+            del settings[key]
+
     parameters = 0.0
     batch = 1.0
     words = {}  # any of them may name an architecture
     for key, text in settings.items():
-        number = parse_positive(str(text))
+        number = _parse_amount(key, text)
         if number is None:
             words[key] = text
-        elif _PARAMETERS_KEY.fullmatch(key):
+        elif _counts_parameters(key):
             parameters = number
         elif _BATCH_KEY.fullmatch(key.lower()):
             batch *= number
@@ -403,9 +409,20 @@ def _read_table_size(settings: Settings) -> dict[str, str]:
 def _read_budget(settings: Settings) -> tuple[float, str]:
     amounts = {}
     for key in filter(_find_budget_unit, settings):
-        if amount := parse_positive(str(settings[key])):
+        if amount := _parse_amount(key, settings[key]):
             amounts[_find_budget_unit(key)] = amount
     return next(((amounts[unit], unit) for unit in _BUDGET_KEYS if unit in amounts), (0, ""))
+
+
+def _parse_amount(key: str, value: object) -> float | None:
+    """Parse a positive number, in the unit of a key such as `tokens_B`."""
+    _, unit = find_size_role(key)
+    return parse_positive(f"{value}{unit}") or parse_positive(str(value))
+
+
+def _counts_parameters(key: str) -> bool:
+    role, _ = find_size_role(key)
+    return role == "parameters"
 
 
 def _find_size_name(model: str) -> str:
@@ -415,6 +432,9 @@ def _find_size_name(model: str) -> str:
 
 @cache
 def _find_budget_unit(key: str) -> str:
+    role, _ = find_size_role(key)
+    if role == "tokens":
+        return role
     return next((unit for unit, pattern in _BUDGET_KEYS.items() if pattern.fullmatch(key.lower())), "")
 
 
@@ -422,4 +442,4 @@ def _find_budget_unit(key: str) -> str:
 def _is_dimension(key: str) -> bool:
     if "." in key and not key.startswith("model."):
         return False
-    return key.endswith(_OTHER_DIMENSIONS) or bool(MODEL_SIZE_PATTERN.fullmatch(f"{key}="))
+    return _counts_parameters(key) or key.endswith(_OTHER_DIMENSIONS) or bool(MODEL_SIZE_PATTERN.fullmatch(f"{key}="))

@@ -6,6 +6,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from difflib import get_close_matches
+from functools import cache
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.fields import leaves, to_schema_key
@@ -22,7 +23,7 @@ _SEED_HEADINGS = ("seed", "runtime seed", r"(?!.*(data|subset|matching) seed).+ 
 _NAME_HEADINGS = ("name", "run name", "run", "commit")
 _SIZE_HEADINGS = {
     "parameters": (
-        "(num |n )?(parameters|params)",
+        "(num |n ?)?(parameters|params)",
         "(model|total) (parameters|params)|param(eter)? count",
         "model size",
         "n",
@@ -107,6 +108,19 @@ def normalize(name: str) -> str:
     unprefixed = re.sub(r"^(config|summary)\.", "", name.lower())
     words = re.findall(r"[^\W_]+", unprefixed)
     return " ".join(words)
+
+
+@cache
+def find_size_role(name: str) -> tuple[str, str]:
+    """Find a column's key in `Columns.size` and its unit, or "": `Params (M)` gives `parameters` and `m`."""
+    words = normalize(name)
+    unit = ""
+    if words.endswith((" k", " m", " b", " t")):
+        words, _, unit = words.rpartition(" ")
+    for role, headings in _SIZE_HEADINGS.items():
+        if re.fullmatch("|".join(headings), words):
+            return role, unit
+    return "", ""
 
 
 def find_config_key(name: str) -> str | None:

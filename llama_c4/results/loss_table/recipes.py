@@ -320,8 +320,9 @@ def _separate_versions(recipes: list[str], spellings: list[str], seeds: Sequence
 def normalize_number(text: str, has_decimal_comma: bool) -> str:
     """Remove thousands separators and a trailing `.0`, and use a decimal point. Other text is unchanged."""
     thousands_separator = "." if has_decimal_comma else ","
-    if re.fullmatch(rf"[1-9]\d{{0,2}}([ {thousands_separator}]\d{{3}})+", text):
-        return re.sub(r"\D", "", text)
+    decimal_mark = "," if has_decimal_comma else "."
+    if re.fullmatch(rf"[1-9]\d{{0,2}}([ {thousands_separator}]\d{{3}})+([{decimal_mark}]\d+)?", text):
+        text = re.sub(f"[ {thousands_separator}]", "", text)
     if parse_number(text) is None:
         return text
     text = text.replace(",", ".").removeprefix("+")
