@@ -81,6 +81,7 @@ def test_controls_and_models_of_equal_parameters_share_a_scale(tmp_path, report)
         ("total_params,training_tokens", [("20M", "1B"), ("20M", "2B"), ("90M", "2B")], [3, 3, 3]),
         ("parameters,tokens", [("20M", "2B"), ("40M", "1B"), ("80M", "500M")], []),
         ("optimizer,steps", [("adamw", 5000), ("muon", 4800)], []),
+        ("N,d", [(4, 0), (8, 2)], []),
         ("n_layer,parameters", [(6, 1000000), (12, 1005000), (24, 1050000)], [3, 6]),
         ("model,parameters", [("llama", 1000000), ("mamba", 1050000), ("llama", 2000000)], [3, 6]),
         ("model,tokens", [("llama-20m", 1000), ("mamba-20m", 1005), ("llama-90m", 1000)], [3, 6]),
@@ -150,6 +151,30 @@ def test_the_overview_has_the_other_optimizer_although_its_best_recipe_has_anoth
     rows += [("20m", "adamw", "wsd", 0.004, 3.49), ("50m", "adamw", "cosine", 0.004, 3.2)]
     row = list_rows(report(write_table(tmp_path, "model,optimizer,schedule,lr,loss", rows)))[1]
     assert re.search(r"muon.*adamw.*wsd.*\+0.0300", row)
+
+
+def test_the_overview_has_the_other_optimizer_although_only_its_labels_have_a_key(tmp_path, report):
+    rows = [(f"20m adamw lr={lr} beta2=0.98", loss) for lr, loss in RATES.items()]
+    rows += [(f"20m muon lr={4 * lr}", loss - 0.04) for lr, loss in RATES.items()]
+    rows.append(("50m adamw lr=0.004 beta2=0.99", 3.2))
+    row = list_rows(report(write_table(tmp_path, "recipe,loss", rows)))[1]
+    assert re.search(r"muon lr=0.016.*adamw lr=0.004.*\+0.0400", row)
+
+
+@pytest.mark.parametrize(
+    ("columns", "small", "large"),
+    [
+        ("N,D", ("20M", "400M"), ("90M", "2B")),
+        ("param_count,tokens_seen", (20_000_000, 400_000_000), (90_000_000, 2_000_000_000)),
+        ("Params (M),tokens_B", (20, 0.4), (90, 2)),
+        ("model_name,tokens", ("llama_20M", "400M"), ("llama_90M", "2B")),
+        ("parameters,tokens", ("20 000 000.0", '"400,000,000.0"'), ("90 000 000.0", '"2,000,000,000.0"')),
+    ],
+)
+def test_the_usual_columns_of_size_and_budget_split_a_table(columns, small, large, tmp_path, report):
+    rows = [(*scale, lr, loss) for scale, (lr, loss) in product((small, large), RATES.items())]
+    table = write_table(tmp_path, f"{columns},lr,loss", rows)
+    assert count_recipes(report(table, "--json")) == {"90M, 2B tokens": 3, "20M, 400M tokens": 3}
 
 
 def test_the_overview_marks_an_inconclusive_lead_and_an_edge(tmp_path, report):
