@@ -259,10 +259,12 @@ def _group_by_budget(costs: Sequence[_Cost], *, is_table: bool) -> list[list[_Co
             key = (cost.budget, cost.batch)
         cells.setdefault(key, []).append(cost)
 
-    # A table's batch may have factors that we do not know, so one length for each batch size is no budget either.
-    lengths = {(cost.batch, cost.budget) for cost in costs}
-    has_only_updates = all(cost.budget[1] == "updates" for cost in costs)
-    if is_table and has_only_updates and len(lengths) == len({cost.batch for cost in costs}):
+    # A table's batch may have factors that we do not know, so fewer updates for each larger batch are no budget either.
+    lengths = sorted({(cost.batch, cost.budget) for cost in costs})
+    budgets = [budget for _, budget in lengths]
+    has_only_updates = all(unit == "updates" for _, unit in budgets)
+    has_one_length_per_batch = len(lengths) == len({cost.batch for cost in costs})
+    if is_table and has_only_updates and has_one_length_per_batch and budgets == sorted(budgets, reverse=True):
         return [list(costs)]
 
     def list_tokens(group: Sequence[_Cost]) -> set[float]:

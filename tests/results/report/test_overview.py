@@ -75,6 +75,7 @@ def test_controls_and_models_of_equal_parameters_share_a_scale(tmp_path, report)
     [
         ("batch_size,steps", [(128, 8000), (256, 4000)], []),
         ("batch_size,steps", [(128, 8000), (256, 4500)], []),
+        ("batch_size,steps", [(128, 5000), (256, 20000)], [3, 3]),
         ("batch_size,steps", [(128, 8000), (256, 4000), (128, 4000), (256, 2000)], [6, 6]),
         ("batch_size,steps", [(128, 8000), (256, 8000), (128, 100)], [6, 3]),
         ("batch_size,max_train_steps", [(128, 8000), (256, 4000), (128, 4000), (256, 2000), (128, 9)], [6, 6, 3]),
