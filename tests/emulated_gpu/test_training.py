@@ -97,7 +97,7 @@ def list_cases(runs, size, main_cases):
 
 CASES = [
     *list_cases(ON_ONE_AND_TWO, 1, ["adamw", "bfloat16", "anvil", "speedrun", "nesterov", "custom model"]),
-    *list_cases(ON_ONE_AND_TWO, 2, ["adamw", "muon", "packed awc", "diloco", "full batch"]),
+    *list_cases(ON_ONE_AND_TWO, 2, ["adamw", "bfloat16", "muon", "packed awc", "diloco", "full batch"]),
     *list_cases(ON_ONE, 1, ["modern recipe", "rule", "graph"]),
     *list_cases(ON_FOUR, 4, []),
 ]

@@ -237,7 +237,6 @@ def test_jobs_give_the_direct_result_and_rerun_an_edited_task(evaluate, run, tmp
         assert result["num_items"] == size and result["scores"] == list(evaluate(run, str(path)).values())
 
 
-@pytest.mark.release
 @slow
 def test_scores_join_the_existing_wandb_run(evaluate, train_run, wandb_server, monkeypatch):
     from llama_c4.storage.metrics.wandb.sink import WandbSink

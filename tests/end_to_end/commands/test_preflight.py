@@ -107,7 +107,7 @@ def test_benchmark_throughput_is_used_only_for_matching_machine_and_settings(
     assert "benchmarks.jsonl, line 1: " in capsys.readouterr().err
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_measure_runs_and_records_a_benchmark(
     micro: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -99,7 +99,6 @@ def test_agent_takes_over_a_stopped_run_and_a_manual_resume_continues_it(micro, 
     assert (wandb_server.runs["point0"]["project"], wandb_server.read_config("point0")["model"]) == ("tests", "tiny")
 
 
-@pytest.mark.release
 def test_second_agent_waits_for_a_point_in_progress(micro, tmp_path, wandb_server, monkeypatch):
     lock = FolderLock(folder := tmp_path / "runs" / "micro")
 

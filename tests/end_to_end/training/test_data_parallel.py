@@ -130,7 +130,6 @@ def find_child_rank(process: Started) -> int:
     return pids[0]
 
 
-@pytest.mark.release
 @needs_linux
 def test_ctrl_z_suspends_all_ranks(micro: list[str], single: Path, tmp_path: Path, start: Start) -> None:
     folder = tmp_path / "runs" / "micro"
