@@ -104,11 +104,12 @@ def test_resuming_a_run_outside_slurm_names_the_submission(resources, gpus, subm
     assert resume_run.call_count == 2
 
 
-def test_a_failed_job_says_if_its_run_is_done(submit, command):
+@pytest.mark.parametrize(("job_state", "job_end"), [("failed", "has failed"), ("cancelled", "was interrupted")])
+def test_an_unfinished_job_says_if_its_run_is_done(job_state, job_end, submit, command):
     folder = submit()
-    record_run(folder, 0, "failed", 3.0)
-    record_run(folder, 1, "failed", "failed")
-    assert command("status", folder).count("the run is done, but its job has failed: its reason") == 1
+    record_run(folder, 0, job_state, 3.0)
+    record_run(folder, 1, job_state, "failed")
+    assert command("status", folder).count(f"the run is done, but its job {job_end}: its reason") == 1
 
 
 def test_only_a_job_that_has_started_is_interrupted(submit, command, fake):
@@ -118,6 +119,9 @@ def test_only_a_job_that_has_started_is_interrupted(submit, command, fake):
     assert "0 done, 1 interrupted, 3 not started" in command("cancel", folder)
     assert "first 1 interrupted, 1 not started\nlast 2 not started" in command("status", folder)
     assert "4 cancelled" in command("jobs", folder)
+
+    record_job(folder, "first", 1, "cancelled")  # an attempt that has created no run
+    assert "first 1 interrupted, 1 not started\nlast 2 not started" in command("status", folder)
 
 
 @pytest.mark.parametrize(("job_state", "name"), [("failed", "failed"), ("cancelled", "interrupted")])
