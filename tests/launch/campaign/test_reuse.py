@@ -474,6 +474,14 @@ def test_reused_runs_get_no_slurm_job(campaign, old, fake, capsys):
     assert len(fake.scripts()) == 3
 
 
+def test_a_campaign_that_needs_no_slurm_job_prints_its_results(campaign, old, fake, capsys):
+    campaign("wider", "runtime.device=cpu", "--reuse", old, rates=MORE_RATES, launcher=SLURM)
+    assert "promoted" not in capsys.readouterr().out
+    campaign("same", "runtime.device=cpu", "--reuse", old, launcher=SLURM)
+    assert list_slurm_jobs("same") == []
+    assert "promoted" in capsys.readouterr().out
+
+
 def test_reuse_can_be_added_after_cancelling(campaign, old, fake):
     campaign("new", "runtime.device=cpu", rates=MORE_RATES, launcher=SLURM)
     assert main(["cancel", "new"]) == 0
