@@ -104,7 +104,7 @@ def test_resuming_a_run_outside_slurm_names_the_submission(resources, gpus, subm
     assert resume_run.call_count == 2
 
 
-@pytest.mark.parametrize(("job_state", "job_end"), [("failed", "has failed"), ("cancelled", "was interrupted")])
+@pytest.mark.parametrize(("job_state", "job_end"), [("failed", "has failed"), ("cancelled", "did not finish")])
 def test_an_unfinished_job_says_if_its_run_is_done(job_state, job_end, submit, command):
     folder = submit()
     record_run(folder, 0, job_state, 3.0)
