@@ -17,7 +17,7 @@ from llama_c4.config.conf_files import CONTROL_GROUP, SHAPE_FIELDS, get_model_na
 from llama_c4.config.formatting import format_tick
 from llama_c4.results.caveats import TOKEN_TOLERANCE, Conditions
 from llama_c4.results.comparability.design import MODEL_SIZE_PATTERN
-from llama_c4.results.loss_table.columns import find_size_role
+from llama_c4.results.loss_table.columns import find_count_role
 from llama_c4.results.loss_table.rows import parse_positive
 from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.runs.final_losses import Recipe, group_by_recipe
@@ -38,12 +38,17 @@ _BUDGET_KEYS = {
     "× Chinchilla": re.compile("chinchilla"),
 }
 """Unit → its keys in runs and tables. If a table has several units, the first counts."""
-_BATCH_KEY = re.compile(r"(\w+\.)?((global|total)_)?(batch([_ ]?(size|tokens))?|bsz?|seq_len|grad\w*_accum\w*)")
+_BATCH_KEY = re.compile(
+    r"(\w+\.)?((global|total)_)?(batch([_ ]?(size|tokens))?|bsz?|grad\w*_accum\w*|"
+    r"(seq|sequence|context)_len(gth)?|block_size|(num_|n_)?(workers|gpus)|world_size)"
+)
+"""Matches the factors of an update's tokens in a table."""
+_PARAMETERS_KEY = re.compile(r"(model_|total_|n_?|num_)?(params|parameters)", re.IGNORECASE)
 _MIN_COUNT = 10_000
-"""Below this, a table's `N` or `D` is taken for another number, such as the workers or the width."""
+"""Below this, a column such as `N` or `targets` is taken for another count than that of parameters or tokens."""
 _SIZE_WORDS = ("tiny", "small", "medium", "large", "xl")
 _SIZE_NAME = re.compile(rf"(?<![a-z\d])(\d[\d.]*[kmb]|x*({'|'.join(_SIZE_WORDS)}))(?![a-z])", re.IGNORECASE)
-_NAME_KEYS = ("model", "model.name", "model_name")
+_NAME_KEYS = ("model", "model.name")
 _OTHER_DIMENSIONS = ("intermediate_size", "mlp_width", "num_hidden_layers", "total_params", "total_parameters")
 
 
@@ -139,12 +144,13 @@ def is_shape_key(key: str) -> bool:
 
 
 def is_scale_key(key: str) -> bool:
-    return is_shape_key(key) or bool(_find_budget_unit(key))
+    role, _ = find_count_role(key)
+    return is_shape_key(key) or bool(_find_budget_unit(key) or role)
 
 
 def states_scale(key: str, text: object) -> bool:
     """Check whether a part of a label, as `parse_label` gives it, states the size or the budget."""
-    return bool(_read_table_size({key: text}) or _find_budget_unit(key))
+    return bool(_read_table_size({key: text}) or _find_budget_unit(key) or _read_count(key, text))
 
 
 def _build_scale(name: str, members: Sequence[Recipe], whole: RecipeSet, *, has_one_corpus: bool) -> Scale:
@@ -299,7 +305,7 @@ def _name_size(cost: _Cost, differing_keys: Collection[str]) -> str:
     """Name a size by its preset, by the only dimension that distinguishes it, or else by its parameters."""
     size = dict(cost.size)
     keys = [key for key in size if key in differing_keys or key in _NAME_KEYS]
-    if cost.parameters and (len(keys) > 1 or any(map(_counts_parameters, keys))):
+    if cost.parameters and (len(keys) > 1 or any(map(_PARAMETERS_KEY.fullmatch, keys))):
         return _format_amount(cost.parameters)
     return format_label(size, keys)
 
@@ -366,18 +372,22 @@ def _read_run_cost(recipe: Recipe) -> _Cost:
 def _read_table_cost(recipe: Recipe) -> _Cost:
     old_names = {new: old for old, new in recipe.renames.items()}  # `--label` may have replaced a word such as `20m`
     settings = {old_names.get(key, key) if text is ... else key: text for key, text in recipe.settings.items()}
-    for key in settings.keys() & {"N", "n", "D", "d"}:
-        if (parse_positive(str(settings[key])) or 0) < _MIN_COUNT:
-            del settings[key]
+    # The other names that `scaling` reads count only if the table lacks a more definite column.
+    for key, text in list(settings.items()):
+        count = _read_count(key, text)
+        if "parameters" in count and not any(map(_PARAMETERS_KEY.fullmatch, settings)):
+            settings |= count
+        if "tokens" in count and not any(map(_find_budget_unit, settings)):
+            settings |= count
 
     parameters = 0.0
     batch = 1.0
     words = {}  # any of them may name an architecture
     for key, text in settings.items():
-        number = _parse_amount(key, text)
+        number = parse_positive(str(text))
         if number is None:
             words[key] = text
-        elif _counts_parameters(key):
+        elif _PARAMETERS_KEY.fullmatch(key):
             parameters = number
         elif _BATCH_KEY.fullmatch(key.lower()):
             batch *= number
@@ -391,6 +401,15 @@ def _read_table_cost(recipe: Recipe) -> _Cost:
         is_full_batch=settings.get(CONTROL_GROUP) == "none",
         is_control=settings.get(CONTROL_GROUP, "none") not in ("none", ...),
     )
+
+
+def _read_count(key: str, text: object) -> dict[str, str]:
+    """Rename a table's count of parameters or tokens: `params_M=20` gives `parameters=20m`. Empty for other parts."""
+    role, unit = find_count_role(key)
+    amount = f"{text}{unit}"
+    if not role or (parse_positive(amount) or 0) < _MIN_COUNT:
+        return {}
+    return {role: amount}
 
 
 def _read_table_size(settings: Settings) -> dict[str, str]:
@@ -411,20 +430,9 @@ def _read_table_size(settings: Settings) -> dict[str, str]:
 def _read_budget(settings: Settings) -> tuple[float, str]:
     amounts = {}
     for key in filter(_find_budget_unit, settings):
-        if amount := _parse_amount(key, settings[key]):
+        if amount := parse_positive(str(settings[key])):
             amounts[_find_budget_unit(key)] = amount
     return next(((amounts[unit], unit) for unit in _BUDGET_KEYS if unit in amounts), (0, ""))
-
-
-def _parse_amount(key: str, value: object) -> float | None:
-    """Parse a positive number, in the unit of a key such as `tokens_B`."""
-    _, unit = find_size_role(key)
-    return parse_positive(f"{value}{unit}") or parse_positive(str(value))
-
-
-def _counts_parameters(key: str) -> bool:
-    role, _ = find_size_role(key)
-    return role == "parameters"
 
 
 def _find_size_name(model: str) -> str:
@@ -434,9 +442,6 @@ def _find_size_name(model: str) -> str:
 
 @cache
 def _find_budget_unit(key: str) -> str:
-    role, _ = find_size_role(key)
-    if role == "tokens":
-        return role
     return next((unit for unit, pattern in _BUDGET_KEYS.items() if pattern.fullmatch(key.lower())), "")
 
 
@@ -444,4 +449,4 @@ def _find_budget_unit(key: str) -> str:
 def _is_dimension(key: str) -> bool:
     if "." in key and not key.startswith("model."):
         return False
-    return _counts_parameters(key) or key.endswith(_OTHER_DIMENSIONS) or bool(MODEL_SIZE_PATTERN.fullmatch(f"{key}="))
+    return key.endswith(_OTHER_DIMENSIONS) or bool(MODEL_SIZE_PATTERN.fullmatch(f"{key}="))

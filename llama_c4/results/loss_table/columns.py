@@ -23,7 +23,7 @@ _SEED_HEADINGS = ("seed", "runtime seed", r"(?!.*(data|subset|matching) seed).+ 
 _NAME_HEADINGS = ("name", "run name", "run", "commit")
 _SIZE_HEADINGS = {
     "parameters": (
-        "(num |n ?)?(parameters|params)",
+        "(num |n )?(parameters|params)",
         "(model|total) (parameters|params)|param(eter)? count",
         "model size",
         "n",
@@ -111,14 +111,22 @@ def normalize(name: str) -> str:
 
 
 @cache
-def find_size_role(name: str) -> tuple[str, str]:
-    """Find a column's key in `Columns.size` and its unit, or "": `Params (M)` gives `parameters` and `m`."""
+def find_count_role(name: str) -> tuple[str, str]:
+    """Find whether a column counts `parameters` or `tokens`, and in which unit: `Params (M)` has the unit `m`.
+
+    Returns:
+        Empty strings for another column. That includes `n` and `d` in lowercase, as in `n_b`, and `tokens_seen`,
+        which also differs between runs of equal time.
+    """
     words = normalize(name)
     unit = ""
-    if words.endswith((" k", " m", " b", " t")):
+    if words.endswith((" m", " b")):
         words, _, unit = words.rpartition(" ")
-    for role, headings in _SIZE_HEADINGS.items():
-        if re.fullmatch("|".join(headings), words):
+    is_lowercase_letter = len(words) == 1 and not name.isupper()
+    if is_lowercase_letter or words.endswith((" seen", " trained")):
+        return "", ""
+    for role in ("parameters", "tokens"):
+        if re.fullmatch("|".join(_SIZE_HEADINGS[role]), words):
             return role, unit
     return "", ""
 

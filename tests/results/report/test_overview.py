@@ -82,7 +82,11 @@ def test_controls_and_models_of_equal_parameters_share_a_scale(tmp_path, report)
         ("total_params,training_tokens", [("20M", "1B"), ("20M", "2B"), ("90M", "2B")], [3, 3, 3]),
         ("parameters,tokens", [("20M", "2B"), ("40M", "1B"), ("80M", "500M")], []),
         ("optimizer,steps", [("adamw", 5000), ("muon", 4800)], []),
-        ("N,d", [(4, 0), (8, 2)], []),
+        ("N,D,d_k,n_b,targets", [(4, 0, 32, 1, 1), (8, 2, 64, 2, 2)], []),
+        ("tokens,targets", [("1B", "1B"), ("1B", "970M"), ("8B", "8B")], [3, 6]),
+        ("optimizer,tokens_seen", [("adamw", "1B"), ("soap", "800M")], []),
+        ("batch_size,context_length,steps", [(32, 4096, 5000), (64, 1024, 10000)], []),
+        ("batch_size,workers,steps", [(32, 8, 2500), (64, 1, 10000), (128, 1, 5000)], []),
         ("n_layer,parameters", [(6, 1000000), (12, 1005000), (24, 1050000)], [3, 6]),
         ("model,parameters", [("llama", 1000000), ("mamba", 1050000), ("llama", 2000000)], [3, 6]),
         ("model,tokens", [("llama-20m", 1000), ("mamba-20m", 1005), ("llama-90m", 1000)], [3, 6]),
@@ -158,17 +162,18 @@ def test_the_overview_has_the_other_optimizer_although_only_its_labels_have_a_ke
     rows = [(f"20m adamw lr={lr} beta2=0.98", loss) for lr, loss in RATES.items()]
     rows += [(f"20m muon lr={4 * lr}", loss - 0.04) for lr, loss in RATES.items()]
     rows.append(("50m adamw lr=0.004 beta2=0.99", 3.2))
-    row = list_rows(report(write_table(tmp_path, "recipe,loss", rows)))[1]
-    assert re.search(r"muon lr=0.016.*adamw lr=0.004.*\+0.0400", row)
+    table = write_table(tmp_path, "recipe,loss", rows)
+    assert re.search(r"muon lr=0.016.*adamw lr=0.004.*\+0.0400", list_rows(report(table))[1])
+    renamed = report(table, "--label", "20m muon lr=0.016=Ours")
+    assert re.search(r"Ours.*adamw lr=0.004.*\+0.0400", list_rows(renamed)[1])
 
 
 @pytest.mark.parametrize(
     ("columns", "small", "large"),
     [
         ("N,D", ("20M", "400M"), ("90M", "2B")),
-        ("param_count,tokens_seen", (20_000_000, 400_000_000), (90_000_000, 2_000_000_000)),
+        ("param_count,total_targets", (20_000_000, 400_000_000), (90_000_000, 2_000_000_000)),
         ("Params (M),tokens_B", (20, 0.4), (90, 2)),
-        ("model_name,tokens", ("llama_20M", "400M"), ("llama_90M", "2B")),
         ("parameters,tokens", ("20 000 000.0", '"400,000,000.0"'), ("90 000 000.0", '"2,000,000,000.0"')),
     ],
 )
