@@ -38,11 +38,7 @@ _BUDGET_KEYS = {
     "× Chinchilla": re.compile("chinchilla"),
 }
 """Unit → its keys in runs and tables. If a table has several units, the first counts."""
-_BATCH_KEY = re.compile(
-    r"(\w+\.)?((global|total)_)?(batch([_ ]?(size|tokens))?|bsz?|grad\w*_accum\w*|"
-    r"(seq|sequence|context)_len(gth)?|block_size|(num_|n_)?(workers|gpus)|world_size)"
-)
-"""Matches the factors of an update's tokens in a table."""
+_BATCH_KEY = re.compile(r"(\w+\.)?((global|total)_)?(batch([_ ]?(size|tokens))?|bsz?|seq_len|grad\w*_accum\w*)")
 _PARAMETERS_KEY = re.compile(r"(model_|total_|n_?|num_)?(params|parameters)", re.IGNORECASE)
 _MIN_COUNT = 10_000
 """Below this, a column such as `N` or `targets` is taken for another count than that of parameters or tokens."""
@@ -81,6 +77,7 @@ class _Cost:
         size: The keys and values of the dimensions, or the name of the preset that has them.
         budget: The amount that the user has set, and its unit.
         batch: The tokens of an update. A table may count sequences instead.
+        other_integers: A table's other integer settings, any of which may be a factor of the batch, such as the GPUs.
         is_control: Whether the budget was derived from that of a full-batch run.
     """
 
@@ -91,6 +88,7 @@ class _Cost:
     batch: float
     is_full_batch: bool
     is_control: bool
+    other_integers: tuple[float, ...] = ()
 
     @property
     def tokens(self) -> float:
@@ -265,12 +263,7 @@ def _group_by_budget(costs: Sequence[_Cost], *, is_table: bool) -> list[list[_Co
             key = (cost.budget, cost.batch)
         cells.setdefault(key, []).append(cost)
 
-    # A table's batch may have factors that we do not know, so fewer updates for each larger batch are no budget either.
-    lengths = sorted({(cost.batch, cost.budget) for cost in costs})
-    budgets = [budget for _, budget in lengths]
-    has_only_updates = all(unit == "updates" for _, unit in budgets)
-    has_one_length_per_batch = len(lengths) == len({cost.batch for cost in costs})
-    if is_table and has_only_updates and has_one_length_per_batch and budgets == sorted(budgets, reverse=True):
+    if is_table and _may_have_equal_tokens(costs):
         return [list(costs)]
 
     def list_tokens(group: Sequence[_Cost]) -> set[float]:
@@ -284,6 +277,18 @@ def _group_by_budget(costs: Sequence[_Cost], *, is_table: bool) -> list[list[_Co
             cell = linked + cell
         groups.append(cell)
     return sorted(groups, key=lambda group: max((cost.tokens, cost.budget) for cost in group), reverse=True)
+
+
+def _may_have_equal_tokens(costs: Sequence[_Cost]) -> bool:
+    """Check whether a table has one number of updates per batch size, and unknown factors could equalize the tokens."""
+    lengths = sorted({(cost.batch, cost.budget) for cost in costs})
+    budgets = [budget for _, budget in lengths]
+    has_only_updates = all(unit == "updates" for _, unit in budgets)
+    if not has_only_updates or len(lengths) > len({cost.batch for cost in costs}):
+        return False
+    do_updates_fall = budgets == sorted(budgets, reverse=True)
+    do_other_integers_vary = len({cost.other_integers for cost in costs}) > 1
+    return do_updates_fall or do_other_integers_vary
 
 
 def _do_updates_follow_batch(costs: Sequence[_Cost]) -> bool:
@@ -382,6 +387,7 @@ def _read_table_cost(recipe: Recipe) -> _Cost:
 
     parameters = 0.0
     batch = 1.0
+    other_integers = []
     words = {}  # any of them may name an architecture
     for key, text in settings.items():
         number = parse_positive(str(text))
@@ -391,6 +397,8 @@ def _read_table_cost(recipe: Recipe) -> _Cost:
             parameters = number
         elif _BATCH_KEY.fullmatch(key.lower()):
             batch *= number
+        elif number.is_integer() and not is_scale_key(key):
+            other_integers.append(number)
 
     return _Cost(
         parameters=parameters,
@@ -400,6 +408,7 @@ def _read_table_cost(recipe: Recipe) -> _Cost:
         batch=batch,
         is_full_batch=settings.get(CONTROL_GROUP) == "none",
         is_control=settings.get(CONTROL_GROUP, "none") not in ("none", ...),
+        other_integers=tuple(other_integers),
     )
 
 
