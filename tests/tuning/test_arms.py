@@ -240,7 +240,7 @@ def test_only_the_baseline_has_a_long_run_and_it_has_twice_the_tokens():
     assert LONG_CHANGE not in templates["size-1", "sgd"].changes
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_ladder_lists_what_it_varies_and_the_suggested_arguments_hold_that_equal():
     ladder = ["model=20m,50m", "optim.lr=0.01"]
     study = configure("recipe=published,modern", base=ladder, speedup=False).study

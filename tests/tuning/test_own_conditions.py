@@ -115,7 +115,6 @@ def test_validation_tokens_are_compared_once_the_caches_exist(lab, capsys):
     assert not lab.trained and not Path("study").exists()
 
 
-@pytest.mark.release
 def test_added_cache_needs_its_own_recipe_and_the_baselines_cache(lab, micro_cache, capsys):
     shutil.copytree(micro_cache, "copy")
     assert lab.start("--arm=base=data.cache_dir=copy", "--no-speedup") == 0
@@ -159,7 +158,6 @@ def test_arms_with_equal_data_get_the_hint_that_applies(lab, capsys, arguments, 
     assert hint in capsys.readouterr().err
 
 
-@pytest.mark.release
 def test_changed_validation_tokens_prevent_growth_and_verdicts(lab, micro_cache, capsys):
     assert lab.start("optim.weight_decay=0.1,0.3", "--no-speedup") == 0
     first, second, *_ = Path("study/confirm/size-1").iterdir()

@@ -116,7 +116,6 @@ def test_quadratic_forms_match_plain_autograd(overrides: list[str], run_dir: Pat
     assert "consensus/form" not in record and record["num_targets"] == reference.targets.numel()
 
 
-@pytest.mark.release
 def test_packed_run_uses_the_mean_weights_and_per_worker_batches(micro_cache: Path, tmp_path: Path) -> None:
     overrides = [*packed_overrides(micro_cache, tmp_path, GOSSIP), *SMALL]
     assert run_training(compose_config(overrides)) == 0

@@ -174,7 +174,6 @@ def test_a_search_uses_typed_keys_and_notices_an_edit(lab: Lab) -> None:
     assert "lab_scale.py" in lab.output
 
 
-@pytest.mark.release
 def test_a_stored_study_continues_only_with_the_code_of_its_losses(lab: Lab) -> None:
     pytest.importorskip("hydra_plugins.hydra_optuna_sweeper")
     search = ["-m", "hydra/sweeper=optuna", "hydra.sweeper.n_trials=1", "optim.lr=interval(0.001,0.01)"]

@@ -36,7 +36,6 @@ def read_flops(folder):
     return run.flops_per_token, run.final_flops_per_token, run.has_exact_flops
 
 
-@pytest.mark.release
 def test_a_changed_count_is_an_estimate_with_both_figures_also_after_a_resume(overrides, tmp_path):
     whole = llama_c4.train(llama_c4.compose(*overrides, *DEEPENED, "run.name=whole"))
     assert read_flops(whole) == (SHALLOW, DEEP, False)

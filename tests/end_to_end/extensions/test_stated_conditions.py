@@ -18,8 +18,9 @@ from llama_c4.tuning.storage import read_study
 from tests.changing_code import DEEPENED, select_callback
 from tests.micro_run import DATA, SHAPE
 from tests.model.source_edits import NGRAM_TABLE, edit_llama
+from tests.tiers import mark_release
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.slow
 
 PLANNED = 3_632
 EDITED = PLANNED + 1_000 * 16
@@ -86,7 +87,9 @@ def list_missing_statements(text):
     return [kind for kind, pattern in STATEMENTS.items() if not re.search(pattern, words)]
 
 
-@pytest.mark.parametrize("command", COMMANDS)
+@pytest.mark.parametrize(
+    "command", mark_release(COMMANDS, f"report {RUNS} --out=runs.md", "report study --out=study.md")
+)
 def test_every_output_has_every_statement(study, command):
     text = run_command(*command.split())
     if "--out=" in command:

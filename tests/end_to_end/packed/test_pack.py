@@ -104,7 +104,7 @@ def test_repeatedly_stopped_pack_resumes_bitwise(micro_cache: Path, tmp_path: Pa
         assert_same(final_parts(tmp_path / "stopped" / label), final_parts(tmp_path / "whole" / label))
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_stop_that_kills_the_compiler_interrupts_every_lane(
     micro_cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

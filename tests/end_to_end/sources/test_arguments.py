@@ -272,7 +272,6 @@ def test_branch_that_names_the_classes_equals_its_parent(base: list[str]) -> Non
     assert_continues(fit(BRANCH, SCALED, ADAM), PARENT, 5)
 
 
-@pytest.mark.release
 def test_run_that_reset_its_arguments_stays_until_it_is_restarted(
     base: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -74,7 +74,6 @@ def test_constant_branched_to_wsd_equals_wsd_despite_kills(
     assert_continues(branch, whole, 5)
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("name", ["sync", "full_batch"])
 def test_branch_of_a_run_stopped_mid_update_repeats_that_update(name: str, base: list[str], micro_cache: Path) -> None:
     overrides = select(name, base, micro_cache)

@@ -66,7 +66,6 @@ def test_a_search_survives_divergence_and_resumes_with_every_launcher(launcher, 
     assert list(Path().iterdir()) == [Path("runs")]
 
 
-@pytest.mark.release
 def test_a_detached_search_submits_each_batch_once(micro, tmp_path, monkeypatch):
     slurm = FakeSlurm(tmp_path)
     slurm.install()
@@ -117,7 +116,7 @@ def test_a_grid_reports_failures_and_fires_each_callback_once(launcher, micro, t
     assert {path.name for path in Path().iterdir()} <= {"recorder.py", "__pycache__", "events", "runs"}
 
 
-@pytest.mark.release
+@release_after_first_case
 @pytest.mark.parametrize(
     ("send", "number", "code"),
     [(os.kill, signal.SIGTERM, 75), (os.killpg, signal.SIGINT, 130)],

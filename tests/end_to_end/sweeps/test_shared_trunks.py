@@ -110,7 +110,6 @@ def test_a_run_stopped_around_the_end_of_its_trunk_still_saves_it(
     assert_same_run(long, scratch)
 
 
-@pytest.mark.release
 def test_a_pack_shares_trunks_even_if_only_some_runs_have_one(micro_cache: Path, tmp_path: Path) -> None:
     def train_lanes(runs: Path, budget: int, lrs: list[float], *extra: str, stop_at: int | None = None) -> set[int]:
         lanes = [overrides(micro_cache, runs, budget, f"optim.lr={lr}", f"run.name={budget}-{lr}") for lr in lrs]
@@ -178,7 +177,6 @@ def test_a_trunk_is_not_used_if_the_run_would_differ(
     assert read_start(run) == (None, 0) and message in (run / "run.log").read_text()
 
 
-@pytest.mark.release
 def test_a_trunk_is_shared_after_the_cache_was_extended(tmp_path: Path) -> None:
     text = text_overrides(tmp_path / "corpus", tmp_path / "cache", tmp_path)
 

@@ -200,7 +200,7 @@ def interrupt_compiler(patched: pytest.MonkeyPatch) -> None:
     exec(INTERRUPT_COMPILER, {})
 
 
-@pytest.mark.release
+@release_after_first_case
 @pytest.mark.parametrize(("victim", "code"), [("rank 0", 130), ("rank 1", 75)])
 def test_stop_that_kills_one_ranks_compiler_counts_each_gradient_once(
     victim: str,

@@ -129,7 +129,6 @@ def test_a_failed_prediction_does_not_stop_the_promotion(promoted, monkeypatch, 
     assert (promoted / "stages" / "90m" / "plan.json").exists()
 
 
-@pytest.mark.release
 def test_toy_sizes_are_recorded_as_uncalibrated_and_a_diverged_run_is_a_miss(tmp_path, run):
     stages = {f"w{width}": {"overrides": [f"model.hidden_size={width}"]} for width in (16, 32, 64)}
     stages["w16"] |= {"axes": {"optim.lr": [0.001, 0.002]}, "promote": {"top": 2}}

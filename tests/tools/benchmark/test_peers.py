@@ -51,7 +51,7 @@ def test_evaluation_matches_plain_torch(compare: Compare) -> None:
     assert ours["values"] == pytest.approx(theirs["values"], rel=1e-5)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_pretrained_model_is_evaluated_like_transformers(compare: Compare, tmp_path: Path) -> None:
     pytest.importorskip("transformers")
     shape = {"num_layers": 1, "hidden_size": 16, "num_heads": 2, "num_kv_heads": 1, "intermediate_size": 8}

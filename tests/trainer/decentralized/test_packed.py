@@ -495,7 +495,8 @@ def test_model_detached_from_its_arena_is_rejected() -> None:
         engine.accumulate(packed_batch(0, 4, 2), update_at(0, 4))
 
 
-@pytest.mark.release
+@release_after_first_case
+@pytest.mark.slow
 @needs_compiler
 @pytest.mark.parametrize("batch_workers", [True, False])
 def test_compiled_matches_eager_and_compiles_once(

@@ -235,7 +235,6 @@ def test_superseded_run_with_a_corrupt_config_is_named_and_not_reused(lab, capsy
     assert [config.optim.lr for config in lab.grow("optim.eps=1e-8", RESTART)] == [0.02]
 
 
-@pytest.mark.release
 def test_moved_start_changes_one_arm_and_survives_the_first_command(lab, capsys):
     assert lab.start("model.qk_norm=false,true", "--no-speedup") == 0
     assert lab.tune("model.qk_norm=true", "optim.lr=0.02") == 2
@@ -259,7 +258,6 @@ def test_corrected_baseline_changes_what_an_omitted_arm_inherits(lab):
     assert {(config.optim.name, config.optim.weight_decay) for config in trained} == {("adamw", 0.05), ("custom", 0.05)}
 
 
-@pytest.mark.release
 def test_start_moves_with_the_rates_of_its_groups_or_else_changes_the_recipe(lab, capsys):
     assert lab.start("--arm=base=optim.groups.norm.lr=0.02") == 0
     assert lab.tune("--arm=base=optim.groups.norm.lr=0.02 optim.lr=0.02") == 2
@@ -348,7 +346,6 @@ def test_edits_are_named_until_tune_applies_them(lab, capsys, is_released):
     assert_equals_fresh_study(lab)
 
 
-@pytest.mark.release
 def test_edits_that_a_study_cannot_take_are_rejected_by_name(lab, capsys):
     assert start(lab, "--no-speedup", "runtime.seed=1,2,3") == 0
     text = FILE.read_text()

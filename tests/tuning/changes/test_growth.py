@@ -273,7 +273,6 @@ def test_new_shared_override_must_not_change_an_omitted_arm(lab, capsys):
     assert {config.optim.name for config in lab.grow("optim=muon")} == {"muon"}
 
 
-@pytest.mark.release
 def test_decentralized_arm_takes_the_baselines_tokens_in_whole_sequences_per_worker(lab):
     assert lab.start("training.total_tokens=4080", "training.epoch_tokens=1360", "--no-speedup") == 0
     lab.grow("topology=sync,packed4_awc")

@@ -57,7 +57,6 @@ def test_named_arm_restarts_after_its_cost_is_printed(study, monkeypatch, capsys
     assert {config.optim.name for config in study.grow("optim=adamw,sgd", RESTART)} == {"adamw"}
 
 
-@pytest.mark.release
 def test_arm_that_mixes_edits_is_named_with_the_command_that_restarts_it(study, monkeypatch, capsys):
     set_package(monkeypatch, "edited", format_diff("edit"))
     study.grow("optim=sgd", RESTART)

@@ -123,7 +123,6 @@ def test_deeper_study_without_the_rule_keeps_its_runs_and_grows_at_the_offered_c
     assert "search.interactions: false → true" in capsys.readouterr().err
 
 
-@pytest.mark.release
 def test_arm_without_a_decay_keeps_it_and_is_named_while_the_others_tune_theirs(lab, capsys):
     lab.best_decay = 0.2
     assert lab.start("optim=adamw,sgd", "--no-speedup") == 0
@@ -267,7 +266,6 @@ def test_tuned_baseline_is_found_by_its_own_axes_and_the_rule(lab, capsys):
         assert warning in errors if is_tuned else "already tuned" not in errors
 
 
-@pytest.mark.release
 def test_deeper_study_derives_the_budget_of_a_decentralized_arm_again(lab, capsys):
     assert lab.start("training.total_tokens=3216", "topology=sync,packed4_awc", "--no-speedup") == 0
     _, (command,) = report(capsys)

@@ -85,7 +85,7 @@ def test_online_and_posthoc_densities_share_a_figure(run: RunSummary) -> None:
     assert [name for _, name in keys] == ["update 115", "update 60", "update 120"]
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_corrupt_arrays_are_reported_and_the_rest_is_drawn(run: RunSummary, tmp_path: Path) -> None:
     (run.path / "dynamics" / "arrays" / "update_00000031.npz").write_bytes(b"no archive")
     np.savez(run.path / "dynamics" / "arrays" / "update_00000061.npz", other=np.zeros(1))
