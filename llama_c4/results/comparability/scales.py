@@ -88,7 +88,7 @@ class _Cost:
     batch: float
     is_full_batch: bool
     is_control: bool
-    other_integers: tuple[float, ...] = ()
+    other_integers: tuple[tuple[str, float], ...] = ()
 
     @property
     def tokens(self) -> float:
@@ -280,15 +280,23 @@ def _group_by_budget(costs: Sequence[_Cost], *, is_table: bool) -> list[list[_Co
 
 
 def _may_have_equal_tokens(costs: Sequence[_Cost]) -> bool:
-    """Check whether a table has one number of updates per batch size, and unknown factors could equalize the tokens."""
+    """Check whether a table that counts updates could have equal tokens, given that it may not state the whole batch.
+
+    That holds if one more column equalizes them, as in 1 GPU × 8,000 updates and 8 × 1,000, or if each batch size has
+    one number of updates, and these fall.
+    """
+    if any(cost.budget[1] != "updates" for cost in costs):
+        return False
+
+    for key in {key for cost in costs for key, _ in cost.other_integers}:
+        tokens = [cost.tokens * dict(cost.other_integers).get(key, 1) for cost in costs]
+        if math.isclose(min(tokens), max(tokens), rel_tol=TOKEN_TOLERANCE):
+            return True
+
     lengths = sorted({(cost.batch, cost.budget) for cost in costs})
     budgets = [budget for _, budget in lengths]
-    has_only_updates = all(unit == "updates" for _, unit in budgets)
-    if not has_only_updates or len(lengths) > len({cost.batch for cost in costs}):
-        return False
-    do_updates_fall = budgets == sorted(budgets, reverse=True)
-    do_other_integers_vary = len({cost.other_integers for cost in costs}) > 1
-    return do_updates_fall or do_other_integers_vary
+    has_one_length_per_batch = len(lengths) == len({cost.batch for cost in costs})
+    return has_one_length_per_batch and budgets == sorted(budgets, reverse=True)
 
 
 def _do_updates_follow_batch(costs: Sequence[_Cost]) -> bool:
@@ -398,7 +406,7 @@ def _read_table_cost(recipe: Recipe) -> _Cost:
         elif _BATCH_KEY.fullmatch(key.lower()):
             batch *= number
         elif number.is_integer() and not is_scale_key(key):
-            other_integers.append(number)
+            other_integers.append((key, number))
 
     return _Cost(
         parameters=parameters,
