@@ -16,8 +16,8 @@ steps has ten minutes of its own, or --budget-minutes if that is longer. A case 
 The other steps share --budget-minutes. They may run out of time or memory, or miss a goal, without failing the suite.
 Speed and memory goals are judged only on the GPU that they were set for.
 
-Exit codes: 0 on success, 1 if a step failed or a check of correctness did not finish, 2 if there is no GPU, 130 after
-Ctrl-C.
+Exit codes: 0 on success, 1 if a step other than the tuner failed or a check of correctness did not finish, 2 if there
+is no GPU, 130 after Ctrl-C.
 """
 
 from __future__ import annotations
@@ -318,9 +318,10 @@ def run_suite(names: Sequence[str], *, records: Path, budget_minutes: float, is_
 
     print(f"\n{format_page(results, is_trial=is_trial)}")
     accepted_statuses = ("measured", "skipped", *UNFINISHED_STATUSES)
-    has_failure = any(result["status"] not in accepted_statuses for result in results.values())
+    failed_steps = {name for name, result in results.items() if result["status"] not in accepted_statuses}
+    failed_steps.discard("tuner")  # it also fails on a healthy GPU, as with too little time or a read-only home
     has_wrong_graph = _do_graph_losses_agree(results) is False
-    return 1 if has_failure or has_wrong_graph or _list_unfinished_checks(results) else 0
+    return 1 if failed_steps or has_wrong_graph or _list_unfinished_checks(results) else 0
 
 
 def _list_unfinished_checks(results: Results) -> list[str]:
@@ -383,6 +384,8 @@ def format_page(results: Results, *, is_trial: bool) -> str:
         )
     if large_steps := [name for name, result in results.items() if result["status"] == "device_memory"]:
         lines.append(f"The GPU has too little memory for {', '.join(large_steps)}.")
+    if results.get("tuner", {}).get("status") == "error":
+        lines.append("The tuner saved no `runtime=tuned`; see its error in the output. Training does not need it.")
 
     gpu = environments[0]["hardware"]["gpu"] if environments else None
     is_other_gpu = gpu is not None and GOAL_GPU not in gpu["name"]

@@ -131,6 +131,13 @@ def test_two_ranks_are_checked_only_with_two_gpus(
     assert f"Two ranks {verdict}" in page_file.read_text()
 
 
+@pytest.mark.parametrize(("step", "exit_code"), [("output-head", 1), ("tuner", 0)])
+def test_only_the_tuner_may_fail(step, exit_code, monkeypatch, tmp_path, capsys):
+    monkeypatch.setattr(gpu_suite, "_run_command", lambda *_, **__: {"status": "error", "reason": "exit code 1"})
+    assert run_suite([step], records=tmp_path / "records.jsonl", budget_minutes=9, is_trial=True) == exit_code
+    assert ("runtime=tuned" in capsys.readouterr().out) == (step == "tuner")
+
+
 @pytest.mark.parametrize(("step", "exit_code"), [("parity", 1), ("tuner", 0)])
 def test_a_timeout_fails_only_a_check_of_correctness(
     step: str, exit_code: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
