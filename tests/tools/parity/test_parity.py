@@ -140,6 +140,15 @@ def test_a_case_that_runs_out_of_memory_is_skipped(
     assert "too little free memory" in output and "0 passed, 0 failed" in output
 
 
+@pytest.mark.slow
+def test_amplified_rounding_of_the_weights_fails_only_optimizer_kernels(monkeypatch, capsys):
+    monkeypatch.setattr(Trace, "compute_differences", lambda *_: (3e-7, 2e-6, 4e-6, 3e-3))
+    skip_args = [arg for group in CASE_GROUPS if group not in ("loss", "optimizer") for arg in ("--skip", group)]
+    assert main(["parity", *SMALL, *skip_args]) == 1
+    rows = verdicts(capsys.readouterr().out)
+    assert (rows["loss=chunked"], rows["optimizer_kernel=fused"]) == ("yes", "NO")
+
+
 def test_a_small_wrong_tensor_is_not_hidden_by_the_others() -> None:
     ones = torch.ones(1_000_320)
     reference = Trace("bfloat16", torch.ones(1, 1), ones, 0 * ones, ones, (320, 1_000_000))
