@@ -31,7 +31,7 @@ GC_THRESHOLD = 50_000
 """Allocations between garbage collections. At Python's default, the collector takes a quarter of the import time."""
 
 PARENT = """
-import atexit, gc, glob, json, os, pickle, signal, sys, threading, time
+import atexit, contextlib, gc, glob, json, os, pickle, signal, sys, threading, time
 gc.set_threshold(int(sys.argv[1]))
 from types import SimpleNamespace
 import torch._dynamo, torch._inductor.config
@@ -68,6 +68,12 @@ hash_package.cache_clear()
 llama_c4.launch.sweeps.in_process.run_in_child_process = estimate_in_process
 if torch.version.cuda is None:  # reading cuDNN's version may initialize CUDA, after which a process cannot fork
     _describe_software()
+    # Commands that report or search import these on demand, which takes seconds. Those on GPUs only train.
+    import scipy.optimize, scipy.stats
+    with contextlib.suppress(ImportError):
+        import llama_c4.results.report.plotting.render, matplotlib.backends.backend_pdf, matplotlib.backends.backend_svg
+    with contextlib.suppress(ImportError):
+        import optuna
 
 gc.freeze()
 
