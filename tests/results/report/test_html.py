@@ -4,7 +4,6 @@ import html
 import json
 import re
 import shlex
-from collections.abc import Callable
 from dataclasses import replace
 from html.parser import HTMLParser
 from pathlib import Path
@@ -24,6 +23,7 @@ from llama_c4.results.report.run_details import build_runs_table
 from llama_c4.results.runs.run_summary import RunSummary, read_run, scan
 from llama_c4.run.compose import compose_config
 from tests.fake_runs import healthy, write_run
+from tests.results.fake_figures import fake_figure_files, fake_figures
 from tests.tiers import release_after_first_case
 
 HOSTILE = "<script>alert(1)</script>&\"'"
@@ -35,9 +35,10 @@ class Reader(HTMLParser):
     def __init__(self, text: str) -> None:
         super().__init__()
         self.tags: list[tuple[str, dict[str, str | None]]] = []
-        self.text = ""
+        self._text_parts: list[str] = []
         self.open: list[str] = []
         self.feed(text)
+        self.text = "".join(self._text_parts)
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         self.tags.append((tag, dict(attrs)))
@@ -51,7 +52,8 @@ class Reader(HTMLParser):
         assert self.open.pop() == tag
 
     def handle_data(self, data: str) -> None:
-        self.text += "" if self.open[-1:] == ["script"] else data
+        if self.open[-1:] != ["script"]:
+            self._text_parts.append(data)
 
 
 def render_without_figures(*folders: Path) -> str:
@@ -67,7 +69,9 @@ def page_of_all(tmp_path_factory: pytest.TempPathFactory) -> str:
     write_run(folder, "bad", lr=0.5, loss=lambda update: float("nan") if update > 50 else healthy(update))
     write_run(folder, "unfinished", updates=50, state="training")
     out = tmp_path_factory.mktemp("out") / "r.html"
-    write_report([folder], out)
+    with pytest.MonkeyPatch.context() as patch:
+        fake_figure_files(patch)
+        write_report([folder], out)
     return out.read_text()
 
 
@@ -227,12 +231,12 @@ def read_files(folder: Path) -> dict[str, bytes]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "renderer", [pytest.param(render.render_figure_file, marks=pytest.mark.release), render.render_svg]
-)
+@pytest.mark.parametrize("renderer_name", [pytest.param("render_figure_file", marks=pytest.mark.release), "render_svg"])
 def test_figure_error_leaves_the_earlier_report_intact(
-    renderer: Callable[..., object], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    renderer_name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    fake_figures(monkeypatch)
+    renderer = getattr(render, renderer_name)
     out = tmp_path / "out" / "r.html"
     write_report([write_run(tmp_path, "early")], out)
     earlier = read_files(out.parent)
@@ -242,7 +246,7 @@ def test_figure_error_leaves_the_earlier_report_intact(
             raise ZeroDivisionError
         return renderer(chart, *args)
 
-    monkeypatch.setattr(render, renderer.__name__, fail_at_the_last)
+    monkeypatch.setattr(render, renderer_name, fail_at_the_last)
     for folder in (out, tmp_path / "fresh.html"):
         with pytest.raises(ZeroDivisionError):
             write_report([write_run(tmp_path / folder.stem, "later")], folder)
@@ -254,7 +258,10 @@ def test_figure_error_leaves_the_earlier_report_intact(
 @pytest.mark.slow
 @pytest.mark.parametrize("report_exists", [False, True])
 @pytest.mark.parametrize("obstacle", ["r_figures", "r_figures/rate.png"])
-def test_write_error_leaves_all_files_intact(obstacle: str, report_exists: bool, tmp_path: Path) -> None:
+def test_write_error_leaves_all_files_intact(
+    obstacle: str, report_exists: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fake_figures(monkeypatch)
     out = tmp_path / "out" / "r.html"
     out.parent.mkdir()
     if "/" in obstacle:
@@ -302,7 +309,8 @@ def test_the_loss_of_a_later_evaluation_is_shown_as_such(tmp_path: Path) -> None
 
 
 @pytest.mark.slow
-def test_pdf_and_svg_figures_are_written_with_the_pngs(tmp_path: Path) -> None:
+def test_pdf_and_svg_figures_are_written_with_the_pngs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    fake_figures(monkeypatch)
     out = tmp_path / "out" / "r.html"
     write_report([write_run(tmp_path, "run")], out, formats=["pdf", "svg"])
     names = {path.name for path in (tmp_path / "out" / "r_figures").iterdir()}
@@ -377,7 +385,10 @@ def test_reproduction_command_quotes_any_run_name(tmp_path: Path, name: str, mon
 
 
 @pytest.mark.slow
-def test_markdown_report_opens_with_the_result_and_links_its_figures(tmp_path: Path) -> None:
+def test_markdown_report_opens_with_the_result_and_links_its_figures(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fake_figures(monkeypatch)
     for lr in (0.001, 0.002):
         write_run(tmp_path / "rates", f"run{lr}", lr=lr, loss=lambda update, lr=lr: healthy(update) + 10 * lr)
     assert main(["report", str(tmp_path / "rates"), "--out", str(tmp_path / "r.md"), "--label", "lr=0.001=slow"]) == 0

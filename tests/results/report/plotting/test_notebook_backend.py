@@ -22,7 +22,13 @@ def run_python(*arguments: str, backend: str) -> str:
 def test_a_command_draws_without_the_backend_of_the_notebook(tmp_path: Path) -> None:
     run = write_run(tmp_path, "base", updates=8)
     report = tmp_path / "base.html"
-    arguments = ["-m", "llama_c4", "report", str(run), "--out", str(report)]
+    script = """
+import runpy
+from llama_c4.results.report import html
+html.select_plots = lambda runs: []  # draw only the opening figure
+runpy.run_module("llama_c4", run_name="__main__")
+"""
+    arguments = ["-c", script, "report", str(run), "--out", str(report)]
     run_python(*arguments, backend="module://matplotlib_inline.backend_inline")
     assert "<svg" in report.read_text()
 
