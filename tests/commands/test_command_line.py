@@ -18,6 +18,7 @@ from llama_c4.commands.main import COMMANDS, build_parser, main
 from llama_c4.commands.train import train_main
 from llama_c4.config.errors import ConfigError, TrainingError
 from tests.checkout import ROOT
+from tests.warm_start import WarmStart
 
 
 def run(*args: str, cwd: Path = ROOT, env: dict[str, str] | None = None) -> subprocess.CompletedProcess[str]:
@@ -25,8 +26,8 @@ def run(*args: str, cwd: Path = ROOT, env: dict[str, str] | None = None) -> subp
     return subprocess.run([sys.executable, *args], cwd=cwd, env=environment, capture_output=True, text=True)
 
 
-def train_py(*args: str, cwd: Path = ROOT) -> subprocess.CompletedProcess[str]:
-    return run(str(ROOT / "train.py"), *args, cwd=cwd)
+def train_py(warm: WarmStart, *args: str, cwd: Path) -> subprocess.CompletedProcess[str]:
+    return warm.start(["train.py", *args], cwd=cwd, environment=os.environ).completed()
 
 
 @pytest.mark.slow
@@ -39,8 +40,10 @@ def train_py(*args: str, cwd: Path = ROOT) -> subprocess.CompletedProcess[str]:
         (["--config-dir", "no/conf", "model=20m"], "--config-dir=no/conf: "),
     ],
 )
-def test_invalid_arguments_print_a_message_and_exit_with_2(args: list[str], part: str, tmp_path: Path) -> None:
-    done = train_py(*args, cwd=tmp_path)
+def test_invalid_arguments_print_a_message_and_exit_with_2(
+    args: list[str], part: str, tmp_path: Path, warm: WarmStart
+) -> None:
+    done = train_py(warm, *args, cwd=tmp_path)
     assert (done.returncode, done.stdout) == (2, "") and part in done.stderr and "Traceback" not in done.stderr
     assert list(tmp_path.iterdir()) == []
 
@@ -81,8 +84,8 @@ def test_train_py_errors_suggest_a_fix(args: list[str], part: str, capsys: pytes
         (["-sc", "install=bash"], "complete -o nospace"),
     ],
 )
-def test_hydra_flags_work_and_write_no_files(args: list[str], part: str, tmp_path: Path) -> None:
-    done = train_py(*args, "model=50m", cwd=tmp_path)
+def test_hydra_flags_work_and_write_no_files(args: list[str], part: str, tmp_path: Path, warm: WarmStart) -> None:
+    done = train_py(warm, *args, "model=50m", cwd=tmp_path)
     assert done.returncode == 0 and part in done.stdout.replace("'", "") + done.stderr
     assert list(tmp_path.iterdir()) == []
 

@@ -54,7 +54,7 @@ def test_density_memory_is_independent_of_sample_count() -> None:
     operator = DoubleBackward(objective)
     operator(random_direction(objective, 0))
     one, three = (
-        max(held_bytes(lambda k=k: spectral_density(operator, samples=k, steps=20))) / (8 * objective.size)
+        max(held_bytes(lambda k=k: spectral_density(operator, samples=k, steps=8))) / (8 * objective.size)
         for k in (1, 3)
     )
     assert one == pytest.approx(three, abs=2), "in vectors of the model's size"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -178,7 +177,7 @@ def test_compile_is_enabled_and_keeps_the_user_cache(monkeypatch: pytest.MonkeyP
 
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/clear_refs").exists(), reason="Linux")
-def test_peak_memory_of_a_cpu_process_rises_and_falls_after_a_reset() -> None:
+def test_peak_memory_of_a_cpu_process_rises_and_falls_after_a_reset(warm_python: Path) -> None:
     # Use a subprocess: if an earlier test made the heap retain freed pages, the peak would not fall.
     code = (
         "import torch\n"
@@ -191,7 +190,7 @@ def test_peak_memory_of_a_cpu_process_rises_and_falls_after_a_reset() -> None:
         "cycle = [torch.ones(2**25)]\ncycle.append(cycle)\ndel cycle\nmemory.release_host_memory()\n"
         "print(peak(cpu) if reset(cpu) else 0)"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    done = subprocess.run([warm_python, "-c", code], capture_output=True, text=True, check=True)
     high, low, after_release = map(int, done.stdout.split())
     assert high >= 2**27 and low < high
     assert after_release < low + 2**26

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
@@ -113,7 +114,7 @@ def test_no_process_outlives_a_killed_parent() -> None:
 
 
 @pytest.mark.slow
-def test_pool_works_after_tokenizers_has_used_its_threads() -> None:
+def test_pool_works_after_tokenizers_has_used_its_threads(warm_python: Path) -> None:
     code = (
         "import tokenizers; from tests.data.small_corpus import *\n"
         "from tests.data.tokenization.encoder_workers import batch\n"
@@ -122,7 +123,7 @@ def test_pool_works_after_tokenizers_has_used_its_threads() -> None:
         "with EncoderPool(tokenizer(), processes=2) as pool:\n"
         "    print(len(list(pool.encode_in_order(iter([batch('a')] * 8)))))"
     )
-    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
+    result = subprocess.run([warm_python, "-c", code], capture_output=True, text=True)
     assert result.stdout.strip() == "8", result.stderr
 
 

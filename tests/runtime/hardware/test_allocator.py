@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import platform
 import subprocess
-import sys
+from functools import cache
 
 import pytest
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.runtime.hardware import cpu_tuning
 from llama_c4.runtime.hardware.cpu_tuning import configure_allocator
+from tests.runtime.hardware.forks import Arguments, run_in_forks
 
 glibc = pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="mallopt is glibc's")
 
@@ -29,11 +30,16 @@ print(faults() - before)
 """
 
 
+@cache
+def run_page_fault_scripts() -> dict[Arguments, subprocess.CompletedProcess[str]]:
+    cases = [("retain", "cuda"), ("auto", "cpu"), ("retain", "cpu"), ("default", "cpu"), ("auto", "cuda")]
+    return run_in_forks(PAGE_FAULT_SCRIPT, cases)
+
+
 def count_page_faults(choice: str, device: str) -> int:
     """Count the page faults of allocating and freeing 20 blocks of 2048 pages each."""
-    done = subprocess.run(
-        [sys.executable, "-c", PAGE_FAULT_SCRIPT, choice, device], capture_output=True, text=True, check=True
-    )
+    done = run_page_fault_scripts()[choice, device]
+    assert done.returncode == 0, done.stderr
     return int(done.stdout)
 
 

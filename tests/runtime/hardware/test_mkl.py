@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import ctypes
-import os
 import re
 import subprocess
-import sys
 from functools import cache
 from pathlib import Path
 
@@ -18,6 +16,7 @@ from llama_c4.config.errors import ConfigError, StoppedError
 from llama_c4.runtime.hardware import cpu_tuning
 from llama_c4.runtime.hardware.cpu_tuning import configure_mkl
 from tests.micro_run import micro_overrides
+from tests.runtime.hardware.forks import Arguments, run_in_forks
 
 has_avx512 = pytest.mark.skipif(
     "AVX512" not in torch.backends.cpu.get_cpu_capability() or not torch.backends.mkl.is_available(),
@@ -38,11 +37,22 @@ print("error:", float(((a @ b).double() - a.double() @ b.double()).abs().max()))
 
 
 @cache
+def run_matmul_scripts() -> dict[Arguments, subprocess.CompletedProcess[str]]:
+    cases = [
+        ("avx512", "cpu"),
+        ("default", "cpu"),
+        ("auto", "cuda"),
+        ("auto", "cpu", "late"),
+        ("avx512", "cpu", "late"),
+    ]
+    return run_in_forks(MATMUL_SCRIPT, cases, {"MKL_VERBOSE": "1"})
+
+
 def run_matmul(*arguments: str) -> str:
     """Run a matmul in a subprocess and return its output, including MKL's verbose banner."""
-    command = [sys.executable, "-c", MATMUL_SCRIPT, *arguments]
-    verbose = os.environ | {"MKL_VERBOSE": "1"}
-    return subprocess.run(command, env=verbose, capture_output=True, text=True, check=True).stdout
+    done = run_matmul_scripts()[arguments]
+    done.check_returncode()
+    return done.stdout
 
 
 @pytest.mark.slow

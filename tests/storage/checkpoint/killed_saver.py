@@ -1,9 +1,8 @@
 """Save checkpoints in child processes that are killed at random times, and report what is left on disk.
 
-test_kills.py runs `killed_saver.py FOLDER rescue|export ROUNDS SEED`. It prints one JSON line per round, and adds
-rounds
-while fewer than a quarter of the kills have hit a save. Children are forked to avoid Python's startup time. Recovery
-checkpoints are written asynchronously, while the weights are already changing.
+test_kills.py calls `main` with the arguments `FOLDER rescue|export ROUNDS SEED`. It prints one JSON line per round, and
+adds rounds while fewer than a quarter of the kills have hit a save. Children are forked to avoid Python's startup time.
+Recovery checkpoints are written asynchronously, while the weights are already changing.
 """
 
 from __future__ import annotations

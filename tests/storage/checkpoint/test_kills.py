@@ -23,14 +23,22 @@ from .killed_saver import build
 from .parts import MiniRun, Weights, list_files, training
 
 SAVER = Path(__file__).with_name("killed_saver.py")
+SAVE_UNTIL_KILLED = """
+import os, posix
+from tests.storage.checkpoint.killed_saver import main
+os.fsync = posix.fsync  # the fork server skips it, but kills should also hit this part of a save
+main()
+"""
 
 
 @release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize(("policy", "rounds"), [("rescue", 24), ("export", 8)])
-def test_latest_complete_checkpoint_loads_after_a_kill_at_any_time(tmp_path: Path, policy: str, rounds: int) -> None:
+def test_latest_complete_checkpoint_loads_after_a_kill_at_any_time(
+    tmp_path: Path, warm_python: Path, policy: str, rounds: int
+) -> None:
     seed = int.from_bytes(os.urandom(4), "big")
-    command = [sys.executable, str(SAVER), str(tmp_path / "run"), policy, str(rounds), str(seed)]
+    command = [warm_python, "-c", SAVE_UNTIL_KILLED, str(tmp_path / "run"), policy, str(rounds), str(seed)]
     done = subprocess.run(
         command, capture_output=True, text=True, env={**os.environ, "PYTHONPATH": str(SAVER.parents[3])}
     )
