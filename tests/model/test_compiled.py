@@ -140,6 +140,7 @@ def test_chunk_kernel_formulas_are_precise_for_large_and_infinite_logits(dtype: 
     torch.testing.assert_close(logits.double(), expected_gradient, rtol=0, atol=2 * torch.finfo(dtype).eps)
 
 
+@pytest.mark.release
 @needs_compiler
 def test_compiled_chunk_kernels_match_the_definition() -> None:
     """The chunk of 8 rows uses the compiled kernels, and the remaining 3 rows use the eager kernels."""

@@ -60,7 +60,7 @@ def test_c4_sample_token_count_matches_sentencepiece(cache: TokenCache) -> None:
         assert np.count_nonzero(split.read(0, split.num_tokens) == 2) == split.num_documents
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_one_and_two_processes_give_identical_caches(data: C4FilesConfig, cache: TokenCache) -> None:
     serial = prepare_cache(replace(data, prepare_processes=1, cache_dir=data.cache_dir + "-1"))
     assert serial.identity == cache.identity

@@ -12,7 +12,6 @@ from llama_c4.results.stats.legacy_sequential_test import (
     find_final_threshold,
 )
 from llama_c4.results.stats.seed_variance import SeedVariance
-from tests.tiers import mark_release
 
 NOISE = 0.0035
 GAINS = (0.005, 0.0075, 0.010, 0.0125)
@@ -70,8 +69,8 @@ def test_a_simulated_row_of_the_table():
     check_table(PUBLISHED[-1], np.random.default_rng(1), streams=500, alone=2000)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("row", mark_release(PUBLISHED, *PUBLISHED[1:]))
+@pytest.mark.release
+@pytest.mark.parametrize("row", PUBLISHED)
 def test_the_simulated_table(row):
     check_table(row, np.random.default_rng(2), streams=10_000, alone=40_000)
 

@@ -7,7 +7,6 @@ import pytest
 
 from llama_c4.results.stats.race import Race, compute_h2
 from llama_c4.results.stats.seed_variance import SeedVariance
-from tests.tiers import release_after_first_case
 
 SIGMA, LOOKS, CARRY = 0.00354, (3, 5, 8), 4
 HARDEST = [0, 0, 0.005, 0.005, 0.005, 0.005]
@@ -83,8 +82,7 @@ def test_selecting_by_mean_loses_a_best_recipe_more_often():
     assert lost == pytest.approx([0.56, 0.21], abs=0.01)
 
 
-@pytest.mark.slow
-@release_after_first_case
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("truth", "noise", "expected"),
     [

@@ -6,6 +6,7 @@ import pytest
 from llama_c4.results.stats.race import Race, estimate_risk
 from llama_c4.results.stats.seed_variance import SeedVariance
 from tests.results.stats.real_losses import resample, simulation_error
+from tests.tiers import release_after_first_case
 
 SEEDS, RACES = (3, 5, 8), 400
 
@@ -31,6 +32,7 @@ def loss_rate(shared, recipes, sd, seeds=SEEDS, carry=4, correlation=0.0):
     return lost / RACES
 
 
+@release_after_first_case
 @pytest.mark.slow
 @pytest.mark.parametrize(("recipes", "sd", "correlation"), [(12, 0.006, 0), (6, 0.0136, 0.5)])
 def test_the_estimate_matches_actual_races(shared, recipes, sd, correlation):
