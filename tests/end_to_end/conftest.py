@@ -9,6 +9,7 @@ import pytest
 
 from tests.checkout import ROOT
 from tests.command_line import Command, Start, quiet_environment
+from tests.end_to_end.figures import skip_figure_files, skip_figures
 from tests.micro_run import micro_overrides, text_overrides
 from tests.session_folder import lock_session_folder
 from tests.warm_start import Started, WarmStart, estimate_in_process
@@ -30,6 +31,18 @@ def micro(micro_cache: Path, tmp_path: Path) -> list[str]:
 def texts(tmp_path: Path) -> list[str]:
     """Overrides of a five-update micro run on a small text corpus and tokenizer in `tmp_path/corpus`."""
     return text_overrides(tmp_path / "corpus", tmp_path / "cache", tmp_path / "runs")
+
+
+@pytest.fixture
+def blank_figures(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Draw no figures in the reports of this process."""
+    skip_figures(monkeypatch)
+
+
+@pytest.fixture
+def blank_figure_files(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Draw a report's figures only in its page."""
+    skip_figure_files(monkeypatch)
 
 
 @pytest.fixture

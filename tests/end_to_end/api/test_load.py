@@ -90,6 +90,7 @@ def test_generate_command_matches_the_python_api(run: LoadedRun, capfd: pytest.C
     assert capfd.readouterr().out == "\n"
 
 
+@pytest.mark.usefixtures("blank_figures")
 def test_report_shows_the_final_text_samples(run: LoadedRun, tmp_path: Path) -> None:
     stored = json.loads(Path("outputs/micro/samples.json").read_text())
     validation = TokenCache.open("cache").validation

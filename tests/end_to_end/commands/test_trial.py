@@ -35,7 +35,7 @@ def test_killed_loop_resumes_to_the_same_verdicts(
     monkeypatch.chdir(tmp_path)
     base = [override for override in micro_overrides(micro_cache, tmp_path) if not override.startswith("run.")]
     overrides = [*base, "run.name=null", "run.on_finished=skip", "logging.progress=off", "optim.lr=1e-4"]
-    overrides.append("training.total_tokens=560")
+    overrides += ["training.total_tokens=560", "training.micro_batch_size=8"]
     changes = ["optim.eps=1.1e-8", "optim.lr=1e-2"]
 
     class Killed(BaseException):

@@ -171,5 +171,6 @@ def test_stored_scores(way, lab):
 
     loss = f"loss {read_loss(Path('outputs/changed')):.4f}"[:-1]
     assert loss in expected and loss in lab.run("evaluate", "outputs/changed", "--trust-code")
-    lab.run("analyse", "outputs/changed", "analysis.measures=[alignment]", "--trust-code")
+    few = ["analysis.noise_samples=1", "analysis.random_samples=1", "analysis.updates=1"]
+    lab.run("analyse", "outputs/changed", "analysis.measures=[alignment]", *few, "--trust-code")
     lab.train("run.name=continued", "training.init_from=outputs/changed")

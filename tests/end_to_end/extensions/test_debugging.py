@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import pty
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -106,9 +105,9 @@ def test_debugging_without_a_terminal_is_rejected(lab: Lab, overrides: list[str]
     assert "run.debug=true" in lab.output and not Path("outputs").exists()
 
 
-def test_breakpoint_and_post_mortem_on_a_terminal(lab: Lab) -> None:
+def test_breakpoint_and_post_mortem_on_a_terminal(lab: Lab, warm_python: Path) -> None:
     overrides = [*lab.base, "logging.progress=auto", "run.debug=true", "model.stops=true", "model.fails=forward"]
-    command = [sys.executable, "-m", "pdb", "-c", "continue", "-m", "llama_c4", "train", *overrides]
+    command = [warm_python, "-u", "-m", "pdb", "-c", "continue", "-m", "llama_c4", "train", *overrides]
     answers = ["p 'at breakpoint', len(tokens)", "continue", "p 'post mortem', len(tokens)", "import os; os._exit(0)"]
     (terminal, child), output, num_answered = pty.openpty(), "", 0
     with subprocess.Popen(command, stdin=child, stdout=child, stderr=child, env=os.environ | {"TERM": "xterm"}):

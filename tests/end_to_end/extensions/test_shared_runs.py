@@ -130,6 +130,7 @@ def test_a_stored_config_cannot_run_anything_but_module_classes(lab: Lab, tmp_pa
     assert "--trust-code" in lab.output
 
 
+@pytest.mark.usefixtures("blank_figures")
 def test_other_targets_and_resolvers_in_a_stored_config_are_never_run(lab: Lab, tmp_path: Path) -> None:
     marker = tmp_path / "marker"
     extras = "def schedule(step):\n    return 1.0\n"

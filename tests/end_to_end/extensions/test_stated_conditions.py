@@ -16,6 +16,7 @@ from llama_c4.results.runs.run_summary import scan
 from llama_c4.tuning.results import collect_results
 from llama_c4.tuning.storage import read_study
 from tests.changing_code import DEEPENED, select_callback
+from tests.end_to_end.figures import skip_figures
 from tests.micro_run import DATA, SHAPE
 from tests.model.source_edits import NGRAM_TABLE, edit_llama
 from tests.tiers import mark_release
@@ -68,6 +69,7 @@ def trained_study(micro_cache, tmp_path_factory):
     arms = [f"--arm={name}={' '.join(overrides)}" for name, overrides in ARMS.items()]
     with pytest.MonkeyPatch.context() as patch:
         edit_llama(patch, *NGRAM_TABLE)
+        skip_figures(patch)
         patch.chdir(folder)
         output = run_command("tune", *settings, *arms, "--search=optim.lr=0.01:0.02", "--no-speedup", "--folder=study")
     return folder, " ".join(output.split())

@@ -110,6 +110,7 @@ def test_anchor_starts_at_the_initial_weights(finished: Path, micro_cache: Path,
     torch.testing.assert_close(after, before, rtol=1e-6, atol=0)
 
 
+@pytest.mark.usefixtures("blank_figures")
 def test_exported_dataset_keeps_the_communication(finished: Path, tmp_path: Path) -> None:
     assert main(["export", str(finished), "--as", "dataset", "--to", str(tmp_path / "dataset")]) == 0
     assert main(["report", str(tmp_path / "dataset"), "--out", str(tmp_path / "r.html")]) == 0

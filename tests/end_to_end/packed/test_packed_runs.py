@@ -329,6 +329,7 @@ EXTRA_FIGURES = {
 
 @release_after_first_case
 @pytest.mark.parametrize("name", EXTRA_FIGURES)
+@pytest.mark.usefixtures("blank_figure_files")
 def test_report_shows_the_workers(name: str, finished: dict[str, Path], tmp_path: Path) -> None:
     assert main(["report", str(finished[name]), "--out", str(tmp_path / "r.html")]) == 0
     page = (tmp_path / "r.html").read_text()

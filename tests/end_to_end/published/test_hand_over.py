@@ -66,6 +66,7 @@ def test_card_repeats_a_run_with_custom_code_in_another_folder(tmp_path: Path, w
 
 @pytest.mark.slow
 def test_run_folder_is_enough_to_repeat_generate_and_export(texts: list[str]) -> None:
+    texts = [*texts, "evaluation.samples=0"]
     assert main(["prepare", *texts]) == main(["train", *texts, "+vars.note=first", "training.ema_half_life=0.1"]) == 0
     expected, sample = read_outcome("runs/micro"), load("runs/micro").generate("The", tokens=8)
     assert main(["train", "-cp", "runs/micro"]) == 2  # already finished

@@ -59,6 +59,7 @@ def run_reading_commands(folder: Path, out: Path, capsys: pytest.CaptureFixture[
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("blank_figures")
 def test_without_locks_runs_can_be_read_but_not_started(
     runs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -74,6 +75,7 @@ def test_without_locks_runs_can_be_read_but_not_started(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("blank_figures")
 def test_read_only_runs_can_be_read_and_writes_fail_cleanly(
     read_only: Path, micro_cache: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

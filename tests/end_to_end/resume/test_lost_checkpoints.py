@@ -61,6 +61,7 @@ def test_missing_result_is_written_again_from_the_final_checkpoint(micro, tmp_pa
     assert main(["train", *micro, *SHORT]) == 0 and json.loads(result.read_text())["loss"] == loss
 
 
+@pytest.mark.usefixtures("blank_figures")
 def test_run_whose_records_lag_or_are_missing_resumes_to_the_same_result(micro, tmp_path):
     runs = tmp_path / "runs"
     assert main(["train", *micro, *SHORT]) == 0

@@ -87,7 +87,7 @@ def read_loss(folder):
 
 
 @pytest.fixture
-def launch(request, micro_cache, tmp_path, monkeypatch):
+def launch(request, micro_cache, tmp_path, monkeypatch, blank_figures):
     """`launch(lrs, *overrides)` runs a sweep or a one-stage campaign in this process, and returns its exit code."""
     name = request.param
     if name in ("local", "slurm"):

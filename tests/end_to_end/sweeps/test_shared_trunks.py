@@ -13,6 +13,7 @@ from llama_c4.commands.main import main
 from llama_c4.run import shared_trunk, trunk_rules
 from llama_c4.run.compose import compose_config
 from llama_c4.run.pack import PackJob
+from llama_c4.run.preparation import run_preparation
 from llama_c4.run.train import run_training
 from tests.command_line import Command, Start
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records, train_pack
@@ -182,8 +183,9 @@ def test_a_trunk_is_shared_after_the_cache_was_extended(tmp_path: Path) -> None:
 
     def prepare_and_train(name: str, budget: int, *extra: str) -> Path:
         settings = [f"run.name={name}", f"training.total_tokens={budget}", f"data.train_tokens={budget + 1100}"]
+        settings.append("evaluation.samples=0")
         args = list({arg.partition("=")[0]: arg for arg in [*text, *WSD, *settings, *extra]}.values())
-        assert main(["prepare", *args]) == main(["train", *args]) == 0
+        assert run_preparation(compose_config(args), verify=False) == main(["train", *args]) == 0
         return tmp_path / name
 
     short, long = prepare_and_train("short", SHORT), prepare_and_train("long", LONG)

@@ -61,6 +61,7 @@ def test_counts_of_one_are_singular(micro: list[str], capsys: pytest.CaptureFixt
         assert set(re.findall(rf" 1 ({noun}s?)\b", stdout)) == {noun}
 
 
+@pytest.mark.usefixtures("blank_figures")
 def test_diverged_job_is_ranked_last_and_the_other_jobs_finish(
     micro: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -128,7 +129,7 @@ def test_missing_caches_are_reported_before_the_first_job_with_one_command_each(
         first, second = parse_suggested_commands(stderr)
         assert {"prepare", "training.total_tokens=2240", "model.vocab_size=64"} <= set(first), launcher
         assert {"prepare", "training.total_tokens=2240", "model.vocab_size=80"} <= set(second), launcher
-        suggestions += [first, second]
+        suggestions += [command for command in (first, second) if command not in suggestions]
     for command in suggestions:
         assert main(command) == 0
     assert {path.name for path in tmp_path.iterdir()} == {"cache-64", "cache-80"}

@@ -13,12 +13,13 @@ from llama_c4.results.report.plotting.catalog import LOSS_PLOT
 from llama_c4.results.report.plotting.chart_builder import build_chart
 from llama_c4.results.runs.run_summary import scan
 from tests.command_line import quiet_environment
+from tests.end_to_end.figures import skip_figure_files
 from tests.micro_run import BUDGET, DATA, SHAPE
 
 pytestmark = pytest.mark.slow
 
 SIZES = ["model.hidden_size=8,16", "runtime.seed=1,2"]
-STUDY = [*SIZES, "optim=adamw,muon", "optim.lr=0.04", "--search", "optim.lr=0.02:0.16"]
+STUDY = [*SIZES, "optim=adamw,muon", "optim.lr=0.04", "training.micro_batch_size=8", "--search", "optim.lr=0.02:0.16"]
 IGNORING = """
 import torch
 
@@ -68,7 +69,9 @@ def read_losses(folder):
 @pytest.fixture(scope="module")
 def study(micro_cache, tmp_path_factory):
     folder = tmp_path_factory.mktemp("tune") / "study"
-    assert tune(micro_cache, folder, *STUDY) == 0
+    with pytest.MonkeyPatch.context() as patch:
+        skip_figure_files(patch)
+        assert tune(micro_cache, folder, *STUDY) == 0
     return folder
 
 

@@ -1,6 +1,6 @@
 """Data-parallel training matches a single process, writes one run folder and shuts down all ranks cleanly.
 
-Spawned ranks and torchrun's processes are cold starts.
+torchrun's processes are cold starts, and so are spawned ranks that get a signal from another process.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -210,8 +211,10 @@ def test_stop_that_kills_one_ranks_compiler_counts_each_gradient_once(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capfd: pytest.CaptureFixture[str],
+    warm_python: Path,
 ) -> None:
     """The rank that is not interrupted finishes its micro-step."""
+    monkeypatch.setattr(spawn, "sys", SimpleNamespace(executable=str(warm_python)))  # the victim signals itself
     run = [*micro, "runtime.processes=2", "logging.progress=off"]
     with monkeypatch.context() as patched:
         if victim == "rank 0":

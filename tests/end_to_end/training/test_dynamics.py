@@ -107,6 +107,7 @@ def test_dynamics_can_be_toggled_between_attempts(micro: list[str], tmp_path: Pa
     assert_same(final_parts(tmp_path / "runs" / "micro"), final_parts(plain.parent))
 
 
+@pytest.mark.usefixtures("blank_figures")
 def test_deleted_measurements_are_reported_on_resume_and_in_the_report(micro: list[str], tmp_path: Path) -> None:
     overrides, folder = [*micro, *WHOLE_SET, "dynamics.norms=1"], tmp_path / "runs" / "micro"
     assert run(overrides, stop_at=9) == 75

@@ -24,6 +24,7 @@ def test_run_stays_finished_if_text_samples_fail(error, code, micro, tmp_path, m
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("blank_figure_files")
 def test_failing_statistic_does_not_change_training(micro, tmp_path, monkeypatch):
     failing = Statistic(Mock(side_effect=torch.linalg.LinAlgError("no convergence")), units={})
     monkeypatch.setitem(STATISTICS, "singular_values", failing)
