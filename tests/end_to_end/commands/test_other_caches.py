@@ -23,7 +23,7 @@ pytestmark = pytest.mark.slow
 
 TEST_TEXTS = [text(seed) for seed in range(500, 508)]
 MODEL = [*SHAPE, "model.vocab_size=300"]
-RUN = [*MODEL, *BUDGET, "training.total_tokens=560", "runtime=cpu", "evaluation.batch_size=4"]
+RUN = [*MODEL, *BUDGET, "training.total_tokens=560", "runtime=cpu", "evaluation.batch_size=4", "evaluation.samples=0"]
 
 
 def prepare(cache: str, *overrides: str) -> None:

@@ -92,6 +92,7 @@ def list_missing_statements(text):
 @pytest.mark.parametrize(
     "command", mark_release(COMMANDS, f"report {RUNS} --out=runs.md", "report study --out=study.md")
 )
+@pytest.mark.usefixtures("blank_figures")
 def test_every_output_has_every_statement(study, command):
     text = run_command(*command.split())
     if "--out=" in command:

@@ -104,7 +104,7 @@ def test_a_toy_has_the_loss_of_transformers_and_is_fine_tuned_resumed_and_export
 ) -> None:
     source = save(model_type)
     before = assert_loss_of_transformers(source, source)
-    assert_resumes_bitwise(prepare(source), 5, lambda: shutil.rmtree(source))
+    assert_resumes_bitwise(prepare(source, "evaluation.samples=0"), 5, lambda: shutil.rmtree(source))
     assert main(["evaluate", "outputs/tuned"]) == main(["export", "outputs/tuned", "--to", "hf"]) == 0
     after = assert_loss_of_transformers("outputs/tuned", "hf")
     assert abs(after - before) > 1e-3
