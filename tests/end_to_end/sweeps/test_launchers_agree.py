@@ -109,7 +109,11 @@ def launch(request, micro_cache, tmp_path, monkeypatch, blank_figures):
     return launch
 
 
-MARKS = {"slurm": [pytest.mark.slurm, pytest.mark.release], "joblib": [pytest.mark.release]}
+MARKS = {
+    "slurm": [pytest.mark.slurm, pytest.mark.release],
+    "joblib": [pytest.mark.release],
+    "debug": [pytest.mark.release],  # "campaign" has the same launcher, and "local" the same kind of sweep
+}
 EVERY_LAUNCHER = [pytest.param(name, marks=MARKS.get(name, [])) for name in LAUNCHERS]
 
 
