@@ -21,6 +21,7 @@ from llama_c4.launch.slurm.scheduler import QueueEntry, SchedulerError
 from llama_c4.runtime.atomic_io import write_json
 from llama_c4.runtime.folder_lock import FolderLock
 from tests.launch.job_arrays import kinds, make_array, run, states
+from tests.tiers import mark_release
 
 REJECTION = "QOSMaxSubmitJobPerUserLimit; Job violates accounting/QOS policy"
 Key = tuple[str, int]
@@ -114,7 +115,7 @@ def write_order(folder: Path, predecessors: Sequence[JobRef | None]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", mark_release(range(12), *range(4, 12)))
 def test_jobs_are_queued_once_and_start_in_order_within_the_parallel_limit(
     seed: int, queue: Queue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

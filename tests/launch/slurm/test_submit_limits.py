@@ -97,10 +97,10 @@ def test_a_command_waits_for_other_jobs_and_does_not_revive_a_cancelled_sweep(
     ("owner", "limit", "code"),
     [
         ("qos normal", "MaxSubmitJobsPerUser", "QOSMaxSubmitJobPerUserLimit"),
-        ("qos normal", "MaxSubmitJobsPerAccount", "MaxSubmitJobsPerAccount"),
+        pytest.param("qos normal", "MaxSubmitJobsPerAccount", "MaxSubmitJobsPerAccount", marks=pytest.mark.release),
         ("qos normal", "GrpSubmitJobs", "QOSGrpSubmitJobsLimit"),
-        ("user root", "MaxSubmitJobs", "AssocMaxSubmitJobLimit"),
-        ("user root", "GrpSubmitJobs", "AssocGrpSubmitJobsLimit"),
+        pytest.param("user root", "MaxSubmitJobs", "AssocMaxSubmitJobLimit", marks=pytest.mark.release),
+        pytest.param("user root", "GrpSubmitJobs", "AssocGrpSubmitJobsLimit", marks=pytest.mark.release),
     ],
 )
 def test_every_kind_of_limit_is_recognized_and_a_user_limit_of_zero_is_rejected(

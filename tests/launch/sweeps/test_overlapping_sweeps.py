@@ -19,7 +19,7 @@ from tests.launch.campaign.slots import write_run
 from tests.launch.job_arrays import make_array
 from tests.launch.slurm.submissions import record
 from tests.run.fake_training import with_tokens
-from tests.tiers import release_after_first_case
+from tests.tiers import mark_release, release_after_first_case
 
 LAYOUTS = ["hydra.sweep.dir=o", "hydra.sweep.dir=o/${hydra.job.override_dirname}"]
 NUMBERED = ["hydra.sweep.dir=o", "hydra.sweep.subdir=${hydra.job.num}"]
@@ -100,7 +100,7 @@ def test_plans_without_recipe_identities_are_matched(submit):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("text", ["", "[]", '{"runs": [1]}'])
+@pytest.mark.parametrize("text", mark_release(["", "[]", '{"runs": [1]}'], "[]"))
 def test_a_corrupt_plan_of_another_sweep_causes_a_warning(submit, text, capsys):
     submit("1")
     (plan,) = Path().rglob("plan.json")
