@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from llama_c4.launch.campaign import driver
-from llama_c4.launch.campaign.candidates import compose_candidates
+from llama_c4.launch.campaign.candidates import CandidateRun, adapt_to_campaign, compose_candidates
 from llama_c4.launch.campaign.driver import Campaign, read_job_arrays
+from llama_c4.launch.campaign.paths import runs_folder
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.debug import DebugCluster
 from llama_c4.launch.job_arrays import load_cluster
@@ -30,6 +34,28 @@ TREE: dict[str, Any] = {
 def set_up(definition: CampaignDefinition, folder: Path, *, launcher: str) -> Campaign:
     """Compose all candidates, and create or verify the campaign's folder."""
     return driver.set_up_campaign(definition, compose_candidates(definition, folder), folder, launcher=launcher)
+
+
+_composed: dict[tuple[str, Path], dict[str, list[CandidateRun]]] = {}
+
+
+def share_candidates(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let `set_up` compose each definition only once per process, and move its candidates to each test's folder."""
+    compose = compose_candidates
+
+    def compose_once(definition: CampaignDefinition, folder: Path) -> dict[str, list[CandidateRun]]:
+        key = (repr(definition), Path.cwd())
+        if key not in _composed:
+            _composed[key] = compose(definition, folder)
+        moved: dict[str, list[CandidateRun]] = {}
+        for stage, runs in _composed[key].items():
+            moved[stage] = []
+            for run in runs:
+                config = adapt_to_campaign(run.config, runs_folder(folder, stage), group=f"{definition.name}/{stage}")
+                moved[stage].append(replace(run, config=config))
+        return moved
+
+    monkeypatch.setattr(f"{__name__}.compose_candidates", compose_once)
 
 
 def run_through(definition: CampaignDefinition, folder: Path) -> Campaign:

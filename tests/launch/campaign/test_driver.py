@@ -87,6 +87,7 @@ def test_repeating_the_command_trains_nothing_twice(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["failed", "absent", "diverged", "killed", math.nan])
+@pytest.mark.usefixtures("shared_candidates")
 def test_a_run_without_a_loss_is_not_promoted_and_its_reason_is_stored(
     end: Any, tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -121,6 +122,7 @@ def test_a_run_without_a_loss_is_not_promoted_and_its_reason_is_stored(
 @pytest.mark.parametrize(
     ("end", "num_runs"), [("killed", 1), ("failed", 3), ("absent", 4)], ids=["kill", "quota", "unusable GPU"]
 )
+@pytest.mark.usefixtures("shared_candidates")
 def test_a_machine_failure_holds_up_the_promotion_and_one_resume_promotes_the_best(
     end, num_runs, definition, tmp_path, monkeypatch
 ):
@@ -145,6 +147,7 @@ def test_a_machine_failure_holds_up_the_promotion_and_one_resume_promotes_the_be
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("shared_candidates")
 def test_too_few_results_stop_the_campaign_until_it_is_resumed(
     tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -183,6 +186,7 @@ def test_unneeded_jobs_are_skipped(tree: dict[str, Any], tmp_path: Path, monkeyp
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("shared_candidates")
 def test_late_results_do_not_change_a_selection(
     tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -201,6 +205,7 @@ def test_late_results_do_not_change_a_selection(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("shared_candidates")
 def test_a_selection_that_died_before_writing_the_plan_writes_the_same_plan(
     definition: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -215,6 +220,7 @@ def test_a_selection_that_died_before_writing_the_plan_writes_the_same_plan(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("shared_candidates")
 def test_a_cancelled_run_delays_the_promotion(definition, tmp_path, monkeypatch):
     pretend(monkeypatch, by_lr)
     campaign = set_up(definition, tmp_path / "c", launcher="debug")
@@ -232,6 +238,7 @@ def test_a_cancelled_run_delays_the_promotion(definition, tmp_path, monkeypatch)
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("shared_candidates")
 def test_a_last_job_waits_for_one_that_ends_with_it_on_another_node(definition, tmp_path, monkeypatch):
     use_node_local_flock(monkeypatch)
     pretend(monkeypatch, by_lr)
@@ -254,6 +261,7 @@ def test_a_last_job_waits_for_one_that_ends_with_it_on_another_node(definition, 
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("shared_candidates")
 def test_resume_submits_nothing_if_too_few_runs_can_ever_be_promoted(definition, tmp_path, monkeypatch, capsys):
     pretend(monkeypatch, lambda config, stage, starts: "diverged")
     campaign = run_through(definition, tmp_path / "c")
@@ -265,6 +273,7 @@ def test_resume_submits_nothing_if_too_few_runs_can_ever_be_promoted(definition,
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("shared_candidates")
 def test_a_report_error_fails_no_job_and_resume_replaces_the_old_report(definition, tmp_path, monkeypatch, capsys):
     def fail(folder, out):
         raise ValueError("no font")
@@ -356,6 +365,7 @@ def test_a_campaign_composes_each_run_once(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("shared_candidates")
 def test_another_definition_is_rejected_with_the_differences(
     definition: CampaignDefinition, tree: dict[str, Any], tmp_path: Path
 ) -> None:
@@ -368,6 +378,7 @@ def test_another_definition_is_rejected_with_the_differences(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("shared_candidates")
 def test_changed_yaml_files_are_rejected(definition: CampaignDefinition, tmp_path: Path) -> None:
     set_up(definition, tmp_path / "c", launcher="debug")
     candidates_file = tmp_path / "c" / "stages" / "first" / "candidates.json"
@@ -382,6 +393,7 @@ def test_changed_yaml_files_are_rejected(definition: CampaignDefinition, tmp_pat
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("shared_candidates")
 def test_an_unrelated_folder_is_rejected(definition: CampaignDefinition, tmp_path: Path) -> None:
     (tmp_path / "notes.txt").write_text("mine")
     with pytest.raises(CheckpointError, match=r"not empty.*notes\.txt"):
@@ -391,6 +403,7 @@ def test_an_unrelated_folder_is_rejected(definition: CampaignDefinition, tmp_pat
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("shared_candidates")
 def test_an_interrupted_setup_is_repeated(definition: CampaignDefinition, tmp_path: Path) -> None:
     set_up(definition, tmp_path / "c", launcher="debug")
     original = {p: p.read_bytes() for p in (tmp_path / "c").rglob("*") if p.is_file()}
@@ -420,6 +433,7 @@ def test_a_campaign_does_not_depend_on_the_working_directory(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("shared_candidates")
 def test_a_selection_without_results_lists_the_missing_runs(definition: CampaignDefinition, tmp_path: Path) -> None:
     set_up(definition, tmp_path / "c", launcher="debug")
     with pytest.raises(TrainingError, match=r"stages\.first\.promote\.min_ok") as caught:
@@ -430,6 +444,7 @@ def test_a_selection_without_results_lists_the_missing_runs(definition: Campaign
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("shared_candidates")
 def test_a_new_config_folder_does_not_make_another_campaign(definition, tmp_path):
     extended = dataclasses.replace(definition, overrides=(f"--config-dir={tmp_path}", *definition.overrides))
     folder = tmp_path / "campaign"

@@ -19,6 +19,7 @@ from llama_c4.results.runs.run_summary import scan
 from tests.checkout import ROOT
 from tests.command_line import quiet_environment
 from tests.end_to_end.runs import records
+from tests.launch.blank_figures import use_blank_figures
 from tests.launch.campaign.small_campaign import run_through, states
 from tests.micro_run import BUDGET, DATA, SHAPE
 from tests.warm_start import Started, WarmStart
@@ -114,8 +115,10 @@ def num_files(folder: Path) -> int:
 
 
 def test_a_signal_stops_the_campaign_and_the_same_command_resumes_it(
-    micro_tree: dict[str, Any], tmp_path: Path, warm: WarmStart
+    micro_tree: dict[str, Any], tmp_path: Path, warm: WarmStart, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    micro_tree["stages"]["first"]["axes"] = {"optim.lr": [0.002, 0.01, 1e30]}
+    micro_tree["stages"]["second"].pop("axes")
     file, folder = tmp_path / "micro.yaml", tmp_path / "c"
     file.write_text(json.dumps(micro_tree))
     process = start_campaign(warm, file, folder, pauses_at=folder / "runs" / "first" / "*" / "best.json")
@@ -123,7 +126,8 @@ def test_a_signal_stops_the_campaign_and_the_same_command_resumes_it(
     process.send_signal(signal.SIGTERM)
     assert process.wait() == 75
     assert "stopped" in states(open_campaign(folder))["first"]
-    assert start_campaign(warm, file, folder).wait() == 1
+    use_blank_figures(monkeypatch)
+    assert main(["campaign", str(file), "--on", "debug", "--folder", str(folder)]) == 1
     assert states(open_campaign(folder))["third"] == ["succeeded"] * 2
 
 

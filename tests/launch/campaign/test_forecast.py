@@ -129,7 +129,8 @@ def test_a_failed_prediction_does_not_stop_the_promotion(promoted, monkeypatch, 
     assert (promoted / "stages" / "90m" / "plan.json").exists()
 
 
-def test_toy_sizes_are_recorded_as_uncalibrated_and_a_diverged_run_is_a_miss(tmp_path, run):
+def test_toy_sizes_are_recorded_as_uncalibrated_and_a_diverged_run_is_a_miss(tmp_path, run, monkeypatch):
+    monkeypatch.setattr("llama_c4.results.report.html.select_plots", lambda runs: [])  # keeps the campaign's figures
     stages = {f"w{width}": {"overrides": [f"model.hidden_size={width}"]} for width in (16, 32, 64)}
     stages["w16"] |= {"axes": {"optim.lr": [0.001, 0.002]}, "promote": {"top": 2}}
     stages["w32"] |= {"promote": {"top": 2}}

@@ -27,6 +27,8 @@ from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.debug import DebugCluster
 from llama_c4.results.document import to_html
 from tests.config.package_copy import copy_config_package
+from tests.launch.blank_figures import use_blank_figures
+from tests.launch.campaign.saved_folder import SavedFolder
 from tests.launch.campaign.slots import pretend
 from tests.launch.campaign.small_campaign import run_through, set_up, states
 from tests.mounts import read_only_view
@@ -43,11 +45,17 @@ def fate(config: RunConfig, stage: str, starts: int) -> float | str:
     return 3.25 + optim.beta2 - 0.95 if optim.lr == 0.001 else 3.5
 
 
+@pytest.fixture(scope="module")
+def saved(tmp_path_factory: pytest.TempPathFactory) -> SavedFolder:
+    return SavedFolder(tmp_path_factory.mktemp("results"))
+
+
 @pytest.fixture
-def campaign(tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Campaign:
+def campaign(tree: dict[str, Any], saved: SavedFolder, monkeypatch: pytest.MonkeyPatch) -> Campaign:
     tree["stages"]["first"]["promote"]["min_ok"] = 2
     pretend(monkeypatch, fate)
-    return run_through(parse_definition(tree, source=Path("test.yaml")), tmp_path / "c")
+    definition = parse_definition(tree, source=Path("test.yaml"))
+    return saved.restore(lambda parent: run_through(definition, parent / "c"))
 
 
 def test_the_comparison_has_every_run_the_ranking_and_the_cost(campaign: Campaign) -> None:
@@ -87,6 +95,7 @@ def test_the_status_lists_every_job(campaign: Campaign, capsys: pytest.CaptureFi
     assert sum(line.startswith("second ") for line in text.splitlines()) == 5  # its summary and four slots
 
 
+@pytest.mark.usefixtures("shared_candidates")
 def test_the_best_loss_is_that_of_the_latest_stage(
     definition: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -104,6 +113,7 @@ def test_a_late_run_is_reported_and_changes_no_decision(campaign: Campaign, caps
     assert late.rank == 1 and late.loss == 2.0
 
 
+@pytest.mark.usefixtures("shared_candidates")
 def test_a_cancelled_campaign_can_be_resumed(
     definition: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -148,7 +158,10 @@ def test_the_page_escapes_run_messages(campaign: Campaign) -> None:
     assert "<img" not in text and "\x1b" not in text and "&lt;img src=x&gt; \\x1b[2J" in text
 
 
-def test_the_report_command_recognizes_a_campaign(campaign: Campaign, tmp_path: Path) -> None:
+def test_the_report_command_recognizes_a_campaign(
+    campaign: Campaign, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    use_blank_figures(monkeypatch)
     assert main(["report", str(campaign.folder), "--out", str(tmp_path / "r.html")]) == 0
     page = (tmp_path / "r.html").read_text()
     assert "Campaign test" in page and "Winner at the last stage, third" in page
@@ -174,6 +187,7 @@ def test_a_read_only_campaign_has_a_report_and_a_status(
     assert "Campaign test" in (tmp_path / "r.html").read_text() and not (campaign.folder / "comparison.json").exists()
 
 
+@pytest.mark.usefixtures("shared_candidates")
 def test_a_campaign_without_a_run_has_no_page(definition: CampaignDefinition, tmp_path: Path) -> None:
     set_up(definition, tmp_path / "c", launcher="debug")
     with pytest.raises(CheckpointError, match=r"no run .*started"):

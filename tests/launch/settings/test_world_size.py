@@ -3,6 +3,7 @@
 import json
 from functools import cache
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -134,7 +135,8 @@ def test_the_command_submits_eight_tasks(fake, micro_cache, tmp_path, capsys):
 
 
 @pytest.mark.slow
-def test_a_local_job_trains_with_one_rank_per_task(micro_cache, tmp_path, monkeypatch):
+def test_a_local_job_trains_with_one_rank_per_task(micro_cache, tmp_path, monkeypatch, warm_python):
+    monkeypatch.setattr("llama_c4.run.data_parallel.spawn.sys", SimpleNamespace(executable=str(warm_python)))
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[3]))
     launcher = ["hydra/launcher=debug", "hydra.launcher.tasks_per_node=2"]
     assert main(["train", "-m", *launcher, *micro_overrides(micro_cache, tmp_path)]) == 0

@@ -266,6 +266,7 @@ cluster.SlurmCluster().submit(folder, stages)
 POINTS = ("before sbatch", "sbatch", "release", "second stage")
 
 
+@pytest.mark.usefixtures("warm_jobs")
 def test_every_job_is_submitted_once_wherever_the_submitter_dies(
     slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path
 ) -> None:

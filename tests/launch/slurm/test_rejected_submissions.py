@@ -22,6 +22,7 @@ from tests.launch.slurm.submissions import partition
 pytestmark = [pytest.mark.slow, pytest.mark.slurm, pytest.mark.timeout(900)]
 
 
+@pytest.mark.release
 def test_under_cancelling_preemption_a_saved_job_resumes_and_an_unsaved_job_is_resubmitted(
     slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path
 ) -> None:
@@ -39,6 +40,7 @@ def test_under_cancelling_preemption_a_saved_job_resumes_and_an_unsaved_job_is_r
 
 
 @pytest.mark.parametrize("away", [TestCluster.drained, TestCluster.maintained])
+@pytest.mark.usefixtures("warm_jobs")
 def test_jobs_wait_for_unavailable_nodes_but_impossible_requests_are_rejected(
     away: Callable[[TestCluster], AbstractContextManager[None]],
     slurm: TestCluster,
@@ -58,6 +60,7 @@ def test_jobs_wait_for_unavailable_nodes_but_impossible_requests_are_rejected(
     assert states(cluster, tmp_path, arrays) == {"fits": ["succeeded"]}
 
 
+@pytest.mark.usefixtures("warm_jobs")
 def test_exceeding_the_partition_time_limit_needs_a_qos(
     slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path
 ) -> None:
@@ -75,6 +78,7 @@ def test_exceeding_the_partition_time_limit_needs_a_qos(
     wait_until(lambda: slurm.run("scontrol", "delete", "partition=short").returncode == 0)  # its last job may linger
 
 
+@pytest.mark.usefixtures("warm_jobs")
 def test_arrays_respect_max_array_tasks(slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path) -> None:
     conf = Path(slurm.environment["SLURM_CONF"])
     text = conf.read_text()
@@ -98,6 +102,7 @@ exec {sbatch} "$@"
 """
 
 
+@pytest.mark.usefixtures("warm_jobs")
 def test_a_partial_submission_lists_the_missing_jobs_and_can_be_completed(
     slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -13,6 +13,7 @@ from llama_c4.launch.debug import DebugCluster
 from llama_c4.run import reuse_warnings
 from llama_c4.runtime.user_code.snapshot import LLAMA_KEY, ORIGINAL_LLAMA
 from llama_c4.storage import package_edits
+from tests.launch.campaign.saved_folder import SavedFolder
 from tests.package_state import format_diff, set_package
 from tests.tuning.study_folder import read_rows
 
@@ -20,8 +21,13 @@ pytestmark = pytest.mark.slow
 RESTART = "run.code_change=restart"
 
 
+@pytest.fixture(scope="module")
+def saved(tmp_path_factory):
+    return SavedFolder(tmp_path_factory.mktemp("restart"))
+
+
 @pytest.fixture
-def study(lab, monkeypatch):
+def study(lab, saved, monkeypatch):
     """A finished study of AdamW and SGD, whose runs record the package."""
 
     def train(*arguments):
@@ -31,10 +37,15 @@ def study(lab, monkeypatch):
         package_edits.record_package_diff(folder)
         return exit_code
 
+    def start(parent):
+        monkeypatch.chdir(parent)
+        assert lab.start("optim=adamw,sgd", "--no-speedup") == 0
+        return parent
+
     monkeypatch.setattr("llama_c4.tuning.jobs.train_slot", train)
     monkeypatch.setattr(reuse_warnings, "_logged_warnings", set())
     set_package(monkeypatch, "original", "")
-    assert lab.start("optim=adamw,sgd", "--no-speedup") == 0
+    monkeypatch.chdir(saved.restore(start))
     return lab
 
 
