@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.blank_figures import skip_figure_files, skip_figures
 from tests.checkout import ROOT
 from tests.command_line import Command, Start, quiet_environment
-from tests.end_to_end.figures import skip_figure_files, skip_figures
 from tests.micro_run import micro_overrides, text_overrides
 from tests.session_folder import lock_session_folder
 from tests.warm_start import Started, WarmStart, estimate_in_process

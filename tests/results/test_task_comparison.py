@@ -15,8 +15,8 @@ from llama_c4.results.document import to_html
 from llama_c4.results.report.sections import build_task_table
 from llama_c4.results.runs.evaluations import Score, TaskResult, compute_digest, compute_items_digest, write_result
 from llama_c4.results.runs.run_summary import read_run
+from tests.blank_figures import skip_figures
 from tests.fake_runs import UPDATES, write_run
-from tests.results.fake_figures import fake_figures
 
 DIFFICULTY = np.random.default_rng(0).normal(3, 1, size=30)
 
@@ -178,7 +178,7 @@ def test_report_shows_the_largest_result_and_escapes_names(runs, caplog):
 
 @pytest.mark.slow
 def test_report_command_includes_the_tasks(runs, tmp_path, monkeypatch):
-    fake_figures(monkeypatch)
+    skip_figures(monkeypatch)
     add_result(runs[0], DIFFICULTY)
     assert main(["report", str(runs[0]), "--out", str(tmp_path / "report.html")]) == 0
     assert "<h2>Downstream tasks</h2>" in (tmp_path / "report.html").read_text()

@@ -15,7 +15,7 @@ from llama_c4.launch.paths import make_folders
 from llama_c4.tuning.ledger import derive_plan, read_ledger
 from llama_c4.tuning.rounds import add_rounds, read_queue
 from llama_c4.tuning.storage import read_study
-from tests.launch.blank_figures import use_blank_figures
+from tests.blank_figures import skip_figures
 from tests.tuning.micro_study import read_arrays, read_losses, tune
 
 pytestmark = pytest.mark.slow
@@ -59,7 +59,7 @@ def test_edited_bounds_are_named(folder, capsys, bounds):
 
 
 def test_queued_jobs_finish_and_a_new_arm_gets_the_released_runs(folder, micro_cache, monkeypatch):
-    use_blank_figures(monkeypatch)
+    skip_figures(monkeypatch)
     DebugCluster().wait(folder, read_arrays(folder))
     assert list_runs(folder) == LATER_ADAMW
     report = (folder / "report.html").read_text()

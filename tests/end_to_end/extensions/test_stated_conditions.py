@@ -15,8 +15,8 @@ from llama_c4.results.report.plotting.request import PlotRequest
 from llama_c4.results.runs.run_summary import scan
 from llama_c4.tuning.results import collect_results
 from llama_c4.tuning.storage import read_study
+from tests.blank_figures import skip_figures
 from tests.changing_code import DEEPENED, select_callback
-from tests.end_to_end.figures import skip_figures
 from tests.micro_run import DATA, SHAPE
 from tests.model.source_edits import NGRAM_TABLE, edit_llama
 from tests.tiers import mark_release

@@ -7,6 +7,7 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
+from tests.blank_figures import skip_figure_files
 from tests.disk_faults import CrashModel
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
 from tests.micro_run import UNSTABLE
@@ -72,7 +73,7 @@ def test_sweep_survives_a_crash(micro, disk, num_crashes):
 
 def test_campaign_survives_a_crash(micro, disk, num_crashes, tmp_path, monkeypatch):
     # Drawing would take most of the time.
-    monkeypatch.setattr("llama_c4.results.report.plotting.render.render_figure_file", lambda *_: b"figure")
+    skip_figure_files(monkeypatch)
     monkeypatch.setattr("llama_c4.results.report.html.render_page", lambda *_: "page")
     overrides = [override for override in (*micro, *SHORT) if not override.startswith("run.")]
     stages = {"a": {"axes": {"optim.lr": [0.001, 0.02]}, "promote": {"top": 1}}, "b": {"axes": {"optim.beta2": [0.9]}}}

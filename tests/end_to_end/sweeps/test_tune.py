@@ -12,8 +12,8 @@ from llama_c4.commands.main import main
 from llama_c4.results.report.plotting.catalog import LOSS_PLOT
 from llama_c4.results.report.plotting.chart_builder import build_chart
 from llama_c4.results.runs.run_summary import scan
+from tests.blank_figures import skip_figure_files
 from tests.command_line import quiet_environment
-from tests.end_to_end.figures import skip_figure_files
 from tests.micro_run import BUDGET, DATA, SHAPE
 
 pytestmark = pytest.mark.slow

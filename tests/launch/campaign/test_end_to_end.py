@@ -16,10 +16,10 @@ from llama_c4.launch.campaign.definition import parse_definition
 from llama_c4.launch.campaign.driver import open_campaign
 from llama_c4.launch.campaign.select import read_selection
 from llama_c4.results.runs.run_summary import scan
+from tests.blank_figures import skip_figures
 from tests.checkout import ROOT
 from tests.command_line import quiet_environment
 from tests.end_to_end.runs import records
-from tests.launch.blank_figures import use_blank_figures
 from tests.launch.campaign.small_campaign import run_through, states
 from tests.micro_run import BUDGET, DATA, SHAPE
 from tests.warm_start import Started, WarmStart
@@ -126,7 +126,7 @@ def test_a_signal_stops_the_campaign_and_the_same_command_resumes_it(
     process.send_signal(signal.SIGTERM)
     assert process.wait() == 75
     assert "stopped" in states(open_campaign(folder))["first"]
-    use_blank_figures(monkeypatch)
+    skip_figures(monkeypatch)
     assert main(["campaign", str(file), "--on", "debug", "--folder", str(folder)]) == 1
     assert states(open_campaign(folder))["third"] == ["succeeded"] * 2
 

@@ -26,8 +26,8 @@ from llama_c4.launch.campaign.results import build_presets, compute_cost, read_r
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.launch.debug import DebugCluster
 from llama_c4.results.document import to_html
+from tests.blank_figures import skip_figures
 from tests.config.package_copy import copy_config_package
-from tests.launch.blank_figures import use_blank_figures
 from tests.launch.campaign.saved_folder import SavedFolder
 from tests.launch.campaign.slots import pretend
 from tests.launch.campaign.small_campaign import run_through, set_up, states
@@ -161,7 +161,7 @@ def test_the_page_escapes_run_messages(campaign: Campaign) -> None:
 def test_the_report_command_recognizes_a_campaign(
     campaign: Campaign, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    use_blank_figures(monkeypatch)
+    skip_figures(monkeypatch)
     assert main(["report", str(campaign.folder), "--out", str(tmp_path / "r.html")]) == 0
     page = (tmp_path / "r.html").read_text()
     assert "Campaign test" in page and "Winner at the last stage, third" in page

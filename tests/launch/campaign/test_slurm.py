@@ -17,7 +17,7 @@ from llama_c4.launch.campaign.select import read_selection
 from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.slurm.cluster import SlurmCluster
 from llama_c4.results.runs.run_summary import scan
-from tests.launch.blank_figures import use_blank_figures
+from tests.blank_figures import skip_figures
 from tests.launch.campaign.small_campaign import set_up, states
 from tests.launch.slurm.cluster import TestCluster
 from tests.launch.slurm.processes import poll
@@ -51,7 +51,7 @@ def test_a_failed_run_holds_up_a_campaign_and_one_resume_runs_it_to_its_report(
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    use_blank_figures(monkeypatch)  # the last job still draws those of its report
+    skip_figures(monkeypatch)  # the last job still draws those of its report
     file, folder = tmp_path / "micro.yaml", tmp_path / "campaign"
     file.write_text(json.dumps(tree))
     command = ["campaign", str(file), "--on", "slurm", "--folder", str(folder)]

@@ -16,8 +16,8 @@ from llama_c4.results.document import Number, Span, Table
 from llama_c4.results.report.html import Opening, write_page, write_report
 from llama_c4.results.report.plotting.catalog import PLOTS
 from llama_c4.results.report.plotting.dynamics_catalog import DYNAMICS_PLOTS
+from tests.blank_figures import skip_figure_files
 from tests.fake_runs import BATCH_TOKENS, healthy, write_dynamics, write_run
-from tests.results.fake_figures import fake_figure_files
 
 webdriver = pytest.importorskip("selenium.webdriver", reason="needs selenium (a development dependency)")
 WebDriverWait = pytest.importorskip("selenium.webdriver.support.wait").WebDriverWait
@@ -68,7 +68,7 @@ def report(tmp_path_factory: pytest.TempPathFactory) -> Path:
     write_run(runs, "diverged", lr=0.5, loss=lambda update: math.nan if update > 70 else healthy(update) * 1.2)
     write_run(runs, "unfinished", updates=50, state="training")
     with pytest.MonkeyPatch.context() as patch:
-        fake_figure_files(patch)  # the page does not use them
+        skip_figure_files(patch)  # the page does not use them
         write_report([runs], out, labels=[f"lr=0.5={LABEL}"])
     return out
 

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import html
+import itertools
 import json
 import re
 import shlex
@@ -22,8 +23,8 @@ from llama_c4.results.report.plotting.chart_builder import build_chart
 from llama_c4.results.report.run_details import build_runs_table
 from llama_c4.results.runs.run_summary import RunSummary, read_run, scan
 from llama_c4.run.compose import compose_config
+from tests.blank_figures import skip_figure_files, skip_figures
 from tests.fake_runs import healthy, write_run
-from tests.results.fake_figures import fake_figure_files, fake_figures
 from tests.tiers import release_after_first_case
 
 HOSTILE = "<script>alert(1)</script>&\"'"
@@ -70,7 +71,7 @@ def page_of_all(tmp_path_factory: pytest.TempPathFactory) -> str:
     write_run(folder, "unfinished", updates=50, state="training")
     out = tmp_path_factory.mktemp("out") / "r.html"
     with pytest.MonkeyPatch.context() as patch:
-        fake_figure_files(patch)
+        skip_figure_files(patch)
         write_report([folder], out)
     return out.read_text()
 
@@ -230,12 +231,19 @@ def read_files(folder: Path) -> dict[str, bytes]:
     return {str(f.relative_to(folder)): f.read_bytes() for f in folder.rglob("*") if f.is_file()}
 
 
+def number_figure_files(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Draw no figure, and fill each file with another number, so that a replaced file can be detected."""
+    skip_figures(monkeypatch)
+    numbers = itertools.count()
+    monkeypatch.setattr(render, "render_figure_file", lambda *_: str(next(numbers)).encode())
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("renderer_name", [pytest.param("render_figure_file", marks=pytest.mark.release), "render_svg"])
 def test_figure_error_leaves_the_earlier_report_intact(
     renderer_name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fake_figures(monkeypatch)
+    number_figure_files(monkeypatch)
     renderer = getattr(render, renderer_name)
     out = tmp_path / "out" / "r.html"
     write_report([write_run(tmp_path, "early")], out)
@@ -261,7 +269,7 @@ def test_figure_error_leaves_the_earlier_report_intact(
 def test_write_error_leaves_all_files_intact(
     obstacle: str, report_exists: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fake_figures(monkeypatch)
+    number_figure_files(monkeypatch)
     out = tmp_path / "out" / "r.html"
     out.parent.mkdir()
     if "/" in obstacle:
@@ -309,8 +317,7 @@ def test_the_loss_of_a_later_evaluation_is_shown_as_such(tmp_path: Path) -> None
 
 
 @pytest.mark.slow
-def test_pdf_and_svg_figures_are_written_with_the_pngs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    fake_figures(monkeypatch)
+def test_pdf_and_svg_figures_are_written_with_the_pngs(tmp_path: Path) -> None:
     out = tmp_path / "out" / "r.html"
     write_report([write_run(tmp_path, "run")], out, formats=["pdf", "svg"])
     names = {path.name for path in (tmp_path / "out" / "r_figures").iterdir()}
@@ -388,7 +395,7 @@ def test_reproduction_command_quotes_any_run_name(tmp_path: Path, name: str, mon
 def test_markdown_report_opens_with_the_result_and_links_its_figures(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fake_figures(monkeypatch)
+    skip_figures(monkeypatch)
     for lr in (0.001, 0.002):
         write_run(tmp_path / "rates", f"run{lr}", lr=lr, loss=lambda update, lr=lr: healthy(update) + 10 * lr)
     assert main(["report", str(tmp_path / "rates"), "--out", str(tmp_path / "r.md"), "--label", "lr=0.001=slow"]) == 0

@@ -13,6 +13,7 @@ from llama_c4.results.report import html
 from llama_c4.results.report.plotting import render
 from llama_c4.results.report.plotting.chart import list_runs
 from llama_c4.results.report.plotting.request import PlotRequest, chart_folders
+from tests.blank_figures import skip_inline_figures
 from tests.results.mixed_folders import plant, plant_month, write_table
 
 RATES = {0.002: 3.52, 0.004: 3.5, 0.008: 3.52}
@@ -42,7 +43,7 @@ def page_charts(monkeypatch, tmp_path):
         return b""
 
     monkeypatch.setattr(render, "render_figure_file", record)
-    monkeypatch.setattr(render, "render_svg", lambda *_: "")
+    skip_inline_figures(monkeypatch)
 
     def build(folder, *labels):
         html.write_report([folder], tmp_path / "page.md", labels=labels)

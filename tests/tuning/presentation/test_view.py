@@ -12,7 +12,7 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_compact
 from llama_c4.tuning.presentation.report import write_report
 from llama_c4.tuning.presentation.view import check_view_output, parse_arms
-from tests.launch.blank_figures import use_blank_figures
+from tests.blank_figures import skip_figures
 from tests.tuning.study_folder import chart_of, read_rows, write_curves
 
 ARMS = ("adamw", "muon qk_norm=True", "betas=[0.9,0.95]", "a", "b", "a,b")
@@ -125,7 +125,7 @@ def test_view_has_the_interval_of_compare_in_every_output_and_changes_no_file(la
     monkeypatch.setattr("llama_c4.figure.render_figure_file", record)
     run("plot", *view)
     assert [path.name for path in Path().glob("*.pdf")] == ["plot-muon-sgd.pdf"]
-    use_blank_figures(monkeypatch)
+    skip_figures(monkeypatch)
     monkeypatch.setattr("llama_c4.results.report.plotting.render.render_figure_file", record)
     monkeypatch.setattr("llama_c4.tuning.presentation.report.write_report", write_report)
     run("report", *view, "--out=view.md")

@@ -17,8 +17,8 @@ from llama_c4.results.report.plotting.render import render_figure_file, render_s
 from llama_c4.results.report.plotting.spec import NARROW_LAYOUT, WIDE_LAYOUT, Plot
 from llama_c4.results.runs.dynamics_records import load_dynamics
 from llama_c4.results.runs.run_summary import RunSummary, read_run
+from tests.blank_figures import skip_inline_figures
 from tests.fake_runs import BATCH_TOKENS, UPDATES, write_dynamics, write_run
-from tests.results.fake_figures import fake_inline_figures
 from tests.tiers import release_after_first_case
 
 BY_NAME = {plot.name: plot for plot in DYNAMICS_PLOTS}
@@ -90,7 +90,7 @@ def test_online_and_posthoc_densities_share_a_figure(run: RunSummary) -> None:
 def test_corrupt_arrays_are_reported_and_the_rest_is_drawn(
     run: RunSummary, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fake_inline_figures(monkeypatch)  # every chart is still drawn for its PNG file
+    skip_inline_figures(monkeypatch)  # every chart is still drawn for its PNG file
     (run.path / "dynamics" / "arrays" / "update_00000031.npz").write_bytes(b"no archive")
     np.savez(run.path / "dynamics" / "arrays" / "update_00000061.npz", other=np.zeros(1))
     reloaded = load_dynamics(read_run(run.path))
