@@ -41,9 +41,10 @@ from llama_c4.tools.parity.cases import (
     NUM_SEQUENCES,
     NUM_UPDATES,
     NUM_WORKERS,
-    OPTIMIZER_TOLERANCES,
     PLAIN_OVERRIDES,
     TOLERANCES,
+    UPDATE_GROUPS,
+    UPDATE_TOLERANCES,
     Differences,
     ParityCase,
 )
@@ -125,7 +126,7 @@ def _compare(case: ParityCase, tracer: _CaseTracer) -> tuple[str, Literal["passe
 
     # transformers computes norms and RoPE tables in float32, even in a float64 model.
     is_hf_float64 = case.kind == "transformers" and precision == "float64"
-    tolerances_by_precision = OPTIMIZER_TOLERANCES if case.group == "optimizer" else TOLERANCES
+    tolerances_by_precision = UPDATE_TOLERANCES if case.group in UPDATE_GROUPS else TOLERANCES
     tolerances = tolerances_by_precision["float32" if is_hf_float64 else precision]
     tolerance_text = " ".join(f"{tolerance:.0e}" for tolerance in tolerances)
     if all(difference <= tolerance for difference, tolerance in zip(differences, tolerances, strict=True)):

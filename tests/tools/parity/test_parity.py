@@ -141,12 +141,13 @@ def test_a_case_that_runs_out_of_memory_is_skipped(
 
 
 @pytest.mark.slow
-def test_amplified_rounding_of_the_weights_fails_only_optimizer_kernels(monkeypatch, capsys):
-    monkeypatch.setattr(Trace, "compute_differences", lambda *_: (3e-7, 2e-6, 4e-6, 3e-3))
-    skip_args = [arg for group in CASE_GROUPS if group not in ("loss", "optimizer") for arg in ("--skip", group)]
+def test_amplified_rounding_of_the_weights_fails_only_other_implementations_of_the_update(monkeypatch, capsys):
+    monkeypatch.setattr(Trace, "compute_differences", lambda *_: (3e-7, 2e-6, 4e-6, 2e-3))
+    checked_groups = ("loss", "optimizer", "packed")
+    skip_args = [arg for group in CASE_GROUPS if group not in checked_groups for arg in ("--skip", group)]
     assert main(["parity", *SMALL, *skip_args]) == 1
     rows = verdicts(capsys.readouterr().out)
-    assert (rows["loss=chunked"], rows["optimizer_kernel=fused"]) == ("yes", "NO")
+    assert (rows["loss=chunked"], rows["optimizer_kernel=fused"], rows["2 packed workers"]) == ("yes", "NO", "NO")
 
 
 def test_a_small_wrong_tensor_is_not_hidden_by_the_others() -> None:
