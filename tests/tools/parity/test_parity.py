@@ -150,6 +150,24 @@ def test_amplified_rounding_of_the_weights_fails_only_other_implementations_of_t
     assert (rows["loss=chunked"], rows["optimizer_kernel=fused"], rows["2 packed workers"]) == ("yes", "NO", "NO")
 
 
+@pytest.mark.slow
+def test_wrong_beta_in_the_default_kernel_of_muon_fails(monkeypatch, capsys):
+    """Muon rejects `optimizer_kernel=fused`, but `auto` uses fused AdamW for the parameters that are not matrices."""
+    args = ["parity", *SMALL, "optim=muon", *(f"--skip={group}" for group in CASE_GROUPS if group != "optimizer")]
+    assert main(args) == 0
+    assert verdicts(capsys.readouterr().out)["optimizer_kernel=auto"] == "yes"
+
+    fused_adamw = torch._fused_adamw_
+
+    def wrong(*tensors, **options):
+        return fused_adamw(*tensors, **options | {"beta2": 0.999})
+
+    monkeypatch.setattr(torch, "_fused_adamw_", wrong)
+    assert main(args) == 1
+    rows = verdicts(capsys.readouterr().out)
+    assert (rows["optimizer_kernel=auto"], rows["optimizer_kernel=foreach"]) == ("NO", "yes")
+
+
 def test_a_small_wrong_tensor_is_not_hidden_by_the_others() -> None:
     ones = torch.ones(1_000_320)
     reference = Trace("bfloat16", torch.ones(1, 1), ones, 0 * ones, ones, (320, 1_000_000))
