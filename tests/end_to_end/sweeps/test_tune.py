@@ -119,8 +119,9 @@ def test_report_plot_and_presets(study, tmp_path, capsys):
     page = (study / "report.html").read_text()
     assert "optim.name: adamw → muon" in page
     assert str(study.parent.parent) not in page
-    assert main(["report", str(study), "--format", "latex", "--label", "muon=Muon & co"]) == 0
-    assert capsys.readouterr().out.count(r"Muon \& co") == 3  # two sizes, and the note on optimizer states
+    # The label is one word, because measured times set the widths of the columns, and cells break at spaces.
+    assert main(["report", str(study), "--format", "latex", "--label", "muon=Muon&co"]) == 0
+    assert capsys.readouterr().out.count(r"Muon\&co") == 3  # two sizes, and the note on optimizer states
     assert main(["plot", str(study), "--label", "muon=Mine", "--out", str(tmp_path / "figure.svg")]) == 0
     assert ">Mine<" in (tmp_path / "figure.svg").read_text()
     assert main(["report", str(study), "--noise", "0.01"]) == 2
