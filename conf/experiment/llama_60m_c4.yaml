@@ -4,6 +4,8 @@
 defaults:
   - override /lr_schedule: cosine_zero_based
 
+# This file fixes the model's shape. For another size, override the dimensions instead of selecting model=250m.
+# With a local tokenizer file, also set model.vocab_size=32000 on the command line.
 model:
   vocab_size: 32000 # without T5's 100 sentinel tokens
   context_length: 255 # a row of 256 tokens has 255 predicted tokens

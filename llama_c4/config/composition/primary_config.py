@@ -1,4 +1,7 @@
-"""Find and check the primary config that `--config-name` selects: a file with `defaults: [train, _self_]`."""
+"""Find and check the primary config that `--config-name` selects: a file with `defaults: [train, _self_]`.
+
+Reports call the runs of mine.yaml `config_name=mine`.
+"""
 
 from __future__ import annotations
 

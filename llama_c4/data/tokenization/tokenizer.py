@@ -1,4 +1,7 @@
-"""Load, validate, train and compare tokenizers, and apply them to prompts and generated tokens."""
+"""Load, validate, train and compare tokenizers, and apply them to prompts and generated tokens.
+
+In a document, text that spells a special token, such as `</s>`, is encoded as plain text.
+"""
 
 from __future__ import annotations
 

@@ -31,7 +31,11 @@ _HPARAMS_STATUSES = {"finished": api_pb2.STATUS_SUCCESS, "diverged": api_pb2.STA
 
 
 class TensorBoardSink:
-    """Writes records to RUN/tensorboard, indexed by optimizer step. A write error is reported once, never raised."""
+    """Writes records to RUN/tensorboard, indexed by optimizer step. A write error is reported once, never raised.
+
+    The HParams tab lists each run's recipe with its `final_validation/loss`, and the Text tab shows its state. A
+    diverged run's `train/loss` ends with NaN.
+    """
 
     def __init__(self, run_dir: Path, settings: Mapping[str, Any], *, message: Callable[[str], None]) -> None:
         self._run_dir = run_dir

@@ -2,6 +2,7 @@
 
 The final validation makes one *pass* over the validation split per model: the trained weights, each worker's weights,
 and their EMA. Every pass stores its sums with a digest of its weights and settings, and resumes only if that matches.
+An interrupted `llama-c4 evaluate` starts that checkpoint's evaluation again instead.
 """
 
 from __future__ import annotations

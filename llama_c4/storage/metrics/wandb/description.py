@@ -71,7 +71,11 @@ def build_start_item(
 
 
 def build_end_item(run: WandbRun, state: str, exit_code: int) -> dict[str, Any]:
-    """Build the last input line of the W&B subprocess."""
+    """Build the last input line of the W&B subprocess.
+
+    W&B shows the state `finished` as Finished, and `diverged` and `failed` as Failed. It shows `interrupted`, as before
+    a requeue, as Preempted, or as Failed in a W&B sweep. Until then the state is `training`, which it shows as Running.
+    """
     is_preempted = state == "interrupted" and run.sweep_id is None  # W&B would requeue a sweep's trial
     return {"exit_code": exit_code, "state": state, "is_preempted": is_preempted}
 

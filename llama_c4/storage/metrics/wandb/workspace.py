@@ -97,6 +97,9 @@ def save_workspace(
 ) -> str:
     """Save the workspace as a new view of a project.
 
+    Without `run_ids`, it shows the whole project, including restarted runs. Scatter and importance panels pool all
+    runs. Outside a full grid, they therefore mix the effects of different settings, unlike `llama-c4 report`.
+
     Args:
         entity: The W&B user or team.
         project: The W&B project.
