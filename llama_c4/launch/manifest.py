@@ -67,7 +67,11 @@ class Submission:
         return self.array.resources
 
     def enter_directory(self) -> None:
-        """Move a SLURM job to `cwd`, or raise ConfigError. A container or a wrapper may have started it elsewhere."""
+        """Move a SLURM job to `cwd`, or raise ConfigError. A container or a wrapper may have started it elsewhere.
+
+        So may `--chdir` in `srun_args`, or a `cd` in the launcher's `setup` or `python`. The error fails the jobs of
+        `evaluate` and `analyse`, and a run with a relative `run.output_dir`. Other jobs only log it as a warning.
+        """
         if self.launcher != "slurm":  # the other launchers choose their jobs' directory themselves
             return
         start_dir = str(Path.cwd())

@@ -2,7 +2,17 @@
 
 Hydra merges the groups in the order of train.yaml. So `experiment=best model=50m` keeps the width that `best` sets, and
 optim/adamw.yaml resets the `optim.lr` of a model's file. A file's group choices count as values too, here with keys
-such as `lr_schedule`.
+such as `lr_schedule`. So `optim=schedule_free recipe=modern` warns, because the recipe's schedule replaces the
+optimizer's.
+
+Ordinary adjustments get no warning. A file may adjust a file that it extends or selects, or a detail of a built-in
+choice, such as the warm-up of `lr_schedule=wsd`. The user's sweep or `+cluster=NAME` may adjust the user's other files.
+
+The warning misses three cases:
+
+* The user's own Hydra application composes the config.
+* A campaign replaces a value of an experiment.
+* An experiment replaces a single key of `runtime=cpu` or `logger=none`.
 """
 
 from __future__ import annotations

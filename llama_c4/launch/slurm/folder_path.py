@@ -18,7 +18,10 @@ _HINT = "Choose another --folder or run.output_dir."
 
 
 def check_folder_path(folder: Path, arrays: Sequence[JobArray]) -> list[str]:
-    """Return an error if a job folder's absolute path has a control character, or a pattern that would be replaced."""
+    """Return an error if a job folder's absolute path has a control character, or a pattern that would be replaced.
+
+    SLURM would misread a backslash, or a pattern such as `%j` or `%20`. Only `submitit_folder` may have patterns.
+    """
     path = folder.resolve()
     printable_path = escape_control_characters(str(path))
     if match := _CONTROL_CHARACTER.search(str(path)):

@@ -155,7 +155,10 @@ class RecordedSweep:
         stop_holder(self._lock)
 
     def resume(self, *, accept: bool, trust_code: bool) -> int:
-        """Repeat the sweep's command. Overrides can name any code, so a record from elsewhere is only shown."""
+        """Repeat the sweep's command. Overrides can name any code, so a record from elsewhere is only shown.
+
+        Unless the sweep was detached, this waits for its runs. `llama-c4 resume` submits the next sweep only then.
+        """
         cwd = Path(self._record.cwd)
         overrides = self._record.overrides
         command = escape_control_characters(f"cd {quote_path(cwd)} && llama-c4 train -m {shlex.join(overrides)}")
