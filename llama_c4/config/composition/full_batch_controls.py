@@ -4,6 +4,9 @@ A full-batch run computes every gradient on the same training subset, the *fixed
 data that never repeats, instead. The overrides describe the full-batch run. `control=NAME` is applied last and changes
 the trainer, data, batch size and token budget. The learning rate and schedule stay the same. The epoch length and
 logging interval scale with the budget, and are rounded up.
+That can give fewer evaluations.
+
+A control ignores `training.batch_tokens` in a file. There, `preset.batch_tokens` sets the model's default instead.
 """
 
 from __future__ import annotations

@@ -153,7 +153,10 @@ class Secant:
 
     @property
     def stability_ratio(self) -> float:
-        """ρ; NaN for an ascent."""
+        """ρ; NaN for an ascent.
+
+        It is lower than `sharpness/raw`, because it averages all eigenvalues, weighted by the gradient.
+        """
         return math.nan if self.is_ascent else self.curvature / (-2 * self.slopes[0])
 
     @property

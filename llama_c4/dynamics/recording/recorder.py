@@ -5,6 +5,9 @@ when the training loop runs its callbacks, the recorder temporarily restores the
 statistics. The step itself is therefore unaffected, a stop request can interrupt a measurement safely, and a run that
 resumes from that point has everything needed to finish the measurement.
 
+With several ranks, rank 0 holds all model-sized vectors. If exact Hessian-vector products do not fit in memory, use
+`dynamics.hessian=finite_differences`, which slightly underestimates the top eigenvalue.
+
 Notation: D = number of parameters.
 """
 
