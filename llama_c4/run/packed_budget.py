@@ -2,6 +2,18 @@
 
 Their topologies read the budget and the evaluation interval from two constants of the model's preset, which are part of
 the identities of the published runs. Where a constant does not fit the composed model, one model's default replaces it.
+
+* The budget, `preset.packed_total_tokens`, is kept if it is within 2% of 20 tokens per parameter. Otherwise the run
+  uses `training.tokens_per_parameter=20`.
+* The interval, `preset.packed_epoch_tokens`, is kept if it divides among the workers. Otherwise the run uses
+  `training.epoch_tokens_per_parameter=0.5`. At 20M, `model.num_layers=16` therefore has 60 evaluations instead of 40.
+  Each interval may end with a short batch, which affects a short run's loss.
+
+The budget and each interval are rounded down to whole sequences per worker. Only a `training.epoch_tokens` that does
+not divide is rejected.
+
+In a user's model file, the two constants are optional and always apply, so a resized copy of 20m.yaml should omit them.
+A run's config.yaml has the values that it used, while the DictConfig of a user's Hydra application has the constants.
 """
 
 from __future__ import annotations

@@ -335,7 +335,10 @@ class _Trial:
             self._check_workers(config.topology)
 
     def _check_workers(self, topology: TopologyConfig) -> None:
-        """Reject a class that needs to be the only owner of its weights."""
+        """Reject a class that needs to be the only owner of its weights.
+
+        The test follows a change for 57 steps, so it misses a copy of the weights that is used less often.
+        """
         reject_evaluation_weights(self.plan.subject, self._optimizer)
         if not topology.is_mixing and not topology.has_outer_optimizer:
             return

@@ -153,6 +153,9 @@ class OuterOptimizer:
     2311.08105): SGD with Nesterov momentum on the pseudo-gradient x - mean(y). With η = 1 and μ = 0 it is x ← W y,
     local SGD with gossip, which needs no outer optimizer.
 
+    The schedule, clipping and weight decay apply only to the inner optimizer, whose moments stay local and are never
+    reset. The outer optimizer keeps two more copies of the parameters per worker.
+
     Attributes:
         state: `anchor` (x) and `previous` (z⁻), each [n, D]. The tensors are updated in place.
     """

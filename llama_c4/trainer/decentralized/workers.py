@@ -29,6 +29,8 @@ class Workers:
     """The N workers during one update. Row i of each tensor belongs to worker i. Change the tensors in place.
 
     A row has D columns: the model's flattened tensors, each padded with zeros to a multiple of 64 columns.
+    Resuming is tested on a narrow model before training, so a rule must not assume the model's width. The global random
+    generators are seeded for each update.
 
     Attributes:
         params: The parameters, [N, D].
@@ -73,6 +75,9 @@ class Workers:
         """Return W @ values as a new tensor, and count the bytes sent.
 
         All calls in one update use the same mixing matrix W. A time-varying graph advances after each such update.
+        Suppose that a rule mixes the parameters in every update, and the moments in every second update. On a graph
+        that alternates between two peers, the moments then always reach the same peer. Use a static graph for such
+        rules.
 
         Args:
             values: One floating-point row per worker, [N, ...].
