@@ -221,7 +221,11 @@ def _is_imported_c4(run: RunSummary) -> bool:
 
 
 def _translate_imported_c4(run: RunSummary) -> RunSummary:
-    """Give another program's run on C4 the corpus settings of `data=c4`. Other runs are returned unchanged."""
+    """Give another program's run on C4 the corpus settings of `data=c4`. Other runs are returned unchanged.
+
+    `compare` thus treats `allenai/c4` as `data=c4` if the tokenizer and the pinned commits agree, and the numbers of
+    validation tokens differ by at most 0.001%. Other commands list two corpora.
+    """
     if not _is_imported_c4(run):
         return run
     corpus = translate_corpus({"data.dataset": C4_DATASET, **run.settings})

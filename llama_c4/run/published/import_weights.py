@@ -153,6 +153,13 @@ def _build_header(config: RunConfig) -> CheckpointHeader:
 def convert_tiny_llm_checkpoint(source: Path, destination: Path) -> None:
     """Convert the weights in a checkpoint of tiny-llm. Packed workers give their mean, which tiny-llm evaluates.
 
+    Commands convert the weights once, into `outputs/caches/published`. The training settings in the config of the
+    result are placeholders.
+
+    A run that starts from these weights reads its cache from the start. On tiny-llm's imported cache and with the same
+    seed, it therefore repeats tiny-llm's batches, and its log does not note this. That cache has no tokenizer, so a run
+    on it generates no text.
+
     Raises:
         CheckpointError: The file is corrupt, has an unknown format, or pickles anything but tensors and plain data.
         TrainingError: The destination cannot be written.
