@@ -6,6 +6,7 @@ clipped separately.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 
 import torch
@@ -88,6 +89,13 @@ def is_fused_adamw(optimizer: torch.optim.Optimizer) -> bool:
     return type(optimizer) is torch.optim.AdamW and all(group["fused"] for group in optimizer.param_groups)
 
 
+def _has_step_pre_hooks(optimizer: torch.optim.Optimizer) -> bool:
+    with SkipIfMissing():
+        global_hooks = sys.modules["torch.optim.optimizer"]._global_optimizer_pre_hooks  # torch.optim hides the module
+        return bool(optimizer._optimizer_step_pre_hooks or global_hooks)
+    return True
+
+
 def step_with_scaled_gradients(
     optimizer: torch.optim.Optimizer,
     gradients: list[Tensor],
@@ -100,7 +108,8 @@ def step_with_scaled_gradients(
     """Step the optimizer as if every gradient had been multiplied by `scale`.
 
     torch's fused AdamW applies the scale inside its kernel, but only in float32. For float64 gradients and for other
-    optimizers, the gradients are multiplied first. Do not rely on the gradients' values afterwards.
+    optimizers, the gradients are multiplied first. A step pre-hook always sees the scaled gradients. Do not rely on the
+    gradients' values afterwards.
 
     Args:
         gradients: The `.grad` tensors of the optimizer's parameters, of one device and dtype.
@@ -111,10 +120,13 @@ def step_with_scaled_gradients(
     """
     is_fused = is_fused_adamw(optimizer)
     grad_scale = None
-    if is_fused and gradients[0].dtype == torch.float32:
-        grad_scale = scale.reciprocal().float()
-    else:
+    if not is_fused or gradients[0].dtype != torch.float32:
         torch._foreach_mul_(gradients, scale.to(gradients[0].dtype))
+    elif _has_step_pre_hooks(optimizer):
+        # This division rounds like the kernel's, so a hook that only reads changes no bit of the run.
+        torch._foreach_div_(gradients, scale.reciprocal().float())
+    else:
+        grad_scale = scale.reciprocal().float()
 
     if not is_fused:
         step_optimizer(optimizer, ranks, closure)

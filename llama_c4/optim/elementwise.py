@@ -7,8 +7,8 @@ at 0.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
@@ -33,6 +33,7 @@ class SGD(_Descent):
     """Gradient descent, in the direction g."""
 
     name = "sgd"
+    unread_options: ClassVar[Mapping[str, str]] = {"momentum": "For SGD with momentum, select optim=heavy_ball."}
 
     @classmethod
     def build(cls, config: Any, groups: list[ParamGroup], kernel: str, *, is_on_cuda: bool) -> torch.optim.Optimizer:

@@ -19,13 +19,14 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from llama_c4.config.errors import ConfigError
+from llama_c4.config.errors import ConfigError, TrainingError
 from llama_c4.config.parametrization import MuonScaling
 from llama_c4.config.schema import (
     AdamGroupConfig,
@@ -33,6 +34,7 @@ from llama_c4.config.schema import (
     MatrixConfig,
     MuonConfig,
     NorMuonConfig,
+    ScheduledMomentumConfig,
     SpeedrunOptimConfig,
 )
 from llama_c4.config.workers import require_scalar
@@ -40,6 +42,7 @@ from llama_c4.optim.elementwise import CautiousAdam
 from llama_c4.optim.lr_schedule import compute_momentum
 from llama_c4.optim.optimizer import (
     ADAMW,
+    SCHEDULED_MOMENTUM,
     ActiveGroup,
     AdamW,
     ParamGroup,
@@ -63,6 +66,9 @@ from llama_c4.optim.param_groups import Group, build_decay_groups
 from llama_c4.optim.roles import ParameterInfo
 from llama_c4.runtime.distributed.ranks import Ranks
 from llama_c4.runtime.hardware.matmul import has_fast_bfloat16
+
+Options = Mapping[str, Any]
+"""The values of a rule's `direction_options` in one step. The momentum is None if it follows the config's schedule."""
 
 MIN_SECOND_MOMENT = 1e-10
 ANVIL_MARGINS = {"float32": 1.05, "bfloat16": 1.06}
@@ -96,11 +102,12 @@ class MatrixRule(UpdateRule):
     """Base class of the Muon variants: momentum, orthogonalization, then normalization.
 
     Every group has the options `lr_ratio`, `weight_decay` and `role`: `matrix` for this rule, and `embedding`, `norm`
-    or `adam` for `adam_rule`. A matrix group with `is_transposed` stores its matrices as [columns, rows].
+    or `adam` for `adam_rule`. A matrix group with `is_transposed` stores its matrices as [columns, rows]. A
+    matrix group also has `adjust_lr` and the `direction_options`. The config gives only their initial values.
 
     Attributes:
         adam_rule: The rule for the parameters that are not orthogonalized.
-        coefficients: The steps of the orthogonalization.
+        direction_options: The group options that determine the update direction.
         has_cautious_decay: True if weight decay applies only to the elements of `decay_mask`.
         scales_decay_by_step_size: If True, weight decay is lr · η · wd with step size η, instead of lr · wd.
     """
@@ -108,7 +115,7 @@ class MatrixRule(UpdateRule):
     stored_name = "MatrixOptimizer"
     is_elementwise = False
     adam_rule: UpdateRule = ADAMW
-    coefficients: Sequence[Coefficients]
+    direction_options: tuple[str, ...] = ("momentum", "orthogonalize_in")
     has_cautious_decay = False
     scales_decay_by_step_size = False
 
@@ -186,11 +193,56 @@ class MatrixRule(UpdateRule):
     def for_group(self, group: ParamGroup) -> UpdateRule:
         return self if group["role"] == "matrix" else self.adam_rule
 
+    def complete_group(self, group: ParamGroup) -> None:
+        group.setdefault("kind", Muon.name)
+        if "momentum" not in group:
+            self.schedule_momentum(group, {})
+        for key in ("adjust_lr", *self.direction_options):
+            group.setdefault(key, getattr(self.config, key))
+
+    def schedule_momentum(self, group: ParamGroup, states: Mapping[Tensor, State]) -> None:
+        if not isinstance(self.config, ScheduledMomentumConfig):
+            return
+        steps = [states.get(p, {}).get("step", 0) for p in group.get("params", ())]
+        momentum = compute_momentum(max(steps, default=0), self.config)
+        group["momentum"] = momentum
+        group[SCHEDULED_MOMENTUM] = momentum
+
+    def read_options(self, group: ParamGroup | None = None) -> Options:
+        """Read the `direction_options` of a group, or those that the config gives to a new group."""
+        if group is None:
+            group = {}
+            self.complete_group(group)
+        options = {}
+        for key in self.direction_options:
+            value = group[key]
+            options[key] = value.item() if hasattr(value, "item") else value  # a number of torch or NumPy
+        if options["momentum"] == group.get(SCHEDULED_MOMENTUM):
+            options["momentum"] = None
+        return options
+
+    def _select_momentum(self, step: int, options: Options) -> float:
+        """Return the momentum for matrices with `step` updates. The schedule skips the steps that they have missed."""
+        momentum: float | None = options["momentum"]
+        if momentum is not None:
+            return momentum
+        assert isinstance(self.config, ScheduledMomentumConfig)
+        return compute_momentum(step, self.config)
+
     def init_state(self, p: Tensor, group: ParamGroup) -> State:
         return {"step": 0} | {key: p.new_zeros(shape) for key, shape in self.state_shapes(p).items()}
 
     def step(self, groups: Sequence[ActiveGroup], ranks: Ranks) -> None:
-        """Update the matrices. Those with the same step, and the same shape up to transposition, form one stack."""
+        """Update the matrices, each with the options that its group has now."""
+        groups_by_options: dict[tuple[tuple[str, Any], ...], list[ActiveGroup]] = defaultdict(list)
+        for group, params, states in groups:
+            options = self.read_options(group)
+            groups_by_options[tuple(options.items())].append((group, params, states))
+        for items, similar_groups in groups_by_options.items():
+            self._step_groups(similar_groups, dict(items), ranks)
+
+    def _step_groups(self, groups: Sequence[ActiveGroup], options: Options, ranks: Ranks) -> None:
+        """Update groups with equal options. Matrices with equal steps and shapes, up to transposition, form a stack."""
         buckets: dict[Any, list[tuple[Tensor, State, ParamGroup]]] = defaultdict(list)
         for group, params, states in groups:
             for p, state in zip(params, states, strict=True):
@@ -204,18 +256,21 @@ class MatrixRule(UpdateRule):
             bucket_states = [state for _, state, _ in bucket]
             inputs.append((bucket_grads, bucket_states))
 
-        directions_by_bucket = self._compute_buckets(inputs, ranks)
+        directions_by_bucket = self._compute_buckets(inputs, options, ranks)
         for bucket, directions in zip(buckets.values(), directions_by_bucket, strict=True):
             for (p, state, group), direction in zip(bucket, directions, strict=True):
                 self._update_matrix(p, direction, state, group)
 
-    def _compute_buckets(self, inputs: list[tuple[list[Tensor], list[State]]], ranks: Ranks) -> Iterable[list[Tensor]]:
+    def _compute_buckets(
+        self, inputs: list[tuple[list[Tensor], list[State]]], options: Options, ranks: Ranks
+    ) -> Iterable[list[Tensor]]:
         """Compute the directions of each (gradients, states). A single process does so lazily, to save memory."""
         if ranks.size == 1 or not inputs:
-            return (self.compute_directions(states[0]["step"], grads, states) for grads, states in inputs)
-        stacks = [self.compute_stack(states[0]["step"], grads, states) for grads, states in inputs]
-        orthogonalize_sharded_(stacks, self.orthogonalize, ranks)
-        return (self.finish_directions(u, grads, states) for u, (grads, states) in zip(stacks, inputs, strict=True))
+            return (self.compute_directions(states[0]["step"], grads, states, options) for grads, states in inputs)
+        stacks = [self.compute_stack(states[0]["step"], grads, states, options) for grads, states in inputs]
+        orthogonalize_sharded_(stacks, partial(self.orthogonalize, options=options), ranks)
+        results = zip(stacks, inputs, strict=True)
+        return (self.finish_directions(u, grads, states, options) for u, (grads, states) in results)
 
     def _update_matrix(self, p: Tensor, direction: Tensor, state: State, group: ParamGroup) -> None:
         """Apply weight decay and the step in place, by the formulas in the module docstring."""
@@ -240,11 +295,14 @@ class MatrixRule(UpdateRule):
         rows, columns = p.shape[-2:]
         if group.get("is_transposed"):
             rows, columns = columns, rows
-        if self.config.adjust_lr == "original":
+        _check_choice("adjust_lr", group["adjust_lr"], ("original", "match_rms_adamw"))
+        if group["adjust_lr"] == "original":
             return math.sqrt(max(1.0, rows / columns))
         return 0.2 * math.sqrt(max(rows, columns))
 
-    def compute_directions(self, step: int, grads: Sequence[Tensor], states: Sequence[State]) -> list[Tensor]:
+    def compute_directions(
+        self, step: int, grads: Sequence[Tensor], states: Sequence[State], options: Options
+    ) -> list[Tensor]:
         """Compute the update direction of each matrix. Updates `states` in place and leaves `grads` unchanged.
 
         Args:
@@ -252,26 +310,26 @@ class MatrixRule(UpdateRule):
             grads: Gradients whose shapes are equal up to transposition.
             states: State of each matrix, with the keys of `state_shapes`.
         """
-        stack = self.compute_stack(step, grads, states)  # [k, s, l]
-        stack = self.orthogonalize(stack)
-        return self.finish_directions(stack, grads, states)
+        stack = self.compute_stack(step, grads, states, options)  # [k, s, l]
+        stack = self.orthogonalize(stack, options)
+        return self.finish_directions(stack, grads, states, options)
 
-    def compute_stack(self, step: int, grads: Sequence[Tensor], states: Sequence[State]) -> Tensor:
+    def compute_stack(self, step: int, grads: Sequence[Tensor], states: Sequence[State], options: Options) -> Tensor:
         """Update the momenta, and return the matrices to orthogonalize: [k, s, l] with singular values below 1."""
         raise NotImplementedError
 
-    def orthogonalize(self, x: Tensor) -> Tensor:
+    def list_coefficients(self, options: Options) -> Sequence[Coefficients]:
+        """List the steps of the orthogonalization."""
+        raise NotImplementedError
+
+    def orthogonalize(self, x: Tensor, options: Options) -> Tensor:
         """Orthogonalize each matrix of a stack independently: [k, s, l] → [k, s, l]."""
-        dtype = torch.bfloat16 if self._uses_bfloat16(x) else x.dtype
-        return orthogonalize(x, self.coefficients, dtype=dtype)
+        dtype = torch.bfloat16 if _uses_bfloat16(x, options) else x.dtype
+        return orthogonalize(x, self.list_coefficients(options), dtype=dtype)
 
-    def _uses_bfloat16(self, x: Tensor) -> bool:
-        """Resolve `optim.orthogonalize_in` for the device and dtype of x."""
-        if self.config.orthogonalize_in == "fastest":
-            return x.dtype != torch.float64 and has_fast_bfloat16(x.device)
-        return self.config.orthogonalize_in == "bfloat16"
-
-    def finish_directions(self, u: Tensor, grads: Sequence[Tensor], states: Sequence[State]) -> list[Tensor]:
+    def finish_directions(
+        self, u: Tensor, grads: Sequence[Tensor], states: Sequence[State], options: Options
+    ) -> list[Tensor]:
         """Turn the orthogonalized stack u, [k, s, l], into one direction per gradient. Updates `states` in place."""
         return _unstack(u, grads)
 
@@ -308,15 +366,14 @@ class Muon(MatrixRule):
     name = "muon"
     state_keys = ("momentum",)
     update_norm = "spectral"
+    direction_options = (*MatrixRule.direction_options, "ns_steps")
     config: MuonConfig
 
-    def __init__(self, config: MuonConfig, *, is_batched: bool = True) -> None:
-        super().__init__(config, is_batched=is_batched)
-        self.coefficients = (NEWTON_SCHULZ,) * config.ns_steps
+    def list_coefficients(self, options: Options) -> Sequence[Coefficients]:
+        return (NEWTON_SCHULZ,) * int(options["ns_steps"])
 
-    def compute_stack(self, step: int, grads: Sequence[Tensor], states: Sequence[State]) -> Tensor:
-        momentum = require_scalar(self.config.momentum)
-        x = _stack(_nesterov_momentum(grads, states, momentum))  # [k, s, l]
+    def compute_stack(self, step: int, grads: Sequence[Tensor], states: Sequence[State], options: Options) -> Tensor:
+        x = _stack(_nesterov_momentum(grads, states, options["momentum"]))  # [k, s, l]
         return x / frobenius_norm(x).clamp(min=1e-7)
 
 
@@ -330,7 +387,7 @@ class NorMuon(MatrixRule):
 
     name = "normuon"
     state_keys = ("momentum",)
-    coefficients = POLAR_EXPRESS
+    direction_options = (*MatrixRule.direction_options, "beta2")
     has_cautious_decay = True
     config: NorMuonConfig
 
@@ -345,13 +402,17 @@ class NorMuon(MatrixRule):
     def state_shapes(self, p: Tensor) -> dict[str, tuple[int, ...]]:
         return super().state_shapes(p) | {"lane_energy": _second_moment_shape(p, longer=True)}
 
-    def compute_stack(self, step: int, grads: Sequence[Tensor], states: Sequence[State]) -> Tensor:
-        nesterov = _nesterov_momentum(grads, states, compute_momentum(step, self.config))
+    def list_coefficients(self, options: Options) -> Sequence[Coefficients]:
+        return POLAR_EXPRESS
+
+    def compute_stack(self, step: int, grads: Sequence[Tensor], states: Sequence[State], options: Options) -> Tensor:
+        nesterov = _nesterov_momentum(grads, states, self._select_momentum(step, options))
         return normalize_frobenius(_stack(nesterov), margin=1.02, eps=1e-6)
 
-    def finish_directions(self, u: Tensor, grads: Sequence[Tensor], states: Sequence[State]) -> list[Tensor]:
-        beta = require_scalar(self.config.beta2)
-        normalized = normalize_by_second_moment(u, states, grads, dim=-2, beta=beta)
+    def finish_directions(
+        self, u: Tensor, grads: Sequence[Tensor], states: Sequence[State], options: Options
+    ) -> list[Tensor]:
+        normalized = normalize_by_second_moment(u, states, grads, dim=-2, beta=options["beta2"])
         return _unstack(normalized, grads)
 
 
@@ -366,7 +427,7 @@ class Anvil(MatrixRule):
 
     name = "anvil"
     state_keys = ("fast", "slow")
-    coefficients = ANVIL_COEFFICIENTS
+    direction_options = (*NorMuon.direction_options, "engage_step", "fast_beta", "slow_beta", "fast_weight")
     has_cautious_decay = True
     config: AnvilConfig | SpeedrunOptimConfig
 
@@ -384,28 +445,31 @@ class Anvil(MatrixRule):
     def state_shapes(self, p: Tensor) -> dict[str, tuple[int, ...]]:
         return super().state_shapes(p) | {"lane_energy": _second_moment_shape(p, longer=self._normalizes_longer_side)}
 
-    def compute_stack(self, step: int, grads: Sequence[Tensor], states: Sequence[State]) -> Tensor:
-        config = self.config
-        mu = compute_momentum(step, config)
-        is_engaged = config.engage_step is not None and step >= config.engage_step
-        fast_weight = config.fast_weight if is_engaged else 1.0
-        fast_beta = config.fast_beta if is_engaged else mu
+    def list_coefficients(self, options: Options) -> Sequence[Coefficients]:
+        return ANVIL_COEFFICIENTS
+
+    def compute_stack(self, step: int, grads: Sequence[Tensor], states: Sequence[State], options: Options) -> Tensor:
+        mu = self._select_momentum(step, options)
+        is_engaged = options["engage_step"] is not None and step >= options["engage_step"]
+        fast_weight = options["fast_weight"] if is_engaged else 1.0
+        fast_beta = options["fast_beta"] if is_engaged else mu
 
         fast = [state["fast"] for state in states]
         slow = [state["slow"] for state in states]
         torch._foreach_lerp_(fast, list(grads), 1 - fast_beta)
-        torch._foreach_lerp_(slow, list(grads), 1 - config.slow_beta)
+        torch._foreach_lerp_(slow, list(grads), 1 - options["slow_beta"])
         blended = torch._foreach_lerp(slow, fast, fast_weight)
         nesterov = torch._foreach_lerp(list(grads), blended, mu)
         del blended  # lowers the peak memory
 
-        margin = ANVIL_MARGINS["bfloat16" if self._uses_bfloat16(grads[0]) else "float32"]
+        margin = ANVIL_MARGINS["bfloat16" if _uses_bfloat16(grads[0], options) else "float32"]
         return normalize_frobenius(_stack(nesterov), margin=margin, eps=1e-6)
 
-    def finish_directions(self, u: Tensor, grads: Sequence[Tensor], states: Sequence[State]) -> list[Tensor]:
+    def finish_directions(
+        self, u: Tensor, grads: Sequence[Tensor], states: Sequence[State], options: Options
+    ) -> list[Tensor]:
         dim = -2 if self._normalizes_longer_side else -1
-        beta = require_scalar(self.config.beta2)
-        normalized = normalize_by_second_moment(u, states, grads, dim=dim, beta=beta)
+        normalized = normalize_by_second_moment(u, states, grads, dim=dim, beta=options["beta2"])
         return _unstack(normalized, grads)
 
     def decay_mask(self, x: Tensor, direction: Tensor, state: State) -> Tensor:
@@ -449,6 +513,21 @@ class SpeedrunAnvil(Anvil):
 
 MATRIX_RULES = (Muon, NorMuon, Anvil, SpeedrunAnvil)
 """The rules that `optim.name` selects."""
+
+
+def _uses_bfloat16(x: Tensor, options: Options) -> bool:
+    """Resolve the option `orthogonalize_in` for the device and dtype of x."""
+    precision: str = options["orthogonalize_in"]
+    _check_choice("orthogonalize_in", precision, ("float32", "bfloat16", "fastest"))
+    if precision == "fastest":
+        return x.dtype != torch.float64 and has_fast_bfloat16(x.device)
+    return precision == "bfloat16"
+
+
+def _check_choice(key: str, value: Any, choices: Sequence[str]) -> None:
+    """Reject a value that a callback has misspelled, because it would act like one of the choices."""
+    if value not in choices:
+        raise TrainingError(f'group["{key}"]={value!r}: expected {" or ".join(choices)}. Fix the code that sets it.')
 
 
 def _find_down_projections(parameters: Sequence[ParameterInfo]) -> set[ParameterInfo]:

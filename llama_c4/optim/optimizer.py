@@ -3,6 +3,8 @@
 A built-in optimizer is a subclass of `UpdateRule`, which states its formula, state, weight decay and stability
 threshold. `RuleOptimizer` applies the rule. The exception is `optim=adamw`, which is a plain `torch.optim.AdamW`; the
 rule `AdamW` describes it. The other rules are in `elementwise` and `muon`.
+
+As in torch, a rule reads its options from the parameter groups at each step, so a callback can change them.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ from __future__ import annotations
 import inspect
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from typing import Any, ClassVar, Literal, cast
 
 import torch
@@ -23,6 +25,7 @@ from llama_c4.config.workers import require_scalar
 from llama_c4.optim.param_groups import Group, build_decay_groups
 from llama_c4.optim.roles import ParameterInfo
 from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
+from llama_c4.runtime.distributed.torchrun_env import warn_once
 
 ParamGroup = dict[str, Any]
 """A parameter group in the format of `torch.optim`: `params` and the hyperparameters."""
@@ -37,6 +40,8 @@ Closure = Callable[..., Tensor]
 
 LR_FACTOR = "schedule_factor"
 """Group option: the group's peak learning rate divided by the run's. Groups without it have the factor 1."""
+SCHEDULED_MOMENTUM = "scheduled_momentum"
+"""Group option of a rule with a momentum schedule: the value that the schedule last gave to `momentum`."""
 RULE_KEYS = ("semantics", "window")
 """Group options that a saved state must match: the update rule's name and version, and AccumAdamW's window length."""
 
@@ -54,6 +59,7 @@ class UpdateRule:
         is_preconditioned: True if the rule divides by a second moment; see `inverse_preconditioner`.
         update_norm: The norm in which the update without momentum is steepest descent, unless it is Euclidean or
             there is no such norm.
+        unread_options: The options that its groups show although no step reads them → what to do instead.
     """
 
     name: ClassVar[str]
@@ -61,6 +67,7 @@ class UpdateRule:
     is_elementwise: ClassVar[bool] = True
     is_preconditioned: ClassVar[bool] = False
     update_norm: ClassVar[Literal["max", "spectral"] | None] = None
+    unread_options: ClassVar[Mapping[str, str]] = {}
 
     @property
     def stored_name(self) -> str:
@@ -98,6 +105,13 @@ class UpdateRule:
     def for_group(self, group: ParamGroup) -> UpdateRule:
         """Return the rule that updates a group. A Muon-style rule leaves all but the matrices to Adam."""
         return self
+
+    def complete_group(self, group: ParamGroup) -> None:
+        """Give a group the options that it lacks. Its `kind` names the algorithm, for callbacks."""
+        group.setdefault("kind", self.name)
+
+    def schedule_momentum(self, group: ParamGroup, states: Mapping[Tensor, State]) -> None:
+        """Set a group's momentum for the next step, if the rule has a momentum schedule."""
 
     def state_shapes(self, p: Tensor) -> dict[str, tuple[int, ...]]:
         """Return the shape of each state tensor of a parameter, by key."""
@@ -193,6 +207,8 @@ class AdamW(UpdateRule):
         betas = (require_scalar(config.beta1), require_scalar(config.beta2))
         eps = require_scalar(config.eps)
         flags: dict[str, Any] = cls.select_kernel(kernel)
+        for group in groups:
+            ADAMW.complete_group(group)
         return torch.optim.AdamW(groups, lr=require_scalar(config.lr), betas=betas, eps=eps, **flags)
 
     @staticmethod
@@ -257,8 +273,13 @@ class RuleOptimizer(torch.optim.Optimizer):
 
     def __init__(self, params: Iterable[Any], rule: UpdateRule, **options: Any) -> None:
         """Create the optimizer for parameters or parameter groups. `options` are the groups' defaults."""
-        super().__init__(params, options | {"semantics": rule.semantics})
         self.rule = rule
+        super().__init__(params, options | {"semantics": rule.semantics})
+
+    def add_param_group(self, param_group: ParamGroup) -> None:
+        """Add a group, with the options that its rule reads."""
+        super().add_param_group(param_group)
+        self.rule.for_group(param_group).complete_group(param_group)
 
     def __getstate__(self) -> dict[str, Any]:
         return super().__getstate__() | {"rule": self.rule}
@@ -307,6 +328,8 @@ class RuleOptimizer(torch.optim.Optimizer):
             if error := self._find_state_error(state, p, group):
                 raise CheckpointError(f"optimizer state of parameter {index}: {error}")
         super().load_state_dict(state_dict)
+        for group in self.param_groups:  # the groups of an older state dict lack some options
+            self.rule.for_group(group).complete_group(group)
 
     def _find_state_error(self, state: State, p: Tensor, group: ParamGroup) -> str | None:
         rule = self.rule.for_group(group)
@@ -328,6 +351,57 @@ class RuleOptimizer(torch.optim.Optimizer):
         return rule.find_state_error(state, group)
 
 
+class _CombinedState(MutableMapping[Any, Any]):
+    """A view of the states of several optimizers. A change reaches the optimizer that has the parameter."""
+
+    def __init__(self, members: Sequence[torch.optim.Optimizer]) -> None:
+        self._members = members
+
+    def _find_state(self, key: Any) -> Any:
+        for member in self._members:
+            if key in member.state:
+                return member.state
+        for member in self._members:
+            if any(p is key for group in member.param_groups for p in group["params"]):
+                return member.state
+        return self._members[0].state
+
+    def __getitem__(self, key: Any) -> Any:
+        return self._find_state(key)[key]
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        self._find_state(key)[key] = value
+
+    def __delitem__(self, key: Any) -> None:
+        del self._find_state(key)[key]
+
+    def __contains__(self, key: Any) -> bool:
+        return any(key in member.state for member in self._members)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.copy())
+
+    def __len__(self) -> int:
+        return len(self.copy())
+
+    def __reduce__(self) -> Any:
+        return self.copy().__reduce__()  # a saved or copied state must not take the optimizers along
+
+    # The inherited methods would use `__getitem__`, which adds a missing entry.
+
+    def get(self, key: Any, default: Any = None) -> Any:
+        return self._find_state(key).get(key, default)
+
+    def setdefault(self, key: Any, default: Any = None) -> Any:
+        return self._find_state(key).setdefault(key, default)
+
+    def copy(self) -> defaultdict[Any, Any]:
+        states: defaultdict[Any, Any] = defaultdict(dict)
+        for member in self._members:
+            states.update(member.state.items())
+        return states
+
+
 class CombinedOptimizer(torch.optim.Optimizer):
     """Several optimizers for disjoint parameters, stepped in order. Checkpoints store the name of this class.
 
@@ -345,13 +419,23 @@ class CombinedOptimizer(torch.optim.Optimizer):
         """The groups of all members."""
         return [group for member in self.members for group in member.param_groups]
 
-    @property
-    def state(self) -> defaultdict[Tensor, Any]:  # type: ignore[override]
+    @property  # type: ignore[override]
+    def state(self) -> MutableMapping[Any, Any]:
         """The per-parameter state of all members."""
-        states: defaultdict[Tensor, Any] = defaultdict(dict)
-        for member in self.members:
-            states.update(member.state.items())
-        return states
+        return _CombinedState(self.members)
+
+    @state.setter
+    def state(self, states: Mapping[Any, Any]) -> None:
+        entries = dict(states)  # the argument may be the view that is cleared next
+        self.state.clear()
+        self.state.update(entries)
+
+    def add_param_group(self, param_group: ParamGroup) -> None:
+        """Only warn, because it is unknown which member should get the group."""
+        warn_once(
+            "run.optimizer.add_param_group has no effect, because this run has several optimizers. Call it on one of "
+            "run.optimizer.members."
+        )
 
     def step(self, closure: Closure | None = None, ranks: Ranks = SINGLE_PROCESS) -> None:  # type: ignore[override]
         """Apply one update with each member. Every member finds the usual gradient in `p.grad`.
@@ -451,6 +535,14 @@ def set_lr(optimizer: torch.optim.Optimizer, lr: float | Tensor) -> None:
     for group in optimizer.param_groups:
         factor = group.get(LR_FACTOR, 1.0)
         group["lr"] = lr if factor == 1 else lr * factor
+
+
+def schedule_momentum(optimizer: torch.optim.Optimizer) -> None:
+    """Set the momentum of the groups whose rule has a momentum schedule, as `set_lr` sets the learning rate."""
+    for member in list_members(optimizer):
+        if isinstance(member, RuleOptimizer):
+            for group in member.param_groups:
+                member.rule.for_group(group).schedule_momentum(group, member.state)
 
 
 def has_single_lr(optimizer: torch.optim.Optimizer) -> bool:

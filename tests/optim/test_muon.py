@@ -130,11 +130,12 @@ def test_batched_directions_match_separate_directions(name: str) -> None:
         return [{key: g.new_zeros(shape) for key, shape in rule.state_shapes(g).items()} for g in grads]
 
     batched, separate = states(), states()
+    options = rule.read_options()
     for step in range(4):
-        actual = rule.compute_directions(step, grads, batched)
+        actual = rule.compute_directions(step, grads, batched, options)
         for i, g in enumerate(grads):
             torch.testing.assert_close(
-                actual[i], rule.compute_directions(step, [g], [separate[i]])[0], rtol=1e-12, atol=1e-13
+                actual[i], rule.compute_directions(step, [g], [separate[i]], options)[0], rtol=1e-12, atol=1e-13
             )
 
 
@@ -145,7 +146,8 @@ def test_transposed_matrix_gets_the_transposed_direction(name: str) -> None:
     rule = build_rule(name)
     wide, tall = ({key: x.new_zeros(shape) for key, shape in rule.state_shapes(x).items()} for x in (g, g.mT))
     torch.testing.assert_close(
-        rule.compute_directions(0, [g], [wide])[0], rule.compute_directions(0, [g.mT], [tall])[0].mT
+        rule.compute_directions(0, [g], [wide], rule.read_options())[0],
+        rule.compute_directions(0, [g.mT], [tall], rule.read_options())[0].mT,
     )
 
 

@@ -35,7 +35,8 @@ def test_model_and_newton_schulz_get_the_same_precision(monkeypatch, overrides, 
     with restore_process_state():
         assert build_runtime(config.runtime).precision == expected
     matrices = torch.randn(1, 8, 8, generator=torch.Generator().manual_seed(0)) / 16
-    result = RULES[config.optim.name](config.optim).orthogonalize(matrices)
+    rule = RULES[config.optim.name](config.optim)
+    result = rule.orthogonalize(matrices, rule.read_options())
     assert torch.equal(result.float(), result.bfloat16().float()) == (expected == "bfloat16")
 
 

@@ -59,7 +59,8 @@ def count_orthogonalization_flops(config: RunConfig) -> int:
     optim = select_worker(config.optim, 0)
     assert isinstance(optim, MatrixConfig)
     rule_class = next(rule for rule in MATRIX_RULES if rule.name == optim.name)
-    num_steps = len(rule_class(optim).coefficients)  # type: ignore[arg-type]  # the name selects both types
+    rule = rule_class(optim)  # type: ignore[arg-type]  # the name selects both types
+    num_steps = len(rule.list_coefficients(rule.read_options()))
     main_plan, *_ = plan_optimizers(optim, build_model_without_storage(config))
     flops = 0
     for group in main_plan.groups:
