@@ -61,7 +61,7 @@ def warn_about_reuse(config: RunConfig, folder: Path, *, has_ended: bool) -> Non
         is_data = key.partition(".")[0] == "data"
         advice = f"prepare a new data.cache_dir, and {fix}" if is_data else fix
         _warn_once(f"{action}, but {doubt}. If an edit affects the results, {advice}.")
-    for problem in (_describe_legacy_training(config, folder), *_read_legacy_doubts(folder)):
+    for problem in (_describe_legacy_training(config, folder), *_read_legacy_doubts(folder, continues=not has_ended)):
         if problem:
             _warn_once(f"{action}, but {problem}. To train again, {fix}.", example=folder)
     if has_ended:
@@ -88,14 +88,18 @@ def _warn_if_not_in_wandb(settings: WandbConfig, folder: Path) -> None:
     )
 
 
-def warn_about_legacy_weights(config: RunConfig, path: Path) -> None:
-    """Warn if an earlier version may have trained the checkpoint at `path` wrongly. Its model is `config.model`."""
+def warn_about_legacy_weights(config: RunConfig, path: Path, *, continues: bool = False) -> None:
+    """Warn if an earlier version may have trained the checkpoint at `path` wrongly. Its model is `config.model`.
+
+    Args:
+        continues: True if a branch is about to continue from the checkpoint.
+    """
     folder = find_run_folder(path)
     if folder is None:
         return
     if problem := _describe_legacy_training(config, folder):
         _warn_once(f"{problem}. The weights may not suit the class, so train again.", example=folder)
-    for doubt in _read_legacy_doubts(folder):
+    for doubt in _read_legacy_doubts(folder, continues=continues):
         _warn_once(f"{doubt}. If so, train again.", example=folder)
 
 
@@ -109,8 +113,10 @@ def _has_other_cache(config: RunConfig, folder: Path) -> bool:
     return all(version.get("identity") != trained_on for version in versions)
 
 
-def _read_legacy_doubts(folder: Path) -> list[str]:
-    return list_legacy_doubts(read_settings(folder / CONFIG_FILE, []), read_lines(folder / LINEAGE_FILE, []))
+def _read_legacy_doubts(folder: Path, *, continues: bool) -> list[str]:
+    settings = read_settings(folder / CONFIG_FILE, [])
+    lineage = read_lines(folder / LINEAGE_FILE, [])
+    return list_legacy_doubts(settings, lineage, folder, continues=continues)
 
 
 def _warn_once(warning: str, *, example: Path | None = None) -> None:

@@ -97,7 +97,7 @@ def test_custom_optimizer_from_before_0_13_resumes_and_warns_in_every_use(compos
     llama_c4.recipes(current)
     assert caplog.text.count(doubt) == 3
     llama_c4.curves(tmp_path)
-    assert "since version 0.13 are pooled" in caplog.text
+    assert "later versions are pooled" in caplog.text
     llama_c4.recipes(folder)
     assert "1 run, such as old" in caplog.text
 

@@ -379,8 +379,8 @@ class RunSummary:
 
     @cached_property
     def legacy_doubts(self) -> list[str]:
-        """The ways in which a version before 0.13 may have trained this run wrongly."""
-        return list_legacy_doubts(self.settings, self.lineage)
+        """The ways in which an earlier version may have trained this run wrongly."""
+        return list_legacy_doubts(self.settings, self.lineage, self.path)
 
     @property
     def is_branch(self) -> bool:

@@ -128,7 +128,7 @@ def _warn_about_legacy_seeds(runs: Sequence[RunSummary]) -> None:
     for run in runs:
         if doubts_by_recipe and not run.legacy_doubts:
             for doubt in doubts_by_recipe.get(run.recipe, ()):
-                warning = f"seeds from before and since version 0.13 are pooled, but {doubt}"
+                warning = f"seeds from earlier and later versions are pooled, but {doubt}"
                 log_once(logger.warning, escape_control_characters(warning))
 
     legacy_recipes = {run.recipe for run in runs if run.is_legacy_subclass}
