@@ -58,10 +58,12 @@ def check_config(config: RunConfig, folder: Path | None = None) -> None:
     if has_extensions or has_optimizers or config.topology.rule:
         from llama_c4.run.checks.optimizer import check_optimizer, warn_of_unset_decay
         from llama_c4.run.checks.rule_trial import check_rule
+        from llama_c4.run.checks.schedule_groups import check_schedule_groups
         from llama_c4.run.extensions import check_extensions
 
         with reraise_errors(enabled=config.run.debug), scratch_job(find_active_job(folder or run_folder(config))):
             if not config.run.debug:
+                check_schedule_groups(config, folder or run_folder(config))
                 check_extensions(config)
                 check_rule(config)
             if has_optimizers:
