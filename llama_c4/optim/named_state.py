@@ -2,7 +2,8 @@
 
 A built-in optimizer's state is keyed by parameter name. Its group options are not saved, because torch's
 `load_state_dict` would restore the `fused` and `foreach` flags of the machine that saved them. Hyperparameters come
-from the config instead, which the checkpoint identifies, and the learning rate comes from the schedule.
+from the config instead, which the checkpoint identifies, and the learning rate comes from the schedule. The options
+that a callback has changed are part of that callback's state; see `trainer.option_edits`.
 
 A custom optimizer saves its own state dict; see `custom.state`. Older checkpoints hold it in the format of the built-in
 optimizers, with the group options added.
@@ -72,6 +73,25 @@ def build_named_optimizer_state(optimizer: torch.optim.Optimizer, model: nn.Modu
             state["step"] = state["step"].cpu()
         parameters[name] = state
     return header | {"parameters": parameters}
+
+
+def find_resume_obstacle(optimizer: torch.optim.Optimizer) -> str | None:
+    """Describe a change of a built-in optimizer that `load_optimizer_state` would reject, with its fix."""
+    for member in list_members(optimizer):
+        if (rule := get_rule(member)) is None:
+            continue
+        for group in member.param_groups:
+            for key in RULE_KEYS:
+                if group.get(key) != member.defaults.get(key):
+                    return f'changed group["{key}"], which identifies the update rule. Leave it as the config sets it.'
+            for p in group["params"]:
+                state = member.state.get(p, {})
+                own_keys = state.keys() - {"step", *rule.for_group(group).state_shapes(p)}
+                for key in sorted(own_keys, key=str):
+                    is_like_moment = isinstance(state[key], Tensor) and state[key].shape == p.shape
+                    if rule is not ADAMW or not is_like_moment:  # torch's AdamW loads further moments
+                        return f'added "{key}" to optimizer.state[p]. Keep it in the callback, and in its state_dict.'
+    return None
 
 
 def _describe_error(error: Exception) -> str:

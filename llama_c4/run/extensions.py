@@ -20,8 +20,10 @@ from llama_c4.run.checks.estimate import build_run_plan
 from llama_c4.run.probes import SharedContext
 from llama_c4.runtime.compilation import LossFunction
 from llama_c4.runtime.device_and_precision import Runtime
+from llama_c4.runtime.legacy_runs import predates_callback_checks
 from llama_c4.runtime.seeding import fork_global_generators
-from llama_c4.storage.metrics.records import BUILT_IN_KINDS, Record
+from llama_c4.storage.checkpoint.paths import LINEAGE_FILE
+from llama_c4.storage.metrics.records import BUILT_IN_KINDS, Record, read_lines
 from llama_c4.trainer.aux_losses import AuxLosses, build_aux_loss
 from llama_c4.trainer.callback import EVENTS, TrainingContext
 from llama_c4.trainer.callback_runner import CallbackRunner, NamedCallback
@@ -85,8 +87,17 @@ def build_callback_runner(
                 callbacks.append(_build_callback(name, entry))
 
     context = TrainingContext(config, folder, model, engine.optimizer, shared.plan.num_updates, runtime.ranks.rank)
+    lineage = read_lines(folder / LINEAGE_FILE, []) if runtime.ranks.is_rank_zero else ()
     return CallbackRunner(
-        callbacks, context, engine, progress, seed=seed, log_record=log_record, log=log, loss_function=objective
+        callbacks,
+        context,
+        engine,
+        progress,
+        seed=seed,
+        log_record=log_record,
+        log=log,
+        loss_function=objective,
+        continues_unchecked_run=predates_callback_checks(lineage),
     )
 
 

@@ -253,6 +253,10 @@ class AuxLosses(Callback):
             num_targets = int((run.targets != IGNORE_INDEX).sum())
             run.log(self._means, weight=num_targets)
 
+    def list_functions(self) -> dict[str, Callable[..., Any]]:
+        """Map each term's config key to its callable."""
+        return {f"aux_losses.{name}": loss.function for name, loss in self._losses.items()}
+
     def state_dict(self) -> dict[str, Any]:
         functions: dict[str, Any] = {name: loss.function for name, loss in self._losses.items()}
         return {name: function.state_dict() for name, function in functions.items() if hasattr(function, "state_dict")}

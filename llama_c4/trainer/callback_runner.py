@@ -3,35 +3,51 @@
 from __future__ import annotations
 
 import dataclasses
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
 from llama_c4.config.errors import CheckpointError, TrainingError, did_you_mean
+from llama_c4.config.formatting import format_count
 from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.model.language_model import list_hook_tables
-from llama_c4.optim.custom.state import KIND, StateCodec, UnsupportedState
+from llama_c4.optim.custom.state import StateCodec, UnsupportedState, is_same_state
+from llama_c4.optim.named_state import find_resume_obstacle
 from llama_c4.runtime.compilation import LossFunction
 from llama_c4.runtime.seeding import fork_global_generators
 from llama_c4.runtime.torch_internals import SkipIfMissing
 from llama_c4.storage.metrics.records import Record
 from llama_c4.storage.metrics.window import StepOutcome
+from llama_c4.trainer.aux_losses import AuxLosses
 from llama_c4.trainer.callback import Callback, TrainingContext
+from llama_c4.trainer.fingerprints import iter_leaves
+from llama_c4.trainer.observer_check import OPTIMIZER_STATE, ObserverCheck
+from llama_c4.trainer.option_edits import OptionEdits
+from llama_c4.trainer.rank_states import OTHER_RANKS, State, add_other_ranks, select_rank
 from llama_c4.trainer.single_model import SingleModelEngine
+from llama_c4.trainer.unsaved_state import UnsavedState
 from llama_c4.training_plan import Progress, Update
 
 STOPPED_BY = "stopped_by"
 """The key of a stop request in the runner's state."""
 _CONTEXT_NAMES = tuple(field.name for field in dataclasses.fields(TrainingContext))
 _AFTER_VALIDATION = ("on_validation_end", "on_train_end")
-_INTEGER_TYPES = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
-"""Element size in bytes → the integer type of that size."""
+_FIXED_ATTRIBUTES = {
+    "model": "Change the model in place, or subclass it.",
+    "optimizer": "Change its param_groups and state in place, or start a run with training.init_from.",
+    "config": "Change the settings on the command line.",
+    "total_steps": "Set training.total_updates, or end the run with run.should_stop.",
+}
+"""The attributes of `run` that training never reads back → what to do instead of assigning them."""
+_INITIAL_STATE: Mapping[str, Any] = {"started_update": 0, "callbacks": {}}
+_IS_BRANCH = "is_branch"
 
 
 @dataclass(frozen=True)
@@ -127,10 +143,19 @@ class CallbackRunner:
         seed: int,
         log_record: Callable[[Record], None],
         log: Callable[[str], None],
-        loss_function: LossFunction | None,
+        loss_function: AuxLosses | None,
+        continues_unchecked_run: bool = False,
     ) -> None:
+        """Set up the runner, before a checkpoint is loaded.
+
+        Args:
+            continues_unchecked_run: True if the run's checkpoints come from a version that let observers change the
+                optimizer's state. Such a change then gets a warning instead of an error.
+        """
         self._callbacks = [(named, dataclasses.replace(context, logged={})) for named in callbacks]
+        self._context = context
         self._engine = engine
+        self._ranks = engine.runtime.ranks
         self._progress = progress
         self._seed = seed
         self._context_length = context.config.model.context_length
@@ -138,10 +163,9 @@ class CallbackRunner:
         self._log_record = log_record
         self._log = log
         self._model = engine.model  # reading `engine.model` again would select the training weights
-        self._saved: Mapping[str, Any] = {}
-
-        # Numbers such as dropout rates. Attributes that callbacks add later are their own.
-        self._module_settings = _list_float_attributes(engine.model)
+        self._loaded_state: Mapping[str, Any] = _INITIAL_STATE
+        self._continues_unchecked_run = continues_unchecked_run
+        self._warnings: set[str] = set()
 
         self._started_update = 0
         self.stopped_by: str | None = None
@@ -150,19 +174,30 @@ class CallbackRunner:
         self._can_stop = bool(intervening)
         self.batch_callbacks = [named.name for named in intervening if named.find_method("on_micro_batch_start")]
         self._observer_hook_ids: set[int] = set()
-        self._replacing_observers: set[str] = set()
         self._checked_attributes: set[tuple[str, str]] = set()
         # (observer, event) → whether it has changed a batch of this update. The flags stay on the device until its end.
         self._batch_edits: dict[tuple[str, str], Tensor | bool] = {}
 
-        self.loss_function = loss_function
+        self._observer_check = ObserverCheck(self._model, engine.optimizer)
+        self._option_edits = OptionEdits(engine.optimizer, list(self._model.parameters()), self._warn)
+        owners = {f"callbacks.{named.name}": named.callback for named in intervening}
+        if loss_function is not None:
+            owners |= loss_function.list_functions()
+        self._unsaved_state = UnsavedState(owners, self._model, engine.optimizer)
+        self._unsaved_owners: set[str] = set()
+
+        runner = weakref.ref(self)  # the ranks must not keep a finished run's model alive
+        self._collect_states = self._ranks.register("callbacks", lambda: cast("Any", runner())._collect_rank_states())
+
+        self.loss_function: LossFunction | None = loss_function
         hooked = [named for named in callbacks if named.find_method("on_before_optimizer_step")]
         self.before_optimizer_step: Callable[[Update], None] | None = None
         if hooked:
             self.before_optimizer_step = lambda update: self._call("on_before_optimizer_step", update.number)
         self.modifies_gradients = any(named.affects_training for named in hooked)
         # Such a callback may modify gradients, and is not called on a rank without data.
-        self.needs_local_gradients = any(named.find_method("on_micro_batch_end") is not None for named in intervening)
+        self._gradient_callbacks = [named.name for named in intervening if named.find_method("on_micro_batch_end")]
+        self.needs_local_gradients = bool(self._gradient_callbacks)
 
     def start_training(self) -> None:
         """Call `on_train_start`, and then restore the saved states, which replace whatever that call initialized.
@@ -172,26 +207,67 @@ class CallbackRunner:
         """
         for _, context in self._callbacks:
             context.is_resumed = self._progress.sequences > 0
-        self._call("on_train_start", self._progress.update)
+        self._continues_unchecked_run &= self._progress.sequences > 0
+        saved_states = self._select_saved_states()
+        saved_options = {name: state.get("options", ()) for name, state in saved_states.items()}
 
         parameters = list(self._model.parameters())
-        for named, context in self._callbacks:
-            entry = self._saved.get(named.name)
-            if entry is None or entry["class_path"] != named.class_path:
-                named.encode_state(parameters)  # fails now instead of at the first checkpoint
-                continue
-            named.restore_state(entry["state"], parameters)
-            context.logged = {name: tuple(sums) for name, sums in entry["logged"].items()}
-            if not _is_same_state(named.encode_state(parameters), entry["state"]):
-                self._log(
-                    f"warning: callbacks.{named.name}: state_dict() differs from the state that was just loaded. "
-                    "load_state_dict is called after on_train_start, and must restore everything."
-                )
+        with self._option_edits.restore(saved_options, is_branch=self._loaded_state.get(_IS_BRANCH, False)):
+            self._call("on_train_start", self._progress.update)
+            for named, context in self._callbacks:
+                if named.name not in saved_states:
+                    named.encode_state(parameters)  # fails now instead of at the first checkpoint
+                    continue
+                saved = saved_states[named.name]["state"]
+                named.restore_state(saved, parameters)
+                logged = self._loaded_state["callbacks"][named.name]["logged"]
+                context.logged = {name: tuple(sums) for name, sums in logged.items()}
+                if not is_same_state(named.encode_state(parameters), saved):
+                    self._warn(
+                        named.name,
+                        "state_dict() differs from the state that was just loaded. load_state_dict is called after "
+                        "on_train_start, and must restore everything.",
+                    )
+                self._warn_about_rank_count(named)
 
-        self._saved = {}
+        self._loaded_state = _INITIAL_STATE
+        if self._context.config.trainer.is_full_batch:
+            for name in self._gradient_callbacks:
+                self._warn(
+                    name,
+                    "if it edits gradients in on_micro_batch_end, that has no effect, because trainer=full_batch sums "
+                    "them outside p.grad. Edit them in on_before_optimizer_step, or with a parameter's register_hook.",
+                )
         self._agree_on_stop()
         if self._started_update <= self._progress.update:  # otherwise, the pending values belong to the current update
             self._write_records()
+
+    def _select_saved_states(self) -> dict[str, State]:
+        """Select this rank's saved state of each callback, or rank 0's if the number of ranks has changed."""
+        states = {}
+        for named, _ in self._callbacks:
+            entry = self._loaded_state["callbacks"].get(named.name)
+            if entry is not None and entry["class_path"] == named.class_path:
+                rank = self._ranks.rank if entry.get("num_ranks") == self._ranks.size else 0
+                state = {key: entry[key] for key in ("state", "options", OTHER_RANKS) if key in entry}
+                states[named.name] = select_rank(state, rank)
+        return states
+
+    def _warn_about_rank_count(self, named: NamedCallback) -> None:
+        """Warn if all ranks have got rank 0's state. Even a state that was equal may be one rank's part of a sum."""
+        entry = self._loaded_state["callbacks"][named.name]
+        num_saved = entry.get("num_ranks", 1)  # earlier versions saved only rank 0's state
+        state_dict = named.find_method("state_dict")
+        if num_saved == self._ranks.size or not named.affects_training or state_dict is None:
+            return
+        if OTHER_RANKS not in entry and not list(iter_leaves(state_dict())):
+            return
+        subject = "aux_losses" if named.callback is self.loss_function else f"callbacks.{named.name}"
+        self._warn_once(
+            f"{subject}: the checkpoint holds its state for {format_count(num_saved, 'rank')}, but this run has "
+            f"{self._ranks.size}, so every rank gets the state of rank 0. If that state describes a rank's own "
+            "micro-batches, the result differs from that of an uninterrupted run. In that case, train again."
+        )
 
     @contextmanager
     def micro_batch(self, batch: Batch, update: Update) -> Iterator[Batch]:
@@ -213,12 +289,16 @@ class CallbackRunner:
             if is_edited:
                 raise _build_change_error(name, event, ["batch"])
         self._batch_edits.clear()
+        self._option_edits.end_step()
 
         if any(named.find_method("on_update_end") or context.logged for named, context in self._callbacks):
             outcome.check()
-            metrics = {"loss": float(outcome.loss), "grad_norm": float(outcome.grad_norm), "lr": lr}
+            metrics = {"loss": float(outcome.loss), "grad_norm": float(outcome.grad_norm), "lr": outcome.read_lr(lr)}
             self._call("on_update_end", update.number, metrics=metrics)
             self._write_records()
+        self._unsaved_state.end_update()
+        if obstacle := find_resume_obstacle(self._engine.optimizer):
+            self._warn_once(f"this run cannot resume, because a callback has {obstacle}")
         self._agree_on_stop()
 
     def end_probes(self, update: Update, records: Sequence[Record]) -> None:
@@ -279,12 +359,16 @@ class CallbackRunner:
         method = getattr(named.callback, event)
         purpose = f"callback {named.name} {event}"
         with fork_global_generators(self._seed, purpose, self._progress.sequences, device=self._device):
-            if named.affects_training:
+            if named.callback is self.loss_function:
                 method(context)
+            elif named.affects_training:
+                with self._option_edits.watch(named.name, event):
+                    method(context)
             else:
                 first_hook_id = RemovableHandle.next_id
-                with self._require_unchanged(named, context, event):
+                with self._observer_check.watch(context) as changed:
                     method(context)
+                self._reject_changes(named.name, event, changed)
                 self._watch_hooks(named.name, set(range(first_hook_id, RemovableHandle.next_id)))
         self._warn_about_ignored_attributes(named, context)
 
@@ -304,25 +388,30 @@ class CallbackRunner:
                 hooks[hook_id] = _WatchedHook(hooks[hook_id], partial(self._warn_about_hook, name), replaced_index)
 
     def _warn_about_hook(self, name: str) -> None:
-        if name not in self._replacing_observers:
-            self._replacing_observers.add(name)
-            self._log(
-                f"warning: callbacks.{name}: its hook returned a value, which replaces the model's own and can change "
-                f"the loss. Return None, or set callbacks.{name}.affects_training=true, which makes the callback part "
-                "of the recipe. To change the saved model too, subclass it."
-            )
+        self._warn(
+            name,
+            "its hook returned a value, which replaces the model's own and can change the loss. Return None, or set "
+            f"callbacks.{name}.affects_training=true, which makes the callback part of the recipe. To change the saved "
+            "model too, subclass it.",
+        )
 
     def _agree_on_stop(self) -> None:
         """Share a stop request among the ranks, before any checkpoint can follow it. Does not wait for the device."""
         if not self._can_stop or self.stopped_by is not None:
             return
-        ranks = self._engine.runtime.ranks
+        ranks = self._ranks
         names = [named.name for named, context in self._callbacks if named.affects_training and context.should_stop]
         if ranks.any(bool(names)):
             self.stopped_by = min(name for rank_names in ranks.gather(names) for name in rank_names)
 
     def _warn_about_ignored_attributes(self, named: NamedCallback, context: TrainingContext) -> None:
-        """Warn once about an observer's stop request, and about each new attribute that looks like a misspelling."""
+        """Warn about replaced attributes, an observer's stop request, and new attributes that look misspelled."""
+        for key, hint in _FIXED_ATTRIBUTES.items():
+            value = getattr(context, key)
+            original = getattr(self._context, key)
+            if value is not original and value != original:
+                self._warn(named.name, f"assigning run.{key} has no effect on training. {hint}")
+
         for key, value in vars(context).items():
             is_ignored_stop = key == "should_stop" and not named.affects_training and value
             if key in _CONTEXT_NAMES and not is_ignored_stop:
@@ -337,50 +426,26 @@ class CallbackRunner:
                 is_stop_flag = isinstance(value, bool) and "stop" in key.lower()
                 hint = did_you_mean("should_stop" if is_stop_flag else key, _CONTEXT_NAMES, prefix="run.", cutoff=0.85)
             if hint:
-                self._log(f"warning: callbacks.{named.name}: run.{key} has no effect on training; {hint}")
+                self._warn(named.name, f"run.{key} has no effect on training; {hint}")
 
-    @contextmanager
-    def _require_unchanged(self, named: NamedCallback, context: TrainingContext, event: str) -> Iterator[None]:
-        """Restore the train/eval mode after a call, and fail if it changed the training state.
+    def _reject_changes(self, name: str, event: str, changed: Sequence[str]) -> None:
+        """Fail if an observer has changed the training state. The run would be pooled with runs that lack it."""
+        if self._continues_unchecked_run and changed == [OPTIMIZER_STATE]:
+            self._warn(
+                name,
+                f"{event} changed the {OPTIMIZER_STATE}, so this run does not follow its recipe. It continues because "
+                f"an earlier version started it. Train it again with callbacks.{name}.affects_training=true.",
+            )
+        elif changed:
+            raise _build_change_error(name, event, changed)
 
-        Such a run would otherwise be pooled with runs that lack the callback.
-        """
-        # Detecting writes through `.data` costs two passes over the weights, which is too much for every micro-batch.
-        reads_values = context.tokens is None
-        batch_tensors = [tensor for tensor in (context.tokens, context.targets) if tensor is not None]
-        batch_versions = _fingerprint(batch_tensors, reads_values=False)
-        modes = [(module, module.training) for module in self._model.modules()]
-        before = self._describe_state(reads_values)
-        yield
-        for module, is_training in modes:
-            module.training = is_training
-        after = self._describe_state(reads_values)
-        changed = [name for name in before if before[name] != after[name]]
-        if batch_tensors:
-            is_replaced = context.tokens is not batch_tensors[0] or context.targets is not batch_tensors[1]
-            if is_replaced or _fingerprint(batch_tensors, reads_values=False) != batch_versions:
-                changed.append("batch")
-        if changed:
-            raise _build_change_error(named.name, event, changed)
+    def _warn(self, name: str, problem: str) -> None:
+        self._warn_once(f"callbacks.{name}: {problem}")
 
-    def _describe_state(self, reads_values: bool) -> dict[str, Any]:
-        """Summarize everything that an observing callback must not change, under the names that the error uses."""
-        model = self._model
-        parameters = list(model.parameters())
-        gradients = [p.grad for p in parameters if p.grad is not None]
-        hyperparameters = []
-        for group in self._engine.optimizer.param_groups:
-            numbers = {key: value for key, value in group.items() if isinstance(value, float | int | tuple)}
-            hyperparameters.append(numbers)
-
-        return {
-            "weights": _fingerprint(parameters, reads_values),
-            "gradients": _fingerprint(gradients, reads_values),
-            "buffers": _fingerprint(list(model.buffers()), reads_values=False),
-            "modules' attributes": [repr(vars(module).get(key)) for module, key in self._module_settings],
-            "requires_grad flags": [p.requires_grad for p in parameters],
-            "optimizer's hyperparameters": hyperparameters,
-        }
+    def _warn_once(self, message: str) -> None:
+        if message not in self._warnings:
+            self._warnings.add(message)
+            self._log(f"warning: {message}")
 
     def _write_records(self) -> None:
         position = {"update": self._progress.update, "targets": self._progress.sequences * self._context_length}
@@ -391,25 +456,65 @@ class CallbackRunner:
                 self._log_record({"kind": named.name, **position, **means})
 
     def state_dict(self) -> dict[str, Any]:
-        """Return each callback's state, and the metrics that it has logged in an unfinished update."""
+        """Return each callback's state, and the metrics that it has logged in an unfinished update.
+
+        With several ranks, all must call this, or rank 0 in `Ranks.rank_zero_work`.
+        """
+        states = self._collect_states()
         entries: dict[str, dict[str, Any]] = {}
         for named, context in self._callbacks:
             entries[named.name] = {
                 "class_path": named.class_path,
-                "state": named.encode_state(list(self._model.parameters())),
                 "logged": {name: list(sums) for name, sums in context.logged.items()},
+                "num_ranks": self._ranks.size,
+                **states[named.name],
             }
-        return {"started_update": self._started_update, "callbacks": entries, STOPPED_BY: self.stopped_by}
+        return {
+            "started_update": self._started_update,
+            "callbacks": entries,
+            "own_state_keys": sorted(self._observer_check.own_state_keys),
+            STOPPED_BY: self.stopped_by,
+        }
+
+    def _collect_rank_states(self) -> dict[str, State]:
+        """Encode each callback's state and changed options, on all ranks that run it. Warn of unsaved state."""
+        parameters = list(self._model.parameters())
+        states = {}
+        for named, _ in self._callbacks:
+            state = {"state": named.encode_state(parameters)}
+            if named.affects_training:
+                state["options"] = self._option_edits.collect(named.name)
+                state = add_other_ranks(state, self._ranks)
+            states[named.name] = state
+
+        changes: dict[str, str] = {}
+        for rank_changes in self._ranks.gather(self._unsaved_state.find_changes()):
+            changes |= rank_changes
+        for key, attribute in changes.items():
+            if key not in self._unsaved_owners:
+                self._unsaved_owners.add(key)
+                self._log(
+                    f"warning: {key}: self.{attribute} has changed during training, but checkpoints do not save it, so "
+                    "a resumed run would lose it. Define state_dict and load_state_dict. If no result depends on it, "
+                    "a state_dict that returns {} silences this warning."
+                )
+        return states
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Keep a saved state for `start_training`. Callbacks may be added and removed when a run resumes."""
+        self._loaded_state = state
         self._started_update = state["started_update"]
-        self._saved = state["callbacks"]
+        self._observer_check.own_state_keys = set(state.get("own_state_keys", ()))
         self.stopped_by = state.get(STOPPED_BY)
 
-    def get_loaded_state(self) -> dict[str, Any]:
+    def get_loaded_state(self) -> Mapping[str, Any]:
         """Return the state that `load_state_dict` has kept, to send it to other ranks before `start_training`."""
-        return {"started_update": self._started_update, "callbacks": self._saved, STOPPED_BY: self.stopped_by}
+        return self._loaded_state
+
+
+def adapt_parent_state(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Copy the runner's state of a branch's parent. A branch may continue a stopped run."""
+    return {**state, STOPPED_BY: None, _IS_BRANCH: True}
 
 
 def _build_change_error(name: str, event: str, changed: Sequence[str]) -> TrainingError:
@@ -450,40 +555,3 @@ def _read_batch(name: str, context: TrainingContext, original: Batch) -> Batch:
         )
     num_targets = int((targets != IGNORE_INDEX).sum())
     return dataclasses.replace(original, tokens=tokens, targets=targets, num_targets=num_targets)
-
-
-def _list_float_attributes(model: torch.nn.Module) -> list[tuple[torch.nn.Module, str]]:
-    """List the float attributes of all modules, such as (dropout, "p")."""
-    attributes: list[tuple[torch.nn.Module, str]] = []
-    for module in model.modules():
-        for key, value in vars(module).items():
-            if type(value) is float:
-                attributes.append((module, key))
-    return attributes
-
-
-def _is_same_state(first: Any, second: Any) -> bool:
-    """Compare two encoded states. NaN equals NaN."""
-    if isinstance(first, Tensor) and isinstance(second, Tensor):
-        if first.shape != second.shape:
-            return False
-        is_equal = torch.isclose(first.cpu(), second.cpu().to(first.dtype), rtol=0, atol=0, equal_nan=True)
-        return bool(is_equal.all())
-    if isinstance(first, dict) and isinstance(second, dict):
-        if first.get(KIND) in ("set", "frozenset"):  # their order differs between processes
-            return first[KIND] == second.get(KIND)
-        return first.keys() == second.keys() and all(_is_same_state(first[key], second[key]) for key in first)
-    if isinstance(first, list | tuple) and isinstance(second, list | tuple):
-        return len(first) == len(second) and all(map(_is_same_state, first, second))
-    return repr(first) == repr(second)
-
-
-def _fingerprint(tensors: Sequence[Tensor], reads_values: bool) -> list[Any]:
-    """Describe tensors by their identities and version counters and, optionally, the sums of their bit patterns."""
-    versions = [(id(tensor), tensor._version) for tensor in tensors]
-    if not (reads_values and tensors):
-        return versions
-    dense = [tensor.detach() for tensor in tensors if not tensor.is_sparse]
-    bits = [tensor.view(_INTEGER_TYPES[tensor.element_size()]) for tensor in dense]
-    checksums = torch.stack([values.sum(dtype=values.dtype).long() for values in bits])
-    return [*versions, *checksums.tolist()]

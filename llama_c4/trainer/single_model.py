@@ -19,15 +19,17 @@ from llama_c4.model.custom import unwrap_model
 from llama_c4.model.language_model import is_black_box
 from llama_c4.optim.clipping import compute_clip_scale, gradient_norm, step_with_scaled_gradients, was_clipped
 from llama_c4.optim.custom.evaluation_weights import EvaluationWeights
-from llama_c4.optim.optimizer import Closure, get_rule, has_custom_member, set_lr
+from llama_c4.optim.optimizer import LR_FACTOR, Closure, get_rule, has_custom_member, schedule_momentum, set_lr
+from llama_c4.optim.roles import describe_parameters
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed.communication import CommunicationCounter
 from llama_c4.runtime.distributed.torchrun_env import warn_once
 from llama_c4.runtime.seeding import get_rng_state, restore_rng_state
 from llama_c4.storage.metrics.window import StepOutcome
 from llama_c4.trainer.custom_model_state import RankBuffers
-from llama_c4.trainer.engine import RANK_RNG_STATES, DivergenceCheck, Engine, collective
-from llama_c4.trainer.optimizer_state import OTHER_RANKS, OptimizerState, count_state_bytes
+from llama_c4.trainer.engine import RANK_RNG_STATES, DivergenceCheck, Engine, Hooks, UpdateObserver, collective
+from llama_c4.trainer.optimizer_state import OptimizerState, count_state_bytes
+from llama_c4.trainer.rank_states import OTHER_RANKS
 from llama_c4.training_plan import Update
 
 _UNFREEZING_HINT = (
@@ -68,6 +70,7 @@ class SingleModelEngine(Engine):
         self._evaluation_weights = EvaluationWeights(optimizer)
         self._has_stepped = False
         self._initially_trainable = {p for p in model.parameters() if p.requires_grad}
+        self._matrices: set[Tensor] = set()
         self._num_initial_groups = len(optimizer.param_groups)
         self._max_norm = math.inf if grad_clip is None else grad_clip
         self.divergence_check = DivergenceCheck(runtime, optimizer, is_replicated=True)
@@ -76,6 +79,17 @@ class SingleModelEngine(Engine):
             self.communication = CommunicationCounter(runtime.device)
         self.loss_function = compile_loss(model, shape=micro_batch_shape, mode=runtime.compile_mode)
         self.clear()
+
+    def attach(
+        self,
+        *,
+        observer: UpdateObserver | None = None,
+        hooks: Hooks | None = None,
+        log: Callable[[str], None] | None = None,
+    ) -> None:
+        super().attach(observer=observer, hooks=hooks, log=log)
+        if hooks is not None:  # now, because a callback may freeze parameters later
+            self._matrices = {info.parameter for info in describe_parameters(self._model) if info.role == "matrix"}
 
     @property
     def _step_hook(self) -> Callable[[Update], None] | None:
@@ -142,27 +156,28 @@ class SingleModelEngine(Engine):
         # The gradients are sums over tokens. Unless a callback modifies them, the division is left to the step.
         divisor = num_targets
         hook = self._step_hook
+        set_lr(self._optimizer, lr)
+        schedule_momentum(self._optimizer)
         if hook is not None:
-            set_lr(self._optimizer, lr)  # only here, so that the hook can change it
             divisor = self._call_hook(hook, update, num_targets)
         self._reject_untrained_parameters(update)
+        changed_lr = self._read_changed_lr(lr)
+        step_lr = lr if changed_lr is None else changed_lr
 
         gradients = self._gradients()
         loss = loss_sum / num_targets
         if not gradients:
-            return replace(self._skip_step(update, loss, lr), num_targets=num_targets)
+            return replace(self._skip_step(update, loss, step_lr), num_targets=num_targets, lr=changed_lr)
 
         # Check the mean loss and the norm of the mean gradient before any weight changes.
         observer = self._get_active_observer(update)
         norm = gradient_norm(gradients) / divisor
-        self.divergence_check.check(update, loss, norm, lrs)
+        self.divergence_check.check(update, loss, norm, (step_lr,))
         if observer is not None:
             self.divergence_check.raise_if_diverged()
-            observer.before_step(update, torch._foreach_div(gradients, divisor), float(lr), float(loss))
+            observer.before_step(update, torch._foreach_div(gradients, divisor), float(step_lr), float(loss))
 
         # Average and clip with one factor, and step.
-        if hook is None:
-            set_lr(self._optimizer, lr)
         scale = compute_clip_scale(norm, self._max_norm) / divisor
         skip = self.divergence_check.skip
         with self._limit_compilation():
@@ -177,7 +192,22 @@ class SingleModelEngine(Engine):
         if observer is not None:
             observer.after_step(update)
         outcome = self.build_outcome(update, loss, norm, clipped)
-        return replace(outcome, num_targets=num_targets)
+        changed_lr = self._read_changed_lr(lr)  # again, because a step pre-hook may have changed it
+        return replace(outcome, num_targets=num_targets, lr=changed_lr)
+
+    def _read_changed_lr(self, scheduled_lr: float | Tensor) -> float | Tensor | None:
+        """Derive the run's learning rate from the group with the most matrices, if a callback has changed it."""
+        if self._hooks is None:
+            return None
+        groups = [group for group in self._optimizer.param_groups if group.get(LR_FACTOR, 1.0)]
+        if not groups:
+            return None
+        group = max(groups, key=lambda group: len(self._matrices.intersection(group["params"])))
+        lr: float | Tensor = group["lr"]
+        factor: float = group.get(LR_FACTOR, 1.0)
+        if not isinstance(lr, Tensor) and lr == scheduled_lr * factor:
+            return None
+        return lr / factor
 
     def _skip_step(self, update: Update, loss: Tensor, lr: float | Tensor) -> StepOutcome:
         """End an update without calling the optimizer. Its loss need not be finite, since that may be the reason."""

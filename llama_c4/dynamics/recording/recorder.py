@@ -181,7 +181,8 @@ class DynamicsRecorder:
             gradient = flatten_gradient(self._parameters, self._layout, gradients)
             weights = self._layout.flatten(self._parameters)
             tokens_before = update.end_targets - update.targets
-            self._snapshot = Snapshot(update.number, tokens_before, lr, loss, gradient, weights)
+            group_lrs = [float(group["lr"]) for group in self._run.optimizer.param_groups]
+            self._snapshot = Snapshot(update.number, tokens_before, lr, loss, gradient, weights, group_lrs=group_lrs)
 
     def after_step(self, update: Update) -> None:
         """Store the weight update."""
@@ -244,7 +245,10 @@ class DynamicsRecorder:
         """Take the named measurements at the weights from before the update, and write their files and row."""
         assert snapshot.weights is not None
         failed: list[str] = []
-        set_lr(self._run.optimizer, snapshot.lr)  # changes the learning rate only if the run has just resumed
+        # A resume or a callback may have changed the rates since the step.
+        set_lr(self._run.optimizer, snapshot.lr)
+        for group, lr in zip(self._run.optimizer.param_groups, snapshot.group_lrs or (), strict=False):
+            group["lr"] = lr
         with preserve_state(self._model), swap_weights(self._parameters, self._layout, snapshot.weights):
             pending = [name for name in STATISTICS if name in names and name not in self._results]
             if pending:

@@ -28,6 +28,7 @@ class Snapshot:
         gradient: Gradient of `loss` before clipping, [D].
         weights: Weights before the step, [D]; None once the update has been measured.
         change: u = weights after - weights before, [D]; None until the step is taken.
+        group_lrs: The `lr` of each parameter group, which a callback may have changed; None in older checkpoints.
     """
 
     number: int
@@ -37,6 +38,7 @@ class Snapshot:
     gradient: Tensor
     weights: Tensor | None
     change: Tensor | None = None
+    group_lrs: list[float] | None = None
 
     def state_dict(self) -> dict[str, Any]:
         """Return the fields as a dict. Tensors are not copied."""

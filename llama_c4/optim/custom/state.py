@@ -370,6 +370,22 @@ class StateCodec:
         return cls if is_plain and not has_slots and not hasattr(cls, "__del__") else None
 
 
+def is_same_state(first: Any, second: Any) -> bool:
+    """Compare two encoded states. NaN equals NaN."""
+    if isinstance(first, Tensor) and isinstance(second, Tensor):
+        if first.shape != second.shape:
+            return False
+        is_equal = torch.isclose(first.cpu(), second.cpu().to(first.dtype), rtol=0, atol=0, equal_nan=True)
+        return bool(is_equal.all())
+    if isinstance(first, dict) and isinstance(second, dict):
+        if first.get(KIND) in ("set", "frozenset"):  # their order differs between processes
+            return first[KIND] == second.get(KIND)
+        return first.keys() == second.keys() and all(is_same_state(first[key], second[key]) for key in first)
+    if isinstance(first, list | tuple) and isinstance(second, list | tuple):
+        return len(first) == len(second) and all(map(is_same_state, first, second))
+    return repr(first) == repr(second)
+
+
 def _is_standard(cls: type) -> bool:
     """Check whether a class belongs to the standard library, torch or NumPy."""
     package = cls.__module__.partition(".")[0]

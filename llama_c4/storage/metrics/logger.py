@@ -161,7 +161,7 @@ class RunLogger:
         for sink in self._external_sinks:
             sink.poll()
         if self._is_record_due(progress):
-            self.log_record(self._build_train_record(progress, update, outcome, lr))
+            self.log_record(self._build_train_record(progress, update, outcome, outcome.read_lr(lr)))
             self._window = Window()
         for worker, reason in outcome.diverged.items():
             position = {"update": progress.update, "epoch": update.epoch, "targets": update.end_targets}

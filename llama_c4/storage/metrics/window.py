@@ -41,6 +41,12 @@ class StepOutcome:
     """Targets of the update without padding, over all ranks; None if the engine does not report them."""
     extra_passes: int = 0
     """Further forward and backward passes over the update's data, which the optimizer's closure has run."""
+    lr: float | Tensor | None = None
+    """The run's learning rate in this update, if a callback has changed the schedule's."""
+
+    def read_lr(self, scheduled_lr: float) -> float:
+        """Return the learning rate that the update has used. Waits for the device if a callback has set a tensor."""
+        return scheduled_lr if self.lr is None else float(self.lr)
 
 
 @dataclass(frozen=True, kw_only=True)
