@@ -281,3 +281,20 @@ class MigratesGroups(ReplacesAdamState):
         super().__setstate__(saved)
         for group in self.param_groups:
             group.setdefault("amsgrad", False)
+
+
+def index_names(groups: list[dict[str, Any]], lr: float) -> torch.optim.Optimizer:
+    """Look up a name that the model lacks. Without names, this fails earlier, as does `get_names`."""
+    by_name = dict(zip(groups[0]["param_names"], groups[0]["params"], strict=True))
+    return torch.optim.SGD([by_name["wte.weight"]], lr=lr)
+
+
+def get_names(groups: list[dict[str, Any]], lr: float) -> torch.optim.Optimizer:
+    names: Any = groups[0].get("param_names")
+    return index_names([{**groups[0], "param_names": list(names)}], lr)
+
+
+def reject_names(groups: list[dict[str, Any]], lr: float) -> torch.optim.Optimizer:
+    """Make the mistake only after rejecting groups with names."""
+    assert "param_names" not in groups[0]
+    raise KeyError("wte.weight")

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.instantiate import BoundTarget, bind_target, import_target
+from llama_c4.config.instantiate import BoundTarget, bind_target, describe_exception, import_target
 from llama_c4.config.param_groups import get_reference_lr
 from llama_c4.config.parametrization import UNSCALED, MuonScaling
 from llama_c4.config.schema import CustomClass, CustomOptimConfig, OptimConfig
@@ -184,10 +184,19 @@ class CustomPlan:
         if kernel != "auto":
             attempts.append(self.build_groups("auto"))
 
-        for groups in attempts[:-1]:
-            with suppress(Exception):
+        errors = []
+        for groups in attempts:
+            try:
                 return self.construct([group_type(group) for group in groups])
-        return self.construct([group_type(group) for group in attempts[-1]])
+            except Exception as error:  # user code may raise anything
+                errors.append(error)
+
+        first_error, last_error = errors[0], errors[-1]
+        if "param_names" in str(last_error):  # the constructor needs the names
+            raise first_error
+        if repr(first_error) != repr(last_error):  # either may be the user's mistake
+            last_error.add_note(f"With `param_names` in the groups, it failed with {describe_exception(first_error)}")
+        raise last_error
 
     def construct(self, groups: list[dict[str, Any]]) -> torch.optim.Optimizer:
         """Call the constructor with the groups, and with those of the run's values that it takes."""

@@ -132,3 +132,14 @@ def test_class_that_needs_ranks_is_tested_before_they_exist(processes: int, capl
         check_config(compose("NeedsRanks", f"runtime.processes={processes}", decay=0.1))
     assert not torch.distributed.is_initialized()
     assert (sys.excepthook, dict(os.environ)) == state_before
+
+
+@pytest.mark.parametrize("kernel", ["auto", "plain"])
+@pytest.mark.parametrize("name", ["index_names", "get_names", "reject_names"])
+def test_constructors_own_mistake_is_reported(name: str, kernel: str) -> None:
+    (plan,) = plan_optimizers(compose(name).optim, tiny_llama(), num_updates=NUM_UPDATES)
+    assert isinstance(plan, CustomPlan)
+    with pytest.raises(ConfigError, match=r"wte\.weight") as error:
+        run_trial(plan, kernel)
+    # Both errors are shown only if either may be the mistake.
+    assert ("param_names" in str(error.value)) == (name != "index_names")
