@@ -22,6 +22,16 @@ def get_reference_lr(optim: OptimConfig) -> float:
     return peak or max((group.lr or 0.0 for group in optim.groups.values()), default=0.0)
 
 
+def may_replace_matrix_lr(optim: OptimConfig) -> bool:
+    """Check whether a group may give matrices another rate than `optim.lr`. A pattern may select any parameter."""
+    for name, group in optim.groups.items():
+        roles = list_roles(name, group)
+        may_select_matrices = not roles or "matrix" in roles
+        if may_select_matrices and group.lr not in (None, optim.lr):
+            return True
+    return False
+
+
 def list_optimizer_classes(optim: OptimConfig) -> list[str]:
     """List the import paths of the custom optimizer and of the groups' optimizers."""
     paths = [optim.custom_class, *(group.class_path for group in optim.groups.values())]

@@ -61,6 +61,15 @@ def find_replaced_settings(optim: OptimConfig, model: nn.Module, settings: Mappi
     return replaced
 
 
+def find_lr_substitute(optim: OptimConfig, model: nn.Module) -> Group | None:
+    """Return the trained group with the most matrices if no parameter uses `optim.lr`, and otherwise None."""
+    groups = _build_groups(optim, describe_parameters(model), model)
+    if not all(_find_replacement(group, "lr", optim.lr) for group in groups):
+        return None
+    trained_groups = [group for group in groups if group.config.lr]
+    return max(trained_groups, key=lambda group: sum(info.role == "matrix" for info in group.members), default=None)
+
+
 def _build_groups(optim: OptimConfig, parameters: Sequence[ParameterInfo], model: nn.Module) -> list[Group]:
     rule = RULES.get(optim.name, UpdateRule)
     return split_groups(rule.build_groups(optim, parameters, model), optim.groups)

@@ -21,6 +21,7 @@ from llama_c4.launch.settings.launcher_config import LAUNCHER_GROUP
 from llama_c4.launch.tasks import measure_size
 from llama_c4.results.caveats import is_other_budget
 from llama_c4.results.ladder_search import Axis
+from llama_c4.run.checks.misleading_settings import warn_of_misleading_settings
 from llama_c4.run.hydra.settings import check_jobs, is_job_setting
 from llama_c4.run.sweep import check_sizes
 from llama_c4.runtime.file_lookup import is_file
@@ -178,6 +179,9 @@ def configure_study(
     if not is_restart:  # only the templates show an edited interpolation
         finder.check_without_restart(is_named=keeps_overrides, may_change_searches=growth.may_change_searches)
     _check_arms_differ(study)
+    new_keys = [key for key in study.templates if stored is None or key not in stored.templates]
+    new_starts = [study.templates[key].start for key in new_keys]
+    warn_of_misleading_settings(new_starts, labels=[f"arm {arm}" for _, arm in new_keys])
     return ConfiguredStudy(
         study=study,
         stored=stored,

@@ -52,6 +52,7 @@ from llama_c4.launch.workload import Workload
 from llama_c4.log import get_logger
 from llama_c4.run.checks.config_and_inputs import check_config
 from llama_c4.run.checks.data import RunInputs
+from llama_c4.run.checks.misleading_settings import warn_of_misleading_settings
 from llama_c4.run.code_changes import collect_code
 from llama_c4.run.hydra.description import describe_jobs
 from llama_c4.run.hydra.job import read_jobs
@@ -170,9 +171,12 @@ def read_sweep(overrides: list[str]) -> Sweep:
             raise ConfigError(*errors)
 
     if space is None:
+        warn_of_misleading_settings([job.config for job in jobs])
         return Sweep(launcher, resources, jobs, config, widening, None)
     with use_as_hydra_config(config):
         search = Search(config, space, jobs, selected)
+    if not search.folder.exists():  # its examples count as new runs even after it has finished
+        warn_of_misleading_settings([job.config for job in search.examples])
     trial_jobs = list(islice(cycle(search.examples), search.num_trials))
     return Sweep(launcher, resources, trial_jobs, config, None, search)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from llama_c4.config.composition.custom_sections import list_built_in_values
 from llama_c4.config.composition.hydra_compose import compose_defaults
@@ -15,6 +15,7 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.config.fields import has_tag
 from llama_c4.config.formatting import format_value
 from llama_c4.config.identity import parse_choices, select_settings
+from llama_c4.config.param_groups import may_replace_matrix_lr
 from llama_c4.config.schema import CustomScheduleConfig, RunConfig
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
 from llama_c4.config.workers import select_worker
@@ -24,6 +25,11 @@ from llama_c4.run.hydra.job import find_active_job, scratch_job
 from llama_c4.run.sources.rules import find_branch_update
 from llama_c4.runtime.distributed.torchrun_env import warn_once
 from llama_c4.storage.checkpoint.json_records import Origin, get_source, read_origin
+
+if TYPE_CHECKING:
+    from torch import nn
+
+    from llama_c4.optim.param_groups import Group
 
 _NUM_SCHEDULE_SAMPLES = 100
 _PARAMETRIZATION_KEYS = ("model.parametrization", "model.base_width", "model.base_depth")
@@ -99,19 +105,37 @@ def _explain_data_order(config: RunConfig) -> Reasons:
 
 def _explain_groups(config: RunConfig, settings: Mapping[str, Any], folder: Path) -> Reasons:
     candidates = {key: value for key, value in settings.items() if key.startswith("optim.")}
-    if isinstance(config.optim.lr, tuple) or isinstance(config.lr_schedule, CustomScheduleConfig):
-        candidates.pop("optim.lr", None)  # the workers' ratios, and a scheduler's absolute rates, still depend on it
-    if not config.optim.groups or not candidates:
-        return
+    # Workers, schedulers and studies derive other rates from optim.lr, so `misleading_settings` has its own warning.
+    candidates.pop("optim.lr", None)
+    for key, replacements in find_replacements(config, candidates, folder).items():
+        if not _spells_out_recipe(config, key):
+            yield key, f"all its parameters use {' or '.join(replacements)} instead"
+
+
+def find_replacements(config: RunConfig, settings: Mapping[str, Any], folder: Path) -> dict[str, list[str]]:
+    """Apply `find_replaced_settings` to a run's model. Imports torch only if the run has parameter groups."""
+    if not config.optim.groups or not settings:
+        return {}
     from llama_c4.optim.replaced_settings import find_replaced_settings
+
+    return find_replaced_settings(select_worker(config.optim, 0), _build_model(config, folder), settings)
+
+
+def find_main_group(config: RunConfig, folder: Path) -> Group | None:
+    """Return the group whose rate takes the place of `optim.lr`, if no parameter uses that."""
+    has_worker_rates = isinstance(config.optim.lr, tuple)  # their ratios apply to every group
+    if has_worker_rates or not may_replace_matrix_lr(config.optim):
+        return None
+    from llama_c4.optim.replaced_settings import find_lr_substitute
+
+    return find_lr_substitute(select_worker(config.optim, 0), _build_model(config, folder))
+
+
+def _build_model(config: RunConfig, folder: Path) -> nn.Module:
     from llama_c4.run.checks.optimizer import build_model_without_storage
 
     with scratch_job(find_active_job(folder)):
-        model = build_model_without_storage(config)
-    replaced = find_replaced_settings(select_worker(config.optim, 0), model, candidates)
-    for key, replacements in replaced.items():
-        if not _spells_out_recipe(config, key):
-            yield key, f"all its parameters use {' or '.join(replacements)} instead"
+        return build_model_without_storage(config)
 
 
 def _spells_out_recipe(config: RunConfig, key: str) -> bool:

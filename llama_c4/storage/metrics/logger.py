@@ -37,6 +37,7 @@ class RunLogger:
         log_every: Updates per training record.
         num_updates: Total number of updates in the run.
         clock: Started with the process, so that startup counts as elapsed time.
+        lr_factor: Multiplies the schedule's learning rate in the records, if no parameter trains at that rate.
         memory: Tracks the peak memory of training.
         flops_per_token: The FLOPs of a forward and backward pass, per token of the budget. None logs no FLOP/s.
         peak_flops: The peak FLOP/s of all the run's GPUs together. None logs no model FLOPs utilization (MFU).
@@ -54,6 +55,7 @@ class RunLogger:
         displays: Sequence[Display] = (),
         log_every: int,
         num_updates: int,
+        lr_factor: float = 1.0,
         clock: TrainingClock,
         memory: PeakMemory,
         flops_per_token: int | None = None,
@@ -68,6 +70,7 @@ class RunLogger:
         self._displays = list(displays)
         self._log_every = log_every
         self._num_updates = num_updates
+        self._lr_factor = lr_factor
         self._clock = clock
         self._memory = memory
         self._flops_per_token = flops_per_token
@@ -150,6 +153,7 @@ class RunLogger:
 
     def log_update(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> None:
         """Add a finished update to the window, and write a training record if one is due."""
+        lr *= self._lr_factor
         num_targets = outcome.num_targets or update.targets
         self._num_padding += update.targets - num_targets
         self._num_extra_passes += outcome.extra_passes

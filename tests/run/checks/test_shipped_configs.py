@@ -1,0 +1,69 @@
+"""No shipped config has an unused `optim.lr`, or takes more than its `training.total_updates`."""
+
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from llama_c4.config.composition.sweep_axes import expand_sweep, prepend_sweep_axes
+from llama_c4.config.conf_files import group_choices, sweeps_dir
+from llama_c4.config.errors import ConfigError
+from llama_c4.launch.campaign.definition import load_definition
+from llama_c4.log import log_once
+from llama_c4.run.checks.misleading_settings import warn_of_misleading_settings
+from llama_c4.run.compose import compose_config
+from tests.checkout import ROOT
+
+pytestmark = pytest.mark.slow
+
+EXAMPLES = ROOT / "examples"
+
+
+def list_choices():
+    """List each file of each config group on its own, and where it matters with a recipe or a full batch."""
+    choices = group_choices()
+    commands = [[f"{group}={name}"] for group in choices.keys() - {"sweep"} for name in choices[group]]
+    commands += [["recipe=modern", f"optim={name}"] for name in choices["optim"]]
+    commands += [["trainer=full_batch", "data.fixed_tokens=131072"]]
+    for experiment in ("full_batch", "speedrun_full_batch"):
+        commands += [[f"experiment={experiment}", f"control={name}"] for name in choices["control"]]
+    return commands
+
+
+def list_examples():
+    files = (EXAMPLES / "conf").glob("*/*.yaml")
+    return [[f"--config-dir={EXAMPLES / 'conf'}", f"{file.parent.name}={file.stem}"] for file in files]
+
+
+def list_sweep_jobs():
+    """List the jobs that differ in more than the optimizer's numbers and the seed."""
+    jobs = {}
+    for name in group_choices()["sweep"]:
+        for job in expand_sweep(prepend_sweep_axes([f"+sweep={name}"])):
+            jobs[tuple(text for text in job if not text.lstrip("+").startswith(("optim.", "runtime.seed")))] = job
+    return list(jobs.values())
+
+
+def list_campaign_stages():
+    commands = []
+    for file in sweeps_dir().glob("campaign_*.yaml"):
+        definition = load_definition(Path(file))
+        commands += [[*definition.overrides, *stage.overrides] for stage in definition.stages.values()]
+    return commands
+
+
+@pytest.mark.parametrize("list_commands", [list_choices, list_examples, list_sweep_jobs, list_campaign_stages])
+def test_shipped_config_gets_no_warning(list_commands, caplog, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(EXAMPLES)
+    commands = list_commands()
+    configs = []
+    for overrides in commands:
+        with suppress(ConfigError):  # some files, such as optim=custom, are incomplete without the user's settings
+            configs.append(compose_config(overrides))
+    assert len(configs) > 0.7 * len(commands)
+
+    caplog.clear()
+    log_once.cache_clear()
+    warn_of_misleading_settings(configs)
+    assert not caplog.messages
