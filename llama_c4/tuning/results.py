@@ -14,6 +14,7 @@ from typing import Any, Literal
 
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.formatting import format_count
+from llama_c4.config.param_groups import may_replace_matrix_lr
 from llama_c4.launch.campaign.candidates import format_recipe
 from llama_c4.model.accounting import num_parameters
 from llama_c4.results.caveats import Caveat, Conditions, compare_conditions
@@ -24,6 +25,7 @@ from llama_c4.results.runs.final_losses import Recipe
 from llama_c4.results.runs.pooling import list_pooling_warnings
 from llama_c4.results.runs.run_summary import RunSummary, find_run_folders, read_run
 from llama_c4.results.runs.validation_tokens import describe_mixed_validation
+from llama_c4.results.scaling.observations import LR_KEY
 from llama_c4.results.speedup import Speedup, estimate_speedup_from_contrast
 from llama_c4.results.stats.multiple_comparisons import Contrast, Verdict
 from llama_c4.run.checks.estimate import build_run_plan
@@ -32,7 +34,7 @@ from llama_c4.tuning.mixed_arms import list_mixed_arm_warnings
 from llama_c4.tuning.planner import LONG_FACTOR, Outcomes, Plan, RunKey, Stage, Tuning, find_unbracketed_search
 from llama_c4.tuning.size_names import name_stage
 from llama_c4.tuning.storage import ComposedStudy
-from llama_c4.tuning.templates import locate_runs
+from llama_c4.tuning.templates import locate_runs, name_change
 from llama_c4.tuning.timing import Timing, estimate_time_speedup
 
 ArmVerdict = Literal["better", "worse", "equivalent", "inconclusive", "not bracketed"]
@@ -47,6 +49,7 @@ class ArmResult:
         search: Its completed search at this stage.
         num_failed: The number of runs of that search that failed with an error.
         settings: The searched settings' chosen values. For the baseline, a near-tie may have won on the new seeds.
+        group_rates: Parameter group → its own rate with `settings`, if their `optim.lr` may not be the matrices' rate.
         loss: The mean final loss on the new seeds.
         runs: The runs that give that loss.
         contrast: The test of that loss minus the reference's, including the tuning error.
@@ -66,6 +69,7 @@ class ArmResult:
     search: SizeResult | None = None
     num_failed: int = 0
     settings: Mapping[str, float] = field(default_factory=dict)
+    group_rates: Mapping[str, float] = field(default_factory=dict)
     loss: float | None = None
     runs: Sequence[RunKey] = ()
     contrast: Contrast | None = None
@@ -193,6 +197,7 @@ def collect_results(study: ComposedStudy, view: Sequence[str] = ()) -> TuningRes
             warnings.append(f"{name_stage(study, stage)}: {mixed}. For a verdict, repeat the study in a new --folder")
         all_rows = _add_times(all_rows, ledger, study.tuning.stages[stage])
         all_rows = _add_parameters(study, all_rows)
+        all_rows = [_add_group_rates(study, row) for row in all_rows]
         baseline_parameters[stage] = all_rows[0].parameters
         row_by_arm = {row.arm: row for row in all_rows}
         stage_rows = [row_by_arm[arm] for arm in arms if arm in row_by_arm]
@@ -254,6 +259,21 @@ def _add_parameters(study: ComposedStudy, rows: Sequence[ArmResult]) -> list[Arm
             parameters = counts_by_arm.get(row.arm) or next(same_model_counts, None)
         sized_rows.append(replace(row, parameters=parameters))
     return sized_rows
+
+
+def _add_group_rates(study: ComposedStudy, row: ArmResult) -> ArmResult:
+    """Add the rates of the parameter groups, with a remark, if the row's `optim.lr` may only have scaled them."""
+    template = study.templates[row.stage, row.arm]
+    if LR_KEY not in row.settings or not template.start.optim.groups:
+        return row
+    changes = [name_change(key, value) for key, value in row.settings.items()]
+    optim = template.build_config(changes, study.folder).optim
+    if not may_replace_matrix_lr(optim):
+        return row
+    rates = {name: group.lr for name, group in optim.groups.items() if group.lr is not None}
+    listed = ", ".join(f"{name} {lr:g}" for name, lr in rates.items())
+    remark = f"these parameter groups use their own learning rates instead of the listed one: {listed}"
+    return replace(row, group_rates=rates).add_remarks(remark)
 
 
 def _add_times(rows: Sequence[ArmResult], ledger: Ledger, stage: Stage) -> list[ArmResult]:

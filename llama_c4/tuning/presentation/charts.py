@@ -27,8 +27,9 @@ from llama_c4.results.report.plotting.palette import (
     get_ordered_style,
 )
 from llama_c4.results.report.plotting.spec import Layer, Plot
+from llama_c4.results.scaling.observations import LR_KEY
 from llama_c4.tuning.arm_settings import describe_tuned
-from llama_c4.tuning.presentation.tables import Names, describe_all_caveats, name_budget
+from llama_c4.tuning.presentation.tables import Names, describe_all_caveats, describe_scaled_rates, name_budget
 from llama_c4.tuning.presentation.view import describe_hidden_arms
 from llama_c4.tuning.results import ArmResult, TuningResults
 from llama_c4.tuning.size_names import describe_size, name_size
@@ -249,6 +250,8 @@ def _chart_optima(results: TuningResults, names: Names, key: str, optima: Sequen
         row for row in results.rows if any(axis.key == key for axis in results.stages[row.stage].axes[row.arm])
     ]
     notes = _describe_missing(results, names, searching, optima, "no estimate")
+    if key == LR_KEY:
+        notes += describe_scaled_rates(results, names)
     return _chart_by_size(plot, results, names, optima, notes)
 
 
@@ -445,4 +448,6 @@ def _chart_losses(results: TuningResults, names: Names, key: str) -> Chart:
     caption = "Tuning runs, on one seed, with the other searched settings at their best values."
     plot = Plot(f"loss-{key}", f"Final loss against {name}", "final validation loss", caption, (), x=key)
     notes = [f"Not bracketed: {'; '.join(unbracketed)}."] if unbracketed else []
+    if key == LR_KEY:
+        notes += describe_scaled_rates(results, names)
     return Chart(plot, series, list(legend.values()), name, is_x_log=True, x_ticks=ticks, notes=notes)

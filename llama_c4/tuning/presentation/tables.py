@@ -11,7 +11,13 @@ from pathlib import Path
 from llama_c4.config.formatting import format_compact, format_count, quote_path
 from llama_c4.launch.campaign.candidates import format_recipe
 from llama_c4.results.caveats import Caveat, describe_conditions
-from llama_c4.results.descriptions import describe_tuning_error, drop_redundant_columns, format_ci, format_difference
+from llama_c4.results.descriptions import (
+    describe_tuning_error,
+    drop_redundant_columns,
+    format_ci,
+    format_difference,
+    join_words,
+)
 from llama_c4.results.document import Cell, Number, Table
 from llama_c4.results.ladder_search import MAX_EXCESS_LOSS, TUNING_ERROR_FACTOR, Candidate, SizeResult
 from llama_c4.results.question import read_question
@@ -150,7 +156,8 @@ def _describe_verdict(results: TuningResults, names: Names, row: ArmResult) -> s
     tuned = describe_tuned(results.study, {arm: names[arm] for arm in (results.reference, row.arm)})
     subject = f"At {describe_stage(results, row.stage)}, with {tuned} tuned, {names[row.arm]}"
     if row.arm == results.reference and row.loss is not None:
-        return f"{subject} has a loss of {row.loss:.4f} with {format_recipe(row.settings)}."
+        group_rates = {f"optim.groups.{name}.lr": lr for name, lr in row.group_rates.items()}
+        return f"{subject} has a loss of {row.loss:.4f} with {format_recipe({**row.settings, **group_rates})}."
     if row.contrast is None:
         return f"{subject} has no confirmed result; see the footnotes."
 
@@ -236,6 +243,17 @@ def _list_neighbors(tuning: Tuning, row: ArmResult) -> list[Candidate]:
     return neighbors
 
 
+def describe_scaled_rates(results: TuningResults, names: Names) -> list[str]:
+    """State that the searched rates of some arms are not those of their parameter groups. Empty without such arms."""
+    labels = list(dict.fromkeys(names[row.arm] for row in results.rows if row.group_rates))
+    if not labels:
+        return []
+    return [
+        f"The learning rate is optim.lr. Parameter groups of {join_words(labels)} use their own rates, which "
+        "the table of results gives."
+    ]
+
+
 def build_tuning_table(results: TuningResults, names: Names) -> Table:
     columns = group_columns(results.study)
     rows = []
@@ -265,4 +283,5 @@ def build_tuning_table(results: TuningResults, names: Names) -> Table:
     notes = [f"Tuning cost, in runs of the largest size: {', '.join(efforts)}."]
     if not results.tuning.has_legacy_rule:  # that rule confirms the best tuning run
         notes.append("The new seeds use the estimated best values, rounded to the search's grid, even if untested.")
+    notes += describe_scaled_rates(results, names)
     return drop_redundant_columns(Table([*header, "tuning error"], rows, notes))
