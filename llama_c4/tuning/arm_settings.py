@@ -53,6 +53,11 @@ def read_class_defaults(template: Template) -> dict[str, Any]:
     return defaults
 
 
+def describe_unused_key(key: str) -> str:
+    """Note that parameter groups replace a setting for all the parameters that it applies to."""
+    return f"no parameter uses {key}, because the groups have their own"
+
+
 def read_settings(config: RunConfig, template: Template) -> dict[str, Any]:
     """Return a run's recipe and its class's defaults, by the keys of overrides. A list gives its elements."""
     recipe = read_class_defaults(template)

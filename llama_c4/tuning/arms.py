@@ -32,11 +32,18 @@ from llama_c4.results.scaling.observations import LR_KEY
 from llama_c4.results.stats.scaling import MUP_LR_SLOPE
 from llama_c4.run.checks.config_and_inputs import check_config
 from llama_c4.run.checks.estimate import build_run_plan, find_batch_limit
+from llama_c4.run.checks.unused_settings import find_replacements
 from llama_c4.run.legacy_presets import keep_stored_budget
 from llama_c4.run.packed_budget import list_replaced_constants
 from llama_c4.runtime.torch_import import fast_torch_import, preload_dynamo
 from llama_c4.training_plan import build_plan
-from llama_c4.tuning.arm_settings import describe_class_defaults
+from llama_c4.tuning.arm_settings import (
+    describe_class_defaults,
+    describe_unused_key,
+    list_main_keys,
+    read_class_defaults,
+    read_settings,
+)
 from llama_c4.tuning.planner import LONG_FACTOR, Role
 from llama_c4.tuning.request import parse_key
 from llama_c4.tuning.templates import (
@@ -225,7 +232,30 @@ class StageComposer:
             hydra_settings=hydra_settings,
             notes=start.notes,
         )
-        return template, valid_axes
+        unused_notes = map(describe_unused_key, self._list_unused_keys(template))
+        return replace(template, notes=(*template.notes, *unused_notes)), valid_axes
+
+    def _list_unused_keys(self, template: Template) -> list[str]:
+        """List the betas, momentum and decay that no parameter of an arm uses. A report has no model to find them."""
+        if not template.start.optim.groups:
+            return []
+        settings = read_settings(template.start, template)
+        keys = [key for key in list_main_keys(settings) if key != LR_KEY and isinstance(settings[key], float)]
+        # Other values distinguish a group that interpolates a setting from a group that only has the same value.
+        changes = read_class_defaults(template) | {key: 0.99 * settings[key] for key in keys}
+        try:
+            config = self._compose(template.overrides, changes).config
+        except ConfigError:  # the study itself does not need these values
+            return []
+
+        recipe = select_settings(config, "recipe")
+        unused_keys = []
+        for key in keys:
+            name = key.split(".")[1]  # `betas` for optim.betas.0
+            recipe_key = key if key in recipe else f"optim.init_args.{name}"
+            if find_replacements(config, {recipe_key: recipe[recipe_key]}, self.folder):
+                unused_keys.append(key)
+        return unused_keys
 
     def _compose_axis(self, start: CandidateRun, axes: Sequence[Axis], axis: Axis) -> dict[float, CandidateRun]:
         """Return each valid value of an axis → its run. The values that a stored axis allows must all stay valid."""
