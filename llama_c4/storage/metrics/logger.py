@@ -153,7 +153,6 @@ class RunLogger:
 
     def log_update(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> None:
         """Add a finished update to the window, and write a training record if one is due."""
-        lr *= self._lr_factor
         num_targets = outcome.num_targets or update.targets
         self._num_padding += update.targets - num_targets
         self._num_extra_passes += outcome.extra_passes
@@ -165,7 +164,8 @@ class RunLogger:
         for sink in self._external_sinks:
             sink.poll()
         if self._is_record_due(progress):
-            self.log_record(self._build_train_record(progress, update, outcome, outcome.read_lr(lr)))
+            used_lr = outcome.read_lr(lr) * self._lr_factor
+            self.log_record(self._build_train_record(progress, update, outcome, used_lr))
             self._window = Window()
         for worker, reason in outcome.diverged.items():
             position = {"update": progress.update, "epoch": update.epoch, "targets": update.end_targets}
