@@ -85,3 +85,6 @@ topology=packed8_awc training.tokens_per_parameter=40: outputs/20m-packed8-awc-o
 
 # Recorded with 0.20.0
 model=50m optim=muon runtime.seed=20: outputs/50m-muon-lr0.001-m0.95-wd0.1-s20-7574ed2d
+
+# Recorded with 0.21.0
+model=50m optim=normuon runtime.seed=21: outputs/50m-normuon-lr0.023-m0.95-b2_0.9-wd1.2-s21-74fd1d78
