@@ -82,7 +82,10 @@ class Callback:
     """
 
     def on_train_start(self, run: TrainingContext) -> None:
-        """Run whenever training starts or resumes. On resume, `load_state_dict` follows, so initialize state here."""
+        """Run whenever training starts or resumes. On resume, `load_state_dict` follows, so initialize state here.
+
+        The optimizer's groups have their initial options. Any later changes by callbacks are restored afterwards.
+        """
 
     def on_update_start(self, run: TrainingContext) -> None:
         """Run before an update's first micro-batch."""
@@ -102,7 +105,10 @@ class Callback:
         """
 
     def on_before_optimizer_step(self, run: TrainingContext) -> None:
-        """Run while each `p.grad` is the gradient of the update's mean loss, before clipping."""
+        """Run while each `p.grad` is the gradient of the update's mean loss, before clipping.
+
+        The schedules have just set each group's `lr`, and the `momentum` of NorMuon and ANVIL. Change these here.
+        """
 
     def on_update_end(self, run: TrainingContext) -> None:
         """Run after the optimizer step."""
@@ -114,7 +120,7 @@ class Callback:
         """Run after the last checkpoint and the final validation."""
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state to save in checkpoints."""
+        """Return the state to save in checkpoints. With `affects_training`, each rank keeps its own."""
         return {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

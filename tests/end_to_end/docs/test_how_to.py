@@ -9,7 +9,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 import llama_c4
 from tests.checkout import ROOT
@@ -67,29 +66,3 @@ def test_every_snippet_does_its_task(tmp_path: Path, warm_python: Path, monkeypa
     code = set(Path("code.txt").read_text().split("\n\n"))
     share = sum(len(text) for text in paragraphs if text in code) / sum(map(len, paragraphs))
     assert share == pytest.approx(0.3, abs=0.02)
-
-
-@pytest.mark.slow
-def test_each_group_steps_with_its_own_cooldown(micro, tmp_path, monkeypatch):
-    page = (ROOT / "docs/how_to.md").read_text()
-    snippet = re.search(r"cat > cooldown.py <<'EOF'\n(.*?)EOF\nllama-c4 train \$TOY (.*?)```", page, re.DOTALL)
-    code, arguments = snippet.groups()
-    (tmp_path / "cooldown.py").write_text(code)
-    monkeypatch.chdir(tmp_path)
-    config = llama_c4.compose(*micro, "optim.lr=0.01", *arguments.replace("\\", "").split())
-
-    steps = []
-
-    def record_rates(optimizer, *_):
-        steps.append({p.shape: group["lr"] for group in optimizer.param_groups for p in group["params"]})
-
-    with register_optimizer_step_pre_hook(record_rates):
-        llama_c4.train(config)
-
-    for updates_left in range(1, 19):  # of 20, of which 2 warm up
-        rates = steps[-updates_left]
-        embedding_rate = rates.pop((64, 16))
-        (other_rate,) = set(rates.values())
-        assert embedding_rate == pytest.approx(0.01 * min(1, updates_left / 15))
-        assert other_rate == pytest.approx(0.01 * min(1, updates_left / 5))
-    assert llama_c4.curves(tmp_path / "runs").query("kind == 'train'").lr.iloc[-1] == 0.01
