@@ -8,10 +8,12 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+import torch
 from torch._dynamo.utils import counters
 
 from llama_c4.config.schema import RunConfig
 from llama_c4.model.ops.tiling import CHUNK_ROWS, SOFTMAX_ROWS
+from llama_c4.run.compose import compose_config
 from tests.emulated_gpu.comparison import (
     LLAMA,
     TOLERANCES,
@@ -22,6 +24,8 @@ from tests.emulated_gpu.comparison import (
     train_on_gpus,
 )
 from tests.emulated_gpu.machine import EmulatedGpus
+from tests.end_to_end.extensions.ported_loop import train_plain_loop, update_with_muon
+from tests.end_to_end.runs import final_parts, records
 
 pytestmark = pytest.mark.slow
 
@@ -71,3 +75,18 @@ def test_losses_with_a_compiled_auxiliary_loss_match_the_cpu(
     assert_exit(ranks)
     assert "eager mode" not in "".join(ranks[0].output())
     assert measure_difference(tmp_path / "run", reference(*overrides)) <= TOLERANCES["bfloat16"]
+
+
+def test_a_momentum_warmup_of_muon_equals_a_plain_loop(gpus: Gpus, toy: list[str], tmp_path: Path) -> None:
+    overrides = [*toy, *OVERRIDES, "optim=muon", "optim.lr=0.02", "optim.grad_clip=null", "data.shuffle_blocks=false"]
+    overrides += ["lr_schedule=constant", "lr_schedule.warmup_steps=0", "runtime.precision=float32"]
+    overrides += ["+callbacks.w={_target_:tests.end_to_end.extensions.edits.MomentumWarmup,affects_training:true}"]
+    assert_exit(train_on_gpus(gpus(1), 1, [*overrides, "runtime.compile=true"], function=train_compiled))
+
+    config = compose_config([*overrides, "runtime.device=cpu", "runtime.precision=float64"])
+    weights, losses = train_plain_loop(config, partial(update_with_muon, config.optim))
+    assert [row["loss"] for row in records(tmp_path / "run") if row["kind"] == "train"] == pytest.approx(
+        losses, rel=1e-6
+    )
+    actual = final_parts(tmp_path / "run")["engine"]["model"]
+    torch.testing.assert_close(actual, dict(weights), rtol=0, atol=1e-4, check_dtype=False, check_device=False)

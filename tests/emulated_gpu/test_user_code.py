@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import pytest
 import torch
@@ -20,6 +20,7 @@ from llama_c4.runtime.device_and_precision import build_runtime
 from tests.checkout import ROOT
 from tests.command_line import quiet_environment
 from tests.custom_models import TOY
+from tests.emulated_gpu.controls import get_variable
 from tests.emulated_gpu.machine import EmulatedGpus
 from tests.end_to_end.runs import records
 from tests.hidden_names import hide
@@ -134,6 +135,33 @@ def train_toy(cache: Path, runs: Path, *overrides: str) -> list[float]:
     budget = ["training.total_tokens=640", "training.epoch_tokens=640", "logging.log_every=1"]
     llama_c4.train(llama_c4.compose(*micro_overrides(cache, runs), *budget, *overrides))
     return read_losses(runs / "micro")
+
+
+class CountWaits:
+    """Changes options and keeps a tensor on the GPU, which the run checks, and notes the host's waits so far."""
+
+    counts: ClassVar[list[int]] = []
+
+    def on_before_optimizer_step(self, run: Any) -> None:
+        self.norm = next(run.model.parameters()).grad.norm()
+        for group in run.optimizer.param_groups:
+            group["lr"] = group["lr"] * self.norm.clamp(max=1)
+            group["weight_decay"] = 1 / run.step
+        self.counts.append(get_variable("waits").value)
+
+
+def count_waits_with_callback(cache: Path, runs: Path) -> list[int]:
+    budget = ["training.total_tokens=768", "training.epoch_tokens=768", "logging.log_every=100", "logging.progress=off"]
+    callback = f"+callbacks.c={{_target_:{__name__}.CountWaits,affects_training:true}}"
+    llama_c4.train(llama_c4.compose(*micro_overrides(cache, runs), *budget, *GPU, callback))
+    return CountWaits.counts
+
+
+def test_the_checks_of_a_callback_do_not_wait_for_the_gpu(
+    emulated: EmulatedGpus, micro_cache: Path, tmp_path: Path
+) -> None:
+    _, *later_counts = emulated.call(count_waits_with_callback, micro_cache, tmp_path)
+    assert len(later_counts) == 5 and len(set(later_counts)) == 1
 
 
 def measure_dynamics_with_tf32(cache: Path, runs: Path) -> str:

@@ -1,0 +1,318 @@
+"""A callback's change takes effect as in a plain torch loop, also across a resume, or the run says that it does not."""
+
+import json
+from pathlib import Path
+
+import pytest
+import torch
+
+import llama_c4
+from llama_c4.config.errors import ConfigError, TrainingError
+from llama_c4.log import log_once
+from llama_c4.run import checkpointing
+from llama_c4.run.checks.config_and_inputs import check_config
+from llama_c4.run.compose import compose_config
+from llama_c4.run.train import run_training
+from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
+from tests.end_to_end.training.two_ranks import start_on_two_ranks
+
+pytestmark = pytest.mark.slow
+
+EDITS = "tests.end_to_end.extensions.edits"
+SHORT = ["training.total_tokens=512", "training.epoch_tokens=256", "logging.log_every=1", "logging.progress=off"]
+SHORT += ["evaluation.batch_size=128", "evaluation.samples=0", "optim.lr=0.01"]
+STEP = "on_before_optimizer_step"
+SECOND_OPTIMIZER = "optim.groups.matrix._target_=torch.optim.Muon"
+CUSTOM = ["optim._target_=torch.optim.Adam", "optim.weight_decay=0.1"]
+AFTER_TWO_UPDATES = 9
+"""The number of polls after which a run has stopped within its third update."""
+
+
+def callback(target, *, affects=True, **arguments):
+    settings = {"_target_": f"{EDITS}.{target}", "affects_training": affects, **arguments}
+    return [f"+callbacks.c.{key}={json.dumps(value)}" for key, value in settings.items()]
+
+
+def execute(code, **options):
+    return callback("Execute", code=code, **options)
+
+
+def read_warnings(folder):
+    return [line for line in (folder / "run.log").read_text().splitlines() if "warning" in line]
+
+
+def read_column(folder, kind, key):
+    return [row[key] for row in records(folder) if row["kind"] == kind]
+
+
+def assert_same_weights(first, second):
+    assert_same(final_parts(first)["engine"]["model"], final_parts(second)["engine"]["model"])
+
+
+@pytest.fixture
+def compose(micro):
+    log_once.cache_clear()
+
+    def build(name, *overrides):
+        has_scheduler = any(override.startswith("lr_schedule._target_") for override in overrides)
+        base = [override for override in micro if not (has_scheduler and override.startswith("lr_schedule"))]
+        return compose_config([*base, *SHORT, f"run.name={name}", *overrides])
+
+    return build
+
+
+@pytest.fixture
+def run(compose):
+    def train(name, *overrides, stop_after=None):
+        config = compose(name, *overrides)
+        if stop_after is not None:
+            assert run_training(config, stop=StopAt(stop_after)) == 75
+        assert run_training(config) == 0
+        return Path(config.run.output_dir) / name
+
+    return train
+
+
+def start_as_earlier_version(config, stop_after):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(checkpointing, "__version__", "0.20.0")
+        run_training(config, stop=StopAt(stop_after))
+
+
+# --- rates ---
+
+
+@pytest.mark.parametrize("event", ["on_train_start", "on_update_start", "on_update_end", "on_validation_end"])
+def test_a_rate_that_the_schedule_overwrites_warns_once(run, event):
+    (warning,) = read_warnings(run("micro", *execute("groups[0]['lr'] *= 0.1", event=event)))
+    assert event in warning and STEP in warning
+
+
+def test_an_overwritten_rate_warns_even_if_the_run_stops_before_the_next_step(run):
+    plateau = execute("groups[0]['lr'] *= 0.1", event="on_validation_end")
+    assert len(read_warnings(run("micro", *plateau, stop_after=AFTER_TWO_UPDATES))) == 1
+
+
+def test_the_logged_rate_is_the_used_one_and_restoring_it_is_harmless(run):
+    scaled = run("scaled", *callback("ScaleAndRestore"), "dynamics.norms=1", stop_after=AFTER_TWO_UPDATES)
+    expected = read_column(run("lower", "optim.lr=0.003"), "train", "lr")
+    assert read_column(scaled, "train", "lr") == pytest.approx(expected, rel=1e-12)
+    dynamics = [json.loads(line) for line in (scaled / "dynamics/scalars.jsonl").read_text().splitlines()]
+    assert [row["lr"] for row in dynamics] == pytest.approx(expected, rel=1e-12)
+    assert not read_warnings(scaled)
+
+
+@pytest.mark.parametrize("others", [[], ["optim.groups.matrix.lr=0.04", "optim.groups.norm.lr=0.02"]])
+def test_the_logged_rate_follows_the_matrices_in_a_second_optimizer(run, others):
+    code = "groups[-1]['lr'] /= 4; run.log('lr', groups[-1]['lr'])"
+    folder = run("micro", SECOND_OPTIMIZER, "optim.groups.embedding.lr=0.03", *others, *execute(code, event=STEP))
+    assert read_column(folder, "train", "lr") == pytest.approx(read_column(folder, "c", "lr"), rel=1e-12)
+
+
+# --- observers ---
+
+OBSERVER_CHANGES = [
+    "state.clear()",
+    "state[groups[0]['params'][0]]['exp_avg'].data.zero_()",
+    "state[groups[0]['params'][0]].pop('step')",
+    "groups[0]['betas'] = [0.5, 0.5]",
+]
+
+
+@pytest.mark.parametrize("code", OBSERVER_CHANGES)
+def test_an_observer_that_changes_the_optimizer_fails_also_after_a_resume(run, code):
+    with pytest.raises(TrainingError, match=r"optimizer's .*callbacks\.c\.affects_training=true"):
+        run("micro", *execute(code, step=3, affects=False), stop_after=AFTER_TWO_UPDATES)
+
+
+def test_such_an_observer_only_warns_in_a_run_that_an_earlier_version_started(run, compose):
+    observer = execute("state.clear()", step=3, affects=False)
+    start_as_earlier_version(compose("micro", *observer), AFTER_TWO_UPDATES)
+    (warning,) = read_warnings(run("micro", *observer))
+    assert "callbacks.c.affects_training=true" in warning
+    with pytest.raises(TrainingError, match="affects_training"):
+        run("micro", *observer, "run.on_finished=restart")
+
+
+@pytest.mark.parametrize("optimizer", [[], CUSTOM], ids=["adamw", "custom"])
+def test_an_observers_own_entries_get_no_message_also_after_a_resume(run, optimizer):
+    observed = run("observed", *optimizer, *callback("StepSize", affects=False), stop_after=AFTER_TWO_UPDATES)
+    assert not read_warnings(observed)
+    assert_same_weights(observed, run("plain", *optimizer))
+
+
+def test_an_observers_own_group_keys_get_no_message(run):
+    labels = execute("groups[0].update(index=run.step, name='matrices', kind='mine')", affects=False)
+    assert not read_warnings(run("micro", "optim=muon", *labels))
+
+
+def test_an_entry_that_prevents_a_resume_warns(run):
+    (warning,) = read_warnings(run("micro", "optim=muon", *callback("StepSize")))
+    assert "cannot resume" in warning and "previous" in warning
+
+
+# --- resumes and branches ---
+
+
+@pytest.mark.parametrize("optimizer", [[], ["optim=muon"], CUSTOM], ids=["adamw", "muon", "custom"])
+@pytest.mark.parametrize("edit", [callback("SetDecay", decay=8.0), callback("DecayFromStart")], ids=["once", "base"])
+def test_changed_options_resume_exactly(run, optimizer, edit):
+    resumed = run("resumed", *optimizer, *edit, stop_after=AFTER_TWO_UPDATES)
+    assert_same_weights(resumed, run("whole", *optimizer, *edit))
+    assert not read_warnings(resumed)
+
+
+@pytest.mark.parametrize("optimizer", [["optim.weight_decay=0.1"], CUSTOM], ids=["adamw", "custom"])
+def test_a_branch_keeps_a_changed_option_unless_its_settings_change_that_option(run, optimizer):
+    def branch(name, parent, *overrides):
+        folder = run(name, *optimizer, f"training.branch_from={parent}", "training.total_tokens=768", *overrides)
+        (decay,) = set(read_column(folder, "c", "decay"))
+        return decay
+
+    from_config = run("from_config", *optimizer, *callback("SetDecay"))
+    assert branch("kept", from_config, *callback("SetDecay"), "optim.lr=0.02") == 0.05
+    assert branch("setting", from_config, *callback("SetDecay"), "optim.weight_decay=0.3") == 0.3
+    from_argument = run("from_argument", *optimizer, *callback("SetDecay", decay=8.0))
+    assert branch("same_argument", from_argument, *callback("SetDecay", decay=8.0)) == 4.0
+    assert branch("argument", from_argument, *callback("SetDecay", decay=6.0)) == 6.0
+
+
+@pytest.mark.parametrize(
+    ("target", "what", "warns"),
+    [
+        *(("Keeps", what, True) for what in ("number", "tensors", "module", "object", "generator")),
+        *(("Keeps", what, False) for what in ("constant", "references")),
+        ("KeepsOnPurpose", "number", False),
+    ],
+)
+def test_state_without_a_state_dict_warns_once(run, target, what, warns):
+    warnings = read_warnings(run("micro", *callback(target, what=what), "training.checkpoint_policy=interval"))
+    assert ["callbacks.c: self.kept" in warning and "state_dict" in warning for warning in warnings] == [True] * warns
+
+
+@pytest.mark.parametrize("has_buffer", [False, True])
+def test_an_auxiliary_loss_warns_only_of_state_outside_its_buffers(run, has_buffer):
+    folder = run("micro", f"+aux_losses.a={{_target_:{EDITS}.RunningLoss,has_buffer:{has_buffer}}}")
+    assert ["aux_losses.a: self.mean" in warning for warning in read_warnings(folder)] == ([] if has_buffer else [True])
+
+
+def train_until(config, stop_after):
+    return run_training(config, stop=StopAt(stop_after))
+
+
+def test_each_rank_resumes_with_its_own_state_and_another_number_of_ranks_warns(compose, run, warm, tmp_path):
+    overrides = [*callback("LocalScale"), f"+aux_losses.a={{_target_:{EDITS}.RunningLoss,has_buffer:true}}"]
+    overrides.append("training.micro_batch_size=2")
+    for name, stop_after in (("whole", None), ("resumed", 5), ("resumed", None), ("fewer", 5)):
+        ranks = start_on_two_ranks(warm, train_until, compose(name, *overrides), stop_after)
+        assert {rank.wait() for rank in ranks} == {75 if stop_after else 0}, [rank.output() for rank in ranks]
+
+    whole, resumed = (tmp_path / "runs" / name for name in ("whole", "resumed"))
+    weights = [final_parts(folder)["engine"]["model"] for folder in (whole, resumed)]
+    torch.testing.assert_close(*weights, rtol=0, atol=1e-6)  # a stop within an update changes the order of a sum
+    assert read_column(resumed, "train", "lr") == read_column(whole, "train", "lr") and not read_warnings(resumed)
+    loss_warning, callback_warning = read_warnings(run("fewer", *overrides))
+    assert "aux_losses" in loss_warning and "callbacks.c" in callback_warning and "2 ranks" in callback_warning
+
+
+# --- other routes ---
+
+
+@pytest.mark.parametrize("key", ["optimizer", "model", "config", "total_steps"])
+def test_a_replaced_attribute_warns_once(run, key):
+    (warning,) = read_warnings(run("micro", *execute(f"run.{key} = 1000", step=2)))
+    assert f"run.{key} has no effect" in warning
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "state.clear()",
+        "run.optimizer.state = {}",
+        "[state.pop(p) for p in run.model.parameters()]",
+        "state.update({p: {} for p in run.model.parameters()})",
+    ],
+)
+def test_a_reset_reaches_every_optimizer(run, code):
+    by_members = execute("[member.state.clear() for member in run.optimizer.members]", step=2)
+    reset = run("reset", SECOND_OPTIMIZER, *execute(code, step=2))
+    assert_same_weights(reset, run("expected", SECOND_OPTIMIZER, *by_members))
+
+
+def test_a_step_hook_sees_the_clipped_mean_gradient_with_the_fused_kernel(run):
+    clipped = "optim.grad_clip=0.125"
+    observed = run("observed", clipped, *callback("StepHook", affects=False))
+    assert read_column(observed, "c", "norm") == pytest.approx([0.125] * 4, rel=1e-4)
+    assert_same_weights(observed, run("plain", clipped))
+
+    clamp = callback("StepHook", limit=0.001)
+    folders = [run(kernel, f"runtime.optimizer_kernel={kernel}", *clamp) for kernel in ("auto", "foreach")]
+    torch.testing.assert_close(*(final_parts(folder)["engine"]["model"] for folder in folders), rtol=0, atol=1e-6)
+
+
+@pytest.mark.parametrize("is_full_batch", [False, True])
+def test_only_a_full_batch_warns_about_gradient_edits_after_a_micro_batch(run, is_full_batch):
+    trainer = ["trainer=full_batch", "data.fixed_tokens=128"] if is_full_batch else []
+    warnings = read_warnings(run("micro", *trainer, *execute("pass", event="on_micro_batch_end")))
+    assert ["if it edits gradients" in warning for warning in warnings] == [True] * is_full_batch
+
+
+# --- schedulers ---
+
+
+def scheduler(by):
+    return [f"lr_schedule._target_={EDITS}.schedule", f"lr_schedule.by={by}"]
+
+
+@pytest.mark.parametrize(
+    ("by", "optimizer"),
+    [
+        *((by, "optim=muon") for by in ("role", "option", "name")),
+        *((by, "optim=adamw") for by in ("index", "shape", "list")),
+        ("option", SECOND_OPTIMIZER),
+    ],
+)
+def test_a_scheduler_with_rates_per_group_is_rejected_before_any_work(compose, tmp_path, by, optimizer):
+    with pytest.raises(ConfigError, match=r"different rates.*callback"):
+        run_training(compose("micro", optimizer, *scheduler(by)))
+    assert not (tmp_path / "runs").exists()
+
+
+@pytest.mark.parametrize(("by", "expected"), [("all", None), ("count", "other rates"), ("momentum", "no effect")])
+def test_a_scheduler_may_read_the_groups_and_warns_of_what_is_lost(compose, caplog, by, expected):
+    check_config(compose("micro", *scheduler(by)))
+    assert [expected in message for message in caplog.messages] == ([True] if expected else [])
+
+
+def test_a_stored_run_with_rates_per_group_warns_and_resumes(compose, run, caplog):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("llama_c4.run.checks.schedule_groups.takes_optimizer", lambda schedule: False)
+        start_as_earlier_version(compose("micro", *scheduler("index")), AFTER_TWO_UPDATES)
+    run("micro", *scheduler("index"))
+    assert caplog.text.count("different rates") == 1
+
+
+# --- earlier runs ---
+
+
+@pytest.mark.parametrize(
+    ("edit", "is_affected"), [(callback("MomentumWarmup"), True), (callback("StopAbove", loss=99), False)]
+)
+def test_an_earlier_run_warns_in_every_use_only_if_its_callback_names_a_lost_change(
+    compose, run, caplog, tmp_path, edit, is_affected
+):
+    overrides = ["optim=muon", *edit]
+    start_as_earlier_version(compose("old", *overrides), AFTER_TWO_UPDATES)
+    run("new", *overrides, "runtime.seed=1")
+    uses = [
+        lambda: run("old", *overrides),
+        lambda: run("old", *overrides, "run.on_finished=skip"),
+        lambda: llama_c4.curves(tmp_path / "runs"),
+        lambda: run("branch", *overrides, f"training.branch_from={tmp_path}/runs/old", "training.total_tokens=640"),
+    ]
+    for use in uses:
+        caplog.clear()
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("llama_c4.run.reuse_warnings._logged_warnings", set())
+            use()
+        assert ("before 0.21" in caplog.text) == is_affected
