@@ -64,7 +64,7 @@ def test_the_example_of_the_how_to_equals_a_plain_loop(warm, tmp_path, monkeypat
     base = ["--config-dir=conf", "experiment=port", *arguments[-2:], *EXACT, "training.micro_batch_size=8"]
     script_free = ["optim._target_=torch.optim.SGD", "~callbacks.schedules"]  # this process must not import port.py
     expected, _ = train_plain_loop(llama_c4.compose(*base, *script_free), update_as_in_how_to)
-    for num_ranks, num_polls in ((1, 11), (2, 10)):
+    for num_ranks, num_polls in ((1, 11), (2, 13)):
         folder = Path("outputs", f"ranks{num_ranks}")
         overrides = [*base, f"run.name={folder.name}"]
         for stop_after in (num_polls, None):

@@ -2,40 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import torch
-from torch import Tensor
 
-from llama_c4.runtime.distributed.communication import Communication
 from llama_c4.storage.metrics.logger import RunLogger
 from llama_c4.storage.metrics.sinks import JsonlSink
 from llama_c4.storage.metrics.throughput import PeakMemory, TrainingClock
+from llama_c4.storage.metrics.window import StepOutcome
 from llama_c4.training_plan import Progress, TrainingPlan, Update
 
 CONTEXT_LENGTH = 16
 PLAN = TrainingPlan(1024, batch_sequences=128, boundaries=tuple(-(-k * 398_507 // 40) for k in range(1, 41)))
 
 
-@dataclass
-class Outcome:
-    loss: Tensor
-    grad_norm: Tensor
-    clipped: Tensor
-    check: Callable[[], None] = lambda: None
-    details: Callable[[], dict[str, Any]] = dict
-    diverged: Mapping[int, str] = field(default_factory=dict)
-    communication: Communication | None = None
-    seconds: tuple[float, float] | None = None
-    num_targets: int | None = None
-    extra_passes: int = 0
-
-
-def outcome(loss: float, grad_norm: float = 1.0, *, clipped: bool = False) -> Outcome:
-    return Outcome(
+def outcome(loss: float, grad_norm: float = 1.0, *, clipped: bool = False) -> StepOutcome:
+    return StepOutcome(
         torch.tensor(loss, dtype=torch.float64), torch.tensor(grad_norm, dtype=torch.float64), torch.tensor(clipped)
     )
 
@@ -108,7 +92,7 @@ class MiniLogger:
         return True
 
     def train_to(
-        self, number: int, *, seconds: float = 1.0, outcome_of: Callable[[int], Outcome] | None = None
+        self, number: int, *, seconds: float = 1.0, outcome_of: Callable[[int], StepOutcome] | None = None
     ) -> None:
         while self.progress.update < number:
             update = update_at(self.progress.update)
@@ -118,7 +102,7 @@ class MiniLogger:
             self.logger.log_update(self.progress, update, measured, lr=0.1 * update.number)
 
 
-def numbered_outcome(index: int) -> Outcome:
+def numbered_outcome(index: int) -> StepOutcome:
     """Build an outcome whose loss differs between all windows."""
     return outcome(5.0 - 0.1 * index + 0.01 * (index % 3), 1.0 + index / 7, clipped=index % 4 == 1)
 

@@ -11,8 +11,9 @@ import torch
 
 from llama_c4.runtime.distributed import communication
 from llama_c4.runtime.distributed.communication import Communication, CommunicationCounter
+from llama_c4.storage.metrics.window import StepOutcome
 
-from .runs import Clock, MiniLogger, Outcome, numbered_outcome, validation
+from .runs import Clock, MiniLogger, numbered_outcome, validation
 
 
 def test_counter_reports_each_byte_and_second_once(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -28,7 +29,7 @@ def test_counter_reports_each_byte_and_second_once(monkeypatch: pytest.MonkeyPat
     assert (second.pop_wait_seconds(), second.pop_wait_seconds()) == (5, 0)
 
 
-def communicate(index: int) -> Outcome:
+def communicate(index: int) -> StepOutcome:
     """Build an outcome that sends 10.5 bytes. Its waiting time, one second, is there until it is read."""
     waits = [1.0]
     return replace(numbered_outcome(index), communication=Communication(10.5, lambda: waits.pop() if waits else 0.0))
