@@ -89,7 +89,10 @@ def is_fused_adamw(optimizer: torch.optim.Optimizer) -> bool:
     return type(optimizer) is torch.optim.AdamW and all(group["fused"] for group in optimizer.param_groups)
 
 
-def _has_step_pre_hooks(optimizer: torch.optim.Optimizer) -> bool:
+def has_step_pre_hooks(optimizer: torch.optim.Optimizer) -> bool:
+    """Check whether a hook runs before the optimizer's step. True if that is unknown."""
+    if "_optimizer_step_pre_hooks" not in vars(optimizer):  # a wrapper that skips the base constructor
+        return True
     with SkipIfMissing():
         global_hooks = sys.modules["torch.optim.optimizer"]._global_optimizer_pre_hooks  # torch.optim hides the module
         return bool(optimizer._optimizer_step_pre_hooks or global_hooks)
@@ -122,7 +125,7 @@ def step_with_scaled_gradients(
     grad_scale = None
     if not is_fused or gradients[0].dtype != torch.float32:
         torch._foreach_mul_(gradients, scale.to(gradients[0].dtype))
-    elif _has_step_pre_hooks(optimizer):
+    elif has_step_pre_hooks(optimizer):
         # This division rounds like the kernel's, so a hook that only reads changes no bit of the run.
         torch._foreach_div_(gradients, scale.reciprocal().float())
     else:

@@ -8,13 +8,22 @@ from dataclasses import fields
 from typing import get_args
 
 import torch
+from torch import Tensor, nn
+from torch.optim import lr_scheduler
 
 from llama_c4.config.schema import ElementwiseConfig, MatrixConfig
-from llama_c4.optim.optimizer import SCHEDULED_MOMENTUM, ParamGroup, get_rule, list_members
+from llama_c4.optim.optimizer import LR_FACTOR, SCHEDULED_MOMENTUM, ParamGroup, get_rule, list_members
+from llama_c4.optim.roles import describe_parameters
 
 _CONFIG_SECTIONS = ("name", "groups", "embedding", "norms", "adam")
 _GROUP_NAMES = ("lr_ratio", "betas", "nesterov", "dampening", "amsgrad", "maximize", "adjust_lr_fn", "ns_coefficients")
 """Names of hyperparameters that only groups have, here or in torch's SGD, AdamW and Muon."""
+_CLOSED_FORM_SCHEDULERS = (
+    lr_scheduler.LambdaLR,
+    lr_scheduler.OneCycleLR,
+    lr_scheduler.CyclicLR,
+    lr_scheduler.CosineAnnealingWarmRestarts,
+)
 
 
 def list_hyperparameter_names(optimizer: torch.optim.Optimizer) -> set[str]:
@@ -48,3 +57,45 @@ def list_scheduled_options(group: ParamGroup) -> tuple[str, ...]:
 def select_options(group: ParamGroup) -> ParamGroup:
     """Copy a group without its parameters."""
     return {key: value for key, value in group.items() if key not in ("params", "param_names")}
+
+
+def is_recursive_scheduler(value: object, optimizer: torch.optim.Optimizer) -> bool:
+    """Check for one of torch's schedulers that computes the optimizer's next rate from the current one."""
+    if not isinstance(value, lr_scheduler.LRScheduler) or type(value).__module__ != lr_scheduler.__name__:
+        return False
+    has_closed_form = isinstance(value, _CLOSED_FORM_SCHEDULERS)
+    return not has_closed_form and value.optimizer in (optimizer, *list_members(optimizer))
+
+
+class MainGroup:
+    """The group whose rate a run logs: that with the most matrices, among those at the run's rate if there are any."""
+
+    def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module) -> None:
+        """Select the group, before a callback can change it."""
+        self._optimizer = optimizer
+        matrices = {info.parameter for info in describe_parameters(model) if info.role == "matrix"}
+
+        def rank_group(group: ParamGroup) -> tuple[bool, bool, int]:
+            factor = group.get(LR_FACTOR, 1.0)
+            return factor != 0, factor == 1, len(matrices.intersection(group["params"]))
+
+        group = max((group for group, _ in iter_groups(optimizer)), key=rank_group)
+        self._parameter = group["params"][0]  # loading a state replaces the group's dict
+        self._factor: float = group.get(LR_FACTOR, 1.0)
+        # Only a Muon variant reads `lr_ratio`, and a bank has one per matrix.
+        self._lr_ratio: float | None = (
+            group["lr_ratio"] if "role" in group and type(group.get("lr_ratio")) is float else None
+        )
+
+    def read_changed_lr(self, scheduled_lr: float | Tensor) -> float | Tensor | None:
+        """Scale the schedule's rate as callbacks have scaled this group's rate. Return None if they have not."""
+        groups = (group for group in self._optimizer.param_groups if any(p is self._parameter for p in group["params"]))
+        group = next(groups, None)
+        if group is None or not self._factor:
+            return None
+        lr: float | Tensor = group["lr"]
+        if self._lr_ratio:
+            lr = lr * (group["lr_ratio"] / self._lr_ratio)
+        if not isinstance(lr, Tensor) and lr == scheduled_lr * self._factor:
+            return None
+        return lr / self._factor

@@ -19,6 +19,7 @@ from llama_c4.results.runs.dynamics_records import load_dynamics
 from llama_c4.results.runs.final_losses import get_final_loss, label_each_run, split_by_recipe
 from llama_c4.results.runs.labels import STUDY_KEYS, spell_key
 from llama_c4.results.runs.list_elements import list_elements
+from llama_c4.results.runs.pooling import list_legacy_warnings
 from llama_c4.results.runs.presets import collapse_model_shape
 from llama_c4.results.runs.run_summary import RunSummary, read_folders
 from llama_c4.storage.study_roles import CONFIRM, STUDY_COLUMNS, StudyRole
@@ -64,6 +65,8 @@ def curves(folders: str | Path | Sequence[str | Path], *, pool_code: bool = Fals
     paths = [folders] if isinstance(folders, (str, os.PathLike)) else folders
     runs = read_folders([Path(path).expanduser() for path in paths], pool_code=pool_code)
     labels = label_each_run(runs)
+    for warning in list_legacy_warnings(runs):
+        log_once(logger.warning, warning)
 
     # The columns that change from record to record.
     frames = []

@@ -11,22 +11,25 @@ from torch import nn
 
 from llama_c4.config.errors import ConfigError, did_you_mean
 from llama_c4.config.instantiate import bind_target, translate_user_errors
+from llama_c4.config.param_groups import get_reference_lr
 from llama_c4.config.schema import CallbackConfig, CustomScheduleConfig, RunConfig
 from llama_c4.config.workers import broadcast_to_workers
 from llama_c4.model.custom import unwrap_model
 from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.run.build import resolve_micro_batch_size
 from llama_c4.run.checks.estimate import build_run_plan
+from llama_c4.run.checks.unused_settings import find_main_group
 from llama_c4.run.probes import SharedContext
 from llama_c4.runtime.compilation import LossFunction
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.legacy_runs import predates_callback_checks
-from llama_c4.runtime.seeding import fork_global_generators
+from llama_c4.runtime.seeding import fork_global_generators, preserve_rng_state
 from llama_c4.storage.checkpoint.paths import LINEAGE_FILE
 from llama_c4.storage.metrics.records import BUILT_IN_KINDS, Record, read_lines
 from llama_c4.trainer.aux_losses import AuxLosses, build_aux_loss
 from llama_c4.trainer.callback import EVENTS, TrainingContext
-from llama_c4.trainer.callback_runner import CallbackRunner, NamedCallback
+from llama_c4.trainer.callback_runner import CallbackRunner
+from llama_c4.trainer.callback_states import NamedCallback
 from llama_c4.trainer.engine import Engine
 from llama_c4.trainer.single_model import SingleModelEngine
 from llama_c4.training_plan import Progress
@@ -97,8 +100,18 @@ def build_callback_runner(
         log_record=log_record,
         log=log,
         loss_function=objective,
+        lr_factor=compute_logged_lr_factor(config, folder, runtime.device),
         continues_unchecked_run=predates_callback_checks(lineage),
     )
+
+
+def compute_logged_lr_factor(config: RunConfig, folder: Path, device: torch.device) -> float:
+    """Compute the multiple of the schedule's rate to log: 1, unless no parameter uses `optim.lr`."""
+    with preserve_rng_state(device):  # the model's constructor may run
+        group = find_main_group(config, folder)
+    if group is None or group.config.lr is None:
+        return 1.0
+    return group.config.lr / get_reference_lr(config.optim)
 
 
 def build_aux_losses(config: RunConfig, runtime: Runtime, model: nn.Module, cross_entropy: LossFunction) -> AuxLosses:

@@ -3,22 +3,20 @@
 from __future__ import annotations
 
 import dataclasses
-import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
-from llama_c4.config.errors import CheckpointError, TrainingError, did_you_mean
-from llama_c4.config.formatting import format_count
+from llama_c4.config.errors import TrainingError, did_you_mean
 from llama_c4.data.batch import IGNORE_INDEX, Batch
 from llama_c4.model.language_model import list_hook_tables
-from llama_c4.optim.custom.state import StateCodec, UnsupportedState, is_same_state
+from llama_c4.optim.group_options import is_recursive_scheduler
 from llama_c4.optim.named_state import find_resume_obstacle
 from llama_c4.runtime.compilation import LossFunction
 from llama_c4.runtime.seeding import fork_global_generators
@@ -26,13 +24,12 @@ from llama_c4.runtime.torch_internals import SkipIfMissing
 from llama_c4.storage.metrics.records import Record
 from llama_c4.storage.metrics.window import StepOutcome
 from llama_c4.trainer.aux_losses import AuxLosses
-from llama_c4.trainer.callback import Callback, TrainingContext
+from llama_c4.trainer.callback import TrainingContext
+from llama_c4.trainer.callback_states import BRANCH_CHANGES, CallbackStates, NamedCallback
 from llama_c4.trainer.fingerprints import iter_leaves
 from llama_c4.trainer.observer_check import OPTIMIZER_STATE, ObserverCheck
-from llama_c4.trainer.option_edits import OptionEdits
-from llama_c4.trainer.rank_states import OTHER_RANKS, State, add_other_ranks, select_rank
+from llama_c4.trainer.option_edits import STEP_EVENT, OptionEdits
 from llama_c4.trainer.single_model import SingleModelEngine
-from llama_c4.trainer.unsaved_state import UnsavedState
 from llama_c4.training_plan import Progress, Update
 
 STOPPED_BY = "stopped_by"
@@ -47,57 +44,6 @@ _FIXED_ATTRIBUTES = {
 }
 """The attributes of `run` that training never reads back → what to do instead of assigning them."""
 _INITIAL_STATE: Mapping[str, Any] = {"started_update": 0, "callbacks": {}}
-_IS_BRANCH = "is_branch"
-
-
-@dataclass(frozen=True)
-class NamedCallback:
-    """A callback with its settings.
-
-    Attributes:
-        name: The name of its config entry, which is the `kind` of its records.
-        class_path: Its target. Saved state is loaded only into a callback with the same name and target.
-        affects_training: Whether it may change the weights, gradients, optimizer or batch.
-    """
-
-    name: str
-    class_path: str
-    callback: Any
-    affects_training: bool
-
-    def find_method(self, name: str) -> Callable[..., Any] | None:
-        """Return a method, unless the callback lacks it or inherits the empty method of `Callback`."""
-        method = getattr(self.callback, name, None)
-        is_inherited = getattr(method, "__func__", None) is getattr(Callback, name)
-        return None if is_inherited else method
-
-    def encode_state(self, parameters: Sequence[Tensor]) -> Any:
-        """Encode the state for a checkpoint; None if there is none. Tensors are restored to the parameters' device.
-
-        Raises:
-            TrainingError: The state contains a value that a checkpoint cannot hold.
-        """
-        if (state_dict := self.find_method("state_dict")) is None:
-            return None
-        try:
-            return StateCodec(type(self.callback), parameters).encode(state_dict(), "state_dict()")
-        except UnsupportedState as error:
-            raise TrainingError(f"callbacks.{self.name}: {error}. Save tensors, numbers and containers.") from error
-
-    def restore_state(self, encoded: Any, parameters: Sequence[Tensor]) -> None:
-        """Load a result of `encode_state`.
-
-        Raises:
-            CheckpointError: The state cannot be restored safely.
-        """
-        if encoded is None or self.find_method("load_state_dict") is None:
-            return
-        try:
-            codec = StateCodec(type(self.callback), parameters)
-            state = codec.decode(encoded, self.callback.state_dict(), "state_dict()")
-        except UnsupportedState as error:
-            raise CheckpointError(f"callbacks.{self.name}: {error}. Rename the callback to drop its state.") from error
-        self.callback.load_state_dict(state)
 
 
 @dataclass(frozen=True)
@@ -144,11 +90,13 @@ class CallbackRunner:
         log_record: Callable[[Record], None],
         log: Callable[[str], None],
         loss_function: AuxLosses | None,
+        lr_factor: float = 1.0,
         continues_unchecked_run: bool = False,
     ) -> None:
         """Set up the runner, before a checkpoint is loaded.
 
         Args:
+            lr_factor: Converts the schedule's learning rate to the logged one; see `RunLogger`.
             continues_unchecked_run: True if the run's checkpoints come from a version that let observers change the
                 optimizer's state. Such a change then gets a warning instead of an error.
         """
@@ -158,6 +106,7 @@ class CallbackRunner:
         self._ranks = engine.runtime.ranks
         self._progress = progress
         self._seed = seed
+        self._lr_factor = lr_factor
         self._context_length = context.config.model.context_length
         self._device = next(engine.model.parameters()).device
         self._log_record = log_record
@@ -171,7 +120,7 @@ class CallbackRunner:
         self.stopped_by: str | None = None
         # The auxiliary losses are a callback too, but they neither stop a run nor modify gradients.
         intervening = [named for named in callbacks if named.affects_training and named.callback is not loss_function]
-        self._can_stop = bool(intervening)
+        self._intervening = intervening
         self.batch_callbacks = [named.name for named in intervening if named.find_method("on_micro_batch_start")]
         self._observer_hook_ids: set[int] = set()
         self._checked_attributes: set[tuple[str, str]] = set()
@@ -180,14 +129,7 @@ class CallbackRunner:
 
         self._observer_check = ObserverCheck(self._model, engine.optimizer)
         self._option_edits = OptionEdits(engine.optimizer, list(self._model.parameters()), self._warn)
-        owners = {f"callbacks.{named.name}": named.callback for named in intervening}
-        if loss_function is not None:
-            owners |= loss_function.list_functions()
-        self._unsaved_state = UnsavedState(owners, self._model, engine.optimizer)
-        self._unsaved_owners: set[str] = set()
-
-        runner = weakref.ref(self)  # the ranks must not keep a finished run's model alive
-        self._collect_states = self._ranks.register("callbacks", lambda: cast("Any", runner())._collect_rank_states())
+        self._states = CallbackStates(callbacks, engine, self._option_edits, self._warn_once)
 
         self.loss_function: LossFunction | None = loss_function
         hooked = [named for named in callbacks if named.find_method("on_before_optimizer_step")]
@@ -196,8 +138,7 @@ class CallbackRunner:
             self.before_optimizer_step = lambda update: self._call("on_before_optimizer_step", update.number)
         self.modifies_gradients = any(named.affects_training for named in hooked)
         # Such a callback may modify gradients, and is not called on a rank without data.
-        self._gradient_callbacks = [named.name for named in intervening if named.find_method("on_micro_batch_end")]
-        self.needs_local_gradients = bool(self._gradient_callbacks)
+        self.needs_local_gradients = any(named.find_method("on_micro_batch_end") is not None for named in intervening)
 
     def start_training(self) -> None:
         """Call `on_train_start`, and then restore the saved states, which replace whatever that call initialized.
@@ -205,75 +146,50 @@ class CallbackRunner:
         Raises:
             TrainingError: A callback's state cannot be saved.
         """
+        is_resumed = self._progress.sequences > 0
+        self._continues_unchecked_run &= is_resumed
         for _, context in self._callbacks:
-            context.is_resumed = self._progress.sequences > 0
-        self._continues_unchecked_run &= self._progress.sequences > 0
-        saved_states = self._select_saved_states()
-        saved_options = {name: state.get("options", ()) for name, state in saved_states.items()}
-
-        parameters = list(self._model.parameters())
-        with self._option_edits.restore(saved_options, is_branch=self._loaded_state.get(_IS_BRANCH, False)):
+            context.is_resumed = is_resumed
+        with self._states.restore(self._loaded_state):
             self._call("on_train_start", self._progress.update)
-            for named, context in self._callbacks:
-                if named.name not in saved_states:
-                    named.encode_state(parameters)  # fails now instead of at the first checkpoint
-                    continue
-                saved = saved_states[named.name]["state"]
-                named.restore_state(saved, parameters)
-                logged = self._loaded_state["callbacks"][named.name]["logged"]
-                context.logged = {name: tuple(sums) for name, sums in logged.items()}
-                if not is_same_state(named.encode_state(parameters), saved):
-                    self._warn(
-                        named.name,
-                        "state_dict() differs from the state that was just loaded. load_state_dict is called after "
-                        "on_train_start, and must restore everything.",
-                    )
-                self._warn_about_rank_count(named)
 
+        for named, context in self._callbacks:
+            context.step = max(self._progress.update, self._started_update)
+            entry = self._loaded_state["callbacks"].get(named.name)
+            if entry is not None and entry["class_path"] == named.class_path:
+                context.logged = {name: tuple(sums) for name, sums in entry["logged"].items()}
         self._loaded_state = _INITIAL_STATE
-        if self._context.config.trainer.is_full_batch:
-            for name in self._gradient_callbacks:
-                self._warn(
-                    name,
-                    "if it edits gradients in on_micro_batch_end, that has no effect, because trainer=full_batch sums "
-                    "them outside p.grad. Edit them in on_before_optimizer_step, or with a parameter's register_hook.",
-                )
+
+        for named in self._intervening:
+            self._warn_about_lost_changes(named)
         self._agree_on_stop()
         if self._started_update <= self._progress.update:  # otherwise, the pending values belong to the current update
             self._write_records()
 
-    def _select_saved_states(self) -> dict[str, State]:
-        """Select this rank's saved state of each callback, or rank 0's if the number of ranks has changed."""
-        states = {}
-        for named, _ in self._callbacks:
-            entry = self._loaded_state["callbacks"].get(named.name)
-            if entry is not None and entry["class_path"] == named.class_path:
-                rank = self._ranks.rank if entry.get("num_ranks") == self._ranks.size else 0
-                state = {key: entry[key] for key in ("state", "options", OTHER_RANKS) if key in entry}
-                states[named.name] = select_rank(state, rank)
-        return states
-
-    def _warn_about_rank_count(self, named: NamedCallback) -> None:
-        """Warn if all ranks have got rank 0's state. Even a state that was equal may be one rank's part of a sum."""
-        entry = self._loaded_state["callbacks"][named.name]
-        num_saved = entry.get("num_ranks", 1)  # earlier versions saved only rank 0's state
-        state_dict = named.find_method("state_dict")
-        if num_saved == self._ranks.size or not named.affects_training or state_dict is None:
-            return
-        if OTHER_RANKS not in entry and not list(iter_leaves(state_dict())):
-            return
-        subject = "aux_losses" if named.callback is self.loss_function else f"callbacks.{named.name}"
-        self._warn_once(
-            f"{subject}: the checkpoint holds its state for {format_count(num_saved, 'rank')}, but this run has "
-            f"{self._ranks.size}, so every rank gets the state of rank 0. If that state describes a rank's own "
-            "micro-batches, the result differs from that of an uninterrupted run. In that case, train again."
-        )
+    def _warn_about_lost_changes(self, named: NamedCallback) -> None:
+        """Warn about the habits of a plain loop that do not work here, and that no change of an option reveals."""
+        if self._context.config.trainer.is_full_batch and named.find_method("on_micro_batch_end"):
+            self._warn(
+                named.name,
+                "if it edits gradients in on_micro_batch_end, that has no effect, because trainer=full_batch sums "
+                "them outside p.grad. Edit them in on_before_optimizer_step, or with a parameter's register_hook.",
+            )
+        for value in iter_leaves(getattr(named.callback, "__dict__", {})):
+            if is_recursive_scheduler(value, self._engine.optimizer):
+                self._warn(
+                    named.name,
+                    f"{type(value).__name__} derives each rate from the previous one, but the run's schedule resets "
+                    "it before each step. Select the scheduler with lr_schedule._target_, or multiply the rate by a "
+                    f"factor of your own in every {STEP_EVENT}.",
+                )
 
     @contextmanager
     def micro_batch(self, batch: Batch, update: Update) -> Iterator[Batch]:
         """Enclose the forward and backward pass of a micro-batch, and provide the batch that the callbacks leave."""
         if self._started_update < update.number:
             self._started_update = update.number
+            for _, context in self._callbacks:  # hooks on the model or the optimizer read it too
+                context.step = update.number
             self._call("on_update_start", update.number)
         if len(batch.tokens):
             batch = self._call_with_batch("on_micro_batch_start", update.number, batch)
@@ -293,10 +209,11 @@ class CallbackRunner:
 
         if any(named.find_method("on_update_end") or context.logged for named, context in self._callbacks):
             outcome.check()
-            metrics = {"loss": float(outcome.loss), "grad_norm": float(outcome.grad_norm), "lr": outcome.read_lr(lr)}
+            used_lr = outcome.read_lr(lr) * self._lr_factor
+            metrics = {"loss": float(outcome.loss), "grad_norm": float(outcome.grad_norm), "lr": used_lr}
             self._call("on_update_end", update.number, metrics=metrics)
             self._write_records()
-        self._unsaved_state.end_update()
+        self._states.end_update()
         if obstacle := find_resume_obstacle(self._engine.optimizer):
             self._warn_once(f"this run cannot resume, because a callback has {obstacle}")
         self._agree_on_stop()
@@ -359,13 +276,14 @@ class CallbackRunner:
         method = getattr(named.callback, event)
         purpose = f"callback {named.name} {event}"
         with fork_global_generators(self._seed, purpose, self._progress.sequences, device=self._device):
+            first_hook_id = RemovableHandle.next_id
             if named.callback is self.loss_function:
                 method(context)
             elif named.affects_training:
                 with self._option_edits.watch(named.name, event):
                     method(context)
+                self._option_edits.watch_step_hooks(named.name, range(first_hook_id, RemovableHandle.next_id))
             else:
-                first_hook_id = RemovableHandle.next_id
                 with self._observer_check.watch(context) as changed:
                     method(context)
                 self._reject_changes(named.name, event, changed)
@@ -397,7 +315,7 @@ class CallbackRunner:
 
     def _agree_on_stop(self) -> None:
         """Share a stop request among the ranks, before any checkpoint can follow it. Does not wait for the device."""
-        if not self._can_stop or self.stopped_by is not None:
+        if not self._intervening or self.stopped_by is not None:
             return
         ranks = self._ranks
         names = [named.name for named, context in self._callbacks if named.affects_training and context.should_stop]
@@ -460,45 +378,15 @@ class CallbackRunner:
 
         With several ranks, all must call this, or rank 0 in `Ranks.rank_zero_work`.
         """
-        states = self._collect_states()
-        entries: dict[str, dict[str, Any]] = {}
+        state = self._states.collect()
         for named, context in self._callbacks:
-            entries[named.name] = {
-                "class_path": named.class_path,
-                "logged": {name: list(sums) for name, sums in context.logged.items()},
-                "num_ranks": self._ranks.size,
-                **states[named.name],
-            }
-        return {
+            state["callbacks"][named.name]["logged"] = {name: list(sums) for name, sums in context.logged.items()}
+        own_state_keys = sorted(self._observer_check.own_state_keys)
+        return state | {
             "started_update": self._started_update,
-            "callbacks": entries,
-            "own_state_keys": sorted(self._observer_check.own_state_keys),
+            "own_state_keys": own_state_keys,
             STOPPED_BY: self.stopped_by,
         }
-
-    def _collect_rank_states(self) -> dict[str, State]:
-        """Encode each callback's state and changed options, on all ranks that run it. Warn of unsaved state."""
-        parameters = list(self._model.parameters())
-        states = {}
-        for named, _ in self._callbacks:
-            state = {"state": named.encode_state(parameters)}
-            if named.affects_training:
-                state["options"] = self._option_edits.collect(named.name)
-                state = add_other_ranks(state, self._ranks)
-            states[named.name] = state
-
-        changes: dict[str, str] = {}
-        for rank_changes in self._ranks.gather(self._unsaved_state.find_changes()):
-            changes |= rank_changes
-        for key, attribute in changes.items():
-            if key not in self._unsaved_owners:
-                self._unsaved_owners.add(key)
-                self._log(
-                    f"warning: {key}: self.{attribute} has changed during training, but checkpoints do not save it, so "
-                    "a resumed run would lose it. Define state_dict and load_state_dict. If no result depends on it, "
-                    "a state_dict that returns {} silences this warning."
-                )
-        return states
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Keep a saved state for `start_training`. Callbacks may be added and removed when a run resumes."""
@@ -512,9 +400,9 @@ class CallbackRunner:
         return self._loaded_state
 
 
-def adapt_parent_state(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Copy the runner's state of a branch's parent. A branch may continue a stopped run."""
-    return {**state, STOPPED_BY: None, _IS_BRANCH: True}
+def adapt_parent_state(state: Mapping[str, Any], changed_keys: Iterable[str]) -> dict[str, Any]:
+    """Copy the runner's state of a parent for a branch with changed settings. A branch may continue a stopped run."""
+    return {**state, STOPPED_BY: None, BRANCH_CHANGES: list(changed_keys)}
 
 
 def _build_change_error(name: str, event: str, changed: Sequence[str]) -> TrainingError:

@@ -4,13 +4,21 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 _INTEGER_TYPES = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 """Element size in bytes → the integer type of that size."""
+
+
+class TensorFingerprint(NamedTuple):
+    """A tensor's identity and version counter, and its checksum if it was read, which reveals a write to `.data`."""
+
+    id: int
+    version: int
+    checksum: int | None
 
 
 def iter_leaves(
@@ -33,7 +41,10 @@ def iter_leaves(
 
 def is_plain_tensor(value: Any) -> bool:
     """Check for a dense tensor whose memory holds its values, unlike that of a quantized tensor."""
-    return type(value) in (Tensor, nn.Parameter) and value.layout == torch.strided and not value.is_meta
+    if type(value) not in (Tensor, nn.Parameter):
+        return False
+    is_special = value.is_meta or value.is_quantized or value.is_nested or value.is_conj() or value.is_neg()
+    return value.layout == torch.strided and not is_special
 
 
 def read_checksums(tensors: Iterable[Tensor]) -> dict[int, int]:
@@ -53,15 +64,12 @@ def read_checksums(tensors: Iterable[Tensor]) -> dict[int, int]:
 
 
 def fingerprint(values: Iterable[Any], checksums: Mapping[int, int] | None = None) -> list[Any]:
-    """Describe numbers and strings by their values, and other objects by their identities. Reads no tensor.
-
-    A tensor also has its version counter, and its entry of `checksums`, which reveals a write through `.data`.
-    """
+    """Describe numbers and strings by their values, and other objects by their identities. Reads no tensor."""
     checksums = checksums or {}
     descriptions: list[Any] = []
     for value in values:
         if isinstance(value, Tensor):
-            descriptions.append((id(value), value._version, checksums.get(id(value))))
+            descriptions.append(TensorFingerprint(id(value), value._version, checksums.get(id(value))))
         elif isinstance(value, float | int | str | None):
             descriptions.append(value if value == value else "nan")
         else:

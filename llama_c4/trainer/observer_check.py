@@ -12,7 +12,7 @@ from torch import nn
 from llama_c4.optim.group_options import list_hyperparameter_names, select_options
 from llama_c4.optim.optimizer import get_rule, list_members
 from llama_c4.trainer.callback import TrainingContext
-from llama_c4.trainer.fingerprints import fingerprint, is_plain_tensor, iter_leaves, read_checksums
+from llama_c4.trainer.fingerprints import TensorFingerprint, fingerprint, is_plain_tensor, iter_leaves, read_checksums
 
 OPTIMIZER_STATE = "optimizer's state"
 """Names the entries of `optimizer.state`, and the group options that are not numbers."""
@@ -30,6 +30,8 @@ class ObserverCheck:
 
     def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
         self.own_state_keys: set[str] = set()
+        self._given_up_keys: set[str] = set()
+        self._own_entries: dict[str, list[Any]] = {}  # as the last call has left them
         self._model = model
         self._optimizer = optimizer
         # Numbers such as dropout rates. Attributes that callbacks add later are their own.
@@ -51,7 +53,8 @@ class ObserverCheck:
         modes = [(module, module.training) for module in self._model.modules()]
         batch = (context.tokens, context.targets)  # also keeps their identities from being reused
         batch_before = fingerprint(batch)
-        state_keys = {key for key, _ in self._list_state_entries()}
+        self._give_up_used_keys()
+        entries = self._list_state_entries()  # also keeps their identities from being reused
         before = self._describe_state(reads_values)
 
         changed: list[str] = []
@@ -59,13 +62,30 @@ class ObserverCheck:
 
         for module, is_training in modes:
             module.training = is_training
-        for key, _ in self._list_state_entries():
-            if key not in state_keys and key not in self._rule_state_keys:
-                self.own_state_keys.add(key)
+        new_keys = {key for key, _ in self._list_state_entries()} - {key for key, _ in entries}
+        self.own_state_keys |= new_keys - self._given_up_keys
+        self._own_entries = self._fingerprint_own_entries()
         after = self._describe_state(reads_values)
+        if reads_values and _has_equal_copies(before[OPTIMIZER_STATE], after[OPTIMIZER_STATE]):
+            del before[OPTIMIZER_STATE]
         changed += [name for name in before if before[name] != after[name]]
         if not reads_values and fingerprint((context.tokens, context.targets)) != batch_before:
             changed.append("batch")
+
+    def _give_up_used_keys(self) -> None:
+        """Return to the optimizer each key that an observer has added first, but that has changed between its calls."""
+        current = self._fingerprint_own_entries()
+        used_keys = {key for key in self._own_entries if current.get(key) and self._own_entries[key] != current[key]}
+        self.own_state_keys -= used_keys
+        self._given_up_keys |= used_keys
+
+    def _fingerprint_own_entries(self) -> dict[str, list[Any]]:
+        states = [state for member in list_members(self._optimizer) for state in getattr(member, "state", {}).values()]
+        entries = {}
+        for key in self.own_state_keys:
+            values = [state[key] for state in states if isinstance(state, Mapping) and key in state]
+            entries[key] = fingerprint(iter_leaves(values))
+        return entries
 
     def _list_state_entries(self) -> list[tuple[str, Any]]:
         """List the key and value of each entry that the optimizer has made in the state of a parameter."""
@@ -118,6 +138,18 @@ class ObserverCheck:
                     elif key in self._option_names:
                         others.append(value)
         return numbers, others
+
+
+def _has_equal_copies(before: list[Any], after: list[Any]) -> bool:
+    """Check whether two fingerprints differ only by tensors that were replaced, as when a saved state is loaded."""
+    if len(before) != len(after):
+        return False
+    for old, new in zip(before, after, strict=True):
+        are_tensors = isinstance(old, TensorFingerprint) and isinstance(new, TensorFingerprint)
+        is_copy = are_tensors and old.id != new.id and old.checksum is not None and old.checksum == new.checksum
+        if old != new and not is_copy:
+            return False
+    return True
 
 
 def _list_float_attributes(model: nn.Module) -> list[tuple[nn.Module, str]]:

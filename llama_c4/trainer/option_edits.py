@@ -18,10 +18,11 @@ from torch import Tensor
 
 from llama_c4.optim.custom.state import StateCodec, UnsupportedState, is_same_state
 from llama_c4.optim.group_options import iter_groups, list_hyperparameter_names, list_scheduled_options, select_options
-from llama_c4.optim.optimizer import ParamGroup
+from llama_c4.optim.optimizer import ParamGroup, list_members
 from llama_c4.trainer.fingerprints import fingerprint, iter_leaves
 
 STEP_EVENT = "on_before_optimizer_step"
+_POST_HOOK_EVENT = "a step post-hook"
 
 Option = tuple[Tensor, str]
 """A group's first parameter, and the key of one of its options."""
@@ -114,6 +115,21 @@ class OptionEdits:
             if key in self._hyperparameter_names:
                 self._warn_if_unread(name, key, key_groups)
 
+    def watch_step_hooks(self, name: str, hook_ids: Sequence[int]) -> None:
+        """Watch the step hooks that a callback has just registered, like its methods."""
+        if not hook_ids:
+            return
+        for optimizer in {self._optimizer, *list_members(self._optimizer)}:
+            if not {"_optimizer_step_pre_hooks", "_optimizer_step_post_hooks"} <= vars(optimizer).keys():
+                continue  # a wrapper that skips the base constructor
+            tables: dict[str, dict[int, Any]] = {
+                STEP_EVENT: optimizer._optimizer_step_pre_hooks,
+                _POST_HOOK_EVENT: optimizer._optimizer_step_post_hooks,
+            }
+            for event, hooks in tables.items():
+                for hook_id in hooks.keys() & hook_ids:
+                    hooks[hook_id] = self.watch(name, event)(hooks[hook_id])
+
     def _adopt_new_groups(self, groups: Mapping[Tensor, ParamGroup], name: str, event: str) -> None:
         """Remember the groups from `add_param_group`. The schedule overwrites a rate that such a group was given."""
         for first, group in groups.items():
@@ -128,7 +144,7 @@ class OptionEdits:
         if not values:
             return
         options: set[str] = set()
-        hint = "Set other ones in the config, and keep a value of your own under another key."
+        hint = "Unless this optimizer is a baseline that needs no such change, set one of these or edit the config."
         for group, unread_options in iter_groups(self._optimizer):
             read_options = self._initial[group["params"][0]].keys() - unread_options.keys()
             is_changed = any(group is changed for changed in changed_groups)
@@ -148,11 +164,13 @@ class OptionEdits:
         for (first, key), (name, event, value) in self._early_values.items():
             used_value = groups.get(first, {}).get(key, value)
             harmless_values = [used_value, *self._last_step_values.get((first, key), ())]
+            if event == _POST_HOOK_EVENT:  # it follows the step that has just ended
+                harmless_values = self._step_values[first, key]
             if not any(_is_close(value, harmless) for harmless in harmless_values):
                 self._warn(
                     name,
                     f'setting group["{key}"] in {event} has no effect, because a schedule overwrites it before each '
-                    f"step. Set it in every {STEP_EVENT} instead.",
+                    f"step. Keep your value or factor, and apply it in every {STEP_EVENT}.",
                 )
         self._early_values.clear()
         self._last_step_values = self._step_values
@@ -197,46 +215,70 @@ class OptionEdits:
     def _list_indices(self, group: ParamGroup) -> list[int]:
         return [self._parameter_indices.get(p, -1) for p in group["params"]]
 
+    def _match(self, saved_options: Sequence[SavedOption]) -> Iterator[tuple[Option, ParamGroup, SavedOption]]:
+        """Yield each saved option with the groups that it applies to. A branch may have split a group."""
+        for first, group in self._index_groups().items():
+            indices = set(self._list_indices(group))
+            for entry in saved_options:
+                if indices <= set(entry["parameters"]):
+                    yield (first, entry["key"]), group, entry
+
     @contextmanager
-    def restore(self, saved: Mapping[str, Sequence[SavedOption]], *, is_branch: bool) -> Iterator[None]:
-        """Enclose the start of the callbacks, and then restore their changes.
+    def show_initial_options(self, saved: Mapping[str, Sequence[SavedOption]]) -> Iterator[None]:
+        """Enclose the start of the callbacks, given each one's result of `collect`.
 
         `on_train_start` finds the initial options, as it did in the first attempt, even if a custom optimizer has
         loaded later ones. A callback may therefore scale an option there, or keep it as the base of a schedule.
-
-        Args:
-            saved: Callback → its result of `collect`.
-            is_branch: Let an option start anew if the branch's settings give it another initial value than the parent
-                had, through the config or through `on_train_start`.
         """
         groups = self._index_groups()
-        matches = []
-        for first, group in groups.items():
-            indices = set(self._list_indices(group))
-            for name, saved_options in saved.items():
-                # A branch may split a group.
-                matches += [(name, first, entry) for entry in saved_options if indices <= set(entry["parameters"])]
-
         loaded_lrs = {first: group["lr"] for first, group in groups.items() if "lr" in group}
         for first in loaded_lrs:
             _copy_option(self._initial.get(first, {}), groups[first], "lr")
-        for _, first, entry in matches:
-            if "value" in entry:
-                _copy_option(self._initial[first], groups[first], entry["key"])
+        for saved_options in saved.values():
+            for (first, key), group, entry in self._match(saved_options):
+                if "value" in entry:
+                    _copy_option(self._initial[first], group, key)
         yield
 
         groups = self._index_groups()
         for first, lr in loaded_lrs.items():
             if first in groups and (first, "lr") not in self._early_values:
                 groups[first]["lr"] = lr
-        texts = self._format_options()
-        self._started_texts = dict(texts)
-        for name, first, entry in matches:
-            option = (first, entry["key"])
+        self._started_texts = self._format_options()
+
+    def has_other_start(self, saved_options: Sequence[SavedOption], changed_keys: Sequence[str]) -> bool:
+        """Check whether a branch's changed settings give any saved option another value to start from."""
+        changes_optimizer = any(key.startswith("optim.") for key in changed_keys)
+        for option, _, entry in self._match(saved_options):
             initial = self._initial_texts.get(option)
-            starts_anew = initial != entry["initial"] or texts.get(option) not in (initial, entry["started"])
-            if first in groups and not (is_branch and starts_anew):
-                self._restore_option(name, groups[first], entry)
+            is_set_differently = self._started_texts.get(option) not in (initial, entry["started"])
+            # A key of the callback's own may be a copy of any option, like torch's `initial_lr`.
+            is_own = initial is None and entry["key"] not in self._hyperparameter_names
+            if initial != entry["initial"] or is_set_differently or (is_own and changes_optimizer):
+                return True
+        return False
+
+    def list_reset_keys(self, saved_options: Sequence[SavedOption]) -> list[str]:
+        """List the options that lose a saved value, unless a setting or `on_train_start` replaces it."""
+        keys = set()
+        for option, group, entry in self._match(saved_options):
+            initial = self._initial_texts.get(option)
+            is_replaced = initial != entry["initial"] or initial != self._started_texts.get(option)
+            has_no_effect = "event" in entry or (initial is None and entry["key"] in self._hyperparameter_names)
+            if not (is_replaced or has_no_effect or self._has_value(group, entry)):
+                keys.add(entry["key"])
+        return sorted(keys)
+
+    def restore(self, name: str, saved_options: Sequence[SavedOption]) -> None:
+        """Load a callback's result of `collect`, after `show_initial_options`."""
+        for _, group, entry in self._match(saved_options):
+            self._restore_option(name, group, entry)
+
+    def _has_value(self, group: ParamGroup, entry: SavedOption) -> bool:
+        key = entry["key"]
+        with suppress(UnsupportedState):
+            return key in group and is_same_state(self._codec.encode(group[key], key), entry.get("value"))
+        return False
 
     def _restore_option(self, name: str, group: ParamGroup, entry: SavedOption) -> None:
         key = entry["key"]
@@ -250,10 +292,8 @@ class OptionEdits:
         if entry["is_removed"]:
             group.pop(key, None)
             return
-        with suppress(UnsupportedState):
-            # An equal object stays, because the callback may hold a reference to it.
-            if key in group and is_same_state(self._codec.encode(group[key], key), entry.get("value")):
-                return
+        if self._has_value(group, entry):  # an equal object stays, because the callback may hold a reference to it
+            return
         with suppress(UnsupportedState):
             if "value" in entry:
                 group[key] = self._codec.decode(entry["value"], group.get(key), key)

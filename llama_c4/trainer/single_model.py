@@ -17,10 +17,16 @@ from llama_c4.data.batch import Batch
 from llama_c4.model.compiled import compile_loss
 from llama_c4.model.custom import unwrap_model
 from llama_c4.model.language_model import is_black_box
-from llama_c4.optim.clipping import compute_clip_scale, gradient_norm, step_with_scaled_gradients, was_clipped
+from llama_c4.optim.clipping import (
+    compute_clip_scale,
+    gradient_norm,
+    has_step_pre_hooks,
+    step_with_scaled_gradients,
+    was_clipped,
+)
 from llama_c4.optim.custom.evaluation_weights import EvaluationWeights
-from llama_c4.optim.optimizer import LR_FACTOR, Closure, get_rule, has_custom_member, schedule_momentum, set_lr
-from llama_c4.optim.roles import describe_parameters
+from llama_c4.optim.group_options import MainGroup
+from llama_c4.optim.optimizer import Closure, get_rule, has_custom_member, schedule_momentum, set_lr
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.distributed.communication import CommunicationCounter
 from llama_c4.runtime.distributed.torchrun_env import warn_once
@@ -70,7 +76,7 @@ class SingleModelEngine(Engine):
         self._evaluation_weights = EvaluationWeights(optimizer)
         self._has_stepped = False
         self._initially_trainable = {p for p in model.parameters() if p.requires_grad}
-        self._matrices: set[Tensor] = set()
+        self._main_group: MainGroup | None = None
         self._num_initial_groups = len(optimizer.param_groups)
         self._max_norm = math.inf if grad_clip is None else grad_clip
         self.divergence_check = DivergenceCheck(runtime, optimizer, is_replicated=True)
@@ -88,8 +94,8 @@ class SingleModelEngine(Engine):
         log: Callable[[str], None] | None = None,
     ) -> None:
         super().attach(observer=observer, hooks=hooks, log=log)
-        if hooks is not None:  # now, because a callback may freeze parameters later
-            self._matrices = {info.parameter for info in describe_parameters(self._model) if info.role == "matrix"}
+        if hooks is not None:  # now, because a callback may freeze parameters or change the groups
+            self._main_group = MainGroup(self._optimizer, self._model)
 
     @property
     def _step_hook(self) -> Callable[[Update], None] | None:
@@ -192,22 +198,13 @@ class SingleModelEngine(Engine):
         if observer is not None:
             observer.after_step(update)
         outcome = self.build_outcome(update, loss, norm, clipped)
-        changed_lr = self._read_changed_lr(lr)  # again, because a step pre-hook may have changed it
+        if self._main_group is not None and has_step_pre_hooks(self._optimizer):
+            changed_lr = self._read_changed_lr(lr)
         return replace(outcome, num_targets=num_targets, lr=changed_lr)
 
     def _read_changed_lr(self, scheduled_lr: float | Tensor) -> float | Tensor | None:
-        """Derive the run's learning rate from the group with the most matrices, if a callback has changed it."""
-        if self._hooks is None:
-            return None
-        groups = [group for group in self._optimizer.param_groups if group.get(LR_FACTOR, 1.0)]
-        if not groups:
-            return None
-        group = max(groups, key=lambda group: len(self._matrices.intersection(group["params"])))
-        lr: float | Tensor = group["lr"]
-        factor: float = group.get(LR_FACTOR, 1.0)
-        if not isinstance(lr, Tensor) and lr == scheduled_lr * factor:
-            return None
-        return lr / factor
+        """Return the run's learning rate if a callback has changed it."""
+        return None if self._main_group is None else self._main_group.read_changed_lr(scheduled_lr)
 
     def _skip_step(self, update: Update, loss: Tensor, lr: float | Tensor) -> StepOutcome:
         """End an update without calling the optimizer. Its loss need not be finite, since that may be the reason."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import zlib
 from collections.abc import Iterator, Mapping
 from numbers import Number
 from types import SimpleNamespace
@@ -16,41 +18,82 @@ from llama_c4.optim.optimizer import list_members
 from llama_c4.trainer.callback import Callback
 from llama_c4.trainer.fingerprints import is_plain_tensor, iter_leaves, read_checksums
 
+Digests = dict[str, str]
+"""Attribute name → a hash of its values."""
+
 _MODULE_ATTRIBUTES = ("training", "_parameters", "_buffers", "_modules")
 
 
 class UnsavedState:
-    """Compares the attributes of objects without a `state_dict` to their values after the first update.
+    """Follows digests of the attributes of callbacks and losses, from their start to a checkpoint and across a resume.
 
-    By then they have made their caches. Numbers, tensors, arrays and random generators count, also within containers,
-    modules, optimizers and the user's own classes. References to the run's model and optimizer do not count.
+    Numbers, tensors, arrays and random generators count, also within containers, modules, optimizers and the user's own
+    classes. References to the run's model and optimizer do not count.
     """
 
     def __init__(self, owners: Mapping[str, Any], model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-        """Select the objects to watch from config key → callback or loss."""
-        self._owners = {key: owner for key, owner in owners.items() if not _defines_state_dict(owner)}
+        """Set up for config key → callback or loss."""
+        self._owners = owners
         self._model = model
         self._optimizer = optimizer
-        self._first_summaries: dict[str, dict[str, Any]] | None = None
+        self._started: dict[str, Digests] = {}
+        self._after_first_update: dict[str, Digests] | None = None  # by then, the owners have made their caches
+        self._saved_constants: dict[str, Digests] = {}
 
-    def end_update(self) -> None:
-        """Remember the attributes, if this was the first update of this attempt."""
-        if self._first_summaries is None:
-            self._first_summaries = {key: self._summarize(owner) for key, owner in self._owners.items()}
+    def start(self, saved: Mapping[str, Any], *, compares_constants: bool) -> dict[str, str]:
+        """Map each owner to an attribute that had changed before the checkpoint, and that its start has not restored.
 
-    def find_changes(self) -> dict[str, str]:
-        """Map the key of each object that has changed to a changed attribute, and stop watching these objects."""
+        Args:
+            saved: The first result of `collect`; empty for a new run.
+            compares_constants: Let `end_update` compare the other attributes with their saved digests.
+        """
+        self._started = {key: self._summarize(owner) for key, owner in self._owners.items()}
+        lost = {}
+        for key in self._owners.keys() & saved.keys():
+            changed = saved[key]["changed"]
+            if names := [name for name in changed if changed[name] != self._started[key].get(name)]:
+                lost[key] = names[0]
+            if compares_constants:
+                self._saved_constants[key] = saved[key]["constant"]
+        return lost
+
+    def end_update(self) -> dict[str, str]:
+        """After the attempt's first update, map each owner to a constant that differs from its saved digest."""
+        if self._after_first_update is not None:
+            return {}
+        unsaved_owners = {key: owner for key, owner in self._owners.items() if not _defines_state_dict(owner)}
+        self._after_first_update = {key: self._summarize(owner) for key, owner in unsaved_owners.items()}
+        differing = {}
+        for key, current in self._after_first_update.items():
+            saved = self._saved_constants.get(key, {})
+            if names := [name for name in saved if saved[name] != current.get(name)]:
+                differing[key] = names[0]
+        return differing
+
+    def collect(self) -> tuple[dict[str, Any], dict[str, str]]:
+        """Return the digests for a checkpoint, and a changed attribute of each owner without a `state_dict`.
+
+        An owner's `changed` digests are those that differ from its start. Without a `state_dict`, it also has the
+        `constant` digests, which have stayed equal since its first update.
+        """
+        saved = {}
         changes = {}
-        for key, first in list((self._first_summaries or {}).items()):
-            current = self._summarize(self._owners[key])
-            changed_names = [name for name in first | current if first.get(name) != current.get(name)]
-            if changed_names and self._first_summaries:
-                changes[key] = changed_names[0]
-                del self._first_summaries[key]
-        return changes
+        for key, owner in self._owners.items():
+            current = self._summarize(owner)
+            changed_names = _list_differences(self._started.get(key, current), current)
+            saved[key] = {"changed": {name: current.get(name) for name in changed_names}, "constant": {}}
 
-    def _summarize(self, owner: Any) -> dict[str, list[Any]]:
-        """Map each attribute that holds state to its numbers, and to the checksums of its tensors."""
+            first = (self._after_first_update or {}).get(key)
+            if first is None:
+                continue
+            later_names = _list_differences(first, current)
+            saved[key]["constant"] = {name: digest for name, digest in current.items() if name not in later_names}
+            if later_names:
+                changes[key] = later_names[0]
+        return saved, changes
+
+    def _summarize(self, owner: Any) -> Digests:
+        """Hash the numbers and the tensors' checksums of each attribute that has any."""
         run_objects = list(self._iter_run_objects())
         run_ids = {id(item) for item in run_objects}
         run_storages = {item.untyped_storage().data_ptr() for item in run_objects if is_plain_tensor(item)}
@@ -61,9 +104,9 @@ class UnsavedState:
             if id(value) in run_ids or (is_plain_tensor(value) and value.untyped_storage().data_ptr() in run_storages):
                 return None
             if isinstance(value, GENERATOR_TYPES):
-                return hash(repr(codec.encode(value, "generator")))
+                return zlib.crc32(repr(codec.encode(value, "generator")).encode())
             if isinstance(value, np.ndarray | np.generic):
-                return hash(value.tobytes())
+                return zlib.crc32(value.tobytes())
             # Other libraries' objects, such as loggers and progress bars, have counters that no result depends on.
             is_users = type(value).__module__.partition(".")[0] == package
             has_state = is_users or isinstance(value, SimpleNamespace) or hasattr(type(value), "state_dict")
@@ -72,13 +115,13 @@ class UnsavedState:
 
         summaries = {}
         for name, value in getattr(owner, "__dict__", {}).items():
-            if isinstance(owner, nn.Module) and name in _MODULE_ATTRIBUTES:  # its inherited `state_dict` saves these
+            if isinstance(owner, nn.Module) and name in _MODULE_ATTRIBUTES:  # its `state_dict` saves these
                 continue
             leaves = list(iter_leaves(value, open_object, visited={id(owner)}))
             numbers = [repr(leaf) for leaf in leaves if isinstance(leaf, Number)]
             checksums = read_checksums(filter(is_plain_tensor, leaves))
             if numbers or checksums:
-                summaries[name] = [*numbers, *checksums.values()]
+                summaries[name] = hashlib.sha256(repr([numbers, *checksums.values()]).encode()).hexdigest()
         return summaries
 
     def _iter_run_objects(self) -> Iterator[Any]:
@@ -95,6 +138,10 @@ class UnsavedState:
             states = list(getattr(member, "state", {}).values())
             yield from states
             yield from filter(is_plain_tensor, iter_leaves(states))
+
+
+def _list_differences(old: Digests, new: Digests) -> list[str]:
+    return [name for name in old | new if old.get(name) != new.get(name)]
 
 
 def _defines_state_dict(owner: Any) -> bool:

@@ -61,8 +61,8 @@ class Loop:
         resumed = Loop(optim)
         resumed.model.load_state_dict(self.model.state_dict())
         load_optimizer_state(resumed.optimizer, resumed.model, state)
-        with resumed.edits.restore({"test": options}, is_branch=False):
-            return resumed
+        resumed.edits.restore("test", options)
+        return resumed
 
 
 def list_other_values(optim):

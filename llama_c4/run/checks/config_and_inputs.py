@@ -62,8 +62,8 @@ def check_config(config: RunConfig, folder: Path | None = None) -> None:
         from llama_c4.run.extensions import check_extensions
 
         with reraise_errors(enabled=config.run.debug), scratch_job(find_active_job(folder or run_folder(config))):
+            check_schedule_groups(config, folder or run_folder(config))
             if not config.run.debug:
-                check_schedule_groups(config, folder or run_folder(config))
                 check_extensions(config)
                 check_rule(config)
             if has_optimizers:

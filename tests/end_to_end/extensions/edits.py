@@ -59,6 +59,57 @@ class SetDecay:
         run.log("decay", group["weight_decay"])
 
 
+class LazySchedule:
+    """Takes the base of a schedule in its first call, or shares an option with the groups. It has no state_dict."""
+
+    def __init__(self, how):
+        self.how, self.base = how, None
+
+    def on_train_start(self, run):
+        if self.how == "shared":
+            self.betas = run.optimizer.param_groups[0]["betas"] = [0.9, 0.99]
+
+    def on_before_optimizer_step(self, run):
+        group = run.optimizer.param_groups[0]
+        if self.how == "shared":
+            self.betas[0] = 0.9 / run.step
+        elif self.how == "key":
+            group["weight_decay"] = group.setdefault("initial_decay", group["weight_decay"]) / run.step
+        else:
+            self.base = self.base or group["weight_decay"]
+            group["weight_decay"] = self.base / run.step
+        run.log("decay", group["weight_decay"] * run.step)
+
+
+class HookSchedule:
+    def __init__(self, code):
+        self.code = code
+
+    def on_train_start(self, run):
+        run.optimizer.register_step_post_hook(
+            lambda optimizer, *_: exec(self.code, {"run": run, "group": optimizer.param_groups[0]})
+        )
+
+
+class Scheduled:
+    def __init__(self, name):
+        self.name = name
+
+    def on_train_start(self, run):
+        argument = 2 if self.name == "StepLR" else lambda step: 1.0
+        self.scheduler = getattr(torch.optim.lr_scheduler, self.name)(run.optimizer, argument)
+
+    def state_dict(self):
+        return {}
+
+    def load_state_dict(self, state): ...
+
+
+class Snapshot:
+    def on_train_start(self, run):
+        self.initial = [p.detach().clone() for p in run.model.parameters()]
+
+
 class StepSize:
     def on_update_end(self, run):
         for p in run.model.parameters():

@@ -24,6 +24,7 @@ SHORT += ["evaluation.batch_size=128", "evaluation.samples=0", "optim.lr=0.01"]
 STEP = "on_before_optimizer_step"
 SECOND_OPTIMIZER = "optim.groups.matrix._target_=torch.optim.Muon"
 CUSTOM = ["optim._target_=torch.optim.Adam", "optim.weight_decay=0.1"]
+MOMENTUM_SGD = ["optim._target_=torch.optim.SGD", "optim.momentum=0.9", "optim.weight_decay=0"]
 AFTER_TWO_UPDATES = 9
 """The number of polls after which a run has stopped within its third update."""
 
@@ -104,9 +105,31 @@ def test_the_logged_rate_is_the_used_one_and_restoring_it_is_harmless(run):
 
 @pytest.mark.parametrize("others", [[], ["optim.groups.matrix.lr=0.04", "optim.groups.norm.lr=0.02"]])
 def test_the_logged_rate_follows_the_matrices_in_a_second_optimizer(run, others):
+    others = [*others, "+callbacks.trace._target_=tests.end_to_end.extensions.plugins.Tracer"]
     code = "groups[-1]['lr'] /= 4; run.log('lr', groups[-1]['lr'])"
     folder = run("micro", SECOND_OPTIMIZER, "optim.groups.embedding.lr=0.03", *others, *execute(code, event=STEP))
     assert read_column(folder, "train", "lr") == pytest.approx(read_column(folder, "c", "lr"), rel=1e-12)
+    assert [row["reported/lr"] for row in records(folder) if "reported/lr" in row] == read_column(folder, "train", "lr")
+
+
+@pytest.mark.parametrize("name", ["StepLR", "LambdaLR"])
+def test_only_a_scheduler_that_reads_the_previous_rate_warns(run, name):
+    warnings = read_warnings(run("micro", *callback("Scheduled", name=name)))
+    assert any("lr_schedule._target_" in warning for warning in warnings) == (name == "StepLR")
+
+
+def test_the_logged_rate_includes_a_changed_ratio(run):
+    code = "[group.update(lr_ratio=0.25) for group in groups]"
+    plain, scaled = run("plain", "optim=muon"), run("scaled", "optim=muon", *execute(code, event="on_train_start"))
+    assert read_column(scaled, "train", "lr") == [lr / 4 for lr in read_column(plain, "train", "lr")]
+
+
+def test_a_step_hook_is_treated_like_a_method(run):
+    (warning,) = read_warnings(run("rate", *callback("HookSchedule", code="group['lr'] /= 2")))
+    assert "post-hook" in warning
+    once = callback("HookSchedule", code="run.step == 1 and group.update(weight_decay=9.0)")
+    resumed = run("resumed", *once, stop_after=AFTER_TWO_UPDATES)
+    assert_same_weights(resumed, run("expected", *execute("groups[0]['weight_decay'] = 9.0", step=1)))
 
 
 # --- observers ---
@@ -139,6 +162,23 @@ def test_an_observers_own_entries_get_no_message_also_after_a_resume(run, optimi
     observed = run("observed", *optimizer, *callback("StepSize", affects=False), stop_after=AFTER_TWO_UPDATES)
     assert not read_warnings(observed)
     assert_same_weights(observed, run("plain", *optimizer))
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "import copy; run.optimizer.load_state_dict(copy.deepcopy(run.optimizer.state_dict()))",
+        "state[groups[0]['params'][0]]['step'] = run.step",
+    ],
+)
+def test_an_observer_may_reload_the_state_or_use_a_name_that_the_optimizer_does_not(run, code):
+    assert not read_warnings(run("micro", *MOMENTUM_SGD, *execute(code, affects=False)))
+
+
+def test_a_key_belongs_to_the_optimizer_even_if_an_observer_has_written_it_first(run):
+    code = "p = groups[0]['params'][0]; state[p]['momentum_buffer'] = torch.zeros_like(p)"
+    with pytest.raises(TrainingError, match="optimizer's state"):
+        run("micro", *MOMENTUM_SGD, *execute(code, event="on_update_start", affects=False))
 
 
 def test_an_observers_own_group_keys_get_no_message(run):
@@ -175,6 +215,29 @@ def test_a_branch_keeps_a_changed_option_unless_its_settings_change_that_option(
     from_argument = run("from_argument", *optimizer, *callback("SetDecay", decay=8.0))
     assert branch("same_argument", from_argument, *callback("SetDecay", decay=8.0)) == 4.0
     assert branch("argument", from_argument, *callback("SetDecay", decay=6.0)) == 6.0
+    assert branch("default", from_argument, *callback("SetDecay", decay=0.1)) == 0.1
+
+
+@pytest.mark.parametrize("optimizer", [[], CUSTOM], ids=["adamw", "custom"])
+@pytest.mark.parametrize("how", ["attribute", "key", "shared"])
+def test_a_schedule_that_initializes_itself_resumes_exactly_and_follows_a_branch(run, optimizer, how):
+    overrides = [*optimizer, *callback("LazySchedule", how=how)]
+    resumed = run("resumed", *overrides, stop_after=AFTER_TWO_UPDATES)
+    assert_same_weights(resumed, run("whole", *overrides))
+    if how != "shared":
+        changes = [f"training.branch_from={resumed}", "training.total_tokens=768", "optim.weight_decay=3"]
+        assert read_column(run("branch", *overrides, *changes), "c", "decay") == pytest.approx([3, 3])
+
+
+def test_options_that_a_resume_cannot_keep_get_a_warning(run):
+    (warning,) = read_warnings(run("micro", *callback("LazySchedule", how="attribute"), stop_after=AFTER_TWO_UPDATES))
+    assert "weight_decay" in warning and "self.base" in warning
+
+
+def test_a_snapshot_from_the_start_warns_only_after_a_resume(run):
+    assert not read_warnings(run("whole", *callback("Snapshot")))
+    (warning,) = read_warnings(run("resumed", *callback("Snapshot"), stop_after=AFTER_TWO_UPDATES))
+    assert "self.initial" in warning and "state_dict" in warning
 
 
 @pytest.mark.parametrize(

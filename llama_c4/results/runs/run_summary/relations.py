@@ -124,11 +124,13 @@ def _add_study_names(runs: Sequence[RunSummary]) -> list[RunSummary]:
 
 def _warn_about_legacy_seeds(runs: Sequence[RunSummary]) -> None:
     """Warn about each recipe whose seeds may have been trained differently. Every reader of runs passes here."""
-    doubts_by_recipe = {run.recipe: run.legacy_doubts for run in runs if run.legacy_doubts}
+    doubted_runs = {run.recipe: run for run in runs if run.legacy_doubts}
     for run in runs:
-        if doubts_by_recipe and not run.legacy_doubts:
-            for doubt in doubts_by_recipe.get(run.recipe, ()):
-                warning = f"seeds from earlier and later versions are pooled, but {doubt}"
+        if doubted_runs and not run.legacy_doubts and (doubted := doubted_runs.get(run.recipe)):
+            for doubt in doubted.legacy_doubts:
+                warning = (
+                    f"seeds from earlier and later versions are pooled, but {doubt}. If so, repeat {doubted.name}."
+                )
                 log_once(logger.warning, escape_control_characters(warning))
 
     legacy_recipes = {run.recipe for run in runs if run.is_legacy_subclass}
