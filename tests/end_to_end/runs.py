@@ -5,10 +5,14 @@ from __future__ import annotations
 import json
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import torch
 
+from llama_c4.config.schema import RunConfig
 from llama_c4.run.pack import run_pack
+from llama_c4.run.train import run_training
+from llama_c4.training_plan import Progress
 
 TIMES = (
     *("seconds", "targets_per_second", "elapsed_targets_per_second", "flops_per_second", "mfu"),
@@ -33,6 +37,19 @@ class StopAt:
     @property
     def reason(self) -> str | None:
         return "a test" if self.requested else None
+
+
+def train_until(config: RunConfig, sequences: int | None) -> int:
+    """Train, and request a stop once this many sequences are done. Ranks poll too irregularly for `StopAt` alone."""
+    stop, advance = StopAt(None), Progress.advance
+
+    def advance_and_check(progress: Progress, count: int) -> None:
+        advance(progress, count)
+        if progress.sequences == sequences:
+            stop.k = 0
+
+    with patch.object(Progress, "advance", advance_and_check):
+        return run_training(config, stop=stop)
 
 
 def train_pack(jobs: Any, **options: Any) -> dict[str, int]:

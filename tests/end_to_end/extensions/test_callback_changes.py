@@ -1,6 +1,7 @@
 """A callback's change takes effect as in a plain torch loop, also across a resume, or the run says that it does not."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,8 @@ from llama_c4.run import checkpointing
 from llama_c4.run.checks.config_and_inputs import check_config
 from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
-from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
+from tests.checkout import ROOT
+from tests.end_to_end.runs import StopAt, assert_same, final_parts, records, train_until
 from tests.end_to_end.training.two_ranks import start_on_two_ranks
 
 pytestmark = pytest.mark.slow
@@ -259,14 +261,10 @@ def test_an_auxiliary_loss_warns_only_of_state_outside_its_buffers(run, has_buff
     assert ["aux_losses.a: self.mean" in warning for warning in read_warnings(folder)] == ([] if has_buffer else [True])
 
 
-def train_until(config, stop_after):
-    return run_training(config, stop=StopAt(stop_after))
-
-
 def test_each_rank_resumes_with_its_own_state_and_another_number_of_ranks_warns(compose, run, warm, tmp_path):
     overrides = [*callback("LocalScale"), f"+aux_losses.a={{_target_:{EDITS}.RunningLoss,has_buffer:true}}"]
     overrides.append("training.micro_batch_size=2")
-    for name, stop_after in (("whole", None), ("resumed", 5), ("resumed", None), ("fewer", 5)):
+    for name, stop_after in (("whole", None), ("resumed", 12), ("resumed", None), ("fewer", 12)):
         ranks = start_on_two_ranks(warm, train_until, compose(name, *overrides), stop_after)
         assert {rank.wait() for rank in ranks} == {75 if stop_after else 0}, [rank.output() for rank in ranks]
 
@@ -276,6 +274,19 @@ def test_each_rank_resumes_with_its_own_state_and_another_number_of_ranks_warns(
     assert read_column(resumed, "train", "lr") == read_column(whole, "train", "lr") and not read_warnings(resumed)
     loss_warning, callback_warning = read_warnings(run("fewer", *overrides))
     assert "aux_losses" in loss_warning and "callbacks.c" in callback_warning and "2 ranks" in callback_warning
+
+
+@pytest.mark.parametrize("optimizer", ["adamw", "muon"])
+def test_the_callbacks_of_the_manual_get_no_warning(run, optimizer, tmp_path, monkeypatch):
+    page = (ROOT / "docs/how_to.md").read_text()
+    modules = dict(re.findall(r"cat > (\w+)\.py <<'EOF'\n(.*?)EOF\n", page, re.DOTALL))
+    (tmp_path / f"manual_{optimizer}.py").write_text(modules["port"] + modules["early_stopping"])
+    monkeypatch.syspath_prepend(tmp_path)
+    overrides = [
+        f"+callbacks.a={{_target_:manual_{optimizer}.Schedules,affects_training:true}}",
+        f"+callbacks.b={{_target_:manual_{optimizer}.StopAbove,affects_training:true,loss:99,after_step:1}}",
+    ]
+    assert not read_warnings(run("micro", f"optim={optimizer}", *overrides, stop_after=AFTER_TWO_UPDATES))
 
 
 # --- other routes ---

@@ -10,11 +10,10 @@ import pytest
 import torch
 
 import llama_c4
-from llama_c4.run.train import run_training
 from tests.checkout import ROOT
 from tests.command_line import quiet_environment
 from tests.end_to_end.extensions.ported_loop import train_plain_loop, update_as_in_how_to, update_with_muon
-from tests.end_to_end.runs import StopAt, final_parts
+from tests.end_to_end.runs import final_parts, train_until
 from tests.micro_run import DATA, SHAPE
 
 pytestmark = pytest.mark.slow
@@ -28,13 +27,13 @@ WARMUP = [
 ]
 
 
-def train_until(overrides, stop_after):
-    return run_training(llama_c4.compose(*overrides), stop=StopAt(stop_after))
+def compose_and_train(overrides, stop_after):
+    return train_until(llama_c4.compose(*overrides), stop_after)
 
 
 def train(warm, num_ranks, overrides, *, cwd=ROOT, stop_after=None):
     rank_variables = warm.build_rank_variables(num_ranks) if num_ranks > 1 else [{}]
-    start = partial(warm.start_function, train_until, overrides, stop_after, cwd=cwd)
+    start = partial(warm.start_function, compose_and_train, overrides, stop_after, cwd=cwd)
     ranks = [start(environment=quiet_environment() | variables) for variables in rank_variables]
     assert {rank.wait() for rank in ranks} == {75 if stop_after else 0}, [rank.output() for rank in ranks]
     return "".join(ranks[0].output())
@@ -64,10 +63,10 @@ def test_the_example_of_the_how_to_equals_a_plain_loop(warm, tmp_path, monkeypat
     base = ["--config-dir=conf", "experiment=port", *arguments[-2:], *EXACT, "training.micro_batch_size=8"]
     script_free = ["optim._target_=torch.optim.SGD", "~callbacks.schedules"]  # this process must not import port.py
     expected, _ = train_plain_loop(llama_c4.compose(*base, *script_free), update_as_in_how_to)
-    for num_ranks, num_polls in ((1, 11), (2, 13)):
+    for num_ranks in (1, 2):
         folder = Path("outputs", f"ranks{num_ranks}")
         overrides = [*base, f"run.name={folder.name}"]
-        for stop_after in (num_polls, None):
+        for stop_after in (4 * 32 + 16, None):
             output = train(warm, num_ranks, overrides, cwd=tmp_path, stop_after=stop_after)
             assert "warning" not in output
         assert has_resumed_within_an_update(folder, 32)
@@ -81,7 +80,7 @@ def test_a_momentum_warmup_of_the_built_in_muon_equals_a_plain_loop(warm, micro_
     expected, _ = train_plain_loop(config, partial(update_with_muon, config.optim))
 
     resumed = [*base, "run.name=resumed", "training.checkpoint_policy=interval"]
-    for stop_after in (7, None):
+    for stop_after in (3 * 8 + 4, None):
         assert "warning" not in train(warm, num_ranks, resumed, stop_after=stop_after)
     assert has_resumed_within_an_update(tmp_path / "resumed", 8)
     assert_equals_loop(tmp_path / "resumed", expected)
