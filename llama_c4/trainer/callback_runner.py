@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import Any
 
 import torch
@@ -30,6 +31,7 @@ from llama_c4.trainer.fingerprints import iter_leaves
 from llama_c4.trainer.observer_check import OPTIMIZER_STATE, ObserverCheck
 from llama_c4.trainer.option_edits import STEP_EVENT, OptionEdits
 from llama_c4.trainer.single_model import SingleModelEngine
+from llama_c4.trainer.unsaved_state import MAX_ITEMS
 from llama_c4.training_plan import Progress, Update
 
 STOPPED_BY = "stopped_by"
@@ -117,6 +119,7 @@ class CallbackRunner:
         self._warnings: set[str] = set()
 
         self._started_update = 0
+        self._has_ended_update = False
         self.stopped_by: str | None = None
         # The auxiliary losses are a callback too, but they neither stop a run nor modify gradients.
         intervening = [named for named in callbacks if named.affects_training and named.callback is not loss_function]
@@ -174,11 +177,11 @@ class CallbackRunner:
                 "if it edits gradients in on_micro_batch_end, that has no effect, because trainer=full_batch sums "
                 "them outside p.grad. Edit them in on_before_optimizer_step, or with a parameter's register_hook.",
             )
-        for value in iter_leaves(getattr(named.callback, "__dict__", {})):
+        for value in islice(iter_leaves(getattr(named.callback, "__dict__", {})), MAX_ITEMS):
             if is_recursive_scheduler(value, self._engine.optimizer):
                 self._warn(
                     named.name,
-                    f"{type(value).__name__} derives each rate from the previous one, but the run's schedule resets "
+                    f"{type(value).__name__} may derive each rate from the previous one, but the run's schedule resets "
                     "it before each step. Select the scheduler with lr_schedule._target_, or multiply the rate by a "
                     f"factor of your own in every {STEP_EVENT}.",
                 )
@@ -214,6 +217,10 @@ class CallbackRunner:
             self._call("on_update_end", update.number, metrics=metrics)
             self._write_records()
         self._states.end_update()
+        if not self._has_ended_update:  # a callback may create its scheduler in its first call
+            self._has_ended_update = True
+            for named in self._intervening:
+                self._warn_about_lost_changes(named)
         if obstacle := find_resume_obstacle(self._engine.optimizer):
             self._warn_once(f"this run cannot resume, because a callback has {obstacle}")
         self._agree_on_stop()

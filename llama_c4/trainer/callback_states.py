@@ -87,8 +87,8 @@ class NamedCallback:
 class CallbackStates:
     """Collects and restores the callbacks' states, and warns of anything that a resume loses.
 
-    A callback's group options are restored together with its memory, or not at all. For example, a schedule that reads
-    its base from the groups in its first call must find the initial value again if it has forgotten that base.
+    A callback's group options are restored together, or not at all if it has evidently lost an attribute. For example,
+    a schedule that reads its base from the groups in its first call must then find the initial value again.
     """
 
     def __init__(
@@ -218,7 +218,7 @@ class CallbackStates:
         """Restore a callback's options, unless they rest on an attribute or a setting that is no longer the same."""
         reason = None
         if lost_attribute is not None:
-            reason = f"its state_dict does not restore self.{lost_attribute}"
+            reason = f"it has no state_dict to restore self.{lost_attribute}"
         elif any(key.startswith(f"{named.key}.") for key in branch_changes):
             reason = "this branch changes its settings"
         elif branch_changes and self._option_edits.has_other_start(options, branch_changes):

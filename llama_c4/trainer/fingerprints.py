@@ -4,39 +4,33 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+CONTAINERS = (dict, list, tuple, deque, set)
 _INTEGER_TYPES = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 """Element size in bytes → the integer type of that size."""
 
 
-class TensorFingerprint(NamedTuple):
-    """A tensor's identity and version counter, and its checksum if it was read, which reveals a write to `.data`."""
-
-    id: int
-    version: int
-    checksum: int | None
-
-
-def iter_leaves(
-    value: Any, replace: Callable[[Any], Any] | None = None, visited: set[int] | None = None
-) -> Iterator[Any]:
-    """Yield the values in nested containers. Each container is visited once.
+def iter_leaves(value: Any, replace: Callable[[Any], Any] | None = None) -> Iterator[Any]:
+    """Yield the values in Python's own nested containers, in order. Other mappings may read files, and stay closed.
 
     Args:
         replace: Converts each value first, such as an object to the dict of its attributes.
     """
-    visited = set() if visited is None else visited
-    contents = value if replace is None else replace(value)
-    if not isinstance(contents, Mapping | list | tuple | deque | set):
-        yield contents
-    elif id(value) not in visited:
-        visited.add(id(value))
-        for item in contents.values() if isinstance(contents, Mapping) else contents:
-            yield from iter_leaves(item, replace, visited)
+    visited: dict[int, Any] = {}  # keeps each container alive, so that its id is not reused
+    pending = [value]
+    while pending:
+        item = pending.pop()
+        contents = item if replace is None else replace(item)
+        if not isinstance(contents, CONTAINERS):
+            yield contents
+        elif id(item) not in visited:
+            visited[id(item)] = item
+            children = list(dict.values(contents) if isinstance(contents, dict) else contents)
+            pending += reversed(children)
 
 
 def is_plain_tensor(value: Any) -> bool:
@@ -64,12 +58,15 @@ def read_checksums(tensors: Iterable[Tensor]) -> dict[int, int]:
 
 
 def fingerprint(values: Iterable[Any], checksums: Mapping[int, int] | None = None) -> list[Any]:
-    """Describe numbers and strings by their values, and other objects by their identities. Reads no tensor."""
+    """Describe numbers and strings by their values, and other objects by their identities. Reads no tensor.
+
+    A tensor also has its version counter, and its entry of `checksums`, which reveals a write through `.data`.
+    """
     checksums = checksums or {}
     descriptions: list[Any] = []
     for value in values:
         if isinstance(value, Tensor):
-            descriptions.append(TensorFingerprint(id(value), value._version, checksums.get(id(value))))
+            descriptions.append((id(value), value._version, checksums.get(id(value))))
         elif isinstance(value, float | int | str | None):
             descriptions.append(value if value == value else "nan")
         else:

@@ -12,7 +12,7 @@ from torch import nn
 from llama_c4.optim.group_options import list_hyperparameter_names, select_options
 from llama_c4.optim.optimizer import get_rule, list_members
 from llama_c4.trainer.callback import TrainingContext
-from llama_c4.trainer.fingerprints import TensorFingerprint, fingerprint, is_plain_tensor, iter_leaves, read_checksums
+from llama_c4.trainer.fingerprints import fingerprint, is_plain_tensor, iter_leaves, read_checksums
 
 OPTIMIZER_STATE = "optimizer's state"
 """Names the entries of `optimizer.state`, and the group options that are not numbers."""
@@ -54,20 +54,22 @@ class ObserverCheck:
         batch = (context.tokens, context.targets)  # also keeps their identities from being reused
         batch_before = fingerprint(batch)
         self._give_up_used_keys()
-        entries = self._list_state_entries()  # also keeps their identities from being reused
-        before = self._describe_state(reads_values)
+        state_keys = {key for key, _ in self._list_state_entries()}
+        old_values = self._list_optimizer_values()
+        before = self._describe_state(old_values, reads_values)
 
         changed: list[str] = []
         yield changed
 
         for module, is_training in modes:
             module.training = is_training
-        new_keys = {key for key, _ in self._list_state_entries()} - {key for key, _ in entries}
+        new_keys = {key for key, _ in self._list_state_entries()} - state_keys
         self.own_state_keys |= new_keys - self._given_up_keys
         self._own_entries = self._fingerprint_own_entries()
-        after = self._describe_state(reads_values)
-        if reads_values and _has_equal_copies(before[OPTIMIZER_STATE], after[OPTIMIZER_STATE]):
-            del before[OPTIMIZER_STATE]
+        values = self._list_optimizer_values()
+        if len(values) == len(old_values):
+            values = [old if _is_equal_copy(old, new) else new for old, new in zip(old_values, values, strict=True)]
+        after = self._describe_state(values, reads_values)
         changed += [name for name in before if before[name] != after[name]]
         if not reads_values and fingerprint((context.tokens, context.targets)) != batch_before:
             changed.append("batch")
@@ -102,13 +104,16 @@ class ObserverCheck:
                         entries.append((name, value))
         return entries
 
-    def _describe_state(self, reads_values: bool) -> dict[str, Any]:
+    def _list_optimizer_values(self) -> list[Any]:
+        _, other_options = self._read_options()
+        return list(iter_leaves([self._list_state_entries(), other_options]))
+
+    def _describe_state(self, optimizer_values: list[Any], reads_values: bool) -> dict[str, Any]:
         """Summarize everything that an observing callback must not change, under the names that the error uses."""
         model = self._model
         parameters = list(model.parameters())
         gradients = [p.grad for p in parameters if p.grad is not None]
-        hyperparameters, other_options = self._read_options()
-        optimizer_values = list(iter_leaves([self._list_state_entries(), other_options]))
+        hyperparameters, _ = self._read_options()
 
         checksums = None
         if reads_values:
@@ -140,16 +145,11 @@ class ObserverCheck:
         return numbers, others
 
 
-def _has_equal_copies(before: list[Any], after: list[Any]) -> bool:
-    """Check whether two fingerprints differ only by tensors that were replaced, as when a saved state is loaded."""
-    if len(before) != len(after):
+def _is_equal_copy(old: Any, new: Any) -> bool:
+    """Check whether another tensor with the same values has replaced a tensor, as when a saved state is loaded."""
+    if old is new or not (is_plain_tensor(old) and is_plain_tensor(new)):
         return False
-    for old, new in zip(before, after, strict=True):
-        are_tensors = isinstance(old, TensorFingerprint) and isinstance(new, TensorFingerprint)
-        is_copy = are_tensors and old.id != new.id and old.checksum is not None and old.checksum == new.checksum
-        if old != new and not is_copy:
-            return False
-    return True
+    return old.dtype == new.dtype and old.device == new.device and torch.equal(old, new)
 
 
 def _list_float_attributes(model: nn.Module) -> list[tuple[nn.Module, str]]:

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from llama_c4.optim.custom.state import StateCodec, UnsupportedState, is_same_state
 from llama_c4.optim.group_options import iter_groups, list_hyperparameter_names, list_scheduled_options, select_options
-from llama_c4.optim.optimizer import ParamGroup, list_members
+from llama_c4.optim.optimizer import ParamGroup, get_rule, list_members
 from llama_c4.trainer.fingerprints import fingerprint, iter_leaves
 
 STEP_EVENT = "on_before_optimizer_step"
@@ -28,6 +28,31 @@ Option = tuple[Tensor, str]
 """A group's first parameter, and the key of one of its options."""
 SavedOption = dict[str, Any]
 """One option of one group in a checkpoint; see `OptionEdits.collect`."""
+
+
+class _ResumedGroup(dict[str, Any]):
+    """A group that records which of its restored values are read.
+
+    Attributes:
+        restored: Key → the value from the checkpoint.
+    """
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.restored: dict[str, Any] = {}
+        self.read_keys: set[str] = set()
+
+    def __getitem__(self, key: str) -> Any:
+        value = super().__getitem__(key)
+        if key in self.restored and value is self.restored[key]:
+            self.read_keys.add(key)
+        return value
+
+    def get(self, key: str, default: Any = None) -> Any:
+        return self[key] if key in self else default  # noqa: SIM401 (this is `get`)
+
+    def __reduce__(self) -> Any:
+        return dict, (dict(self),)
 
 
 class OptionEdits:
@@ -63,6 +88,9 @@ class OptionEdits:
         self._step_values: dict[Option, list[Any]] = defaultdict(list)
         self._last_step_values: dict[Option, list[Any]] = {}
 
+        self._called: set[tuple[str, str]] = set()  # (callback, event)
+        self._read_options: set[tuple[str, Option]] = set()  # the restored values that callbacks' first calls have read
+
     def _index_groups(self) -> dict[Tensor, ParamGroup]:
         return {group["params"][0]: group for group, _ in iter_groups(self._optimizer)}
 
@@ -94,7 +122,15 @@ class OptionEdits:
             for first, group in old_groups.items():
                 for key in list_scheduled_options(group):
                     self._step_values[first, key].append(group.get(key))
+        is_first_call = (name, event) not in self._called
+        self._called.add((name, event))
+        resumed_groups = {first: group for first, group in old_groups.items() if isinstance(group, _ResumedGroup)}
+        for resumed in resumed_groups.values():
+            resumed.read_keys.clear()
         yield
+
+        for first, resumed in resumed_groups.items() if is_first_call else ():
+            self._read_options.update((name, (first, key)) for key in resumed.read_keys)
 
         groups = self._index_groups()
         self._adopt_new_groups(groups, name, event)
@@ -108,6 +144,12 @@ class OptionEdits:
             if key not in list_scheduled_options(group):
                 self._changed[name][option] = None
                 changed_groups[key].append(group)
+                if is_first_call and (name, option) in self._read_options:
+                    self._warn(
+                        name,
+                        f'it has computed group["{key}"] from the value that it set before the checkpoint. If it expects '
+                        "the initial value, the result is wrong: read that in on_train_start, and train again.",
+                    )
             elif event != STEP_EVENT and group is old_groups[first]:  # `load_state_dict` also loads an old rate
                 self._early_values[option] = (name, event, group.get(key))
 
@@ -230,6 +272,9 @@ class OptionEdits:
         `on_train_start` finds the initial options, as it did in the first attempt, even if a custom optimizer has
         loaded later ones. A callback may therefore scale an option there, or keep it as the base of a schedule.
         """
+        for member in list_members(self._optimizer):
+            if any(saved.values()) and get_rule(member) is not None:  # nothing refers to its loaded groups yet
+                member.param_groups = [_ResumedGroup(group) for group in member.param_groups]
         groups = self._index_groups()
         loaded_lrs = {first: group["lr"] for first, group in groups.items() if "lr" in group}
         for first in loaded_lrs:
@@ -259,11 +304,11 @@ class OptionEdits:
         return False
 
     def list_reset_keys(self, saved_options: Sequence[SavedOption]) -> list[str]:
-        """List the options that lose a saved value, unless a setting or `on_train_start` replaces it."""
+        """List the options that lose a saved value, unless they now start from another value."""
         keys = set()
         for option, group, entry in self._match(saved_options):
             initial = self._initial_texts.get(option)
-            is_replaced = initial != entry["initial"] or initial != self._started_texts.get(option)
+            is_replaced = initial != entry["initial"] or self._started_texts.get(option) != entry["started"]
             has_no_effect = "event" in entry or (initial is None and entry["key"] in self._hyperparameter_names)
             if not (is_replaced or has_no_effect or self._has_value(group, entry)):
                 keys.add(entry["key"])
@@ -292,14 +337,26 @@ class OptionEdits:
         if entry["is_removed"]:
             group.pop(key, None)
             return
-        if self._has_value(group, entry):  # an equal object stays, because the callback may hold a reference to it
+        if self._has_value(group, entry):
             return
         with suppress(UnsupportedState):
             if "value" in entry:
-                group[key] = self._codec.decode(entry["value"], group.get(key), key)
+                self._assign(group, key, self._codec.decode(entry["value"], group.get(key), key))
                 return
         if key not in group:
             self._warn(name, f'group["{key}"] is lost, because a checkpoint cannot hold it. Set it in on_train_start.')
+
+    def _assign(self, group: ParamGroup, key: str, value: Any) -> None:
+        """Set a restored option. A list or a scalar tensor changes in place, because the callback may refer to it."""
+        current = group.get(key)
+        if isinstance(current, list) and isinstance(value, list):
+            current[:] = value
+        elif type(current) is Tensor and type(value) is Tensor and current.shape == value.shape == ():
+            current.detach().copy_(value)
+        else:
+            group[key] = value
+            if isinstance(group, _ResumedGroup) and key in self._initial[group["params"][0]]:
+                group.restored[key] = value
 
 
 def _copy_option(source: ParamGroup, group: ParamGroup, key: str) -> None:

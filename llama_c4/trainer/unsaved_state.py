@@ -5,8 +5,10 @@ from __future__ import annotations
 import hashlib
 import zlib
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from itertools import islice
 from numbers import Number
-from types import SimpleNamespace
+from types import MemberDescriptorType, SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -16,24 +18,29 @@ from torch import nn
 from llama_c4.optim.custom.state import GENERATOR_TYPES, StateCodec
 from llama_c4.optim.optimizer import list_members
 from llama_c4.trainer.callback import Callback
-from llama_c4.trainer.fingerprints import is_plain_tensor, iter_leaves, read_checksums
+from llama_c4.trainer.fingerprints import CONTAINERS, is_plain_tensor, iter_leaves, read_checksums
 
 Digests = dict[str, str]
 """Attribute name → a hash of its values."""
 
+MAX_ITEMS = 100_000
+"""The number of values that are compared per attribute. Of a larger container, only the length is compared."""
+MAX_ARRAY_BYTES = 64 * 2**20
+"""A larger NumPy array is not compared."""
 _MODULE_ATTRIBUTES = ("training", "_parameters", "_buffers", "_modules")
 
 
 class UnsavedState:
-    """Follows digests of the attributes of callbacks and losses, from their start to a checkpoint and across a resume.
+    """Follows the attributes of the callbacks and losses without a `state_dict`, up to a checkpoint and across a resume.
 
     Numbers, tensors, arrays and random generators count, also within containers, modules, optimizers and the user's own
-    classes. References to the run's model and optimizer do not count.
+    classes. References to the run's model and optimizer do not count. Neither do strings, global and class variables,
+    or closures.
     """
 
     def __init__(self, owners: Mapping[str, Any], model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
         """Set up for config key → callback or loss."""
-        self._owners = owners
+        self._owners = {key: owner for key, owner in owners.items() if not _defines_state_dict(owner)}
         self._model = model
         self._optimizer = optimizer
         self._started: dict[str, Digests] = {}
@@ -61,8 +68,7 @@ class UnsavedState:
         """After the attempt's first update, map each owner to a constant that differs from its saved digest."""
         if self._after_first_update is not None:
             return {}
-        unsaved_owners = {key: owner for key, owner in self._owners.items() if not _defines_state_dict(owner)}
-        self._after_first_update = {key: self._summarize(owner) for key, owner in unsaved_owners.items()}
+        self._after_first_update = {key: self._summarize(owner) for key, owner in self._owners.items()}
         differing = {}
         for key, current in self._after_first_update.items():
             saved = self._saved_constants.get(key, {})
@@ -71,10 +77,10 @@ class UnsavedState:
         return differing
 
     def collect(self) -> tuple[dict[str, Any], dict[str, str]]:
-        """Return the digests for a checkpoint, and a changed attribute of each owner without a `state_dict`.
+        """Return the digests for a checkpoint, and a changed attribute of each owner that has one.
 
-        An owner's `changed` digests are those that differ from its start. Without a `state_dict`, it also has the
-        `constant` digests, which have stayed equal since its first update.
+        An owner's `changed` digests are those that differ from its start. Its `constant` digests have stayed equal
+        since its first update.
         """
         saved = {}
         changes = {}
@@ -95,29 +101,33 @@ class UnsavedState:
     def _summarize(self, owner: Any) -> Digests:
         """Hash the numbers and the tensors' checksums of each attribute that has any."""
         run_objects = list(self._iter_run_objects())
-        run_ids = {id(item) for item in run_objects}
+        skipped_ids = {id(item) for item in (owner, *run_objects)}
         run_storages = {item.untyped_storage().data_ptr() for item in run_objects if is_plain_tensor(item)}
         package = type(owner).__module__.partition(".")[0]
         codec = StateCodec(object, list(self._model.parameters()))
 
         def open_object(value: Any) -> Any:
-            if id(value) in run_ids or (is_plain_tensor(value) and value.untyped_storage().data_ptr() in run_storages):
+            if id(value) in skipped_ids:
                 return None
-            if isinstance(value, GENERATOR_TYPES):
+            if is_plain_tensor(value):
+                return None if value.untyped_storage().data_ptr() in run_storages else value
+            if type(value) in GENERATOR_TYPES:
                 return zlib.crc32(repr(codec.encode(value, "generator")).encode())
-            if isinstance(value, np.ndarray | np.generic):
-                return zlib.crc32(value.tobytes())
+            if type(value) is np.ndarray:  # not a memmap
+                is_compared = not value.dtype.hasobject and value.nbytes <= MAX_ARRAY_BYTES
+                return zlib.crc32(value.tobytes()) if is_compared else None
+            if isinstance(value, CONTAINERS):
+                return value if len(value) <= MAX_ITEMS else len(value)
             # Other libraries' objects, such as loggers and progress bars, have counters that no result depends on.
             is_users = type(value).__module__.partition(".")[0] == package
             has_state = is_users or isinstance(value, SimpleNamespace) or hasattr(type(value), "state_dict")
-            is_container = isinstance(value, Mapping | list | tuple)
-            return getattr(value, "__dict__", value) if has_state and not is_container else value
+            return _read_attributes(value) if has_state else value
 
         summaries = {}
-        for name, value in getattr(owner, "__dict__", {}).items():
+        for name, value in _read_attributes(owner).items():
             if isinstance(owner, nn.Module) and name in _MODULE_ATTRIBUTES:  # its `state_dict` saves these
                 continue
-            leaves = list(iter_leaves(value, open_object, visited={id(owner)}))
+            leaves = list(islice(iter_leaves(value, open_object), MAX_ITEMS))
             numbers = [repr(leaf) for leaf in leaves if isinstance(leaf, Number)]
             checksums = read_checksums(filter(is_plain_tensor, leaves))
             if numbers or checksums:
@@ -138,6 +148,19 @@ class UnsavedState:
             states = list(getattr(member, "state", {}).values())
             yield from states
             yield from filter(is_plain_tensor, iter_leaves(states))
+
+
+def _read_attributes(owner: Any) -> dict[str, Any]:
+    """Read an object's `__dict__` and slots, without running any of its code."""
+    attributes = {}
+    with suppress(AttributeError):
+        attributes.update(object.__getattribute__(owner, "__dict__"))
+    for cls in type(owner).__mro__:
+        for name, slot in vars(cls).items():
+            if "__slots__" in vars(cls) and isinstance(slot, MemberDescriptorType):
+                with suppress(AttributeError):  # it is not set
+                    attributes[name] = slot.__get__(owner)
+    return attributes
 
 
 def _list_differences(old: Digests, new: Digests) -> list[str]:

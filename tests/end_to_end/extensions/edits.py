@@ -1,8 +1,12 @@
 """Callbacks and schedulers that change the optimizer, as training scripts do."""
 
 import copy
+import random
+from types import SimpleNamespace
 
+import numpy as np
 import torch
+from omegaconf import OmegaConf
 
 
 class Execute:
@@ -79,6 +83,56 @@ class LazySchedule:
             self.base = self.base or group["weight_decay"]
             group["weight_decay"] = self.base / run.step
         run.log("decay", group["weight_decay"] * run.step)
+
+
+class HiddenBase:
+    """Keeps the base of its schedule in a slot or in a closure."""
+
+    __slots__ = ("base", "is_closure", "read_base")
+
+    def __init__(self, is_closure):
+        self.is_closure = is_closure
+
+    def on_before_optimizer_step(self, run):
+        group = run.optimizer.param_groups[0]
+        if not hasattr(self, "read_base"):
+            base = group["weight_decay"]
+            self.base, self.read_base = None if self.is_closure else base, lambda: base
+        group["weight_decay"] = self.read_base() / run.step
+
+
+class Holds:
+    """Holds objects that cannot be read, or only slowly, and changes an option once."""
+
+    def on_train_start(self, run):
+        np.savez(run.folder / "data.npz", x=np.ones(2))
+        with np.load(run.folder / "data.npz") as self.closed:
+            pass
+        self.others = [OmegaConf.create({"missing": "???"}), random.SystemRandom(), np.array([object()])]
+        self.tokens = np.memmap(run.folder / "tokens", mode="w+", shape=2**20)
+        self.chain = None
+        for _ in range(1500):
+            self.chain = SimpleNamespace(previous=self.chain, owner=self)
+
+    def on_update_end(self, run):
+        if run.step == 1:
+            run.optimizer.param_groups[0]["weight_decay"] = 9.0
+
+
+class Timed(SetDecay):
+    """Has an attribute that no result depends on."""
+
+    def on_update_start(self, run):
+        self.last_step = run.step
+
+    def state_dict(self):
+        return {}
+
+    def load_state_dict(self, state): ...
+
+
+class Forgetful(SetDecay):
+    on_update_start = Timed.on_update_start
 
 
 class HookSchedule:

@@ -141,6 +141,7 @@ OBSERVER_CHANGES = [
     "state[groups[0]['params'][0]]['exp_avg'].data.zero_()",
     "state[groups[0]['params'][0]].pop('step')",
     "groups[0]['betas'] = [0.5, 0.5]",
+    "[entry.update(exp_avg=-entry['exp_avg']) for entry in state.values()]",
 ]
 
 
@@ -234,6 +235,28 @@ def test_a_schedule_that_initializes_itself_resumes_exactly_and_follows_a_branch
 def test_options_that_a_resume_cannot_keep_get_a_warning(run):
     (warning,) = read_warnings(run("micro", *callback("LazySchedule", how="attribute"), stop_after=AFTER_TWO_UPDATES))
     assert "weight_decay" in warning and "self.base" in warning
+
+
+@pytest.mark.parametrize("is_closure", [False, True])
+def test_a_base_in_a_slot_resumes_exactly_and_one_in_a_closure_warns(run, is_closure):
+    edit = callback("HiddenBase", is_closure=is_closure)
+    resumed = run("resumed", *edit, stop_after=AFTER_TWO_UPDATES)
+    (warning,) = read_warnings(resumed)
+    assert ("the result is wrong" in warning) == is_closure
+    if not is_closure:
+        assert_same_weights(resumed, run("whole", *edit))
+
+
+@pytest.mark.parametrize("edit", [callback("Holds"), callback("Timed", decay=8.0)], ids=["odd objects", "state_dict"])
+def test_other_attributes_neither_disturb_a_resume_nor_warn(run, edit):
+    resumed = run("resumed", *edit, stop_after=AFTER_TWO_UPDATES)
+    assert not read_warnings(resumed)
+    assert_same_weights(resumed, run("whole", *edit))
+
+
+def test_an_option_that_returns_to_its_value_from_the_start_warns(run):
+    warnings = read_warnings(run("micro", *callback("Forgetful", decay=8.0), stop_after=AFTER_TWO_UPDATES))
+    assert any("(weight_decay) return to their initial values" in warning for warning in warnings)
 
 
 def test_a_snapshot_from_the_start_warns_only_after_a_resume(run):
