@@ -218,7 +218,7 @@ class CallbackStates:
         """Restore a callback's options, unless they rest on an attribute or a setting that is no longer the same."""
         reason = None
         if lost_attribute is not None:
-            reason = f"it has no state_dict to restore self.{lost_attribute}"
+            reason = f"no state_dict restores self.{lost_attribute}"
         elif any(key.startswith(f"{named.key}.") for key in branch_changes):
             reason = "this branch changes its settings"
         elif branch_changes and self._option_edits.has_other_start(options, branch_changes):

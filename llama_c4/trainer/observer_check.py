@@ -67,9 +67,10 @@ class ObserverCheck:
         self.own_state_keys |= new_keys - self._given_up_keys
         self._own_entries = self._fingerprint_own_entries()
         values = self._list_optimizer_values()
-        if len(values) == len(old_values):
-            values = [old if _is_equal_copy(old, new) else new for old, new in zip(old_values, values, strict=True)]
         after = self._describe_state(values, reads_values)
+        for index, (old, new) in enumerate(zip(old_values, values, strict=False)):
+            if _is_equal_copy(old, new, before[OPTIMIZER_STATE][index], after[OPTIMIZER_STATE][index]):
+                after[OPTIMIZER_STATE][index] = before[OPTIMIZER_STATE][index]
         changed += [name for name in before if before[name] != after[name]]
         if not reads_values and fingerprint((context.tokens, context.targets)) != batch_before:
             changed.append("batch")
@@ -145,11 +146,15 @@ class ObserverCheck:
         return numbers, others
 
 
-def _is_equal_copy(old: Any, new: Any) -> bool:
-    """Check whether another tensor with the same values has replaced a tensor, as when a saved state is loaded."""
+def _is_equal_copy(old: Any, new: Any, old_description: Any, new_description: Any) -> bool:
+    """Check whether a copy of a tensor's earlier values has replaced the tensor, as when a saved state is loaded."""
     if old is new or not (is_plain_tensor(old) and is_plain_tensor(new)):
         return False
-    return old.dtype == new.dtype and old.device == new.device and torch.equal(old, new)
+    _, old_version, old_checksum = old_description
+    _, _, new_checksum = new_description
+    if old._version != old_version:  # only the checksum is left of its earlier values
+        return old_checksum is not None and old_checksum == new_checksum
+    return old_checksum == new_checksum and old.device == new.device and torch.equal(old, new)
 
 
 def _list_float_attributes(model: nn.Module) -> list[tuple[nn.Module, str]]:

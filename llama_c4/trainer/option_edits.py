@@ -7,7 +7,7 @@ identified by its first parameter, because loading a state replaces the groups' 
 from __future__ import annotations
 
 import math
-from collections import defaultdict
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from numbers import Real
@@ -52,7 +52,7 @@ class _ResumedGroup(dict[str, Any]):
         return self[key] if key in self else default  # noqa: SIM401 (this is `get`)
 
     def __reduce__(self) -> Any:
-        return dict, (dict(self),)
+        return OrderedDict(self).__reduce__()  # `torch.load` accepts this class, but not a call of `dict`
 
 
 class OptionEdits:
@@ -80,6 +80,7 @@ class OptionEdits:
         self._initial = {first: select_options(group) for first, group in self._index_groups().items()}
         self._initial_texts = self._format_options()
         self._started_texts = self._initial_texts  # the options after `on_train_start`
+        self._started_groups = self._initial  # likewise, as objects
         self._changed: dict[str, dict[Option, None]] = defaultdict(dict)  # callback → an ordered set
 
         # Scheduled options that were set outside `STEP_EVENT` since the last step → (callback, event, value).
@@ -147,8 +148,9 @@ class OptionEdits:
                 if is_first_call and (name, option) in self._read_options:
                     self._warn(
                         name,
-                        f'it has computed group["{key}"] from the value that it set before the checkpoint. If it expects '
-                        "the initial value, the result is wrong: read that in on_train_start, and train again.",
+                        f'it has read group["{key}"], which has its value from the checkpoint, and changed it. That is '
+                        "harmless unless it expects the initial value. If it does, read that in on_train_start, and "
+                        "train again.",
                     )
             elif event != STEP_EVENT and group is old_groups[first]:  # `load_state_dict` also loads an old rate
                 self._early_values[option] = (name, event, group.get(key))
@@ -226,6 +228,7 @@ class OptionEdits:
         parameters, key    the indices of the group's parameters, and the option's key
         value              the encoded value; absent if the option was removed or cannot be saved
         is_removed         whether the callback has removed the option
+        is_in_place        whether it is still the object that it was after `on_train_start`
         initial, started   the option as text, before and after `on_train_start`; None if it was absent
         event              only for a scheduled option that awaits the check of `end_step`: the method that set it
         """
@@ -241,6 +244,7 @@ class OptionEdits:
                 "parameters": self._list_indices(group),
                 "key": key,
                 "is_removed": key not in group,
+                "is_in_place": group.get(key) is self._started_groups.get(first, {}).get(key),
                 "initial": self._initial_texts.get(option),
                 "started": self._started_texts.get(option),
             }
@@ -290,6 +294,7 @@ class OptionEdits:
             if first in groups and (first, "lr") not in self._early_values:
                 groups[first]["lr"] = lr
         self._started_texts = self._format_options()
+        self._started_groups = {first: select_options(group) for first, group in groups.items()}
 
     def has_other_start(self, saved_options: Sequence[SavedOption], changed_keys: Sequence[str]) -> bool:
         """Check whether a branch's changed settings give any saved option another value to start from."""
@@ -341,21 +346,24 @@ class OptionEdits:
             return
         with suppress(UnsupportedState):
             if "value" in entry:
-                self._assign(group, key, self._codec.decode(entry["value"], group.get(key), key))
+                self._assign(group, entry)
                 return
         if key not in group:
             self._warn(name, f'group["{key}"] is lost, because a checkpoint cannot hold it. Set it in on_train_start.')
 
-    def _assign(self, group: ParamGroup, key: str, value: Any) -> None:
-        """Set a restored option. A list or a scalar tensor changes in place, because the callback may refer to it."""
+    def _assign(self, group: ParamGroup, entry: SavedOption) -> None:
+        """Set a restored option. If the callback has changed it in place, it still refers to that object."""
+        key = entry["key"]
         current = group.get(key)
-        if isinstance(current, list) and isinstance(value, list):
+        value = self._codec.decode(entry["value"], current, key)
+        if entry["is_in_place"] and isinstance(current, list):
             current[:] = value
-        elif type(current) is Tensor and type(value) is Tensor and current.shape == value.shape == ():
+        elif entry["is_in_place"] and isinstance(current, Tensor):
             current.detach().copy_(value)
         else:
             group[key] = value
-            if isinstance(group, _ResumedGroup) and key in self._initial[group["params"][0]]:
+            # A warm-up of one of the betas has to read the other.
+            if isinstance(group, _ResumedGroup) and key in self._initial[group["params"][0]] and key != "betas":
                 group.restored[key] = value
 
 

@@ -31,7 +31,9 @@ _MODULE_ATTRIBUTES = ("training", "_parameters", "_buffers", "_modules")
 
 
 class UnsavedState:
-    """Follows the attributes of the callbacks and losses without a `state_dict`, up to a checkpoint and across a resume.
+    """Follows the attributes of callbacks and losses, up to a checkpoint and across a resume.
+
+    A `state_dict` is trusted, except that it may omit an attribute that its owner creates in its first update.
 
     Numbers, tensors, arrays and random generators count, also within containers, modules, optimizers and the user's own
     classes. References to the run's model and optimizer do not count. Neither do strings, global and class variables,
@@ -40,7 +42,7 @@ class UnsavedState:
 
     def __init__(self, owners: Mapping[str, Any], model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
         """Set up for config key → callback or loss."""
-        self._owners = {key: owner for key, owner in owners.items() if not _defines_state_dict(owner)}
+        self._owners = owners
         self._model = model
         self._optimizer = optimizer
         self._started: dict[str, Digests] = {}
@@ -58,10 +60,14 @@ class UnsavedState:
         lost = {}
         for key in self._owners.keys() & saved.keys():
             changed = saved[key]["changed"]
-            if names := [name for name in changed if changed[name] != self._started[key].get(name)]:
-                lost[key] = names[0]
-            if compares_constants:
+            started = self._started[key]
+            names = [name for name in changed if changed[name] != started.get(name)]
+            if _defines_state_dict(self._owners[key]):
+                names = [name for name in names if name not in started and name in saved[key]["constant"]]
+            elif compares_constants:
                 self._saved_constants[key] = saved[key]["constant"]
+            if names:
+                lost[key] = names[0]
         return lost
 
     def end_update(self) -> dict[str, str]:
@@ -77,24 +83,25 @@ class UnsavedState:
         return differing
 
     def collect(self) -> tuple[dict[str, Any], dict[str, str]]:
-        """Return the digests for a checkpoint, and a changed attribute of each owner that has one.
+        """Return the digests for a checkpoint, and a changed attribute of each owner without a `state_dict`.
 
         An owner's `changed` digests are those that differ from its start. Its `constant` digests have stayed equal
         since its first update.
         """
-        saved = {}
+        saved: dict[str, Any] = {}
         changes = {}
         for key, owner in self._owners.items():
             current = self._summarize(owner)
             changed_names = _list_differences(self._started.get(key, current), current)
-            saved[key] = {"changed": {name: current.get(name) for name in changed_names}, "constant": {}}
-
-            first = (self._after_first_update or {}).get(key)
-            if first is None:
+            changed = {name: current.get(name) for name in changed_names}
+            if self._after_first_update is None:  # nothing is known to be constant yet
+                saved[key] = {"changed": changed, "constant": {}}
                 continue
-            later_names = _list_differences(first, current)
-            saved[key]["constant"] = {name: digest for name, digest in current.items() if name not in later_names}
-            if later_names:
+
+            later_names = _list_differences(self._after_first_update[key], current)
+            constant = {name: digest for name, digest in current.items() if name not in later_names}
+            saved[key] = {"changed": changed, "constant": constant}
+            if later_names and not _defines_state_dict(owner):
                 changes[key] = later_names[0]
         return saved, changes
 

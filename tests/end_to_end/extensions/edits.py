@@ -85,6 +85,26 @@ class LazySchedule:
         run.log("decay", group["weight_decay"] * run.step)
 
 
+class SavesNothing(LazySchedule):
+    def state_dict(self):
+        return {}
+
+    def load_state_dict(self, state): ...
+
+
+class ListBase(SavesNothing):
+    """Gives the groups its base list, and later replaces it. It also saves and loads the groups."""
+
+    def on_train_start(self, run):
+        self.base = run.optimizer.param_groups[0]["betas"] = [0.9, 0.99]
+
+    def on_before_optimizer_step(self, run):
+        group = run.optimizer.param_groups[0]
+        group["betas"] = [self.base[0] / run.step, group["betas"][1]]
+        torch.save(run.optimizer.param_groups, run.folder / "groups.pt")
+        assert torch.load(run.folder / "groups.pt")[0]["betas"] == group["betas"]
+
+
 class HiddenBase:
     """Keeps the base of its schedule in a slot or in a closure."""
 

@@ -171,6 +171,8 @@ def test_an_observers_own_entries_get_no_message_also_after_a_resume(run, optimi
     "code",
     [
         "import copy; run.optimizer.load_state_dict(copy.deepcopy(run.optimizer.state_dict()))",
+        "import copy; saved = copy.deepcopy(run.optimizer.state_dict()); "
+        "[entry['momentum_buffer'].zero_() for entry in state.values()]; run.optimizer.load_state_dict(saved)",
         "state[groups[0]['params'][0]]['step'] = run.step",
     ],
 )
@@ -222,9 +224,16 @@ def test_a_branch_keeps_a_changed_option_unless_its_settings_change_that_option(
 
 
 @pytest.mark.parametrize("optimizer", [[], CUSTOM], ids=["adamw", "custom"])
-@pytest.mark.parametrize("how", ["attribute", "key", "shared"])
-def test_a_schedule_that_initializes_itself_resumes_exactly_and_follows_a_branch(run, optimizer, how):
-    overrides = [*optimizer, *callback("LazySchedule", how=how)]
+@pytest.mark.parametrize(
+    ("target", "how"),
+    [
+        *(("LazySchedule", how) for how in ("attribute", "key", "shared")),
+        ("SavesNothing", "attribute"),
+        ("SavesNothing", "shared"),
+    ],
+)
+def test_a_schedule_that_initializes_itself_resumes_exactly_and_follows_a_branch(run, optimizer, target, how):
+    overrides = [*optimizer, *callback(target, how=how)]
     resumed = run("resumed", *overrides, stop_after=AFTER_TWO_UPDATES)
     assert_same_weights(resumed, run("whole", *overrides))
     if how != "shared":
@@ -242,12 +251,16 @@ def test_a_base_in_a_slot_resumes_exactly_and_one_in_a_closure_warns(run, is_clo
     edit = callback("HiddenBase", is_closure=is_closure)
     resumed = run("resumed", *edit, stop_after=AFTER_TWO_UPDATES)
     (warning,) = read_warnings(resumed)
-    assert ("the result is wrong" in warning) == is_closure
+    assert ("expects the initial value" in warning) == is_closure
     if not is_closure:
         assert_same_weights(resumed, run("whole", *edit))
 
 
-@pytest.mark.parametrize("edit", [callback("Holds"), callback("Timed", decay=8.0)], ids=["odd objects", "state_dict"])
+@pytest.mark.parametrize(
+    "edit",
+    [callback("Holds"), callback("Timed", decay=8.0), callback("ListBase", how="list")],
+    ids=["odd objects", "state_dict", "list"],
+)
 def test_other_attributes_neither_disturb_a_resume_nor_warn(run, edit):
     resumed = run("resumed", *edit, stop_after=AFTER_TWO_UPDATES)
     assert not read_warnings(resumed)
