@@ -19,7 +19,7 @@ from llama_c4.trainer.fingerprints import iter_leaves
 from llama_c4.trainer.option_edits import OptionEdits, SavedOption
 from llama_c4.trainer.rank_states import State, add_other_ranks, select_rank
 from llama_c4.trainer.single_model import SingleModelEngine
-from llama_c4.trainer.unsaved_state import UnsavedState
+from llama_c4.trainer.unsaved_state import UnsavedState, defines_state_dict
 
 BRANCH_CHANGES = "branch_changes"
 """The entry of a parent's state that lists the keys of the settings that its branch changes."""
@@ -87,8 +87,8 @@ class NamedCallback:
 class CallbackStates:
     """Collects and restores the callbacks' states, and warns of anything that a resume loses.
 
-    A callback's group options are restored together, or not at all if it has evidently lost an attribute. For example,
-    a schedule that reads its base from the groups in its first call must then find the initial value again.
+    A callback's group options are restored together or not at all. They are not if it has no `state_dict` and has lost
+    an attribute: a schedule that reads its base from the groups in its first call must then find the initial value.
     """
 
     def __init__(
@@ -217,18 +217,25 @@ class CallbackStates:
     ) -> None:
         """Restore a callback's options, unless they rest on an attribute or a setting that is no longer the same."""
         reason = None
-        if lost_attribute is not None:
-            reason = f"no state_dict restores self.{lost_attribute}"
+        if lost_attribute is not None and not defines_state_dict(named.callback):
+            reason = f"it has no state_dict to restore self.{lost_attribute}"
         elif any(key.startswith(f"{named.key}.") for key in branch_changes):
             reason = "this branch changes its settings"
         elif branch_changes and self._option_edits.has_other_start(options, branch_changes):
             reason = "this branch changes a setting that they may be derived from"
 
         reasons = [rank_reason for rank_reason in self._ranks.gather(reason) if rank_reason]  # the ranks must agree
+        keys = ", ".join(self._option_edits.list_reset_keys(options))
         if not reasons:
             self._option_edits.restore(named.name, options)
-        elif keys := self._option_edits.list_reset_keys(options):
+        if keys and reasons:
             self._warn(
-                f"{named.key}: the group options that it had changed ({', '.join(keys)}) return to their initial "
-                f"values, because {reasons[0]}. That is harmless if it sets them in every update."
+                f"{named.key}: the group options that it had changed ({keys}) return to their initial values, because "
+                f"{reasons[0]}. That is harmless if it sets them in every update."
+            )
+        elif keys and lost_attribute is not None:
+            self._warn(
+                f"{named.key}: its changes of the groups ({keys}) are restored, but self.{lost_attribute} is not. If "
+                "it takes that attribute from the groups, the result is wrong. In that case, set the attribute in "
+                "on_train_start, and train again."
             )

@@ -33,7 +33,7 @@ _MODULE_ATTRIBUTES = ("training", "_parameters", "_buffers", "_modules")
 class UnsavedState:
     """Follows the attributes of callbacks and losses, up to a checkpoint and across a resume.
 
-    A `state_dict` is trusted, except that it may omit an attribute that its owner creates in its first update.
+    With a `state_dict`, only an attribute that is set in the first update and then stays constant can count as lost.
 
     Numbers, tensors, arrays and random generators count, also within containers, modules, optimizers and the user's own
     classes. References to the run's model and optimizer do not count. Neither do strings, global and class variables,
@@ -62,8 +62,8 @@ class UnsavedState:
             changed = saved[key]["changed"]
             started = self._started[key]
             names = [name for name in changed if changed[name] != started.get(name)]
-            if _defines_state_dict(self._owners[key]):
-                names = [name for name in names if name not in started and name in saved[key]["constant"]]
+            if defines_state_dict(self._owners[key]):
+                names = [name for name in names if name in saved[key]["constant"]]
             elif compares_constants:
                 self._saved_constants[key] = saved[key]["constant"]
             if names:
@@ -101,7 +101,7 @@ class UnsavedState:
             later_names = _list_differences(self._after_first_update[key], current)
             constant = {name: digest for name, digest in current.items() if name not in later_names}
             saved[key] = {"changed": changed, "constant": constant}
-            if later_names and not _defines_state_dict(owner):
+            if later_names and not defines_state_dict(owner):
                 changes[key] = later_names[0]
         return saved, changes
 
@@ -174,7 +174,8 @@ def _list_differences(old: Digests, new: Digests) -> list[str]:
     return [name for name in old | new if old.get(name) != new.get(name)]
 
 
-def _defines_state_dict(owner: Any) -> bool:
+def defines_state_dict(owner: Any) -> bool:
+    """Check whether a callback or loss has a `state_dict` of its own, instead of none or an inherited default."""
     method = getattr(owner, "state_dict", None)
     function = getattr(method, "__func__", method)
     return function not in (None, Callback.state_dict, nn.Module.state_dict)

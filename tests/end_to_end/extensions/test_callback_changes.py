@@ -228,7 +228,6 @@ def test_a_branch_keeps_a_changed_option_unless_its_settings_change_that_option(
     ("target", "how"),
     [
         *(("LazySchedule", how) for how in ("attribute", "key", "shared")),
-        ("SavesNothing", "attribute"),
         ("SavesNothing", "shared"),
     ],
 )
@@ -265,6 +264,12 @@ def test_other_attributes_neither_disturb_a_resume_nor_warn(run, edit):
     resumed = run("resumed", *edit, stop_after=AFTER_TWO_UPDATES)
     assert not read_warnings(resumed)
     assert_same_weights(resumed, run("whole", *edit))
+
+
+def test_a_state_dict_that_omits_a_base_keeps_the_options_and_warns(run):
+    edit = callback("SavesNothing", how="attribute")
+    (warning,) = read_warnings(run("micro", *CUSTOM, *edit, stop_after=AFTER_TWO_UPDATES))
+    assert "(weight_decay) are restored, but self.base is not" in warning
 
 
 def test_an_option_that_returns_to_its_value_from_the_start_warns(run):
