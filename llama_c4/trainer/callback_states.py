@@ -176,9 +176,14 @@ class CallbackStates:
         attributes = select_rank(saved.get("attributes", {}), rank)
         is_same_run = has_same_ranks and branch_changes is None
         lost_attributes = self._unsaved_state.start(attributes, compares_constants=is_same_run)
+        # Listed first, because two callbacks may have changed the same option.
+        reset_keys = {name: self._option_edits.list_reset_keys(entries) for name, entries in options.items()}
         for named in self._callbacks:
             if named.affects_training:
-                self._restore_options(named, options[named.name], lost_attributes.get(named.key), branch_changes or ())
+                lost_names = lost_attributes.get(named.key, [])
+                self._restore_options(
+                    named, options[named.name], reset_keys[named.name], lost_names, branch_changes or ()
+                )
 
     def _load_state(self, named: NamedCallback, saved: State | None) -> None:
         parameters = list(self._model.parameters())
@@ -212,30 +217,41 @@ class CallbackStates:
         self,
         named: NamedCallback,
         options: Sequence[SavedOption],
-        lost_attribute: str | None,
+        reset_keys: Sequence[str],
+        lost_names: Sequence[str],
         branch_changes: Sequence[str],
     ) -> None:
-        """Restore a callback's options, unless they rest on an attribute or a setting that is no longer the same."""
+        """Restore a callback's options, unless they rest on an attribute or a setting that is no longer the same.
+
+        Args:
+            reset_keys: The options whose saved values differ from those at the start.
+            lost_names: The callback's attributes that this rank's start has not restored.
+        """
+        all_names: set[str] = set()
+        for rank_names in self._ranks.gather(lost_names):  # the ranks must agree, and only rank 0 logs
+            all_names.update(rank_names)
+        lost = ", ".join(f"self.{name}" for name in sorted(all_names))
+        has_other_start = bool(branch_changes) and self._option_edits.has_other_start(options, branch_changes)
+
         reason = None
-        if lost_attribute is not None and not defines_state_dict(named.callback):
-            reason = f"it has no state_dict to restore self.{lost_attribute}"
+        if lost and not defines_state_dict(named.callback):
+            reason = f"it has no state_dict to restore {lost}"
         elif any(key.startswith(f"{named.key}.") for key in branch_changes):
             reason = "this branch changes its settings"
-        elif branch_changes and self._option_edits.has_other_start(options, branch_changes):
+        elif self._ranks.any(has_other_start):
             reason = "this branch changes a setting that they may be derived from"
-
-        reasons = [rank_reason for rank_reason in self._ranks.gather(reason) if rank_reason]  # the ranks must agree
-        keys = ", ".join(self._option_edits.list_reset_keys(options))
-        if not reasons:
+        if reason is None:
             self._option_edits.restore(named.name, options)
-        if keys and reasons:
+
+        keys = ", ".join(reset_keys)
+        if keys and reason:
             self._warn(
                 f"{named.key}: the group options that it had changed ({keys}) return to their initial values, because "
-                f"{reasons[0]}. That is harmless if it sets them in every update."
+                f"{reason}. That is harmless if it sets them in every update."
             )
-        elif keys and lost_attribute is not None:
+        elif keys and lost:
             self._warn(
-                f"{named.key}: its changes of the groups ({keys}) are restored, but self.{lost_attribute} is not. If "
-                "it takes that attribute from the groups, the result is wrong. In that case, set the attribute in "
-                "on_train_start, and train again."
+                f"{named.key}: its changes of the groups ({keys}) are restored, but not {lost}. If its next changes "
+                "depend on such an attribute, the result is wrong. In that case, save the attribute in state_dict, and "
+                "train again."
             )

@@ -49,8 +49,8 @@ class UnsavedState:
         self._after_first_update: dict[str, Digests] | None = None  # by then, the owners have made their caches
         self._saved_constants: dict[str, Digests] = {}
 
-    def start(self, saved: Mapping[str, Any], *, compares_constants: bool) -> dict[str, str]:
-        """Map each owner to an attribute that had changed before the checkpoint, and that its start has not restored.
+    def start(self, saved: Mapping[str, Any], *, compares_constants: bool) -> dict[str, list[str]]:
+        """Map each owner to the attributes that had changed before the checkpoint, and that its start has not restored.
 
         Args:
             saved: The first result of `collect`; empty for a new run.
@@ -66,8 +66,7 @@ class UnsavedState:
                 names = [name for name in names if name in saved[key]["constant"]]
             elif compares_constants:
                 self._saved_constants[key] = saved[key]["constant"]
-            if names:
-                lost[key] = names[0]
+            lost[key] = names
         return lost
 
     def end_update(self) -> dict[str, str]:

@@ -92,6 +92,16 @@ class SavesNothing(LazySchedule):
     def load_state_dict(self, state): ...
 
 
+class LateBases(SavesNothing):
+    """Reads two bases in its first update, on one rank."""
+
+    def on_before_optimizer_step(self, run):
+        group = run.optimizer.param_groups[0]
+        if run.rank == self.how and self.base is None:
+            self.base, self.other_base = group["betas"]
+        group["betas"] = (0.5, 0.6 + 0.1 * self.how)
+
+
 class ListBase(SavesNothing):
     """Gives the groups its base list, and later replaces it. It also saves and loads the groups."""
 

@@ -41,7 +41,7 @@ def execute(code, **options):
 
 
 def read_warnings(folder):
-    return [line for line in (folder / "run.log").read_text().splitlines() if "warning" in line]
+    return [line for line in (folder / "run.log").read_text().splitlines() if "warning:" in line]
 
 
 def read_column(folder, kind, key):
@@ -269,7 +269,18 @@ def test_other_attributes_neither_disturb_a_resume_nor_warn(run, edit):
 def test_a_state_dict_that_omits_a_base_keeps_the_options_and_warns(run):
     edit = callback("SavesNothing", how="attribute")
     (warning,) = read_warnings(run("micro", *CUSTOM, *edit, stop_after=AFTER_TWO_UPDATES))
-    assert "(weight_decay) are restored, but self.base is not" in warning
+    assert "(weight_decay) are restored, but not self.base" in warning
+
+
+def test_the_warning_names_every_lost_attribute_of_every_callback_and_rank(compose, warm, tmp_path):
+    second = f"+callbacks.d={{_target_:{EDITS}.LateBases,how:1,affects_training:true}}"
+    config = compose("micro", *callback("LateBases", how=0), second, "training.micro_batch_size=2")
+    for stop_after in (12, None):
+        ranks = start_on_two_ranks(warm, train_until, config, stop_after)
+        assert {rank.wait() for rank in ranks} == {75 if stop_after else 0}, [rank.output() for rank in ranks]
+    first_warning, second_warning = read_warnings(tmp_path / "runs/micro")
+    assert "callbacks.c" in first_warning and "callbacks.d" in second_warning
+    assert all("self.base, self.other_base" in warning for warning in (first_warning, second_warning))
 
 
 def test_an_option_that_returns_to_its_value_from_the_start_warns(run):
