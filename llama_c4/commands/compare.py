@@ -182,7 +182,9 @@ def _estimate_optima(args: Namespace, paths: Sequence[Path]) -> int:
     elif args.json:
         print(json.dumps(optima_to_json(result), indent=2, allow_nan=False))
     else:
-        print(round_values(format_optima(result), recipe_set.recipes))
+        from llama_c4.launch.campaign.seed_commands import list_launcher_overrides
+
+        print(round_values(format_optima(result, list_launcher_overrides), recipe_set.recipes))
     return 0
 
 

@@ -27,8 +27,8 @@ from pydantic import TypeAdapter, ValidationError
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.config.formatting import quote_path
 from llama_c4.data.cache import TokenCache, hash_validation_shards
-from llama_c4.results.runs.final_losses import format_evaluate_command
-from llama_c4.results.runs.run_summary import Metrics, RunSummary
+from llama_c4.results.runs.final_losses import format_evaluate_command, needs_final_validation
+from llama_c4.results.runs.run_summary import Metrics, RunSummary, merge_runs
 from llama_c4.results.stats.sampling_error import Ratio
 from llama_c4.runtime.atomic_io import atomic_write_files, describe_write_error, format_strict_json
 from llama_c4.storage.metrics.records import Record, read_lines
@@ -214,13 +214,22 @@ def get_results_folder(run_dir: Path, cache: TokenCache) -> Path:
     return run_dir / OTHER_CACHES_FOLDER / hash_validation_shards(cache)[:16]
 
 
-def select_cache_losses(runs: Sequence[RunSummary], cache: TokenCache) -> list[RunSummary]:
+def select_cache_losses(runs: Sequence[RunSummary], cache: TokenCache, *, pool_code: bool = False) -> list[RunSummary]:
     """Replace each run's final loss by its loss on a cache. A run that was validated on that cache keeps its own loss.
+
+    The runs are merged. A run that was not evaluated is replaced by one of its copies that was.
 
     Raises:
         CheckpointError: The final weights of a finished run were not evaluated on the cache.
     """
-    selected = [_select_losses(run, cache) for run in runs]
+    copies = [_select_losses(run, cache) for run in runs if run.is_copy]
+    evaluated = {copy.training_id: copy for copy in copies if not needs_final_validation(copy)}
+    selected = []
+    for run in merge_runs(runs, pool_code=pool_code):
+        run = _select_losses(run, cache)
+        if needs_final_validation(run) and run.training_id in evaluated:
+            run = replace(evaluated[run.training_id], settings=run.settings, code=run.code, parent=run.parent)
+        selected.append(run)
     if command := format_evaluate_command(selected):
         raise CheckpointError(
             f"--cache {cache.path}: some runs have no loss of their final weights on this cache, at their own context "

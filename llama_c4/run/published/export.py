@@ -41,7 +41,7 @@ from llama_c4.results.published.layout import copy_run, format_checksum_line, wr
 from llama_c4.results.recipes import build_recipe_rows
 from llama_c4.results.runs.final_losses import group_by_recipe
 from llama_c4.results.runs.presets import apply_choices
-from llama_c4.results.runs.run_summary import ARM_KEY, RunSummary, find_run_folders, read_run, scan
+from llama_c4.results.runs.run_summary import ARM_KEY, RunSummary, find_run_folders, get_seeds, read_run, scan
 from llama_c4.results.runs.setting_values import find_differing_keys
 from llama_c4.results.tuning_errors import build_tuning_columns
 from llama_c4.run.build import open_trained_cache
@@ -262,8 +262,11 @@ def export_study_dataset(folder: Path, to: Path) -> int:
     # Only the names of config files and arms cannot be derived from the settings' columns.
     settings = [run.settings for run in runs]
     has_names = apply_choices(settings) != settings or ARM_KEY in settings[0]
+    recipes = group_by_recipe(runs)
+    for recipe in recipes:  # with names, readers of the table take a repeated seed for a rerun
+        has_names |= len({repr(get_seeds(run.settings)) for run in recipe.runs}) < len(recipe.runs)
     labels = {}
-    for recipe in group_by_recipe(runs):
+    for recipe in recipes:
         for run in recipe.runs:
             labels[run.path] = {"recipe": recipe.label} if has_names else {}
     tuning_columns = build_tuning_columns(runs)
