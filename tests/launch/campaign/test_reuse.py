@@ -12,15 +12,19 @@ from pathlib import Path
 
 import pytest
 
+import llama_c4
 from llama_c4 import __version__
 from llama_c4.commands.main import main
+from llama_c4.config.fields import has_tag, leaves
 from llama_c4.config.stored import load_config
+from llama_c4.data.cache import TokenCache
 from llama_c4.launch.campaign import jobs
 from llama_c4.launch.campaign.results import read_results, write_results
 from llama_c4.launch.campaign.reuse import copies
 from llama_c4.launch.campaign.reuse.rules import Machine, predict_precision
 from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.sweeps.cost_forecast import read_throughputs
+from llama_c4.results.runs.evaluations import get_results_folder
 from llama_c4.results.runs.run_summary import read_run, scan
 from llama_c4.runtime.code_version import MODULES_HASH_KEY
 from llama_c4.runtime.folder_lock import FolderLock
@@ -355,6 +359,131 @@ def test_another_commit_must_be_accepted_but_another_release_only_warns(campaign
     capsys.readouterr()
     assert main(["report", "new"]) == 0
     assert warning in capsys.readouterr().out
+
+
+def test_accept_rejects_two_earlier_commits_and_prefers_the_current_one(campaign, forecast, source, capsys):
+    others = [shutil.copytree(source, Path("sources", name, source.name)) for name in ("a", "b")]
+    for digit, other in enumerate(others):
+        edit_json(other / "environment.json", **{MODULES_HASH_KEY: str(digit) * 12})
+    assert f"reuse: 1 from {source.parent.resolve()}\n" in forecast(ACCEPT)
+
+    shutil.rmtree(source)
+    campaign("new", ACCEPT, "--reuse", "sources", rates=RATES[:1], num_stages=1, exit_code=2)
+    error = capsys.readouterr().err
+    assert all(str(other) in error for other in others)
+    assert not Path("new").exists()
+
+    shutil.rmtree(others[0])
+    assert "sources/b, trained with the earlier code" in forecast(ACCEPT)
+
+
+def test_a_setting_is_compared_unless_the_schema_exempts_it():
+    """A new entry of this list must be a setting that changes no loss, and no record that a campaign asks for."""
+    exempt = set()
+    for key, (leaf, *_) in leaves().items():
+        if leaf.kind == "observation" and has_tag(key, "incidental", "not_inherited", "derived"):
+            exempt.add(re.sub(r"^(run|logging.wandb|training.checkpoint|model.num)[._].*", r"\1*", key))
+    assert exempt == {
+        *("run*", "logging.wandb*", "logging.progress", "evaluation.batch_size", "training.rescue.every_minutes"),
+        *("training.stop_after_minutes", "training.share_trunk", "runtime.ignore_hf_fields"),
+        *("model.num*", "optim.is_decay_unset"),  # derived from the recipe
+        *("training.init_from", "training.branch_from"),  # the recipe has the digest of their weights
+        *("training.checkpoint*", "training.extend"),  # the run's files and history are checked instead
+    }
+
+
+def test_custom_code_that_sees_micro_batches_needs_the_same_batches(campaign, forecast, source, tmp_path):
+    other_size = "training.micro_batch_size=1"
+    assert "found 1 equal run" in forecast(other_size)
+    shutil.rmtree("sources")
+    with open_project(tmp_path / "project") as project:
+        os.chdir(tmp_path)
+        project.write("balance.py", "def loss(logits):\n    return logits.softmax(-1).mean((0, 1)).square().sum()")
+        balance = "aux_losses.balance._target_=balance.loss"
+        campaign("sources", balance, rates=RATES[:1], num_stages=1)
+        assert "found 1 equal run" in forecast(balance)
+        assert "training.micro_batch_size, which is 3 in the run, not 1" in find_reason(forecast(balance, other_size))
+        edit_json(scan(Path("sources"))[0].path / "environment.json", processes=2)
+        assert "number of ranks, which is 2 in the run, not 1" in find_reason(forecast(balance))
+
+
+def test_nodes_that_list_no_gpu_are_only_assumed_to_have_none(forecast, source, fake):
+    cpu_jobs = "hydra.launcher.gpus_per_node=0"
+    assert "assumed to use float32; if that is wrong, set runtime.device" in forecast(cpu_jobs, launcher=SLURM)
+    assert "assumed" not in forecast(cpu_jobs, "runtime.device=cpu", launcher=SLURM)
+    assert "trained in float32" in find_reason(forecast("runtime.device=cuda", launcher=SLURM))
+
+
+def test_every_reader_counts_a_run_once(campaign, old, capsys):
+    shutil.copytree(old, "all/old")
+    campaign("all/new", "--reuse", "all/old", rates=MORE_RATES)
+    num_runs = 5
+
+    assert llama_c4.curves("all").run.nunique() == num_runs
+    assert llama_c4.curves("all/new").run.nunique() == num_runs
+    assert main(["export", "all", "--as", "dataset", "--to", "export"]) == 0
+    assert len(Path("export/runs.jsonl").read_text().splitlines()) == num_runs
+    capsys.readouterr()
+    assert main(["status", "all"]) == 0
+    assert re.search(f"\n{num_runs} done, .*not counting 3 copies", capsys.readouterr().out)
+    assert main(["runs", "all"]) == 0
+    assert capsys.readouterr().out.count("(copy)") == 3
+
+
+def test_an_export_with_two_trainings_of_one_seed_can_be_compared(old, capsys):
+    for name in ("a", "b"):
+        shutil.copytree(old / "runs/small", Path("all", name))
+    assert main(["export", "all", "--as", "dataset", "--to", "export"]) == 0
+    capsys.readouterr()
+    assert main(["compare", "export", "--json"]) == 0
+    assert len(json.loads(capsys.readouterr().out)["recipes"]) == 2
+
+
+def test_a_copys_loss_on_another_cache_counts_for_its_original(campaign, old, settings, capsys):
+    shutil.copytree(old / "runs/small", "all/sweep")
+    campaign("all/new", "--reuse", "all/sweep", num_stages=1)
+    assert main(["prepare", *settings[:-2], "data.cache_dir=test_cache", "data.chain_seed=7"]) == 0
+    cache = TokenCache.open(Path("test_cache"))
+    for index, copy in enumerate(scan(Path("all/new"))):
+        record = {"update": copy.update, "loss": 5.0 + index, "num_targets": cache.validation.num_targets}
+        folder = get_results_folder(copy.path, cache)
+        folder.mkdir(parents=True)
+        (folder / "evaluations.jsonl").write_text(json.dumps(copy.result | record | {"scope": "full"}) + "\n")
+
+    def compare(*folders):
+        capsys.readouterr()
+        assert main(["compare", *folders, "--cache", "test_cache"]) == 0
+        return set(re.findall(r"\b[3-6]\.\d{4}\b", capsys.readouterr().out))
+
+    assert compare("all") == compare("all/sweep", "all/new") == compare("all/new") == {"5.0000", "6.0000"}
+
+
+@pytest.mark.parametrize("is_from_0_20", [False, True])
+def test_a_better_copy_is_named_but_changes_no_decision(campaign, old, capsys, is_from_0_20):
+    shutil.copytree(old, "old")
+    (original,) = Path("old/runs/large").iterdir()
+    edit_json(original / "result.json", loss=1.25)
+    campaign("new", "--reuse", "old", rates=MORE_RATES)
+    copy = Path("new/runs/large", original.name)
+    if is_from_0_20:
+        copy = copy.rename(f"{copy}.superseded")
+
+    for command in ("status", "report"):
+        capsys.readouterr()
+        assert main([command, "new"]) == 0
+        output = capsys.readouterr().out
+        assert re.search(r"optim.lr=0.001`? was reused, not promoted, .*1\.2500", output)
+        assert "added run" not in output
+    assert re.match(r"#.*\n\n\*\*Winner at the last stage, large:\*\* .*optim.lr=0.01", output)
+    assert "stage small, including" not in output
+    assert copy.is_dir()
+
+    small, large = json.loads(Path("new/comparison.json").read_text())["stages"]
+    assert small["better"] is None
+    assert large["better"] == {"recipe": {"optim.lr": 0.001}, "loss": 1.25, "runs": [copy.name]}
+    assert [entry["recipe"] for entry in large["ranking"]] == [{"optim.lr": 0.01}]
+    preset = Path("new/presets/c-large-1.yaml").read_text()
+    assert "# But optim.lr=0.001 was reused" in preset and re.search(r"\blr: 0.01\b", preset)
 
 
 def test_callbacks_and_dynamics_need_their_whole_output(campaign, forecast, source, tmp_path):
