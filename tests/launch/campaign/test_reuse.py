@@ -475,7 +475,8 @@ def test_a_better_copy_is_named_but_changes_no_decision(campaign, old, capsys, i
         assert re.search(r"optim.lr=0.001`? was reused, not promoted, .*1\.2500", output)
         assert "added run" not in output
     assert re.match(r"#.*\n\n\*\*Winner at the last stage, large:\*\* .*optim.lr=0.01", output)
-    assert "stage small, including" not in output
+    assert "stage small, with" not in output
+    assert ("stage large, with the runs that were reused" in output) != is_from_0_20
     assert copy.is_dir()
 
     small, large = json.loads(Path("new/comparison.json").read_text())["stages"]
