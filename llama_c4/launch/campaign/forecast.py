@@ -159,7 +159,7 @@ def parse_targets(arguments: Sequence[str], observations: Sequence[Observation])
         if not is_valid:
             raise ConfigError(
                 f"--predict {argument}: expected either parameters=N and tokens=D or, for run folders, overrides of "
-                f"model, {' and '.join(BUDGET_KEYS)}."
+                f"model and of one of {', '.join(BUDGET_KEYS)}."
             )
     counts = {key: _parse_count(key, value) for key, value in values.items()} if is_counts else {}
 
