@@ -17,6 +17,7 @@ from llama_c4.config.formatting import align_columns, escape_control_characters,
 from llama_c4.results.baseline import find_baseline, match_labels
 from llama_c4.results.caveats import Caveat, compare_recipes, describe_conditions
 from llama_c4.results.descriptions import (
+    IDENTICAL_LOSSES,
     advise_seeds,
     build_contrast_cells,
     describe_methods,
@@ -330,8 +331,8 @@ def _describe_two_recipes(comparison: Comparison) -> Facts:
 
     margin = comparison.equivalence_margin
     verdict = contrast.verdict(margin)
-    if diff.standard_error == 0:
-        result = "identical losses for every shared seed: the difference is exactly 0"
+    if recipe_set.has_no_effect(a, b):
+        result = f"{IDENTICAL_LOSSES}: the difference is exactly 0"
     elif verdict == Verdict.SIGNIFICANT:
         result = f"{b} is significantly {_name_direction(contrast)} than {a}"
     elif verdict == Verdict.EQUIVALENT:

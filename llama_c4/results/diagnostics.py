@@ -21,8 +21,10 @@ from llama_c4.results.stats.seed_variance import (
     Variance,
     sample_variance,
 )
-from llama_c4.results.stats.t_tests import infer_rounding_step
+from llama_c4.results.stats.t_tests import Runs, infer_rounding_step
 
+_UNROUNDED_STEP = 1e-6
+"""Below this step, two losses are unlikely to be equal by chance."""
 MAX_WARNINGS = 3
 """Maximum number of warnings of each kind. Any others are summarized as a count."""
 
@@ -116,6 +118,15 @@ def check_losses(losses: Losses, seed_variance: SeedVariance | None, *, is_mean:
             "beyond their CI. Use more decimals"
         )
     return warnings
+
+
+def have_identical_losses(a: Runs, b: Runs) -> bool:
+    """Check whether two recipes have the same loss on every shared seed, and not by the chance of one rounded value."""
+    seeds = a.keys() & b.keys()
+    if not seeds or any(a[seed] != b[seed] for seed in seeds):
+        return False
+    losses = {a[seed] for seed in seeds}
+    return len(losses) > 1 or infer_rounding_step(losses) < _UNROUNDED_STEP
 
 
 def _check_failed_runs(losses: Losses, finite: Losses) -> Iterator[str]:
