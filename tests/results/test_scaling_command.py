@@ -271,3 +271,33 @@ def test_native_tables_give_the_predictions_of_their_folder(command, tmp_path, c
         assert main(["scaling", str(source), *LARGER]) == 0
         results.append(summarize(json.loads(capsys.readouterr().out)))
     assert results[0] == results[1] and [recipe for recipe, *_ in results[0]] == ["beta2=0.8", "beta2=0.9"]
+
+
+def write_budgets(folder, key, budgets):
+    """Write two optimizers at 50 and 100 updates of 1,024 tokens, with these values of a budget key."""
+    for budget, tokens in zip(budgets, (51200, 102400), strict=True):
+        cells = {}
+        for name, loss in {"adamw": 5.0, "muon": 4.8}.items():
+            cells[("optim.name", name), (key, budget)] = {1: loss - tokens / 1e6}
+        write_recipes(folder / str(budget), cells)
+        for path in folder.glob(f"{budget}/*/result.json"):
+            counts = {"num_parameters": 2560, "targets": tokens, "total_targets": tokens}
+            path.write_text(json.dumps(json.loads(path.read_text()) | counts))
+        for path in folder.glob(f"{budget}/*/status.json"):
+            path.write_text(json.dumps({"state": "finished", "targets": tokens, "total_targets": tokens}))
+
+
+def test_budgets_in_updates_and_in_tokens_give_the_same_predictions(tmp_path, capsys):
+    predictions = []
+    for key, budgets in {"training.total_tokens": (51200, 102400), "training.total_updates": (50, 100)}.items():
+        write_budgets(tmp_path / key, key, budgets)
+        assert main(["scaling", str(tmp_path / key), "--predict", "tokens=204800", "--json"]) == 0
+        rows = json.loads(capsys.readouterr().out)["predictions"]
+        predictions.append([(row["recipe"], row["loss"]) for row in rows])
+    assert len(predictions[0]) == 2
+    assert predictions[1] == predictions[0]
+
+
+def test_budget_keys_of_a_target_are_listed_as_alternatives(scaling):
+    error = scaling(ROWS, "--predict", "optim.lr=1", code=2)
+    assert "one of training.tokens_per_parameter, training.total_tokens, training.total_updates" in error

@@ -1,5 +1,7 @@
 """Rows and columns of loss tables that have two plausible readings."""
 
+from itertools import product
+
 import pytest
 
 from llama_c4.config.errors import DataError
@@ -37,6 +39,15 @@ def test_a_hyperparameter_named_like_a_metric_is_reported(read, column):
     header = f"optimizer,seed,{column},val_loss"
     assert f"ignored {column!r}" in read("a,1,1,3.3 a,2,1,3.31 b,1,1,3.32 b,2,8,3.4", header)[1]
     assert f"ignored {column!r}" not in read("a,1,0.1,3.3 a,2,0.2,3.31 b,1,0.3,3.32 b,2,0.4,3.4", header)[1]
+
+
+@pytest.mark.parametrize("seeds", [(1,), (1, 2)])
+def test_an_unknown_column_with_a_value_per_run_is_a_result(read, seeds):
+    grid = list(product(("adamw", "muon"), (1, 2, 4), seeds))
+    rows = [f"{name},{lr},{seed},{60 + index / 8},3.5" for index, (name, lr, seed) in enumerate(grid)]
+    recipes, warnings = read(" ".join(rows), "optimizer,lr,seed,wall_min,val_loss")
+    assert recipes == {f"optimizer={name} lr={lr}": len(seeds) for name, lr, _ in grid}
+    assert "results or names: 'wall_min'" in warnings
 
 
 def test_unequal_training_lengths_are_reported(read):

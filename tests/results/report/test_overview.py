@@ -353,3 +353,47 @@ def test_label_keeps_the_order_of_a_repeated_key(tmp_path, report):
     rows = [("muon lr=0.02 adam lr=0.01", 3.2), ("muon lr=0.01 adam lr=0.02", 3.3)]
     text = report(write_table(tmp_path, "recipe,loss", rows), "--label", f"{rows[0][0]}=Ours")
     assert "`Ours` has the lowest" in text
+
+
+def test_row_of_a_scale_counts_diverged_runs_and_marks_a_leader_with_fewer_seeds(tmp_path, report):
+    large = [("adamw", 1, 3.19), ("sgd", 1, 3.18), ("sgd", 2, 3.22), ("muon", 1, 3.1), ("muon", 2, "nan")]
+    small = [("adamw", 1, 3.5), ("muon", 1, 3.4)]
+    rows = [(8, *row) for row in large] + [(4, *row) for row in small]
+    text = report(write_table(tmp_path, "n_layer,optimizer,seed,loss", rows))
+    large_row, small_row = list_rows(text)
+    assert "5 (1 diverged)" in large_row and "fewer seeds" in large_row
+    assert "diverged" not in small_row and "fewer seeds" not in small_row
+    assert "3.1900 (one run)" in text
+
+
+def test_row_of_a_scale_states_identical_losses(tmp_path, report):
+    rows = [(8, name, 1, 3.21234567) for name in ("adamw", "muon")] + [(4, "adamw", 1, 3.5), (4, "muon", 1, 3.4)]
+    large_row, small_row = list_rows(report(write_table(tmp_path, "n_layer,optimizer,seed,loss", rows)))
+    assert "no effect" in large_row and "no effect" not in small_row
+
+
+def write_two_levels(folder, column, low, high):
+    """Write a table in which Muon wins, except against the run of AdamW that has the higher level of a column."""
+    recipes = [("adamw", 0.004, low, 3.5), ("muon", 0.008, low, 3.44), ("adamw", 0.002, high, 3.25)]
+    rows = [(*settings, seed, loss + seed**2 * loss / 1000) for *settings, loss in recipes for seed in (1, 2)]
+    return write_table(folder, f"optimizer,lr,{column},seed,val_loss", rows)
+
+
+def test_token_column_that_no_label_shows_splits_a_table(tmp_path, report):
+    table = write_two_levels(tmp_path, "throughput/total_tokens", 262144000, 524288000)
+    assert list(count_recipes(report(table, "--json")).values()) == [1, 2]
+
+
+@pytest.mark.parametrize(("column", "has_caveat"), [("dataset", True), ("schedule", False)])
+def test_varying_corpus_of_a_table_gets_a_caveat(column, has_caveat, tmp_path, report):
+    opening = report(write_two_levels(tmp_path, column, "web", "code")).split("\n\n")[1]
+    assert ("may not be comparable" in opening) == has_caveat
+
+
+@pytest.mark.parametrize(("column", "option"), [("num_blocks", "--parameters-column"), ("ratio", "--tokens-column")])
+def test_warning_names_the_option_that_splits_a_table_by_an_unknown_column(column, option, tmp_path, report):
+    table = write_two_levels(tmp_path, column, 4, 8)
+    assert option in report(table)
+    text = report(table, option, column, "--json")
+    assert list(count_recipes(text).values()) == [1, 2]
+    assert option not in text
