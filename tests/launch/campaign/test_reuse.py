@@ -10,6 +10,7 @@ import shlex
 import shutil
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 import llama_c4
@@ -405,6 +406,58 @@ def test_custom_code_that_sees_micro_batches_needs_the_same_batches(campaign, fo
         assert "training.micro_batch_size, which is 3 in the run, not 1" in find_reason(forecast(balance, other_size))
         edit_json(scan(Path("sources"))[0].path / "environment.json", processes=2)
         assert "number of ranks, which is 2 in the run, not 1" in find_reason(forecast(balance))
+
+
+def test_an_upgraded_library_must_be_accepted_and_only_one_of_its_versions(campaign, forecast, tmp_path, capsys):
+    def record_library(run_dir, version):
+        (record,) = [path for path in Path(run_dir).rglob("*.json") if '"libraries"' in path.read_text()]
+        record.write_text(record.read_text().replace(f'"{np.__version__}"', f'"{version}"'))
+
+    options = {"rates": RATES[:1], "num_stages": 1}
+    with open_project(tmp_path / "project") as project:
+        os.chdir(tmp_path)
+        project.write("mine.py", "import numpy, torch\nclass Mine(torch.optim.AdamW):\n    tiny = numpy.float32(0)")
+        target = "optim._target_=mine.Mine"
+        campaign("trained", target, **options)
+        (run,) = scan(Path("trained"))
+        record_library(shutil.copytree(run.path, "sources/first"), "0.1")
+        assert f"numpy 0.1 → {np.__version__}" in find_reason(forecast(target))
+        assert "found 1 equal run" in forecast(target, ACCEPT)
+
+        record_library(shutil.copytree(run.path, "sources/second"), "0.2")
+        campaign("new", target, ACCEPT, "--reuse", "sources", exit_code=2, **options)
+        assert re.search("different versions: .*first, .*second", capsys.readouterr().err)
+
+
+def test_the_copy_of_a_diverged_run_yields_to_its_restart(campaign, source, caplog):
+    options = {"rates": RATES[:1], "num_stages": 1}
+    faulty = shutil.copytree(source, "faulty")
+    Path(faulty, "result.json").unlink()
+    Path(faulty, "metrics.jsonl").write_text("")
+    edit_json(Path(faulty, "status.json"), state="diverged")
+    campaign("sources/a", "--reuse", faulty, exit_code=1, **options)  # sorts before the restarted run
+
+    assert [run.path for run in scan(Path("sources"))] == [source.resolve()]
+    assert "a copy of a run with the same seed but another loss" in caplog.text
+    campaign("new", "--reuse", "sources", **options)
+    assert [run.final_loss for run in scan(Path("new"))] == [read_run(source).final_loss]
+
+
+def test_a_race_does_not_call_the_spare_seeds_of_its_recipes_not_promoted(campaign, settings, capsys):
+    main(["train", "-m", *settings, "runtime.seed=1,2,3,4", "optim.lr=0.0001,0.03", "run.output_dir=sweep"])
+    campaign("new", "--reuse", "sweep", rates=[0.0001, 0.03], promote={"top": 1, "tie": 0.5, "seeds": [2, 3, 4]})
+    output = capsys.readouterr().out
+    assert "further reused runs" in output and "not promoted:" not in output
+
+
+def test_a_finished_campaign_takes_the_seeds_that_another_folder_has_since_got(campaign, old, settings, capsys):
+    campaign("new", "--reuse", old, num_stages=1)
+    assert "with --reuse instead" in capsys.readouterr().out
+    main(["train", "-m", *settings, "runtime.seed=2,3", "optim.lr=0.0001,0.001", "run.output_dir=sweep"])
+    capsys.readouterr()
+    campaign("new", "--reuse", "sweep", num_stages=1)
+    assert "add seeds" not in capsys.readouterr().out
+    assert len(scan(Path("new"))) == 6 and count_trained("new", old, "sweep") == 0
 
 
 def test_nodes_that_list_no_gpu_are_only_assumed_to_have_none(forecast, source, fake):
