@@ -15,11 +15,56 @@ from tests.checkout import ROOT
 from tests.command_line import quiet_environment
 
 FIGURES = ("curves.pdf", "transfer.pdf", "time.pdf", "flops.pdf", "tuned.pdf")
+FURTHER_TASKS = """
+llama-c4 tune --arm 'no_decay=optim=lion optim.weight_decay=0' --folder outputs/tuned
+llama-c4 report outputs/tuned --arms lion,no_decay
+
+llama-c4 compare outputs/optimizers --format latex --label adamw=AdamW --label lion=Lion > table.tex
+llama-c4 plot outputs/optimizers --label adamw=AdamW --label lion=Lion --out curves.pdf
+
+llama-c4 train $TOY model._target_=squared_relu.SquaredReLU run.name=relu2
+llama-c4 compare outputs/base outputs/relu2
+
+cat > debugged.py <<'EOF'
+from llama_c4.model.llama import Llama
+
+
+class Debugged(Llama):
+    def hidden(self, tokens):
+        states = super().hidden(tokens)
+        if self.training:
+            breakpoint()
+        return states
+EOF
+llama-c4 train $TOY model._target_=debugged.Debugged run.debug=true training.total_tokens=1536 run.name=debugged
+
+cat > tracing.py <<'EOF'
+import torch
+
+
+class Profile:
+    def on_train_start(self, run):
+        self.profiler = torch.profiler.profile(
+            schedule=torch.profiler.schedule(wait=4, warmup=1, active=3, repeat=1),
+            on_trace_ready=lambda profiler: profiler.export_chrome_trace(f"{run.folder}/trace.json"),
+        )
+        self.profiler.start()
+
+    def on_update_end(self, run):
+        self.profiler.step()
+
+    def on_train_end(self, run):
+        self.profiler.stop()
+EOF
+llama-c4 train $TOY +callbacks.profile._target_=tracing.Profile run.name=profiled
+"""
+"""Tasks that the page omits: an ablation, a table and figure, a subclass, a breakpoint and a profile."""
 
 
 def run_page(folder: Path, warm_python: Path) -> str:
     """Run all snippets in one shell and return their output. llama_c4's programs start in the fork server."""
     snippets = re.findall(r"^```bash\n(.*?)^```", (ROOT / "docs/how_to.md").read_text(), re.MULTILINE | re.DOTALL)
+    snippets.insert(-1, FURTHER_TASKS)  # the last snippet deletes checkpoints
     warm, python = shlex.quote(str(warm_python)), shlex.quote(sys.executable)
     functions = f"""
         llama-c4() {{ {warm} -u -m llama_c4 "$@"; }}
@@ -55,7 +100,7 @@ def test_every_snippet_does_its_task(tmp_path: Path, warm_python: Path, monkeypa
     assert set(runs.get_group("hopeless").state) == {"stopped early"}
     unstable = runs.get_group("unstable").query("kind == 'train'")
     assert set(unstable.state) == {"diverged"} and unstable.grad_norm.max() > 1e3 and Path("unstable.pdf").is_file()
-    assert runs.get_group("overfit").query("kind == 'train'").loss.iloc[-1] < 0.1
+    assert runs.get_group("one_batch").query("kind == 'train'").loss.iloc[-1] < 0.1
     assert runs.get_group("ramp2").tokens.min() > runs.get_group("ramp1").tokens.max()
     assert "aten::" in Path("outputs/profiled/trace.json").read_text()
     first, again = (json.loads(Path(name, "base/result.json").read_text())["loss"] for name in ("outputs", "again"))
