@@ -85,6 +85,7 @@ class Callback:
         """Run whenever training starts or resumes. On resume, `load_state_dict` follows, so initialize state here.
 
         The optimizer's groups have their initial options. Any later changes by callbacks are restored afterwards.
+        In a branch, a setting that the branch changes takes precedence over them.
         """
 
     def on_update_start(self, run: TrainingContext) -> None:
@@ -94,7 +95,7 @@ class Callback:
         """Run before a forward pass. Register module hooks here, so that they do not fire during validation.
 
         A callback with `affects_training` may edit or replace `run.tokens` and `run.targets`. The model trains on the
-        result, and the loss is averaged over the targets that are not -100.
+        result, and the loss is averaged over the targets that are not -100. Counting them costs a GPU synchronization.
         """
 
     def on_micro_batch_end(self, run: TrainingContext) -> None:
