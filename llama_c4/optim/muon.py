@@ -383,6 +383,9 @@ class NorMuon(MatrixRule):
     The rows of a tall matrix, or the columns of a wide matrix, are normalized. Their second moments are stored under
     the state key `lane_energy`. Weight decay is cautious: it applies only to elements whose sign agrees with the
     direction. Source: Li et al. 2025 (arXiv 2510.05491), as implemented in the NanoGPT speedrun (modded-nanogpt).
+
+    The speedrun stores the MLP's down projection transposed, which enlarges its step by √(MLP width / width). NorMuon
+    and ANVIL omit this factor on a Llama; to include it, multiply `optim.down_lr_ratio`.
     """
 
     name = "normuon"

@@ -1,7 +1,7 @@
 """Measure the GPU memory of a custom model and of auxiliary losses, with eager passes of disposable copies.
 
 No formula can know what such code allocates. Eager passes need no compilation, and even a compiled run makes them: for
-its short batches, and while the model has hooks.
+its short batches, and while the model has hooks. They change no result, unless the code keeps global state.
 
 The passes start with one and two sequences, and double while they stay small. The line through only the first two peaks
 would be too steep for a chunked loss, which stops growing, and too flat where the weights' gradients set the peak.
