@@ -7,6 +7,7 @@ threads, and workers that share pipes would keep running after the parent is kil
 from __future__ import annotations
 
 import contextlib
+import os
 import pickle
 import queue
 import subprocess
@@ -28,6 +29,8 @@ from llama_c4.data.tokenization.tokenizer import Tokenizer
 
 BATCH_BYTES = 1 << 19
 BATCH_DOCUMENTS = 1024
+_THREAD_VARIABLES = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "RAYON_NUM_THREADS")
+"""Without these limits, NumPy starts an idle thread per core in every worker."""
 BATCHES_PER_PROCESS = 2
 """Maximum batches in flight per process, which bounds memory while keeping the workers busy."""
 MAX_WORKER_BYTES = 1 << 26
@@ -93,7 +96,8 @@ class EncoderPool:
                         yield _wait_for_oldest(pending)
                     yield from SerialEncoder(self.tokenizer).encode_in_order(iter([batch]))
                     continue
-                pending.append((batch, self._threads.submit(self._encode, texts)))
+                with _explain_task_limit():
+                    pending.append((batch, self._threads.submit(self._encode, texts)))
                 if len(pending) == BATCHES_PER_PROCESS * self._processes:
                     yield _wait_for_oldest(pending)
             while pending:
@@ -125,6 +129,17 @@ class EncoderPool:
             worker.close()
 
 
+@contextlib.contextmanager
+def _explain_task_limit() -> Iterator[None]:
+    try:
+        yield
+    except (OSError, RuntimeError) as error:  # RuntimeError: "can't start new thread"
+        raise DataError(
+            f"data.prepare_processes: the system refuses another tokenizer process or thread ({error}). A login node "
+            "may limit them; see `ulimit -u`. Run the same command with fewer, such as data.prepare_processes=4."
+        ) from error
+
+
 class _Worker:
     """A worker process and its pipes."""
 
@@ -133,9 +148,12 @@ class _Worker:
         bootstrap_script = (
             f"import sys; sys.path[:] = {sys.path!r}; from llama_c4.data.tokenization.encode_worker import main; main()"
         )
-        self._process = subprocess.Popen(
-            [sys.executable, "-c", bootstrap_script], stdin=subprocess.PIPE, stdout=subprocess.PIPE, process_group=0
-        )
+        command = [sys.executable, "-c", bootstrap_script]
+        environment = os.environ | dict.fromkeys(_THREAD_VARIABLES, "1")
+        with _explain_task_limit():
+            self._process = subprocess.Popen(
+                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment, process_group=0
+            )
         self._send(tokenizer.encoder_settings)
 
     def encode(self, texts: Sequence[bytes]) -> Encoding:

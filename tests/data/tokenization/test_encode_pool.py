@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -135,3 +136,32 @@ def test_documents_are_batched_by_size() -> None:
 
 def test_one_process_uses_the_serial_encoder() -> None:
     assert isinstance(build_encoder(tokenizer(), processes=1), SerialEncoder)
+
+
+@pytest.mark.slow
+@needs_linux
+def test_a_worker_has_one_thread(monkeypatch) -> None:
+    for name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
+        monkeypatch.setenv(name, "2")
+    with EncoderPool(tokenizer(), processes=1) as pool:
+        list(pool.encode_in_order(iter([batch(text(0))])))
+        (worker,) = children()
+        assert len(list(Path(f"/proc/{worker}/task").iterdir())) == 1
+
+
+@pytest.mark.slow
+@needs_linux
+@pytest.mark.parametrize(
+    ("target", "error"),
+    [
+        ("subprocess.Popen", BlockingIOError(11, "Resource temporarily unavailable")),
+        ("threading.Thread.start", RuntimeError("can't start new thread")),
+    ],
+)
+def test_a_limit_of_tasks_is_an_error_with_the_fix(monkeypatch, target, error) -> None:
+    encoder = tokenizer()
+    with monkeypatch.context() as patch, pytest.raises(DataError, match=r"data\.prepare_processes=4"):
+        patch.setattr(target, Mock(side_effect=error))
+        with EncoderPool(encoder, processes=1) as pool:
+            list(pool.encode_in_order(iter([batch(text(0))])))
+    assert children() == []
