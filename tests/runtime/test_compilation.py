@@ -3,11 +3,13 @@
 import signal
 import sys
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
 from torch.torch_version import TorchVersion
 
+from llama_c4.runtime import compilation
 from llama_c4.runtime.compilation import start_compile_workers
 
 
@@ -25,3 +27,12 @@ def test_signals_are_blocked_only_while_the_workers_start_even_if_that_fails(mon
     monkeypatch.setitem(sys.modules, "torch._inductor.async_compile", SimpleNamespace(maybe_warm_pool=start))
     start_compile_workers()
     assert starts == expected and not is_blocked()
+
+
+@pytest.mark.parametrize(("compiler", "has_hint"), [("nvc", True), ("/opt/gcc/nvc", True), ("/usr/bin/gcc-12", False)])
+def test_a_failed_compilation_names_another_compiler_in_cc(monkeypatch, caplog, compiler, has_hint):
+    monkeypatch.setenv("CC", compiler)
+    monkeypatch.setattr(compilation, "compile_static", Mock(side_effect=RuntimeError("unknown switch")))
+    monkeypatch.setattr(compilation, "clear_shared_cache", Mock())
+    assert not compilation.can_compile.__wrapped__(torch.device("cpu"))
+    assert ("export CC=gcc" in caplog.text) == has_hint
