@@ -93,6 +93,17 @@ def test_a_gpu_job_is_not_resumed_on_a_cpu_unless_requested(submit, command, res
     resume_run.assert_called_once_with(run, ["runtime.device=cpu"])
 
 
+@pytest.mark.parametrize(("resources", "device", "code"), [({}, "cuda:0", 2), ({"gres": "gpu:1"}, "cpu", 0)])
+def test_the_recorded_device_decides_whether_a_run_resumes_on_a_cpu(
+    resources, device, code, submit, command, resume_run, monkeypatch
+):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    run = record_run(submit(ONE_STAGE, **resources), 0, "failed", "failed")
+    (run / "environment.json").write_text(f'{{"device": "{device}"}}')
+    command("resume", run, code=code)
+    assert resume_run.called == (device == "cpu")
+
+
 @pytest.mark.parametrize(("resources", "gpus"), [({}, ""), ({"gres": "gpu:1"}, "0")])
 def test_resuming_a_run_outside_slurm_names_the_submission(resources, gpus, submit, command, resume_run, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", gpus)
