@@ -9,6 +9,7 @@ Notation: N = number of workers (usually 1), D = number of parameters, T = conte
 
 from __future__ import annotations
 
+import math
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -37,7 +38,9 @@ from llama_c4.runtime.device_and_precision import Precision, Runtime, build_runt
 from llama_c4.runtime.seeding import make_generator
 from llama_c4.runtime.torch_modes import disable_tf32
 from llama_c4.tools.parity.cases import (
+    AMPLIFIED_TOLERANCES,
     CASES,
+    FLOAT32_ORTHOGONALIZATION,
     NUM_SEQUENCES,
     NUM_UPDATES,
     NUM_WORKERS,
@@ -128,10 +131,24 @@ def _compare(case: ParityCase, tracer: _CaseTracer) -> tuple[str, Literal["passe
     is_hf_float64 = case.kind == "transformers" and precision == "float64"
     tolerances_by_precision = UPDATE_TOLERANCES if case.group in UPDATE_GROUPS else TOLERANCES
     tolerances = tolerances_by_precision["float32" if is_hf_float64 else precision]
+    if tracer.has_custom_optimizer and case.group not in UPDATE_GROUPS:
+        # It may amplify rounding without bound, as SOAP does with the arbitrary eigenvectors of a singular matrix.
+        tolerances = (*tolerances[:3], math.inf)
     tolerance_text = " ".join(f"{tolerance:.0e}" for tolerance in tolerances)
-    if all(difference <= tolerance for difference, tolerance in zip(differences, tolerances, strict=True)):
+    if _is_within(differences, tolerances):
         return ROW_FORMAT.format(*cells, tolerance_text, "yes"), "passed"
+
+    is_amplified = tracer.may_orthogonalize_in_bfloat16 and FLOAT32_ORTHOGONALIZATION not in case.shared_overrides
+    if is_amplified and _is_within(differences, AMPLIFIED_TOLERANCES):
+        first_line = ROW_FORMAT.format(*cells, f"repeated with {FLOAT32_ORTHOGONALIZATION}:", "")
+        in_float32 = replace(case, shared_overrides=(*case.shared_overrides, FLOAT32_ORTHOGONALIZATION))
+        line, outcome = _compare(in_float32, tracer)
+        return f"{first_line}\n{line}", outcome
     return ROW_FORMAT.format(*cells, tolerance_text, "NO"), "failed"
+
+
+def _is_within(differences: Differences, tolerances: Differences) -> bool:
+    return all(difference <= tolerance for difference, tolerance in zip(differences, tolerances, strict=True))
 
 
 class _CaseTracer:
@@ -157,8 +174,10 @@ class _CaseTracer:
         self._common = [*budget, *defaults, *user_overrides]
 
         self._cached_reference = cache(lambda base, worker: trace_losses(self._compose(*base), worker=worker))
+        config = self._compose()
+        self.has_custom_optimizer = config.optim.name == "custom"
+        self.may_orthogonalize_in_bfloat16 = getattr(config.optim, "orthogonalize_in", "float32") != "float32"
         if self.is_subclass:
-            config = self._compose()
             check_custom_model(config, build_runtime(config.runtime))
         self._cached_reference((), 0)  # a failure here is a user error, not a failed case
 
@@ -208,8 +227,8 @@ class _CaseTracer:
         if self.is_subclass and case.group == "float32":
             raise ConfigError("a subclass may draw other initial weights in float64")
         if case.kind == "workers":
-            config = self._compose("topology=identity", f"topology.num_workers={NUM_WORKERS}", *case.overrides)
-            return trace_losses(config)
+            workers = ("topology=identity", f"topology.num_workers={NUM_WORKERS}")
+            return trace_losses(self._compose(*workers, *case.shared_overrides, *case.overrides))
         config = self._compose(*case.shared_overrides, *case.overrides)
         if case.kind == "transformers":
             return trace_losses(config, build=build_transformers_engine)

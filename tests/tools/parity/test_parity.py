@@ -168,6 +168,65 @@ def test_wrong_beta_in_the_default_kernel_of_muon_fails(monkeypatch, capsys):
     assert (rows["optimizer_kernel=auto"], rows["optimizer_kernel=foreach"]) == ("NO", "yes")
 
 
+def select_groups(*groups):
+    return [f"--skip={group}" for group in CASE_GROUPS if group not in groups]
+
+
+@pytest.mark.slow
+def test_a_custom_optimizer_may_amplify_rounding_except_in_implementations_of_the_update(monkeypatch, capsys):
+    args = ["parity", *SMALL, "optim._target_=torch.optim.AdamW", *select_groups("loss", "optimizer")]
+    monkeypatch.setattr(Trace, "compute_differences", lambda *_: (3e-7, 4e-7, 4e-6, 0.4))
+    assert main(args) == 1
+    rows = verdicts(capsys.readouterr().out)
+    assert (rows["loss=chunked"], rows["optimizer_kernel=auto"]) == ("yes", "NO")
+
+    monkeypatch.setattr(Trace, "compute_differences", lambda *_: (3e-7, 1e-2, 1e-2, 0.4))
+    assert main(args) == 1
+    assert verdicts(capsys.readouterr().out)["loss=chunked"] == "NO"
+
+
+@pytest.mark.slow
+def test_muon_in_bfloat16_passes_unless_a_kernel_lacks_the_weight_decay(monkeypatch, capsys):
+    muon = ["optim=muon", "optim.orthogonalize_in=bfloat16", "runtime.device=cpu", "runtime.threads=1"]
+    args = ["parity", *muon, *select_groups("optimizer")]
+    assert main(args) == 0
+    assert verdicts(capsys.readouterr().out)["optimizer_kernel=auto"] == "yes"
+
+    fused_adamw = torch._fused_adamw_
+
+    def without_decay(*tensors, **options):
+        return fused_adamw(*tensors, **options | {"weight_decay": 0.0})
+
+    monkeypatch.setattr(torch, "_fused_adamw_", without_decay)
+    assert main(args) == 1
+    assert verdicts(capsys.readouterr().out)["optimizer_kernel=auto"] == "NO"
+
+
+@pytest.mark.slow
+def test_attention_whose_gradient_is_wrong_only_in_the_second_update_fails(monkeypatch, capsys):
+    fused = torch.nn.functional.scaled_dot_product_attention
+    calls = []
+
+    def wrong(*tensors, **options):
+        output = fused(*tensors, **options)
+        calls.append(output)
+        if len(calls) % 2 == 0:  # the model has one layer
+            output.register_hook(torch.neg)
+        return output
+
+    monkeypatch.setattr(torch.nn.functional, "scaled_dot_product_attention", wrong)
+    assert main(["parity", *SMALL, *select_groups("attention")]) == 1
+    assert verdicts(capsys.readouterr().out)["attention=math"] == "NO"
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("name", ["soap", "schedule_free", "muon", "normuon", "sign", "sgd", "nesterov"])
+def test_shipped_optimizers_pass(name):
+    if name in ("soap", "schedule_free"):
+        pytest.importorskip("heavyball" if name == "soap" else "schedulefree")
+    assert main(["parity", *SMALL, f"optim={name}", "--skip=compiled", "--skip=flex"]) == 0
+
+
 def test_a_small_wrong_tensor_is_not_hidden_by_the_others() -> None:
     ones = torch.ones(1_000_320)
     reference = Trace("bfloat16", torch.ones(1, 1), ones, 0 * ones, ones, (320, 1_000_000))
