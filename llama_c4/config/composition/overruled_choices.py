@@ -39,7 +39,7 @@ from llama_c4.config.fields import CUSTOM_VARIANTS
 from llama_c4.config.formatting import format_value
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.validation.exclusive_keys import list_keys_to_unset
-from llama_c4.log import get_logger
+from llama_c4.log import get_logger, log_once
 
 logger = get_logger(__name__)
 
@@ -103,6 +103,22 @@ def warn_of_overruled_choices(composition: Composition) -> None:
                 lost_by_winner[files.index(winner)][key] = value
         for index, lost in lost_by_winner.items():
             _warn(subject, file, lost, files[index], composition)
+    _warn_of_reset_hydra_keys(composition)
+
+
+def _warn_of_reset_hydra_keys(composition: Composition) -> None:
+    """Warn if `_self_` lets train.yaml reset a key such as `hydra.run.dir`. Applying it would move existing runs."""
+    files = composition.defaults.files
+    defaults = {key: value for file in files if file.is_built_in for key, value in file.settings.items()}
+    overridden = {override.key for override in composition.request.hydra}
+    for file in files:
+        if not _loses_by_order(file, file):
+            continue
+        for key, value in file.settings.items():
+            is_wanted = key.startswith("hydra.") and key not in overridden and defaults.get(key, value) != value
+            if is_wanted and _read_merged(key, composition) == defaults[key]:
+                remedy = f"Move _self_ to the end of the defaults in {file.path.name}"
+                log_once(logger.warning, f"{file.path} does not change {key}, because train.yaml resets it. {remedy}.")
 
 
 def warn_of_overruling_file(path: Path, file_overrides: Sequence[str], overrides: Sequence[str]) -> None:

@@ -146,3 +146,21 @@ def test_a_campaign_file_that_undoes_a_choice_is_named(command, expected, tmp_pa
     configure_campaign(path, command.split(), outputs=tmp_path, launcher_flag="debug")
     for warning, change in zip(list_warnings(caplog), expected, strict=True):
         assert change in warning and str(path) in warning
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("key", ["hydra.run.dir", "hydra.sweep.dir", "hydra.job.name"])
+def test_a_hydra_key_that_self_first_loses_is_named(tmp_path, caplog, key):
+    _, node, name = key.split(".")
+
+    def compose(defaults, *overrides):
+        caplog.clear()
+        file = tmp_path / f"file{len(list(tmp_path.iterdir()))}.yaml"
+        file.write_text(f"defaults: {defaults}\nhydra: {{{node}: {{{name}: mine}}}}\n")
+        return compose_config([f"--config-dir={tmp_path}", f"--config-name={file.stem}", *overrides])
+
+    assert compose("[_self_, train]").run.output_dir == "outputs"  # existing runs stay where they are
+    (warning,) = list_warnings(caplog)
+    assert key in warning and "Move _self_" in warning
+    compose("[train, _self_]")
+    assert not list_warnings(caplog)
