@@ -117,7 +117,7 @@ def run_command(request):
     os.environ.clear()
     os.environ.update(request["environment"])
     if python := os.environ.get("WARM_PYTHON"):  # see the fixture `warm_ranks`
-        spawn.sys = SimpleNamespace(executable=python)
+        spawn.sys = SimpleNamespace(executable=python, path=sys.path)
     if python := os.environ.get("WARM_JOBS_PYTHON"):  # see the fixture `warm_jobs`
         llama_c4.launch.local.sys = SimpleNamespace(executable=python)
     os.chdir(request["folder"])

@@ -20,7 +20,6 @@ from llama_c4.config.stored import parse_config, to_yaml
 from llama_c4.config.world import AGENT_STORE_VARIABLE
 from llama_c4.run.hydra.description import HydraJob
 from llama_c4.run.hydra.job import find_active_job
-from llama_c4.runtime.code_version import PACKAGE_DIR, is_job_copy
 from llama_c4.runtime.distributed.torchrun_env import build_rank_environments
 from llama_c4.runtime.distributed.watchdog import last_failure
 from llama_c4.runtime.process_state import override_environment
@@ -49,9 +48,8 @@ def start_local_ranks(config: RunConfig, folder: Path) -> Iterator[Callable[[], 
     """
     environments = build_rank_environments(config.runtime.processes)
     rank_zero_env, *other_envs = [{**variables, AGENT_STORE_VARIABLE: None} for variables in environments]
-    script = CHILD_SCRIPT
-    if is_job_copy():  # all ranks must import the same package
-        script = f"import sys; sys.path.insert(0, {str(PACKAGE_DIR.parent)!r}){script}"
+    # All ranks must import the same modules, whereas `-c` would search the working directory first.
+    script = f"import sys; sys.path[:] = {list(map(str, sys.path))!r}{CHILD_SCRIPT}"
     command = [sys.executable, "-c", script]
     processes: list[subprocess.Popen[str]] = []
 

@@ -77,6 +77,13 @@ def test_rank_zero_writes_samples_after_other_ranks_exit(tmp_path: Path, train: 
     assert len(read_json(tmp_path / "runs" / "micro" / "samples.json")["samples"]) == 3
 
 
+def test_a_spawned_rank_does_not_import_from_the_working_folder(micro: list[str], tmp_path: Path) -> None:
+    (tmp_path / "profile.py").write_text("raise SystemExit('the script in the working folder has run')")
+    command = [sys.executable, "-P", "-m", "llama_c4", "train", *micro, "runtime.processes=2"]  # as the console script
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
 def torchrun(*overrides: str, processes: int = 2) -> subprocess.CompletedProcess[str]:
     """Run train.py under torchrun and wait for it."""
     command = [
