@@ -50,7 +50,7 @@ def check_start(output):
     return start
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_study_starts_with_eight_lines_and_ends_with_its_table_verdict_and_advice(lab, run, monkeypatch):
     Path("my_optimizer.py").write_text(MINE)
     monkeypatch.syspath_prepend(Path.cwd())

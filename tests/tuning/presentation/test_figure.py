@@ -21,7 +21,7 @@ def list_figures(*arms):
     return [chart.plot.name for chart in build_tuning_charts(results, name_arms(results, []))]
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_one_size_has_a_row_per_arm_and_its_notes_in_the_caption(lab, capsys):
     lab.best_rates["sgd"] = 0.16  # beyond the bounds
     lab.fails = lambda config: config.optim.name == "sign"
@@ -107,7 +107,7 @@ def test_an_arm_keeps_its_colour_and_a_figure_of_the_search_says_so(lab):
     assert any("one seed" in note for note in search.notes)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_search_marks_the_confirmed_value_even_if_no_tuning_run_has_it(lab):
     lab.best_rates["sgd"] = 0.015  # between two tuning runs
     assert lab.start("optim=adamw,sgd", "--no-speedup") == 0
@@ -136,7 +136,7 @@ def test_best_run_is_marked_at_its_own_loss_if_a_tied_run_is_lower(lab):
     assert series.best == (best.settings["optim.lr"], losses[best])
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_lower_difference_and_a_higher_speedup_are_better(lab):
     assert lab.start("optim=adamw,sgd,muon") == 0
     results = read_view(Path("study"), ())

@@ -42,6 +42,7 @@ class WandbServer(ThreadingHTTPServer):
         self.system_metrics: dict[str, list[dict[str, Any]]] = defaultdict(list)
         self.stopped: set[str] = set()
         self.stream_answer: tuple[Any, int] | None = None
+        self.rejects_last_upload = False
         self.stop_answers: list[bool] = []
         self.sweep = ""
         self.points: list[dict[str, Any]] = []
@@ -158,6 +159,9 @@ class _Handler(BaseHTTPRequestHandler):
         elif stream := re.fullmatch(r"/files/[^/]+/[^/]+/([^/]+)/file_stream", self.path):
             if self.server.stream_answer is not None:
                 self._respond(*self.server.stream_answer)
+                return
+            if self.server.rejects_last_upload and json.loads(content).get("complete"):
+                self._respond({}, 401)
                 return
             answer = {"stopped": stream[1] in self.server.stopped}
             self.server.take(stream[1], json.loads(content).get("files") or {})
