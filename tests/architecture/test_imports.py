@@ -128,6 +128,7 @@ def test_only_the_runtime_reads_the_environment() -> None:
         "results/report/plotting/render.py",  # MPLBACKEND
         "config/composition/sweep_axes.py",
         "config/composition/hydra_node.py",
+        "runtime/compilation.py",  # names CC in a message
     } | {f for f in users if f.startswith(("tools/", "launch/"))}
 
 

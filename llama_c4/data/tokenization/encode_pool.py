@@ -7,7 +7,6 @@ threads, and workers that share pipes would keep running after the parent is kil
 from __future__ import annotations
 
 import contextlib
-import os
 import pickle
 import queue
 import subprocess
@@ -26,6 +25,7 @@ from llama_c4.data.preparation.shards import EncodedBatch
 from llama_c4.data.sources.documents import Document, ReadProgress
 from llama_c4.data.tokenization.text_pieces import MAX_PIECE_LENGTH
 from llama_c4.data.tokenization.tokenizer import Tokenizer
+from llama_c4.runtime.process_state import override_environment
 
 BATCH_BYTES = 1 << 19
 BATCH_DOCUMENTS = 1024
@@ -149,11 +149,8 @@ class _Worker:
             f"import sys; sys.path[:] = {sys.path!r}; from llama_c4.data.tokenization.encode_worker import main; main()"
         )
         command = [sys.executable, "-c", bootstrap_script]
-        environment = os.environ | dict.fromkeys(_THREAD_VARIABLES, "1")
-        with _explain_task_limit():
-            self._process = subprocess.Popen(
-                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment, process_group=0
-            )
+        with _explain_task_limit(), override_environment(dict.fromkeys(_THREAD_VARIABLES, "1")):
+            self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, process_group=0)
         self._send(tokenizer.encoder_settings)
 
     def encode(self, texts: Sequence[bytes]) -> Encoding:
