@@ -28,7 +28,7 @@ def merge_close_amounts(cells: Sequence[str]) -> list[str]:
 def read_conditions(
     labels: Sequence[str], losses: Sequence[float], columns: Mapping[str, Sequence[str]]
 ) -> tuple[dict[str, dict[str, str]], list[str]]:
-    """Map each recipe to the cells on which its finished runs agree, and return that with warnings.
+    """Map each recipe to the most common cells of its finished runs, and return that with warnings.
 
     Args:
         labels: Each row's recipe.
@@ -38,18 +38,22 @@ def read_conditions(
     conditions: dict[str, dict[str, str]] = {label: {} for label in labels}
     warnings = []
     for heading, cells in columns.items():
-        levels = defaultdict(set)
-        for label, loss, text in zip(labels, losses, merge_close_amounts(cells), strict=True):
+        levels: dict[str, Counter[str]] = defaultdict(Counter)
+        texts = cells if is_corpus_column(heading) else merge_close_amounts(cells)
+        for label, loss, text in zip(labels, losses, texts, strict=True):
             if text and not math.isnan(loss):
-                levels[label].add(text)
+                levels[label][text] += 1
         values = sorted(set().union(*levels.values()))
         mixed = [label for label in levels if len(levels[label]) > 1]
         is_result = 2 * len(mixed) > len(levels) and all(map(parse_positive, values))
         if len(values) < 2 or is_result:
             continue
 
-        for label in levels.keys() - mixed:
-            (conditions[label][heading],) = levels[label]
+        for label, counts in levels.items():
+            # In a tie, the larger amount is the budget: a run can stop early, but not late.
+            *_, conditions[label][heading] = max(
+                (count, parse_positive(text) or 0, text) for text, count in counts.items()
+            )
         if is_corpus_column(heading):
             warnings.append(
                 f"runs differ in {heading} ({values[0]!r}, {values[1]!r}), so their validation losses are comparable "
@@ -83,7 +87,7 @@ def choose_scales(conditions: Mapping[str, Cells]) -> tuple[dict[str, Cells], li
 
     warning = f"read as a size or budget, which can split a report into scales: {', '.join(map(repr, headings))}"
     if scales != stated:
-        warning += " (a recipe without an agreed value gets the most common)"
+        warning += " (a recipe without a value gets the most common)"
     return scales, [f"{warning}; to rank all recipes together, remove such a column from the table"]
 
 
@@ -113,7 +117,7 @@ def _list_scale_parts(label: str) -> tuple[tuple[str, str], ...]:
 def place_diverged_runs(
     runs: Sequence[tuple[str, str]], losses: Sequence[float], sizes: list[dict[str, float]]
 ) -> None:
-    """Replace, in `sizes`, the tokens at which a run diverged by a budget of the finished runs of its size.
+    """Replace, in `sizes`, the tokens at which a run diverged by a larger budget of the finished runs of its size.
 
     It gets a budget at which its recipe lacks its seed, if possible one that the recipe's other seeds have.
 
@@ -134,6 +138,7 @@ def place_diverged_runs(
 
     for (recipe, seed), model, size in zip(runs, models, sizes, strict=True):
         free = [tokens for tokens in budgets[model] if (recipe, seed, model, tokens) not in taken]
+        free = [tokens for tokens in free if tokens > size.get("tokens", 0)]
         if free and size.get("tokens") not in budgets[model]:
             *_, tokens = max(((recipe, model, tokens) in finished, budgets[model][tokens], tokens) for tokens in free)
             size["tokens"] = tokens

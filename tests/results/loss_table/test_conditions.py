@@ -79,3 +79,20 @@ def test_named_token_column_keeps_the_seeds_of_a_recipe_together(read, last):
 def test_small_counts_name_their_scales_by_the_column(read, option):
     table = read("blocks", [(*run, level, 3.5) for run in GRID for level in (6, 12)], **{option: "blocks"})
     assert count_recipes(table) == {"blocks=12": 6, "blocks=6": 6}
+
+
+def test_recipe_with_one_shorter_run_keeps_the_budget_of_its_other_runs(read):
+    rows = [(*run, TOKENS // 2, 3.6) for run in GRID]
+    rows += [("adamw", 8, seed, TOKENS, 3.5) for seed in (1, 2, 3)]
+    rows += [("muon", 8, seed, tokens, 3.4) for seed, tokens in enumerate((TOKENS, TOKENS, TOKENS * 3 // 4))]
+    assert count_recipes(read("train/tokens", rows)) == {"2B tokens": 2, "1B tokens": 6}
+
+
+def test_run_that_diverged_beyond_a_budget_does_not_count_against_it(read):
+    rows = [*((*run, TOKENS, 3.5) for run in GRID), ("muon", 4, 4, 2 * TOKENS, "nan")]
+    assert len(read("seen", rows, tokens_column="seen").ranking) == 6
+
+
+def test_nearly_equal_numbers_are_different_tokenizers(read):
+    table = read("tokenizer", [(*run, 50257 if run[0] == "adamw" else 50304, 3.5) for run in GRID])
+    assert any("runs differ in tokenizer" in note for note in table.notes)
