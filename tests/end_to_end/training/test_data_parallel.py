@@ -221,7 +221,9 @@ def test_stop_that_kills_one_ranks_compiler_counts_each_gradient_once(
     warm_python: Path,
 ) -> None:
     """The rank that is not interrupted finishes its micro-step."""
-    monkeypatch.setattr(spawn, "sys", SimpleNamespace(executable=str(warm_python)))  # the victim signals itself
+    monkeypatch.setattr(
+        spawn, "sys", SimpleNamespace(executable=str(warm_python), path=sys.path)
+    )  # the victim signals itself
     run = [*micro, "runtime.processes=2", "logging.progress=off"]
     with monkeypatch.context() as patched:
         if victim == "rank 0":
