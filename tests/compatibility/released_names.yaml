@@ -13,8 +13,8 @@ commands:
   campaign: [--config-dir, --dry-run, --folder, --help, --on, --rate, --reuse, -cd, -h]
   cancel: [--help, -h]
   card: [--arms, --ask, --format, --help, --json, --label, --loss-column, --max-table-runs,
-    --noise, --out, --paired, --pool-code, --recipe-column, --seed-column, --status-column,
-    --unpaired, -h]
+    --noise, --out, --paired, --parameters-column, --pool-code, --recipe-column, --seed-column,
+    --status-column, --tokens-column, --unpaired, -h]
   collect: [--help, -h]
   compare: [--baseline, --cache, --ema, --format, --help, --json, --label, --loss-column, --max-table-runs,
     --noise, --over, --paired, --pool-code, --recipe-column, --seed-column, --speedup, --status-column,
@@ -37,8 +37,8 @@ commands:
   prepare: [--config-dir, --config-name, --config-path, --fixed-set, --help, --verify, -cd,
     -cn, -cp, -h]
   report: [--arms, --ask, --format, --help, --json, --label, --loss-column, --max-table-runs,
-    --noise, --out, --paired, --pool-code, --recipe-column, --seed-column, --status-column,
-    --unpaired, -h]
+    --noise, --out, --paired, --parameters-column, --pool-code, --recipe-column, --seed-column,
+    --status-column, --tokens-column, --unpaired, -h]
   response: [--baseline, --cache, --ema, --format, --help, --json, --label, --loss-column, --max-table-runs,
     --noise, --over, --paired, --pool-code, --recipe-column, --seed-column, --speedup, --status-column,
     --tasks, --tie, --unpaired, -h]
@@ -217,14 +217,14 @@ imports:
   llama_c4.model.rope:scale_frequencies: [frequencies, scaling]
   llama_c4.model.transformers_lm:causal_lm: [config]
   llama_c4.model.worker_axis:add_worker_axis: [initialize, model, seeds]
-  llama_c4.report.ledger:scan: [folder, pool_code]
-  llama_c4.results.runs.run_summary:scan: [folder, pool_code]
+  llama_c4.report.ledger:scan: [folder, pool_code, with_copies]
+  llama_c4.results.runs.run_summary:scan: [folder, pool_code, with_copies]
   llama_c4.run.compose:compose_config: [follows_cache, job_num, overrides, runs_user_code]
   llama_c4.run.sweep:plan_sweep: [check, overrides]
   llama_c4.runtime.seeding:fork_global_generators: [counters, device, purpose, seed]
   llama_c4.runtime.seeding:make_generator: [counters, purpose, seed]
   llama_c4.runtime.seeding:preserve_rng_state: [device]
-  llama_c4.studies.results.run_summary:scan: [folder, pool_code]
+  llama_c4.studies.results.run_summary:scan: [folder, pool_code, with_copies]
   llama_c4:Callback: []
   llama_c4:TrainingContext: [config, folder, is_resumed, logged, metrics, model, optimizer,
     rank, should_stop, step, targets, tokens, total_steps]

@@ -1,6 +1,7 @@
 """The allocation determines the ranks of a job, and contradictions are rejected before submission."""
 
 import json
+import sys
 from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
@@ -136,7 +137,8 @@ def test_the_command_submits_eight_tasks(fake, micro_cache, tmp_path, capsys):
 
 @pytest.mark.slow
 def test_a_local_job_trains_with_one_rank_per_task(micro_cache, tmp_path, monkeypatch, warm_python):
-    monkeypatch.setattr("llama_c4.run.data_parallel.spawn.sys", SimpleNamespace(executable=str(warm_python)))
+    interpreter = SimpleNamespace(executable=str(warm_python), path=sys.path)
+    monkeypatch.setattr("llama_c4.run.data_parallel.spawn.sys", interpreter)
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[3]))
     launcher = ["hydra/launcher=debug", "hydra.launcher.tasks_per_node=2"]
     assert main(["train", "-m", *launcher, *micro_overrides(micro_cache, tmp_path)]) == 0
