@@ -28,7 +28,7 @@ def merge_close_amounts(cells: Sequence[str]) -> list[str]:
 def read_conditions(
     labels: Sequence[str], losses: Sequence[float], columns: Mapping[str, Sequence[str]]
 ) -> tuple[dict[str, dict[str, str]], list[str]]:
-    """Map each recipe to the most common cells of its finished runs, and return that with warnings.
+    """Map each recipe to the largest cells of its finished runs, and return that with warnings.
 
     Args:
         labels: Each row's recipe.
@@ -38,22 +38,20 @@ def read_conditions(
     conditions: dict[str, dict[str, str]] = {label: {} for label in labels}
     warnings = []
     for heading, cells in columns.items():
-        levels: dict[str, Counter[str]] = defaultdict(Counter)
+        levels = defaultdict(set)
         texts = cells if is_corpus_column(heading) else merge_close_amounts(cells)
         for label, loss, text in zip(labels, losses, texts, strict=True):
             if text and not math.isnan(loss):
-                levels[label][text] += 1
+                levels[label].add(text)
         values = sorted(set().union(*levels.values()))
         mixed = [label for label in levels if len(levels[label]) > 1]
         is_result = 2 * len(mixed) > len(levels) and all(map(parse_positive, values))
         if len(values) < 2 or is_result:
             continue
 
-        for label, counts in levels.items():
-            # In a tie, the larger amount is the budget: a run can stop early, but not late.
-            *_, conditions[label][heading] = max(
-                (count, parse_positive(text) or 0, text) for text, count in counts.items()
-            )
+        for label, own_texts in levels.items():
+            # A run can stop before its budget, and a recipe must not compete with recipes of less compute.
+            conditions[label][heading] = max(own_texts, key=lambda text: (parse_positive(text) or 0, text))
         if is_corpus_column(heading):
             warnings.append(
                 f"runs differ in {heading} ({values[0]!r}, {values[1]!r}), so their validation losses are comparable "

@@ -81,10 +81,11 @@ def test_small_counts_name_their_scales_by_the_column(read, option):
     assert count_recipes(table) == {"blocks=12": 6, "blocks=6": 6}
 
 
-def test_recipe_with_one_shorter_run_keeps_the_budget_of_its_other_runs(read):
+@pytest.mark.parametrize("second", [TOKENS, TOKENS * 3 // 4])
+def test_recipe_with_shorter_runs_has_the_budget_of_its_longest(read, second):
     rows = [(*run, TOKENS // 2, 3.6) for run in GRID]
     rows += [("adamw", 8, seed, TOKENS, 3.5) for seed in (1, 2, 3)]
-    rows += [("muon", 8, seed, tokens, 3.4) for seed, tokens in enumerate((TOKENS, TOKENS, TOKENS * 3 // 4))]
+    rows += [("muon", 8, seed, tokens, 3.4) for seed, tokens in enumerate((TOKENS, second, TOKENS * 3 // 4))]
     assert count_recipes(read("train/tokens", rows)) == {"2B tokens": 2, "1B tokens": 6}
 
 
