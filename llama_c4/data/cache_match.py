@@ -13,7 +13,7 @@ from llama_c4.config.schema import (
     EvaluationConfig,
     ModelConfig,
 )
-from llama_c4.data.cache import TokenCache
+from llama_c4.data.cache import TokenCache, is_extendable
 from llama_c4.data.cache_differences import read_original_location, reject_differences
 from llama_c4.data.loading.shuffle_order import GroupOrder, count_required_tokens
 from llama_c4.data.sources.source import build_source
@@ -198,7 +198,8 @@ def find_capacity_error(
         alternative = ", or choose loader=v1, which does not need a full shard group"
 
     source = build_source(data)
-    if not source.is_extendable:
+    is_frozen = not cache.train.complete and not is_extendable(cache)
+    if is_frozen or not source.is_extendable:
         overrides = {"data.train_tokens": required_tokens, "data.cache_dir": f"{cache.path}-{required_tokens}"}
         return (
             f"{problem}. Prepare a larger cache: `{command(overrides)}`, then train with that data.cache_dir and "

@@ -45,11 +45,6 @@ def load_cache_tokenizer(
     vocab_size = request.vocab_size
     if base is not None:
         tokenizer = load_cached_tokenizer(base.path, base.manifest["tokenizer"], name=data.tokenizer)
-        if tokenizer.is_whole is False:
-            display.note(
-                f"{base.path} was prepared without the tokenizer's added tokens and is extended without them. "
-                "To use them, prepare a new data.cache_dir."
-            )
         return tokenizer, base.manifest["tokenizer"]
     if (record := folder.get_tokenizer_record()) is not None:
         return load_cached_tokenizer(folder.path, record, name=data.tokenizer), record

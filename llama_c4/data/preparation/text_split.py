@@ -97,7 +97,8 @@ class TextSplitBuilder:
         tokenizer = self._encoder.tokenizer
         self._display.start(name)
         read_progress = ReadProgress(self._data.max_skipped)
-        shuffle_limit = _restore_shuffle_limit(base_record)
+        shuffle_bytes = SHUFFLE_BYTES if base_record is None else base_record.get("shuffle_bytes", SHUFFLE_BYTES)
+        shuffle_limit = ShuffleByteLimit(shuffle_bytes)
         writer = SplitWriter(
             self._working_folder.path,
             name,
@@ -184,15 +185,6 @@ class TextSplitBuilder:
 
 class _CorpusChangedError(Exception):
     """The source no longer yields the documents that the full shards were built from."""
-
-
-def _restore_shuffle_limit(base_record: dict[str, Any] | None) -> ShuffleByteLimit:
-    """Return the shuffle buffer limit that an existing split was built with, or the default for a new split."""
-    if base_record is None:
-        return ShuffleByteLimit(SHUFFLE_BYTES)
-    if "shuffle_bytes" in base_record:
-        return ShuffleByteLimit(base_record["shuffle_bytes"])
-    return ShuffleByteLimit(SHUFFLE_BYTES, legacy_documents=base_record["documents"])
 
 
 def _skip_to_cursor(documents: Iterator[Document], cursor: Cursor) -> None:

@@ -41,13 +41,17 @@ class C4FilesSource(TextSource[C4FilesConfig]):
     def files(self, split: str) -> list[SourceFile]:
         return [SourceFile(path.name, path.stat().st_size, path=path) for path in self._selection.files(split)]
 
+    def files_ignoring_names(self, split: str) -> list[SourceFile]:
+        selection = find_c4_files(self.data.files, self.data.validation_files, by_name=False)
+        return [SourceFile(path.name, path.stat().st_size, path=path) for path in selection.files(split)]
+
     @property
     def location(self) -> str | None:
         return self.data.files
 
     @cached_property
     def _selection(self) -> FileSelection[Path]:
-        return find_c4_files(self.data.files, self.data.validation_files, legacy=self.legacy)
+        return find_c4_files(self.data.files, self.data.validation_files)
 
     def _describe_inputs(self, splits: dict[str, Any]) -> dict[str, Any]:
         return {"skipped_files": self._selection.skipped_names()}
@@ -57,7 +61,7 @@ SOURCE = C4FilesSource
 
 
 @translate_read_errors("data.files")
-def find_c4_files(files: str | None, validation_files: str | None, *, legacy: bool = False) -> FileSelection[Path]:
+def find_c4_files(files: str | None, validation_files: str | None, *, by_name: bool = True) -> FileSelection[Path]:
     """Find the files of both splits. Validation files are never used for training.
 
     Args:
@@ -65,8 +69,7 @@ def find_c4_files(files: str | None, validation_files: str | None, *, legacy: bo
             `c4-validation.*-of-*.json.gz` are used, sorted by shard number. A glob selects the training files, in
             natural sort order.
         validation_files: The validation files; None looks for them in the folder of the training files.
-        legacy: Keep files whose names suggest a validation or test split in the training split, as older llama_c4
-            versions did.
+        by_name: Skip training files whose names suggest a validation or test split.
     Raises:
         DataError: A split has no files, two files have the same shard number, or a file cannot be read.
     """
@@ -91,11 +94,11 @@ def find_c4_files(files: str | None, validation_files: str | None, *, legacy: bo
 
     held_out = {resolve_links(path) for path in validation}
     candidates = [path for path in matches if resolve_links(path) not in held_out]
-    if legacy:
-        selection = FileSelection(train=candidates)
-    else:
+    if by_name:
         selection = select_by_name(compute_relative_names(candidates), explicit=True)
         selection.check_skipped_folders()
+    else:
+        selection = FileSelection(train=candidates)
     selection.replace_validation(validation)
     if is_dir(folder):
         visible_files = sorted(path for path in folder.glob("[!.]*") if path.is_file())

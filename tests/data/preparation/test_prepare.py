@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 import os
 from collections import Counter
 from contextlib import AbstractContextManager
@@ -222,12 +221,8 @@ def test_extended_cache_matches_a_cache_prepared_at_once(data: C4FilesConfig, st
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first_limit", [1000, math.inf])
-def test_extension_keeps_the_shuffle_byte_limit(
-    data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch, first_limit: float
-) -> None:
-    """A cache that was prepared without a limit, as older caches were, is extended without one."""
-    monkeypatch.setattr(text_split, "SHUFFLE_BYTES", first_limit)
+def test_extension_keeps_the_shuffle_byte_limit(data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(text_split, "SHUFFLE_BYTES", 1000)
     once = run(data, cache_dir=f"{data.cache_dir}-once")
     short = run(data, train_tokens=1200)
     monkeypatch.setattr(text_split, "SHUFFLE_BYTES", 900)
@@ -235,7 +230,7 @@ def test_extension_keeps_the_shuffle_byte_limit(
     assert shard_bytes(extended) == shard_bytes(once)
     assert extended.manifest["splits"] == once.manifest["splits"]
     assert extended.ancestors[short.identity] == short.train.num_tokens
-    assert once.manifest["splits"]["train"].get("shuffle_bytes", math.inf) == first_limit
+    assert once.manifest["splits"]["train"]["shuffle_bytes"] == 1000
 
 
 def test_larger_cache_is_left_unchanged(data: C4FilesConfig) -> None:

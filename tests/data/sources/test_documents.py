@@ -87,8 +87,6 @@ def test_byte_limit_changes_nothing_until_it_is_exceeded() -> None:
     assert tight.first_exceeded_at is not None and 0 < tight.first_exceeded_at < 500
     assert bounded[: tight.first_exceeded_at] == plain[: tight.first_exceeded_at]
     assert bounded != plain
-    assert order(ShuffleByteLimit(1150, legacy_documents=tight.first_exceeded_at)) == bounded
-    assert order(ShuffleByteLimit(1150, legacy_documents=tight.first_exceeded_at + 1)) == plain
 
 
 def test_snapshots_are_immutable() -> None:

@@ -7,6 +7,8 @@ import json
 import os
 import pickle
 import random
+import re
+import shlex
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -20,10 +22,9 @@ from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.data.cache import PROVENANCE_FILE, TokenCache, read_provenance
 from llama_c4.data.cache_match import check_cache, find_source_changes
 from llama_c4.data.preparation import overlap as overlap_module
-from llama_c4.data.preparation import prepare as preparation
 from llama_c4.data.preparation.partial_cache import WorkingFolder
+from llama_c4.data.sources.dataset_folder import FileSelection
 from llama_c4.data.sources.files import FilesSource
-from llama_c4.data.sources.hub import HubSource
 from llama_c4.data.token_files import read_vocab_size, write_token_file
 from llama_c4.data.tokenization.tokenizer import load_cached_tokenizer
 from llama_c4.run.checks.data import open_run_inputs
@@ -54,7 +55,7 @@ def _workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def prepare(*overrides: str) -> TokenCache:
     config = compose_config([*BASE, *overrides])
-    run_preparation(config, verify=False)
+    run_preparation(config, verify=False, overrides=[*BASE, *overrides])
     return TokenCache.open(config.data.cache_dir)
 
 
@@ -194,20 +195,42 @@ def test_split_names_can_be_disabled() -> None:
         check_cache(cache, compose_config([*BASE, *FILES]).data, vocab_size=260)
 
 
+def read_advice(error: pytest.ExceptionInfo[DataError]) -> list[str]:
+    (overrides,) = re.findall(r"`llama-c4 prepare ([^`]+)`", str(error.value))
+    return shlex.split(overrides)
+
+
 @pytest.mark.slow
-def test_legacy_cache_keeps_its_split_and_warns(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
+@pytest.mark.parametrize("provenance", [None, '{"legacy": true}'])
+def test_version_0_1_cache_trains_and_verifies_but_is_not_extended(provenance: str | None, capsys: Capture) -> None:
     write_rows("train.jsonl", "dev.jsonl")
-    with monkeypatch.context() as patch:
-        patch.setattr(preparation, "is_legacy", lambda _: True)
-        old = prepare(*FILES, "data.train_tokens=700")
+    settings = [*FILES, f"data.cache_dir={Path.cwd()}/old", "loader=v1", "training.batch_tokens=64"]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("llama_c4.data.sources.files.select_by_name", lambda names, **_: FileSelection(train=list(names)))
+        old = prepare(*settings, "data.train_tokens=700")
     (old.path / PROVENANCE_FILE).unlink()
-    assert prepare(*FILES, "data.train_tokens=700").identity == old.identity
-    extended = prepare(*FILES)
-    assert old.identity in extended.ancestors and extended.train.num_documents == 38
-    assert capsys.readouterr().err.count("(dev.jsonl)") == 3
-    overrides = [*BASE, f"data.cache_dir={old.path}", "training.total_tokens=512", "training.batch_tokens=256"]
-    open_run_inputs(compose_config(overrides), overrides)
+    if provenance is not None:
+        (old.path / PROVENANCE_FILE).write_text(provenance)
+
+    short_run = [*BASE, *settings, "training.total_tokens=512"]
+    assert run_preparation(compose_config(short_run), verify=True) == 0
+    capsys.readouterr()
+    assert open_run_inputs(compose_config(short_run), short_run).cache.identity == old.identity
     assert "(dev.jsonl)" in capsys.readouterr().err
+
+    with pytest.raises(DataError, match="cannot be extended") as refusal:
+        prepare(*settings)
+    long_run = [*BASE, *settings, "training.total_tokens=1024"]
+    with pytest.raises(DataError) as shortage:
+        open_run_inputs(compose_config(long_run), long_run)
+    for error in (refusal, shortage):
+        new = prepare(*read_advice(error))
+        assert decode(new) == [texts("train.jsonl"), texts("dev.jsonl")]
+    assert TokenCache.open(old.path, verify=True).identity == old.identity
+
+    write_rows("dev.jsonl", rows=texts("DEV.jsonl"))
+    with pytest.raises(DataError, match=r"dev\.jsonl .* changed"):
+        run_preparation(compose_config(short_run), verify=True)
 
 
 @pytest.mark.slow
@@ -340,20 +363,11 @@ def test_hub_cache_snapshot_of_symbolic_links_is_read(source: tuple[str, ...]) -
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("source", "names", "resumes"), [(FILES, "ab", True), (HUB, "ab", True), (FILES, ("train", "val"), False)]
-)
-def test_version_0_1_preparation_resumes_only_if_its_splits_are_unchanged(source, names, resumes, monkeypatch):
-    for name in names:
-        write_rows(f"{name}.jsonl")
+def test_version_0_1_preparation_starts_again() -> None:
+    write_rows("train.jsonl", "val.jsonl")
     with pytest.MonkeyPatch.context() as patch, pytest.raises(ZeroDivisionError):
-        patch.setattr(preparation, "is_legacy", lambda _: True)
-        for source_class in FilesSource, HubSource:
-            patch.setattr(source_class, "_identify_validation_files", lambda _: None)
+        patch.setattr("llama_c4.data.sources.files.select_by_name", lambda names, **_: FileSelection(train=list(names)))
+        patch.setattr(FilesSource, "_identify_validation_files", lambda _: None)
         patch.setattr(WorkingFolder, "publish", lambda *_: 1 / 0)
-        prepare(*source)
-    resets, reset = [], WorkingFolder.reset
-    monkeypatch.setattr(WorkingFolder, "reset", lambda self: resets.append(reset(self)))
-    cache = prepare(*source)
-    assert (not resets) == resumes
-    assert cache.identity == prepare(*source, "data.cache_dir=uninterrupted").identity
+        prepare(*FILES)
+    assert prepare(*FILES).identity == prepare(*FILES, "data.cache_dir=uninterrupted").identity

@@ -121,4 +121,4 @@ def test_joined_documents_are_split_again(separator: str, joints: list[str]) -> 
     rng = random.Random(0)
     documents = [f"{number}% é <b>".encode() for number in range(100)]
     content = b"".join(document + rng.choice(joints).encode() for document in documents)
-    assert list(split_documents(Path("a.txt"), io.BytesIO(content), separator, legacy=False)) == documents
+    assert list(split_documents(Path("a.txt"), io.BytesIO(content), separator)) == documents

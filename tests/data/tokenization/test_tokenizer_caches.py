@@ -55,7 +55,7 @@ def test_cache_uses_and_records_non_special_added_tokens(data: C4FilesConfig) ->
 
 
 @pytest.mark.slow
-def test_legacy_cache_is_extended_without_added_tokens(data: C4FilesConfig, capsys: pytest.CaptureFixture[str]) -> None:
+def test_cache_without_added_tokens_keeps_its_encoding(data: C4FilesConfig) -> None:
     whole = prepare_without_added_tokens(data, cache_dir=f"{data.cache_dir}-whole")
     old = prepare_without_added_tokens(data, train_tokens=1100)
     assert "whole" not in old.manifest["tokenizer"]
@@ -64,7 +64,6 @@ def test_legacy_cache_is_extended_without_added_tokens(data: C4FilesConfig, caps
     extended = TokenCache.open(data.cache_dir, verify=True)
     assert old.identity in extended.ancestors
     assert shard_bytes(extended) == shard_bytes(whole)
-    assert "added tokens" in capsys.readouterr().err
 
 
 WITH_BOM = {
