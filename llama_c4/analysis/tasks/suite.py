@@ -260,7 +260,7 @@ def _read_task_file(path: Path) -> dict[str, Any]:
         config = load_yaml(path, resolve_func=False)
     except Exception as error:  # YAML syntax, encoding, or a missing include
         reason = " ".join(str(error).split())
-        raise ConfigError(f"{path}: not a valid task file ({reason}). Correct it.") from error
+        raise ConfigError(f"{path}: not a valid task file ({reason}). Correct it, and save it as UTF-8.") from error
     if not isinstance(config.get("group") or config.get("task"), str):
         raise ConfigError(f"{path}: expected a name under `task:` or `group:`. Add one.")
     return config

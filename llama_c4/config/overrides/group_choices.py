@@ -144,7 +144,7 @@ def _explain_campaign(group: str, name: str, folders: Sequence[Path]) -> str:
     """Suggest `llama-c4 campaign` if the file `name` defines a campaign. Otherwise return ""."""
     for folder in (sweeps_dir(), *folders):
         path = folder / f"{name}.yaml"
-        if group in ("experiment", "sweep") and path.is_file() and re.search("^stages:", path.read_text(), re.M):
+        if group in ("experiment", "sweep") and path.is_file() and re.search(b"^stages:", path.read_bytes(), re.M):
             config_dir = f" {CONFIG_DIR} {quote_path(folder)}" if folder in folders else ""
             return (
                 f"this is a campaign. Run `llama-c4 campaign {name}{config_dir} hydra/launcher=submitit_slurm` "

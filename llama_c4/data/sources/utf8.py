@@ -9,6 +9,7 @@ import io
 from collections.abc import Iterable, Iterator
 
 CHUNK_BYTES = 1 << 16
+SAVE_HINT = "Save the text as UTF-8, for example with `iconv -f ITS_ENCODING -t UTF-8`"
 
 
 def find_character_start(text: bytes, offset: int) -> int:

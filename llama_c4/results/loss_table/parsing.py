@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import codecs
 import csv
-import io
 import json
 import re
 import unicodedata
@@ -96,18 +94,16 @@ def _collect_up_to(rows: Iterable[T], limit: int, path: Path) -> list[T]:
 
 
 def _read_lines(path: Path) -> Iterator[str]:
-    not_text = f"{path}: expected a text table. Save workbooks, Parquet and compressed files as CSV in UTF-8."
+    not_text = (
+        f"{path} is not UTF-8 text. Save it as a text table in UTF-8; in a spreadsheet, choose the format 'CSV UTF-8'."
+    )
     try:
-        with path.open("rb") as file:
-            is_utf16 = file.peek(2).startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-            text = io.TextIOWrapper(file, "utf-16" if is_utf16 else "utf-8", errors="surrogateescape")
-            while line := text.readline(_MAX_LINE_CHARS):
-                if "\0" in line:
+        with path.open(encoding="utf-8-sig") as file:
+            while line := file.readline(_MAX_LINE_CHARS):
+                if "\0" in line:  # binary data, UTF-16 and UTF-32 can pass as UTF-8
                     raise DataError(not_text)
                 if len(line) == _MAX_LINE_CHARS:
                     raise DataError(f"{path}: a line exceeds {_MAX_LINE_CHARS:,} characters. Write one run per line.")
-                if re.search("[\udc80-\udcff]", line):  # not UTF-8: Excel's plain CSV uses the Windows code page
-                    line = line.encode(errors="surrogateescape").decode("cp1252")
                 yield _INVISIBLE_CHARS.sub("", line)
     except UnicodeError:
         raise DataError(not_text) from None
