@@ -275,7 +275,7 @@ def test_tiny_llm_loss_of_an_unknown_event_is_reported() -> None:
 
 
 def test_foreign_settings_are_rejected_as_a_configuration_without_a_crash() -> None:
-    # `response` and `trial` try to load them to suggest further runs.
+    # `compare --over` and `trial` try to load them to suggest further runs.
     run = read_run(write_folder("run", NANOGPT_ROWS, config=NANOGPT_CONFIG | {"vocab_size": 50257}))
     with pytest.raises(ConfigError):
         load_config(run.path)
