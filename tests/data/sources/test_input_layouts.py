@@ -186,6 +186,16 @@ def test_legacy_cache_of_a_newer_dataset_warns(capsys: Capture) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "cp1252"])
+@pytest.mark.parametrize("name", ["train.txt", "train.jsonl"])
+def test_local_dataset_must_be_utf8(name: str, encoding: str) -> None:
+    word = "café" if encoding == "cp1252" else "cafe"
+    Path("in", name).write_text(f'{{"text": "{word}"}}\n' * 4, encoding)
+    with pytest.raises(DataError, match="Save the text as UTF-8"):
+        prepare(*HUB, "data.holdout_every=2")
+
+
+@pytest.mark.slow
 def test_split_names_can_be_disabled() -> None:
     write_rows("a.jsonl", "blood_test.jsonl")
     cache = prepare(*FILES, "data.split_by_name=false")
