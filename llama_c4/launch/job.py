@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import dataclasses
 import os
-import pkgutil
 import signal
 import socket
 import threading
@@ -21,6 +20,7 @@ from llama_c4.config.errors import CheckpointError, ConfigError, UserError
 from llama_c4.config.formatting import current_timestamp
 from llama_c4.launch.manifest import Submission, find_latest_submission, read_manifest
 from llama_c4.launch.paths import JobPaths, JobRecord, count_planned_jobs, read_record, write_record
+from llama_c4.launch.stored_calls import resolve_call
 from llama_c4.launch.submitted_code import read_job_code
 from llama_c4.log import get_logger
 from llama_c4.runtime.code_version import compute_source_sha256, is_job_copy
@@ -131,8 +131,9 @@ def run_job_function(paths: JobPaths, submission: Submission) -> JobOutcome:
 
         code = read_job_code(paths)
         with code.pin(paths.folder) if code else nullcontext():
-            function = pkgutil.resolve_name(submission.array.call)
-            return function(paths.folder, paths.array_name, paths.index)
+            function = resolve_call(submission.array.call, paths.folder)
+            exit_code: int | None = function(paths.folder, paths.array_name, paths.index)
+        return exit_code
 
     outcome = run_job(run)
     return outcome if is_needed else JobOutcome("skipped", "not needed: the stage's plan has fewer runs")

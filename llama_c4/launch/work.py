@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import pkgutil
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -27,6 +26,7 @@ from llama_c4.launch.monitor import reopen_jobs, report_jobs, submit_and_wait
 from llama_c4.launch.paths import JobPaths, array_folder, make_folders, plan_file
 from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.settings.world_size import check_single_submitter, check_single_task
+from llama_c4.launch.stored_calls import resolve_call
 from llama_c4.launch.submitted_code import store_code
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import make_folder, read_json, write_json, write_text
@@ -145,7 +145,7 @@ def do_units(folder: Path, stage: str, slot: int) -> int:
     def do_unit(unit: Mapping[str, Any], path: Path) -> None:
         with exit_on_stop_signal():
             with fast_torch_import():
-                function = pkgutil.resolve_name(unit["call"])
+                function = resolve_call(unit["call"], folder)
             write_text(path, function(**unit["arguments"]))
 
     submission = read_submission(JobPaths(folder, stage, slot))
