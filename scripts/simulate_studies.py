@@ -287,7 +287,7 @@ def define_study(
     *,
     num_ideas: int = 1,
     num_seeds: int | None = None,
-    has_legacy_rule: bool = False,
+    has_grid_rule: bool = False,
     **search_options: Any,
 ) -> Tuning:
     """Define a study of up to three sizes, with the defaults of `tune`."""
@@ -308,7 +308,7 @@ def define_study(
         "stages": dict.fromkeys(stages, StageDefinition()),
     }
     definition = CampaignDefinition(**entries)
-    return Tuning(definition, stages, has_legacy_rule)
+    return Tuning(definition, stages, has_grid_rule)
 
 
 @dataclass
@@ -530,7 +530,7 @@ def average(measure: Callable[[Study], Figures], studies: Sequence[Study]) -> Fi
 VARIANTS: Mapping[str, Callable[[Trainer], Figures]] = {
     "speedup": measure_speedup,
     "--predict": partial(measure_study, predict=True),
-    "rule of 0.9": partial(measure_study, has_legacy_rule=True, num_seeds=3, max_ties=2),
+    "rule of 0.9": partial(measure_study, has_grid_rule=True, num_seeds=3, max_ties=2),
     "12 seeds": partial(measure_study, num_seeds=12),
     "further idea": measure_further_idea,
 }

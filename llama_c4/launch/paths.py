@@ -152,8 +152,6 @@ def read_record(paths: JobPaths) -> JobRecord | None:
 def write_record(paths: JobPaths, record: JobRecord) -> None:
     """Write a job's record atomically."""
     fields = dataclasses.asdict(record)
-    if not record.gpus:  # queued jobs may run the package copy of a release that rejects this key
-        del fields["gpus"]
     write_json(paths.record, {_ATTEMPTS_KEY if key == "attempts" else key: value for key, value in fields.items()})
 
 

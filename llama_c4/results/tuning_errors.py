@@ -2,24 +2,20 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.formatting import escape_control_characters, format_count
 from llama_c4.results.ladder_search import Axis, Candidate, compute_tuning_error
 from llama_c4.results.loss_table.columns import BIAS_HEADING, CONFIDENCE_HEADING, TUNING_ERROR_HEADING
 from llama_c4.results.runs.final_losses import Recipe, drop_biased_runs, group_by_recipe
 from llama_c4.results.runs.run_summary import RunSummary, read_run
-from llama_c4.results.stats.distributions import DEFAULT_CONFIDENCE
-from llama_c4.runtime.atomic_io import read_json
-from llama_c4.storage.checkpoint.paths import CONFIG_FILE, LOSSES_FILE, SEARCH_FILE, find_tuning_folder, is_tuning_run
+from llama_c4.storage.checkpoint.paths import CONFIG_FILE, find_tuning_folder, is_tuning_run
 from llama_c4.storage.study_losses import read_run_entries
+from llama_c4.storage.study_migration import SearchLosses
 
 
 class _Record(NamedTuple):
@@ -126,11 +122,8 @@ def _select_records(run_dir: Path, records: Mapping[Path, _Record]) -> list[_Rec
 
 def _read_records(folder: Path) -> dict[Path, _Record]:
     """Read run folder → record."""
-    entries = read_run_entries(folder)
-    if entries is None:
-        return _derive_legacy_records(folder)
     records: dict[Path, _Record] = {}
-    for entry in entries:
+    for entry in read_run_entries(folder, _estimate_error):
         if entry.tuning_error is None or entry.confidence is None:
             continue
         record = _Record(entry.role == "confirm", entry.confidence, entry.tuning_error, entry.is_bracketed)
@@ -139,62 +132,12 @@ def _read_records(folder: Path) -> dict[Path, _Record]:
     return records
 
 
-def _derive_legacy_records(folder: Path) -> dict[Path, _Record]:
-    """Derive the records of a study of version 0.9, which has stored only the losses of its searches."""
-    records = {}
-    for role in ("confirm", "long"):
-        for plan_file in sorted(folder.glob(f"stages/*@{role}/plan.json")):
-            stage = plan_file.parent.name.removesuffix(f"@{role}")
-            with _open_json(plan_file) as plan:
-                arms = {folder / run["run"]: str(run["recipe"]["arm"]) for run in plan["runs"]}
-            errors = {arm: _compute_legacy_error(folder, stage, arm) for arm in set(arms.values())}
-            for run_dir, arm in arms.items():
-                records[run_dir] = _Record(role == "confirm", DEFAULT_CONFIDENCE, errors[arm])
-    return records
-
-
-def _compute_legacy_error(folder: Path, stage: str, arm: str) -> float:
-    """Compute an arm's tuning error at one size from the losses of its search."""
-    with _open_json(folder / SEARCH_FILE) as search:
-        sizes = {size["stage"]: size for size in search["sizes"]}
-        arms = {entry["name"]: entry for entry in search["arms"]}
-        parameters = sizes[stage]["parameters"]
-        axes = [Axis(**axis) for axis in arms[arm]["axes"]]
-
-    rounds = _list_legacy_rounds(folder, stage)
+def _estimate_error(stored_axes: Sequence[Mapping[str, Any]], runs: SearchLosses) -> float:
+    """Compute the tuning error of a search's best run."""
+    axes = [Axis(**axis) for axis in stored_axes]
     losses: dict[Candidate, float] = {}
-    for round_folder in rounds:
-        with _open_json(round_folder / LOSSES_FILE) as runs:
-            for run in runs:
-                loss = math.inf if run["diverged"] else run["loss"]
-                if run["recipe"]["arm"] == arm and loss is not None:
-                    values = tuple((axis.key, float(run["recipe"][axis.key])) for axis in axes)
-                    losses[Candidate(parameters, values)] = float(loss)
-    if not any(map(math.isfinite, losses.values())):
-        raise CheckpointError(f"{rounds[0] / LOSSES_FILE} is corrupt (no loss of {arm!r}). Restore the original.")
+    for settings, loss in runs:
+        values = tuple((axis.key, float(settings[axis.key])) for axis in axes)
+        losses[Candidate(1, values)] = loss  # all runs have one size, which does not affect the error
     best = min(losses, key=lambda candidate: losses[candidate])
     return compute_tuning_error(axes, best, losses)
-
-
-def _list_legacy_rounds(folder: Path, stage: str) -> list[Path]:
-    """List the folders of a finished search's rounds that have runs: STAGE, STAGE@2 and so on."""
-    rounds = [folder / "stages" / stage]
-    while (next_round := folder / "stages" / f"{stage}@{len(rounds) + 1}").is_dir():
-        with _open_json(next_round / "plan.json") as plan:
-            if not plan["runs"]:  # its losses may be written long after the confirmation has started
-                break
-        rounds.append(next_round)
-    return rounds
-
-
-@contextmanager
-def _open_json(path: Path) -> Iterator[Any]:
-    """Yield a file's content, and report an error in using it as corruption of that file."""
-    content = read_json(path)
-    try:
-        yield content
-    except (KeyError, TypeError, ValueError, ConfigError) as error:
-        reason = f"{error} is missing" if isinstance(error, KeyError) else str(error)
-        raise CheckpointError(
-            f"{path} is corrupt ({reason}), so the tuning error of the study's runs is unknown. Restore the original."
-        ) from error

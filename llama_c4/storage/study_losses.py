@@ -12,6 +12,7 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.runtime.atomic_io import read_json, write_json
 from llama_c4.runtime.file_lookup import exists
 from llama_c4.storage.checkpoint.paths import LOSSES_FILE
+from llama_c4.storage.study_migration import ErrorEstimator, convert_runs
 
 _ROLES = ("tuning", "long", "confirm")
 
@@ -25,8 +26,6 @@ class RunEntry:
         settings: The values of the searched settings.
         outcome: The fields of `Outcome`, once the run has ended.
         timing: The fields of `Timing`, for a finished run on a new seed.
-        user_code: Its fields about the user's code. Queued jobs of version 0.14 skip this key, but would reject them in
-            `timing`.
         retry: The run is being trained again.
         tuning_error: The tuning error of its settings, in nats, for a run on a new seed that counts.
         confidence: The level of that run's intervals.
@@ -41,7 +40,6 @@ class RunEntry:
     seed: int
     outcome: Mapping[str, Any] | None = None
     timing: Mapping[str, Any] | None = None
-    user_code: Mapping[str, Any] | None = None
     retry: bool = False
     tuning_error: float | None
     confidence: float | None
@@ -65,21 +63,23 @@ class RunEntry:
         return self.run.rpartition("/")[2]
 
 
-def read_run_entries(study: Path) -> list[RunEntry] | None:
-    """Read a study's entries. Return None if it has no such file, as in version 0.9.
+def read_run_entries(study: Path, estimate_error: ErrorEstimator | None = None) -> list[RunEntry]:
+    """Read a study's entries.
 
+    Args:
+        estimate_error: Provides `tuning_error` if the study has stored only the losses from which it follows.
     Raises:
-        CheckpointError: The file is corrupt.
+        CheckpointError: A file of the study is corrupt.
     """
     path = study / LOSSES_FILE
-    if not exists(path):
-        return None
-    stored = read_json(path)
+    stored = read_json(path) if exists(path) else {"runs": convert_runs(study, estimate_error)}
     known_keys = {entry_field.name for entry_field in fields(RunEntry)}
     entries = []
     try:
         for entry in stored["runs"]:
             values = {key: value for key, value in entry.items() if key in known_keys}
+            if entry.get("user_code"):  # up to version 0.21, this key holds some fields of the timing
+                values["timing"] = entry["timing"] | entry["user_code"]
             entries.append(RunEntry(**values))
     except (AttributeError, KeyError, TypeError, ValueError) as error:
         reason = f"{error} is missing" if isinstance(error, KeyError) else str(error)

@@ -5,8 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from llama_c4.config.errors import CheckpointError
-from llama_c4.runtime.atomic_io import read_json
 from llama_c4.storage.checkpoint.paths import find_tuning_folder
 from llama_c4.storage.study_losses import read_run_entries
 
@@ -49,13 +47,8 @@ def read_study_role(run_dir: Path) -> StudyRole | None:
     study = find_tuning_folder(run_dir)
     if study is None:
         return None
-    entries = read_run_entries(study)
-    if entries is None:
-        roles = _read_legacy_roles(study, run_dir.name)
-    else:
-        roles = [
-            StudyRole(study, entry.arm, entry.stage, entry.role) for entry in entries if entry.name == run_dir.name
-        ]
+    entries = [entry for entry in read_run_entries(study) if entry.name == run_dir.name]
+    roles = [StudyRole(study, entry.arm, entry.stage, entry.role) for entry in entries]
     if not roles:
         return None
     first = min(roles, key=lambda candidate: _ROLES.index(candidate.role))
@@ -67,19 +60,3 @@ def suggest_confirmation_folder(study: Path) -> Path:
     """Return an existing `confirm/SIZE` folder for a message, or that placeholder if the study has none yet."""
     folders = [path for path in (study / CONFIRM).glob("*") if path.is_dir()]
     return max(folders, default=study / CONFIRM / "SIZE")
-
-
-def _read_legacy_roles(study: Path, run_name: str) -> list[StudyRole]:
-    """Read a run's roles in a study of version 0.9, which has only the plans of its rounds."""
-    roles = []
-    for file in sorted(study.glob("stages/*/plan.json")):
-        size, _, round_name = file.parent.name.partition("@")
-        role = round_name if round_name in _ROLES else TUNING
-        try:
-            for entry in read_json(file)["runs"]:
-                if Path(entry["run"]).name == run_name:
-                    roles.append(StudyRole(study, str(entry["recipe"]["arm"]), size, role))
-        except (KeyError, TypeError, ValueError) as error:
-            reason = f"{error} is missing" if isinstance(error, KeyError) else str(error)
-            raise CheckpointError(f"{file} is corrupt ({reason}). Restore the original.") from error
-    return roles

@@ -26,7 +26,6 @@ from llama_c4.storage.checkpoint.run_folder import OLD_LABEL
 from llama_c4.storage.metrics import records
 from llama_c4.storage.study_losses import RunEntry, read_run_entries, write_run_entries
 from llama_c4.tuning.changes.file_edits import format_listing
-from llama_c4.tuning.legacy import convert_losses
 from llama_c4.tuning.planner import ROLES, Outcome, Plan, Role, RunKey, find_unbracketed_search, plan_study
 from llama_c4.tuning.storage import ComposedStudy, explain_corruption
 from llama_c4.tuning.templates import locate_runs
@@ -169,8 +168,6 @@ def read_ledger(study: ComposedStudy) -> Ledger:
     ledger = Ledger(study.folder)
     entries = read_run_entries(study.folder)
     with explain_corruption(study.folder / LOSSES_FILE):
-        if entries is None:
-            entries = convert_losses(study.folder, study.tuning) if study.tuning.has_legacy_rule else []
         for entry in entries:
             key = RunKey(entry.stage, entry.arm, entry.role, tuple(entry.settings.items()), entry.seed)
             if not study.can_build(key):
@@ -180,7 +177,7 @@ def read_ledger(study: ComposedStudy) -> Ledger:
             if entry.outcome is not None:
                 ledger.outcomes[entry.name] = Outcome(**entry.outcome)
             if entry.timing is not None:
-                ledger.timings[entry.name] = Timing(**entry.timing, **(entry.user_code or {}))
+                ledger.timings[entry.name] = Timing(**entry.timing)
             if entry.retry:
                 ledger.retried.add(entry.name)
     for name in dict.fromkeys(ledger.names.values()):
@@ -276,7 +273,7 @@ def write_ledger(study: ComposedStudy, ledger: Ledger, *, is_kept: Callable[[Run
     entries = []
     for key, name in ledger.names.items():
         outcome = ledger.outcomes.get(name)
-        timing, user_code = ledger.timings[name].to_json() if name in ledger.timings else (None, None)
+        timing = ledger.timings.get(name)
         search = plan.get_result(key.stage, key.arm) if key in evidence else None
         tuning_error = None
         confidence = None
@@ -293,8 +290,7 @@ def write_ledger(study: ComposedStudy, ledger: Ledger, *, is_kept: Callable[[Run
             settings=dict(key.values),
             seed=key.seed,
             outcome=asdict(outcome) if outcome else None,
-            timing=timing,
-            user_code=user_code,
+            timing=asdict(timing) if timing else None,
             retry=name in ledger.retried,
             tuning_error=tuning_error,
             confidence=confidence,

@@ -13,6 +13,7 @@ from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.runs.run_summary import read_folders, scan
 from llama_c4.results.trial import trial
+from llama_c4.storage.study_losses import read_run_entries
 from tests.results.compare_command import run_compare
 from tests.results.fake_recipes import write_recipes
 
@@ -51,8 +52,11 @@ def legacy(tmp_path):
     confirmed = []
     for index, (arm, losses) in enumerate(SEARCHES.items()):
         for rate, loss in losses.items():
-            searched.append({"recipe": {"arm": arm, "optim.lr": rate}, "loss": loss, "diverged": loss is None})
-        confirmed += [{"run": f"confirm/20m/run-{index}-{seed}", "recipe": {"arm": arm}} for seed in range(1, 5)]
+            run = {"run": f"runs/20m/{arm}-{rate}", "recipe": {"arm": arm, "optim.lr": rate}, "seed": 42}
+            searched.append(run | {"loss": loss, "diverged": loss is None})
+        for seed in range(1, 5):
+            confirmed.append({"run": f"confirm/20m/run-{index}-{seed}", "recipe": {"arm": arm}, "seed": seed})
+    write_json(folder / "stages/20m/plan.json", {"runs": searched[:-1]})
     write_json(folder / "stages/20m/losses.json", searched[:-1])
     write_json(folder / "stages/20m@2/losses.json", searched[-1:])
     write_json(folder / "stages/20m@2/plan.json", {"runs": searched[-1:]})
@@ -183,6 +187,13 @@ def test_corrupt_record_is_an_error(study, old, new):
     file.write_text(file.read_text().replace(old, new))
     with pytest.raises(CheckpointError, match=r"losses\.json"):
         llama_c4.recipes(study)
+
+
+def test_a_timing_in_two_parts_is_read_as_one(study):
+    stored = json.loads((study / "losses.json").read_text())
+    stored["runs"][1] |= {"timing": {"seconds": 2.0}, "user_code": {"parameters_with_edit": 7}}
+    write_json(study / "losses.json", stored)
+    assert read_run_entries(study)[1].timing == {"seconds": 2.0, "parameters_with_edit": 7}
 
 
 @pytest.mark.parametrize("name", ["search.json", "stages/20m@2/losses.json", "stages/20m@confirm/plan.json"])

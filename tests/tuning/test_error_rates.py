@@ -94,7 +94,7 @@ def test_budget_is_never_exceeded(compute_excess, num_axes, options):
         (cliff, 1, {"predict": True}),
         (bowl, 2, {}),
         (bowl, 2, {"interactions": True}),
-        (bowl, 1, {"has_legacy_rule": True, "max_ties": 2}),
+        (bowl, 1, {"has_grid_rule": True, "max_ties": 2}),
     ],
 )
 def test_no_round_exceeds_the_bounds_of_any_earlier_plan(compute_excess, num_axes, options):

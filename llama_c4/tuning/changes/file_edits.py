@@ -114,7 +114,7 @@ def _is_undone(before: Any, after: Any, result: Any) -> bool:
 
 
 def infer_edits(tuning: Tuning, templates: Templates) -> list[str]:
-    """List where a file contradicts its templates. A study of version 0.12 or earlier has no other record."""
+    """List where a file contradicts its templates. They are the only record if search.json has no definition."""
     definition = tuning.definition
     lines = []
     searched_keys: set[str] = set()

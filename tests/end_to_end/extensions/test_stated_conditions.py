@@ -133,7 +133,8 @@ def test_an_edits_arms_of_0_14_are_not_compared_by_the_originals_count(study):
             store_as_0_14(run)
     losses = json.loads((study / "losses.json").read_text())
     for entry in losses["runs"]:
-        del entry["user_code"]
+        for key in ("final_flops_per_token", "batch_callbacks", "parameters_with_edit", "trainable_parameters"):
+            (entry["timing"] or {}).pop(key, None)
     (study / "losses.json").write_text(json.dumps(losses))
 
     rows = collect_results(read_study(study)).rows

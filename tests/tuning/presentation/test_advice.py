@@ -116,9 +116,7 @@ def test_deeper_study_without_the_rule_keeps_its_runs_and_grows_at_the_offered_c
     assert grown.is_finished and "short" in grown.arms and old_runs < set(grown.plan.runs)
 
     file = Path("study-deeper/campaign.yaml")
-    for stored in (file, Path("study-deeper/search.json")):  # version 0.13 rejects the key
-        assert "interactions" not in stored.read_text()
-    file.write_text(file.read_text().replace("search:\n", "search:\n  interactions: true\n"))
+    file.write_text(file.read_text().replace("interactions: false", "interactions: true"))
     assert lab.tune(folder="study-deeper") == 2
     assert "search.interactions: false → true" in capsys.readouterr().err
 

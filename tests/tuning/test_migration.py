@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from llama_c4.commands.main import main
+from llama_c4.launch.debug import DebugCluster
 from llama_c4.launch.paths import make_folders
 from tests.blank_figures import skip_figures
 from tests.tuning.micro_study import read_arrays, read_losses, tune
@@ -63,3 +64,10 @@ def test_resume_finishes_and_a_new_arm_gets_the_released_runs(folder, micro_cach
 
     assert tune(micro_cache, folder, "optim=adamw,muon") == 0
     assert list_runs(folder) == FIRST_ROUND | LATER_ADAMW | MUON | LONG
+
+
+def test_queued_jobs_finish(folder, monkeypatch):
+    skip_figures(monkeypatch)
+    DebugCluster().wait(folder, read_arrays(folder))
+    assert list_runs(folder) == LATER_ADAMW
+    assert "Tuning cost" in (folder / "report.html").read_text()

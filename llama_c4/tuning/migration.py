@@ -1,10 +1,8 @@
-"""Convert the files of a study of version 0.9 to the contents of today's files, without writing.
+"""Convert search.json and cluster.json of a study of version 0.9 to today's contents, without writing.
 
-That version derived a fixed job graph from the definition, with a selection job after every round of a search:
-
-stages/STAGE/candidates.json   each arm's start, and the runs that differ from it in one respect, with their configs
-stages/ROUND/plan.json         the runs of the round STAGE, STAGE@2, …, STAGE@confirm or STAGE@long
-stages/ROUND/losses.json       the losses of a search's round
+That version derived a fixed job graph from the definition, with a selection job after every round of a search.
+stages/STAGE/candidates.json has each arm's start, and the runs that differ from it in one respect, with their configs.
+For the record of its runs, see storage/study_migration.py.
 """
 
 from __future__ import annotations
@@ -15,19 +13,18 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.config.yaml_io import read_text, read_tree
-from llama_c4.launch.campaign.plans import PlannedRun, read_candidates, read_plan
+from llama_c4.launch.campaign.paths import COMPARISON_FILE, PRESETS_FOLDER, REPORT_FILE
+from llama_c4.launch.campaign.plans import PlannedRun, read_candidates
 from llama_c4.launch.campaign.schema import SELECTION_JOB_PREFIX
 from llama_c4.launch.manifest import list_submitted_arrays, read_manifest
-from llama_c4.launch.paths import array_folder
 from llama_c4.launch.stored_jobs import load_job
 from llama_c4.results.ladder_search import Axis
 from llama_c4.results.runs.run_summary import SEED_KEY
-from llama_c4.results.stats.distributions import DEFAULT_CONFIDENCE
-from llama_c4.runtime.atomic_io import read_json
-from llama_c4.runtime.file_lookup import exists
-from llama_c4.storage.checkpoint.paths import LOSSES_FILE
-from llama_c4.storage.study_losses import RunEntry
-from llama_c4.tuning.planner import Outcome, Role, Tuning
+from llama_c4.runtime.atomic_io import move_aside
+from llama_c4.storage.checkpoint.run_folder import OLD_LABEL
+from llama_c4.storage.metrics import records
+from llama_c4.storage.study_migration import CONFIDENCE, select_searched_settings
+from llama_c4.tuning.planner import Role, Tuning
 from llama_c4.tuning.templates import LONG_CHANGE, Change, Template, diff_trees, name_change, name_group
 
 
@@ -42,7 +39,7 @@ def convert_search(folder: Path, stored: Mapping[str, Any]) -> dict[str, Any]:
             runs = [run for run in candidates if run.recipe["arm"] == arm["name"]]
             axes[arm["name"]] = arm["axes"]
             templates[arm["name"]] = asdict(_build_template(folder, runs, arm["notes"]))
-        stages[size["stage"]] = {**size, "axes": axes, "confidence": DEFAULT_CONFIDENCE, "templates": templates}
+        stages[size["stage"]] = {**size, "axes": axes, "confidence": CONFIDENCE, "templates": templates}
     return {"has_legacy_rule": True, "stages": stages}
 
 
@@ -80,15 +77,11 @@ def _build_template(folder: Path, runs: Sequence[PlannedRun], notes: Sequence[st
 
 
 def _list_change_names(run: PlannedRun) -> list[str]:
-    names = [name_change(*pair) for pair in _get_settings(run).items()]
+    names = [name_change(*pair) for pair in select_searched_settings(run.recipe).items()]
     names.append(name_change(SEED_KEY, run.seed))
     if "long" in run.recipe:
         names.append(LONG_CHANGE)
     return names
-
-
-def _get_settings(run: PlannedRun) -> dict[str, Any]:
-    return {key: value for key, value in run.recipe.items() if key not in ("arm", "long")}
 
 
 def _list_rounds(tuning: Tuning) -> dict[str, tuple[str, Role]]:
@@ -101,37 +94,6 @@ def _list_rounds(tuning: Tuning) -> dict[str, tuple[str, Role]]:
         rounds[name_group(stage, "confirm")] = (stage, "confirm")
         rounds[name_group(stage, "long")] = (stage, "long")
     return rounds
-
-
-def convert_losses(folder: Path, tuning: Tuning) -> list[RunEntry]:
-    """Build the entries of the study's losses.json from the plans and losses of its rounds."""
-    entries = []
-    for name, (stage, role) in _list_rounds(tuning).items():
-        path = array_folder(folder, name) / LOSSES_FILE
-        records = read_json(path) if exists(path) else []
-        outcomes = {record["run"]: asdict(_convert_outcome(record)) for record in records}
-        for run in read_plan(folder, name) or ():
-            entry = RunEntry(
-                run=run.run,
-                stage=stage,
-                arm=run.recipe["arm"],
-                role=role,
-                settings=_get_settings(run),
-                seed=run.seed,
-                outcome=outcomes.get(run.run),
-                tuning_error=None,
-                confidence=None,
-            )
-            entries.append(entry)
-    return entries
-
-
-def _convert_outcome(record: Mapping[str, Any]) -> Outcome:
-    if record["diverged"]:
-        return Outcome("diverged", reason="diverged or failed")
-    if record["loss"] is None:
-        return Outcome("stopped early", reason="stopped early")
-    return Outcome("finished", record["loss"])
 
 
 def convert_queue(folder: Path, tuning: Tuning, launcher: str) -> dict[str, Any]:
@@ -151,3 +113,12 @@ def convert_queue(folder: Path, tuning: Tuning, launcher: str) -> dict[str, Any]
     first_run = read_candidates(folder, tuning.ladder[0])[0]
     runs_dir = Path(read_tree(folder / first_run.config)["run"]["output_dir"])  # STUDY/runs/STAGE
     return {"on": launcher, "folder": str(runs_dir.parents[1]), "hydra_overrides": [], "rounds": rounds}
+
+
+def keep_unconverted_results(folder: Path) -> None:
+    """Rename the final results of version 0.9. They are its only record of the losses of deleted runs on new seeds."""
+    stored = records.read_json(folder / COMPARISON_FILE, [])
+    if stored.get("finished") and "varied_with_size" not in stored:
+        for name in (REPORT_FILE, PRESETS_FOLDER, COMPARISON_FILE):
+            if (folder / name).exists():
+                move_aside(folder / name, label=OLD_LABEL)
