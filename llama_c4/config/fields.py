@@ -304,6 +304,20 @@ def find_leaf(key: str, variant: str | None) -> Leaf | None:
     return None
 
 
+def has_field(key: str, variant: str | None) -> bool:
+    """Check whether a variant has the setting or the section with this dotted key."""
+    return any(not variants or variant in variants for variants in _list_owners().get(key, ()))
+
+
+@cache
+def _list_owners() -> dict[str, list[tuple[str, ...]]]:
+    """Map each setting and section to the variant names of each class that has it; no names stand for all."""
+    owners: dict[str, list[tuple[str, ...]]] = {}
+    for key, variants, _, _ in _walk(RunConfig, ""):
+        owners.setdefault(key, []).append(variants)
+    return owners
+
+
 def is_text_key(key: str) -> bool:
     """Check whether a key takes free text in every variant."""
     return key in leaves() and all(leaf.is_text for leaf in leaves()[key])

@@ -12,16 +12,16 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from llama_c4.config.fields import get_legacy_defaults
 from llama_c4.config.formatting import escape_control_characters
 from llama_c4.log import get_logger, log_once
 from llama_c4.results.runs.dynamics_records import load_dynamics
 from llama_c4.results.runs.final_losses import get_final_loss, label_each_run, split_by_recipe
 from llama_c4.results.runs.labels import STUDY_KEYS, spell_key
 from llama_c4.results.runs.list_elements import list_elements
-from llama_c4.results.runs.pooling import list_legacy_warnings
+from llama_c4.results.runs.pooling import list_fault_warnings
 from llama_c4.results.runs.presets import collapse_model_shape
 from llama_c4.results.runs.run_summary import RunSummary, read_folders
+from llama_c4.results.runs.setting_values import add_neutral_values
 from llama_c4.storage.study_roles import CONFIRM, STUDY_COLUMNS, StudyRole
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ def curves(folders: str | Path | Sequence[str | Path], *, pool_code: bool = Fals
     paths = [folders] if isinstance(folders, (str, os.PathLike)) else folders
     runs = read_folders([Path(path).expanduser() for path in paths], pool_code=pool_code)
     labels = label_each_run(runs)
-    for warning in list_legacy_warnings(runs):
+    for warning in list_fault_warnings(runs):
         log_once(logger.warning, warning)
 
     # The columns that change from record to record.
@@ -139,7 +139,7 @@ def _build_columns(run: RunSummary) -> dict[str, Any]:
     """Return the columns that are constant within a run: its identity, size, config group choices and settings."""
     identity = {"run": run.name, "path": str(run.display_path), "seed": run.seed, "state": run.state}
     study: dict[str, Any] = dict.fromkeys(STUDY_COLUMNS) if run.study_role is None else run.study_role.columns
-    stored = {**get_legacy_defaults(), **run.settings, **list_elements(run.settings)}
+    stored = add_neutral_values(run.settings) | list_elements(run.settings)
     settings = {to_column(key): value for key, value in stored.items() if key not in STUDY_KEYS}
 
     # For runs that did not record their choices, a group is named by its class or variant.

@@ -38,7 +38,7 @@ _RESERVED_CHOICES = {
     "trainer": "full_batch stochastic",
     "training": "default",
 }
-"""Choices that cannot be replaced, because the defaults, the legacy presets and printed commands rely on them.
+"""Choices that cannot be replaced, because the defaults and printed commands rely on them.
 
 They are older than `--config-dir`, so no file of these names has ever worked. Never add to them.
 """

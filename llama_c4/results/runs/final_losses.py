@@ -10,12 +10,13 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from llama_c4.config.fields import get_legacy_defaults, leaves
+from llama_c4.config.fields import leaves
 from llama_c4.config.formatting import escape_control_characters, quote_path
 from llama_c4.results.runs.labels import build_run_labels, disambiguate, label_runs
 from llama_c4.results.runs.renaming import remove_study_names
 from llama_c4.results.runs.run_names import shorten_names
 from llama_c4.results.runs.run_summary import ARM_KEY, RunSummary, get_seeds, merge_runs
+from llama_c4.results.runs.setting_values import add_neutral_values
 from llama_c4.results.runs.validation_tokens import describe_mixed_validation, split_by_validation
 from llama_c4.results.stats.distributions import DEFAULT_CONFIDENCE
 from llama_c4.results.stats.seed_variance import NEAR_BEST_MARGIN
@@ -218,10 +219,9 @@ def group_by_corpus(runs: Iterable[RunSummary]) -> dict[str, list[RunSummary]]:
 def describe_mixed_corpus(runs: Sequence[RunSummary], *, over: str | None = None) -> str:
     """Describe runs whose validation tokens differ although no setting other than `over` shows it; "" if none do."""
     groups: dict[str, list[RunSummary]] = {}
-    defaults = get_legacy_defaults()
     for run in runs:
         corpus = _get_corpus_settings(run) | {"model.context_length": run.settings.get("model.context_length")}
-        settings = [(key, value) for key, value in corpus.items() if key != over and value != defaults.get(key, ...)]
+        settings = [(key, value) for key, value in corpus.items() if key != over]
         groups.setdefault(repr(sorted(settings)), []).append(run)
     for group in groups.values():
         if description := describe_mixed_validation(group):
@@ -231,11 +231,9 @@ def describe_mixed_corpus(runs: Sequence[RunSummary], *, over: str | None = None
 
 def _group_by_corpus_settings(runs: Iterable[RunSummary]) -> dict[str, list[RunSummary]]:
     groups: dict[str, list[RunSummary]] = {}
-    defaults = get_legacy_defaults()  # a run that predates a setting has this value
     for run in runs:
         corpus = _get_corpus_settings(run)
-        settings = [(key, value) for key, value in corpus.items() if value != defaults.get(key, ...)]
-        groups.setdefault(repr(sorted(settings)), []).append(run)
+        groups.setdefault(repr(sorted(corpus.items())), []).append(run)
 
     corpora = [_get_corpus_settings(group[0]) for group in groups.values()]
     names = []
@@ -257,7 +255,6 @@ def is_corpus_key(key: str) -> bool:
 
 
 def _get_corpus_settings(run: RunSummary) -> dict[str, Any]:
-    data_settings = {
-        key: value for key, value in run.settings.items() if key.startswith("data.") and is_corpus_key(key)
-    }
+    settings = add_neutral_values(run.settings)  # another program's run on C4 has none of our options
+    data_settings = {key: value for key, value in settings.items() if key.startswith("data.") and is_corpus_key(key)}
     return data_settings | {"model.vocab_size": run.settings.get("model.vocab_size")}

@@ -12,8 +12,16 @@ from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_setting
 Settings = Mapping[str, Any]
 
 
+def add_neutral_values(settings: Settings) -> dict[str, Any]:
+    """Add the options that a run's variants or program do not have, with the values that turn them off.
+
+    A single model thus has `topology.local_steps=1`, so that it can be compared with packed workers.
+    """
+    return {**get_legacy_defaults(), **settings}
+
+
 def get_setting_value(settings: Settings, key: str) -> Any:
-    """Return a setting's value, its legacy default if the run predates the setting, or `...` if it is unknown."""
+    """Return a setting's value, as in `add_neutral_values`, or `...` if it is unknown."""
     return settings[key] if key in settings else get_legacy_defaults().get(key, ...)
 
 
