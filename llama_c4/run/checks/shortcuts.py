@@ -66,7 +66,7 @@ def check_shortcuts(config: RunConfig, runtime: Runtime) -> Runtime:
     def build(disabled: frozenset[str]) -> LanguageModel:
         return build_run_model(config, replace(runtime, disabled_shortcuts=disabled | runtime.disabled_shortcuts))
 
-    reference = run_plain_modules(build, model.context_length, allows_autocast=runtime.precision == "bfloat16")
+    reference = _run_plain_modules(build, model.context_length, allows_autocast=runtime.precision == "bfloat16")
     if reference is None:
         disabled = ALL_SHORTCUTS - {"cast"}
         problems = ["it fails on the tokens that check the faster implementations, so the run uses its plain modules."]
@@ -85,7 +85,7 @@ def check_shortcuts(config: RunConfig, runtime: Runtime) -> Runtime:
     return replace(runtime, disabled_shortcuts=disabled, notes=(*runtime.notes, *warnings))
 
 
-def run_plain_modules(build: Build, context_length: int, *, allows_autocast: bool) -> Reference | None:
+def _run_plain_modules(build: Build, context_length: int, *, allows_autocast: bool) -> Reference | None:
     """Run the plain modules in the cheapest and most precise way that they support. Return None if all ways fail."""
     probes = [ProbePass(min(SHORT_LENGTH, context_length))]
     if context_length > SHORT_LENGTH:  # some models work only at their full length
