@@ -105,7 +105,7 @@ class JobStatus:
         return JobOutcome(self.state, self.reason, exit_code)
 
     def name_state(self, *, is_queued: bool) -> str:
-        """Return the state's name in messages: `skipped` or one of `tasks.STATES`. Files and `jobs` keep `state`.
+        """Return the state's name in messages: `skipped` or one of `tasks.STATES`. Files keep `state`.
 
         Args:
             is_queued: The job will start without any action by the user.
