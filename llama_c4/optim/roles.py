@@ -60,18 +60,15 @@ Owners = Mapping[nn.Parameter, Sequence[nn.Module]]
 """Parameter → the modules that hold it directly."""
 
 
-def describe_parameters(model: nn.Module, *, version: int | None = None) -> list[ParameterInfo]:
+def describe_parameters(model: nn.Module) -> list[ParameterInfo]:
     """Describe the parameters that require a gradient, in the order of `named_parameters`.
-
-    Args:
-        version: Replaces `model.param_roles_version`.
 
     Raises:
         ConfigError: `model.param_roles` does not fit the parameters.
     """
     config = getattr(model, "config", None)
     owners = _find_owners(model)
-    is_legacy = (version or getattr(config, "param_roles_version", None)) == 1
+    is_legacy = getattr(config, "param_roles_version", None) == 1
     names: dict[nn.Parameter, list[str]] = {}
     for name, p in model.named_parameters(remove_duplicate=False):
         names.setdefault(p, []).append(name)
@@ -222,13 +219,10 @@ def _assign_roles(infos: list[ParameterInfo], assigned: Mapping[str, str | tuple
 
 
 def list_role_warnings(model: nn.Module) -> Iterator[str]:
-    """Warn about roles that the rules before 0.9 have changed, and about bare matrices that have a table's size."""
+    """Warn about bare matrices that have a table's size."""
     config = getattr(model, "config", None)
     infos = describe_parameters(model)
     owners = _find_owners(model)
-    if getattr(config, "param_roles_version", None) == 1:
-        yield from describe_role_changes(model)
-        return
 
     assigned_patterns: list[str] = []
     for patterns in getattr(config, "param_roles", {}).values():
@@ -247,22 +241,6 @@ def list_role_warnings(model: nn.Module) -> Iterator[str]:
             f"{summarize_names(doubtful)}: has the role matrix, but one row per token or position. Set "
             f"model.param_roles.embedding={doubtful[0].name} if it is a table, and otherwise "
             f"model.param_roles.matrix={doubtful[0].name}"
-        )
-
-
-def describe_role_changes(model: nn.Module) -> Iterator[str]:
-    """Yield a warning if the two values of `model.param_roles_version` give different roles."""
-    old_infos = describe_parameters(model, version=1)
-    new_infos = describe_parameters(model, version=2)
-    changes: dict[str, list[ParameterInfo]] = {}
-    for old, new in zip(old_infos, new_infos, strict=True):
-        if old.role != new.role:
-            changes.setdefault(f"{old.role} instead of {new.role}", []).append(old)
-    if changes:
-        listed = "; ".join(f"{summarize_names(infos, limit=4)}: {change}" for change, infos in changes.items())
-        yield (
-            f"this run keeps the parameter roles of versions before 0.9 ({listed}), so it differs from a new run with "
-            "the same settings. For the corrected roles, train it from scratch with another run.name"
         )
 
 

@@ -139,7 +139,6 @@ def build_bare(shapes: dict[str, tuple[int, ...]], **settings: object) -> nn.Mod
 def test_roles_of_bare_parameters(name: str, shape: tuple[int, ...], role: str, legacy_role: str) -> None:
     net, legacy = build_bare({name: shape}), build_bare({name: shape}, param_roles_version=1)
     assert (find_roles(net)[name], find_roles(legacy)[name]) == (role, legacy_role)
-    assert any(name in warning for warning in list_role_warnings(legacy)) == (role != legacy_role)
     assert any(list_role_warnings(net)) == (name in ("up", "mix"))
 
 

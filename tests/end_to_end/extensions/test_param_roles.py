@@ -36,7 +36,6 @@ class Net(nn.Module):
             x = x + torch.tanh(x @ weight.T)
         return x @ self.embed.weight.T
 """
-OLD_ROLES = "layers: scalar instead of matrix"
 
 
 @pytest.fixture
@@ -53,14 +52,13 @@ def test_a_run_of_an_earlier_version_and_its_branch_keep_their_roles(lab: Lab) -
     assert run_training(compose_config([*lab.base, "run.name=old", "model.param_roles_version=1"]), stop=StopAt(2))
     file = Path("outputs/old/config.yaml")
     file.write_text(re.sub(r"  param_roles.*\n", "", file.read_text()))
-    assert OLD_ROLES in lab.train("run.name=branch", "training.branch_from=outputs/old")
-    assert OLD_ROLES not in lab.train("run.name=init", "training.init_from=outputs/old")
-    assert OLD_ROLES in lab.train("run.name=old")
+    lab.train("run.name=branch", "training.branch_from=outputs/old")
+    lab.train("run.name=init", "training.init_from=outputs/old")
+    assert load_config("outputs/init").model.param_roles_version == 2
+    lab.train("run.name=old")
     old, branch, assigned, new = (read_loss(Path("outputs", name)) for name in ("old", "branch", "assigned", "new"))
     assert old == branch == assigned != new
     assert recipe_identity(load_config("outputs/old")) == recipe_identity(load_config("outputs/new"))
-    lab.train("run.name=old", "run.on_finished=skip")
-    assert OLD_ROLES in lab.output
     assert read_run(Path("outputs/old")).recipe == read_run(Path("outputs/new")).recipe
     assert "model.param_roles_version" not in read_run(Path("outputs/new")).settings  # or tables would list it
     lab.run("compare", "outputs/old", "outputs/assigned")
