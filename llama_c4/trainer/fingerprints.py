@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import torch
@@ -12,6 +12,8 @@ from torch import Tensor, nn
 CONTAINERS = (dict, list, tuple, deque, set)
 _INTEGER_TYPES = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 """Element size in bytes → the integer type of that size."""
+SAMPLE_SIZE = 64
+"""The largest number of elements that `summarize_values` samples from a tensor."""
 
 
 def iter_leaves(value: Any, replace: Callable[[Any], Any] | None = None) -> Iterator[Any]:
@@ -42,31 +44,48 @@ def is_plain_tensor(value: Any) -> bool:
 
 
 def read_checksums(tensors: Iterable[Tensor]) -> dict[int, int]:
-    """Map the id of each dense tensor to the sum of its bit patterns. Waits once for each device."""
-    sums_by_device: dict[torch.device, dict[int, Tensor]] = defaultdict(dict)
-    for tensor in tensors:
-        integer_type = _INTEGER_TYPES.get(tensor.element_size())
-        if integer_type is not None and not tensor.is_sparse:
-            bits = tensor.detach().view(integer_type)
-            sums_by_device[tensor.device][id(tensor)] = bits.sum(dtype=integer_type).long()
-
+    """Map the id of each dense tensor to the sum of its bit patterns. Waits for the device."""
     checksums: dict[int, int] = {}
-    for sums in sums_by_device.values():
-        values = torch.stack(list(sums.values())).tolist()
-        checksums.update(zip(sums, values, strict=True))
+    for tensor in tensors:
+        # Words of at most 32 bits, summed in 64. A sum that wraps around would miss a factor of -1 or 2.
+        word_type = _INTEGER_TYPES[min(tensor.element_size(), 4)]
+        words = tensor.detach().contiguous().view(-1).view(word_type)
+        checksums[id(tensor)] = int(words.sum(dtype=torch.int64))
     return checksums
 
 
-def fingerprint(values: Iterable[Any], checksums: Mapping[int, int] | None = None) -> list[Any]:
+def summarize_values(values: Iterable[Any], is_complete: bool) -> dict[tuple[torch.device, torch.dtype], Tensor]:
+    """Copy the bit patterns of evenly spaced elements of each plain tensor, without waiting for a device.
+
+    Args:
+        is_complete: Also sum the bit patterns of all elements. That sum wraps around, so it can miss a factor of -1 or
+            2 on a whole tensor, which the sample reveals.
+
+    Returns:
+        One vector for each device and integer type.
+    """
+    parts: dict[tuple[torch.device, torch.dtype], list[Tensor]] = defaultdict(list)
+    for tensor in filter(is_plain_tensor, values):
+        integer_type = _INTEGER_TYPES.get(tensor.element_size())
+        if integer_type is None:
+            continue
+        bits = tensor.view(integer_type).reshape(-1)
+        stride = bits.numel() // SAMPLE_SIZE + 1  # the 1 spreads a matrix's sample over its columns
+        parts[tensor.device, integer_type].append(bits[::stride])
+        if is_complete:
+            parts[tensor.device, integer_type].append(bits.sum(0, keepdim=True, dtype=integer_type))
+    return {key: torch.cat(vectors) for key, vectors in parts.items()}
+
+
+def fingerprint(values: Iterable[Any]) -> list[Any]:
     """Describe numbers and strings by their values, and other objects by their identities. Reads no tensor.
 
-    A tensor also has its version counter, and its entry of `checksums`, which reveals a write through `.data`.
+    A tensor also has its version counter, unless it is from `torch.inference_mode`.
     """
-    checksums = checksums or {}
     descriptions: list[Any] = []
     for value in values:
         if isinstance(value, Tensor):
-            descriptions.append((id(value), value._version, checksums.get(id(value))))
+            descriptions.append((id(value), None if value.is_inference() else value._version))
         elif isinstance(value, float | int | str | None):
             descriptions.append(value if value == value else "nan")
         else:
