@@ -1,11 +1,13 @@
-"""Derive and check the settings of a Llama. Does not import torch."""
+"""Count the parameters that a budget refers to, and derive and check a Llama's settings. Does not import torch."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.schema import LlamaConfig, ModelConfig
+from llama_c4.config.schema import LlamaConfig, ModelConfig, SpeedrunConfig
+from llama_c4.config.speedrun_layout import parameter_shapes
 
 
 def get_head_size(model: LlamaConfig) -> int:
@@ -16,6 +18,25 @@ def get_head_size(model: LlamaConfig) -> int:
 def get_num_kv_heads(model: LlamaConfig) -> int:
     """Return the number of key and value heads: `num_kv_heads`, or by default one per query head."""
     return model.num_kv_heads or model.num_heads
+
+
+def count_budget_parameters(model: ModelConfig) -> int:
+    """Count the parameters that `training.tokens_per_parameter` multiplies.
+
+    A Llama and its subclasses count no untied head and no QK-norm scales, so that neither changes the training data.
+
+    Raises:
+        ConfigError: Composition did not run a custom model's code.
+    """
+    if isinstance(model, LlamaConfig):
+        attention_size = (model.num_heads + get_num_kv_heads(model)) * get_head_size(model)
+        vectors_per_layer = 2 * attention_size + 3 * model.intermediate_size + 2
+        return (model.vocab_size + model.num_layers * vectors_per_layer + 1) * model.hidden_size
+    if isinstance(model, SpeedrunConfig):
+        return sum(math.prod(shape) for shape in parameter_shapes(model).values())
+    if model.num_parameters is None:
+        raise ConfigError(f"model._target_={model.class_path}: the config does not record the parameter count.")
+    return model.num_parameters
 
 
 def check_attention_settings(model: LlamaConfig) -> Iterator[str]:

@@ -44,7 +44,8 @@ def run_dir(tmp_path: Path) -> Path:
 @pytest.fixture
 def overrides(common_overrides: list[str], run_dir: Path) -> list[str]:
     """The overrides that all cases share, for a run in `run_dir`."""
-    return [*common_overrides, f"run.output_dir={run_dir.parent}", f"run.name={run_dir.name}"]
+    short_batches = "training.epoch_boundary=exact"  # by default, only the published sizes have them
+    return [*common_overrides, short_batches, f"run.output_dir={run_dir.parent}", f"run.name={run_dir.name}"]
 
 
 @pytest.fixture

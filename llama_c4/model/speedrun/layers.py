@@ -1,7 +1,7 @@
 """Building blocks of the NanoGPT speedrun model: attention, MLP, norm and gates. `speedrun.model` wires them together.
 
 These are functions rather than modules, because the weights of all layers are stacked into a few parameters ("banks").
-See `layout.AttentionLayer` for the three kinds of attention layer: narrow, wide and paired. A gate is a
+See `speedrun_layout.AttentionLayer` for the three kinds of attention layer: narrow, wide and paired. A gate is a
 per-token scale factor; two small MLPs, gate networks 0 and 1, compute the gates from the residual stream.
 
 Notation: T sequence length, C hidden size, D default head size (C/6), H heads, K a layer's head size, F MLP width.
@@ -19,12 +19,12 @@ from torch import Tensor
 from torch.nn.attention.flex_attention import BlockMask
 
 from llama_c4.config.schema import SpeedrunConfig, WindowConfig
+from llama_c4.config.speedrun_layout import ATTENTION_LAYERS, NUM_HEADS, head_sizes
 from llama_c4.model.ops.attention import CausalAttention, find_earliest_keys, find_segment_starts
 from llama_c4.model.ops.flex_attention import build_block_mask
 from llama_c4.model.ops.fused import apply_interleaved_rope
 from llama_c4.model.ops.linear import linear
 from llama_c4.model.ops.sliced_attention import build_sliced_masks, sliced_attention
-from llama_c4.model.speedrun.layout import ATTENTION_LAYERS, NUM_HEADS, head_sizes
 
 NORM_EPS = 2.0**-23
 ROPE_BASE = 1024

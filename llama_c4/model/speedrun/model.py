@@ -31,20 +31,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from llama_c4.config.schema import SpeedrunConfig
-from llama_c4.model.language_model import LinearHeadModel
-from llama_c4.model.ops.attention import CausalAttention, build_attention
-from llama_c4.model.ops.cross_entropy import LossImpl, Softcap
-from llama_c4.model.speedrun.layers import (
-    ForwardContext,
-    SavedActivations,
-    apply_attention,
-    apply_mlp,
-    build_attention_inputs,
-    precise_linear,
-    rms_norm,
-    select_gates,
-)
-from llama_c4.model.speedrun.layout import (
+from llama_c4.config.speedrun_layout import (
     ATTENTION_LAYERS,
     GATE_CHANNELS,
     NUM_GROUPS,
@@ -57,6 +44,19 @@ from llama_c4.model.speedrun.layout import (
     head_sizes,
     parameter_shapes,
     receptive_field,
+)
+from llama_c4.model.language_model import LinearHeadModel
+from llama_c4.model.ops.attention import CausalAttention, build_attention
+from llama_c4.model.ops.cross_entropy import LossImpl, Softcap
+from llama_c4.model.speedrun.layers import (
+    ForwardContext,
+    SavedActivations,
+    apply_attention,
+    apply_mlp,
+    build_attention_inputs,
+    precise_linear,
+    rms_norm,
+    select_gates,
 )
 from llama_c4.runtime.seeding import make_generator
 

@@ -141,6 +141,7 @@ def find_branch_update(plan: TrainingPlan, origin: Origin) -> int:
     if index == plan.num_updates or plan.update(index).first_sequence != sequences:
         raise ConfigError(
             f"{subject}, in the middle of an update at this batch size and evaluation interval. Set "
+            f"training.batch_tokens to a divisor of {origin.targets}. Or allow short batches: set "
             f"training.epoch_tokens to {origin.targets} or a divisor of it, with training.epoch_boundary=exact."
         )
     return index

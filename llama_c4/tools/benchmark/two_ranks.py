@@ -32,6 +32,7 @@ SHARED_OVERRIDES = (
     *("model=tiny", "model.context_length=16", "model.vocab_size=64", "lr_schedule.warmup_steps=2"),
     *("data=markov", "data.train_tokens=8192", "data.validation_tokens=512", "data.successors=4"),
     *("training.batch_tokens=128", "training.micro_batch_size=2", "training.epoch_tokens=320"),
+    "training.epoch_boundary=exact",  # a short batch gives the ranks unequal shares
     *("training.total_tokens=640", "evaluation.subset_blocks=8", "logging.log_every=1", "logging.progress=off"),
     *("runtime.precision=float64", "runtime.compile=false", "runtime.threads=1", "runtime.cuda_graph=false"),
 )

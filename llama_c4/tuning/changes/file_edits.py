@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from llama_c4.config.budget import EXACT_BOUNDARY
 from llama_c4.config.conf_files import split_config_dirs
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
@@ -191,6 +192,8 @@ def _list_surplus(
         explained_keys.update(INHERITED_KEYS, SIZE_KEYS)
     surplus = []
     for override in read_overrides(split_config_dirs(template.overrides)[1]).task:
+        if override.text == EXACT_BOUNDARY:  # see `began_with_exact`
+            continue
         if override.key not in explained_keys and is_recipe_key(override.key) and not is_group_rate(override.key):
             surplus.append(override.text)
     return surplus

@@ -21,12 +21,12 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def run_upgraded(tmp_path):
-    """Run a command with a copy of llama_c4 whose evaluation intervals end at whole updates by default."""
+    """Run a command with a copy of llama_c4 whose evaluation intervals end in short batches by default."""
     root = tmp_path / "upgrade"
     copy_config_package(root, conf=root / "conf")
     defaults = root / "conf/training/default.yaml"
     lines = [line for line in defaults.read_text().splitlines() if not line.startswith("epoch_boundary:")]
-    defaults.write_text("\n".join([*lines, "epoch_boundary: whole_updates"]))
+    defaults.write_text("\n".join([*lines, "epoch_boundary: exact"]))
 
     def run(*arguments):
         command = [sys.executable, "-m", "llama_c4", *arguments]
@@ -37,8 +37,9 @@ def run_upgraded(tmp_path):
 
 
 def build_command(kind, cache, file):
-    """Build a command whose runs have short batches, so that their losses depend on the changed default."""
+    """Build a command whose runs' losses depend on the changed default."""
     overrides = [*SHAPE, *DATA, *BUDGET, "runtime=cpu", "runtime.threads=1", f"data.cache_dir={cache}"]
+    overrides.remove("training.epoch_boundary=exact")
     if kind == "study":
         return ["tune", *overrides, "runtime.seed=1,2", "optim.lr=0.04", "--search", "optim.lr=0.02:0.08"]
     first = {"axes": {"optim.lr": [0.002, 0.01]}, "promote": {"top": 1}}

@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from llama_c4.config import speedrun_layout as layout
 from llama_c4.config.schema import SpeedrunConfig
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
 from llama_c4.model import accounting
@@ -16,7 +17,7 @@ from llama_c4.model.compiled import compile_loss
 from llama_c4.model.family import get_family
 from llama_c4.model.ops.attention import find_earliest_keys, reference_attention
 from llama_c4.model.ops.sliced_attention import build_sliced_masks, sliced_attention
-from llama_c4.model.speedrun import layers, layout
+from llama_c4.model.speedrun import layers
 from llama_c4.model.speedrun.layers import compute_frequencies_and_scale
 from llama_c4.model.speedrun.model import Speedrun
 from llama_c4.run.compose import compose_config

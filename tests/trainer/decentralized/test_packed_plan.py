@@ -47,8 +47,9 @@ def test_every_update_of_every_preset_divides_among_the_workers(model: str, topo
 
 
 def test_indivisible_interval_is_rejected_with_a_valid_one() -> None:
+    interval = ["training.epoch_tokens=10202112", "training.epoch_boundary=exact"]
     with pytest.raises(ConfigError, match=r"interval 1 .* 9963 sequences.* 4 workers.*epoch_tokens=10203136"):
-        build_run_plan(compose_config(["topology=packed4_awc", "training.epoch_tokens=10202112"]))
+        build_run_plan(compose_config(["topology=packed4_awc", *interval]))
 
 
 def test_indivisible_budget_is_rounded_down() -> None:
