@@ -125,7 +125,7 @@ SUPPORTED_SETTINGS = """
     training.tokens_per_parameter training.total_* training.epoch_* training.batch_tokens training.micro_batch_size
     evaluation.subset_* evaluation.batch_size evaluation.full_at_end logging.log_every
     runtime.*seed runtime.device runtime.precision runtime.compile runtime.threads runtime.fit_micro_batch
-    run.name run.output_dir run.choices run.overrides evaluation.samples
+    run.name run.output_dir run.choices run.overrides run.interpolated evaluation.samples
 """
 
 

@@ -131,14 +131,13 @@ def _check_shard_size(overrides: list[str], config: RunConfig) -> None:
 
 def minimize_overrides(overrides: list[str]) -> list[str]:
     """Shorten the overrides as far as possible without changing the token cache, training or evaluation."""
-    from llama_c4.config.composition.overruled_choices import ignore_overruled_choices
     from llama_c4.config.identity import recipe_identity
     from llama_c4.config.pretrained.hub import forbid_downloads
     from llama_c4.run.compose import compose_config
 
     def compute_identity(candidate: list[str]) -> object:
         try:
-            with forbid_downloads(), ignore_overruled_choices():
+            with forbid_downloads():
                 config = compose_config(candidate)
         except ConfigError:
             return None

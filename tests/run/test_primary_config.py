@@ -107,11 +107,11 @@ def test_edit_of_a_base_changes_the_hash() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("choice", ["model=50m", "experiment=deep", "optim=sgd"])
-def test_overruled_choice_gets_a_warning(choice: str, capsys: Capture) -> None:
+def test_overruled_choice_is_recorded(choice: str) -> None:
     write(HEADER + "model: {num_layers: 3}")
     write("model: {num_layers: 30}", "experiment/deep")
     assert main(["train", *MINE, choice, "--cfg", "job", "-p", "optim.name"]) == 0
-    assert ("model.num_layers" in capsys.readouterr().err) == (choice != "optim=sgd")
+    assert ("model.num_layers" in " ".join(llama_c4.compose(*MINE, choice).run.overruled)) == (choice != "optim=sgd")
 
 
 @pytest.mark.slow

@@ -7,7 +7,6 @@ import pytest
 
 from llama_c4.commands.main import main
 from llama_c4.launch.campaign.definition import load_definition
-from llama_c4.log import log_once
 from llama_c4.tuning.presentation.charts import build_tuning_charts
 from llama_c4.tuning.presentation.tables import name_arms
 from llama_c4.tuning.results import collect_results
@@ -23,33 +22,38 @@ OWN_DECAY = "optim.weight_decay=0.1 optim.groups.all.weight_decay=0.1"
 TWO_ARMS = ["--arm=base=", "--arm=idea=optim.eps=1e-6", "--no-speedup"]
 
 
-def list_rate_warnings(caplog):
-    warnings = [record.message for record in caplog.records if record.levelname == "WARNING"]
-    caplog.clear()
-    log_once.cache_clear()
-    return [text for text in warnings if "optim.lr" in text]
+def skip_checks(monkeypatch):
+    """Start a study as a release before 0.22 did."""
+    monkeypatch.setattr("llama_c4.tuning.configure.check_new_runs", lambda *args, **options: None)
 
 
 def read_deeper_keys():
     return list(load_definition(Path("study/deeper.yaml")).search.keys)
 
 
-def test_only_a_new_arm_is_reported_and_the_fix_silences_the_warning(lab, caplog):
-    list_rate_warnings(caplog)
+def test_only_a_new_arm_is_refused_and_the_fix_works(lab, capsys, monkeypatch):
     arms = ["--arm=base=", f"--arm=port={OWN_RATES}", "--no-speedup"]
-    assert lab.start(*arms) == 0
-    (warning,) = list_rate_warnings(caplog)
-    assert "port" in warning and "no effect" not in warning
-    assert lab.start(*arms) == 0
-    assert not list_rate_warnings(caplog)
-
-    fix = warning.rpartition(" set ")[2]
+    assert lab.start(*arms) == 2 and not lab.trained
+    error = capsys.readouterr().err
+    assert "arm port: optim.lr" in error
+    fix = error.strip().rpartition(" set ")[2]
     assert lab.start("--arm=base=", f"--arm=port={OWN_RATES} {fix}", "--no-speedup", folder="fixed") == 0
-    assert not list_rate_warnings(caplog)
+
+    with monkeypatch.context() as patch:
+        skip_checks(patch)
+        assert lab.start(*arms) == 0
+    assert lab.start(*arms) == 0
+
+
+def test_plan_lists_how_torchs_muon_differs(lab, capsys):
+    assert lab.start("--arm=muon=optim=muon", "--arm=torch=optim._target_=torch.optim.Muon", "--dry-run") == 0
+    plan = capsys.readouterr().out
+    assert "adjust_lr_fn=match_rms_adamw" in plan and "0.35 x optim.lr" in plan
 
 
 @pytest.mark.parametrize(("rates", "is_unused"), [(OWN_RATES, True), (OTHER_RATES, False)])
-def test_tables_give_the_rates_that_trained(lab, capsys, rates, is_unused):
+def test_tables_give_the_rates_that_trained(lab, capsys, monkeypatch, rates, is_unused):
+    skip_checks(monkeypatch)
     lab.best_rates["adamw"] = 0.02
     assert lab.start(*rates.split(), "--no-speedup") == 0
     groups = lab.trained[-1].optim.groups

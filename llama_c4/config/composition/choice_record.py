@@ -6,11 +6,15 @@ They are settings so that every launcher, checkpoint and export carries them, bu
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+from omegaconf import DictConfig, OmegaConf
 
 from llama_c4.config.composition.hydra_files import LoadedFile, list_selected_groups
 from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names
-from llama_c4.config.dotted_keys import get_dotted
+from llama_c4.config.dotted_keys import flatten_keys, get_dotted
 from llama_c4.config.fields import select_recipe_keys
 from llama_c4.config.validation.validate import Tree
 
@@ -36,6 +40,18 @@ def record_choices(
         if not is_built_in or _still_applies(tree, group, str(choice), group_files, is_overridden=group in overridden):
             entries.append(f"{group}={choice}#{hash_files(group_files)}")
     return {"choices": entries, "overrides": select_recipe_keys(overridden)}
+
+
+def list_interpolated_keys(config: DictConfig, tree: Tree) -> list[str]:
+    """List the recipe settings that other recipe settings are computed from."""
+    unresolved: Any = OmegaConf.to_container(config)
+    keys = set(tree["run"].get("interpolated", ()))  # a saved config has only the results
+    formulas = {key: str(value) for key, value in flatten_keys(unresolved).items() if "${" in str(value)}
+    for key in select_recipe_keys(formulas):
+        for dots, name in re.findall(r"(?:\$\{|oc\.select:)\s*(\.*)([\w.]+)", formulas[key]):
+            parents = key.split(".")[: -len(dots)] if dots else []  # ${.lr} is relative
+            keys.add(".".join([*parents, name]))
+    return select_recipe_keys(key for key in keys if key.partition(".")[0] in tree)
 
 
 def _still_applies(tree: Tree, group: str, choice: str, files: Sequence[LoadedFile], *, is_overridden: bool) -> bool:

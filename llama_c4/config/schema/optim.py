@@ -349,7 +349,7 @@ class CustomOptimConfig(_OptimBase, CustomClass):
     """Peak learning rate."""
     weight_decay: NonNegativeFloat = recipe()
     """Weight decay of tensors with two or more dimensions, as the class implements it. Norm scales are not decayed.
-    The default is 0, whatever the class's own default, and a run warns if you leave it unset."""
+    The default is 0. A class with another default needs a value."""
     grad_clip: PositiveFloat | None = recipe()
     """Gradient clipping: maximum global gradient norm. null measures the norm without clipping."""
     is_decay_unset: bool = observation(before=False, default=False, tags={"not_inherited", "derived"})

@@ -201,7 +201,7 @@ def _list_chosen_keys(config: RunConfig, request: Request, recorded: Mapping[str
             if file.group == "experiment":
                 keys.update(key for key, value in file.settings.items() if value is not None and "${" not in str(value))
     keys.add("model._target_")
-    if config.optim.name == "custom" and not getattr(config.optim, "is_decay_unset", False):
+    if config.optim.name == "custom":
         keys.add("optim.weight_decay")
     if config.model.name == "custom":
         keys.discard("model.name")  # next to a target, it would become an argument

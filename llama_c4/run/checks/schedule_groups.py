@@ -4,59 +4,49 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
-from llama_c4.config.errors import ConfigError
 from llama_c4.config.param_groups import get_reference_lr
 from llama_c4.config.schema import CustomScheduleConfig, RunConfig
 from llama_c4.config.workers import select_worker
-from llama_c4.config.world import read_rank_info
 from llama_c4.optim.build import plan_optimizers
 from llama_c4.optim.custom.plan import CustomPlan
 from llama_c4.optim.custom.schedule import compare_on_groups, takes_optimizer
 from llama_c4.run.checks.estimate import build_run_plan
 from llama_c4.run.checks.optimizer import build_model_without_storage
-from llama_c4.run.state import inspect_run
-from llama_c4.runtime.distributed.torchrun_env import warn_once
 
 _CALLBACK_HINT = (
     "Change the groups in a callback's on_before_optimizer_step instead, as in docs/how_to.md#port-a-training-script."
 )
 
 
-def check_schedule_groups(config: RunConfig, folder: Path) -> None:
-    """Step a custom scheduler on copies of the run's groups, and report what the stand-in hides from it.
-
-    Raises:
-        ConfigError: The groups get different rates, and the run is new. A stored run only gets a warning.
-    """
+def describe_lost_effects(config: RunConfig) -> str | None:
+    """Step a custom scheduler on copies of the run's groups, and explain the error if the stand-in hides an effect."""
     schedule = config.lr_schedule
     if not isinstance(schedule, CustomScheduleConfig) or not takes_optimizer(schedule):
-        return
+        return None
     num_updates = build_run_plan(config).num_updates
     groups = list(_iter_groups(config, num_updates))
     effects = compare_on_groups(schedule, groups, peak_lr=get_reference_lr(config.optim), num_updates=num_updates)
     subject = f"lr_schedule._target_={schedule.class_path}"
 
     if effects.has_rates_per_group:
-        problem = (
+        return (
             f"{subject} gives the parameter groups different rates, but a schedule sets one rate for the whole run, so "
             f"all groups would follow the same function. {_CALLBACK_HINT}"
         )
-        # The other ranks need not see the folder.
-        if read_rank_info().rank == 0 and inspect_run(config, folder, in_sweep=True).action in ("start", "restart"):
-            raise ConfigError(problem)
-        warn_once(problem)
-    elif effects.has_other_rates:
-        warn_once(
+    if effects.has_other_rates:
+        return (
             f"{subject} gives other rates for this run's parameter groups than for the stand-in group from which the "
             "run takes its rates. Pass what it reads from the groups as an argument."
         )
     for key in effects.changed_options:
-        warn_once(
-            f'{subject} sets group["{key}"], which has no effect: a schedule sets only the rate. {_CALLBACK_HINT}'
-        )
+        problem = f'{subject} sets group["{key}"], which has no effect: a schedule sets only the rate. {_CALLBACK_HINT}'
+        if key == "momentum" and config.optim.name == "sgd":
+            return f"{problem} Also select optim=heavy_ball, because optim=sgd has no momentum."
+        if any(key in group for group in groups):  # any other key has no effect in torch either
+            return problem
+    return None
 
 
 def _iter_groups(config: RunConfig, num_updates: int) -> Iterator[dict[str, Any]]:

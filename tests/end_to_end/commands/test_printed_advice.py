@@ -140,8 +140,8 @@ CASES = {
         {"model.hidden_size": [16, 16], "training.checkpoint_policy": ["final", "interval"]},
     ),
     "overruled_model_file": Case(
-        f"train --config-dir=conf model=mine {SHORT} topology=packed4_awc --cfg job",
-        r"does not change (\S+) \(\S+ instead of (\S+)\).* on the command line(?!.*preset\.)",
+        f"train --config-dir=conf model=mine {SHORT} topology=packed4_awc",
+        r"does not change .*, or add (optim\.lr)=(\S+)\n",
         [f"train --config-dir=conf model=mine {SHORT} topology=packed4_awc {{0}}={{1}}"],
         {"optim.lr": [0.03]},
     ),

@@ -24,6 +24,7 @@ NAMES = sorted(path.stem for path in EXAMPLES.glob("*.py"))
 YAML_FILES = {
     "app": "app.yaml",
     "lion": "conf/optim/lion.yaml",
+    "my_muon": "conf/optim/my_muon.yaml",
     "signsgd": "conf/optim/signsgd.yaml",
     "sophia": "conf/optim/sophia.yaml",
 }

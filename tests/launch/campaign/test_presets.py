@@ -99,14 +99,13 @@ def test_override_of_a_preset_acts_as_in_the_original_command(change):
         ("optim.beta2=0.9", "optim=adamw_b2_099", "optim.beta2"),
     ],
 )
-def test_choice_that_a_preset_overrules_gets_a_warning(command, choice, key, capsys):
+def test_choice_that_a_preset_overrules_is_recorded(command, choice, key):
     write_preset(command)
-    compose_preset(choice)
-    assert f"{choice} does not change {key}" in capsys.readouterr().err
+    assert f"{choice} does not change {key}" in " ".join(compose_preset(choice).run.overruled)
 
 
-def test_preset_of_a_subclass_follows_another_size_without_a_warning(capsys):
+def test_preset_of_a_subclass_follows_another_size():
     target = "model._target_=tests.llama_variants.NoPositions"
     write_preset(target)
     assert compose_preset("model=50m").model == compose_config([target, "model=50m"]).model
-    assert capsys.readouterr().err == ""
+    assert compose_preset("model=50m").run.overruled == ()

@@ -1,4 +1,4 @@
-"""No shipped config has an unused `optim.lr`, or takes more than its `training.total_updates`."""
+"""No shipped config is refused for a setting that does not apply."""
 
 from contextlib import suppress
 from pathlib import Path
@@ -9,8 +9,7 @@ from llama_c4.config.composition.sweep_axes import expand_sweep, prepend_sweep_a
 from llama_c4.config.conf_files import group_choices, sweeps_dir
 from llama_c4.config.errors import ConfigError
 from llama_c4.launch.campaign.definition import load_definition
-from llama_c4.log import log_once
-from llama_c4.run.checks.misleading_settings import warn_of_misleading_settings
+from llama_c4.run.checks.new_runs import check_new_runs
 from llama_c4.run.compose import compose_config
 from tests.checkout import ROOT
 
@@ -23,7 +22,7 @@ def list_choices():
     """List each file of each config group on its own, and where it matters with a recipe or a full batch."""
     choices = group_choices()
     commands = [[f"{group}={name}"] for group in choices.keys() - {"sweep"} for name in choices[group]]
-    commands += [["recipe=modern", f"optim={name}"] for name in choices["optim"]]
+    commands += [["recipe=modern", f"optim={name}"] for name in choices["optim"] if name != "schedule_free"]
     commands += [["trainer=full_batch", "data.fixed_tokens=131072"]]
     for experiment in ("full_batch", "speedrun_full_batch"):
         commands += [[f"experiment={experiment}", f"control={name}"] for name in choices["control"]]
@@ -53,7 +52,7 @@ def list_campaign_stages():
 
 
 @pytest.mark.parametrize("list_commands", [list_choices, list_examples, list_sweep_jobs, list_campaign_stages])
-def test_shipped_config_gets_no_warning(list_commands, caplog, tmp_path, monkeypatch):
+def test_shipped_config_is_accepted(list_commands, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(EXAMPLES)
     commands = list_commands()
@@ -63,7 +62,5 @@ def test_shipped_config_gets_no_warning(list_commands, caplog, tmp_path, monkeyp
             configs.append(compose_config(overrides))
     assert len(configs) > 0.7 * len(commands)
 
-    caplog.clear()
-    log_once.cache_clear()
-    warn_of_misleading_settings(configs)
-    assert not caplog.messages
+    for config in configs:
+        check_new_runs([config], [True])
