@@ -213,7 +213,8 @@ class DynamicsRecorder:
         with self._timed("norms"):
             events = self._detect_events(snapshot) if self._config.on_event else []
         if names := list_due(self._config, snapshot.number, after_event=bool(events)):
-            self._record(snapshot, names, events)
+            with self._use_step_rates(snapshot):
+                self._record(snapshot, names, events)
 
         if self._mean_loss is None:
             self._mean_loss = snapshot.loss
@@ -241,14 +242,24 @@ class DynamicsRecorder:
                 events.append("unstable")  # to second order, the previous update increased the loss
         return events
 
+    @contextmanager
+    def _use_step_rates(self, snapshot: Snapshot) -> Iterator[None]:
+        """Give the groups the rates of the measured step. A resume or a callback may have changed them since."""
+        groups = self._run.optimizer.param_groups
+        present_lrs = [group["lr"] for group in groups]
+        set_lr(self._run.optimizer, snapshot.lr)
+        for group, lr in zip(groups, snapshot.group_lrs or (), strict=False):
+            group["lr"] = lr
+        try:
+            yield
+        finally:
+            for group, lr in zip(groups, present_lrs, strict=True):
+                group["lr"] = lr
+
     def _record(self, snapshot: Snapshot, names: Collection[str], events: Collection[str]) -> None:
         """Take the named measurements at the weights from before the update, and write their files and row."""
         assert snapshot.weights is not None
         failed: list[str] = []
-        # A resume or a callback may have changed the rates since the step.
-        set_lr(self._run.optimizer, snapshot.lr)
-        for group, lr in zip(self._run.optimizer.param_groups, snapshot.group_lrs or (), strict=False):
-            group["lr"] = lr
         with preserve_state(self._model), swap_weights(self._parameters, self._layout, snapshot.weights):
             pending = [name for name in STATISTICS if name in names and name not in self._results]
             if pending:
