@@ -80,5 +80,5 @@ def test_assigned_roles_are_part_of_the_recipe_and_are_checked(lab: Lab) -> None
 
 
 def test_a_muon_class_leaves_stacked_matrices_to_adam_with_a_warning(lab: Lab) -> None:
-    lab.train("optim=custom", "optim._target_=torch.optim.Muon")
+    lab.train("optim=custom", "optim._target_=torch.optim.Muon", "optim.weight_decay=0")
     assert "Adam updates the stacked matrices layers" in lab.output
