@@ -416,7 +416,7 @@ def test_an_upgraded_library_must_be_accepted_and_only_one_of_its_versions(campa
     options = {"rates": RATES[:1], "num_stages": 1}
     with open_project(tmp_path / "project") as project:
         os.chdir(tmp_path)
-        project.write("mine.py", "import numpy, torch\nclass Mine(torch.optim.AdamW):\n    tiny = numpy.float32(0)")
+        project.write("mine.py", "import numpy, torch\nclass Mine(torch.optim.Adam):\n    tiny = numpy.float32(0)")
         target = "optim._target_=mine.Mine"
         campaign("trained", target, **options)
         (run,) = scan(Path("trained"))
