@@ -315,19 +315,6 @@ def has_hooks(model: nn.Module, *, recurse: bool = True, parameters: bool = Fals
     return True  # this version of torch lacks one of the private names
 
 
-def list_hook_tables(model: nn.Module) -> list[dict[int, Any]]:
-    """List the tables, handle id → hook, of a model's modules and parameters, and the global forward ones."""
-    tables: list[Any] = []
-    with SkipIfMissing():
-        tables += [torch_module._global_forward_hooks, torch_module._global_forward_pre_hooks]
-        for module in model.modules():
-            tables += [module._forward_hooks, module._forward_pre_hooks]
-            tables += [module._backward_hooks, module._backward_pre_hooks]
-        for p in model.parameters():
-            tables += [p._backward_hooks, p._post_accumulate_grad_hooks]
-    return [table for table in tables if table]
-
-
 def module_fingerprint(model: nn.Module) -> tuple[object, ...]:
     """Return a value that compares unequal once a submodule is replaced or a `forward` method is patched."""
     return tuple((module, type(module), module.forward) for module in model.modules())

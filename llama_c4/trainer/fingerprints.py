@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
@@ -16,22 +16,17 @@ SAMPLE_SIZE = 64
 """The largest number of elements that `summarize_values` samples from a tensor."""
 
 
-def iter_leaves(value: Any, replace: Callable[[Any], Any] | None = None) -> Iterator[Any]:
-    """Yield the values in Python's own nested containers, in order. Other mappings may read files, and stay closed.
-
-    Args:
-        replace: Converts each value first, such as an object to the dict of its attributes.
-    """
+def iter_leaves(value: Any) -> Iterator[Any]:
+    """Yield the values in Python's own nested containers, in order. Other mappings may read files, and stay closed."""
     visited: dict[int, Any] = {}  # keeps each container alive, so that its id is not reused
     pending = [value]
     while pending:
         item = pending.pop()
-        contents = item if replace is None else replace(item)
-        if not isinstance(contents, CONTAINERS):
-            yield contents
+        if not isinstance(item, CONTAINERS):
+            yield item
         elif id(item) not in visited:
             visited[id(item)] = item
-            children = list(dict.values(contents) if isinstance(contents, dict) else contents)
+            children = list(dict.values(item) if isinstance(item, dict) else item)
             pending += reversed(children)
 
 

@@ -208,8 +208,8 @@ def test_a_run_of_an_earlier_version_resumes_with_one_warning(compose, run, obse
 
     def save_as_version_0_21(runner):
         state = state_dict(runner)
-        del state["tolerates_observers"]
-        return state | {"own_state_keys": []}
+        callbacks = {"c": state["callbacks"]["c"] | {"options": []}}
+        return {"callbacks": callbacks, "started_update": state["started_update"], "own_state_keys": []}
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(CallbackRunner, "state_dict", save_as_version_0_21)
