@@ -158,7 +158,7 @@ def test_arms_take_what_the_user_left_unset_and_the_token_count_from_the_baselin
     assert list(configs["unset"].optim.init_args["betas"]) == [0.9, 0.98]
     assert "optim.weight_decay: 0.2 → 0.0" in study.list_differences("zero")
     assert configs["model"].model.num_parameters > stage.parameters
-    assert configs["model"].training.total_tokens == stage.tokens == 20 * stage.parameters
+    assert configs["model"].training.total_tokens == stage.tokens == 20 * stage.parameters // 128 * 128
 
 
 @pytest.mark.slow
@@ -167,7 +167,7 @@ def test_only_a_named_budget_that_differs_from_the_baselines_setting_is_an_arms_
     study = configure(arms=["base=", f"same={wide}=20", f"own={wide}=10"]).study
     stage = study.tuning.stages["size-1"]
     assert list_starts(study)["same"].training.total_tokens == stage.tokens
-    assert stage.own_tokens == {"own": 10 * 5168}  # its own parameters, as in `train`
+    assert stage.own_tokens == {"own": 10 * 5168 // 128 * 128}  # its own parameters, in whole batches
 
 
 @pytest.mark.slow
@@ -185,9 +185,11 @@ def test_mup_arm_gets_its_base_width_and_slope():
 
 
 @pytest.mark.slow
-def test_search_omits_batches_that_the_evaluation_interval_would_limit():
-    study = configure("training.epoch_tokens=256", search=["training.batch_tokens=128:1024"]).study
-    assert get_axes(study)[0].values == [128, 176, 256]
+@pytest.mark.parametrize(("boundary", "largest"), [("auto", 1024), ("exact", 256)])
+def test_search_omits_batches_that_the_evaluation_interval_would_limit(boundary, largest):
+    interval = ["training.epoch_tokens=256", f"training.epoch_boundary={boundary}"]
+    study = configure(*interval, search=["training.batch_tokens=128:1024"]).study
+    assert get_axes(study)[0].values[-1] == largest
 
 
 @pytest.mark.slow
