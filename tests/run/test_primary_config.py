@@ -131,10 +131,10 @@ def test_own_train_yaml_gets_a_warning_whose_advice_works(caplog: pytest.LogCapt
     ("defaults", "is_lost"),
     [("_self_, train, override model: 50m", True), ("train, override model: 50m, _self_", False)],
 )
-def test_values_that_lose_by_order_name_self(defaults: str, is_lost: bool, caplog: pytest.LogCaptureFixture) -> None:
+def test_values_that_lose_by_order_name_self(defaults: str, is_lost: bool) -> None:
     write(f"defaults: [{defaults}]\noptim: {{lr: 0.123}}")
     assert (llama_c4.compose(*MINE, "optim=sgd").optim.lr != 0.123) == is_lost
-    assert ("_self_" in caplog.text) == is_lost
+    assert ("_self_" in " ".join(llama_c4.compose(*MINE).run.overruled)) == is_lost
 
 
 def test_one_wrong_choice_gives_one_error() -> None:
