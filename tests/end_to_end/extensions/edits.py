@@ -1,7 +1,9 @@
 """Callbacks and schedulers that change the optimizer, as training scripts do."""
 
 import copy
+import itertools
 import random
+from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
@@ -92,16 +94,6 @@ class SavesNothing(LazySchedule):
     def load_state_dict(self, state): ...
 
 
-class LateBases(SavesNothing):
-    """Reads two bases in its first update, on one rank."""
-
-    def on_before_optimizer_step(self, run):
-        group = run.optimizer.param_groups[0]
-        if run.rank == self.how and self.base is None:
-            self.base, self.other_base = group["betas"]
-        group["betas"] = (0.5, 0.6 + 0.1 * self.how)
-
-
 class ListBase(SavesNothing):
     """Gives the groups its base list, and later replaces it. It also saves and loads the groups."""
 
@@ -149,22 +141,6 @@ class Holds:
             run.optimizer.param_groups[0]["weight_decay"] = 9.0
 
 
-class Timed(SetDecay):
-    """Has an attribute that no result depends on."""
-
-    def on_update_start(self, run):
-        self.last_step = run.step
-
-    def state_dict(self):
-        return {}
-
-    def load_state_dict(self, state): ...
-
-
-class Forgetful(SetDecay):
-    on_update_start = Timed.on_update_start
-
-
 class HookSchedule:
     def __init__(self, code):
         self.code = code
@@ -175,23 +151,77 @@ class HookSchedule:
         )
 
 
-class Scheduled:
-    def __init__(self, name):
-        self.name = name
+class RollBack:
+    """Loads the optimizer's initial state after update 2."""
 
     def on_train_start(self, run):
-        argument = 2 if self.name == "StepLR" else lambda step: 1.0
-        self.scheduler = getattr(torch.optim.lr_scheduler, self.name)(run.optimizer, argument)
+        self.initial = copy.deepcopy(run.optimizer.state_dict())
 
-    def state_dict(self):
-        return {}
-
-    def load_state_dict(self, state): ...
+    def on_update_end(self, run):
+        if run.step == 2:
+            run.optimizer.load_state_dict(self.initial)
 
 
-class Snapshot:
+class ScalesWeights:
     def on_train_start(self, run):
-        self.initial = [p.detach().clone() for p in run.model.parameters()]
+        next(run.model.parameters()).data.mul_(0.5)
+
+
+class LateRate:
+    """Trains at half the rate that it finds before its first step."""
+
+    def on_update_start(self, run):
+        vars(self).setdefault("base", run.optimizer.param_groups[0]["lr"])
+
+    def on_before_optimizer_step(self, run):
+        for group in run.optimizer.param_groups:
+            group["lr"] = self.base / 2
+
+
+class Hooks:
+    """Damps the final norm's output with a hook."""
+
+    def __init__(self, how):
+        self.how = how
+
+    def register(self, run):
+        self.handle = run.model.norm.register_forward_hook(lambda module, inputs, output: output / 2)
+
+    def on_train_start(self, run):
+        if self.how == "removed":
+            self.register(run)
+
+    def on_update_start(self, run):
+        if self.how == "per update" or (self.how == "late" and run.step == 2):
+            self.register(run)
+
+    def on_update_end(self, run):
+        if self.how == "per update" or (self.how == "removed" and run.step == 1):
+            self.handle.remove()
+
+
+class Teacher:
+    """Holds a frozen model, and writes the number of its calls and the budget to a file."""
+
+    def __init__(self):
+        self.teacher = torch.nn.Linear(8, 8).requires_grad_(False)
+        self.num_calls = 0
+
+    def on_train_start(self, run):
+        self.file = str(run.folder / "progress.txt")
+        self.total_steps = run.total_steps
+
+    def on_update_end(self, run):
+        self.num_calls += 1
+        Path(self.file).write_text(f"{self.num_calls} of {self.total_steps}")
+
+
+class OwnBackward:
+    def on_micro_batch_start(self, run):
+        self.tokens = run.tokens
+
+    def on_before_optimizer_step(self, run):
+        run.model(self.tokens).square().sum().backward()
 
 
 class StepSize:
@@ -213,13 +243,8 @@ class StepHook:
         run.optimizer.register_step_pre_hook(hook)
 
 
-class Counter:
-    def __init__(self):
-        self.count = 0
-
-
 class Keeps:
-    """Keeps one kind of value in `self.kept`."""
+    """Creates one kind of value in its first update. Each later update changes it, and scales the weights by it."""
 
     def __init__(self, what):
         self.what = what
@@ -227,32 +252,25 @@ class Keeps:
     def on_update_end(self, run):
         weight = next(run.model.parameters())
         if run.step == 1:
+            flat = torch.ones(4)
             self.kept = {
-                "number": 0,
-                "tensors": {"a": [weight.detach().clone()]},
                 "module": copy.deepcopy(run.model),
-                "object": Counter(),
-                "generator": torch.Generator(),
-                "constant": torch.ones(3),
-                "references": [run, run.model, weight, weight.data, run.optimizer, *run.optimizer.param_groups],
+                "views": (flat, flat[2:]),
+                "ids": {id(weight): 1},
+                "references": [run, weight.data, run.optimizer.param_groups[0]],
+                "iterator": itertools.count(),
             }[self.what]
-        elif self.what == "number":
-            self.kept += 1
-        elif self.what == "tensors":
-            self.kept["a"][0].data.lerp_(weight.data, 0.5)
         elif self.what == "module":
-            self.kept.load_state_dict(run.model.state_dict())
-        elif self.what == "object":
-            self.kept.count += 1
-        elif self.what == "generator":
-            torch.rand((), generator=self.kept)
-
-
-class KeepsOnPurpose(Keeps):
-    def state_dict(self):
-        return {}
-
-    def load_state_dict(self, state): ...
+            with torch.no_grad():
+                weight.mul_(self.kept(torch.tensor([[1, 2]])).mean().exp())
+        elif self.what == "views":
+            self.kept[0].mul_(0.9)
+            weight.data.mul_(self.kept[1][0])
+        elif self.what == "ids":
+            self.kept[id(weight)] += 1
+            weight.data.div_(self.kept[id(weight)])
+        elif self.what == "references":
+            self.kept[1].mul_(1 - self.kept[0].step * self.kept[2]["lr"])
 
 
 class RunningLoss(torch.nn.Module):

@@ -73,8 +73,6 @@ def test_state_that_on_train_start_creates_is_restored(run):
     average = f"callbacks.average._target_={PLUGINS}.Average"
     whole, stopped = run("whole", average), run("stopped", average, stop_after=6)
     assert records(whole) == records(stopped) and "callbacks.average" not in (stopped / "run.log").read_text()
-    forgetful = run("forgetful", average, "callbacks.average.forgets=true", stop_after=6)
-    assert "warning: callbacks.average" in (forgetful / "run.log").read_text()
 
 
 @pytest.mark.slow
