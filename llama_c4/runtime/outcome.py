@@ -110,6 +110,7 @@ def report_outcomes(outcomes: Sequence[tuple[str, JobOutcome]]) -> int:
         verb = "did not finish" if is_incomplete else "failed"
         logger.error("\n  ".join([f"{len(failures)} of {len(outcomes)} jobs {verb}:", *failures]))
     if stopped:
-        logger.error(f"{format_count(len(stopped), 'job')} interrupted; run the same command to resume")
+        advice = "run the same command to resume, or `llama-c4 resume FOLDER` after an upgrade or a config edit"
+        logger.error(f"{format_count(len(stopped), 'job')} interrupted; {advice}")
         return stopped[0].exit_code
     return 1 if failures else 0

@@ -38,17 +38,6 @@ def is_plain_tensor(value: Any) -> bool:
     return value.layout == torch.strided and not is_special
 
 
-def read_checksums(tensors: Iterable[Tensor]) -> dict[int, int]:
-    """Map the id of each dense tensor to the sum of its bit patterns. Waits for the device."""
-    checksums: dict[int, int] = {}
-    for tensor in tensors:
-        # Words of at most 32 bits, summed in 64. A sum that wraps around would miss a factor of -1 or 2.
-        word_type = _INTEGER_TYPES[min(tensor.element_size(), 4)]
-        words = tensor.detach().contiguous().view(-1).view(word_type)
-        checksums[id(tensor)] = int(words.sum(dtype=torch.int64))
-    return checksums
-
-
 def summarize_values(values: Iterable[Any], is_complete: bool) -> dict[tuple[torch.device, torch.dtype], Tensor]:
     """Copy the bit patterns of evenly spaced elements of each plain tensor, without waiting for a device.
 

@@ -65,10 +65,7 @@ class Meddler(Callback):
 
 
 class Average:
-    """Creates its state in on_train_start. With `forgets`, it does not restore that state."""
-
-    def __init__(self, forgets=False):
-        self.forgets = forgets
+    """Creates its state in on_train_start."""
 
     def on_train_start(self, run):
         self.average = torch.optim.swa_utils.AveragedModel(run.model)
@@ -81,8 +78,7 @@ class Average:
         return self.average.state_dict()
 
     def load_state_dict(self, state):
-        if not self.forgets:
-            self.average.load_state_dict(state)
+        self.average.load_state_dict(state)
 
 
 class Saver:

@@ -74,11 +74,12 @@ def count_attempts(folder):
     [
         (GRID, {"optim": {"weight_decay": 0.5}, "model": {"qk_norm": True}}),
         pytest.param(GRID, {"evaluation": {"subset_blocks": 8}}, marks=pytest.mark.slow),
+        pytest.param(GRID, {"evaluation": {"subset_blocks": 16, "full_at_end": False}}, marks=pytest.mark.slow),
         pytest.param([*GRID, "hydra/launcher=debug"], {"optim": {"beta2": 0.9}}, marks=pytest.mark.slow),
         pytest.param(SEARCH, {"optim": {"beta2": 0.9}}, marks=pytest.mark.slow),
         pytest.param([*SEARCH, STORAGE], {"optim": {"beta2": 0.9}}, marks=pytest.mark.slow),
     ],
-    ids=["grid", "evaluation", "queue", "search", "stored-search"],
+    ids=["grid", "evaluation", "final-evaluation", "queue", "search", "stored-search"],
 )
 def test_a_resumed_sweep_ends_with_the_losses_of_an_uninterrupted_one(command, axes, changed):
     if SEARCH[0] in axes:
@@ -117,3 +118,28 @@ def test_started_runs_resume_if_the_command_cannot_be_repeated(command, changed,
     write_defaults({})
     assert main(["resume", "outputs"]) == 0
     assert read_losses("outputs") == read_losses("whole")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("changed", [{"evaluation": {"context_length": 8}}, {"optim": {"weight_decay": 0.5}}])
+def test_a_started_run_keeps_a_setting_that_only_its_own_file_has_changed(command, changed):
+    other_file = Path("conf/experiment/other.yaml")
+    other_file.write_text("# @package _global_\noptim: {weight_decay: 0.2}\n")
+    command = [argument for argument in command if argument != "experiment=defaults"]
+    axes = ["experiment=other,defaults"]
+    assert main([*command, *axes, "run.output_dir=whole"]) == 0
+    run_until_second_job([*command, *axes])
+    write_defaults(changed)
+
+    assert main(["resume", "outputs"]) == 0
+    assert read_losses("outputs") == read_losses("whole")
+
+
+@pytest.mark.slow
+def test_a_sweep_whose_command_fails_is_complete_once_its_runs_have_ended(command):
+    run_until_second_job([*command, "optim.lr=0.01,0.02"])
+    write_defaults({"optim": {"weight_decay": -1}})
+
+    assert main(["resume", "outputs"]) == 0
+    assert len(read_losses("outputs")) == 2
+    assert not list(Path("outputs").glob(".sweep-*"))
