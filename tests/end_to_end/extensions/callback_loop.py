@@ -58,9 +58,10 @@ class GroupRate:
             self.proportion = self.requested / scheduled
         self.requested = None
         self.given = self.group["lr"]
+        self.mark()
 
     def begin_step(self) -> None:
-        self.rate_to_undo_to = None if self.group["lr"] == self.given else self.given
+        self.rate_to_undo_to = None if isinstance(self.group["lr"], Scheduled) else self.given
         self.mark()
 
     def notice_change(self) -> None:
