@@ -1,4 +1,4 @@
-"""Follow what callbacks write into the run: group options, attributes of modules and `requires_grad`."""
+"""Follow what callbacks write into the run: group options, attributes, unsaved buffers and `requires_grad`."""
 
 from __future__ import annotations
 
@@ -9,16 +9,18 @@ from operator import is_
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from llama_c4.optim.group_options import select_options
-from llama_c4.optim.optimizer import SCHEDULED_MOMENTUM
+from llama_c4.optim.optimizer import SCHEDULED_MOMENTUM, list_members
 from llama_c4.trainer.callback_rates import CALLBACK_FACTOR
 from llama_c4.trainer.object_parts import MISSING
 
 Target = tuple[str, Any, str]
-"""("group", index, option), ("module", name, attribute) or ("requires_grad", "", parameter's name)."""
+"""The kind of namespace, its owner's index or name, and a key, such as ("module", "norm", "eps")."""
 _FLAGS = ("requires_grad", "")
+_OPTIMIZER_PARTS = ("state", "param_groups", "defaults", "step")
+"""The attributes that torch replaces when a state is loaded or a scheduler is built."""
 
 
 class RunEdits:
@@ -35,13 +37,21 @@ class RunEdits:
         self._initial_options = [select_options(group) for group in optimizer.param_groups]
         self._parameters = dict(model.named_parameters())
         self._modules = dict(model.named_modules())
+        self._tensor_names = set(model.state_dict(keep_vars=True))
+        self._started_attributes: dict[str, dict[str, Any]] = {}
 
     def _list_namespaces(self) -> dict[tuple[str, Any], dict[str, Any]]:
         namespaces: dict[tuple[str, Any], dict[str, Any]] = {}
         for index, group in enumerate(self._optimizer.param_groups):
             namespaces["group", index] = group
+        for index, optimizer in enumerate(dict.fromkeys([self._optimizer, *list_members(self._optimizer)])):
+            namespaces["optimizer", index] = optimizer.__dict__
         for name, module in self._modules.items():
             namespaces["module", name] = module.__dict__
+            if module._non_persistent_buffers_set:
+                namespaces["buffers", name] = module._buffers
+        for name, p in self._parameters.items():
+            namespaces["parameter", name] = p.__dict__
         namespaces[_FLAGS] = {name: p.requires_grad for name, p in self._parameters.items()}
         return namespaces
 
@@ -49,20 +59,46 @@ class RunEdits:
     def watch(self, writer: str) -> Iterator[None]:
         """Enclose a callback's code. Values are compared by identity, so this never waits for a GPU."""
         before = {owner: dict(values) for owner, values in self._list_namespaces().items()}
+        versions = {target: buffer._version for target, buffer in self.list_unsaved_buffers().items()}
         yield
         for owner, values in self._list_namespaces().items():
-            old_values = before.get(owner, values)
-            if len(values) == len(old_values) and all(map(is_, values.values(), old_values.values())):
-                continue
-            keys = [key for key in old_values | values if values.get(key, MISSING) is not old_values.get(key, MISSING)]
-            if owner[0] == "group":
-                keys = _complete_options(values, keys)
-            for key in keys:
-                self.writers[*owner, key].add(writer)
+            self._record(writer, owner, before.get(owner, values), values)
+        for target, buffer in self.list_unsaved_buffers().items():
+            if buffer._version != versions.get(target):
+                self.writers[target].add(writer)
 
-    def has_other_modules(self) -> bool:
-        """Check whether a module has been added, removed or replaced since `on_train_start`."""
-        return dict(self._model.named_modules()) != self._modules
+    def _record(self, writer: str, owner: tuple[str, Any], old_values: dict[str, Any], values: dict[str, Any]) -> None:
+        if len(values) == len(old_values) and all(map(is_, values.values(), old_values.values())):
+            return
+        keys = [key for key in old_values | values if values.get(key, MISSING) is not old_values.get(key, MISSING)]
+        if owner[0] == "group":
+            keys = _complete_options(values, keys)
+        elif owner[0] == "optimizer":
+            keys = [key for key in keys if key not in _OPTIMIZER_PARTS]
+        for key in keys:
+            self.writers[*owner, key].add(writer)
+
+    def record_hooked_modules(self, writer: str, tables: Collection[object]) -> None:
+        """Ascribe to a callback what has changed in the modules that have one of these tables of hooks."""
+        table_ids = set(map(id, tables))
+        for name, module in self._modules.items():
+            if not table_ids.isdisjoint(map(id, module.__dict__.values())):
+                self._record(writer, ("module", name), self._started_attributes.get(name, {}), module.__dict__)
+
+    def list_unsaved_buffers(self) -> dict[Target, Tensor]:
+        """List the buffers that the model's state dict omits, such as RoPE's table."""
+        buffers = {}
+        for name, module in self._modules.items():
+            for key in module._non_persistent_buffers_set:
+                buffer = module._buffers.get(key)
+                if buffer is not None and not buffer.is_inference():
+                    buffers["buffers", name, key] = buffer
+        return buffers
+
+    def has_other_structure(self) -> bool:
+        """Check for other modules than after `on_train_start`, or for other tensors than a resume constructs."""
+        has_other_modules = dict(self._model.named_modules()) != self._modules
+        return has_other_modules or self._model.state_dict(keep_vars=True).keys() != self._tensor_names
 
     def describe_groups(self) -> list[list[int]]:
         """List the indices of each group's parameters."""
@@ -109,6 +145,7 @@ class RunEdits:
         yield
 
         self._modules = dict(self._model.named_modules())
+        self._started_attributes = {name: dict(module.__dict__) for name, module in self._modules.items()}
         for index, (group, loaded) in enumerate(zip(self._optimizer.param_groups, loaded_options, strict=False)):
             for key, value in loaded.items():
                 target = ("group", index, key)
@@ -121,7 +158,11 @@ def format_path(target: Target) -> str:
     kind, owner, key = target
     if kind == "group":
         return f"param_groups[{owner}][{key!r}]"
-    return f"modules[{owner!r}].{key}" if kind == "module" else f"parameters[{key!r}].requires_grad"
+    if kind == "optimizer":
+        return f"optimizers[{owner}].{key}"
+    if kind == "requires_grad":
+        return f"model.{key}.requires_grad"
+    return f"model.{owner}.{key}" if owner else f"model.{key}"
 
 
 def _complete_options(group: dict[str, Any], keys: list[str]) -> list[str]:

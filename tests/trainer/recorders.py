@@ -83,6 +83,8 @@ def step_hooks(hook: Callable[[Update], object], *, modifies_gradients: bool = F
     """Return `Hooks` for `Engine.attach` that only call a function before the optimizer step."""
     return SimpleNamespace(
         loss_function=None,
+        set_lr=None,
+        can_stop_mid_update=True,
         before_optimizer_step=hook,
         modifies_gradients=modifies_gradients,
         needs_local_gradients=False,

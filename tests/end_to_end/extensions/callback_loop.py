@@ -44,6 +44,7 @@ class GroupRate:
         """Begin after `on_train_start`, whose rate is the new peak."""
         self.group = group
         self.proportion = group["lr"] / peak
+        self.given = peak
         self.requested: float | None = None
         self.rate_to_undo_to: float | None = None
         self.mark()
@@ -69,7 +70,8 @@ class GroupRate:
         if isinstance(rate, Scheduled):
             return
         is_undone = self.rate_to_undo_to is not None and math.isclose(rate, self.rate_to_undo_to, rel_tol=1e-12)
-        self.requested = None if is_undone else rate
+        is_scaled_zero = rate == 0 and self.given == 0  # a scheduled rate of zero keeps the proportion
+        self.requested = None if is_undone or is_scaled_zero else rate
         self.rate_to_undo_to = None
         self.mark()
 

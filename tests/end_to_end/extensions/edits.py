@@ -200,6 +200,45 @@ class Hooks:
             self.handle.remove()
 
 
+class HookCount:
+    """Counts the passes in an attribute of the module that its hook damps."""
+
+    def on_train_start(self, run):
+        def hook(module, inputs, output):
+            module.num_passes = getattr(module, "num_passes", 0) + module.training
+            return output / (1 + module.num_passes)
+
+        run.model.norm.register_forward_hook(hook)
+
+
+class Lookahead:
+    """Keeps the slow weights in an attribute of each parameter."""
+
+    @torch.no_grad()
+    def on_update_end(self, run):
+        for p in run.model.parameters():
+            p.slow = getattr(p, "slow", p).lerp(p, 0.5)
+            p.copy_(p.slow)
+
+
+class Cycle:
+    def __init__(self, creates_again):
+        self.creates_again = creates_again
+        self.factors = itertools.cycle([0.5, 1.0, 2.0])
+        self.position = 0
+
+    def on_update_end(self, run):
+        self.position += 1
+        next(run.model.parameters()).data.mul_(next(self.factors))
+
+    def state_dict(self):
+        return {"position": self.position}
+
+    def load_state_dict(self, state):
+        if self.creates_again:
+            self.factors = itertools.islice(itertools.cycle([0.5, 1.0, 2.0]), state["position"], None)
+
+
 class Teacher:
     """Holds a frozen model, and writes the number of its calls and the budget to a file."""
 

@@ -108,6 +108,11 @@ def test_a_hook_that_changes_the_training_fails_in_any_update(run, kind, code, p
         run(*callback("Hook", kind=kind, code=code, step=SAMPLED_UPDATE))
 
 
+def test_a_hook_that_writes_to_another_module_fails_before_a_validation(run):
+    with pytest.raises(TrainingError, match="changed the weights"):
+        run(*callback("Hook", kind="forward", code="[run.model.embedding.weight.data.mul_(0.5), None][1]", step=6))
+
+
 def test_a_hook_that_changes_only_the_validation_fails(run):
     with pytest.raises(TrainingError, match="changed the arguments"):
         run(*callback("Hook", kind="forward", code="None if torch.is_grad_enabled() else args[-1].abs_()"))

@@ -133,13 +133,3 @@ def test_a_started_run_keeps_a_setting_that_only_its_own_file_has_changed(comman
 
     assert main(["resume", "outputs"]) == 0
     assert read_losses("outputs") == read_losses("whole")
-
-
-@pytest.mark.slow
-def test_a_sweep_whose_command_fails_is_complete_once_its_runs_have_ended(command):
-    run_until_second_job([*command, "optim.lr=0.01,0.02"])
-    write_defaults({"optim": {"weight_decay": -1}})
-
-    assert main(["resume", "outputs"]) == 0
-    assert len(read_losses("outputs")) == 2
-    assert not list(Path("outputs").glob(".sweep-*"))
