@@ -262,6 +262,7 @@ def build_overrides(row: Row, *changes: str, epochs: int = 2) -> list[str]:
     epoch_tokens = 4 * batch_tokens
     if Trait.FULL_BATCH not in collect_traits(row):
         epoch_tokens -= batch_tokens // 2  # an epoch ends with a shortened update
+        settings["training.epoch_boundary"] = "exact"
     settings["training.batch_tokens"] = str(batch_tokens)
     settings["training.epoch_tokens"] = str(epoch_tokens)
     settings["training.total_tokens"] = str(epochs * epoch_tokens)

@@ -32,14 +32,16 @@ BATCH_TOKENS = 7 * LENGTH  # two micro-steps of two ranks, with shares of 2 + 2 
 NUM_UPDATES = 6
 LR = 0.5
 RECIPE = [
-    *(f"training.batch_tokens={BATCH_TOKENS}", "training.micro_batch_size=2", "data.shuffle_blocks=false"),
+    *(f"training.batch_tokens={BATCH_TOKENS}", "training.micro_batch_size=2"),
     *(f"training.{key}={NUM_UPDATES * BATCH_TOKENS}" for key in ("total_tokens", "epoch_tokens")),
     *(f"optim.lr={LR}", "optim.grad_clip=null", "lr_schedule.warmup_steps=0", "logging.log_every=1"),
 ]
 
 
 def select(levels: str, *changes: str) -> list[str]:
-    return build_overrides(parse_row(f"precision:float64 optim:sgd schedule:constant {levels}"), *RECIPE, *changes)
+    row = parse_row(f"precision:float64 optim:sgd schedule:constant {levels}")
+    order = [] if "full_batch" in levels else ["data.shuffle_blocks=false"]
+    return build_overrides(row, *RECIPE, *order, *changes)
 
 
 def read_resumed_position(folder: Path) -> float:

@@ -127,6 +127,7 @@ def test_sixty_updates_match_a_plain_loop(row: Row) -> None:
     max_norm = 1.0 if row["scaling"] == "off" else None
     recipe = [
         f"training.epoch_tokens={EPOCH_SEQUENCES * LENGTH}",
+        "training.epoch_boundary=exact",
         f"training.ema_half_life={EMA_HALF_LIFE}",
         "training.micro_batch_size=3",
         "lr_schedule=cosine_5pct",

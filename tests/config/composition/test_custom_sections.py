@@ -20,7 +20,7 @@ BETAS = "optim.init_args.betas=[0.9,0.95]"
 
 @pytest.mark.slow
 def test_arguments_are_saved_and_part_of_the_recipe(tmp_path: Path) -> None:
-    config = compose_config([*LION, BETAS, "optim.init_args.inner.eps=1e-8"])
+    config = compose_config([*LION, BETAS, "optim.init_args.inner.eps=1e-8", "optim.weight_decay=0"])
     (tmp_path / "config.yaml").write_text(to_yaml(config))
     assert load_config(tmp_path) == config == compose_config(to_overrides(config))
     changed = load_config(tmp_path, ["optim.init_args.inner.eps=1e-6"])

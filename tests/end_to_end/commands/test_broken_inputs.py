@@ -176,7 +176,7 @@ def test_unreadable_corpus_is_rejected_and_leaves_no_cache(
     paths = [f"data.files={folder}", f"data.tokenizer={tokenizer}", f"data.cache_dir={tmp_path / 'cache'}"]
     options = ["data.tokenizer_revision=null", "data.prepare_processes=1", "logging.progress=off"]
     code = main(["prepare", "model=20m", "model.vocab_size=320", "data=c4_files", *paths, *options])
-    assert_rejected(code, capsys, str(folder))
+    assert_rejected(code, capsys, "as UTF-8" if kind == "not utf-8 at all" else str(folder))
     assert not (tmp_path / "cache").exists()
 
 

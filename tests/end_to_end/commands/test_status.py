@@ -12,6 +12,7 @@ import pytest
 
 from llama_c4.commands import status_progress
 from llama_c4.commands.main import main
+from llama_c4.config.stored import load_config
 from llama_c4.launch.tasks import Task
 from llama_c4.results.runs.run_summary import read_run
 from llama_c4.runtime.folder_lock import FolderLock
@@ -92,7 +93,7 @@ def test_packs_and_searches_resume_with_their_command(overrides, micro, start, t
 
 
 @pytest.mark.slow
-def test_a_sweep_whose_config_file_has_changed_is_not_resumed(micro, start, tmp_path, capsys):
+def test_a_sweep_whose_config_file_has_changed_resumes_with_its_settings(micro, start, tmp_path, capsys):
     runs, file = tmp_path / "runs", tmp_path / "conf" / "experiment" / "mine.yaml"
     file.parent.mkdir(parents=True)
     file.write_text("# @package _global_\noptim:\n  weight_decay: 0.2\n")
@@ -101,7 +102,8 @@ def test_a_sweep_whose_config_file_has_changed_is_not_resumed(micro, start, tmp_
     sweep.wait_until_paused()
     command(capsys, "cancel", runs)
     file.write_text(file.read_text().replace("0.2", "0.3"))
-    assert "other runs" in command(capsys, "resume", runs, code=2) and len(list(runs.glob("lr*"))) == 1
+    command(capsys, "resume", runs)
+    assert [load_config(run).optim.weight_decay for run in runs.glob("lr*")] == [0.2] * 3
 
 
 @pytest.mark.slow
