@@ -14,7 +14,7 @@ from llama_c4.config.schema import (
     ModelConfig,
 )
 from llama_c4.data.cache import TokenCache, is_extendable
-from llama_c4.data.cache_differences import read_original_location, reject_differences
+from llama_c4.data.cache_differences import reject_differences
 from llama_c4.data.loading.shuffle_order import GroupOrder, count_required_tokens
 from llama_c4.data.sources.source import build_source
 from llama_c4.data.tokenization.tokenizer import (
@@ -121,15 +121,8 @@ def compare_cache(cache: TokenCache, data: DataConfig, *, vocab_size: int) -> li
 
 
 def find_source_changes(cache: TokenCache, data: DataConfig) -> list[str]:
-    """Find changes to the corpus or tokenizer that deserve a warning but do not prevent training.
-
-    Returns:
-        One message for each source that was edited at its original location or is missing from a new location.
-    """
-    problems = build_source(data).find_changes(cache)
-    original = read_original_location(cache, "files")
-    origin_note = f" (prepared from {original})" if original else ""
-    return [f"{problem.rstrip('.')}. Training uses {cache.path} unchanged{origin_note}." for problem in problems]
+    """Describe each corpus or tokenizer that was edited since the cache was prepared, or is missing from a new path."""
+    return build_source(data).find_changes(cache)
 
 
 def find_capacity_error(

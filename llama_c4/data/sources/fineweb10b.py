@@ -18,7 +18,7 @@ import numpy as np
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import ModelConfig, TokenFilesConfig
 from llama_c4.data.cache import TokenCache, Tokens, get_token_dtype
-from llama_c4.data.cache_differences import compare_files, compare_packing, reject_differences
+from llama_c4.data.cache_differences import compare_files, compare_packing, find_file_changes, reject_differences
 from llama_c4.data.fixed_set_files import TOKENS_FILE, check_segments
 from llama_c4.data.preparation.partial_cache import WorkingFolder
 from llama_c4.data.preparation.sequence_packing import describe_packing, pack
@@ -83,6 +83,13 @@ class TokenFilesSource(Source[TokenFilesConfig]):
         differences += compare_packing(cache, self.data.longest_document, request.context_length)
         reject_differences(cache, differences + compare_files(cache, reader.files))
         cache.verify()
+
+    def find_changes(self, cache: TokenCache) -> list[str]:
+        def compare(*, hashed: bool) -> list[str]:
+            reader = _TokenReader(self.data, vocab_size=cache.vocab_size, context_length=1)  # it only lists the files
+            return compare_files(cache, reader.files, hashed=hashed)
+
+        return find_file_changes(cache, self.data.files, compare)
 
     def check_model(self, model: ModelConfig) -> None:
         if self.data.files is not None:

@@ -222,7 +222,7 @@ def test_runs_on_other_files_are_never_seeds_of_one_recipe(command: Any) -> None
 
 
 @pytest.mark.release
-def test_other_text_under_the_same_file_name_is_stated(command: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_other_text_under_the_same_file_name_is_stated(command: Any) -> None:
     for name in "ab":
         shutil.copy(f"{name}.jsonl.gz", "text.jsonl.gz")
         prepare(
@@ -234,9 +234,11 @@ def test_other_text_under_the_same_file_name_is_stated(command: Any, caplog: pyt
     assert "has other training data" in command("compare", "study/confirm/size-1")
 
     shutil.copytree("a", "moved")
-    for name in ("a", "moved", "b"):
+    for name in ("a", "moved"):
         command("train", *RUN, f"data.cache_dir={name}", "run.on_finished=skip")
-        assert ("trained on another token cache" in caplog.text) == (name == "b")
+    assert "another token cache" in command(
+        "train", *RUN, "data.cache_dir=b", "run.on_finished=skip", code=2
+    )
 
 
 def test_a_test_set_cannot_be_trained_on_and_needs_a_tokenizer(command: Any) -> None:

@@ -16,8 +16,7 @@ from llama_c4.commands.main import main
 from llama_c4.config.errors import DataError
 from llama_c4.config.identity import recipe_identity
 from llama_c4.data.cache import TokenCache
-from llama_c4.log import log_once
-from llama_c4.run.checks.data import open_run_inputs
+from llama_c4.run.checks.data import check_sources, open_run_inputs
 from llama_c4.run.compose import compose_config
 
 SIZE = ["model=tiny", "model.context_length=32", "training.batch_tokens=1024", "training.total_tokens=4096"]
@@ -94,34 +93,33 @@ def test_prepare_detects_changed_files(texts: Path, capsys: pytest.CaptureFixtur
 def test_moved_or_edited_sources_are_checked_against_the_default_cache(
     texts: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    log_once.cache_clear()
     overrides = [*SIZE, *TEXTS]
     assert main(["prepare", *overrides]) == 0
     shutil.copytree(texts, "copy")
     elsewhere = [override.replace("=texts", "=copy") for override in overrides]
-    default_cache, missing = "outputs/caches/files-280", [*overrides, "data.tokenizer=gone.json"]
-    for moved, warned_setting in (
-        (overrides, None),
-        (elsewhere, None),
-        ([override.replace("=texts", "=gone") for override in overrides], "data.files=gone"),
-        (missing, "data.tokenizer=gone.json"),
-    ):
-        capsys.readouterr()
-        assert open_run_inputs(compose_config(moved), moved).cache.train.num_tokens
-        warning = rf"warning: {warned_setting}: .*{default_cache}.*\btexts\b.*\n" if warned_setting else ""
-        assert re.fullmatch(warning, capsys.readouterr().err)
+    missing = [*overrides, "data.tokenizer=gone.json"]
+    check_sources((compose_config(command), command) for command in (overrides, elsewhere))
+    gone = [override.replace("=texts", "=gone") for override in overrides]
+    for command, setting in ((gone, "data.files=gone"), (missing, "data.tokenizer=gone.json")):
+        with pytest.raises(DataError, match=setting):
+            check_sources([(compose_config(command), command)])
     assert main(["prepare", *missing]) == 2
     assert re.search(r"data\.tokenizer=gone\.json.*No such file", capsys.readouterr().err)
     Path("copy/01.txt").write_text("other texts")
     with pytest.raises(DataError, match=r"01\.txt \(\d{4} bytes\).*01\.txt \(11 bytes\)"):
         open_run_inputs(compose_config(elsewhere), elsewhere)
-    (texts / "more.txt").write_text("more texts")  # the corpus grows, but runs on this cache must still work
+    original = (texts / "01.txt").read_text()
+    (texts / "01.txt").write_text(original.swapcase())  # keeps the size
+    with pytest.raises(DataError, match=r"01\.txt .* changed"):
+        check_sources([(compose_config(overrides), overrides)])
+    (texts / "more.txt").write_text("more texts")  # the corpus grows, but runs on this cache must still resume
     assert open_run_inputs(compose_config(overrides), overrides).cache.train.num_tokens
-    warning = rf"warning: data\.files=texts: .*more\.txt \(10 bytes\).*{default_cache}.*\n"
-    assert re.fullmatch(warning, capsys.readouterr().err)
+    with pytest.raises(DataError, match=r"more\.txt \(10 bytes\)"):
+        check_sources([(compose_config(overrides), overrides)])
     shutil.rmtree(texts)
     for usual in (overrides, ["data.cache_dir=outputs/caches/files-280", *SIZE]):  # as on a machine without the texts
         assert open_run_inputs(compose_config(usual), usual).cache.train.num_tokens
+        check_sources([(compose_config(usual), usual)])
     assert not capsys.readouterr().err
 
 
