@@ -77,6 +77,14 @@ def describe_packing(longest_document: int | None, context_length: int) -> dict[
     return {"rows": {"longest_document": longest_document, "context_length": context_length}}
 
 
+def describe_packed_preparation(data: TextConfig, request: CacheRequest) -> dict[str, Any]:
+    """Return the settings under which a preparation with sequence packing can be resumed."""
+    packing = describe_packing(data.longest_document, request.context_length)
+    settings = {**asdict(data), "cache_dir": None, "train_tokens": None, "prepare_processes": None}
+    del settings["padded_rows"]  # always false, and absent from preparations that older versions started
+    return {**packing, "data": settings, "vocab_size": request.vocab_size}
+
+
 def write_with_sequence_packing(
     data: TextConfig,
     request: CacheRequest,
@@ -88,16 +96,13 @@ def write_with_sequence_packing(
     """Write a text cache with sequence packing in its training split. Validation remains a token stream.
 
     The corpus is first tokenized into an intermediate cache in the working folder, and an interrupted tokenization
-    resumes. Packing takes only seconds or minutes, so it starts over.
+    resumes. Packing takes only seconds or minutes, so it starts over. Call `folder.resume` first.
 
     Args:
         tokenize: Writes a cache without sequence packing. See `Source.write` for its arguments and the others.
     """
     packing = describe_packing(data.longest_document, request.context_length)
     min_tokens = request.min_tokens["train"]
-    settings = {**asdict(data), "cache_dir": None, "train_tokens": None, "prepare_processes": None}
-    del settings["padded_rows"]  # always false, and absent from preparations that older versions started
-    folder.resume({**packing, "data": settings, "vocab_size": request.vocab_size}, base=None)
 
     def prepare_text_cache(train_tokens: int | None) -> TokenCache:
         path = folder.path / TEXT_CACHE_FOLDER
@@ -160,4 +165,5 @@ def _pack_training_split(
         dtype=split.dtype,
     )
     text_record = text_cache.manifest["splits"]["train"]
-    return record | {key: text_record[key] for key in ("documents", "complete", "files", "skipped")}
+    copied_keys = ("documents", "complete", "files", "skipped", "duplicates")
+    return record | {key: text_record[key] for key in copied_keys if key in text_record}

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import TextConfig
-from llama_c4.data.cache import TokenCache
+from llama_c4.data.cache import CACHE_TOKENIZER_FILE, TokenCache
+from llama_c4.data.preparation.duplicates import DuplicateFilter, describe_duplicates
 from llama_c4.data.preparation.partial_cache import WorkingFolder
 from llama_c4.data.preparation.shards import Cursor, EncodedBatch, FullShards, SplitWriter
 from llama_c4.data.sources.documents import (
@@ -24,7 +27,9 @@ from llama_c4.data.sources.documents import (
     shuffle_documents,
 )
 from llama_c4.data.sources.source import CacheRequest
+from llama_c4.data.sources.text_files import describe_files
 from llama_c4.data.tokenization.encode_pool import Encoder, batch_documents, warn_on_unsafe_cuts
+from llama_c4.runtime.file_lookup import exists
 
 UNKNOWN_CHECK_TOKENS = 1_000_000
 """From this many tokens on, the fraction of `<unk>` tokens is checked after each batch, to fail early."""
@@ -41,6 +46,7 @@ class TextSplitBuilder:
         working_folder: Receives the shards, and records the progress for resuming.
         encoder: Tokenizes the documents.
         vocab_size: The cache's vocabulary size, which may be below the tokenizer's.
+        duplicates: Shared by both splits, to keep validation documents out of training. None keeps every document.
     """
 
     def __init__(
@@ -52,6 +58,7 @@ class TextSplitBuilder:
         working_folder: WorkingFolder,
         encoder: Encoder,
         vocab_size: int,
+        duplicates: DuplicateFilter | None,
     ) -> None:
         self._name = name
         self._data = data
@@ -60,13 +67,15 @@ class TextSplitBuilder:
         self._working_folder = working_folder
         self._encoder = encoder
         self._vocab_size = vocab_size
+        self._duplicates = duplicates
         self._display = request.display
 
-    def build(self, base: TokenCache | None) -> dict[str, Any]:
+    def build(self, base: TokenCache | None, *, validation: dict[str, Any] | None) -> dict[str, Any]:
         """Return the split's manifest record, reusing an existing split if it is large enough and extending it if not.
 
         Args:
             base: The cache that is being extended, if any.
+            validation: For the training split, the manifest record of the validation split.
         """
         name = self._name
         working_folder = self._working_folder
@@ -75,6 +84,8 @@ class TextSplitBuilder:
             if record is not None and self._request.is_met_by(name, record):
                 return record
 
+        if validation is not None:
+            self._recall_validation(validation["documents"])
         base_shards = FullShards()
         if base_record is not None:
             base_shards = FullShards.from_manifest_record(base_record, self._data.shard_tokens)
@@ -90,6 +101,17 @@ class TextSplitBuilder:
             record = self._write(base_record, start=base_shards)
         working_folder.save_finished_split(name, record)
         return record
+
+    def _recall_validation(self, num_documents: int) -> None:
+        """Give the filter exactly the documents of the validation split, which an earlier command may have written."""
+        duplicates = self._duplicates
+        if duplicates is None:
+            return
+        if duplicates.num_recorded < num_documents:
+            with closing(self._source.documents("validation", ReadProgress(self._data.max_skipped))) as documents:
+                for _ in duplicates.record(itertools.islice(documents, num_documents)):
+                    pass
+        duplicates.truncate(num_documents)
 
     def _write(self, base_record: dict[str, Any] | None, *, start: FullShards) -> dict[str, Any]:
         """Write the tokens after the full shards in `start`, until there are enough or the corpus ends."""
@@ -120,6 +142,8 @@ class TextSplitBuilder:
                         seed=self._data.shuffle_seed,
                         byte_limit=shuffle_limit,
                     )
+                if self._duplicates is not None:
+                    stream = self._duplicates.skip(stream) if name == "train" else self._duplicates.record(stream)
                 _skip_to_cursor(stream, start.cursor)
                 with closing(self._encoder.encode_in_order(batch_documents(stream))) as batches:
                     complete = self._add_batches(writer, batches, read_progress, start.cursor.offset)
@@ -129,14 +153,30 @@ class TextSplitBuilder:
             writer.abort()
 
         snapshot = read_progress.snapshot if complete else writer.snapshot
+        if self._duplicates is not None and name == "train":
+            record["duplicates"] = self._duplicates.count(math.inf if complete else record["documents"])
+            self._check_duplicates(record["duplicates"])
         may_be_empty = name == "train" and self._data.is_evaluation_only
         if record["documents"] == 0 and not may_be_empty:
             raise self._source.build_empty_split_error(name)
         if shuffle_limit.first_exceeded_at is not None and shuffle_limit.first_exceeded_at < record["documents"]:
             record["shuffle_bytes"] = shuffle_limit.limit
-        files = [] if self._source.files(name) is None else [file.to_json() for file in snapshot.files]
+        source_files = self._source.files(name)
+        if source_files is None:
+            files = []
+        elif self._source.is_mixed:
+            files = describe_files(source_files, text_bytes=None if complete else record["text_bytes"])
+        else:
+            files = [file.to_json() for file in snapshot.files]
         skipped = {file: dict(kinds) for file, kinds in snapshot.skipped.items()}
         return {**record, "complete": complete, "files": files, "skipped": skipped}
+
+    def _check_duplicates(self, duplicates: dict[str, Any]) -> None:
+        """Enforce `data.max_duplicates`. An existing cache is exempt, because runs may depend on it."""
+        limit = self._source.max_duplicates
+        if duplicates["share"] > limit and not exists(Path(self._data.cache_dir) / CACHE_TOKENIZER_FILE):
+            self._working_folder.reset()
+            raise build_duplicates_error(limit, describe_duplicates(duplicates))
 
     def _add_batches(
         self, writer: SplitWriter, batches: Iterator[EncodedBatch], read_progress: ReadProgress, offset: int
@@ -181,6 +221,13 @@ class TextSplitBuilder:
             if has_enough:
                 return False
         return True
+
+
+def build_duplicates_error(limit: float, description: str) -> DataError:
+    return DataError(
+        f"data.max_duplicates={limit:g}: {description}. Remove the copies (such as a file next to its compressed "
+        "version), or set data.max_duplicates=1 to accept them."
+    )
 
 
 class _CorpusChangedError(Exception):

@@ -24,6 +24,7 @@ _CONTAINER_SIGNATURES = {
     "arrow stream": rb"\xff\xff\xff\xff",
     "arrow file": rb"ARROW1\x00\x00",
 }
+TABLE_CONTAINERS = ("parquet", "arrow stream", "arrow file")
 COMPRESSED_SUFFIXES = (".gz", ".zst", ".zstd", ".xz", ".bz2")
 
 

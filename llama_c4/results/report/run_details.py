@@ -31,7 +31,7 @@ from llama_c4.results.document import Block, Code, Facts, Markup, Paragraph, Sec
 from llama_c4.results.published.linked_folder import is_foreign
 from llama_c4.results.report.sections import build_setting_columns
 from llama_c4.results.runs.labels import spell_key
-from llama_c4.results.runs.run_summary import CODE_SUFFIX, NO_CHECKPOINT, SOURCE_KEY, RunSummary
+from llama_c4.results.runs.run_summary import CODE_SUFFIX, LAYOUT_KEY, NO_CHECKPOINT, SOURCE_KEY, RunSummary
 from llama_c4.runtime.file_lookup import read_bytes
 from llama_c4.storage.checkpoint.run_folder import ACCEPTED_KEY
 
@@ -220,6 +220,8 @@ def _describe_setting(key: str) -> tuple[str, str]:
     """Return a setting's kind (such as whether it affects the results) and docstring from the current schema."""
     if key.endswith(CODE_SUFFIX):
         return "recipe", "Hash of the code, which differs between these runs."
+    if key == LAYOUT_KEY:
+        return "recipe", "The order of the token cache: 1 follows the corpus, and 2 mixes it."
     if key == SOURCE_KEY:
         return "recipe", "The source and, for a branch, its update."
     if key in get_nullable_sections():

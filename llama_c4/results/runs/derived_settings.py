@@ -15,7 +15,7 @@ from typing import Any
 
 from llama_c4.config.fields import to_stored_key
 from llama_c4.results.runs.presets import find_edited_keys, find_overridden
-from llama_c4.results.runs.run_summary import CODE_SUFFIX, SOURCE_KEY, RunSummary, is_recipe_key
+from llama_c4.results.runs.run_summary import CODE_SUFFIX, LAYOUT_KEY, SOURCE_KEY, RunSummary, is_recipe_key
 from llama_c4.results.runs.setting_values import (
     Settings,
     count_distinct,
@@ -40,7 +40,9 @@ def find_derived_keys(runs: Sequence[Settings], summaries: Sequence[RunSummary],
     overridden = find_overridden(runs, keys)
     interpolated = _find_interpolated_keys(runs, [summary.path for summary in summaries], keys)
     typed = [key for key in keys if key in overridden - interpolated]
-    candidates = [key for key in keys if key not in overridden and not key.endswith((CODE_SUFFIX, SOURCE_KEY))]
+    candidates = [
+        key for key in keys if key not in overridden and not key.endswith((CODE_SUFFIX, LAYOUT_KEY, SOURCE_KEY))
+    ]
     edited = find_edited_keys(runs) if candidates else set()
 
     derived = set(interpolated)

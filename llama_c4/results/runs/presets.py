@@ -9,7 +9,7 @@ from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names
 from llama_c4.config.fields import leaves, to_stored_key
 from llama_c4.config.identity import CHOICES_KEY, parse_choices
 from llama_c4.results.runs.list_elements import split_lists
-from llama_c4.results.runs.run_summary import CODE_SUFFIX, SOURCE_KEY, get_overrides, is_recipe_key
+from llama_c4.results.runs.run_summary import CODE_SUFFIX, LAYOUT_KEY, SOURCE_KEY, get_overrides, is_recipe_key
 from llama_c4.results.runs.setting_values import Settings, find_differing_keys, get_setting_value
 
 
@@ -167,7 +167,7 @@ def find_edited_keys(runs: Sequence[Settings]) -> set[str]:
 
 def _find_differing_recipe_keys(runs: Sequence[Settings]) -> list[str]:
     """List the recipe settings that differ, except for the runs' code and source."""
-    keys = [key for key in find_differing_keys(runs) if not key.endswith((CODE_SUFFIX, SOURCE_KEY))]
+    keys = [key for key in find_differing_keys(runs) if not key.endswith((CODE_SUFFIX, LAYOUT_KEY, SOURCE_KEY))]
     return [key for key in keys if is_recipe_key(key)]
 
 

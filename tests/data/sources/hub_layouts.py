@@ -60,3 +60,5 @@ def tinystories(root: Path) -> None:
 
 
 LAYOUTS = {"fineweb_edu": fineweb_edu, "dclm": dclm, "tinystories": tinystories}
+VALIDATION_DOCUMENTS = {"fineweb_edu": 8, "dclm": 8, "tinystories": 50}
+"""Of the 150 documents of each layout. Without a validation split, one of every 20 is held out."""

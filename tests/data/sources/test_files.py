@@ -45,7 +45,7 @@ def write(folder: Path, **files: str) -> None:
 def test_folder_is_read_in_natural_order_with_documents_held_out(tmp_path: Path) -> None:
     write(tmp_path / "own texts", a10_txt="ten", a2_txt="two", sub__b_md="deep", _hidden="no")
     write(tmp_path / "own texts", rows_jsonl='{"text": "first"}\n{"text": "second"}\n')
-    splits = texts(f"data.files={tmp_path}/own texts", "data.holdout_every=3")
+    splits = texts(f"data.files={tmp_path}/own texts", "data.holdout_every=3", "data.shuffle_documents=0")
     assert splits == {"train": ["ten", "first", "deep"], "validation": ["two", "second"]}
 
 

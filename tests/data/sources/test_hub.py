@@ -18,9 +18,8 @@ from llama_c4.data.cache_match import check_cache
 from llama_c4.data.preparation.prepare import prepare
 from llama_c4.data.sources import hub
 from llama_c4.data.sources.hub_streaming import stream_rows
-from llama_c4.data.sources.source import build_source
 from llama_c4.run.compose import compose_config
-from tests.data.sources.hub_layouts import LAYOUTS, story, tinystories, write
+from tests.data.sources.hub_layouts import LAYOUTS, VALIDATION_DOCUMENTS, story, tinystories, write
 
 VOCABULARY = 270
 COMMITS = ["1" * 40, "2" * 40]
@@ -52,18 +51,15 @@ def test_preset_corpus_gets_a_held_out_split(tmp_path: Path, name: str) -> None:
     LAYOUTS[name](tmp_path / "copy")
     data = corpus(tmp_path / "copy", f"data={name}")
     cache = prepare_cache(data)
-    held_out = [story(number) for number in range(100, 150)]
-    texts = [story(number) for number in range(100)]
-    expected = {"train": texts, "validation": held_out}
-    assert sizes(cache) == {split: (len(t), sum(len(x.encode()) for x in t)) for split, t in expected.items()}
+    assert cache.validation.num_documents == VALIDATION_DOCUMENTS[name]
+    documents, text_bytes = map(sum, zip(*sizes(cache).values(), strict=True))
+    assert (documents, text_bytes) == (150, sum(len(story(number).encode()) for number in range(150)))
     check_cache(cache, data, vocab_size=VOCABULARY)
 
 
 @pytest.mark.slow
 def test_any_dataset_is_prepared_given_its_text_field(tmp_path: Path) -> None:
     write(tmp_path / "copy" / "train.parquet", range(100), {"title": "x"}, text_field="body")
-    with pytest.raises(DataError, match=r"no validation split.* data.holdout_every=100"):
-        prepare_cache(corpus(tmp_path / "copy", "data=hub", "data.text_field=body"))
     with pytest.raises(DataError, match=r"body, title.*data.text_field"):
         prepare_cache(corpus(tmp_path / "copy", "data=hub", "data.holdout_every=10"))
     cache = prepare_cache(corpus(tmp_path / "copy", "data=hub", "data.text_field=body", "data.holdout_every=10"))
@@ -80,15 +76,14 @@ def test_latest_commit_is_recorded_and_pinned(tmp_path: Path, monkeypatch: pytes
 
     def from_copy(dataset: str, *args: Any, revision: str, **options: Any) -> Any:
         opened.append(revision)
-        if len(opened) == 2:  # after the tokenizer is trained
-            raise KeyboardInterrupt
         return build(str(tmp_path / "copy"), *args, **options)
 
     commits = iter(COMMITS)
     monkeypatch.setattr(hub, "fetch_latest_commit", lambda dataset: next(commits))
     monkeypatch.setattr(datasets, "load_dataset_builder", from_copy)
     data = replace(corpus(tmp_path / "x", "data=tinystories"), dataset="roneneldan/TinyStories", train_tokens=2000)
-    with pytest.raises(KeyboardInterrupt):
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(ZeroDivisionError):
+        patch.setattr("llama_c4.data.sources.text.build_encoder", lambda *_, **__: 1 / 0)
         prepare_cache(data)
     assert prepare_cache(data).manifest["source"]["revision"] == COMMITS[0]
     longer = prepare_cache(replace(data, train_tokens=5000))
@@ -113,10 +108,13 @@ def test_zstd_error_names_the_missing_package() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("suffix", "library"), [("xz", lzma), ("bz2", bz2), ("gz", gzip)])
-def test_formats_that_datasets_may_truncate_cause_a_warning(tmp_path, suffix, library):
+def test_formats_that_datasets_may_truncate_are_refused(tmp_path, suffix, library):
     rows = "".join(json.dumps({"text": story(number)}) + "\n" for number in range(20))
     (tmp_path / "copy").mkdir()
     (tmp_path / f"copy/train.jsonl.{suffix}").write_bytes(library.compress(rows.encode()))
     data = corpus(tmp_path / "copy", "data=hub", "data.holdout_every=10")
-    _, warnings = build_source(data).summarize(prepare_cache(data))
-    assert any(f"train.jsonl.{suffix}" in warning for warning in warnings) == (suffix != "gz")
+    if suffix == "gz":
+        assert prepare_cache(data).train.num_documents == 18
+        return
+    with pytest.raises(DataError, match=rf"train.jsonl.{suffix}.* data=files"):
+        prepare_cache(data)

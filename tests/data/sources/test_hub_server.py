@@ -1,62 +1,29 @@
 """Prepare Hub datasets with the real clients, against a local server that implements the Hub's read API."""
 
-import hashlib
 import json
-import os
-import subprocess
-import threading
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from urllib.parse import unquote, urlsplit
 
 import pytest
 
-from tests.data.sources.hub_layouts import LAYOUTS
+from llama_c4.data.cache import TokenCache
+from tests.data.sorted_corpus import LETTERS, draw_texts, measure_shares, read_texts, write_file
+from tests.data.sources.hub_layouts import LAYOUTS, VALIDATION_DOCUMENTS
+from tests.data.sources.hub_server import Hub, prepare_remote
 from tests.tiers import release_after_first_case
 
-COMMIT = "1" * 40
-
-
-class Hub(BaseHTTPRequestHandler):
-    """Serve `server.repository` under any dataset name."""
-
-    def do_GET(self):
-        root, url = self.server.repository, urlsplit(self.path)
-        parts = unquote(url.path).strip("/").split("/")
-        path = root.joinpath(*parts[6 if parts[0] == "api" else 5 :])
-        if not path.exists():
-            self.reply(404, b"", {"X-Error-Code": "EntryNotFound"})
-        elif parts[0] != "api":
-            content = path.read_bytes()
-            first, last = self.headers.get("Range", "bytes=0-").removeprefix("bytes=").split("-")
-            part = content[int(first) : int(last or len(content)) + 1]
-            self.reply(206 if "Range" in self.headers else 200, part, {"ETag": hashlib.sha1(content).hexdigest()})
-        elif parts[4:5] == ["tree"]:
-            children = path.glob("**/*" if "recursive=true" in url.query.lower() else "*")
-            self.reply(200, json.dumps([self.describe(child) for child in sorted(children)]).encode(), {})
-        else:
-            self.reply(200, json.dumps({"id": "/".join(parts[2:4]), "sha": COMMIT}).encode(), {})
-
-    do_HEAD = do_GET
-
-    def describe(self, path):
-        name, kind = str(path.relative_to(self.server.repository)), "file" if path.is_file() else "directory"
-        return {"type": kind, "path": name, "oid": COMMIT, "size": path.stat().st_size}
-
-    def reply(self, status, body, headers):
-        self.send_response(status)
-        for name, value in {"Content-Length": str(len(body)), "X-Repo-Commit": COMMIT, **headers}.items():
-            self.send_header(name, value)
-        self.end_headers()
-        if self.command != "HEAD":
-            self.wfile.write(body)
-
-
-# Without these settings, datasets also contacts its download counter and the dataset viewer.
-PREPARE = """
-import sys, datasets
-datasets.config.HF_UPDATE_DOWNLOAD_COUNTS = datasets.config.USE_PARQUET_EXPORT = False
-from llama_c4.commands.main import main
-sys.exit(main(["prepare", "model=tiny", "model.vocab_size=270", "data.prepare_processes=1", *sys.argv[1:]]))
+REMOTE = ("data=hub", "data.dataset=owner/name", "data.shuffle_documents=1")
+# Counts the files that are open through the Hub's client, and prints the waits instead of sleeping.
+OBSERVE = """
+import atexit, time, weakref
+from huggingface_hub import HfFileSystem
+files, counts, open_file = weakref.WeakSet(), [], HfFileSystem._open
+def count_open(*args, **options):
+    file = open_file(*args, **options)
+    files.add(file)
+    counts.append(len({other.path for other in files if not other.closed}))
+    return file
+HfFileSystem._open = count_open
+time.sleep = lambda seconds: print("slept", int(seconds))
+atexit.register(lambda: print("most open files:", max(counts)))
 """
 
 
@@ -64,20 +31,48 @@ sys.exit(main(["prepare", "model=tiny", "model.vocab_size=270", "data.prepare_pr
 @pytest.mark.slow
 @pytest.mark.parametrize("name", LAYOUTS)
 def test_a_remote_dataset_gets_the_splits_of_its_local_copy(name, tmp_path, warm_python):
-    with ThreadingHTTPServer(("127.0.0.1", 0), Hub) as server:
-        server.repository = tmp_path / "repository"
-        LAYOUTS[name](server.repository)
-        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-        environment = {
-            **os.environ,
-            "HF_ENDPOINT": f"http://127.0.0.1:{server.server_port}",
-            "HF_HOME": str(tmp_path / "hf"),
-            "HF_HUB_OFFLINE": "0",
-            "HF_DATASETS_OFFLINE": "0",
-        }
-        command = [warm_python, "-c", PREPARE, f"data={name}", f"data.cache_dir={tmp_path / 'cache'}"]
-        result = subprocess.run(command, env=environment, capture_output=True, text=True)
-        server.shutdown()
-    assert result.returncode == 0, result.stderr
+    LAYOUTS[name](tmp_path / "repository")
+    prepare_remote(tmp_path / "repository", warm_python, f"data={name}", f"data.cache_dir={tmp_path / 'cache'}")
     splits = json.loads((tmp_path / "cache/manifest.json").read_text())["splits"]
-    assert (splits["train"]["documents"], splits["validation"]["documents"]) == (100, 50)
+    held_out = VALIDATION_DOCUMENTS[name]
+    assert (splits["train"]["documents"], splits["validation"]["documents"]) == (150 - held_out, held_out)
+
+
+@release_after_first_case
+@pytest.mark.slow
+@pytest.mark.parametrize("suffix", ["parquet", "jsonl.gz"])
+def test_remote_shards_are_mixed_sixteen_at_a_time_despite_a_rate_limit(suffix, tmp_path, warm_python):
+    class LimitedHub(Hub):
+        refusals = 12  # more than the clients retry by themselves
+
+        def do_GET(self):
+            if "/resolve/" in self.path and "train-07" in self.path and LimitedHub.refusals:
+                LimitedHub.refusals -= 1
+                self.reply(429, b"", {"RateLimit": '"resolvers";r=0;t=41'})
+            else:
+                super().do_GET()
+
+    texts = []
+    for shard in range(48):
+        shard_texts = draw_texts(shard, LETTERS[shard // 12], count=50, words=20)
+        write_file(tmp_path / f"repository/train-{shard:02}.{suffix}", shard_texts)
+        texts += shard_texts
+    overrides = [*REMOTE, f"data.cache_dir={tmp_path / 'cache'}"]
+    result = prepare_remote(tmp_path / "repository", warm_python, *overrides, handler=LimitedHub, prelude=OBSERVE)
+    assert "slept 42" in result.stdout and not LimitedHub.refusals
+    assert 1 < int(result.stdout.split("most open files:")[1]) <= 16
+
+    train, validation = read_texts(TokenCache.open(tmp_path / "cache"))
+    assert sorted(train + validation) == sorted(texts)
+    for sample in (train[:200], train[-200:], validation):
+        assert measure_shares(sample) == pytest.approx([0.25] * 4, abs=0.1)
+
+
+@pytest.mark.slow
+def test_remote_text_keeps_its_line_breaks(tmp_path, warm_python):
+    (tmp_path / "repository").mkdir()
+    poems = {"train": "One line,\nanother.\n\nA second verse.\n" * 30, "validation": "Held\nout.\n" * 9}
+    for split, poem in poems.items():
+        (tmp_path / f"repository/{split}.txt").write_text(poem)
+    prepare_remote(tmp_path / "repository", warm_python, *REMOTE, f"data.cache_dir={tmp_path / 'cache'}")
+    assert read_texts(TokenCache.open(tmp_path / "cache")) == [[poem.rstrip()] for poem in poems.values()]

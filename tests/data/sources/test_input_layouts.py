@@ -258,12 +258,12 @@ def test_resuming_does_not_reuse_an_outdated_validation_split() -> None:
 def test_duplicates_across_splits_are_rejected(packing: str, capsys: Capture) -> None:
     write_rows("a.jsonl", rows=texts("a", 50))
     Path("in/a.jsonl.gz").write_bytes(gzip.compress(Path("in/a.jsonl").read_bytes()))
-    with pytest.raises(DataError, match=r"data.max_duplicates=0.5: 5 of 5"):
+    with pytest.raises(DataError, match=r"data.max_duplicates=0.5: .* 5 validation"):
         prepare(*FILES, f"data.longest_document={packing}")
     assert not list(Path("outputs/caches").iterdir())
     prepare(*FILES, f"data.longest_document={packing}", "data.max_duplicates=1")
     report, warnings = capsys.readouterr()
-    assert "100.0%" in warnings and "a.jsonl.gz" in warnings
+    assert "100.0%" in report and "a.jsonl.gz" in warnings
     assert ("data.longest_document=null" in report) == (packing != "null")
 
 

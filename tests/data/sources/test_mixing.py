@@ -1,0 +1,240 @@
+"""Every stretch of training, the validation split and the tokenizer's text are samples of a sorted corpus."""
+
+from __future__ import annotations
+
+import json
+import random
+import shutil
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import datasets
+import pytest
+
+from llama_c4.config.errors import DataError
+from llama_c4.data.cache import IN_ORDER_LAYOUT, MIXED_LAYOUT, TokenCache
+from llama_c4.data.preparation.partial_cache import WorkingFolder
+from llama_c4.data.preparation.prepare import prepare
+from llama_c4.data.sources.documents import ReadProgress
+from llama_c4.data.sources.source import build_source
+from llama_c4.run.compose import compose_config
+from tests.data.small_corpus import shard_bytes
+from tests.data.sorted_corpus import LETTERS, draw_texts, measure_shares, read_texts, write_file
+
+SOURCES = {"files": ("data=files", "data.files=in"), "hub": ("data=hub", "data.dataset=./in")}
+SEEKABLE = ("jsonl", "json", "parquet", "arrow")
+both_sources = pytest.mark.parametrize("source", SOURCES)
+
+
+@pytest.fixture(autouse=True)
+def _workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(datasets.config, "HF_DATASETS_CACHE", str(tmp_path / "hf"))
+
+
+def configure(source: str, *overrides: str) -> Any:
+    """Configure a source whose shuffle buffer is too small to mix anything, as it is for a large corpus."""
+    small = ["data.shard_tokens=8192", "data.shuffle_documents=4", "data.prepare_processes=1", "data.cache_dir=cache"]
+    return compose_config([*SOURCES[source], *small, *overrides]).data
+
+
+def prepare_cache(data: Any, layout: int = MIXED_LAYOUT, **changes: Any) -> TokenCache:
+    data = replace(data, **changes)
+    return prepare(data, vocab_size=257, context_length=16, train_tokens_needed=10**8, layout=layout, progress=False)
+
+
+def interrupt(data: Any, layout: int = MIXED_LAYOUT, **changes: Any) -> None:
+    """Stop a preparation after its second training shard."""
+    save = WorkingFolder.save_full_shards
+
+    def save_and_stop(folder: WorkingFolder, split: str, shards: Any) -> None:
+        save(folder, split, shards)
+        if split == "train" and len(shards.shards) == 2:
+            raise KeyboardInterrupt
+
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(WorkingFolder, "save_full_shards", save_and_stop)
+        prepare_cache(data, layout, **changes)
+
+
+def read_source(data: Any, split: str) -> list[str]:
+    documents = build_source(data).documents(split, ReadProgress(data.max_skipped))
+    return [document.text.decode() for document in documents]
+
+
+def write_sources(suffix: str = "jsonl", count: int = 200) -> None:
+    for index, letters in enumerate(LETTERS):
+        write_file(Path(f"in/train-{index}.{suffix}"), draw_texts(index, letters, count=count, words=20))
+
+
+def draw_corpus(rng: random.Random, arrangement: str, source: str) -> list[str]:
+    """Write two to four sources that differ in size and in the length of their documents, and return the documents."""
+    suffixes = list(SEEKABLE) if arrangement == "one file" else [*SEEKABLE, "jsonl.gz"]
+    suffix = rng.choice(suffixes)
+    corpus = []
+    for index, letters in enumerate(LETTERS[: rng.randint(2, 4)]):
+        words = rng.randint(10, 30)
+        texts = draw_texts(rng.getrandbits(32), letters, count=rng.randint(20_000, 80_000) // words, words=words)
+        corpus += texts
+        if arrangement == "one file":
+            continue
+        if source == "files":  # `datasets` reads only one format
+            suffix = rng.choice(suffixes)
+        num_shards = rng.randint(3, 20) if arrangement == "shards" else 1
+        for shard in range(num_shards):
+            start = shard * len(texts) // num_shards
+            end = (shard + 1) * len(texts) // num_shards
+            write_file(Path(f"in/train-{index}-{shard:02}.{suffix}"), texts[start:end])
+    if arrangement == "one file":
+        write_file(Path(f"in/train.{suffix}"), corpus)
+    return corpus
+
+
+@pytest.mark.slow
+@both_sources
+@pytest.mark.parametrize("arrangement", ["file per source", "shards", "one file"])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 6))])
+def test_sorted_corpus_is_sampled_evenly_and_reproducibly(seed: int, arrangement: str, source: str) -> None:
+    rng = random.Random(f"{seed} {arrangement} {source}")
+    corpus = draw_corpus(rng, arrangement, source)
+    validation_tokens = rng.choice([None, 10_000])
+    data = replace(configure(source), validation_tokens=validation_tokens)
+    cache = prepare_cache(data)
+
+    train, validation = read_texts(cache)
+    assert len(set(train + validation)) == len(train + validation)
+    assert set(train + validation) <= set(corpus) and len(train) == pytest.approx(0.95 * len(corpus), rel=0.01)
+    text = "".join(train)
+    tenths = [text[index * len(text) // 10 : (index + 1) * len(text) // 10] for index in range(10)]
+    for sample in (*tenths, "".join(validation)):
+        assert measure_shares([sample]) == pytest.approx(measure_shares(corpus), abs=0.1)
+
+    data = replace(data, cache_dir="in steps")
+    interrupt(data, train_tokens=30_000)
+    part = prepare_cache(data, train_tokens=30_000)
+    assert measure_shares(read_texts(part)[0]) == pytest.approx(measure_shares(corpus), abs=0.1)
+    assert shard_bytes(prepare_cache(data, prepare_processes=2)) == shard_bytes(cache)
+
+
+@both_sources
+def test_both_splits_have_every_source(source: str) -> None:
+    write_sources()
+    data = configure(source)
+    for sample in (read_source(data, "train")[:80], read_source(data, "validation")):
+        assert measure_shares(sample) == pytest.approx([0.25] * 4, abs=0.1)
+
+
+def test_tokenizer_is_trained_on_every_source(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("llama_c4.data.tokenization.text_pieces.SAMPLE_BYTES", 8000)
+    write_sources()
+    prepare(configure("files"), vocab_size=340, context_length=16, train_tokens_needed=None, progress=False)
+    merges = json.loads(Path("cache/tokenizer.json").read_text())["model"]["merges"]
+    assert min(measure_shares(["".join(merge) for merge in merges])) > 0.1
+
+
+@pytest.mark.parametrize("holdout", ["data.holdout_every=10", "data.holdout_fraction=0.1"])
+def test_long_texts_are_cut_and_mixed(holdout: str) -> None:
+    for index, letters in enumerate(LETTERS[:2]):
+        write_file(Path(f"in/{index}.txt"), draw_texts(index, letters, count=60, words=5000))
+    data = configure("files", holdout)
+    train, validation = read_source(data, "train"), read_source(data, "validation")
+    assert measure_shares(train[:10]) == pytest.approx([0.5, 0.5, 0, 0], abs=0.11)
+    assert measure_shares(validation) == pytest.approx([0.5, 0.5, 0, 0], abs=0.11)
+    assert sum(map(len, train + validation)) == sum(path.stat().st_size for path in Path("in").iterdir())
+
+
+def test_document_below_a_megabyte_stays_whole() -> None:
+    text = "word\n" * 199_999 + "end"
+    write_file(Path("in/train.txt"), [text])
+    write_file(Path("in/val.txt"), ["held out"])
+    assert read_source(configure("files"), "train") == [text]
+
+
+@pytest.mark.parametrize(
+    ("separator", "joint"),
+    [("", "\n\n"), ("", "\r\n\r\n\r\n"), (r"\n", "\r\n"), ("---", "\n---\n"), ("<s>", "<s>"), ("<s>", " <s>\n")],
+)
+def test_blocks_have_the_documents_of_the_whole_file(separator: str, joint: str) -> None:
+    texts = draw_texts(0, "abcé漢", count=400, words=20)
+    Path("in").mkdir()
+    Path("in/a.txt").write_bytes(joint.join(texts).encode("utf-8-sig"))
+    data = replace(configure("files"), separator=separator)
+    train = read_source(data, "train")
+    assert read_source(data, "validation") == texts[::20]
+    assert sorted(train + texts[::20]) == sorted(texts) and train[:19] != texts[1:20]
+
+
+@both_sources
+def test_no_shuffling_keeps_the_order(source: str) -> None:
+    texts = draw_texts(0, LETTERS[0], count=400, words=20)
+    write_file(Path("in/train.jsonl"), texts)
+    train = read_source(configure(source, "data.shuffle_documents=0"), "train")
+    assert train == [text for index, text in enumerate(texts) if index % 20]
+
+
+def test_bad_row_is_located_in_its_file() -> None:
+    write_sources()
+    write_file(Path("in/val.jsonl"), ["held out"])
+    with Path("in/train-2.jsonl").open("a") as file:
+        file.write("{}\n" * 5)
+    with pytest.raises(DataError, match=r"train-2.jsonl: 5 of 205 rows.* row 201"):
+        read_source(configure("files"), "train")
+
+
+def test_local_hub_text_keeps_its_line_breaks() -> None:
+    write_file(Path("in/train.txt"), ["One line,\nanother.", "A second verse."])
+    write_file(Path("in/validation.txt"), ["held out"])
+    assert read_source(configure("hub"), "train") == ["One line,\nanother.\n\nA second verse."]
+
+
+@both_sources
+def test_validation_documents_are_skipped_and_counted(source: str) -> None:
+    texts = draw_texts(0, LETTERS[0], count=322, words=20)
+    write_file(Path("in/train.jsonl"), texts[:300] + texts[:5])
+    write_file(Path("in/validation.jsonl"), texts[:18] + texts[300:])
+    data = configure(source)
+    with pytest.raises(DataError, match=r"data.max_duplicates=0.3: .* 18 validation"):
+        prepare_cache(data, max_duplicates=0.3)
+    interrupt(data)
+    cache = prepare_cache(data)
+    assert sorted(read_texts(cache)[0]) == sorted(texts[18:300])
+    duplicates = cache.manifest["splits"]["train"]["duplicates"]
+    assert (duplicates["skipped"], duplicates["validation"]) == (23, 18)
+
+
+@pytest.mark.slow
+def test_copy_of_a_long_validation_text_is_found() -> None:
+    for name in ("train", "val"):
+        write_file(Path(f"in/{name}.txt"), draw_texts(0, LETTERS[0], count=50, words=5000))
+    with pytest.raises(DataError, match=r"data.max_duplicates=0.5: .*100.0%"):
+        prepare_cache(configure("files", "data.shard_tokens=4000000"))
+
+
+@pytest.mark.slow
+def test_mixed_cache_keeps_its_validation_split_and_its_files() -> None:
+    write_sources()
+    data = configure("files", "data.validation_tokens=1000")
+    prepare_cache(data, train_tokens=20_000)
+    with pytest.raises(DataError, match=r"data.validation_tokens=2000: .*data.validation_tokens=1000"):
+        prepare_cache(data, validation_tokens=2000)
+    extended = prepare_cache(data, train_tokens=40_000, validation_tokens=500)
+    assert shard_bytes(extended) == shard_bytes(prepare_cache(data, train_tokens=40_000, cache_dir="at once"))
+    shutil.copy("in/train-0.jsonl", "in/train-9.jsonl")
+    with pytest.raises(DataError, match=r"train-9.jsonl"):
+        prepare_cache(data)
+
+
+@pytest.mark.slow
+@both_sources
+@pytest.mark.parametrize("packing", ["null", "64"])
+def test_existing_or_half_prepared_cache_keeps_its_layout(source: str, packing: str) -> None:
+    write_sources()
+    data = configure(source, f"data.longest_document={packing}")
+    expected = prepare_cache(data, IN_ORDER_LAYOUT, cache_dir="expected")
+    assert "layout" not in expected.manifest
+    interrupt(data, IN_ORDER_LAYOUT, train_tokens=30_000)
+    shutil.copytree("cache.partial", "other.partial")
+    prepare_cache(data, train_tokens=30_000)
+    assert shard_bytes(prepare_cache(data)) == shard_bytes(expected)
+    assert prepare_cache(data, cache_dir="other", shuffle_seed=1).layout == MIXED_LAYOUT
