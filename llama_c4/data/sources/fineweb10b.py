@@ -1,7 +1,7 @@
 """Copy pre-tokenized files into a token cache, for `data=fineweb10b` and `data=tokens`.
 
-The formats are those of `token_files`, and the `train_tokens.npy` of `fixed_set_files`, to which sequence packing was
-already applied.
+The formats are those of `token_files` and `token_tables`, and the `train_tokens.npy` of `fixed_set_files`, to which
+sequence packing was already applied.
 """
 
 from __future__ import annotations
@@ -22,11 +22,18 @@ from llama_c4.data.cache_differences import compare_files, compare_packing, find
 from llama_c4.data.fixed_set_files import TOKENS_FILE, check_segments
 from llama_c4.data.preparation.partial_cache import WorkingFolder
 from llama_c4.data.preparation.sequence_packing import describe_packing, pack
-from llama_c4.data.sources.dataset_folder import FileSelection, compute_relative_names, infer_split, select_by_name
+from llama_c4.data.sources.dataset_folder import (
+    FileSelection,
+    compute_relative_names,
+    infer_split,
+    read_saved_splits,
+    select_by_name,
+)
 from llama_c4.data.sources.documents import SourceFile
 from llama_c4.data.sources.source import CacheRequest, Source, warn_of_repeated_files
 from llama_c4.data.sources.text_files import check_links, find_files, translate_read_errors
 from llama_c4.data.token_files import read_token_file, read_vocab_size
+from llama_c4.data.token_tables import TABLE_SUFFIXES, read_token_table
 from llama_c4.runtime.file_lookup import is_dir, list_folder, resolve_links
 
 _PIECE_TOKENS = 1 << 24
@@ -117,7 +124,7 @@ class _TokenReader:
 
     def __init__(self, data: TokenFilesConfig, *, vocab_size: int, context_length: int) -> None:
         if data.files is None:
-            raise DataError("data.files=null: expected the folder of the .bin token files. Set data.files=FOLDER.")
+            raise DataError("data.files=null: expected the folder of the token files. Set data.files=FOLDER.")
         self._data = data
         self._vocab_size = vocab_size
         self._sequence_tokens = context_length + 1
@@ -155,7 +162,8 @@ class _TokenReader:
             if path.name == TOKENS_FILE:
                 yield from self._read_fixed_set_rows(path)
                 continue
-            tokens = self._read(path, "train")
+            pieces = list(self._read(path, "train"))
+            tokens = pieces[0] if len(pieces) == 1 else np.concatenate([np.empty(0, np.uint16), *pieces])
             if not (tokens == begin).any():
                 raise DataError(
                     f"{path} has no token {begin}, but data.document_begin={begin}. Set it to the token that "
@@ -167,19 +175,25 @@ class _TokenReader:
             yield rows
 
     def stream(self, split: str) -> Iterator[Tokens]:
-        """Yield all tokens of a split, one array per file."""
+        """Yield all tokens of a split, in pieces [n]."""
         for path in self._paths[split]:
             if path.name == TOKENS_FILE:
                 raise DataError(
                     f"{path} was made with sequence packing and has no consecutive tokens. "
                     "Remove data.longest_document=null."
                 )
-            yield self._read(path, split)
+            yield from self._read(path, split)
 
-    def _read(self, path: Path, split: str) -> Tokens:
-        tokens = read_token_file(path, raw=self._data.raw_tokens or path.name in _NANOGPT_NAMES)
-        self._check_and_record(path, tokens, split)
-        return tokens
+    def _read(self, path: Path, split: str) -> Iterator[Tokens]:
+        self._record(path, split)
+        if path.suffix in TABLE_SUFFIXES:
+            for tokens in read_token_table(path):
+                self._check_ids(path, tokens)
+                yield tokens.astype(get_token_dtype(self._vocab_size))
+        else:
+            tokens = read_token_file(path, raw=self._data.raw_tokens or path.name in _NANOGPT_NAMES)
+            self._check_ids(path, tokens)
+            yield tokens
 
     def _read_fixed_set_rows(self, path: Path) -> Iterator[Tokens]:
         with translate_read_errors(path):
@@ -198,18 +212,21 @@ class _TokenReader:
                 f"model.context_length={self._sequence_tokens - 1}. Set model.context_length={rows.shape[1] - 1}."
             )
 
-        self._check_and_record(path, rows, "train")
+        self._check_ids(path, rows)
+        self._record(path, "train")
         rows_per_chunk = max(1, _PIECE_TOKENS // self._sequence_tokens)
         for first in range(0, len(rows), rows_per_chunk):
             yield rows[first : first + rows_per_chunk]
 
-    def _check_and_record(self, path: Path, tokens: Tokens, split: str) -> None:
+    def _check_ids(self, path: Path, tokens: Tokens) -> None:
         max_id = int(tokens.max(initial=0))
         if max_id >= self._vocab_size:
             raise DataError(
                 f"{path} contains token {max_id}, but model.vocab_size={self._vocab_size}. "
                 "Set model.vocab_size to at least the tokenizer's vocabulary size (50304 for GPT-2)."
             )
+
+    def _record(self, path: Path, split: str) -> None:
         with translate_read_errors(path), path.open("rb") as file:
             digest = hashlib.file_digest(file, "sha256").hexdigest()
         self.opened_files[split].append(SourceFile(path.name, path.stat().st_size, digest))
@@ -234,8 +251,8 @@ def _select_files(location: str, validation_location: str | None) -> FileSelecti
         validation = _find_validation(location) or _find_validation(str(train_folder))
     if not validation:
         raise DataError(
-            f"{validation_location or location}: no validation file found, such as val.bin or fineweb_val_*.bin. "
-            "Set data.validation_files=FOLDER, a file or a glob."
+            f"{validation_location or location}: no validation file found, such as val.bin, fineweb_val_*.bin or "
+            "validation.parquet. Set data.validation_files=FOLDER, a file or a glob."
         )
 
     selection = select_by_name(compute_relative_names(files), explicit=not is_dir(folder))
@@ -271,10 +288,24 @@ def _find_validation(location: str, *, explicit: bool = False) -> list[Path]:
 
 
 def _find_token_files(location: str) -> list[Path]:
-    """List a file, the matches of a glob, or the .bin files in a folder and its split subfolders."""
+    """List a file, the matches of a glob, or the .bin files, else the tables, in a folder and its split subfolders."""
     folder = Path(location).expanduser()
     if not is_dir(folder):
         return find_files(location)
     root = glob.escape(str(folder))
     nested = [path for path in find_files(f"{root}/*/*.bin") if infer_split(path.relative_to(folder).parts[0])]
-    return find_files(f"{root}/*.bin") + nested
+    files = find_files(f"{root}/*.bin") + nested
+    return files if files or list_folder(folder, TOKENS_FILE) else _find_tables(folder)
+
+
+def _find_tables(folder: Path) -> list[Path]:
+    """List the Parquet or Arrow files of a dataset. Other subfolders than splits and `data` may hold other datasets."""
+    if saved_splits := read_saved_splits(folder):
+        return [path for paths in saved_splits.values() for path in paths]
+    tables = []
+    for path in find_files(f"{glob.escape(str(folder))}/**/*"):
+        is_in_dataset = all(name == "data" or infer_split(name) for name in path.relative_to(folder).parts[:-1])
+        is_cached_result = path.name.startswith("cache-")  # of `map` or `filter`
+        if path.suffix in TABLE_SUFFIXES and is_in_dataset and not is_cached_result:
+            tables.append(path)
+    return tables
