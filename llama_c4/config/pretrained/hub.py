@@ -9,9 +9,10 @@ import re
 from collections.abc import Iterator
 from contextvars import ContextVar
 from pathlib import Path
-from typing import final
+from typing import Any, final
 
 from llama_c4.config.errors import ConfigError
+from llama_c4.config.formatting import escape_control_characters
 
 TOKEN_HINT = "Set HF_TOKEN: without a token, all users of a network address share one limit."
 _HUB_NAME = re.compile(r"(\w[\w.-]*/\w[\w.-]*)(?:@(\S+))?", re.ASCII)
@@ -123,11 +124,8 @@ def _request_file(repository: str, filename: str, revision: str | None) -> Path 
         not_found = (errors.EntryNotFoundError, errors.RevisionNotFoundError, errors.HFValidationError)
         if 404 in statuses or any(isinstance(cause, not_found) for cause in remote_causes):
             return None
-        if denied := statuses & {401, 403}:
-            raise HubError(
-                f"the Hugging Face Hub denied access (HTTP {denied.pop()}), so the model does not exist or is private "
-                "or gated. Check the name, or request access and run `hf auth login`."
-            ) from error
+        if denials := [response for response in responses if getattr(response, "status_code", None) in (401, 403)]:
+            raise HubError(describe_denial(denials[0])) from error
         if any(isinstance(cause, errors.OfflineModeIsEnabled) for cause in causes):
             raise HubError(
                 f"{filename} is not in the Hugging Face cache, and HF_HUB_OFFLINE is set. Unset it to download."
@@ -137,3 +135,15 @@ def _request_file(repository: str, filename: str, revision: str | None) -> Path 
             f"{filename} cannot be downloaded from the Hugging Face Hub ({reason}). Check the connection and the "
             "free space in HF_HOME, or pass a local folder."
         ) from error
+
+
+def describe_denial(response: Any) -> str:
+    """Explain HTTP 401 or 403. The Hub rejects an expired token even for a public repository."""
+    status = f"HTTP {response.status_code}"
+    if reason := response.headers.get("X-Error-Message"):
+        status += f": {escape_control_characters(reason[:200])}"
+    return (
+        f"the Hugging Face Hub denied access ({status}). If your token is expired or lacks access, run `hf auth "
+        "login`, and renew or unset HF_TOKEN, which overrides that login. Otherwise the repository does not exist or "
+        "is private or gated: check the name, or request access."
+    )

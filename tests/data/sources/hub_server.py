@@ -55,7 +55,7 @@ sys.exit(main(["prepare", "model=tiny", "model.vocab_size=270", "data.prepare_pr
 """
 
 
-def prepare_remote(repository, python, *overrides, handler=Hub, prelude=""):
+def prepare_remote(repository, python, *overrides, handler=Hub, prelude="", exit_code=0):
     """Run `prepare` against a server for the folder `repository`, and return the completed process."""
     with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         server.repository = repository
@@ -70,5 +70,5 @@ def prepare_remote(repository, python, *overrides, handler=Hub, prelude=""):
         command = [python, "-c", prelude + PREPARE, *overrides]
         result = subprocess.run(command, env=environment, capture_output=True, text=True)
         server.shutdown()
-    assert result.returncode == 0, result.stderr
+    assert result.returncode == exit_code, result.stderr
     return result

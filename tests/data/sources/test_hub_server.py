@@ -76,3 +76,16 @@ def test_remote_text_keeps_its_line_breaks(tmp_path, warm_python):
         (tmp_path / f"repository/{split}.txt").write_text(poem)
     prepare_remote(tmp_path / "repository", warm_python, *REMOTE, f"data.cache_dir={tmp_path / 'cache'}")
     assert read_texts(TokenCache.open(tmp_path / "cache")) == [[poem.rstrip()] for poem in poems.values()]
+
+
+@pytest.mark.slow
+def test_an_expired_token_is_named(tmp_path, warm_python):
+    class ExpiredTokenHub(Hub):
+        def do_GET(self):
+            self.reply(401, b"", {"X-Error-Message": "User Access Token is expired"})
+
+        do_HEAD = do_GET
+
+    overrides = [*REMOTE, f"data.cache_dir={tmp_path / 'cache'}"]
+    result = prepare_remote(tmp_path / "repository", warm_python, *overrides, handler=ExpiredTokenHub, exit_code=2)
+    assert "is expired" in result.stderr and "unset HF_TOKEN" in result.stderr

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import torch
 import torch.nn.functional as F
+from safetensors.torch import load_file
 
 import llama_c4
 from llama_c4.commands.main import main
@@ -142,6 +143,15 @@ def test_muon_updates_the_experts_of_a_pretrained_model(save: Callable[..., Path
     assert "before 0.9" not in log
     assert main(["export", "outputs", "--as", "dataset", "--to", "study"]) == 0
     assert f"transformers {metadata.version('transformers')}" in Path("study/README.md").read_text()
+
+
+def test_pickled_weights_give_the_loss_of_their_safetensors_twin(save: Callable[..., Path]) -> None:
+    source = save("gpt2")
+    expected = llama_c4.load(source).loss("the cat")
+    torch.save(load_file(source / "model.safetensors"), source / "pytorch_model.bin")
+    (source / "model.safetensors").unlink()
+    for path in (source, source / "pytorch_model.bin"):
+        assert llama_c4.load(path).loss("the cat") == expected
 
 
 def test_commands_accept_a_hub_name(save: Callable[..., Path], hub: Hub, capsys: pytest.CaptureFixture[str]) -> None:

@@ -110,12 +110,37 @@ def write_index(folder: Path, shard: str) -> None:
     (folder / "model.safetensors.index.json").write_text(json.dumps({"weight_map": {NORM: shard}}))
 
 
+def write_pickle(folder: Path, content: object) -> None:
+    (folder / "model.safetensors").unlink()
+    torch.save(content, folder / "pytorch_model.bin")
+
+
+@pytest.mark.parametrize(("num_shards", "is_zip"), [(1, True), (1, False), (2, True)])
+def test_pickled_weights_equal_their_safetensors_twin(num_shards: int, is_zip: bool, folder: Path) -> None:
+    expected = load(folder).model.state_dict()
+    tensors = {name: tensor.clone() for name, tensor in load_file(folder / "model.safetensors").items()}
+    tensors["lm_head.weight"] = tensors[EMBEDDING]  # unlike safetensors, a pickle has both names of a tied pair
+    (folder / "model.safetensors").unlink()
+    weight_map = {}
+    for index in range(num_shards):
+        names = list(tensors)[index::num_shards]
+        file = "pytorch_model.bin" if num_shards == 1 else f"pytorch_model-{index}.bin"
+        torch.save({name: tensors[name] for name in names}, folder / file, _use_new_zipfile_serialization=is_zip)
+        weight_map |= dict.fromkeys(names, file)
+    if num_shards > 1:
+        (folder / "pytorch_model.bin.index.json").write_text(json.dumps({"weight_map": weight_map}))
+    torch.testing.assert_close(load(folder).model.state_dict(), expected, rtol=0, atol=0)
+
+
 EMBEDDING, NORM = "model.embed_tokens.weight", "model.norm.weight"
 FREQUENCIES = "model.layers.0.self_attn.rotary_emb.inv_freq"
 BROKEN: dict[str, Callable[[Path], Any]] = {
     "cannot be read as safetensors": lambda folder: os.truncate(folder / "model.safetensors", 9000),
     "cannot be read as JSON": lambda folder: os.truncate(folder / "config.json", 100),
-    "Weights in pytorch_model.bin": lambda folder: (folder / "model.safetensors").rename(folder / "pytorch_model.bin"),
+    "found none of": lambda folder: (folder / "model.safetensors").unlink(),
+    "Git LFS pointer": lambda folder: (folder / "model.safetensors").rename(folder / "pytorch_model.bin"),
+    "allows only tensors": lambda folder: write_pickle(folder, {NORM: Path("an object")}),
+    "expected a state dict": lambda folder: write_pickle(folder, {"model": {NORM: torch.ones(16)}}),
     "PEFT adapter": lambda folder: (folder / "config.json").rename(folder / "adapter_config.json"),
     "lists missing files: a.safetensors": lambda folder: write_index(folder, "a.safetensors"),
     "files of its folder": lambda folder: write_index(folder, "../a.safetensors"),
@@ -124,7 +149,7 @@ BROKEN: dict[str, Callable[[Path], Any]] = {
     "unexpected model.layers.0.self_attn.q_proj.bias": edit_tensors(
         lambda _: {"model.layers.0.self_attn.q_proj.bias": torch.zeros(16)}
     ),
-    "has dtype I8": edit_tensors(lambda _: {NORM: torch.ones(16, dtype=torch.int8)}),
+    "has dtype torch.int8": edit_tensors(lambda _: {NORM: torch.ones(16, dtype=torch.int8)}),
     "contradicts rope_theta": edit_tensors(lambda _: {FREQUENCIES: torch.ones(4)}),
 }
 

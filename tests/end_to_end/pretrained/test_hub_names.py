@@ -7,6 +7,8 @@ import shutil
 from pathlib import Path
 
 import pytest
+import torch
+from safetensors.torch import load_file
 
 from llama_c4 import load
 from llama_c4.commands.main import main
@@ -33,6 +35,20 @@ def test_shards_are_downloaded_and_load_offline(hub: Hub, monkeypatch: pytest.Mo
     assert load("org/tiny").loss("the cat") == expected
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
     assert load("org/tiny").loss("the cat") == expected
+
+
+def test_pickled_weights_are_downloaded_and_load_offline(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+    expected = load(hub.folder).loss("the cat")
+    torch.save(load_file(hub.folder / "model.safetensors"), hub.folder / "pytorch_model.bin")
+    (hub.folder / "model.safetensors").unlink()
+    assert load("org/tiny").loss("the cat") == expected
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    assert load("org/tiny").loss("the cat") == expected
+
+
+def test_an_expired_token_is_named(hub: Hub) -> None:
+    with pytest.raises(CheckpointError, match=r"HTTP 401: User Access Token is expired.*HF_TOKEN"):
+        load("org/expired")
 
 
 def test_a_local_path_takes_precedence(hub: Hub) -> None:

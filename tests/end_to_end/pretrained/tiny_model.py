@@ -44,7 +44,7 @@ def folder(tmp_path: Path) -> Path:
 
 
 class Hub(HTTPServer):
-    """Serves `folder` as the model `org/tiny`, denies access to `org/gated`, and records the requested files."""
+    """Serves `folder` as the model `org/tiny`, denies `org/gated` and `org/expired`, and records the requests."""
 
     def __init__(self, folder: Path, cache: Path) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
@@ -61,7 +61,9 @@ class _Handler(BaseHTTPRequestHandler):
         file = self.server.folder / name
         exists = repository == "org/tiny" and revision in ("main", "v1", COMMIT) and file.is_file()
         content = file.read_bytes() if exists else b""
-        self.send_response(200 if exists else 403 if repository == "org/gated" else 404)
+        self.send_response(200 if exists else {"org/gated": 403, "org/expired": 401}.get(repository, 404))
+        if repository == "org/expired":
+            self.send_header("X-Error-Message", "User Access Token is expired")
         self.send_header("X-Repo-Commit", COMMIT)
         self.send_header("ETag", hashlib.sha256(content).hexdigest())
         self.send_header("Content-Length", str(len(content)))
