@@ -36,16 +36,22 @@ def format_seed_commands(recipe_set: RecipeSet) -> list[str]:
 
 def list_launcher_overrides(run: RunSummary) -> list[str]:
     """List the overrides that make a sweep train where a run did. A cluster's run must not move to the login node."""
-    if submitted := _find_campaign_resources(run.path) or _find_sweep_resources(run.path):
+    submitted = _find_campaign_resources(run.path) or _find_sweep_resources(run.path)
+    if submitted and submitted[0] == "slurm":
         return _format_resources(*submitted)
 
     overrides = []
+    has_used_gpu = str(run.environment.get("device")).startswith("cuda")
     slurm = run.environment.get("slurm") or {}
-    if "SLURM_JOB_ID" in slurm:  # the user's own script has started it, or its job folder is elsewhere
+    if "SLURM_JOB_ID" in slurm:  # it ran inside the user's own job, or its job folder is elsewhere
         overrides.append("hydra/launcher=submitit_slurm")
         if "SLURM_JOB_PARTITION" in slurm:
             overrides.append(_format_launcher_setting("partition", slurm["SLURM_JOB_PARTITION"]))
-    if str(run.environment.get("device")).startswith("cuda"):
+        if has_used_gpu:
+            overrides.append(_format_launcher_setting("gpus", run.environment.get("processes", 1)))
+    elif submitted:
+        overrides += _format_resources(*submitted)
+    if has_used_gpu:
         overrides.append("runtime.device=cuda")  # fails, rather than train on a CPU
     return overrides
 
