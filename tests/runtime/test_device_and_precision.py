@@ -69,6 +69,29 @@ def test_missing_cuda_is_rejected_with_hint() -> None:
     assert build_runtime(config(device="auto")).device.type == "cpu"
 
 
+def test_only_an_optimizer_with_parameters_off_the_cpu_opens_a_visible_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    def open_stream() -> None:
+        raise RuntimeError("busy or unavailable")
+
+    def step(device: str) -> torch.Tensor:
+        weight = torch.zeros(1, device=device, requires_grad=True)
+        weight.grad = torch.ones_like(weight)
+        torch.optim.AdamW([weight], lr=0.5).step()
+        return weight
+
+    step("cpu")  # imports the compiler before the GPU appears
+    methods = dict(vars(torch.optim.Optimizer))
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda check_available=False: torch.device("cuda"))
+    monkeypatch.setattr(torch.accelerator, "current_stream", open_stream)
+    with restore_process_state():
+        build_runtime(config(device="cpu"))
+        assert step("cpu").item() == pytest.approx(-0.5)
+        if "_accelerator_graph_capture_health_check" in methods:
+            with pytest.raises(RuntimeError, match="busy"):
+                step("meta")
+    assert vars(torch.optim.Optimizer) == methods
+
+
 def test_threads_are_set_and_null_takes_the_usable_cores() -> None:
     assert build_runtime(config(threads=3)).threads == 3 == torch.get_num_threads()
     assert build_runtime(config(threads=None)).threads == count_usable_threads() == torch.get_num_threads()
