@@ -429,6 +429,23 @@ def test_an_upgraded_library_must_be_accepted_and_only_one_of_its_versions(campa
         assert re.search("different versions: .*first, .*second", capsys.readouterr().err)
 
 
+def test_a_copy_that_has_accepted_an_edit_and_an_upgrade_has_its_originals_version(campaign, forecast, tmp_path):
+    with open_project(tmp_path / "project") as project:
+        os.chdir(tmp_path)
+        code = "import numpy, torch\nclass Mine(torch.optim.Adam):\n    tiny = numpy.float32(0)"
+        project.write("mine.py", code)
+        target = "optim._target_=mine.Mine"
+        campaign("sources/trained", target, rates=RATES[:2], num_stages=1)
+        for record in Path("sources").rglob("versions.json"):
+            record.write_text(record.read_text().replace(f'"{np.__version__}"', '"0.1"'))
+    with open_project(tmp_path / "edited") as project:
+        os.chdir(tmp_path)
+        project.write("mine.py", code.replace("tiny", "small"))
+        campaign("sources/copy", target, ACCEPT, "--reuse", "sources/trained", rates=RATES[:1], num_stages=1)
+        campaign("wider", target, ACCEPT, "--reuse", "sources", rates=RATES[:2], num_stages=1)
+    assert {run.final_loss for run in scan(Path("wider"))} == {run.final_loss for run in scan(Path("sources"))}
+
+
 def test_the_copy_of_a_diverged_run_yields_to_its_restart(campaign, source, caplog):
     options = {"rates": RATES[:1], "num_stages": 1}
     faulty = shutil.copytree(source, "faulty")
