@@ -34,7 +34,7 @@ from tests.launch.slurm.fixtures import (
     slurm_without_accounts,
 )
 from tests.micro_run import BUDGET, DATA, SHAPE
-from tests.package_state import hide_uncommitted_edits
+from tests.package_state import hide_edits
 from tests.shared_merges import share_merges
 from tests.shortcuts import take_shortcuts
 from tests.storage.metrics.wandb.server import WandbServer
@@ -250,8 +250,10 @@ def _shortcuts() -> None:
 
 
 @pytest.fixture(autouse=True, scope="session")
-def _clean_package() -> None:
-    hide_uncommitted_edits()
+def _clean_package(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        hide_edits(patch, tmp_path_factory.mktemp("package"))
+        yield
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -1,30 +1,34 @@
-"""Set the package's hash and uncommitted diff, so that no test depends on the state of this checkout."""
+"""Set the edits of the package that runs record, so that no test depends on the state of this checkout."""
 
 from __future__ import annotations
 
-from unittest import mock
+from pathlib import Path
 
 import pytest
 
-from llama_c4.runtime import code_version
-from llama_c4.storage import package_edits
+from llama_c4.runtime.user_code import package_files
+from llama_c4.runtime.user_code.package_files import DIGESTS_VARIABLE, TRACKED_PATHS, read_package_sources
 
 EDITED_FILE = "llama_c4/optim/muon.py"
 
 
-def hide_uncommitted_edits() -> None:
-    """Let this process and its forks see a package without edits, by filling the cache of its diff."""
-    code_version.read_package_diff.cache_clear()
-    with mock.patch.object(code_version, "read_uncommitted_diff", return_value=""):
-        code_version.read_package_diff()
+def hide_edits(monkeypatch: pytest.MonkeyPatch, folder: Path) -> None:
+    """Let this process and all that it starts take the checkout's files as the originals."""
+    if any(map(package_files.read_edited_sources, TRACKED_PATHS)):
+        digests = folder / "digests.yaml"
+        digests.write_text(package_files.format_digests())
+        monkeypatch.setenv(DIGESTS_VARIABLE, str(digests))
+        package_files._read_digests.cache_clear()
+        package_files._is_edited.cache_clear()
 
 
-def format_diff(new_line: str, line_number: int = 1) -> str:
-    header = f"diff --git a/{EDITED_FILE} b/{EDITED_FILE}\n--- a/{EDITED_FILE}\n+++ b/{EDITED_FILE}\n"
-    return f"{header}@@ -{line_number} +{line_number} @@\n-original\n+{new_line}\n"
+def edit_package(monkeypatch: pytest.MonkeyPatch, line: str, file: str = EDITED_FILE) -> None:
+    """Append a line to the source that runs record for a file, instead of any earlier edit. The line does not run."""
 
+    def read_sources(key: str) -> dict[str, bytes]:
+        sources = read_package_sources(key)
+        if package_files.is_tracked(file, key):
+            sources[file] = sources.get(file, b"") + f"{line}\n".encode()
+        return sources
 
-def set_package(monkeypatch: pytest.MonkeyPatch, modules_hash: str, diff: str | None) -> None:
-    """Set the state that new runs record as their diff, and that stored runs are compared with."""
-    monkeypatch.setattr(package_edits, "hash_package", lambda: modules_hash)
-    monkeypatch.setattr(package_edits, "read_package_diff", lambda: diff)
+    monkeypatch.setattr(package_files, "read_package_sources", read_sources)

@@ -50,14 +50,12 @@ from llama_c4.run.hydra.description import build_full_config, describe_job
 from llama_c4.runtime.code_version import compute_source_sha256, hash_package
 from llama_c4.runtime.environment_record import _describe_software
 from llama_c4.runtime.stop_signals import StopRequest
-from tests.package_state import hide_uncommitted_edits
 from tests.shared_merges import share_merges
 from tests.shortcuts import take_shortcuts
 from tests.warm_start import estimate_in_process
 
 take_shortcuts()
 share_merges(sys.argv[2])
-hide_uncommitted_edits()
 # Build the validators and parsers, and merge the config files that nearly all tests use.
 overrides = ["model=tiny", "data=markov", "runtime=cpu", "optim.lr=1e-3", "run.output_dir=/runs/a_1", "run.name=a"]
 build_full_config(describe_job(compose_config(overrides), overrides))

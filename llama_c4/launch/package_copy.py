@@ -1,7 +1,7 @@
 """Copy a clone's package for its queued jobs, so that later edits, commits and upgrades do not reach them.
 
 FOLDER/submitted/packages/HASH/llama_c4/         the package as in a wheel; one copy per distinct content
-FOLDER/submitted/packages/HASH/submission.json   the commit and diff of its latest submission
+FOLDER/submitted/packages/HASH/submission.json   the commit of its latest submission
 FOLDER/submitted/packages/HASH/__main__.py       `python HASH -u -m MODULE` runs a module with this copy
 """
 
@@ -20,7 +20,6 @@ from llama_c4.runtime.code_version import (
     is_job_copy,
     read_git_state,
     read_package_files,
-    read_uncommitted_diff,
 )
 from llama_c4.runtime.process_state import undo_after_call
 from llama_c4.storage.checkpoint.paths import PACKAGES_FOLDER
@@ -51,7 +50,7 @@ def _read_package() -> _Package:
     for name, content in files.items():
         digest.update(f"{name}\0{len(content)}\0".encode() + content)
     root = PACKAGE_DIR.parent
-    submission = {"git": read_git_state(root), "diff": read_uncommitted_diff(root)}
+    submission = {"git": read_git_state(root)}
     return _Package(PACKAGES_FOLDER / digest.hexdigest()[:12], files, submission)
 
 

@@ -18,7 +18,6 @@ from llama_c4.run.code_changes import collect_code
 from llama_c4.run.state import RunState
 from llama_c4.run.sweep import Job
 from llama_c4.runtime.user_code.main_module import MAIN
-from llama_c4.storage.package_edits import has_other_package
 from llama_c4.tuning.arm_settings import is_class_default
 from llama_c4.tuning.changes.growth import NEW_FOLDER_HINT
 from llama_c4.tuning.changes.reuse import plan_reuse
@@ -30,7 +29,6 @@ from llama_c4.tuning.ladder_settings import (
     list_ladder_settings,
 )
 from llama_c4.tuning.ledger import Ledger, derive_plan, read_ledger, recover_runs
-from llama_c4.tuning.mixed_arms import list_mixed_arm_warnings
 from llama_c4.tuning.planner import ROLES, Remaining, Tuning, list_remaining
 from llama_c4.tuning.progress import PURPOSES
 from llama_c4.tuning.request import DEFAULT_ARM
@@ -164,24 +162,13 @@ class Preview:
                 f"{format_count(len(self._deleted), 'deleted run')} will train again. `llama-c4 report` needs none of "
                 "them. To free disk space without that, delete only the *.pt files."
             )
-        if self.remaining:  # otherwise the results follow at once, with the same warnings
-            warnings += list_mixed_arm_warnings(
-                self._configured.study,
-                self._ledger,
-                self._plan,
-                training_arms={work.arm for work in self.remaining},
-                replaced={state.folder for state in self.reuse.states if state.action in ("start", "restart")},
-            )
         return warnings
 
     def _has_nothing_to_restart(self) -> bool:
-        """Check for a restart without effect. After a change of llama_c4, `warn_about_reuse` gives the advice."""
+        """Check for a restart without effect."""
         if self._code_change != "restart" or self._configured.stored is None:
             return False
-        if self.reuse.outdated or self._configured.new_corrections:
-            return False
-        has_changed = any(has_other_package(state.folder) for state in self.reuse.states)
-        return not (has_changed or self.reuse.spared_arms)
+        return not (self.reuse.outdated or self._configured.new_corrections)
 
     def format_table(self, forecasts: Sequence[Forecast]) -> str:
         """Format the forecasts of `describe_workload` by the size and the purpose of their runs."""
@@ -251,11 +238,6 @@ class Preview:
                     )
         if self.reuse.restarted_arms:
             lines.append(f"restarts: {', '.join(self.reuse.restarted_arms)}, whose code has changed")
-        if self.reuse.spared_arms:
-            lines.append(
-                f"keeps: {', '.join(self.reuse.spared_arms)}. After an edit of llama_c4 itself, only the arms that the "
-                "command names restart"
-            )
         if self._superseded:
             lines.append(f"supersedes: {format_count(len(self._superseded), 'run')}, whose folders are kept")
         return lines

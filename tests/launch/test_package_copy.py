@@ -118,7 +118,7 @@ def test_ranks_and_trusted_resume_run_the_submitted_edit(micro_cache, tmp_path):
 
 @pytest.mark.release
 @pytest.mark.slurm
-def test_slurm_job_records_the_diff_of_its_submission(slurm, micro_cache, tmp_path):
+def test_slurm_job_records_the_edit_of_its_submission(slurm, micro_cache, tmp_path):
     clone = Clone(tmp_path / "clone")
     run = tmp_path / "runs/micro"
     launcher = ["hydra/launcher=submitit_slurm", "hydra.launcher.partition=main", "hydra.launcher.cpus_per_task=1"]
@@ -130,4 +130,4 @@ def test_slurm_job_records_the_diff_of_its_submission(slurm, micro_cache, tmp_pa
 
     (folder,) = (run.parent / "sweeps").iterdir()
     SlurmCluster().wait(folder, [read_manifest(folder)[0].array])
-    assert read_loss(run) > 0 and "+        gated = F.relu(" in (run / "package.diff").read_text()
+    assert read_loss(run) > 0 and "F.relu(" in next(run.glob(f"code/*/{LLAMA_FILE}")).read_text()

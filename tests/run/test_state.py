@@ -10,16 +10,14 @@ from functools import cache
 
 import pytest
 
-from llama_c4 import __version__
 from llama_c4.config.errors import CheckpointError, DivergedError
 from llama_c4.run.compose import compose_config
 from llama_c4.run.final_loss import read_loss
 from llama_c4.run.state import claim_run_folder, inspect_run, prepare_folder, skip_run
 from llama_c4.storage.checkpoint.run_folder import read_status
-from llama_c4.storage.package_edits import get_package_digests, record_package_diff
 from tests.launch.campaign.slots import write_run
 from tests.micro_run import BUDGET, DATA, SHAPE
-from tests.package_state import EDITED_FILE, format_diff, set_package
+from tests.package_state import EDITED_FILE, edit_package
 
 LARGER, OTHER = "training.total_tokens=4480", "optim.lr=0.003"
 UNFINISHED = ["starting", "training", "evaluating", "interrupted", "failed"]
@@ -91,89 +89,34 @@ def test_action_follows_from_the_folder_and_the_settings(folder, status, has_che
     assert read_files(folder) == before
 
 
-EDIT = format_diff("edit")
+def list_actions():
+    policies = ("refuse", "accept", "restart")
+    return [inspect_run(compose(f"run.code_change={policy}"), in_sweep=True).action for policy in policies]
 
 
-@pytest.mark.parametrize(
-    ("recorded_diff", "was_dirty", "modules_hash", "diff", "restarts"),
-    [
-        pytest.param("", False, "new", EDIT, True, id="edited"),
-        pytest.param(EDIT, True, "new", format_diff("another edit"), True, id="edited again"),
-        pytest.param(EDIT, True, "new", "", True, id="reverted"),
-        pytest.param(EDIT, True, "old", "", False, id="committed"),
-        pytest.param("", False, "new", "", False, id="another commit"),
-        pytest.param(EDIT.replace(EDITED_FILE, "llama_c4/model/llama.py"), True, "new", "", False, id="Llama"),
-        pytest.param(EDIT, True, "new", format_diff("edit", 9), False, id="another commit below the edit"),
-        pytest.param(EDIT, True, "new", None, False, id="git fails after an upgrade"),
-        pytest.param(None, False, "new", EDIT, True, id="clean run of 0.12"),
-        pytest.param(None, True, "new", EDIT, False, id="edited run of 0.12"),
-    ],
-)
-def test_package_edit_restarts_only_on_request_and_if_diff_and_hash_changed(
-    folder, monkeypatch, recorded_diff, was_dirty, modules_hash, diff, restarts
-):
+def test_edit_of_the_package_is_refused_until_it_is_accepted(folder, monkeypatch):
     store(folder, "interrupted")
-    (folder / "environment.json").write_text(json.dumps({"modules_hash": "old", "git": {"dirty": was_dirty}}))
-    if recorded_diff is not None:
-        (folder / "package.diff").write_text(recorded_diff)
-    set_package(monkeypatch, modules_hash, diff)
-    actions = [inspect_run(compose(f"run.code_change={policy}")).action for policy in ("refuse", "accept", "restart")]
-    assert actions == ["resume", "resume", "restart" if restarts else "resume"]
+    edit_package(monkeypatch, "# an idea")
+    assert list_actions() == ["resume"] * 3
+    edit_package(monkeypatch, "IDEA = 1")
+    assert list_actions() == ["refuse", "resume", "restart"]
+    with pytest.raises(CheckpointError, match=EDITED_FILE):
+        prepare_folder(inspect_run(compose()))
+
+    prepare_folder(inspect_run(compose("run.code_change=accept")))
+    for line, action in (("IDEA = 1", "resume"), ("", "resume"), ("IDEA = 2", "refuse")):
+        edit_package(monkeypatch, line)
+        assert list_actions()[0] == action
 
 
-@pytest.mark.parametrize(
-    ("attempts", "restarts"),
-    [
-        pytest.param([(0, "a", ""), (6, "b", EDIT)], True, id="resumed after an edit"),
-        pytest.param([(0, "a", ""), (3, "b", EDIT), (6, "a", "")], True, id="edited and reverted"),
-        pytest.param([(0, "a", ""), (6, "b", EDIT), (6, "a", "")], False, id="the edit saved no checkpoint"),
-        pytest.param([(0, "a", ""), (0, "b", EDIT)], False, id="started again"),
-        pytest.param([(0, "a", EDIT), (6, "a", "")], False, id="committed"),
-        pytest.param([(0, "a", EDIT), (6, "b", EDIT)], False, id="another commit"),
-        pytest.param([(0, "a", None), (6, "b", None)], True, id="edited where git fails"),
-        pytest.param([(0, None, ""), (6, "b", "")], False, id="upgraded from 0.12"),
-        pytest.param([(0, None, ""), (6, "b", EDIT)], True, id="upgraded from 0.12 and edited"),
-    ],
-)
-def test_edit_counts_in_every_attempt_whose_work_was_kept(folder, monkeypatch, attempts, restarts):
-    store(folder, "finished")
-    lines = []
-    for sequences, modules_hash, diff in attempts:
-        lines.append({"code_version": "0.12.0", "sequences": sequences})
-        if modules_hash is not None:
-            set_package(monkeypatch, modules_hash, diff)
-            lines[-1] |= get_package_digests()
-            record_package_diff(folder)
-    (folder / "lineage.jsonl").write_text("".join(f"{json.dumps(line)}\n" for line in lines))
-    (folder / "environment.json").write_text(json.dumps({"modules_hash": modules_hash}))
-    assert inspect_run(compose("run.code_change=restart")).action == ("restart" if restarts else "refuse")
-    reason = inspect_run(compose()).reason
-    edited = EDITED_FILE if diff is not None else "files that git cannot list"
-    assert (f"({edited}); set run.code_change=restart" in reason) == restarts
-
-
-@pytest.mark.parametrize(
-    ("version", "recorded_diff", "modules_hash", "diff", "restarts"),
-    [
-        pytest.param(__version__, None, "new", None, True, id="edited"),
-        pytest.param(__version__, "", "new", None, True, id="git fails only now"),
-        pytest.param(__version__, None, "new", "", True, id="git failed only then"),
-        pytest.param(__version__, None, "old", None, False, id="unchanged"),
-        pytest.param("0.13.0", None, "new", None, False, id="upgraded"),
-        pytest.param(__version__, "", "new", "", False, id="pulled"),
-    ],
-)
-def test_without_git_a_changed_hash_within_one_version_restarts(
-    folder, monkeypatch, version, recorded_diff, modules_hash, diff, restarts
-):
+@pytest.mark.parametrize("file", [EDITED_FILE, "llama_c4/results/document.py"])
+def test_diff_of_an_earlier_version_resumes_only_with_an_edit_if_it_has_one(folder, monkeypatch, file):
     store(folder, "interrupted")
-    (folder / "lineage.jsonl").write_text(json.dumps({"code_version": version, "sequences": 0}) + "\n")
-    (folder / "environment.json").write_text(json.dumps({"modules_hash": "old", "git": None}))
-    if recorded_diff is not None:
-        (folder / "package.diff").write_text(recorded_diff)
-    set_package(monkeypatch, modules_hash, diff)
-    actions = [inspect_run(compose(f"run.code_change={policy}")).action for policy in ("refuse", "restart")]
-    assert actions == ["resume", "restart" if restarts else "resume"]
+    diff = f"diff --git a/{file} b/{file}\n--- a/{file}\n+++ b/{file}\n@@ -1 +1 @@\n-original\n+IDEA = 1\n"
+    (folder / "package.diff").write_text(diff)
+    assert list_actions()[0] == ("refuse" if file == EDITED_FILE else "resume")
+    edit_package(monkeypatch, "IDEA = 1", file)
+    assert list_actions()[0] == "resume"
 
 
 def test_missing_folder_starts_and_is_not_created(folder):

@@ -1,6 +1,8 @@
 """The hash of the package's source follows every edit, although it is cached."""
 
 import hashlib
+import os
+import subprocess
 from unittest.mock import Mock
 
 import pytest
@@ -36,3 +38,14 @@ def test_an_inaccessible_module_is_not_left_out_of_the_hash(monkeypatch):
     monkeypatch.setattr(code_version, "os", Mock(scandir=lambda folder: [entry]))
     with pytest.raises(PermissionError):
         code_version.compute_source_sha256()
+
+
+def test_git_status_does_not_write_the_index(tmp_path):
+    (tmp_path / "a.py").write_text("")
+    for arguments in (["init", "-q"], ["add", "."], ["commit", "-q", "-m", "one"]):
+        settings = ["-c", "user.name=n", "-c", "user.email=e@example.org", "-c", "commit.gpgsign=false"]
+        subprocess.run(["git", "-C", tmp_path, *settings, *arguments], check=True)
+    os.utime(tmp_path / "a.py", (1, 1))  # a status that takes the lock stores the new time
+    index = (tmp_path / ".git/index").read_bytes()
+    assert code_version.read_git_state(tmp_path)["dirty"] is False
+    assert (tmp_path / ".git/index").read_bytes() == index

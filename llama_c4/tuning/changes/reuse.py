@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from llama_c4.config.dotted_keys import apply_settings
-from llama_c4.run.code_changes import describe_code_changes, is_package_change
+from llama_c4.run.code_changes import describe_code_changes, find_package_key
 from llama_c4.run.state import RunState, inspect_run
 from llama_c4.tuning.configure import ConfiguredStudy
 from llama_c4.tuning.ledger import Ledger
@@ -29,7 +29,6 @@ class Reuse:
         retried: The other runs that had ended and will train again, because they failed or were deleted.
         edited_arms: The arms whose own code has changed, including those that the command leaves alone.
         restarted_arms: The arms that have outdated runs.
-        spared_arms: The arms that an edit of llama_c4 would restart, if the command named them.
     """
 
     arms: Collection[str]
@@ -38,12 +37,12 @@ class Reuse:
     retried: Collection[str]
     edited_arms: Sequence[str]
     restarted_arms: Sequence[str]
-    spared_arms: Sequence[str]
 
     @property
     def needs_idle_study(self) -> bool:
         """True if a running job could add a result of the replaced code, as a job keeps the llama_c4 it imported."""
-        return any(is_package_change(change) for state in self.states for change in state.code_changes)
+        restarted = [state for state in self.states if state.action == "restart"]
+        return any(find_package_key(change) for state in restarted for change in state.code_changes)
 
     def list_errors(self) -> list[str]:
         refused = [state for state in self.states if state.action == "refuse"]
@@ -68,7 +67,6 @@ def plan_reuse(configured: ConfiguredStudy, ledger: Ledger, code_change: str) ->
     arm_by_name = {}
     states = {}
     edited_arms: dict[str, None] = {}
-    spared_arms: dict[str, None] = {}
     for key, name in ledger.names.items():
         arm_by_name[name] = key.arm
         run_dir = ledger.find_folder(name)
@@ -76,11 +74,8 @@ def plan_reuse(configured: ConfiguredStudy, ledger: Ledger, code_change: str) ->
             continue
         config = study.build_config(key)
         state = inspect_run(apply_settings(config, {CODE_CHANGE_KEY: code_change}), run_dir, in_sweep=True)
-        if not all(map(is_package_change, state.code_changes)):
+        if state.code_changes:
             edited_arms[key.arm] = None
-        elif state.code_changes and key.arm not in configured.named_arms:  # only the user knows which arms it affects
-            spared_arms[key.arm] = None
-            state = inspect_run(apply_settings(config, {CODE_CHANGE_KEY: "refuse"}), run_dir, in_sweep=True)
         states[name] = state
 
     arms = configured.arms
@@ -99,5 +94,4 @@ def plan_reuse(configured: ConfiguredStudy, ledger: Ledger, code_change: str) ->
         retried=(unended & ledger.outcomes.keys()) - outdated,
         edited_arms=list(edited_arms),
         restarted_arms=[arm for arm in study.tuning.definition.arms if arm in restarted_arms],
-        spared_arms=list(spared_arms),
     )

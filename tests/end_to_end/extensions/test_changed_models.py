@@ -133,7 +133,6 @@ def test_queued_jobs(way, lab, queue, tmp_path):
         clone.run_queued_jobs(folder)
         environment = json.loads(Path("outputs/a/environment.json").read_text())
         assert environment["git"] == {"commit": clone.git("rev-parse", "HEAD"), "dirty": False}
-        assert Path("outputs/a/package.diff").read_text() == ""
     else:
         lab.run(*sweep)
         way.write(CHANGED)

@@ -8,6 +8,7 @@ import os
 import re
 import shlex
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -29,9 +30,13 @@ from llama_c4.results.runs.evaluations import get_results_folder
 from llama_c4.results.runs.run_summary import read_run, scan
 from llama_c4.runtime.code_version import MODULES_HASH_KEY
 from llama_c4.runtime.folder_lock import FolderLock
+from llama_c4.runtime.user_code.package_files import TRAINING_KEY
+from llama_c4.runtime.user_code.record import add_versions
+from llama_c4.runtime.user_code.snapshot import ORIGINALS
 from llama_c4.storage.metrics.wandb import workspace
 from llama_c4.storage.metrics.wandb.run_identity import WandbRun, resolve_run, save_rebuilt_run, save_run
 from tests.micro_run import BUDGET, DATA, SHAPE, text_overrides
+from tests.package_state import EDITED_FILE
 from tests.tiers import mark_release
 from tests.user_project import open_project
 
@@ -347,11 +352,21 @@ def test_an_extended_cache_must_keep_its_validation_tokens(campaign, forecast, t
     assert "validation tokens" in find_reason(forecast(overrides=settings))
 
 
-def test_another_commit_must_be_accepted_but_another_release_only_warns(campaign, forecast, source, capsys):
-    assert "without --reuse" not in forecast()
-    edit_json(source / "environment.json", **{MODULES_HASH_KEY: "0" * 12})
+def write_edit(run, digest):
+    """Record that a run was trained with an edit of the package."""
+    add_versions(run, {TRAINING_KEY: replace(ORIGINALS[TRAINING_KEY], files={EDITED_FILE: digest})})
+
+
+def test_an_edit_of_the_package_must_be_accepted(forecast, source):
+    write_edit(source, "edit")
     assert ACCEPT in find_reason(forecast())
     assert "found 1 equal run" in forecast(ACCEPT)
+
+
+def test_another_commit_is_reused_and_another_release_only_warns(campaign, forecast, source, capsys):
+    edit_json(source / "environment.json", **{MODULES_HASH_KEY: "0" * 12})
+    output = forecast()
+    assert "found 1 equal run" in output and "without --reuse" not in output
 
     edit_json(source / "lineage.jsonl", code_version="0.18.0")
     warning = f"0.18.0, not {__version__}"
@@ -362,10 +377,10 @@ def test_another_commit_must_be_accepted_but_another_release_only_warns(campaign
     assert warning in capsys.readouterr().out
 
 
-def test_accept_rejects_two_earlier_commits_and_prefers_the_current_one(campaign, forecast, source, capsys):
+def test_accept_rejects_two_earlier_edits_and_prefers_the_current_one(campaign, forecast, source, capsys):
     others = [shutil.copytree(source, Path("sources", name, source.name)) for name in ("a", "b")]
     for digit, other in enumerate(others):
-        edit_json(other / "environment.json", **{MODULES_HASH_KEY: str(digit) * 12})
+        write_edit(other, str(digit))
     assert f"reuse: 1 from {source.parent.resolve()}\n" in forecast(ACCEPT)
 
     shutil.rmtree(source)

@@ -52,9 +52,16 @@ def test_only_callbacks_that_affect_training_distinguish_recipes(tmp_path: Path)
     assert "c=Class" in group_by_recipe(scan(tmp_path))[1].label
 
 
-def test_different_versions_of_the_package_are_pooled_with_a_warning(tmp_path: Path) -> None:
+def test_different_commits_are_pooled_with_a_warning_and_an_untracked_edit_without(tmp_path: Path) -> None:
     for seed, digest in enumerate(("1" * 64, "2" * 64)):
         path = write_run(tmp_path, f"s{seed}", seed=seed) / "environment.json"
         path.write_text(json.dumps(json.loads(path.read_text()) | {"source_sha256": digest}))
-    (warning,) = list_code_warnings(scan(tmp_path))
-    assert group_seeds(tmp_path) == [[0, 1]] and "edits of llama_c4" in warning and "22222222" in warning
+
+    def list_warnings(*commits: str) -> list[str]:
+        for seed, commit in enumerate(commits):
+            (tmp_path / f"s{seed}/lineage.jsonl").write_text(json.dumps({"code_version": f"1.0.0 ({commit})"}) + "\n")
+        return list_code_warnings(scan(tmp_path))
+
+    assert not list_warnings("aaaa", "aaaa, changed")
+    (warning,) = list_warnings("aaaa", "bbbb")
+    assert group_seeds(tmp_path) == [[0, 1]] and "commits of llama_c4" in warning and "bbbb" in warning

@@ -1,0 +1,75 @@
+"""An edit of the package's data, models, optimizers or trainer is the user's code, and an upgrade is not."""
+
+import sys
+
+import pytest
+
+from llama_c4.runtime.user_code.package_files import (
+    DIGESTS_FILE,
+    MODELS_KEY,
+    TRACKED_PATHS,
+    TRAINING_KEY,
+    format_digests,
+    read_edited_sources,
+)
+from tests.checkout import ROOT
+from tests.clone import Clone
+from tests.package_state import EDITED_FILE, edit_package
+
+
+def test_shipped_digests_are_current():
+    is_current = DIGESTS_FILE.read_text() == format_digests()
+    assert is_current, (
+        "Files in data/, model/, optim/ or trainer/ have changed. For an experiment, ignore this test: runs then "
+        "record your edit. For a contribution, run `python scripts/record_digests.py`."
+    )
+
+
+@pytest.mark.parametrize(
+    ("file", "line", "key"),
+    [
+        (EDITED_FILE, "IDEA = 1", TRAINING_KEY),
+        ("llama_c4/optim/mine.py", "IDEA = 1", TRAINING_KEY),
+        ("llama_c4/config/budget.py", "IDEA = 1", TRAINING_KEY),
+        ("llama_c4/model/fused_llama.py", "IDEA = 1", MODELS_KEY),
+        (EDITED_FILE, "# an idea", None),
+        ("llama_c4/optim/.ipynb_checkpoints/muon-checkpoint.py", "IDEA = 1", None),
+        ("llama_c4/model/llama.py", "IDEA = 1", None),  # it has a key of its own
+        ("llama_c4/results/document.py", "IDEA = 1", None),
+    ],
+)
+def test_only_the_code_of_tracked_files_counts(monkeypatch, file, line, key):
+    edit_package(monkeypatch, line, file)
+    for tracked_key in TRACKED_PATHS:
+        assert list(read_edited_sources(tracked_key)) == ([file] if tracked_key == key else [])
+
+
+LIST_EDITS = """
+from llama_c4.runtime.user_code.package_files import TRAINING_KEY, read_edited_sources
+print(list(read_edited_sources(TRAINING_KEY)))
+"""
+EDIT_WHILE_RUNNING = f"""
+import importlib
+import llama_c4.training_plan
+{LIST_EDITS}
+for name in ("training_plan.py", "optim/muon.py"):  # only the first is imported
+    with open(f"llama_c4/{{name}}", "a") as file:
+        file.write("IDEA = 1\\n")
+{LIST_EDITS}
+importlib.reload(llama_c4.training_plan)
+{LIST_EDITS}
+"""
+
+
+@pytest.mark.slow
+def test_clone_records_the_code_that_runs_until_new_digests_make_it_an_upgrade(tmp_path, monkeypatch):
+    clone = Clone(tmp_path)
+    output = clone._call(sys.executable, "-c", EDIT_WHILE_RUNNING, code=1)
+    assert output.startswith(f"[]\n{[EDITED_FILE]}\n")
+    assert "The imported version runs" in output and "ConfigError" in output
+
+    clone.commit()
+    assert clone._call(sys.executable, "-c", LIST_EDITS) == f"{[EDITED_FILE, 'llama_c4/training_plan.py']}\n"
+    monkeypatch.delenv("LLAMA_C4_TEST_DIGESTS", raising=False)
+    clone._call(sys.executable, "-c", (ROOT / "scripts/record_digests.py").read_text())
+    assert clone._call(sys.executable, "-c", LIST_EDITS) == "[]\n"
