@@ -25,6 +25,7 @@ import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
 from llama_c4.config.errors import DataError, TrainingError
+from llama_c4.config.private_data import remove_private_data
 from llama_c4.config.schema import ModelConfig
 from llama_c4.data.cache import TokenCache, compute_manifest_identity
 from llama_c4.runtime.atomic_io import atomic_folder, describe_write_error, format_strict_json, sync_file
@@ -122,7 +123,7 @@ def make_fixed_set(folder: Path, cache: TokenCache, spec: FixedSetSpec) -> str:
     requested = _build_info(cache, spec)
     differences = ""
     for key, value in requested.items():
-        if info.get(key) != value:
+        if remove_private_data(info.get(key)) != value:
             differences += f"\n  {key}: {info.get(key)} in the folder, {value} requested"
     if differences:
         raise DataError(f"{folder} contains a different fixed set. Choose another folder.{differences}")
@@ -424,7 +425,7 @@ def _build_info(cache: TokenCache, spec: FixedSetSpec) -> dict[str, Any]:
         "segment_cap": spec.segment_cap,
         **optional_fields,
         "vocab_size": cache.vocab_size,
-        "source": cache.manifest.get("source"),
+        "source": remove_private_data(cache.manifest.get("source")),  # a fixed set is made to be published
         "tokenizer": cache.manifest.get("tokenizer"),
         "shuffle": cache.manifest.get("shuffle"),
     }

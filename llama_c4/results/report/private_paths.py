@@ -3,24 +3,17 @@
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Callable, Sequence
 from dataclasses import fields, is_dataclass, replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
+from llama_c4.config.private_data import USER_PARENTS, replace_paths
 from llama_c4.results.document import Markup
 from llama_c4.results.runs.run_summary import RunSummary
 
 Content = TypeVar("Content")
-
-_NAME = r"""[^\s/'"`,;:()\[\]{}<>]+"""
-# A path has two or more names. A slash after a name, as in a URL, starts none, nor does Hydra's `override /a/b`.
-_ABSOLUTE_PATH = re.compile(rf"(?<![\w./~<)\]}}*-])(?<!override )(?:file://)?(/{_NAME}(?:/{_NAME})+)")
-_CONTINUATION = re.compile(rf"((?:[ (),']+{_NAME})+\)?)(?:/{_NAME})+")
-_USER_PARENTS = re.compile(r"(home|users?|scratch|work)\d*|u", re.IGNORECASE)
-"""Matches the folders whose subfolders are usually named after their users."""
 
 
 def hide_paths(content: Content) -> Content:
@@ -35,13 +28,13 @@ def hide_paths(content: Content) -> Content:
         return ""
 
     # The first pass only collects the paths, because each short form depends on the other paths.
-    map_text(content, lambda text: _replace_paths(text, collect))
+    map_text(content, lambda text: replace_paths(text, collect))
     short_paths = _shorten_paths(list(paths))
 
     def shorten(path: Path) -> str:
         return short_paths.get(path, "...")
 
-    return map_text(content, lambda text: _replace_paths(text, shorten))
+    return map_text(content, lambda text: replace_paths(text, shorten))
 
 
 def map_text(content: Content, change: Callable[[str], str]) -> Content:
@@ -60,24 +53,6 @@ def map_text(content: Content, change: Callable[[str], str]) -> Content:
         values = {name: map_text(getattr(mapped, name), change) for name in names}
         mapped = replace(mapped, **values)
     return cast("Content", mapped)
-
-
-def _replace_paths(text: str, format_path: Callable[[Path], str]) -> str:
-    parts = []
-    position = 0
-    while match := _ABSOLUTE_PATH.search(text, position):
-        start = match.start(1)  # after any `file://`
-        end = match.end()
-        # A space ends a path, unless it is part of an existing folder's name.
-        while rest := _CONTINUATION.match(text, end):
-            folder = text[start : rest.end(1)]
-            if not os.path.isdir(folder):  # noqa: PTH112 - Path raises for a long name
-                break
-            end = rest.end()
-        parts.append(text[position : match.start()])
-        parts.append(format_path(Path(text[start:end])))
-        position = end
-    return "".join([*parts, text[position:]]) if parts else text
 
 
 def _shorten_paths(paths: Sequence[Path]) -> dict[Path, str]:
@@ -113,6 +88,6 @@ def _list_public_names(path: Path, home: Path) -> tuple[str, ...]:
     """
     start = 1
     for index, (parent, name) in enumerate(pairwise(path.parts[:-1]), start=1):
-        if name == home.name or _USER_PARENTS.fullmatch(parent):
+        if name == home.name or USER_PARENTS.fullmatch(parent):
             start = index + 1
     return path.parts[start:]

@@ -1,0 +1,109 @@
+"""No byte of an export names its author's folders or W&B account, and the export still works."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+
+import llama_c4
+from llama_c4.commands.main import main
+from llama_c4.config.stored import load_config
+from tests.micro_run import micro_overrides, text_overrides
+
+SECRET = "of_alice"
+ACCOUNT = [f"logging.wandb.entity=lab_{SECRET}", f"logging.wandb.project=plans_{SECRET}"]
+CALLBACK = """
+import os, signal
+class Notes:
+    def __init__(self, folder):
+        self.folder, self.files = folder, {}
+    def on_update_end(self, run):
+        self.files[f"{self.folder}/{run.step}.txt"] = f"wrote {self.folder}/{run.step}.txt"
+        if run.step == 3 and not run.is_resumed:
+            os.kill(os.getpid(), signal.SIGTERM)
+"""
+
+
+@pytest.fixture
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.chdir(tmp_path)
+    folder = tmp_path / f"home_{SECRET}"
+    folder.mkdir()
+    return folder
+
+
+def run(*args: object, code: int = 0) -> None:
+    assert main(list(map(str, args))) == code
+
+
+def list_leaks(folder: str = "shared") -> list[Path]:
+    files = [path for path in Path(folder).rglob("*") if path.is_file()]
+    assert files
+    return [path for path in files if SECRET.encode() in bytes(path) + path.read_bytes()]
+
+
+def read_loss(folder: Path | str) -> float:
+    return float(json.loads(Path(folder, "result.json").read_text())["loss"])
+
+
+def test_each_kind_of_export_of_a_branch_is_clean_and_loads(home: Path) -> None:
+    overrides = [*micro_overrides(home / "cache", home / "runs"), *ACCOUNT, "lr_schedule=constant"]
+    run("prepare", *overrides)
+    run("train", *overrides, "training.total_tokens=560")
+    run("train", *overrides, "training.total_tokens=1120", "run.name=branch", f"training.branch_from={home}/runs/micro")
+    tokens = torch.arange(8)[None]
+    expected = llama_c4.load(home / "runs/branch").model(tokens)
+    for form in ("transformers", "safetensors", "dataset"):
+        run("export", home / "runs/branch", "--as", form, "--to", f"shared/{form}")
+        assert torch.equal(llama_c4.load(f"shared/{form}").model(tokens), expected)
+    run("export", home / "runs", "--as", "dataset", "--to", "shared/folder")
+    assert list_leaks() == []
+
+
+@pytest.mark.slow
+def test_a_cleaned_run_resumes_and_repeats(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    Path("private_notes.py").write_text(CALLBACK)
+    monkeypatch.syspath_prepend(Path.cwd())
+    overrides = [*text_overrides(home / "corpus", home / "cache", home / "runs"), *ACCOUNT]
+    overrides += ["+callbacks.notes._target_=private_notes.Notes", "+callbacks.notes.affects_training=true"]
+    overrides += [f"+callbacks.notes.folder={home}/notes"]
+    run("prepare", *overrides)
+    run("train", *overrides, code=75)
+    run("export", home / "runs/micro", "--as", "dataset", "--to", "shared/run")
+    assert list_leaks() == []
+
+    run("resume", home / "runs/micro")
+    (published,) = (file.parent for file in Path("shared").rglob("config.yaml"))
+    data = load_config(published).data
+    original = load_config(home / "runs/micro").data
+    for key in ("cache_dir", "files", "tokenizer"):
+        link = Path(getattr(data, key))
+        link.parent.mkdir(parents=True, exist_ok=True)
+        link.symlink_to(getattr(original, key))
+    run("train", "--resume", published)
+    assert read_loss("outputs/micro") == read_loss(home / "runs/micro")
+
+    Path(data.cache_dir).unlink()
+    run("prepare", "--config-path", published)
+    run("train", "--config-path", published, "run.name=again", code=75)
+    run("resume", "outputs/again")
+    assert read_loss("outputs/again") == read_loss(home / "runs/micro")
+
+
+@pytest.mark.slow
+def test_a_sweep_over_paths_with_measurements_is_clean(home: Path) -> None:
+    overrides = [text for text in micro_overrides(home / "cache", home / "runs") if text != "run.name=micro"]
+    overrides += ["data.fixed_tokens=256", "training.total_tokens=256", "training.epoch_tokens=256", "dynamics=full"]
+    run("prepare", *overrides)
+    shutil.copytree(home / "cache", home / "copy")
+    run("train", "-m", *overrides, f"data.cache_dir={home}/cache,{home}/copy")
+    folder = next(home.glob("runs/*/config.yaml")).parent
+    run("analyse", folder, "analysis.measures=[alignment]", "analysis.max_products=4", "analysis.probe_sequences=2")
+    run("export", folder, "--as", "dataset", "--to", "shared/run")
+    run("export", home / "runs", "--as", "dataset", "--to", "shared/folder")
+    assert list_leaks() == []
+    assert len(list(Path("shared/folder/configs").iterdir())) == 2
