@@ -20,6 +20,7 @@ from llama_c4.config.errors import CheckpointError, ConfigError, DataError
 from llama_c4.run.loading.inference import open_run
 from tests.config.pretrained.rope_scaling import LLAMA3_ROPE
 from tests.end_to_end.pretrained.tiny_model import QUICK, edit_json, edit_tensors
+from tests.exports import link_cache
 from tests.micro_run import remove_tokenizer
 
 SHAPE = {
@@ -72,6 +73,7 @@ def test_an_export_loads_after_save_pretrained_and_follows_its_config_json(
     assert main(["export", str(run_dir), "--to", "hf"]) == main(["export", "hf", "--to", "bare", "--no-tokenizer"]) == 0
     assert not Path("bare/tokenizer.json").exists()
     assert json.loads(Path("bare/config.json").read_text())["eos_token_id"] == run.tokenizer.eos_id
+    link_cache(run.config.data.cache_dir)
     assert main(["analyse", "hf", *QUICK]) == main(["analyse", str(run_dir), *QUICK]) == 0
     (exported,), (original,) = (path.rglob("curvature_*.json") for path in (Path("outputs/analyses/hf"), run_dir))
     exported, original = (json.loads(path.read_text()) for path in (exported, original))

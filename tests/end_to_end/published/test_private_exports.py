@@ -12,7 +12,7 @@ import torch
 import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.config.stored import load_config
-from tests.micro_run import micro_overrides, text_overrides
+from tests.micro_run import BUDGET, SHAPE, micro_overrides, text_overrides
 
 SECRET = "of_alice"
 ACCOUNT = [f"logging.wandb.entity=lab_{SECRET}", f"logging.wandb.project=plans_{SECRET}"]
@@ -107,3 +107,22 @@ def test_a_sweep_over_paths_with_measurements_is_clean(home: Path) -> None:
     run("export", home / "runs", "--as", "dataset", "--to", "shared/folder")
     assert list_leaks() == []
     assert len(list(Path("shared/folder/configs").iterdir())) == 2
+
+
+@pytest.mark.slow
+def test_a_path_in_the_recipe_still_matches_its_cache(home: Path) -> None:
+    pytest.importorskip("datasets")
+    (home / "corpus").mkdir()
+    for split in ("train", "validation"):
+        rows = [json.dumps({"text": f"the {split} text number {index} " * 5}) for index in range(60)]
+        (home / "corpus" / f"{split}.jsonl").write_text("\n".join(rows))
+    overrides = [*SHAPE, *BUDGET, "data=hub", f"data.dataset={home}/corpus", "data.tokenizer=train", "runtime=cpu"]
+    overrides += ["model.vocab_size=270", "data.fixed_tokens=256", "data.cache_dir=cache", "run.name=micro"]
+    run("prepare", *overrides)
+    run("train", *overrides, f"run.output_dir={home}/runs")
+    run("export", home / "runs/micro", "--as", "dataset", "--to", "shared/run")
+    assert list_leaks() == []
+
+    (published,) = (file.parent for file in Path("shared").rglob("config.yaml"))
+    run("train", "--config-path", published)
+    assert read_loss("outputs/micro") == read_loss(home / "runs/micro")

@@ -27,6 +27,7 @@ from llama_c4.run.published.export import choose_subfolder
 from llama_c4.runtime.atomic_io import atomic_write_files
 from tests.checkout import ROOT
 from tests.end_to_end.runs import assert_same, final_parts, records
+from tests.exports import link_cache
 from tests.micro_run import micro_overrides, remove_tokenizer
 
 FULL_BATCH = [
@@ -55,6 +56,13 @@ def published(run: Path) -> Path:
     path = run.parent / "published"
     assert main(["export", str(run), "--as", "dataset", "--to", str(path)]) == 0
     return path
+
+
+@pytest.fixture
+def reader(micro_cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Work in a folder that has the published run's cache."""
+    monkeypatch.chdir(tmp_path)
+    link_cache(micro_cache)
 
 
 @pytest.mark.slow
@@ -105,10 +113,8 @@ def test_reconstructed_weights_are_exported_with_an_error_bound(
 
 
 @pytest.mark.slow
-def test_published_run_can_be_evaluated_and_analysed(
-    published: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.chdir(tmp_path)
+@pytest.mark.usefixtures("reader")
+def test_published_run_can_be_evaluated_and_analysed(published: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for path in (published, published / "full_batch" / "checkpoints" / "step_000002"):
         assert main(["evaluate", str(path), "--subset"]) == 0
     first, second = capsys.readouterr().out.splitlines()
@@ -131,10 +137,10 @@ def test_published_run_can_be_evaluated_and_analysed(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("reader")
 def test_run_published_without_resume_state_evaluates_but_cannot_resume(
-    published: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    published: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.chdir(tmp_path)
     shutil.copytree(published / "full_batch", "light", ignore=shutil.ignore_patterns("resume_state"))
     results = []
     for path in (published, Path("light")):
@@ -148,10 +154,8 @@ def test_run_published_without_resume_state_evaluates_but_cannot_resume(
 
 
 @pytest.mark.slow
-def test_removed_checkpoint_is_skipped(
-    published: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.chdir(tmp_path)
+@pytest.mark.usefixtures("reader")
+def test_removed_checkpoint_is_skipped(published: Path, capsys: pytest.CaptureFixture[str]) -> None:
     shutil.copytree(published / "full_batch", "part")
     for update in (4, 2):
         assert main(["evaluate", "part", "--subset"]) == 0
@@ -162,28 +166,25 @@ def test_removed_checkpoint_is_skipped(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("reader")
 def test_published_run_resumes_bit_exactly(run: Path, published: Path, tmp_path: Path) -> None:
     copy = tmp_path / "theirs" / "full_batch"
     shutil.copytree(published / "full_batch", copy)
     shutil.rmtree(copy / "checkpoints" / "step_000004")
     (copy / "result.json").unlink()
-    config = copy / "config.yaml"
-    config.write_text(config.read_text().replace(f"output_dir: {run.parent}", f"output_dir: {tmp_path}"))
     before = {path: path.read_bytes() for path in copy.rglob("*") if path.is_file()}
     assert main(["train", "--resume", str(copy.parent)]) == 0
-    assert_same(final_parts(tmp_path / "micro"), final_parts(run))
+    assert_same(final_parts(Path("outputs/micro")), final_parts(run))
     expected, resumed = (
-        [row for row in records(run) if row["kind"] != "dynamics_time"] for run in (run, tmp_path / "micro")
+        [row for row in records(run) if row["kind"] != "dynamics_time"] for run in (run, Path("outputs/micro"))
     )
     assert expected == resumed
     assert {path: path.read_bytes() for path in copy.rglob("*") if path.is_file()} == before
 
 
 @pytest.mark.slow
-def test_documented_curvature_example_matches_finite_differences(
-    published: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
+@pytest.mark.usefixtures("reader")
+def test_documented_curvature_example_matches_finite_differences(published: Path) -> None:
     text = (ROOT / "docs/reference/python.md").read_text().partition("## Curvature")[2]
     code = text.partition("```python\n")[2].partition("```")[0]
     namespace: dict[str, Any] = {}

@@ -9,6 +9,7 @@ import pytest
 
 from llama_c4.analysis import curvature
 from llama_c4.commands.main import main
+from llama_c4.config.stored import load_config
 from llama_c4.dynamics.flat_params import FlatLayout, Partition, by_layer
 from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
@@ -22,6 +23,7 @@ from tests.end_to_end.training.micro_speedrun import (
     overrides,
 )
 from tests.end_to_end.training.recorded_dynamics import measured, without_times
+from tests.exports import link_cache
 
 __all__ = ["overrides"]  # a fixture
 
@@ -46,6 +48,8 @@ def test_commands_read_a_published_run_without_modifying_it(
     capsys.readouterr()
     assert main(["runs", str(published)]) == 0
     assert "full_batch" in capsys.readouterr().out
+    monkeypatch.chdir(published.parent)
+    link_cache(load_config(run).data.cache_dir)
     assert main(["evaluate", str(folder)]) == 0
     last = [row["loss"] for row in rows if row["kind"] == "validation"][-1]
     assert f"loss {last:.6f}" in capsys.readouterr().out
