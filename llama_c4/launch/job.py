@@ -18,6 +18,7 @@ from pathlib import Path
 
 from llama_c4.config.errors import CheckpointError, ConfigError, UserError
 from llama_c4.config.formatting import current_timestamp
+from llama_c4.launch.copied_env import delete_copied_values
 from llama_c4.launch.manifest import Submission, find_latest_submission, read_manifest
 from llama_c4.launch.paths import JobPaths, JobRecord, count_planned_jobs, read_record, write_record
 from llama_c4.launch.stored_calls import resolve_call
@@ -46,6 +47,7 @@ class Attempt:
     def write_result(self, result: JobOutcome) -> None:
         """Write the attempt's result to the job's record."""
         write_record(self.paths, dataclasses.replace(self.record, state=result.state, reason=result.reason))
+        delete_copied_values(self.paths.folder)
 
 
 def begin(folder: Path, array_name: str, index: int, *, job: str | None, device: int | None = None) -> Attempt:

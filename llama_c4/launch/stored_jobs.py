@@ -2,23 +2,21 @@
 
 stages/NAME/configs/NNN.yaml   the run settings of a job, written by the sweep or campaign
 stages/NAME/hydra.json         each distinct set of Hydra settings once, and the overrides of each job
-stages/NAME/.env_copy.json     values of `hydra.job.env_copy`, readable only by the owner
+stages/NAME/.env_copy.json     values of `hydra.job.env_copy`, readable only by the owner; null after the jobs
 """
 
 from __future__ import annotations
 
-import json
-import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 from llama_c4.config.stored import load_config
+from llama_c4.launch.copied_env import ENV_FILE, read_copied_env, write_copied_env
 from llama_c4.run.hydra.description import HydraJob, describe_config
-from llama_c4.runtime.atomic_io import atomic_write, explain_write_errors, read_json, write_json
+from llama_c4.runtime.atomic_io import read_json, write_json
 from llama_c4.runtime.file_lookup import exists
 
 SETTINGS_FILE = "hydra.json"
-ENV_FILE = ".env_copy.json"
 
 
 def store_jobs(array_folder: Path, jobs: Sequence[HydraJob]) -> None:
@@ -35,19 +33,6 @@ def store_jobs(array_folder: Path, jobs: Sequence[HydraJob]) -> None:
     write_json(array_folder / SETTINGS_FILE, {"settings": list(indices), "jobs": entries})
     if not copied_env:  # delete last: queued jobs need these values until the settings file is replaced
         (array_folder / ENV_FILE).unlink(missing_ok=True)
-
-
-def write_copied_env(array_folder: Path, copied_env: Mapping[str, str]) -> None:
-    """Store the values of `hydra.job.env_copy`, which may be secrets."""
-    with explain_write_errors(array_folder / ENV_FILE), atomic_write(array_folder / ENV_FILE) as file:
-        os.fchmod(file.fileno(), 0o600)
-        file.write(json.dumps(copied_env).encode())
-
-
-def read_copied_env(array_folder: Path) -> dict[str, str]:
-    """Read the stored values. If they were deleted or belong to another user, the job's environment must have them."""
-    path = array_folder / ENV_FILE
-    return read_json(path) if exists(path) and os.access(path, os.R_OK) else {}
 
 
 def read_hydra_settings(array_folder: Path) -> list[str]:

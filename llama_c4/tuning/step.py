@@ -13,9 +13,10 @@ from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.launch.campaign.candidates import CandidateRun
 from llama_c4.launch.campaign.plans import write_configs, write_plan
 from llama_c4.launch.campaign.queued_jobs import withdraw_surplus
+from llama_c4.launch.copied_env import read_copied_env
 from llama_c4.launch.job import may_restart
 from llama_c4.launch.paths import JobPaths, array_folder, read_record
-from llama_c4.launch.stored_jobs import read_copied_env, store_jobs
+from llama_c4.launch.stored_jobs import store_jobs
 from llama_c4.run.hydra.description import HydraJob
 from llama_c4.runtime.atomic_io import make_folder, move
 from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked

@@ -10,9 +10,9 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import quote_path
 from llama_c4.launch.campaign.plans import read_plan, write_plan
 from llama_c4.launch.campaign.queued_jobs import lock_campaign, wait_for_cancelled_jobs
+from llama_c4.launch.copied_env import ENV_FILE, write_copied_env
 from llama_c4.launch.job_arrays import DONE_STATES, JobArray, load_cluster
 from llama_c4.launch.paths import JOB_MANIFEST_FILE, JobPaths, array_folder, jobs_folder, make_folders, read_record
-from llama_c4.launch.stored_jobs import ENV_FILE, write_copied_env
 from llama_c4.launch.submitted_code import check_queued_code, store_code
 from llama_c4.launch.sweeps.cost_forecast import Forecast, set_default_minutes
 from llama_c4.run.code_changes import collect_code
