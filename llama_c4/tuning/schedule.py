@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import re
 from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
@@ -11,12 +13,13 @@ from llama_c4.config.formatting import escape_control_characters, quote_path
 from llama_c4.launch.campaign.commands import check_owner
 from llama_c4.launch.campaign.paths import COMPARISON_FILE, REPORT_FILE
 from llama_c4.launch.job_arrays import JobStatus, load_cluster
-from llama_c4.launch.job_folder import JobFolder
+from llama_c4.launch.job_folder import TRUST_HINT, JobFolder
 from llama_c4.launch.paths import JobPaths, jobs_folder
 from llama_c4.launch.slurm.job_states import TOP_UP_LOCK
 from llama_c4.launch.submitted_code import pin_latest_code
 from llama_c4.launch.tasks import ACTIVE_STATES, UNWRITTEN_REPORT, Task
 from llama_c4.log import get_logger
+from llama_c4.run.stored_targets import check_stored_targets
 from llama_c4.runtime.file_lookup import exists
 from llama_c4.runtime.folder_lock import is_locked
 from llama_c4.storage.metrics.records import read_json
@@ -77,12 +80,24 @@ class StudyFolder(JobFolder):
             lines.append(describe_edits(self.folder, self._study.edits))
         return "\n\n".join(filter(None, [self.progress.format_table(), "\n".join(lines)]))
 
+    def _check_foreign_configs(self) -> None:
+        """Check the stored configs' targets, unless this user has submitted the study in this folder."""
+        if self._queue.belongs_to(self.folder) and self.folder.stat().st_uid == os.getuid():
+            return
+        for template in self._study.templates.values():
+            check_stored_targets(template.start, hint=TRUST_HINT)
+            for name, change in template.changes.items():
+                if re.search("class_path|_target_", str(change.settings)):
+                    check_stored_targets(template.build_config([name], self.folder), hint=TRUST_HINT)
+
     def resume(self, *, accept: bool, trust_code: bool) -> int:
         """Continue the study from its stored configs, and return the exit code of `continue_study`."""
         if not self._is_named:
             check_owner(self.folder)
         if self._study.edits:
             raise ConfigError(describe_edits(self.folder, self._study.edits))
+        if not trust_code:
+            self._check_foreign_configs()
         arms = {self._study.tuning.baseline}
         plan = self.progress.plan
         ledger = self.progress.ledger

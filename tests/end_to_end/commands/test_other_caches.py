@@ -236,9 +236,7 @@ def test_other_text_under_the_same_file_name_is_stated(command: Any) -> None:
     shutil.copytree("a", "moved")
     for name in ("a", "moved"):
         command("train", *RUN, f"data.cache_dir={name}", "run.on_finished=skip")
-    assert "another token cache" in command(
-        "train", *RUN, "data.cache_dir=b", "run.on_finished=skip", code=2
-    )
+    assert "another token cache" in command("train", *RUN, "data.cache_dir=b", "run.on_finished=skip", code=2)
 
 
 def test_a_test_set_cannot_be_trained_on_and_needs_a_tokenizer(command: Any) -> None:

@@ -162,7 +162,6 @@ def test_ended_runs_are_not_resumed_and_only_finished_runs_are_ranked(tmp_path, 
     loss = read_run(tmp_path / "finished").final_loss
     assert f"1 done, 1 stopped early, 1 diverged; best so far: {loss:.4f}" in command(capsys, "status", tmp_path)
     assert "nothing to resume" in command(capsys, "resume", tmp_path)
-    assert "--trust-code" in command(capsys, "resume", tmp_path, "--trust-code", code=2)
     assert f"run folder {result.parent}" in command(capsys, "cancel", result, code=2)
 
 
