@@ -20,7 +20,7 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.model.sampling import Sampling
 from llama_c4.runtime.torch_import import fast_torch_import
 
-GENERATION_KEYS = ("runtime.", "data.cache_dir")
+GENERATION_KEYS = ("runtime.", "data.cache_dir", "run.code_change")
 _OVERRIDE_PATTERN = re.compile(r"[a-z_]+\.[a-z_.]+=")
 # An undertrained model can generate any byte, including control characters that a terminal would interpret.
 _CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
@@ -32,7 +32,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument(
         "text", nargs="?", default="", metavar="TEXT", help="the prompt; default: generate without a prompt"
     )
-    add_overrides(parser, "overrides of runtime.* or data.cache_dir")
+    add_overrides(parser, "overrides of runtime.*, data.cache_dir or run.code_change")
     defaults = Sampling()
     parser.add_argument(
         "--tokens",

@@ -39,6 +39,8 @@ class RunEdits:
         self._modules = dict(model.named_modules())
         self._tensor_names = set(model.state_dict(keep_vars=True))
         self._started_attributes: dict[str, dict[str, Any]] = {}
+        self._initial_modules = self._modules
+        self._initial_attributes = {name: dict(vars(module)) for name, module in self._modules.items()}
 
     def _list_namespaces(self) -> dict[tuple[str, Any], dict[str, Any]]:
         namespaces: dict[tuple[str, Any], dict[str, Any]] = {}
@@ -99,6 +101,22 @@ class RunEdits:
         """Check for other modules than after `on_train_start`, or for other tensors than a resume constructs."""
         has_other_modules = dict(self._model.named_modules()) != self._modules
         return has_other_modules or self._model.state_dict(keep_vars=True).keys() != self._tensor_names
+
+    def list_model_changes(self) -> list[str]:
+        """Describe the modules, or else their written attributes, that differ from those of a newly built model."""
+        if dict(self._model.named_modules()) != self._initial_modules:
+            return ["other modules"]
+        changes = []
+        for target in self.writers:
+            kind, owner, key = target
+            if kind != "module" or key in ("training", "_is_full_backward_hook"):
+                continue
+            value = vars(self._modules[owner]).get(key, MISSING)
+            initial = self._initial_attributes[owner].get(key, MISSING)
+            is_same_scalar = isinstance(value, int | float | str) and type(initial) is type(value) and value == initial
+            if value is not initial and not is_same_scalar:
+                changes.append(format_path(target))
+        return sorted(changes)
 
     def describe_groups(self) -> list[list[int]]:
         """List the indices of each group's parameters."""

@@ -11,6 +11,8 @@ from llama_c4.runtime.seeding import get_rng_state, restore_rng_state
 from llama_c4.storage.checkpoint.format import Checkpoint
 
 RNG_KEY = "rng"
+CALLBACKS_COMPONENT = "callbacks"
+"""The name of the callbacks' state in a checkpoint."""
 OBSERVER_PREFIX = "observer."
 """Name prefix of the observers: components that only take measurements, and are optional in a checkpoint."""
 
