@@ -12,6 +12,8 @@ import torch
 import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.config.stored import load_config
+from llama_c4.data.cache import IN_ORDER_LAYOUT, MIXED_LAYOUT
+from llama_c4.run.cache_layout import read_cache_layout
 from tests.micro_run import BUDGET, SHAPE, micro_overrides, text_overrides
 
 SECRET = "of_alice"
@@ -126,3 +128,22 @@ def test_a_path_in_the_recipe_still_matches_its_cache(home: Path) -> None:
     (published,) = (file.parent for file in Path("shared").rglob("config.yaml"))
     run("train", "--config-path", published)
     assert read_loss("outputs/micro") == read_loss(home / "runs/micro")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", [IN_ORDER_LAYOUT, MIXED_LAYOUT])
+def test_an_export_keeps_the_layout_of_its_cache(home: Path, layout: int) -> None:
+    overrides = micro_overrides(home / "cache", home / "runs")
+    run("prepare", *overrides)
+    run("train", *overrides)
+    record = home / "runs/micro/environment.json"
+    record.write_text(json.dumps(json.loads(record.read_text()) | {"cache_layout": layout}))
+    run("export", home / "runs/micro", "--to", "shared/model")
+    run("export", home / "runs/micro", "--as", "dataset", "--to", "shared/run")
+    run("export", home / "runs", "--as", "dataset", "--to", "shared/folder")
+    configs = list(Path("shared").rglob("*.yaml"))
+    assert [read_cache_layout(file) for file in configs] == [layout] * 3
+
+    for file in configs:  # as in an export of 0.21.0
+        file.write_text(file.read_text().partition("\n")[2])
+        assert read_cache_layout(file) == IN_ORDER_LAYOUT
