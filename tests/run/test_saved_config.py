@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -76,6 +77,7 @@ def test_edited_code_gets_a_warning(tmp_path, monkeypatch, caplog) -> None:
     compose_config([SAVED])
     assert "has changed" not in caplog.text
     Path("edited_schedule.py").write_text("def constant(step):\n    return 0.25\n")
+    del sys.modules["edited_schedule"]  # as in a new command
     compose_config([SAVED])
     assert "since run was trained (lr_schedule._target_=edited_schedule.constant: edited_schedule.py)" in caplog.text
 
