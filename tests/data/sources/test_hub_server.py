@@ -13,11 +13,12 @@ from tests.tiers import release_after_first_case
 REMOTE = ("data=hub", "data.dataset=owner/name", "data.shuffle_documents=1")
 # Counts the files that are open through the Hub's client, and prints the waits instead of sleeping.
 OBSERVE = """
-import atexit, time, weakref
+import atexit, gc, time, weakref
 from huggingface_hub import HfFileSystem
 files, counts, open_file = weakref.WeakSet(), [], HfFileSystem._open
 def count_open(*args, **options):
     file = open_file(*args, **options)
+    gc.collect()  # a finished gzip file leaves its source to the garbage collector
     files.add(file)
     counts.append(len({other.path for other in files if not other.closed}))
     return file
