@@ -13,7 +13,7 @@ import torch
 
 import llama_c4
 from llama_c4.commands.main import main
-from llama_c4.data.cache import TokenCache, read_provenance
+from llama_c4.data.cache import TokenCache
 from llama_c4.data.fixed_set_files import open_fixed_set
 from llama_c4.data.token_files import write_token_file
 from llama_c4.data.tokenization.tokenizer import Tokenizer
@@ -65,11 +65,11 @@ def test_ids_equal_the_library_after_extension_in_worker_processes(corpus: Path,
     assert prepare(corpus, tmp_path / "cache", "data.train_tokens=300").train.num_tokens < 400
     cache = prepare(corpus, tmp_path / "cache", "data.prepare_processes=2")
     library = tokenizers.Tokenizer.from_file(str(corpus / "large.json"))
-    expected = [index for document in TRAIN for index in (*library.encode(document).ids, 0)]
+    expected = [index for document in TRAIN[1:] for index in (*library.encode(document).ids, 0)]
     assert cache.manifest["dtype"] == "uint32-le" and max(expected) > 65_535
     assert read(cache, "train") == expected == cache.train.read(0, len(expected)).tolist()
     assert cache.train.read(250, 20).tolist() == expected[250:270]
-    assert read_provenance(cache.path)["overlap"]["duplicates"] == 1
+    assert cache.manifest["splits"]["train"]["duplicates"]["skipped"] == 1  # the first document
 
 
 def test_the_encoder_without_a_word_cache_keeps_large_ids() -> None:
