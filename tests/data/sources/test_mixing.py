@@ -5,12 +5,15 @@ from __future__ import annotations
 import json
 import random
 import shutil
+import tracemalloc
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import datasets
+import pyarrow
 import pytest
+from pyarrow import ipc, parquet
 
 from llama_c4.config.errors import DataError
 from llama_c4.data.cache import IN_ORDER_LAYOUT, MIXED_LAYOUT, TokenCache
@@ -123,6 +126,60 @@ def test_both_splits_have_every_source(source: str) -> None:
     data = configure(source)
     for sample in (read_source(data, "train")[:80], read_source(data, "validation")):
         assert measure_shares(sample) == pytest.approx([0.25] * 4, abs=0.1)
+
+
+@pytest.mark.parametrize("suffix", ["parquet", "arrow"])
+def test_table_with_one_group_is_mixed(suffix: str) -> None:
+    texts = [text for letters in LETTERS for text in draw_texts(0, letters, count=701, words=20)]
+    write_file(Path("in/val.jsonl"), ["held out"])
+    table = pyarrow.table({"text": texts})
+    if suffix == "parquet":
+        parquet.write_table(table, "in/train.parquet")
+    else:
+        with ipc.new_file("in/train.arrow", table.schema) as writer:
+            writer.write_table(table)
+    train = read_source(configure("files"), "train")
+    assert sorted(train) == sorted(texts)
+    for sample in (train[:200], train[-200:]):
+        assert measure_shares(sample) == pytest.approx([0.25] * 4, abs=0.1)
+
+
+@pytest.mark.parametrize(("source", "suffix"), [("files", "jsonl.gz"), ("files", "json"), ("hub", "csv")])
+def test_each_of_twenty_undivided_files_is_read_from_the_start(source: str, suffix: str) -> None:
+    Path("in").mkdir()
+    for index in range(20):
+        path = Path(f"in/train-{index}.{suffix}")
+        texts = [f"{index} {text}" for text in draw_texts(index, LETTERS[0], count=200, words=20)]
+        if suffix == "csv":
+            path.write_text("\n".join(["text", *texts]))
+        else:
+            write_file(path, texts)
+    data = configure(source, "data.validation_tokens=1000")
+    for split in ("train", "validation"):
+        assert len({text.split()[0] for text in read_source(data, split)[:60]}) == 20
+
+
+def test_files_of_one_document_are_mixed() -> None:
+    for index in range(40):
+        write_file(Path(f"in/train-{index}.txt"), draw_texts(index, LETTERS[index // 10], count=100, words=20))
+    write_file(Path("in/val.txt"), ["held out"])
+    assert measure_shares(read_source(configure("files"), "train")[:12]) == pytest.approx([0.25] * 4, abs=0.1)
+
+
+def test_long_texts_are_held_once() -> None:
+    text = "hello world\n\n" * 100_000
+    for index in range(8):
+        write_file(Path(f"in/train-{index}.txt"), [text])
+    write_file(Path("in/val.txt"), ["held out"])
+    documents = build_source(configure("files")).documents("train", ReadProgress(0))
+    tracemalloc.start()
+    try:
+        next(documents)
+        held_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+        documents.close()
+    assert held_bytes < 1.3 * 8 * len(text)
 
 
 def test_tokenizer_is_trained_on_every_source(monkeypatch: pytest.MonkeyPatch) -> None:
