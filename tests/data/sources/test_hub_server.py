@@ -70,6 +70,19 @@ def test_remote_shards_are_mixed_sixteen_at_a_time_despite_a_rate_limit(suffix, 
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("suffix", ["parquet", "jsonl.gz"])
+def test_remote_files_that_compress_differently_end_together(suffix, tmp_path, warm_python):
+    varied = draw_texts(0, LETTERS[0], count=400, words=20)
+    repetitive = [" ".join([text] * 4) for text in draw_texts(1, LETTERS[1], count=400, words=5)]
+    for index, texts in enumerate([varied, repetitive]):
+        write_file(tmp_path / f"repository/train-{index}.{suffix}", texts)
+    prepare_remote(tmp_path / "repository", warm_python, *REMOTE, f"data.cache_dir={tmp_path / 'cache'}")
+    train, _ = read_texts(TokenCache.open(tmp_path / "cache"))
+    for sample in (train[:80], train[-80:]):
+        assert measure_shares(sample) == pytest.approx([0.5, 0.5, 0, 0], abs=0.1)
+
+
+@pytest.mark.slow
 def test_remote_text_keeps_its_line_breaks(tmp_path, warm_python):
     (tmp_path / "repository").mkdir()
     poems = {"train": "One line,\nanother.\n\nA second verse.\n" * 30, "validation": "Held\nout.\n" * 9}

@@ -17,6 +17,7 @@ from pyarrow import ipc, parquet
 
 from llama_c4.config.errors import DataError
 from llama_c4.data.cache import IN_ORDER_LAYOUT, MIXED_LAYOUT, TokenCache
+from llama_c4.data.cache_match import find_source_changes
 from llama_c4.data.preparation.partial_cache import WorkingFolder
 from llama_c4.data.preparation.prepare import prepare
 from llama_c4.data.sources.documents import ReadProgress
@@ -258,6 +259,24 @@ def test_validation_documents_are_skipped_and_counted(source: str) -> None:
     assert sorted(read_texts(cache)[0]) == sorted(texts[18:300])
     duplicates = cache.manifest["splits"]["train"]["duplicates"]
     assert (duplicates["skipped"], duplicates["validation"]) == (23, 18)
+
+
+@both_sources
+@pytest.mark.parametrize("layout", [IN_ORDER_LAYOUT, MIXED_LAYOUT])
+def test_edited_and_added_files_are_found(source: str, layout: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_sources(count=30)
+    corpus_bytes = sum(path.stat().st_size for path in Path("in").iterdir())
+    monkeypatch.setattr("llama_c4.data.cache_differences._MAX_COMPARED_FILES", 4)
+    monkeypatch.setattr("llama_c4.data.cache_differences._MAX_HASHED_BYTES", corpus_bytes)
+    data = configure(source)
+    cache = prepare_cache(data, layout)
+    assert find_source_changes(cache, data) == []
+
+    edited = Path("in/train-0.jsonl")
+    edited.write_text(edited.read_text().replace("a", "b"))
+    assert "train-0.jsonl" in find_source_changes(cache, data)[0]
+    shutil.copy(edited, "in/train-00.jsonl")
+    assert "train-00.jsonl" in find_source_changes(cache, data)[0]
 
 
 @pytest.mark.slow
