@@ -40,6 +40,7 @@ class RunEdits:
         self._tensor_names = set(model.state_dict(keep_vars=True))
         self._started_attributes: dict[str, dict[str, Any]] = {}
         self._initial_modules = self._modules
+        self._initial_buffers = {target: buffer.clone() for target, buffer in self.list_unsaved_buffers().items()}
         self._initial_attributes = {name: dict(vars(module)) for name, module in self._modules.items()}
 
     def _list_namespaces(self) -> dict[tuple[str, Any], dict[str, Any]]:
@@ -107,6 +108,10 @@ class RunEdits:
         if dict(self._model.named_modules()) != self._initial_modules:
             return ["other modules"]
         changes = []
+        for target, buffer in self.list_unsaved_buffers().items():
+            initial_buffer = self._initial_buffers.get(target)
+            if target in self.writers and (initial_buffer is None or not torch.equal(buffer, initial_buffer)):
+                changes.append(format_path(target))
         for target in self.writers:
             kind, owner, key = target
             if kind != "module" or key in ("training", "_is_full_backward_hook"):

@@ -73,7 +73,7 @@ def test_every_format_states_the_caveats_even_without_the_runs(lab, capsys):
 @pytest.mark.release
 def test_unequal_updates_are_stated(lab):
     arms = ["--arm=base=training.epoch_tokens=512", "--arm=often=training.epoch_tokens=192"]
-    assert lab.start(*arms, "--no-speedup") == 0
+    assert lab.start(*arms, "training.epoch_boundary=exact", "--no-speedup") == 0
     (caveat,) = json.loads(Path("study/comparison.json").read_text())["caveats"]
     assert caveat["kind"] == "updates" and caveat["text"].startswith("11 updates instead of 8")
 

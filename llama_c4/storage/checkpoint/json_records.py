@@ -8,6 +8,7 @@ conventions.json    the tokenizer files, special ids and length limit of a Huggi
 from __future__ import annotations
 
 import dataclasses
+import json
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -113,6 +114,15 @@ class Conventions:
     max_context_length: int
     generation: Mapping[str, Any]
     files: Mapping[str, str]
+
+    def __post_init__(self) -> None:
+        """Omit the local paths that transformers writes into tokenizer_config.json, because exports have this file."""
+        with suppress(ValueError, AttributeError):  # transformers reports an invalid file
+            fields = json.loads(self.files.get("tokenizer_config.json", "{}"))
+            kept = {key: value for key, value in fields.items() if not key.endswith(("name_or_path", "_file"))}
+            if kept != fields:
+                files = {**self.files, "tokenizer_config.json": json.dumps(kept, indent=2)}
+                object.__setattr__(self, "files", files)
 
     def serialize(self) -> str:
         """Return the content of conventions.json."""

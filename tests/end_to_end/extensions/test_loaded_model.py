@@ -39,6 +39,14 @@ def test_a_model_that_a_callback_has_changed_is_rejected(lab: Lab, statement: st
 
 
 @pytest.mark.slow
+def test_a_model_whose_unsaved_buffer_a_callback_has_changed_is_rejected(micro: list[str]) -> None:
+    edit = "_target_:tests.end_to_end.extensions.edits.Execute,code:'run.model.rotary.table.mul_(0.5)',step:1"
+    folder = llama_c4.train(llama_c4.compose(*micro, f"+callbacks.c={{{edit},affects_training:true}}"))
+    with pytest.raises(CheckpointError, match=r"rotary\.table"):
+        llama_c4.load(folder)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("statement", ["run.optimizer.param_groups[0]['weight_decay'] = 0.5", f"{HOOK}.remove()"])
 def test_other_callbacks_are_no_obstacle(lab: Lab, statement: str) -> None:
     train(lab, statement)

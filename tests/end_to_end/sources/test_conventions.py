@@ -15,6 +15,7 @@ from llama_c4.commands.main import main
 from llama_c4.config.errors import CheckpointError
 from llama_c4.run.compose import compose_config
 from llama_c4.run.loading.inference import open_run
+from llama_c4.storage.checkpoint.json_records import read_conventions
 from tests.data.small_corpus import EOS
 from tests.end_to_end.pretrained.tiny_model import QUICK, Hub, edit_json, folder, hub
 from tests.end_to_end.sources.runs import KEEP_EPOCHS, PARENT, TINY_RUN, corpus_overrides, fit
@@ -78,7 +79,11 @@ def test_descendants_and_their_exports_keep_the_conventions(chat_model: Path, ca
     del files["config.json"]
     shutil.rmtree(chat_model)
 
-    branch = fit(f"training.branch_from={PARENT}/checkpoints/epoch-0001", "training.total_tokens=1120")
+    branch = fit(
+        f"training.branch_from={PARENT}/checkpoints/epoch-0001",
+        "training.total_tokens=1120",
+        "training.epoch_boundary=exact",
+    )
     assert main(["export", str(branch), "--to", "first"]) == 0
     last = fit("training.init_from=first", *data, "run.name=last")
     assert main(["export", str(last), "--to", "plain", "--as", "safetensors"]) == 0
@@ -151,3 +156,12 @@ def test_unknown_fields_of_a_hub_model_are_accepted_on_request(hub: Hub) -> None
         ["export", "--to", "copy"],
     ):
         assert [main([command, "org/tiny", *arguments, *extra]) for extra in ([], [advice])] == [2, 0]
+
+
+def test_a_stored_tokenizer_config_loses_its_local_paths(tmp_path: Path) -> None:
+    config = json.dumps({"name_or_path": "/home/ada/model", "tokenizer_file": "/home/ada/t.json", "eos_token": "</s>"})
+    fields = {"bos_id": None, "pad_id": None, "eos_ids": [], "max_context_length": 8, "generation": {}}
+    (tmp_path / "conventions.json").write_text(json.dumps(fields | {"files": {"tokenizer_config.json": config}}))
+    conventions = read_conventions(tmp_path)
+    assert conventions is not None and "ada" not in conventions.serialize()
+    assert json.loads(conventions.build_export_files(tokenizer=True)["tokenizer_config.json"]) == {"eos_token": "</s>"}
