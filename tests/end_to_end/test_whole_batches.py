@@ -129,8 +129,10 @@ def test_a_sweep_whose_record_names_no_default_keeps_its_batches(toy, boundary, 
     del record["default_boundary"]
     record["overrides"].remove("training.stop_after_minutes=1e-9")
     record_file.write_text(json.dumps(record))
-    if not has_started:
-        for config_file in list(Path("outputs").glob("*/config.yaml")):
+    for config_file in list(Path("outputs").glob("*/config.yaml")):
+        if has_started:
+            config_file.write_text(config_file.read_text().replace("minutes: 1.0e-09", "minutes: null"))
+        else:
             shutil.rmtree(config_file.parent)
     if boundary == "exact":
         select_default("auto")

@@ -12,6 +12,7 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
+from llama_c4.config.budget import BOUNDARY_KEY
 from llama_c4.config.dotted_keys import flatten_keys, get_dotted
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import CUSTOM_GROUPS, ENTRY_SCHEMAS, RULE_KEY, has_tag
@@ -92,6 +93,8 @@ def _drop_old_horizon(arguments: Mapping[str, Any], config: DictConfig, parent: 
     """Drop the parent's number of updates if the branch's may differ, so that the trainer provides that instead."""
     recipe = select_settings(parent, "recipe")
     keys = [key for key in recipe if key.startswith("training.") and not has_tag(key, "not_inherited")]
+    if config.training.epoch_boundary == "auto":  # it continues the parent's batches
+        keys = [key for key in keys if key != BOUNDARY_KEY]
     if all(OmegaConf.select(config, key, throw_on_resolution_failure=False) == recipe[key] for key in keys):
         return arguments
     from llama_c4.optim.custom.schedule import LENGTH_ARGUMENTS  # imports torch

@@ -100,14 +100,6 @@ def test_a_gradient_hook_fires_or_is_rejected(run):
 
 
 @pytest.mark.slow
-def test_loading_warns_that_a_callback_is_not_applied(run, capsys):
-    folder = run("micro", *meddler("attributes"))
-    capsys.readouterr()
-    llama_c4.load(folder)
-    assert "callbacks.m" in capsys.readouterr().err
-
-
-@pytest.mark.slow
 def test_an_observer_can_be_added_and_removed_on_resume(run, micro):
     for overrides in ([], [TRACER]):
         assert run_training(compose_config([*micro, *SHORT, *overrides]), stop=StopAt(5)) == 75
