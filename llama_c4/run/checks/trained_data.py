@@ -41,7 +41,8 @@ def check_trained_data(config: RunConfig, saved: RunConfig, folder: Path) -> Non
         raise CheckpointError(
             f"data.cache_dir={data.cache_dir}: a finished run in {folder.parent} was trained on another token cache, "
             f"which was in {saved.data.cache_dir}. {_RETRAIN_HINT} To keep its result, name its cache, or an unused "
-            "data.cache_dir if that is gone."
+            "data.cache_dir if that is gone. To add runs on the same tokens, remove the new cache and rebuild the "
+            "old one with `llama-c4 prepare --config-path RUN`, where RUN is a finished run's folder."
         )
 
     paths = _select_paths(data)

@@ -112,6 +112,21 @@ def test_a_sweep_over_paths_with_measurements_is_clean(home: Path) -> None:
 
 
 @pytest.mark.slow
+def test_a_label_that_shortens_a_path_is_clean(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    Path("private_table.py").write_text(
+        "class Table:\n    def __init__(self, file): pass\n    def on_update_end(self, run): pass"
+    )
+    monkeypatch.syspath_prepend(Path.cwd())
+    overrides = [text for text in micro_overrides(home / "cache", home / "runs") if text != "run.name=micro"]
+    overrides += ["+callbacks.table._target_=private_table.Table", "+callbacks.table.affects_training=true"]
+    run("prepare", *overrides, "+callbacks.table.file=null")
+    run("train", "-m", *overrides, f"+callbacks.table.file={home}/a.csv,{home}/b.csv")
+    run("export", home / "runs", "--as", "dataset", "--to", "shared/folder")
+    assert list_leaks() == []
+    assert len(Path("shared/folder/recipes.jsonl").read_text().splitlines()) == 2
+
+
+@pytest.mark.slow
 def test_a_path_in_the_recipe_still_matches_its_cache(home: Path) -> None:
     pytest.importorskip("datasets")
     (home / "corpus").mkdir()
