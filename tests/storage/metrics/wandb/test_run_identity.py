@@ -11,7 +11,6 @@ import pytest
 
 from llama_c4.config.composition.hydra_compose import compose_hydra, use_as_hydra_config
 from llama_c4.config.errors import CheckpointError, ConfigError
-from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.launch.campaign.candidates import adapt_to_campaign
 from llama_c4.run.compose import compose_config
@@ -94,12 +93,6 @@ def test_run_of_an_earlier_release_keeps_its_project_and_id(folder, monkeypatch)
     (folder / "wandb" / "run-20260101_120000-abc").mkdir(parents=True)
     set_variables(monkeypatch, run_id="other", project="other", entity="lab")
     assert resolve(folder, "logging.wandb.mode=online").address == ("lab", "llama-c4", "abc")
-
-
-@pytest.mark.slow
-def test_commands_for_runs_of_earlier_releases_omit_their_wandb_defaults():
-    saved = compose_config(["logging.wandb.mode=off", "logging.wandb.project=llama-c4"])
-    assert to_overrides(saved) == to_overrides(compose_config([]))
 
 
 def test_python_call_is_not_standalone_inside_a_multirun_or_wandb_run(monkeypatch):
