@@ -64,7 +64,7 @@ def train(overrides: list[str]) -> None:
     subset = choose_subset(num_sequences, max_sequences=evaluation.subset_blocks, seed=evaluation.subset_seed)
 
     for index in range(plan.num_updates):
-        update = plan.update(index)  # a range of sequences; the last update before a validation may be shorter
+        update = plan.update(index)  # a range of sequences; some updates, such as a run's last, may be shorter
 
         # Accumulate the gradient of the summed loss, one micro-batch at a time.
         loss_sum, num_tokens = 0.0, 0

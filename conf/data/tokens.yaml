@@ -1,4 +1,4 @@
-# Token files of nanoGPT or llm.c, read as one stream as in those programs: data.files=FOLDER.
+# Token files of nanoGPT or llm.c, or Parquet and Arrow rows with input_ids, read as one stream: data.files=FOLDER.
 defaults:
   - fineweb10b
   - _self_
