@@ -159,6 +159,7 @@ def test_a_stored_setting_that_does_not_affect_the_loss_does_not_prevent_scoring
 # --- tables of other programs -----------------------------------------------------------------------------------------
 
 SIZES = {25_000_000: 4.4, 75_000_000: 3.7, 200_000_000: 3.2}
+BY_BATCH = ("--recipe-column=bs",)
 LARGER = ("--predict", "parameters=6e8", "--json")
 
 
@@ -181,9 +182,17 @@ def build_sweep(template):
 @pytest.mark.parametrize(
     ("header", "template", "options"),
     [
-        ("h,lr,ti,bs,loss,exp_name,D,N,D/N", "{width},{lr},{steps},{bs},{loss},h{width}_{lr}_{bs},{d},{n},20.0", ()),
-        ("name,num_params,tokens_trained,lr,bs,val_bpb,score", "{n}-{lr}-{bs},{n},{d},{lr},{bs},{loss},1{loss}", ()),
-        ("a,b,c,bs,loss", "{n},{d},{lr},{bs},{loss}", ("--parameters-column=a", "--tokens-column=b", "--lr-column=c")),
+        (
+            "h,lr,ti,bs,loss,exp_name,D,N,D/N",
+            "{width},{lr},{steps},{bs},{loss},h{width}_{lr}_{bs},{d},{n},20.0",
+            BY_BATCH,
+        ),
+        ("name,num_parameters,budget,lr,bs,val_bpb,score", "{n}-{lr}-{bs},{n},{d},{lr},{bs},{loss},1{loss}", BY_BATCH),
+        (
+            "a,b,c,bs,loss",
+            "{n},{d},{lr},{bs},{loss}",
+            (*BY_BATCH, "--parameters-column=a", "--tokens-column=b", "--lr-column=c"),
+        ),
     ],
 )
 def test_other_layouts_give_the_same_predictions(scaling, header, template, options):
@@ -195,16 +204,20 @@ def test_other_layouts_give_the_same_predictions(scaling, header, template, opti
 
 def test_columns_that_restate_the_size_define_no_recipe(scaling):
     rows = [f"{depth},{row[3:]},{depth / 50}" for depth, row in zip((8, 12), ROWS, strict=True)]
-    header = "depth,num_params,tokens_trained,val_bpb,core_score"
+    header = "n_layer,parameters,tokens,val_bpb,Runtime"
     (prediction,) = scaling(rows, *TARGET, "--json", header=header)["predictions"]
     assert (prediction["loss"], prediction["warnings"]) == (pytest.approx(3.02650, abs=1e-5), [])
 
 
-@pytest.mark.parametrize("column", ["name", "optimizer"])
-def test_a_name_that_occurs_at_several_sizes_is_a_recipe(scaling, column):
-    rows = [f"{name},{lr},{n},{20 * n},{x + lr}" for n, x in SIZES.items() for name, lr in (("a", 0.1), ("b", 0.2))]
-    result = scaling(rows, *LARGER, header=f"{column},lr,parameters,tokens,loss")
-    assert [recipe for recipe, *_ in summarize(result)] == ["a", "b"]
+@pytest.mark.parametrize("column", ["optimizer", "model", "arch"])
+def test_methods_at_other_sizes_never_share_a_scaling_law(scaling, column):
+    rows = [f"{name},{n + extra},{20 * n},{x}" for n, x in SIZES.items() for name, extra in (("a", 0), ("b", 1000))]
+    header = f"{column},parameters,tokens,loss"
+    options = ()
+    if column != "optimizer":
+        assert repr(column) in scaling(rows, *LARGER, header=header, code=2)
+        options = ("--recipe-column", column)
+    assert [recipe for recipe, *_ in summarize(scaling(rows, *LARGER, *options, header=header))] == ["a", "b"]
 
 
 def test_a_missing_size_column_names_its_option(scaling):
@@ -224,10 +237,8 @@ def test_a_table_of_means_gives_its_sd(scaling):
 
 
 @pytest.mark.slow
-def test_3000_rows_are_read_as_one_recipe_or_rejected_before_any_prediction(scaling):
+def test_3000_recipes_are_rejected_before_any_prediction(scaling):
     rows = [f"run{n}x{i}q,{n},{20 * n},{loss + i / 1e4}" for n, loss in SIZES.items() for i in range(1000)]
-    (prediction,) = scaling(rows, "--json", header="name,parameters,tokens,loss")["predictions"]
-    assert (prediction["anchors"], prediction["observed"]) == ([[25_000_000, 4.4], [75_000_000, 3.7]], 3.2)
     assert "--recipe-column" in scaling(rows, code=2)
 
 

@@ -21,8 +21,8 @@ from llama_c4.launch.campaign.plans import PlannedRun
 from llama_c4.launch.campaign.promotion import serialize_recipe
 from llama_c4.log import get_logger
 from llama_c4.model.accounting import num_parameters
-from llama_c4.results.loss_table.recipes import normalize_number
 from llama_c4.results.loss_table.rows import parse_positive
+from llama_c4.results.loss_table.spellings import normalize_number
 from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.runs.final_losses import describe_mixed_corpus
 from llama_c4.results.runs.run_summary import scan

@@ -22,6 +22,7 @@ _DELIMITERS = ("\t", ";", ",", "|", _ALIGNED_DELIMITER)
 _HEADER_SEARCH_LINES = 50
 _MAX_LINE_CHARS = 1 << 22
 _TO_ASCII = {0x2212: "-"} | {code + 0xFEE0: chr(code) for code in range(0x21, 0x7F)}  # minus sign, full-width forms
+_EMPHASIS = re.compile(r"(\*{1,3}|_{1,3}|`)(?!\1)(.+)\1")
 _INVISIBLE_CHARS = re.compile("\x1b\\[[0-9;]*m|[\u00ad\u200b\u200e\u200f\u2060\ufeff\x1a]")
 
 
@@ -62,12 +63,6 @@ def read_rows(path: Path, *, is_column: Callable[[str], bool], max_rows: int) ->
             rows_above.append(Row(number, [_clean(line)]))
 
     rows = _split(path, chain(leading_lines[index:], lines), delimiter, offset=index)
-    if delimiter == _ALIGNED_DELIMITER:
-        has_name_lines = bool(rows_above) and rows_above[-1].cells == ["run"]
-        if has_name_lines:  # that line is the first cell of the header
-            rows = chain([rows_above.pop()], rows)
-        rows = _complete_aligned_rows(rows, has_name_lines)
-
     raw_header = next(rows)
     cleaned_rows = []
     for row in (raw_header, *_collect_up_to(rows, max_rows, path)):
@@ -132,7 +127,8 @@ def _split(path: Path, lines: Iterable[str], delimiter: str, *, offset: int = 0)
         separator = r"(?<!\\)\|" if delimiter == "|" else " {2,}"
         for number, line in enumerate(lines, offset + 1):
             if line.strip("|-: \t\n"):  # not a Markdown rule
-                yield Row(number, re.split(separator, line.strip()))
+                cells = re.split(separator, line.strip())
+                yield Row(number, [_remove_emphasis(cell) for cell in cells])
         return
 
     # An unclosed quote swallows all later rows. To detect that, append a sentinel row and check that it stays separate.
@@ -151,19 +147,11 @@ def _split(path: Path, lines: Iterable[str], delimiter: str, *, offset: int = 0)
         raise DataError(f"{path}, line {number}: invalid CSV ({error}). Check the quotes in this row.") from None
 
 
-def _complete_aligned_rows(rows: Iterator[Row], has_name_lines: bool) -> Iterator[Row]:
-    """Undo the terminal layout of `llama-c4 runs`, which may put names on separate lines and omit empty cells."""
-    header: list[str] = []
-    name: list[str] = []
-    for line, cells in rows:
-        if has_name_lines and len(cells) == 1:
-            name = cells
-            continue
-        cells = [*name, *cells]
-        header = header or cells
-        if header[len(cells) :] == ["differs in"]:  # optional last cell
-            cells.append("")
-        yield Row(line, cells)
+def _remove_emphasis(cell: str) -> str:
+    """Remove the Markdown around a bold, italic or code cell."""
+    while match := _EMPHASIS.fullmatch(cell.strip()):
+        cell = match[2]
+    return cell
 
 
 def _parse_json_lines(path: Path, lines: list[tuple[int, str]]) -> tuple[Row, list[Row]]:

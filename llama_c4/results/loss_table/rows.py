@@ -10,7 +10,8 @@ from statistics import fmean, median
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_count
-from llama_c4.results.loss_table.columns import BIAS_HEADING, Columns, normalize
+from llama_c4.results.loss_table.columns import Columns
+from llama_c4.results.loss_table.names import BIAS_HEADING, SETTING_ROLES, normalize
 from llama_c4.results.loss_table.parsing import Row
 from llama_c4.results.stats.t_tests import infer_rounding_step
 
@@ -116,7 +117,7 @@ def list_rows(rows: list[Row], columns: Columns) -> str:
     elif columns.name is not None:
         names = [columns.name]
     else:
-        names = columns.settings[:3]
+        names = [index for index, role in enumerate(columns.roles) if role in SETTING_ROLES][:3]
     label_columns = [index for index in (*names, columns.seed, *columns.status) if index is not None]
 
     parts = []
@@ -168,8 +169,6 @@ def _read_loss_or_skip_reason(path: Path, row: Row, columns: Columns) -> float |
             text = cells.get("evaluated loss", "")
     if text in EMPTY_CELLS:
         return "no loss; write nan if the run diverged"
-    if text.endswith("*") and columns.header[columns.loss] == "final loss":
-        return "loss of a checkpoint that may not be the last"
 
     loss = parse_number(text)
     if loss is None:

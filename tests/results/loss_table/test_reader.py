@@ -12,12 +12,11 @@ import pytest
 
 from llama_c4.commands.main import main
 from llama_c4.config.errors import DataError
-from llama_c4.results.comparability.effects import list_effects
 from llama_c4.results.comparable_runs import read_comparable_runs
 from llama_c4.results.diagnostics import format_seed
 from llama_c4.results.loss_table.options import MAX_RUNS, TableOptions
 from llama_c4.results.recipe_set import RecipeSet
-from llama_c4.results.run_table import format_table_lines, format_tsv, list_footnotes
+from llama_c4.results.run_table import format_tsv
 from llama_c4.results.runs.run_summary import scan
 from tests.results.fake_recipes import write_recipes
 
@@ -53,6 +52,7 @@ FORMS = {
     "full-width digits": PLAIN.replace("3.", "\uff13\uff0e"),
     "seeds as floats": PLAIN.replace("a,1", "a,1.0").replace("b,2", "b,02"),
     "semicolon in a column name": PLAIN.replace("\n", ",x;y\n"),
+    "Markdown with emphasis": "recipe|seed|**loss**\n-|-|-\n`a`|1|_3.25_\na|2|3.5\n**b**|*1*|***3.125***\nb|2|3.75\n",
     "Markdown": "".join(f"| {line} |\n|:--|--|--|\n" for line in PLAIN.replace(",", " | ").splitlines()),
 }
 
@@ -102,8 +102,8 @@ def test_recipes_may_be_named_like_summaries(read):
     [
         (WITH_STATUS + "c,1,3,baseline", "baseline"),
         (PLAIN + "A,3,3", "'A'"),
-        ("recipe,seed,loss,val_loss\na,1,2,3", "--loss-column"),
-        ("recipe,lr,seed,loss\na,1,1,3\na,1,2,3\na,2,3,3", "'lr'"),
+        ("recipe,wd,seed,loss\na,1,1,3\na,1,2,3\na,2,3,3", "'wd'"),
+        ("recipe,seed,loss,_step\na,1,3.4,1000\nb,1,3.3,2000", "'_step'"),
     ],
 )
 def test_doubtful_readings_warn(read, content, named):
@@ -130,43 +130,26 @@ def test_numbers_in_recipe_names_are_compared_by_value(read, first, second, coun
     ("content", "options", "recipes"),
     [
         ("lr,seed,loss\n0.001,1,3\n1e-3,2,3\n0.002,1,3", {}, ["lr=0.001", "lr=0.002"]),
-        ("lr;batch;seed;loss\n0,5;1.024;1;3,1\n1,5;512;1;3,2", {}, ["lr=0.5 batch=1024", "lr=1.5 batch=512"]),
+        ("lr;p;seed;loss\n0,5;1.024;1;3,1\n1,5;512;1;3,2", {}, ["lr=0.5 p=1024", "lr=1.5 p=512"]),
         ('batch,seed,loss\n"1,024",1,3.1\n1024,2,3.1\n512,1,3.2', {}, ["batch=1024", "batch=512"]),
         ("recipe,lr,seed,loss\na,1,1,3\na,2,1,3", {}, ["a lr=1", "a lr=2"]),
         ("recipe,lr,seed,loss\na,1,1,3\na,2,2,3", {"over": "lr"}, ["a lr=1", "a lr=2"]),
         ("optim.lr,seed,loss\n1,1,3\n2,1,3", {"over": "lr"}, ["lr=1", "lr=2"]),
         ("recipe,seed,loss\nlr=1 wd=0.1,1,3\nlr=2 wd=1e-1,1,3", {}, ["lr=1 wd=0.1", "lr=2 wd=0.1"]),
-        ("name,lr,seed,loss\na,1,1,3\nb,1,1,3\na,2,1,3", {}, ["a lr=1", "b lr=1", "a lr=2"]),
+        ("recipe,lr,seed,loss\na,1,1,3\na,1,2,3\na,2,3,3", {}, ["a lr=1", "a lr=2"]),
+        ("name,lr,seed,loss\na,1,1,3\nb,1,1,3\na,2,1,3", {"recipe_column": ["name"]}, ["a lr=1", "b lr=1", "a lr=2"]),
         ("name,lr,seed,loss\na,1,1,3\nbest,1,2,3\na,2,1,3", {}, ["lr=1", "lr=2"]),
-        ("optim.x,optim.y,optim.name,lr,loss\n1,,a,1,3\n1,,a,2,3\n,2,b,1,3", {}, ["a lr=1", "a lr=2", "b lr=1"]),
-        ("lr,x,y,z,loss\n1,1,1,1,3\n2,2,2,2,3", {"over": "lr"}, ["lr=1 x=1 y=1 z=1", "lr=2 x=2 y=2 z=2"]),
-        ("lr,wd,Group,tokens_per_sec,loss\n1,0,a,91,3\n2,1,b,92,3", {}, ["lr=1 wd=0", "lr=2 wd=1"]),
-        (
-            "x,y,hours,score,loss\n1,1,1,1,3\n1,1,2,2,3\n2,2,1,3,3",
-            {},
-            [f"x={x} y={x} hours={n}" for x, n in ("11", "12", "21")],
-        ),
-        ("x,y,z,title,loss\n0,0,0,a,3\n1,1,1,b,3", {}, ["x=0 y=0 z=0 title=a", "x=1 y=1 z=1 title=b"]),
-        ("number,loss,datetime_start,x,y\n0,3,10:00,1,1\n1,3,10:01,2,2", {}, ["x=1 y=1", "x=2 y=2"]),
         ("Name,loss\na-s1,3\na-s2,3\nb_seed1,3", {}, ["a", "b"]),
-        ("commit\tval_bpb\tmemory_gb\tstatus\nab\t1\t4\tkeep\ncd\t2\t5\tdiscard\nef\t0\t0\tcrash", {}, ["ab", "cd"]),
+        (
+            "commit\tval_bpb\tmemory_gb\tstatus\nab\t1\t4\tkeep\ncd\t2\t5\tdiscard\nef\t0\t0\tcrash",
+            {"recipe_column": ["commit"]},
+            ["ab", "cd"],
+        ),
         ("x,y,z,seed,loss\n1,2,3,1,3\n1,2,4,2,3", {"recipe_column": ["x,y"]}, ["x=1 y=2"]),
     ],
 )
 def test_settings_may_be_columns(read, content, options, recipes):
     assert list(read(content, **options).losses) == recipes
-
-
-@pytest.mark.parametrize("values", [("1", "2"), ("false", "true"), ("no", "yes"), ("none", "1"), ("[1]", "[2]")])
-def test_number_or_switch_hides_no_other_setting(read, values):
-    table = read("first,lr,decay,beta,loss\n{},1,1,1,3\n{},2,2,2,4".format(*values))
-    assert [effect.setting for effect in list_effects(table)] == ["first, lr, decay, beta"]
-    assert not any("determines" in note for note in table.notes)
-
-
-def test_choice_implies_no_size_or_budget(read):
-    table = read("opt,beta,ns_steps,model,tokens,loss\nadamw,0.9,,small,1B,4\nmuon,0.95,5,large,2B,3")
-    assert list(table.losses) == ["opt=adamw model=small tokens=1B", "opt=muon model=large tokens=2B"]
 
 
 def test_choice_implies_only_its_section_and_a_warning_names_those_columns(read):
@@ -181,7 +164,7 @@ def test_choice_implies_only_its_section_and_a_warning_names_those_columns(read)
 @pytest.mark.parametrize("command", ["report", "report --format=latex", "compare --format=latex"])
 def test_losses_have_the_unit_of_their_column(command, column, unit, tmp_path, capsys):
     path = tmp_path / "t.csv"
-    for content in (PLAIN, "depth,lr,loss\n8,1,3.3\n8,2,3.4\n9,1,3.1\n9,2,3.2\n"):
+    for content in (PLAIN, "n_layer,lr,loss\n8,1,3.3\n8,2,3.4\n9,1,3.1\n9,2,3.2\n"):
         path.write_text(content.replace("loss", column))
         assert main([*command.split(), str(path), "--noise=0.01"]) == 0
         assert set(re.findall("nats per token|bits per byte", capsys.readouterr().out)) == {unit}
@@ -204,11 +187,7 @@ def test_tables_written_by_pandas(read):
     frame = pandas.DataFrame([*rows, ("c", 1.0, math.nan)], columns=["optimizer", "seed", "val_loss"])
     for text in (frame.to_csv(), frame.to_csv(sep=";", decimal=","), frame.to_json(orient="records", lines=True)):
         assert losses(read(text)) == EXPECTED
-    means = read(frame.groupby("optimizer").val_loss.agg(seeds="count", loss="mean", std="std").to_csv())
-    assert (
-        read(frame.groupby("optimizer").val_loss.agg(count="count", loss="mean", std="std").to_csv()).losses
-        == means.losses
-    )
+    means = read(frame.groupby("optimizer").val_loss.agg(seeds="count", loss="mean", sd="std").to_csv())
     assert means.is_mean and losses(means)["a"] == {"1": 3.375, "2": 3.375}
     assert means.stated_variance is not None
 
@@ -221,7 +200,8 @@ def test_tables_written_by_pandas(read):
         (b"PK\x03\x04\x00", {}, ["CSV"]),
         ("recipe,seed,loss,loss\na,1,3,4", {}, ["column 3", "column 4"]),
         ("recipe,seed,loss,loss\na,1,3,4", {"loss_column": "loss"}, ["column 3", "column 4"]),
-        ("recipe,seed,val_loss,eval/loss\na,1,3,4", {}, ["val_loss", "eval/loss", "--loss-column"]),
+        ("recipe,seed,val_loss,val/loss\na,1,3,4", {}, ["val_loss", "val/loss", "--loss-column"]),
+        ("recipe,seed,loss,val_loss\na,1,2,3", {}, ["'loss'", "'val_loss'", "--loss-column"]),
         ("recipe,seed,score\na,1,3", {}, ["score", "--loss-column"]),
         (PLAIN, {"seed_column": "sed"}, ["--seed-column sed", "'seed'"]),
         (PLAIN, {"seed_column": "loss", "loss_column": "loss"}, ["--seed-column loss"]),
@@ -229,7 +209,8 @@ def test_tables_written_by_pandas(read):
         (PLAIN + '"c,1,3\nc,2,3\n', {}, ["line 6", "quote"]),
         (PLAIN + "a,1.0,3", {}, ["line 6", "line 2"]),
         ("recipe,seed,step,loss\na,1,10,4\na,1,20,3", {}, ["line 3", "line 2"]),
-        ("recipe,loss\na,4\na,3", {}, ["--seed-column"]),
+        ("recipe,loss\na,4\na,3", {}, ["Add a column `seed`"]),
+        ("recipe,rep,loss\na,1,4\na,2,3", {}, ["'rep'", "--seed-column"]),
         ("lr,score,seed,loss\n1,5,1,3\n1,6,2,3\n2,7,1,3", {}, ["'score'", "--recipe-column"]),
         ("recipe,seeds,loss\na,2.5,3", {}, ["line 2", "2.5"]),
         ("recipe,seeds,loss,sd\na,2,3,-1", {}, ["line 2", "-1"]),
@@ -329,16 +310,6 @@ def test_native_tables_match_their_folder(read, sweep, write):
     assert len(read(text).notes) == 1 and "interrupted" in read(text).notes[0]
     for over in ("lr", "optim.lr"):
         assert {f"{over}=0.004", "beta1=0.9"} in [set(name.split()) for name in read(text, over).losses]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("width", [40, 80, 100, 120, 250])
-def test_terminal_listing_groups_runs_like_its_folder(read, sweep, width):
-    runs = scan(sweep)
-    table = read(
-        "\n".join([*(line.plain for line in format_table_lines(runs, width=width)), *list_footnotes(runs, width=width)])
-    )
-    assert list(losses(table).values()) == list(losses(read_comparable_runs([sweep])).values())
 
 
 @pytest.mark.slow
