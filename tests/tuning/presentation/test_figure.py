@@ -108,16 +108,17 @@ def test_an_arm_keeps_its_colour_and_a_figure_of_the_search_says_so(lab):
 
 
 @pytest.mark.slow
-def test_search_marks_the_confirmed_value_even_if_no_tuning_run_has_it(lab):
+def test_search_marks_the_confirmed_value_and_loss_even_if_no_tuning_run_has_it(lab):
     lab.best_rates["sgd"] = 0.015  # between two tuning runs
     assert lab.start("optim=adamw,sgd", "--no-speedup") == 0
     rates = [row["settings"]["optim.lr"] for row in read_rows()]
     assert rates[1] not in chart_of(x="lr").series[1].curve.x
 
     figure = llama_c4.plot("study", x="lr")
-    for axes, rate in zip(figure.axes, rates, strict=True):
+    for axes, rate, row in zip(figure.axes, rates, read_rows(), strict=True):
         (star,) = [line for line in axes.lines if line.get_marker() == "*"]
-        assert list(star.get_xdata()) == [rate]
+        assert star.get_transform() == axes.transData
+        assert star.get_xydata().tolist() == [[rate, pytest.approx(row["loss"])]]
         assert [text.get_text() for text in axes.texts] == [str(rate)]
     assert "confirmed on new seeds" in [text.get_text() for text in figure.legends[0].get_texts()]
 

@@ -28,7 +28,7 @@ class Series:
         panel: The title of the series' panel.
         best: The point with the lowest final loss.
         optimum: The fitted optimum of the setting on the x axis, and the ends of its 95% confidence interval.
-        confirmed: The value of the setting on the x axis that a study has trained on new seeds for its result.
+        confirmed: The value of the setting on the x axis that a study has trained on new seeds, and their mean loss.
         marks: A short text for each point, such as its interval's level or `UNBRACKETED_MARK`; or none at all.
     """
 
@@ -41,7 +41,7 @@ class Series:
     panel: str = ""
     best: tuple[float, float] | None = None
     optimum: tuple[float, float, float] | None = None
-    confirmed: float | None = None
+    confirmed: tuple[float, float] | None = None
     marks: Sequence[str] = ()
 
 
