@@ -1,7 +1,9 @@
 """Every reader of a study's runs includes its tuning error, and skips its superseded runs."""
 
+import csv
 import json
 import math
+import re
 import shutil
 
 import pytest
@@ -95,6 +97,17 @@ def test_compare_includes_the_tuning_error(study, capsys):
     assert difference["verdict"] == "undecided"
     assert difference["seeds_for_tie"] is None
     assert difference["could_show"] > 3.4 * TUNING_ERROR
+
+
+def test_every_format_has_the_t_that_gives_its_p(study, capsys):
+    folder = study / "confirm/20m"
+    difference = read_difference(capsys, folder)
+    assert difference["t"] < 0
+    assert difference["p"] == pytest.approx(2 * stats.t.cdf(difference["t"], df=3))
+    printed = re.search(r"t\(3\) = (\S+),", run_compare(capsys, folder))
+    assert float(printed[1]) == pytest.approx(difference["t"], abs=0.005)
+    rows = csv.DictReader(run_compare(capsys, folder, "--format=csv").splitlines())
+    assert [float(row["t"]) for row in rows if row["t"]] == [pytest.approx(difference["t"])]
 
 
 def test_intervals_of_version_0_9_are_corrected(legacy, capsys):

@@ -77,11 +77,11 @@ class Contrast:
         return self.difference.mean - half_width, self.difference.mean + half_width
 
     @cached_property
-    def p(self) -> float:
-        """The adjusted two-sided p-value: the interval at the level 1 - p just touches zero."""
+    def t(self) -> float:
+        """The statistic that gives `p`. A tuning error makes it smaller in magnitude than that of the seeds."""
         diff = self.difference
         if not self.tuning_error:
-            return tukey_tail(diff.t, self.num_recipes, diff.df)
+            return diff.t
 
         # Searching over the seeds' critical value, instead of over p, avoids inverting Tukey's distribution.
         def excess_half_width(critical: float) -> float:
@@ -91,7 +91,12 @@ class Contrast:
             return half_width - abs(diff.mean)
 
         critical = find_root(excess_half_width, 0.0, abs(diff.t))
-        return tukey_tail(critical, self.num_recipes, diff.df)
+        return math.copysign(critical, diff.t)
+
+    @cached_property
+    def p(self) -> float:
+        """The adjusted two-sided p-value: the interval at the level 1 - p just touches zero."""
+        return tukey_tail(self.t, self.num_recipes, self.difference.df)
 
     @property
     def detectable_effect(self) -> float:
