@@ -150,6 +150,20 @@ def test_exported_study_keeps_the_interval(study, tmp_path, capsys, monkeypatch)
     assert read_difference(capsys, tmp_path / "export")["interval"] == expect_interval(0.99)
 
 
+@pytest.mark.parametrize("tuning_error", [0, 0.001])
+@pytest.mark.parametrize("command", ["report", "compare"])
+def test_only_a_table_without_tuning_errors_advises_new_seeds(tmp_path, capsys, command, tuning_error):
+    lines = ["recipe,seed,loss,tuning_error"]
+    for recipe, loss in {"a": 3.1, "b": 3.5, "c": 3.9}.items():
+        lines += [f"{recipe},{seed},{loss * (1 + seed / 1000)},{tuning_error}" for seed in range(4)]
+    table = tmp_path / "losses.csv"
+    table.write_text("\n".join(lines))
+    assert main([command, str(table)]) == 0
+    output = " ".join(capsys.readouterr().out.split())
+    assert "significantly worse" in output
+    assert ("new seeds" in output) == (tuning_error == 0)
+
+
 @pytest.mark.slow
 def test_runs_added_by_hand_share_the_error_of_their_recipe(study, capsys):
     write_recipes(study / "confirm/20m", {ADAMW: {9: 3.56}, MUON: {9: 3.55}})
