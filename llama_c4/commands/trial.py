@@ -31,9 +31,10 @@ def add_arguments(parser: ArgumentParser) -> None:
     )
     parser.add_argument("--runs", type=int, default=4, metavar="N", help=help_text)
     help_text = (
-        "confirm a gain on N new seeds (6 recommended), so that the false-positive rate also holds for noisier changes"
+        "confirm a gain on N new seeds; with 0, the false-positive rate does not hold for noisier changes; "
+        "default: the history's latest value, or 6 in a new history"
     )
-    parser.add_argument("--confirm", type=int, default=0, metavar="N", help=help_text)
+    parser.add_argument("--confirm", type=int, metavar="N", help=help_text)
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
     add_format(parser)
     add_pool_code(parser)
@@ -81,7 +82,7 @@ COMMANDS = [
         "trial",
         "test a change against a baseline (exit code 10: keep, 11: add a seed, 12: drop)",
         [
-            "llama-c4 trial trials/baseline trials/change --confirm 6",
+            "llama-c4 trial trials/baseline trials/change",
             "llama-c4 trial trials/baseline trials/change --json",
         ],
         add_arguments,

@@ -67,7 +67,7 @@ def read_changes(folder):
 def test_a_change_that_helps_is_run_four_times_and_kept(baseline, write, capsys):
     for runs in (1, 2, 3):
         change = write("change", [3.38], first=41 + runs)
-        output = run_trial(capsys, baseline, change, code=11)
+        output = run_trial(capsys, baseline, change, "--confirm", 0, code=11)
         assert output == run_trial(capsys, baseline, change, code=11)
         overrides = re.search(r"\n  llama-c4 train (.*)\n", output)[1].split()
         config = compose_config(overrides)
@@ -106,7 +106,7 @@ def test_python_api_matches_the_json_output(baseline, write, capsys):
 @pytest.mark.slow
 def test_kept_change_becomes_the_baseline_with_less_power(baseline, write):
     kept = write("kept", [3.38 + error for error in SEED_ERRORS[:4]])
-    first = llama_c4.trial(baseline, kept)
+    first = llama_c4.trial(baseline, kept, confirm=0)
     assert first["verdict"] == "keep"
     result = llama_c4.trial(kept, write("next", [3.36]))
     assert result["baseline"]["runs"] == 4 and result["noise"]["freedom"] == 18  # pooled over both
@@ -119,7 +119,7 @@ def test_kept_change_becomes_the_baseline_with_less_power(baseline, write):
 
 @pytest.mark.slow
 def test_dropped_changes_are_excluded_from_the_variance(baseline, write):
-    assert llama_c4.trial(baseline, write("noisy", [3.38, 3.42]))["verdict"] == "drop"
+    assert llama_c4.trial(baseline, write("noisy", [3.38, 3.42]), confirm=0)["verdict"] == "drop"
     write("baseline", [3.4], first=58)
     assert llama_c4.trial(baseline, write("other", [3.5]))["noise"]["freedom"] == 16
 
@@ -138,7 +138,7 @@ def test_paired_seeds_keep_a_small_gain_despite_a_poor_first_seed(write):
     losses = 3.4 + np.array([0.02, -0.01, 0.0, 0.01, -0.02, 0.005, -0.005, 0.0])
     baseline, verdicts = write("baseline", losses, first=1), []
     for seed, loss in enumerate(losses[:4] - [0.0120, 0.0124, 0.0121, 0.0123], 1):
-        result = llama_c4.trial(baseline, write("change", [loss], first=seed))
+        result = llama_c4.trial(baseline, write("change", [loss], first=seed), confirm=0)
         verdicts.append(result["verdict"])
     assert verdicts == ["again", "again", "again", "keep"]
     assert (result["test"]["name"], result["test"]["df"]) == ("paired t-test", 3)
@@ -147,7 +147,7 @@ def test_paired_seeds_keep_a_small_gain_despite_a_poor_first_seed(write):
 
 @pytest.mark.slow
 def test_all_finished_runs_count(baseline, write):
-    result = llama_c4.trial(baseline, write("change", [3.401, 3.39, 3.388, 3.389, 3.391, 3.387]))
+    result = llama_c4.trial(baseline, write("change", [3.401, 3.39, 3.388, 3.389, 3.391, 3.387]), confirm=0)
     assert (result["verdict"], result["runs"]) == ("keep", 6)
 
 
@@ -162,13 +162,27 @@ def test_confirmation_needs_new_seeds(baseline, write, capsys):
     losses = [3.38 + error for error in SEED_ERRORS[:10]]
     change = write("change", losses[:4], first=1)
     run_trial(capsys, baseline, change, "--confirm", 6, code=11)
-    result = llama_c4.trial(baseline, change)
+    result = llama_c4.trial(baseline, change, confirm=0)
     assert result["verdict"] == "again" and "confirm=6" in result["warnings"][0]
     write("change", losses[4:], first=5)
     text = run_trial(capsys, baseline, change, "--confirm", 6, "--format", "csv", code=10)
     overall, new = csv.DictReader(text.splitlines())
     assert (overall["test"], overall["runs"], new["runs"]) == ("Welch's t-test", "10", "6")
     assert float(new["gain"]) == pytest.approx(3.4 + np.mean(SEED_ERRORS) - np.mean(losses[4:]))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("stored", "confirm", "code"), [(None, 6, 11), (0, 0, 10), (3, 3, 11)])
+def test_a_new_history_confirms_on_six_seeds_and_a_stored_one_keeps_its_number(
+    baseline, write, capsys, stored, confirm, code
+):
+    if stored is not None:
+        run_trial(capsys, baseline, write("first", [3.5]), "--confirm", stored, code=12)
+    change = write("change", [3.38 + error for error in SEED_ERRORS[4:8]])
+    run_trial(capsys, baseline, change, code=code)
+    assert llama_c4.trial(baseline, change)["warnings"] == []
+    with trial_history.open_history(baseline.parent) as history:
+        assert [record.rule.confirm_seeds for record in history.baselines] == [confirm]
 
 
 @pytest.mark.parametrize("confirm", [-1, 2, True, 6.0])
