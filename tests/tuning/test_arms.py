@@ -152,9 +152,11 @@ def test_arms_take_what_the_user_left_unset_and_the_token_count_from_the_baselin
         (0.2, 2),
         (0, 2),
     ]
-    assert study.list_notes("unset") == [
+    inherited, untuned = study.list_notes("unset")
+    assert inherited == (
         "takes optim.weight_decay, optim.grad_clip, optim.betas, optim.decoupled_weight_decay from the baseline"
-    ]
+    )
+    assert "optim.eps=1e-08, optim.momentum_decay=0.004 untuned" in untuned
     assert list(configs["unset"].optim.init_args["betas"]) == [0.9, 0.98]
     assert "optim.weight_decay: 0.2 → 0.0" in study.list_differences("zero")
     assert configs["model"].model.num_parameters > stage.parameters
@@ -264,4 +266,4 @@ def test_class_outside_torch_keeps_its_own_meaning_of_decoupled_weight_decay(tmp
     monkeypatch.syspath_prepend(tmp_path)
     study = configure("optim._target_=null,other_decay.Other").study
     assert "decoupled_weight_decay" not in list_starts(study)["Other"].optim.init_args
-    assert "keeps its class's default" in study.list_notes("Other")[-1]
+    assert "keeps its class's default" in study.list_notes("Other")[-2]

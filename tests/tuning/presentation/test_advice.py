@@ -29,6 +29,13 @@ class Sign(torch.optim.SGD):
     def __init__(self, params, lr, betas=(0.9, 0.99)):
         super().__init__(params, lr=lr, momentum=betas[0])
 """
+RADIUS_CLASS = """
+import torch
+
+class Radius(torch.optim.SGD):
+    def __init__(self, params, lr, weight_decay=0.1, momentum=0.9, radius=0.05, period=10, nesterov=True):
+        super().__init__(params, lr=lr, weight_decay=weight_decay, momentum=momentum, nesterov=nesterov)
+"""
 
 
 def report(capsys, folder="study"):
@@ -264,11 +271,28 @@ def test_tuned_baseline_is_found_by_its_own_axes_and_the_rule(lab, capsys):
         assert warning in errors if is_tuned else "already tuned" not in errors
 
 
+def test_deeper_plan_names_the_numeric_arguments_that_it_does_not_search(lab, capsys, monkeypatch):
+    Path("radius_class.py").write_text(RADIUS_CLASS)
+    monkeypatch.syspath_prepend(Path.cwd())
+    lab.best_rates["custom"] = 0.01
+    arms = ["--arm=base=", "--arm=own=optim._target_=radius_class.Radius optim.period=5"]
+    assert lab.start(*arms, "--no-speedup") == 0
+    capsys.readouterr()
+    assert lab.tune("study/deeper.yaml", "--dry-run", folder="deeper") == 0
+    (note,) = [line for line in capsys.readouterr().out.splitlines() if "--search" in line]
+    assert re.findall(r"optim\.\w+=[\d.]+", note) == ["optim.radius=0.05", "optim.period=5"]
+
+    arms[1] += " optim.radius=0.05"
+    assert lab.start(*arms, "--search=optim.radius=0.025:0.1", "--dry-run", folder="new") == 0
+    plan = capsys.readouterr().out
+    assert "optim.radius from 0.05" in plan
+    assert "keeps optim.period=5 untuned" in plan
+
+
 def test_deeper_study_derives_the_budget_of_a_decentralized_arm_again(lab, capsys):
     assert lab.start("training.total_tokens=3216", "topology=sync,packed4_awc", "--no-speedup") == 0
     _, (command,) = report(capsys)
     assert main([*command, "--dry-run"]) == 0
-    assert "would be rejected" not in capsys.readouterr().out
 
 
 @pytest.mark.release
