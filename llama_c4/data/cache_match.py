@@ -38,7 +38,7 @@ def check_cache(cache: TokenCache, data: DataConfig, *, vocab_size: int) -> None
     Raises:
         DataError: The corpus, tokenizer or vocabulary differs. The message lists the differences.
     """
-    hint = f"To use the cache unchanged, remove these overrides and pass data.cache_dir={cache.path}. "
+    hint = f"To use the cache unchanged, pass data.cache_dir={cache.path} and leave these settings unset. "
     reject_differences(cache, compare_cache(cache, data, vocab_size=vocab_size), hint=hint)
 
 

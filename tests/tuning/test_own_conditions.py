@@ -104,8 +104,9 @@ def test_own_budget_and_data_hold_in_a_grown_and_in_the_deeper_study(lab, capsys
 def test_validation_tokens_are_compared_once_the_caches_exist(lab, capsys):
     other = ["data.cache_dir=other", "data.chain_seed=7"]
     arms = ["--arm=base=", f"--arm=other={' '.join(other)}"]
-    assert lab.start(*arms, "--dry-run") == 0
-    output = capsys.readouterr().out
+    assert lab.start(*arms, "--dry-run") == 2
+    output = "".join(capsys.readouterr())
+    assert "no token cache" in output
     assert "arm other: searches" in output and "validation tokens of" not in output
 
     assert main(["prepare", "model=tiny", "model.vocab_size=64", *DATA, *other]) == 0

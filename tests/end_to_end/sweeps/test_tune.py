@@ -135,11 +135,10 @@ def test_report_plot_and_presets(study, tmp_path, capsys):
 
 def test_dry_run_rejects_a_folder_that_holds_something_else(study, micro_cache, capsys):
     assert tune(micro_cache, study, *STUDY, "--dry-run") == 0
-    assert "would be rejected" not in capsys.readouterr().out
-    assert tune(micro_cache, study, *STUDY, "--predict", "--dry-run") == 0
-    assert "would be rejected: search.predict: false → true" in capsys.readouterr().out
-    assert tune(micro_cache, study.parent, *STUDY, "--dry-run") == 0
-    assert f"would be rejected: {study.parent} is not empty" in capsys.readouterr().out
+    assert tune(micro_cache, study, *STUDY, "--predict", "--dry-run") == 2
+    assert "search.predict: false → true" in capsys.readouterr().err
+    assert tune(micro_cache, study.parent, *STUDY, "--dry-run") == 2
+    assert f"{study.parent} is not empty" in capsys.readouterr().err
 
 
 @pytest.mark.release

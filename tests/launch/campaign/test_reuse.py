@@ -23,7 +23,7 @@ from llama_c4.data.cache import TokenCache
 from llama_c4.launch.campaign import jobs
 from llama_c4.launch.campaign.results import read_results, write_results
 from llama_c4.launch.campaign.reuse import copies
-from llama_c4.launch.campaign.reuse.rules import Machine, predict_precision
+from llama_c4.launch.campaign.reuse.rules import Machine, explain_rejection, predict_precision
 from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.sweeps.cost_forecast import read_throughputs
 from llama_c4.results.runs.evaluations import get_results_folder
@@ -211,17 +211,26 @@ def test_the_refusal_prints_a_command_that_never_trains_a_run_twice(campaign, ol
 
 
 def test_a_dry_run_of_a_changed_campaign_advises_another_dry_run(campaign, old, capsys):
-    campaign(old, "--dry-run", rates=MORE_RATES)
-    refusal = capsys.readouterr().out
-    assert refusal.startswith("would be rejected")
+    campaign(old, "--dry-run", rates=MORE_RATES, exit_code=2)
+    refusal = capsys.readouterr().err
     assert main(shlex.split(refusal.splitlines()[-1])[1:]) == 0
     assert "found 3 equal runs" in capsys.readouterr().out
     assert list(old.parent.iterdir()) == [old]
 
 
 def test_a_dry_run_keeps_its_forecast_if_the_folder_has_other_files(campaign, source, capsys):
-    campaign("sources", "--dry-run")
-    assert re.search("tokens/run.*would be rejected", capsys.readouterr().out, flags=re.DOTALL)
+    campaign("sources", "--dry-run", exit_code=2)
+    output = capsys.readouterr()
+    assert "tokens/run" in output.out
+    assert "sources is not empty" in output.err
+
+
+def test_a_dry_run_with_another_cache_fails_and_blames_no_overrides_of_the_command(campaign, settings, capsys):
+    campaign("new", "--dry-run", overrides=[*settings, "data.validation_tokens=777"], exit_code=2)
+    output = capsys.readouterr()
+    assert "tokens/run" in output.out
+    assert "in the cache, 777 requested" in output.err
+    assert "overrides" not in output.err
 
 
 def test_the_report_advises_reuse_and_counts_a_copy_once(campaign, old, capsys):
@@ -257,11 +266,14 @@ def test_using_the_copies_leaves_the_originals_unchanged(campaign, old):
         ("evaluation.forward_tolerance=0.02", "evaluation.forward_tolerance"),
         ("dynamics=basic", "dynamics.norms"),
         ("training.checkpoint_policy=interval", "epoch-0001"),
-        ("data.cache_dir=absent", "absent"),
     ],
 )
 def test_a_run_with_other_settings_is_not_reused(forecast, source, override, reason):
     assert reason in find_reason(forecast(override))
+
+
+def test_a_run_is_not_reused_without_the_token_cache(forecast, source):
+    assert "absent" in find_reason(forecast("data.cache_dir=absent", exit_code=2))
 
 
 @pytest.mark.parametrize(
@@ -421,6 +433,15 @@ def test_custom_code_that_sees_micro_batches_needs_the_same_batches(campaign, fo
         assert "training.micro_batch_size, which is 3 in the run, not 1" in find_reason(forecast(balance, other_size))
         edit_json(scan(Path("sources"))[0].path / "environment.json", processes=2)
         assert "number of ranks, which is 2 in the run, not 1" in find_reason(forecast(balance))
+
+
+def test_custom_code_needs_the_ranks_of_the_slurm_allocation(source):
+    run = read_run(source)
+    run = replace(run, environment=run.environment | {"processes": 2})
+    loss = "aux_losses.norm._target_=torch.linalg.vector_norm"
+    config = load_config(source, [loss])
+    assert "number of ranks" not in explain_rejection(run, config, Machine("cpu", is_local=False, num_tasks=2))
+    assert "which is 2 in the run, not 4" in explain_rejection(run, config, Machine("cpu", is_local=False, num_tasks=4))
 
 
 def test_an_upgraded_library_must_be_accepted_and_only_one_of_its_versions(campaign, forecast, tmp_path, capsys):

@@ -244,7 +244,6 @@ def test_moved_start_changes_one_arm_and_survives_the_first_command(lab, capsys)
     assert lab.start("model.qk_norm=false,true") == 0
     assert "keeps the starts optim.lr=0.04 for qk_norm=True" in capsys.readouterr().out
     assert lab.grow("model.qk_norm=false,true", "topology=sync,packed4_awc", "--dry-run") == []
-    assert "would be rejected" not in capsys.readouterr().out
     assert lab.grow("--arm=qk_norm-True=model.qk_norm=true optim.eps=1e-6", RESTART)[0].optim.lr == 0.04
     assert_equals_fresh_study(lab)
 
