@@ -1,7 +1,9 @@
 """Every reader of a study's runs includes its tuning error, and skips its superseded runs."""
 
+import csv
 import json
 import math
+import re
 import shutil
 
 import pytest
@@ -97,6 +99,17 @@ def test_compare_includes_the_tuning_error(study, capsys):
     assert difference["could_show"] > 3.4 * TUNING_ERROR
 
 
+def test_every_format_has_the_t_that_gives_its_p(study, capsys):
+    folder = study / "confirm/20m"
+    difference = read_difference(capsys, folder)
+    assert difference["t"] < 0
+    assert difference["p"] == pytest.approx(2 * stats.t.cdf(difference["t"], df=3))
+    printed = re.search(r"t\(3\) = (\S+),", run_compare(capsys, folder))
+    assert float(printed[1]) == pytest.approx(difference["t"], abs=0.005)
+    rows = csv.DictReader(run_compare(capsys, folder, "--format=csv").splitlines())
+    assert [float(row["t"]) for row in rows if row["t"]] == [pytest.approx(difference["t"])]
+
+
 def test_intervals_of_version_0_9_are_corrected(legacy, capsys):
     assert read_difference(capsys, legacy / "confirm/20m")["interval"] == expect_interval(0.95)
 
@@ -135,6 +148,20 @@ def test_exported_study_keeps_the_interval(study, tmp_path, capsys, monkeypatch)
     assert main(["export", str(study / "confirm"), "--as", "dataset", "--to", str(tmp_path / "export")]) == 0
     capsys.readouterr()
     assert read_difference(capsys, tmp_path / "export")["interval"] == expect_interval(0.99)
+
+
+@pytest.mark.parametrize("tuning_error", [0, 0.001])
+@pytest.mark.parametrize("command", ["report", "compare"])
+def test_only_a_table_without_tuning_errors_advises_new_seeds(tmp_path, capsys, command, tuning_error):
+    lines = ["recipe,seed,loss,tuning_error"]
+    for recipe, loss in {"a": 3.1, "b": 3.5, "c": 3.9}.items():
+        lines += [f"{recipe},{seed},{loss * (1 + seed / 1000)},{tuning_error}" for seed in range(4)]
+    table = tmp_path / "losses.csv"
+    table.write_text("\n".join(lines))
+    assert main([command, str(table)]) == 0
+    output = " ".join(capsys.readouterr().out.split())
+    assert "significantly worse" in output
+    assert ("new seeds" in output) == (tuning_error == 0)
 
 
 @pytest.mark.slow
