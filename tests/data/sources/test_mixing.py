@@ -115,8 +115,8 @@ def test_sorted_corpus_is_sampled_evenly_and_reproducibly(seed: int, arrangement
         assert measure_shares([sample]) == pytest.approx(measure_shares(corpus), abs=0.1)
 
     data = replace(data, cache_dir="in steps")
-    interrupt(data, train_tokens=30_000)
-    part = prepare_cache(data, train_tokens=30_000)
+    interrupt(data, train_tokens=100_000)
+    part = prepare_cache(data, train_tokens=100_000)  # each of up to 80 lanes can lag by a held-out document
     assert measure_shares(read_texts(part)[0]) == pytest.approx(measure_shares(corpus), abs=0.1)
     assert shard_bytes(prepare_cache(data, prepare_processes=2)) == shard_bytes(cache)
 
