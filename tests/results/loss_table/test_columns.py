@@ -65,6 +65,62 @@ def test_model_sets_a_scale_whatever_its_values(read, values):
     assert count_recipes(table) == {str(value): 2 for value in values}
 
 
+@pytest.mark.parametrize("heading", ["model.name", "config.model.name"])
+def test_config_key_of_the_model_sets_a_scale(read, heading):
+    table = read(f"{heading},optimizer,seed,loss", plant_sizes("llama-20m", "llama-50m"))
+    assert list(count_recipes(table).values()) == [2, 2]
+
+
+@pytest.mark.parametrize("heading", ["model", "size", "arch", "dataset"])
+def test_scales_do_not_compete_if_each_has_one_recipe(heading, tmp_path, capsys):
+    rows = [row for row in plant_sizes("a", "b") if row[:2] in (("a", "muon"), ("b", "adamw"))]
+    path = str(write_table(tmp_path, f"{heading},optimizer,seed,loss", rows))
+    options = ["--scale-column", heading] if heading in ("arch", "dataset") else []
+    assert main(["report", path, *options]) == 0
+    summary = capsys.readouterr().out.partition("## Across scales")[0]
+    assert "has its own ranking" in summary
+    assert "significantly" not in summary
+
+
+@pytest.mark.parametrize("heading", ["size", "model", "parameters"])
+def test_size_that_only_the_first_row_of_a_block_has_is_refused(read, heading):
+    rows = [("124M", "adamw", 3.3), ("", "muon", 3.25), ("350M", "adamw", 3.0), ("", "soap", 2.98)]
+    with pytest.raises(DataError, match=f"line 3: {heading} is empty"):
+        read(f"{heading},optimizer,loss", rows)
+
+
+@pytest.mark.parametrize("heading", ["Group", "Name", "run"])
+def test_methods_in_a_column_of_names_are_not_pooled(read, heading):
+    rows = [(name, lr, number, 3.5) for number, (name, lr, _) in enumerate(GRID)]
+    header = f"{heading},lr,seed,loss"
+    with pytest.raises(DataError, match=f"{heading!r} .'adamw', 'muon'.*--recipe-column"):
+        read(header, rows)
+    assert len(read(header, rows, recipe_column=[heading]).recipes) == 6
+
+
+def test_only_the_word_seed_gives_a_seed_in_a_name(read):
+    rows = [(f"muon-s{length}-seed{seed}", 3.5) for length in (512, 1024) for seed in (1, 2)]
+    table = read("name,loss", rows)
+    assert {name: list(losses) for name, losses in table.losses.items()} == {
+        "muon-s512": ["1", "2"],
+        "muon-s1024": ["1", "2"],
+    }
+
+
+def test_some_of_our_keys_do_not_make_a_table_our_export(read):
+    rows = [(*row, TOKENS) for row in plant_sizes("small", "large")]
+    with pytest.raises(DataError, match="'model_name'.*no option names"):
+        read("model_name,optimizer,seed,final_validation/loss,training.total_tokens", rows)
+
+
+def test_messages_about_unknown_columns_name_the_loss_in_use(read):
+    rows = [(*run, 3.5, 3 + number / 100) for number, run in enumerate(GRID)]
+    hint = "'eval_loss'.*--loss-column selects another loss than 'loss'"
+    with pytest.raises(DataError, match=hint):
+        read(f"{HEADER},loss,eval_loss", rows)
+    assert re.search(hint, read(f"{HEADER},loss,eval_loss", rows, recipe_column=["optimizer"]).notes[0])
+
+
 def test_option_lets_models_compete(read):
     assert not count_recipes(read("model,optimizer,seed,loss", plant_sizes("gpt", "mamba"), recipe_column=["model"]))
 
@@ -137,7 +193,7 @@ def test_corpora_compete_only_if_an_option_asks_for_it(read, heading):
 
 def test_case_and_punctuation_matter_only_in_config_keys():
     assert {find_role(name) for name in ("weight_decay", "Weight Decay", "weightDecay")} == {Role.SETTING}
-    assert find_role("model.name") == Role.SETTING
+    assert find_role("optim.name") == Role.SETTING
     assert {find_role(name) for name in ("model_name", "optim_lr", "my_seed", "my_loss")} == {Role.UNKNOWN}
 
 

@@ -138,8 +138,8 @@ def test_numbers_in_recipe_names_are_compared_by_value(read, first, second, coun
         ("recipe,seed,loss\nlr=1 wd=0.1,1,3\nlr=2 wd=1e-1,1,3", {}, ["lr=1 wd=0.1", "lr=2 wd=0.1"]),
         ("recipe,lr,seed,loss\na,1,1,3\na,1,2,3\na,2,3,3", {}, ["a lr=1", "a lr=2"]),
         ("name,lr,seed,loss\na,1,1,3\nb,1,1,3\na,2,1,3", {"recipe_column": ["name"]}, ["a lr=1", "b lr=1", "a lr=2"]),
-        ("name,lr,seed,loss\na,1,1,3\nbest,1,2,3\na,2,1,3", {}, ["lr=1", "lr=2"]),
-        ("Name,loss\na-s1,3\na-s2,3\nb_seed1,3", {}, ["a", "b"]),
+        ("name,lr,seed,loss\na,1,1,3\nbest,1,2,3\nb,2,1,3", {}, ["lr=1", "lr=2"]),
+        ("Name,loss\na-seed1,3\na-seed2,3\nb_seed1,3", {}, ["a", "b"]),
         (
             "commit\tval_bpb\tmemory_gb\tstatus\nab\t1\t4\tkeep\ncd\t2\t5\tdiscard\nef\t0\t0\tcrash",
             {"recipe_column": ["commit"]},
