@@ -109,7 +109,7 @@ def test_only_the_word_seed_gives_a_seed_in_a_name(read):
 
 def test_some_of_our_keys_do_not_make_a_table_our_export(read):
     rows = [(*row, TOKENS) for row in plant_sizes("small", "large")]
-    with pytest.raises(DataError, match="'model_name'.*no option names"):
+    with pytest.raises(DataError, match=r"'model_name'.*no option names"):
         read("model_name,optimizer,seed,final_validation/loss,training.total_tokens", rows)
 
 
