@@ -14,7 +14,7 @@ from llama_c4.tuning.ledger import Ledger
 CODE_CHANGE_KEY = "run.code_change"
 _RESTART_HINT = (
     "repeat the study's command with run.code_change=restart to search and confirm the edited arms again (their old "
-    "runs are kept), or continue with the submitted code (`llama-c4 resume FOLDER --trust-code`)"
+    "runs are kept), or continue with the submitted code (`llama-c4 resume STUDY_FOLDER --trust-code`)"
 )
 
 
