@@ -11,20 +11,27 @@ from contextlib import suppress
 from typing import BinaryIO, NamedTuple
 
 from llama_c4.data.sources.decompression import TABLE_CONTAINERS, HashedFile, decompress, detect_container
-from llama_c4.data.sources.json_rows import SkippedRow, extract_value_text, parse_line
+from llama_c4.data.sources.json_rows import SkippedRow, parse_line
 
 PROBED_BYTES = 1 << 20
 _CHUNK_BYTES = 1 << 12
 
 
 class DiskShare(NamedTuple):
-    """The bytes on disk per row, and per byte of a row's text."""
+    """The bytes on disk per row, and per byte of `count_text_bytes`."""
 
     per_row: float = 0.0
     per_text_byte: float = 0.0
 
 
-def estimate_disk_share(file: BinaryIO, name: str, size: int, text_field: str) -> DiskShare:
+def count_text_bytes(row: object) -> int:
+    """Count the bytes of all text fields of a row, as the file holds the unused fields too. Return at least 1."""
+    values = row.values() if isinstance(row, dict) else [row]
+    num_bytes = sum(len(value.encode(errors="replace")) for value in values if isinstance(value, str))
+    return max(num_bytes, 1)
+
+
+def estimate_disk_share(file: BinaryIO, name: str, size: int) -> DiskShare:
     """Use the number of rows of a parquet file, or else the text in the file's start."""
     from pyarrow import parquet
 
@@ -37,19 +44,20 @@ def estimate_disk_share(file: BinaryIO, name: str, size: int, text_field: str) -
 
     head += file.read(PROBED_BYTES - len(head))
     content = b"".join(decompress_head(head, name))
-    text_bytes = len(content) * _measure_text_fraction(content, text_field)
+    text_bytes = len(content) * _measure_text_fraction(content)
     return DiskShare(per_text_byte=len(head) / text_bytes if text_bytes else 1.0)
 
 
-def _measure_text_fraction(content: bytes, text_field: str) -> float:
-    """Measure how much of JSON Lines is text, and not other fields or escapes. Return 1 for other formats."""
+def _measure_text_fraction(content: bytes) -> float:
+    """Measure how much of JSON Lines is text, and not keys, numbers or escapes. Return 1 for other formats."""
     if not content.startswith(b"{"):
         return 1.0
     text_bytes = 0
     line_bytes = 0
     for line in io.BytesIO(content):
-        with suppress(SkippedRow):  # the last line is usually incomplete
-            text_bytes += sum(len(extract_value_text(value, text_field)) for value in parse_line(line))
+        rows = parse_line(line)
+        if not any(isinstance(row, SkippedRow) for row in rows):  # the last line is usually incomplete
+            text_bytes += sum(map(count_text_bytes, rows))
             line_bytes += len(line)
     return text_bytes / line_bytes if text_bytes else 1.0
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 import random
 import shutil
@@ -158,6 +159,18 @@ def test_each_of_twenty_undivided_files_is_read_from_the_start(source: str, suff
     data = configure(source, "data.validation_tokens=1000")
     for split in ("train", "validation"):
         assert len({text.split()[0] for text in read_source(data, split)[:60]}) == 20
+
+
+@pytest.mark.parametrize("suffix", ["csv", "csv.gz"])
+def test_file_with_a_large_unused_column_lasts_as_long_as_the_others(suffix: str) -> None:
+    Path("in").mkdir()
+    for index, markup in enumerate(["x", "x" * 900]):
+        lines = [f"{index} {text},{markup}" for text in draw_texts(index, LETTERS[0], count=500, words=20)]
+        content = "\n".join(["text,html", *lines]).encode()
+        Path(f"in/train-{index}.{suffix}").write_bytes(gzip.compress(content) if "gz" in suffix else content)
+    sources = [int(text.split()[0]) for text in read_source(configure("hub"), "train")]
+    for sample in (sources[:100], sources[-100:]):
+        assert sum(sample) / 100 == pytest.approx(0.5, abs=0.1)
 
 
 def test_files_of_one_document_are_mixed() -> None:
