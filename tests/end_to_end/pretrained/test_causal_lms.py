@@ -193,7 +193,8 @@ def test_settings_change_the_model_and_pass_on_to_branches(save: Callable[..., P
             compose_config([*command, override])
     run_training(compose_config([*command, "run.name=parent"]))
     assert main(["evaluate", "outputs/parent", "evaluation.context_length=64"]) == 2
-    branch = compose_config(["training.branch_from=outputs/parent", "training.total_tokens=1120", "run.name=branch"])
+    budget = ["training.total_tokens=1120", "training.epoch_boundary=exact"]  # the parent's last batch is short
+    branch = compose_config(["training.branch_from=outputs/parent", *budget, "run.name=branch"])
     assert not run_training(branch)
     config = llama_c4.load("outputs/branch").model.config
     assert (config.resid_pdrop, config.embd_pdrop, config.use_cache) == (0.0, 0.1, False)
