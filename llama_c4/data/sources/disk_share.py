@@ -8,6 +8,7 @@ from __future__ import annotations
 import io
 from collections.abc import Iterator
 from contextlib import suppress
+from datetime import date
 from typing import BinaryIO, NamedTuple
 
 from llama_c4.data.sources.decompression import TABLE_CONTAINERS, HashedFile, decompress, detect_container
@@ -27,7 +28,8 @@ class DiskShare(NamedTuple):
 def count_text_bytes(row: object) -> int:
     """Count the bytes of all text fields of a row, as the file holds the unused fields too. Return at least 1."""
     values = row.values() if isinstance(row, dict) else [row]
-    num_bytes = sum(len(value.encode(errors="replace")) for value in values if isinstance(value, str))
+    texts = [str(value) for value in values if isinstance(value, str | date)]  # `datasets` parses timestamps
+    num_bytes = sum(len(text.encode(errors="replace")) for text in texts)
     return max(num_bytes, 1)
 
 

@@ -21,6 +21,7 @@ from llama_c4.data.cache import IN_ORDER_LAYOUT, MIXED_LAYOUT, TokenCache
 from llama_c4.data.cache_match import find_source_changes
 from llama_c4.data.preparation.partial_cache import WorkingFolder
 from llama_c4.data.preparation.prepare import prepare
+from llama_c4.data.sources.disk_share import count_text_bytes, estimate_disk_share
 from llama_c4.data.sources.documents import ReadProgress
 from llama_c4.data.sources.source import build_source
 from llama_c4.run.compose import compose_config
@@ -171,6 +172,16 @@ def test_file_with_a_large_unused_column_lasts_as_long_as_the_others(suffix: str
     sources = [int(text.split()[0]) for text in read_source(configure("hub"), "train")]
     for sample in (sources[:100], sources[-100:]):
         assert sum(sample) / 100 == pytest.approx(0.5, abs=0.1)
+
+
+def test_rows_with_timestamps_add_up_to_the_size_of_their_file() -> None:
+    rows = [{"text": text, "date": "2021-03-04T05:06:07Z"} for text in draw_texts(0, LETTERS[0], count=500, words=10)]
+    path = Path("train.jsonl")
+    size = path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    with path.open("rb") as file:
+        share = estimate_disk_share(file, path.name, size)
+    streamed = datasets.load_dataset("json", data_files=str(path), streaming=True, split="train")
+    assert share.per_text_byte * sum(map(count_text_bytes, streamed)) == pytest.approx(size, rel=0.03)
 
 
 def test_files_of_one_document_are_mixed() -> None:
