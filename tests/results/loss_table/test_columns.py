@@ -78,7 +78,7 @@ def test_scales_do_not_compete_if_each_has_one_recipe(heading, tmp_path, capsys)
     options = ["--scale-column", heading] if heading in ("arch", "dataset") else []
     assert main(["report", path, *options]) == 0
     summary = capsys.readouterr().out.partition("## Across scales")[0]
-    assert "has its own ranking" in summary
+    assert "No scale has a second recipe" in summary
     assert "significantly" not in summary
 
 
