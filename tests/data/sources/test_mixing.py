@@ -174,7 +174,8 @@ def test_file_with_a_large_unused_column_lasts_as_long_as_the_others(suffix: str
         assert sum(sample) / 100 == pytest.approx(0.5, abs=0.1)
 
 
-def test_rows_with_timestamps_add_up_to_the_size_of_their_file() -> None:
+def test_rows_with_timestamps_add_up_to_the_size_of_their_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(datasets.config, "HF_UPDATE_DOWNLOAD_COUNTS", False)
     rows = [{"text": text, "date": "2021-03-04T05:06:07Z"} for text in draw_texts(0, LETTERS[0], count=500, words=10)]
     path = Path("train.jsonl")
     size = path.write_text("".join(json.dumps(row) + "\n" for row in rows))
