@@ -149,7 +149,8 @@ def test_no_interval_is_advised_if_the_budget_causes_the_extra_update():
 @pytest.mark.slow
 def test_the_advised_interval_gives_resized_workers_the_updates_of_one_model():
     def plan(*overrides):
-        config = compose_config(["model=tiny", "data=markov", "model.hidden_size=32", "model.num_layers=1", *overrides])
+        model = ["model=tiny", "model.hidden_size=32", "model.num_layers=1"]
+        config = compose_config([*model, "data=markov", "training.epoch_boundary=exact", *overrides])
         run_plan = build_run_plan(config)
         batch_tokens = config.training.batch_tokens
         return replace(BASE, tokens=run_plan.total_targets, updates=run_plan.num_updates, batch_tokens=batch_tokens)

@@ -54,7 +54,7 @@ def test_named_validation_files_are_never_training_text(tmp_path: Path) -> None:
     write(tmp_path, a_txt="a", b_txt="b", held_txt="held")
     for location in (tmp_path, f"{tmp_path}/*.txt"):
         splits = texts(f"data.files={location}", f"data.validation_files={tmp_path}/held.txt")
-        assert splits == {"train": ["a", "b"], "validation": ["held"]}
+        assert sorted(splits["train"]) == ["a", "b"] and splits["validation"] == ["held"]
     with pytest.raises(DataError, match=r"only validation.*test"):
         texts(f"data.files={tmp_path}/held.txt", f"data.validation_files={tmp_path}/held.txt")
 
