@@ -76,10 +76,10 @@ def test_scales_do_not_compete_if_each_has_one_recipe(heading, tmp_path, capsys)
     rows = [row for row in plant_sizes("a", "b") if row[:2] in (("a", "muon"), ("b", "adamw"))]
     path = str(write_table(tmp_path, f"{heading},optimizer,seed,loss", rows))
     options = ["--scale-column", heading] if heading in ("arch", "dataset") else []
-    assert main(["report", path, *options]) == 0
-    summary = capsys.readouterr().out.partition("## Across scales")[0]
-    assert "No scale has a second recipe" in summary
-    assert "significantly" not in summary
+    assert main(["report", path, *options]) == 2
+    assert re.search("nothing to rank.*--recipe-column", capsys.readouterr().err)
+    assert main(["report", path, "--recipe-column", heading]) == 0
+    assert "significantly worse" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("heading", ["size", "model", "parameters"])
