@@ -107,6 +107,15 @@ def test_only_the_word_seed_gives_a_seed_in_a_name(read):
     }
 
 
+def test_name_that_may_hold_a_seed_is_refused_without_a_seed_column(read):
+    rows = [(f"{name}-s{seed}", seed, 3.5) for name in ("adamw", "muon") for seed in (1, 2)]
+    assert list(read("Name,seed,loss", rows).losses) == ["adamw", "muon"]
+    rows = [(name, loss) for name, _, loss in rows]
+    with pytest.raises(DataError, match="s1 may be a seed or a setting"):
+        read("Name,loss", rows)
+    assert len(read("Name,loss", rows, recipe_column=["Name"]).recipes) == 4
+
+
 def test_some_of_our_keys_do_not_make_a_table_our_export(read):
     rows = [(*row, TOKENS) for row in plant_sizes("small", "large")]
     with pytest.raises(DataError, match=r"'model_name'.*no option names"):
