@@ -117,7 +117,7 @@ def check_same_ids(cache: TokenCache, tokenizer: Tokenizer, *, vocab_size: int, 
 
 def compare_cache(cache: TokenCache, data: DataConfig, *, vocab_size: int) -> list[str]:
     """List the differences between a cache and a data config, one per line; see `check_cache`."""
-    return build_source(data).differences(cache, vocab_size=vocab_size)
+    return build_source(data, cache.layout).differences(cache, vocab_size=vocab_size)
 
 
 def find_source_changes(cache: TokenCache, data: DataConfig) -> list[str]:

@@ -226,7 +226,7 @@ class TextSplitBuilder:
 def build_duplicates_error(limit: float, description: str) -> DataError:
     return DataError(
         f"data.max_duplicates={limit:g}: {description}. Remove the copies (such as a file next to its compressed "
-        "version), or set data.max_duplicates=1 to accept them."
+        "version). To train on them too, set data.max_duplicates=1, also when you train."
     )
 
 
