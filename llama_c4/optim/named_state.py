@@ -3,7 +3,7 @@
 A built-in optimizer's state is keyed by parameter name. Its group options are not saved, because torch's
 `load_state_dict` would restore the `fused` and `foreach` flags of the machine that saved them. Hyperparameters come
 from the config instead, which the checkpoint identifies, and the learning rate comes from the schedule. The options
-that a callback has changed are part of that callback's state; see `trainer.run_edits`.
+that a callback has changed are part of that callback's state; see `trainer.callbacks.run_edits`.
 
 A custom optimizer saves its own state dict; see `custom.state`. Older checkpoints hold it in the format of the built-in
 optimizers, with the group options added.

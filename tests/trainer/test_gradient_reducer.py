@@ -33,7 +33,7 @@ from llama_c4.run.extensions import build_callback_runner
 from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS, Ranks
 from llama_c4.runtime.stop_signals import StopRequest
 from llama_c4.trainer import gradient_reducer
-from llama_c4.trainer.callback import TrainingContext
+from llama_c4.trainer.callbacks.interface import TrainingContext
 from llama_c4.trainer.loop import train
 from llama_c4.training_plan import Progress, TrainingPlan, Update, build_plan
 from tests.end_to_end.runs import assert_same

@@ -10,7 +10,7 @@ from llama_c4.config.errors import TrainingError
 from llama_c4.run import checkpointing
 from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
-from llama_c4.trainer.callback_runner import CallbackRunner
+from llama_c4.trainer.callbacks.runner import CallbackRunner
 from tests.end_to_end.extensions import observers
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
 

@@ -82,7 +82,7 @@ def test_the_trunk_is_the_longest_common_prefix_of_two_runs(tmp_path: Path, extr
         (["lr_schedule.warmup_fraction=0.1"], "warmup_fraction"),
         (["loader=v1"], "data.loader=v1"),
         (["optim=normuon", "optim.rescaled_from=1194"], "rescaled_from"),
-        (["+callbacks.watch._target_=llama_c4.trainer.callback.Callback"], "callbacks"),
+        (["+callbacks.watch._target_=llama_c4.trainer.callbacks.interface.Callback"], "callbacks"),
         (["lr_schedule.decay_fraction=1", "lr_schedule.warmup_steps=0"], "the decay begins with the first update"),
         (["training.checkpoint_policy=none"], "checkpoint_policy=none"),
         (["training.checkpoint_policy=interval"], "a checkpoint of epoch 1"),

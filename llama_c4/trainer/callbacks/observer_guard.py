@@ -12,10 +12,10 @@ from torch import Tensor, nn
 
 from llama_c4.config.errors import TrainingError
 from llama_c4.data.batch import Batch
-from llama_c4.trainer.callback import TrainingContext
-from llama_c4.trainer.callback_hooks import CallbackHooks
-from llama_c4.trainer.observer_check import Changes, ObserverCheck, differs
-from llama_c4.trainer.observer_hooks import record_hooks, replaces_value
+from llama_c4.trainer.callbacks.hooks import CallbackHooks
+from llama_c4.trainer.callbacks.interface import TrainingContext
+from llama_c4.trainer.callbacks.observer_check import Changes, ObserverCheck, differs
+from llama_c4.trainer.callbacks.observer_hooks import record_hooks, replaces_value
 from llama_c4.training_plan import Update
 
 NUM_THOROUGH_UPDATES = 3

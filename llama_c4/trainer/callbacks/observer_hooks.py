@@ -13,7 +13,7 @@ from torch.nn.modules import module as torch_module
 from torch.utils.hooks import RemovableHandle
 
 from llama_c4.runtime.torch_internals import SkipIfMissing
-from llama_c4.trainer.fingerprints import fingerprint, iter_leaves
+from llama_c4.trainer.callbacks.fingerprints import fingerprint, iter_leaves
 
 
 @dataclass(frozen=True)

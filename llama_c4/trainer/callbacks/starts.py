@@ -12,8 +12,8 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
+from llama_c4.trainer.callbacks.fingerprints import is_plain_tensor
 from llama_c4.trainer.custom_model_state import get_non_persistent_buffers
-from llama_c4.trainer.fingerprints import is_plain_tensor
 from llama_c4.trainer.rank_states import State
 
 StartCall = Callable[[int, int], None]

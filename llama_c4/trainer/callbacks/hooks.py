@@ -12,8 +12,8 @@ from torch.utils.hooks import RemovableHandle
 
 from llama_c4.optim.optimizer import list_members
 from llama_c4.runtime.torch_internals import SkipIfMissing
-from llama_c4.trainer.callback_rates import STEP_EVENT
-from llama_c4.trainer.observer_hooks import WatchedHook
+from llama_c4.trainer.callbacks.observer_hooks import WatchedHook
+from llama_c4.trainer.callbacks.rates import STEP_EVENT
 
 POST_HOOK_EVENT = "a step post-hook"
 HookCall = Callable[[Callable[..., Any], Sequence[Any]], Any]

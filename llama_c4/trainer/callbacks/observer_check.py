@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from llama_c4.model.ops.linear import is_transformed
 from llama_c4.optim.group_options import select_options
 from llama_c4.optim.optimizer import list_members
-from llama_c4.trainer.fingerprints import fingerprint, iter_leaves, summarize_values
+from llama_c4.trainer.callbacks.fingerprints import fingerprint, iter_leaves, summarize_values
 
 Changes = list[tuple[str, Tensor | bool]]
 """Parts of the training state, each with whether it has changed. A flag that is a tensor is still on its device."""

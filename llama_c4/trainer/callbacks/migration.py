@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from llama_c4.trainer.callback_states import NO_MEMORY, NO_STATE
+from llama_c4.trainer.callbacks.run_edits import format_path
+from llama_c4.trainer.callbacks.states import NO_MEMORY, NO_STATE
 from llama_c4.trainer.rank_states import State
-from llama_c4.trainer.run_edits import format_path
 
 STOPPED_BY = "stopped_by"
 """The key of a stop request in the runner's state."""
