@@ -270,9 +270,18 @@ def test_parquet_reader_with_large_pages_moves_them_to_the_spool(disk: Disk, mon
     expected = read_source(data, "train")
     assert not disk.files
 
-    monkeypatch.setattr(file_blocks, "_MAX_PARQUET_READER_BYTES", 0)
+    monkeypatch.setattr(file_blocks, "_MAX_LOCAL_READER_BYTES", 0)
     assert read_source(data, "train") == expected
     assert len(disk.files) == 20
+
+
+@pytest.mark.slow
+def test_csv_read_in_small_chunks_keeps_texts_that_look_like_numbers() -> None:
+    texts = [f"{number:05}" for number in range(2100)] + TEXTS
+    Path("in").mkdir()
+    Path("in/train.csv").write_text("\n".join(["id,text", "0,", *(f"1,{text}" for text in texts)]))
+    data = configure("hub")
+    assert sorted(read_source(data, "train") + read_source(data, "validation")) == sorted(texts)
 
 
 @pytest.mark.parametrize("lane", [0, 7])
