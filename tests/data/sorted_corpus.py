@@ -38,6 +38,8 @@ def write_file(path: Path, texts: Sequence[str]) -> None:
             writer.write_table(table, max_chunksize=40)
     elif path.suffix == ".json":
         path.write_text(json.dumps(rows))
+    elif path.suffix == ".csv":
+        path.write_text("\n".join(["text", *texts]))
     elif path.suffix == ".txt":
         path.write_text("\n\n".join(texts))
     else:
