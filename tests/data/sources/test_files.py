@@ -46,7 +46,7 @@ def test_folder_is_read_in_natural_order_with_documents_held_out(tmp_path: Path)
     write(tmp_path / "own texts", a10_txt="ten", a2_txt="two", sub__b_md="deep", _hidden="no")
     write(tmp_path / "own texts", rows_jsonl='{"text": "first"}\n{"text": "second"}\n')
     splits = texts(f"data.files={tmp_path}/own texts", "data.holdout_every=3", "data.shuffle_documents=0")
-    assert splits == {"train": ["ten", "first", "deep"], "validation": ["two", "second"]}
+    assert splits == {"train": ["ten", "first", "second"], "validation": ["two", "deep"]}
 
 
 @pytest.mark.slow
@@ -69,8 +69,11 @@ def test_missing_data_is_reported_before_tokenizer_training(tmp_path: Path) -> N
     with pytest.raises(DataError, match="none: no files"):
         prepare(f"data.files={tmp_path}/none")
     write(tmp_path / "one", a_txt="A single text.")
-    with pytest.raises(DataError, match=r"no document.*train split.*two documents"):
-        prepare(f"data.files={tmp_path}/one")
+    with pytest.raises(DataError, match=r"data.separator='---' did not split"):
+        prepare(f"data.files={tmp_path}/one", "data.separator='---'")
+    write(tmp_path / "blank", a_txt="\n \n")
+    with pytest.raises(DataError, match=r"no document with text"):
+        prepare(f"data.files={tmp_path}/blank")
     write(tmp_path / "rows", a_jsonl='{"body": "x", "url": "u"}\n' * 9)
     with pytest.raises(DataError, match=r"a.jsonl: 9 of 9 rows .* fields body, url.* data.text_field"):
         prepare(f"data.files={tmp_path}/rows")
@@ -123,7 +126,12 @@ def test_held_out_files_are_trained_on_only_by_request(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("overrides", "warns"),
-    [([], True), (["data.holdout_fraction=0.1"], False), (["data.validation_files=in/a.txt"], False)],
+    [
+        (["data.holdout_every=2"], True),
+        ([], False),
+        (["data.holdout_fraction=0.1"], False),
+        (["data.validation_files=in/a.txt"], False),
+    ],
 )
 def test_holding_out_most_of_the_text_causes_a_warning(
     overrides: list[str],

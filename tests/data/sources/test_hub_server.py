@@ -35,14 +35,15 @@ def test_a_remote_dataset_gets_the_splits_of_its_local_copy(name, tmp_path, warm
     LAYOUTS[name](tmp_path / "repository")
     prepare_remote(tmp_path / "repository", warm_python, f"data={name}", f"data.cache_dir={tmp_path / 'cache'}")
     splits = json.loads((tmp_path / "cache/manifest.json").read_text())["splits"]
-    held_out = VALIDATION_DOCUMENTS[name]
-    assert (splits["train"]["documents"], splits["validation"]["documents"]) == (150 - held_out, held_out)
+    assert splits["train"]["documents"] + splits["validation"]["documents"] == 150
+    tolerance = 0 if name == "tinystories" else 3  # each lane holds out by itself, and ends within a group of 20
+    assert splits["validation"]["documents"] == pytest.approx(VALIDATION_DOCUMENTS[name], abs=tolerance)
 
 
 @release_after_first_case
 @pytest.mark.slow
-@pytest.mark.parametrize("suffix", ["parquet", "jsonl.gz"])
-def test_remote_shards_are_mixed_sixteen_at_a_time_despite_a_rate_limit(suffix, tmp_path, warm_python):
+@pytest.mark.parametrize(("suffix", "open_files"), [("parquet", [1]), ("jsonl.gz", [1]), ("csv", range(2, 17))])
+def test_remote_shards_are_mixed_with_few_open_files_despite_a_rate_limit(suffix, open_files, tmp_path, warm_python):
     class LimitedHub(Hub):
         refusals = 12  # more than the clients retry by themselves
 
@@ -61,7 +62,7 @@ def test_remote_shards_are_mixed_sixteen_at_a_time_despite_a_rate_limit(suffix, 
     overrides = [*REMOTE, f"data.cache_dir={tmp_path / 'cache'}"]
     result = prepare_remote(tmp_path / "repository", warm_python, *overrides, handler=LimitedHub, prelude=OBSERVE)
     assert "slept 42" in result.stdout and not LimitedHub.refusals
-    assert 1 < int(result.stdout.split("most open files:")[1]) <= 16
+    assert int(result.stdout.split("most open files:")[1]) in open_files
 
     train, validation = read_texts(TokenCache.open(tmp_path / "cache"))
     assert sorted(train + validation) == sorted(texts)

@@ -128,7 +128,9 @@ def test_saved_dataset_dict_keeps_its_splits(source: tuple[str, ...]) -> None:
 @both_sources
 def test_saved_dataset_is_read_without_its_metadata(source: tuple[str, ...]) -> None:
     datasets.Dataset.from_dict({"text": texts("a"), "id": range(20)}).save_to_disk("in")
-    assert decode(prepare(*source, "data.holdout_every=2")) == [texts("a")[1::2], texts("a")[::2]]
+    train, validation = decode(prepare(*source, "data.holdout_every=2"))
+    assert [texts("a").index(text) // 2 for text in validation] == list(range(10))
+    assert train == [text for text in texts("a") if text not in validation]
     Path("in/state.json").write_text("{")
     with pytest.raises(DataError, match="save_to_disk"):
         prepare(*source, "data.holdout_every=2")
@@ -287,7 +289,7 @@ def test_overlap_matches_a_set_comparison(monkeypatch: pytest.MonkeyPatch) -> No
 def test_single_text_is_split_by_lines_or_at_its_tail(capsys: Capture) -> None:
     lines = ["漢" * number for number in range(1, 21)]
     Path("in/input.txt").write_text("\n".join(lines), "utf-8")
-    with pytest.raises(DataError, match=r"data.holdout_fraction=0.1.*data.separator=\\n"):
+    with pytest.raises(DataError, match=r"data.separator='' did not split.*data.separator=\\n"):
         prepare(*FILES, "data.separator=")
     assert decode(prepare(*FILES, r"data.separator=\n", "data.cache_dir=lines")) == [lines[1:], lines[:1]]
     assert not capsys.readouterr().err

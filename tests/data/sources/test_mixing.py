@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import gzip
+import itertools
 import json
 import random
 import shutil
 import tracemalloc
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import datasets
 import pyarrow
@@ -17,56 +20,38 @@ import pytest
 from pyarrow import ipc, parquet
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.cache import IN_ORDER_LAYOUT, MIXED_LAYOUT, TokenCache
+from llama_c4.data.cache import FIRST_MIXED_LAYOUT, IN_ORDER_LAYOUT, MIXED_LAYOUT
 from llama_c4.data.cache_match import find_source_changes
-from llama_c4.data.preparation.partial_cache import WorkingFolder
 from llama_c4.data.preparation.prepare import prepare
 from llama_c4.data.sources.disk_share import count_text_bytes, estimate_disk_share
 from llama_c4.data.sources.documents import ReadProgress
 from llama_c4.data.sources.source import build_source
-from llama_c4.run.compose import compose_config
+from tests.data.mixed_cache import configure, interrupt, prepare_cache, read_source, use_folder
 from tests.data.small_corpus import shard_bytes
 from tests.data.sorted_corpus import LETTERS, draw_texts, measure_shares, read_texts, write_file
+from tests.data.sources.hub_server import connect
 
-SOURCES = {"files": ("data=files", "data.files=in"), "hub": ("data=hub", "data.dataset=./in")}
-SEEKABLE = ("jsonl", "json", "parquet", "arrow")
-both_sources = pytest.mark.parametrize("source", SOURCES)
+SHARDS_PER_SOURCE = {"file per source": (1, 1), "shards": (3, 20), "many files": (40, 70)}
+DRAWN_CASES = [
+    *itertools.product(["files", "hub"], ["file per source", "shards", "one file"]),
+    ("files", "compressed file"),
+    ("files", "alternating"),
+    ("remote", "compressed file"),
+    ("remote", "many files"),
+    pytest.param("hub", "compressed file", marks=pytest.mark.release),
+    pytest.param("hub", "alternating", marks=pytest.mark.release),
+    pytest.param("remote", "file per source", marks=pytest.mark.release),
+    pytest.param("remote", "one file", marks=pytest.mark.release),
+    pytest.param("remote", "alternating", marks=pytest.mark.release),
+]
+both_sources = pytest.mark.parametrize("source", ["files", "hub"])
 
 
 @pytest.fixture(autouse=True)
-def _workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(datasets.config, "HF_DATASETS_CACHE", str(tmp_path / "hf"))
-
-
-def configure(source: str, *overrides: str) -> Any:
-    """Configure a source whose shuffle buffer is too small to mix anything, as it is for a large corpus."""
-    small = ["data.shard_tokens=8192", "data.shuffle_documents=4", "data.prepare_processes=1", "data.cache_dir=cache"]
-    return compose_config([*SOURCES[source], *small, *overrides]).data
-
-
-def prepare_cache(data: Any, layout: int = MIXED_LAYOUT, **changes: Any) -> TokenCache:
-    data = replace(data, **changes)
-    return prepare(data, vocab_size=257, context_length=16, train_tokens_needed=10**8, layout=layout, progress=False)
-
-
-def interrupt(data: Any, layout: int = MIXED_LAYOUT, **changes: Any) -> None:
-    """Stop a preparation after its second training shard."""
-    save = WorkingFolder.save_full_shards
-
-    def save_and_stop(folder: WorkingFolder, split: str, shards: Any) -> None:
-        save(folder, split, shards)
-        if split == "train" and len(shards.shards) == 2:
-            raise KeyboardInterrupt
-
-    with pytest.MonkeyPatch.context() as patch, pytest.raises(KeyboardInterrupt):
-        patch.setattr(WorkingFolder, "save_full_shards", save_and_stop)
-        prepare_cache(data, layout, **changes)
-
-
-def read_source(data: Any, split: str) -> list[str]:
-    documents = build_source(data).documents(split, ReadProgress(data.max_skipped))
-    return [document.text.decode() for document in documents]
+def _workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    use_folder(tmp_path, monkeypatch)
+    with connect(tmp_path / "in"):
+        yield
 
 
 def write_sources(suffix: str = "jsonl", count: int = 200) -> None:
@@ -74,32 +59,43 @@ def write_sources(suffix: str = "jsonl", count: int = 200) -> None:
         write_file(Path(f"in/train-{index}.{suffix}"), draw_texts(index, letters, count=count, words=20))
 
 
-def draw_corpus(rng: random.Random, arrangement: str, source: str) -> list[str]:
-    """Write two to four sources that differ in size and in the length of their documents, and return the documents."""
-    suffixes = list(SEEKABLE) if arrangement == "one file" else [*SEEKABLE, "jsonl.gz"]
-    suffix = rng.choice(suffixes)
-    corpus = []
-    for index, letters in enumerate(LETTERS[: rng.randint(2, 4)]):
+def draw_sources(rng: random.Random, *, alternate: bool) -> list[list[str]]:
+    """Draw two to four sources that differ in size and in the length of their documents."""
+    num_sources = rng.choice([2, 4]) if alternate else rng.randint(2, 4)  # a divisor of the holdout's stride is worst
+    sources = []
+    for letters in LETTERS[:num_sources]:
         words = rng.randint(10, 30)
-        texts = draw_texts(rng.getrandbits(32), letters, count=rng.randint(20_000, 80_000) // words, words=words)
-        corpus += texts
-        if arrangement == "one file":
-            continue
+        count = 8000 // num_sources if alternate else rng.randint(20_000, 80_000) // words
+        sources.append(draw_texts(rng.getrandbits(32), letters, count=count, words=words))
+    return sources
+
+
+def draw_corpus(rng: random.Random, arrangement: str, source: str) -> list[str]:
+    """Write a corpus in drawn formats, and return its documents."""
+    suffixes = ["jsonl", "jsonl.gz", "json", "parquet"]
+    if source != "remote":
+        suffixes.append("arrow")
+    suffix = "jsonl.gz" if arrangement == "compressed file" else rng.choice(suffixes)
+    sources = draw_sources(rng, alternate=arrangement == "alternating")
+    groups = zip(*sources, strict=True) if arrangement == "alternating" else sources
+    corpus = list(itertools.chain.from_iterable(groups))
+    if arrangement not in SHARDS_PER_SOURCE:
+        write_file(Path(f"in/train.{suffix}"), corpus)
+        return corpus
+
+    for index, texts in enumerate(sources):
         if source == "files":  # `datasets` reads only one format
             suffix = rng.choice(suffixes)
-        num_shards = rng.randint(3, 20) if arrangement == "shards" else 1
+        num_shards = rng.randint(*SHARDS_PER_SOURCE[arrangement])
         for shard in range(num_shards):
             start = shard * len(texts) // num_shards
             end = (shard + 1) * len(texts) // num_shards
             write_file(Path(f"in/train-{index}-{shard:02}.{suffix}"), texts[start:end])
-    if arrangement == "one file":
-        write_file(Path(f"in/train.{suffix}"), corpus)
     return corpus
 
 
 @pytest.mark.slow
-@both_sources
-@pytest.mark.parametrize("arrangement", ["file per source", "shards", "one file"])
+@pytest.mark.parametrize(("source", "arrangement"), DRAWN_CASES)
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 6))])
 def test_sorted_corpus_is_sampled_evenly_and_reproducibly(seed: int, arrangement: str, source: str) -> None:
     rng = random.Random(f"{seed} {arrangement} {source}")
@@ -109,8 +105,11 @@ def test_sorted_corpus_is_sampled_evenly_and_reproducibly(seed: int, arrangement
     cache = prepare_cache(data)
 
     train, validation = read_texts(cache)
-    assert len(set(train + validation)) == len(train + validation)
-    assert set(train + validation) <= set(corpus) and len(train) == pytest.approx(0.95 * len(corpus), rel=0.01)
+    held_out = read_source(data, "validation")  # the cache may need only some of them
+    assert Counter(train + held_out) == Counter(corpus)
+    assert Counter(validation) <= Counter(held_out)
+    assert validation_tokens is not None or len(validation) == len(held_out)
+    assert len(train) == pytest.approx(0.95 * len(corpus), rel=0.01)
     text = "".join(train)
     tenths = [text[index * len(text) // 10 : (index + 1) * len(text) // 10] for index in range(10)]
     for sample in (*tenths, "".join(validation)):
@@ -149,14 +148,9 @@ def test_table_with_one_group_is_mixed(suffix: str) -> None:
 
 @pytest.mark.parametrize(("source", "suffix"), [("files", "jsonl.gz"), ("files", "json"), ("hub", "csv")])
 def test_each_of_twenty_undivided_files_is_read_from_the_start(source: str, suffix: str) -> None:
-    Path("in").mkdir()
     for index in range(20):
-        path = Path(f"in/train-{index}.{suffix}")
         texts = [f"{index} {text}" for text in draw_texts(index, LETTERS[0], count=200, words=20)]
-        if suffix == "csv":
-            path.write_text("\n".join(["text", *texts]))
-        else:
-            write_file(path, texts)
+        write_file(Path(f"in/train-{index}.{suffix}"), texts)
     data = configure(source, "data.validation_tokens=1000")
     for split in ("train", "validation"):
         assert len({text.split()[0] for text in read_source(data, split)[:60]}) == 20
@@ -244,16 +238,69 @@ def test_blocks_have_the_documents_of_the_whole_file(separator: str, joint: str)
     Path("in/a.txt").write_bytes(joint.join(texts).encode("utf-8-sig"))
     data = replace(configure("files"), separator=separator)
     train = read_source(data, "train")
-    assert read_source(data, "validation") == texts[::20]
-    assert sorted(train + texts[::20]) == sorted(texts) and train[:19] != texts[1:20]
+    validation = read_source(data, "validation")
+    assert [texts.index(text) // 20 for text in validation] == list(range(20))
+    assert sorted(train + validation) == sorted(texts)
+    assert max(map(texts.index, train[:19])) > 200
 
 
 @both_sources
 def test_no_shuffling_keeps_the_order(source: str) -> None:
     texts = draw_texts(0, LETTERS[0], count=400, words=20)
     write_file(Path("in/train.jsonl"), texts)
-    train = read_source(configure(source, "data.shuffle_documents=0"), "train")
-    assert train == [text for index, text in enumerate(texts) if index % 20]
+    data = configure(source, "data.shuffle_documents=0")
+    validation = read_source(data, "validation")
+    assert [texts.index(text) // 20 for text in validation] == list(range(20))
+    assert read_source(data, "train") == [text for text in texts if text not in validation]
+
+
+@pytest.mark.parametrize(
+    ("source", "suffix"), [("files", "jsonl.gz"), ("hub", "csv"), ("remote", "jsonl.gz"), ("remote", "csv")]
+)
+@pytest.mark.slow
+def test_one_sorted_file_that_cannot_be_divided_is_sampled(source: str, suffix: str) -> None:
+    texts = [text for letters in LETTERS for text in draw_texts(0, letters, count=500, words=10)]
+    write_file(Path(f"in/train.{suffix}"), texts)
+    data = configure(source, "data.validation_tokens=1000")
+    train, validation = read_source(data, "train"), read_source(data, "validation")
+    assert Counter(train + validation) == Counter(texts)
+    for sample in (train[:100], train[-100:], validation[:50]):
+        assert measure_shares(sample) == pytest.approx([0.25] * 4, abs=0.15)
+
+
+def test_sorted_text_whose_blank_lines_contain_a_space_is_sampled() -> None:
+    texts = [text for letters in LETTERS for text in draw_texts(0, letters, count=300, words=10)]
+    write_file(Path("in/train.txt"), ["\n \n".join(texts)])
+    data = replace(configure("files"), separator=r"\n\n")
+    train = read_source(data, "train")
+    assert Counter(train + read_source(data, "validation")) == Counter(texts)
+    assert measure_shares(train[:100]) == pytest.approx([0.25] * 4, abs=0.1)
+
+
+@pytest.mark.slow
+@both_sources
+@pytest.mark.parametrize("num_sources", [4, 5])
+@pytest.mark.parametrize("overrides", [[], ["data.validation_tokens=100000"], ["data.shuffle_documents=0"]], ids=str)
+def test_validation_has_each_of_the_sources_that_alternate(source: str, num_sources: int, overrides: list[str]) -> None:
+    write_file(Path("in/train.jsonl"), [f"{index % num_sources} {index}" for index in range(8000)])
+    validation = read_source(configure(source, *overrides), "validation")
+    counts = Counter(int(text.split()[0]) for text in validation)
+    shares = [counts[index] / len(validation) for index in range(num_sources)]
+    assert shares == pytest.approx([1 / num_sources] * num_sources, abs=0.08)  # over 3 standard deviations of 400 draws
+
+
+@pytest.mark.slow
+def test_small_sources_among_a_thousand_remote_files_appear_from_the_start() -> None:
+    file_counts = [330, 40, 150, 40, 215, 40, 194]
+    for index, count in enumerate(file_counts):
+        first = Path(f"in/train-{index}-000.jsonl")
+        write_file(first, [f"{index} {row}" for row in range(200)])
+        for number in range(1, count):
+            shutil.copy(first, f"in/train-{index}-{number:03}.jsonl")
+    with closing(build_source(configure("remote")).documents("train", ReadProgress(0))) as documents:
+        counts = Counter(int(document.text.split()[0]) for document in itertools.islice(documents, 2000))
+    shares = [counts[index] / 2000 for index in range(7)]
+    assert shares == pytest.approx([count / 1009 for count in file_counts], abs=1 / 64)
 
 
 def test_bad_row_is_located_in_its_file() -> None:
@@ -287,11 +334,10 @@ def test_validation_documents_are_skipped_and_counted(source: str) -> None:
 
 
 @both_sources
-@pytest.mark.parametrize("layout", [IN_ORDER_LAYOUT, MIXED_LAYOUT])
+@pytest.mark.parametrize("layout", [IN_ORDER_LAYOUT, FIRST_MIXED_LAYOUT, MIXED_LAYOUT])
 def test_edited_and_added_files_are_found(source: str, layout: int, monkeypatch: pytest.MonkeyPatch) -> None:
     write_sources(count=30)
     corpus_bytes = sum(path.stat().st_size for path in Path("in").iterdir())
-    monkeypatch.setattr("llama_c4.data.cache_differences._MAX_COMPARED_FILES", 4)
     monkeypatch.setattr("llama_c4.data.cache_differences._MAX_HASHED_BYTES", corpus_bytes)
     data = configure(source)
     cache = prepare_cache(data, layout)
@@ -329,12 +375,13 @@ def test_mixed_cache_keeps_its_validation_split_and_its_files() -> None:
 @pytest.mark.slow
 @both_sources
 @pytest.mark.parametrize("packing", ["null", "64"])
-def test_existing_or_half_prepared_cache_keeps_its_layout(source: str, packing: str) -> None:
+@pytest.mark.parametrize("layout", [IN_ORDER_LAYOUT, FIRST_MIXED_LAYOUT])
+def test_existing_or_half_prepared_cache_keeps_its_layout(source: str, packing: str, layout: int) -> None:
     write_sources()
     data = configure(source, f"data.longest_document={packing}")
-    expected = prepare_cache(data, IN_ORDER_LAYOUT, cache_dir="expected")
-    assert "layout" not in expected.manifest
-    interrupt(data, IN_ORDER_LAYOUT, train_tokens=30_000)
+    expected = prepare_cache(data, layout, cache_dir="expected")
+    assert expected.manifest.get("layout") == (None if layout == IN_ORDER_LAYOUT else layout)
+    interrupt(data, layout, train_tokens=30_000)
     shutil.copytree("cache.partial", "other.partial")
     prepare_cache(data, train_tokens=30_000)
     assert shard_bytes(prepare_cache(data)) == shard_bytes(expected)

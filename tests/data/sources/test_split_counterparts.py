@@ -29,10 +29,10 @@ def test_an_additional_training_file_does_not_displace_the_corpus():
 @pytest.mark.slow
 def test_prepare_warns_about_an_ambiguous_name_and_an_unused_separator(tmp_path, capsys):
     (tmp_path / "wiki").mkdir()
-    for name in ("Val_Kilmer", *range(30)):
+    for name in ("Val_Kilmer", *range(40)):
         (tmp_path / f"wiki/{name}.txt").write_text(f"Article {name}. <|endoftext|>\n" * 20)
     files = ["data=files", f"data.files={tmp_path}/wiki", f"data.cache_dir={tmp_path}/cache"]
     assert main(["prepare", "model=tiny", "model.vocab_size=270", "data.prepare_processes=1", *files]) == 0
     output = capsys.readouterr()
-    assert "train: 28 documents" in output.out and "every 20 documents" in output.out
+    assert "train: 38 documents" in output.out and "every 20 documents" in output.out
     assert "Val_Kilmer.txt" in output.err and "data.separator=<|endoftext|>" in output.err

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from llama_c4.commands.main import main
-from llama_c4.data.cache import IN_ORDER_LAYOUT, MIXED_LAYOUT, TokenCache
+from llama_c4.data.cache import FIRST_MIXED_LAYOUT, IN_ORDER_LAYOUT, MIXED_LAYOUT, TokenCache
 from llama_c4.results.runs.run_summary import merge_runs, read_run
 from tests.data.sorted_corpus import LETTERS, draw_texts, write_file
 
@@ -20,17 +20,22 @@ OVERRIDES = """model=tiny model.num_layers=1 model.hidden_size=16 model.num_head
 
 
 @pytest.mark.slow
-def test_layout_of_a_run_is_rebuilt_and_separates_recipes(tmp_path, monkeypatch):
+@pytest.mark.parametrize("layout", [IN_ORDER_LAYOUT, FIRST_MIXED_LAYOUT])
+def test_layout_of_a_run_is_rebuilt_and_separates_recipes(layout, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for index, letters in enumerate(LETTERS):
         write_file(Path(f"in/{index}.jsonl"), draw_texts(index, letters, count=40, words=20))
+    # Each layout would hold out other documents, and losses on different validation splits are not compared.
+    write_file(Path("in/val.jsonl"), draw_texts(4, LETTERS[0], count=8, words=20))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("llama_c4.run.preparation.MIXED_LAYOUT", IN_ORDER_LAYOUT)
+        patch.setattr("llama_c4.run.preparation.MIXED_LAYOUT", layout)
         assert main(["prepare", *OVERRIDES]) == 0
     assert main(["train", *OVERRIDES, "run.name=old", "runtime.seed=0"]) == 0
     environment_file = Path("outputs/old/environment.json")
     environment = json.loads(environment_file.read_text())
-    assert environment.pop("cache_layout") == IN_ORDER_LAYOUT
+    assert environment["cache_layout"] == layout
+    if layout == IN_ORDER_LAYOUT:  # its first runs did not record it
+        del environment["cache_layout"]
     environment_file.write_text(json.dumps(environment))
 
     shutil.rmtree("cache")
