@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -28,6 +29,38 @@ class Notes:
         if run.step == 3 and not run.is_resumed:
             os.kill(os.getpid(), signal.SIGTERM)
 """
+REMEMBERS_PATHS = """
+import collections, dataclasses, os, pathlib
+import numpy as np
+WRITTEN = []
+@dataclasses.dataclass
+class Saved:
+    path: pathlib.Path
+class Paths:
+    latest = None
+    def __init__(self, folder):
+        self.folder = pathlib.Path(folder)
+    def on_train_start(self, run):
+        self.log_file = run.folder / "my.csv"
+        seen = []
+        run.model.register_forward_pre_hook(lambda *_: seen.append(str(self.folder / "hook")))
+    def on_update_end(self, run):
+        path = self.folder / f"step {run.step}.pt"
+        self.values = [path, str(path), f"wrote {self.folder}/x", {path: 1}, {str(path)}, (path,), Saved(path)]
+        self.values += [collections.deque([path]), os.fsencode(path), np.str_(path), path.as_uri(), run.folder]
+        self.values += [bytearray(os.fsencode(path))]
+        WRITTEN.append(path)
+        Paths.latest = path
+class WithStateDict:
+    def __init__(self, folder):
+        self.folder = folder
+    def state_dict(self):
+        return {"text": f"{self.folder}/x", "bytes": os.fsencode(self.folder), self.folder: 1}
+    def load_state_dict(self, state):
+        pass
+    def on_update_end(self, run):
+        pass
+"""
 
 
 @pytest.fixture
@@ -45,7 +78,8 @@ def run(*args: object, code: int = 0) -> None:
 def list_leaks(folder: str = "shared") -> list[Path]:
     files = [path for path in Path(folder).rglob("*") if path.is_file()]
     assert files
-    return [path for path in files if SECRET.encode() in bytes(path) + path.read_bytes()]
+    secret = re.compile(f"{SECRET}|{SECRET.encode().hex()}".encode())  # a checkpoint holds bytes as hex digits
+    return [path for path in files if secret.search(bytes(path) + path.read_bytes())]
 
 
 def read_loss(folder: Path | str) -> float:
@@ -63,6 +97,23 @@ def test_each_kind_of_export_of_a_branch_is_clean_and_loads(home: Path) -> None:
         run("export", home / "runs/branch", "--as", form, "--to", f"shared/{form}")
         assert torch.equal(llama_c4.load(f"shared/{form}").model(tokens), expected)
     run("export", home / "runs", "--as", "dataset", "--to", "shared/folder")
+    assert list_leaks() == []
+
+
+@pytest.mark.parametrize("affects_training", [False, True])
+def test_the_memory_of_callbacks_is_clean(home: Path, monkeypatch: pytest.MonkeyPatch, affects_training: bool) -> None:
+    module = f"remembers_paths_{affects_training}"
+    Path(f"{module}.py").write_text(REMEMBERS_PATHS)
+    monkeypatch.syspath_prepend(Path.cwd())
+    overrides = [*micro_overrides(home / "cache", home / "runs"), "training.total_tokens=224"]
+    for name in ("Paths", "WithStateDict"):
+        arguments = f"_target_:{module}.{name},folder:{home}/notes,affects_training:{affects_training}"
+        overrides.append(f"+callbacks.{name.lower()}={{{arguments}}}")
+    run("prepare", *overrides)
+    run("train", *overrides)
+    assert b"notes/step 2.pt" in (home / "runs/micro/final.pt").read_bytes()
+    run("export", home / "runs/micro", "--as", "dataset", "--to", "shared/run")
+    assert list(Path("shared").rglob("state.pt"))
     assert list_leaks() == []
 
 
