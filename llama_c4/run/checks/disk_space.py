@@ -20,6 +20,7 @@ from llama_c4.run.checks.estimate import build_run_plan, estimate_ema_bytes, est
 from llama_c4.run.state import RunState
 from llama_c4.run.trunk_rules import keeps_trunk
 from llama_c4.runtime.distributed.torchrun_env import warn_once
+from llama_c4.storage.checkpoint.json_records import get_source
 from llama_c4.training_plan import select_checkpoint_epochs
 
 NUM_RECOVERY_CHECKPOINTS = 2
@@ -77,6 +78,8 @@ def estimate_checkpoint_bytes(config: RunConfig, *, in_update: bool = False, at_
     values_per_parameter = 1 + config.optim.num_states
     if in_update:
         values_per_parameter += 1
+    if config.callbacks and get_source(config.training) is not None and not at_least:
+        values_per_parameter += 1  # the weights that on_train_start first saw, which the seed cannot rebuild
     num_values = values_per_parameter * num_parameters(config.model)
     if (num_matrix_states := config.optim.num_matrix_states) is not None:
         num_matrix_values = get_family(config.model).num_non_embedding_parameters
