@@ -1,5 +1,6 @@
 """An edit of the package's data, models, optimizers or trainer is the user's code, and an upgrade is not."""
 
+import json
 import sys
 
 import pytest
@@ -12,6 +13,9 @@ from llama_c4.runtime.user_code.package_files import (
     format_digests,
     read_edited_sources,
 )
+from llama_c4.runtime.user_code.record import VERSIONS_FILE, find_changes
+from llama_c4.runtime.user_code.snapshot import ORIGINALS, take_package_snapshot
+from llama_c4.storage.package_edits import read_package_edits, read_run_versions
 from tests.checkout import ROOT
 from tests.clone import Clone
 from tests.package_state import EDITED_FILE, edit_package
@@ -31,6 +35,7 @@ def test_shipped_digests_are_current():
         (EDITED_FILE, "IDEA = 1", TRAINING_KEY),
         ("llama_c4/optim/mine.py", "IDEA = 1", TRAINING_KEY),
         ("llama_c4/config/budget.py", "IDEA = 1", TRAINING_KEY),
+        ("llama_c4/trainer/callbacks/runner.py", "IDEA = 1", TRAINING_KEY),
         ("llama_c4/model/fused_llama.py", "IDEA = 1", MODELS_KEY),
         (EDITED_FILE, "# an idea", None),
         ("llama_c4/optim/.ipynb_checkpoints/muon-checkpoint.py", "IDEA = 1", None),
@@ -42,6 +47,19 @@ def test_only_the_code_of_tracked_files_counts(monkeypatch, file, line, key):
     edit_package(monkeypatch, line, file)
     for tracked_key in TRACKED_PATHS:
         assert list(read_edited_sources(tracked_key)) == ([file] if tracked_key == key else [])
+
+
+def test_recorded_edit_of_a_file_that_has_moved_stays_an_edit(tmp_path):
+    moved = "llama_c4/trainer/callback_runner.py"
+    assert not (ROOT / moved).exists()
+    version = {"target": ORIGINALS[TRAINING_KEY].target, "libraries": {}, "provider": None, "affects_training": True}
+    current = {TRAINING_KEY: take_package_snapshot(TRAINING_KEY)}
+    (tmp_path / VERSIONS_FILE).parent.mkdir()
+    for files in ({}, {moved: "0" * 64}):
+        (tmp_path / VERSIONS_FILE).write_text(json.dumps({TRAINING_KEY: [version | {"files": files}]}))
+        changes = find_changes(read_run_versions(tmp_path), current)
+        assert [moved in change for change in changes] == [True] * len(files)
+        assert list(read_package_edits(tmp_path)) == [TRAINING_KEY] * len(files)
 
 
 LIST_EDITS = """
