@@ -73,7 +73,7 @@ def curves(folders: str | Path | Sequence[str | Path], *, pool_code: bool = Fals
     for run in runs:
         records = []
         for record in load_dynamics(run).records:
-            records.append({key: value for key, value in record.items() if not isinstance(value, np.ndarray)})
+            records.append({key: value for key, value in record.items() if not isinstance(value, (np.ndarray, dict))})
         fields = pandas.DataFrame(records)
         axes = fields.reindex(columns=["kind", "targets", "update"]).set_axis(["kind", "tokens", "step"], axis=1)
         axes["time"] = convert_to_seconds(run, axes["tokens"])

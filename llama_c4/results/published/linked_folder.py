@@ -47,6 +47,7 @@ from llama_c4.storage.checkpoint.paths import (
     get_final_path,
     list_steps,
 )
+from llama_c4.storage.metrics.figures import FIGURES_FOLDER
 from llama_c4.storage.metrics.records import read_json, to_line
 
 LINKED_FOLDERS_DIR = Path("outputs", "caches", "published")
@@ -139,6 +140,8 @@ def _list_links(published: Path) -> Iterator[tuple[Path, Path]]:
     for file in filter(Path.is_file, (published / CODE_FOLDER).rglob("*")):
         yield file.relative_to(published), file
     for file in (published / SCALARS_FILE).parent.glob(PROBE_SET_PATTERN):
+        yield file.relative_to(published), file
+    for file in (published / FIGURES_FOLDER).glob("*.png"):
         yield file.relative_to(published), file
     yield from _list_step_links(published, *STEP_FOLDERS)
     for folder, step in list_steps(published / CHECKPOINTS_FOLDER):

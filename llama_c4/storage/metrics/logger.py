@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from llama_c4.runtime.distributed.communication import Communication
+from llama_c4.storage.metrics.figures import remove_unused_figures
 from llama_c4.storage.metrics.records import (
     EXTRA_PASSES,
     LOST_RECORD,
@@ -105,13 +106,14 @@ class RunLogger:
         return self._clock.elapsed_seconds
 
     def begin(self, *, update: int = 0, targets: int = 0) -> None:
-        """Truncate the journal to the restored checkpoint. Call once, after the checkpoint (if any) is loaded.
+        """Truncate the journal and its figures to the restored checkpoint. Call once, after loading any checkpoint.
 
         Args:
             update: The update count at which training resumes, for the displays.
             targets: The token count at which training resumes, for the displays.
         """
         self._journal.rewind(self._rows)
+        remove_unused_figures(self._journal.path, update)
         self._mark_lost_records(update)
         self._on_best(self.best)
         if not self._phases:

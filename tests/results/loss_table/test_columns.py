@@ -230,7 +230,9 @@ def build_wandb_row(number, optimizer, model, seed, loss):
     row |= {f"environment.{key}": 1000 + number for key in ENVIRONMENT_KEYS}
     row |= {"choices.optim": optimizer, "optim": optimizer}
     for kind in ("train", "validation", "final_validation", "my_callback"):
-        row |= build_log_item({"kind": kind, "update": number, "targets": 10**number, "loss": loss}, 1)["values"]
+        row |= build_log_item({"kind": kind, "update": number, "targets": 10**number, "loss": loss}, 1, Path())[
+            "values"
+        ]
     return row
 
 

@@ -5,6 +5,7 @@ import math
 import os
 import re
 from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -179,8 +180,8 @@ def test_an_offline_run_shows_its_upload_command(pipe, tmp_path, capsys):
 
 @pytest.mark.parametrize("kind", ["train", "validation"])
 def test_rows_share_one_key_for_tokens(kind):
-    assert build_log_item({"kind": kind, "update": 2, "targets": 256}, 1)["values"]["tokens"] == 256
-    assert "tokens" not in build_log_item({"kind": kind, "update": 2}, 1)["values"]
+    assert build_log_item({"kind": kind, "update": 2, "targets": 256}, 1, Path())["values"]["tokens"] == 256
+    assert "tokens" not in build_log_item({"kind": kind, "update": 2}, 1, Path())["values"]
 
 
 @pytest.mark.parametrize("details", [False, True])
