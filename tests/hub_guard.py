@@ -6,8 +6,10 @@ import importlib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
+from importlib.metadata import version
 from importlib.util import find_spec
 from typing import Any
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -15,9 +17,12 @@ LOCAL_HOSTS = {"127.0.0.1", "localhost", "::1"}
 
 
 @cache
-def _list_transports() -> list[Any]:
-    """List the transport classes of the HTTP libraries that releases of `huggingface_hub` use."""
-    return [importlib.import_module(name).HTTPTransport for name in ("httpx", "httpx2") if find_spec(name)]
+def _list_transports() -> list[tuple[Any, str]]:
+    """List the class and the sending method of each HTTP library that releases of `huggingface_hub` use."""
+    if version("huggingface_hub").startswith("0."):
+        return [(importlib.import_module("requests.adapters").HTTPAdapter, "send")]
+    modules = [importlib.import_module(name) for name in ("httpx", "httpx2") if find_spec(name)]
+    return [(module.HTTPTransport, "handle_request") for module in modules]
 
 
 @contextmanager
@@ -25,15 +30,16 @@ def forbid_remote_requests() -> Iterator[None]:
     """Stop each remote request before it is sent, and fail at the end even if the caller has handled the error."""
     urls: list[str] = []
     with pytest.MonkeyPatch.context() as patch:
-        for transport in _list_transports():
+        for transport, method in _list_transports():
+            original = getattr(transport, method)
 
-            def handle_request(self: Any, request: Any, send: Any = transport.handle_request) -> Any:
-                if request.url.host not in LOCAL_HOSTS:
+            def handle_request(self: Any, request: Any, send: Any = original, **options: Any) -> Any:
+                if urlsplit(str(request.url)).hostname not in LOCAL_HOSTS:
                     urls.append(str(request.url))
                     raise RuntimeError(f"remote request in a fast test: {request.url}")
-                return send(self, request)
+                return send(self, request, **options)
 
-            patch.setattr(transport, "handle_request", handle_request)
+            patch.setattr(transport, method, handle_request)
         yield
     if urls:
         pytest.fail(f"a fast test requested {urls[0]}. Use a mock Hub, or mark the test as slow.")

@@ -78,12 +78,14 @@ def serve(repository, handler, commit=COMMIT):
 def connect(repository, handler=Hub):
     """Point the clients of this process at a server for the folder `repository`."""
     import datasets
-    from huggingface_hub import HfFileSystem, constants
+    from huggingface_hub import HfFileSystem, constants, file_download
 
     commit = secrets.token_hex(20)  # the clients remember what the files of a commit contain
     with serve(repository, handler, commit) as url, forbid_remote_requests(), pytest.MonkeyPatch.context() as patch:
         patch.setattr(constants, "ENDPOINT", url)
-        patch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", url + "/{repo_id}/resolve/{revision}/{filename}")
+        template = url + "/{repo_id}/resolve/{revision}/{filename}"
+        patch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
+        patch.setattr(file_download, "HUGGINGFACE_CO_URL_TEMPLATE", template, raising=False)  # a copy, before 1.0
         patch.setattr(constants, "HF_HUB_CACHE", str(repository.parent / "hf"))
         patch.setattr(constants, "HF_HUB_OFFLINE", False)
         patch.setattr(datasets.config, "HF_ENDPOINT", url)
