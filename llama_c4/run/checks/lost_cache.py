@@ -13,7 +13,15 @@ from llama_c4.config.conf_files import CONFIG_PATH
 from llama_c4.config.errors import DataError, LostCacheError, MissingCacheError
 from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.schema import DataConfig
-from llama_c4.data.cache import MANIFEST_FILE, CacheSize, TokenCache, get_partial_path, is_extendable, read_cache_sizes
+from llama_c4.data.cache import (
+    IN_ORDER_LAYOUT,
+    MANIFEST_FILE,
+    CacheSize,
+    TokenCache,
+    get_partial_path,
+    is_extendable,
+    read_cache_sizes,
+)
 from llama_c4.data.sources.source import build_source
 from llama_c4.runtime.file_lookup import exists
 from llama_c4.storage.checkpoint.paths import CONFIG_FILE, ENVIRONMENT_FILE
@@ -54,7 +62,8 @@ def check_resumed_cache(data: DataConfig, folder: Path, cache: TokenCache | None
             return
         problem = f"data.cache_dir={path}: the token cache is {cache.identity[:12]}, not {header.cache_identity[:12]}."
         current_sizes = read_cache_sizes(cache)
-        if current_sizes and current_sizes == sizes[: len(current_sizes)] and is_extendable(cache):
+        has_same_layout = cache.layout == environment.get("cache_layout", IN_ORDER_LAYOUT)
+        if has_same_layout and current_sizes and current_sizes == sizes[: len(current_sizes)] and is_extendable(cache):
             sizes = sizes[len(current_sizes) :]  # if none is left, the sizes do not explain the difference
             if sizes:
                 first_step = ""

@@ -115,3 +115,23 @@ def test_error_for_a_dataset_of_one_small_text_names_the_source_that_reads_it(so
     write_file(Path("in/input.txt"), ["One line,\nanother.", "A second verse."] * 50)
     with pytest.raises(DataError, match="data=files"):
         prepare_cache(configure(source))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["hub", "remote"])
+def test_a_dataset_of_few_small_texts_is_rejected_unless_they_are_enough(source: str) -> None:
+    for index in range(4):
+        write_file(Path(f"in/train-{index}.txt"), [f"Text {index}."] * 50)
+    with pytest.raises(DataError, match="data=files"):
+        read_source(configure(source), "train")
+    assert len(read_source(configure(source, "data.holdout_every=4"), "validation")) >= 1
+
+
+@pytest.mark.slow
+def test_few_texts_with_a_validation_file_or_a_long_text_are_accepted() -> None:
+    write_file(Path("in/train-0.txt"), ["A short text."])
+    write_file(Path("in/validation.txt"), ["A held-out text."])
+    assert read_source(configure("hub"), "train") == ["A short text."]
+    Path("in/validation.txt").unlink()
+    write_file(Path("in/train-1.txt"), [f"Paragraph {index}." for index in range(100_000)])
+    assert len(read_source(configure("hub"), "train")) > 20

@@ -9,8 +9,11 @@ from pathlib import Path
 import pytest
 
 from llama_c4.commands.main import main
+from llama_c4.config.errors import LostCacheError
+from llama_c4.config.stored import load_config
 from llama_c4.data.cache import FIRST_MIXED_LAYOUT, IN_ORDER_LAYOUT, MIXED_LAYOUT, TokenCache
 from llama_c4.results.runs.run_summary import merge_runs, read_run
+from llama_c4.run.checks.lost_cache import check_resumed_cache
 from tests.data.sorted_corpus import LETTERS, draw_texts, write_file
 
 OVERRIDES = """model=tiny model.num_layers=1 model.hidden_size=16 model.num_heads=1 model.intermediate_size=32
@@ -44,6 +47,8 @@ def test_layout_of_a_run_is_rebuilt_and_separates_recipes(layout, tmp_path, monk
 
     shutil.rmtree("cache")
     assert main(["prepare", *OVERRIDES]) == 0
+    with pytest.raises(LostCacheError, match="llama-c4 prepare --config-path outputs/old"):
+        check_resumed_cache(load_config(Path("outputs/old")).data, Path("outputs/old"), None)
     for seed in (1, 2):
         assert main(["train", *OVERRIDES, f"run.name=new{seed}", f"runtime.seed={seed}"]) == 0
     old, first, second = merge_runs(read_run(Path("outputs", name)) for name in ("old", "new1", "new2"))
