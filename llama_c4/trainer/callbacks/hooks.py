@@ -13,9 +13,8 @@ from torch.utils.hooks import RemovableHandle
 from llama_c4.optim.optimizer import list_members
 from llama_c4.runtime.torch_internals import SkipIfMissing
 from llama_c4.trainer.callbacks.observer_hooks import WatchedHook
-from llama_c4.trainer.callbacks.rates import STEP_EVENT
+from llama_c4.trainer.callbacks.rates import POST_HOOK_EVENT, STEP_EVENT
 
-POST_HOOK_EVENT = "a step post-hook"
 HookCall = Callable[[Callable[..., Any], Sequence[Any]], Any]
 """Given a hook and its arguments, calls it."""
 
@@ -23,9 +22,14 @@ HookCall = Callable[[Callable[..., Any], Sequence[Any]], Any]
 class CallbackHooks:
     """The hooks of each callback, by its config key."""
 
-    def __init__(self, watch: Callable[[str, int, object], HookCall | None]) -> None:
-        """Given a callback's key, a hook's id and its table, `watch` chooses what calls that hook, if not torch."""
-        self._watch = watch
+    def __init__(self, choose_call: Callable[[str, int, object], HookCall | None]) -> None:
+        """Set up without any hooks.
+
+        Args:
+            choose_call: Given a callback's key, a hook's id and its table, returns what calls that hook. With None,
+                torch calls it directly.
+        """
+        self._choose_call = choose_call
         self._start_hooks: dict[str, list[tuple[RemovableHandle, Any]]] = defaultdict(list)
         self._late_handles: dict[str, list[RemovableHandle]] = defaultdict(list)
 
@@ -38,7 +42,7 @@ class CallbackHooks:
                 self._start_hooks[key].append((handle, hook))
             else:
                 self._late_handles[key].append(handle)
-            if (call := self._watch(key, handle.id, table)) is not None:
+            if (call := self._choose_call(key, handle.id, table)) is not None:
                 table[handle.id] = WatchedHook(hook, call)
 
     def list_start_hooks(self, key: str) -> list[Any]:

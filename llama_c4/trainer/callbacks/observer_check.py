@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from llama_c4.model.ops.linear import is_transformed
 from llama_c4.optim.group_options import select_options
 from llama_c4.optim.optimizer import list_members
-from llama_c4.trainer.callbacks.fingerprints import fingerprint, iter_leaves, summarize_values
+from llama_c4.trainer.callbacks.fingerprints import fingerprint, iter_leaves, omit_versions, summarize_values
 
 Changes = list[tuple[str, Tensor | bool]]
 """Parts of the training state, each with whether it has changed. A flag that is a tensor is still on its device."""
@@ -25,7 +25,8 @@ class ObserverCheck:
 
     Identities and version counters reveal every change except a write through `.data` or NumPy, or to an inference
     tensor. A sample of each tensor reveals such a write if it changes most elements. A write that leaves the
-    checksums or the gradients' samples as they were is no change.
+    checksums as they were is no change, and that part has checksums from then on. Without checksums every write counts,
+    because samples miss a sparse one.
 
     Attributes:
         reads_all_values: Whether to compare a checksum of each tensor too, which costs two passes over it.
@@ -33,7 +34,7 @@ class ObserverCheck:
 
     def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer, num_ranks: int) -> None:
         self.reads_all_values = True
-        self._has_seen_write = False  # then only checksums can tell a change
+        self._rewritten_parts: set[str] = set()
         self._model = model
         self._parameters = list(model.parameters())
         self._optimizer = optimizer
@@ -44,11 +45,17 @@ class ObserverCheck:
             self._float_names[module] = [key for key, value in vars(module).items() if type(value) is float]
 
     @contextmanager
-    def watch(self) -> Iterator[Changes]:
-        """Enclose a method or a step hook, and restore the train/eval mode. The provided list then has its changes."""
+    def watch(self, *, is_at_step: bool) -> Iterator[Changes]:
+        """Enclose a method or a step hook, and restore the train/eval mode. The provided list then has its changes.
+
+        Args:
+            is_at_step: Whether the update's gradients are complete. They then have checksums in every update, because
+                measuring their norm with `clip_grad_norm_` rewrites them.
+        """
+        summed_parts = self._rewritten_parts | {"gradients"} if is_at_step else self._rewritten_parts
         modes = [(module, module.training) for module in self._model.modules()]
         changes: Changes = []
-        with self._compare(self._list_all_parts, changes):
+        with self._compare(self._list_all_parts, changes, summed_parts):
             yield changes
             for module, is_training in modes:
                 if module.training != is_training:
@@ -56,31 +63,44 @@ class ObserverCheck:
 
     @contextmanager
     def watch_pass_hook(self, args: Sequence[Any], *, reads_run: bool) -> Iterator[Changes]:
-        """Enclose a hook of a forward or backward pass. Only `reads_run` compares more than its module and values."""
+        """Enclose a hook of a forward or backward pass. The provided list then has its changes.
+
+        Args:
+            args: The hook's arguments.
+            reads_run: Whether to compare samples of the whole run too, and not only the hook's module and arguments.
+        """
         changes: Changes = []
-        rest = self._compare(self._list_unhooked_parts, changes, is_brief=True) if reads_run else nullcontext()
-        with self._compare(lambda: self._list_hooked_parts(args), changes), rest:
+        rest = self._compare(self._list_unhooked_parts, changes, None) if reads_run else nullcontext()
+        with self._compare(lambda: self._list_hooked_parts(args), changes, self._rewritten_parts), rest:
             yield changes
 
     @contextmanager
-    def _compare(self, list_parts: Callable[[], _Parts], changes: Changes, is_brief: bool = False) -> Iterator[None]:
-        """Compare the parts around a block. A brief comparison reads only samples."""
+    def _compare(
+        self, list_parts: Callable[[], _Parts], changes: Changes, always_summed: set[str] | None
+    ) -> Iterator[None]:
+        """Compare the parts around a block.
+
+        Args:
+            always_summed: The parts that have checksums even without `reads_all_values`. None reads only samples.
+        """
         reads_values = not is_transformed()  # no tensor may leave a `torch.func` transform
-        reads_all = (self.reads_all_values or self._has_seen_write) and reads_values and not is_brief
-
-        def describe(values: list[Any]) -> tuple[list[Any], dict[Any, Tensor]]:
-            return fingerprint(values), summarize_values(values if reads_values else [], reads_all)
-
         old_parts = list_parts()  # keeps the identities from being reused
-        before = {name: describe(values) for name, values in old_parts.items()}
+        summed_parts: set[str] = set()
+        if reads_values and always_summed is not None:
+            summed_parts = set(old_parts if self.reads_all_values else always_summed)
+
+        def describe(name: str, values: list[Any]) -> tuple[list[Any], dict[Any, Tensor]]:
+            return fingerprint(values), summarize_values(values if reads_values else [], name in summed_parts)
+
+        before = {name: describe(name, values) for name, values in old_parts.items()}
         yield
         for name, values in list_parts().items():
             old_fingerprint, old_summaries = before[name]
-            new_fingerprint, new_summaries = describe(values)
+            new_fingerprint, new_summaries = describe(name, values)
             is_changed = new_fingerprint != old_fingerprint
-            if is_changed and name != "arguments" and (reads_all or name == "gradients"):
-                is_changed = _omit_versions(new_fingerprint) != _omit_versions(old_fingerprint)
-                self._has_seen_write |= name != "gradients"
+            if is_changed and name in summed_parts and name != "arguments":  # autograd rejects a rewritten activation
+                self._rewritten_parts.add(name)
+                is_changed = omit_versions(new_fingerprint) != omit_versions(old_fingerprint)
             if is_changed or new_summaries.keys() != old_summaries.keys():
                 changes.append((name, True))
             else:
@@ -125,10 +145,6 @@ class ObserverCheck:
         for member in list_members(self._optimizer):
             options += [[len(group["params"]), select_options(group)] for group in member.param_groups]
         return list(iter_leaves(options))
-
-
-def _omit_versions(descriptions: list[Any]) -> list[Any]:
-    return [item[0] if isinstance(item, tuple) else item for item in descriptions]
 
 
 def differs(first: Tensor, second: Tensor) -> Tensor | bool:

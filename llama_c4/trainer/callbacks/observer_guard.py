@@ -12,10 +12,11 @@ from torch import Tensor, nn
 
 from llama_c4.config.errors import TrainingError
 from llama_c4.data.batch import Batch
-from llama_c4.trainer.callbacks.hooks import CallbackHooks
+from llama_c4.trainer.callbacks.hooks import CallbackHooks, HookCall
 from llama_c4.trainer.callbacks.interface import TrainingContext
 from llama_c4.trainer.callbacks.observer_check import Changes, ObserverCheck, differs
 from llama_c4.trainer.callbacks.observer_hooks import record_hooks, replaces_value
+from llama_c4.trainer.callbacks.rates import STEP_EVENT
 from llama_c4.training_plan import Update
 
 NUM_THOROUGH_UPDATES = 3
@@ -35,9 +36,7 @@ class ObserverGuard:
     ) -> None:
         self._check = ObserverCheck(model, optimizer, num_ranks)
         self.is_tolerant = False
-        self.hooks = CallbackHooks(
-            lambda key, hook_id, _: partial(self._call_hook, key.removeprefix("callbacks."), hook_id)
-        )
+        self.hooks = CallbackHooks(self._choose_hook_call)
         self._called_hooks: set[int] = set()  # in this update
         self._warn = warn
         self._warned_names: set[str] = set()
@@ -55,7 +54,8 @@ class ObserverGuard:
 
     def call(self, name: str, event: str, method: Callable[[TrainingContext], Any], context: TrainingContext) -> None:
         """Call an observer's method."""
-        with self._observe(name, is_start=event == "on_train_start"), self._check.watch() as changes:
+        watch = self._check.watch(is_at_step=event == STEP_EVENT)
+        with self._observe(name, is_start=event == "on_train_start"), watch as changes:
             method(context)
         self._reject_changes(name, event, changes)
 
@@ -94,6 +94,9 @@ class ObserverGuard:
             self._is_observing = False
         self.hooks.add(f"callbacks.{name}", handles, is_start=is_start)
 
+    def _choose_hook_call(self, key: str, hook_id: int, table: object) -> HookCall:
+        return partial(self._call_hook, key.removeprefix("callbacks."), hook_id)
+
     def _call_hook(self, name: str, hook_id: int, hook: Callable[..., Any], args: Sequence[Any]) -> Any:
         # A hook of a pass or a step gets tensors or a tuple, unlike one on a state dict.
         is_training_hook = any(isinstance(arg, Tensor | tuple) for arg in args[:2])
@@ -103,8 +106,10 @@ class ObserverGuard:
         # A pass has many hooks, so each is compared with the whole run only once, in a thorough update.
         is_first = self._check.reads_all_values and hook_id not in self._called_hooks
         self._called_hooks.add(hook_id)
-        is_step_hook = isinstance(args[0], torch.optim.Optimizer)
-        watch = self._check.watch() if is_step_hook else self._check.watch_pass_hook(args, reads_run=is_first)
+        if isinstance(args[0], torch.optim.Optimizer):
+            watch = self._check.watch(is_at_step=True)
+        else:
+            watch = self._check.watch_pass_hook(args, reads_run=is_first)
         with self._observe(name), watch as changes:
             result = hook(*args)
         source = f"its hook on the {type(args[0]).__name__}"

@@ -35,45 +35,61 @@ class Scheduled(float):
 class GroupRate:
     """The rate of one group, under a schedule and callbacks.
 
-    A rate that is set between two steps is that of the next step, and the schedule continues from it in proportion.
-    A rate that is set within a step lasts for that step, whether or not it is undone. Writing back the number that the
-    group already holds, as StepLR does between its drops, sets nothing.
+    As soon as a step ends, the group shows the rate of the next one. A callback may replace it, and the schedule
+    continues from the result in proportion. A rate that is set within a step lasts for that step, and the group shows
+    it until it is undone or the next step begins. Writing back the number that the group already holds, as StepLR does
+    between its drops, sets nothing.
     """
 
-    def __init__(self, group: dict[str, Any], peak: float) -> None:
+    def __init__(self, group: dict[str, Any], peak: float, first_scheduled: float) -> None:
         """Begin after `on_train_start`, whose rate is the new peak."""
         self.group = group
         self.proportion = group["lr"] / peak
-        self.given = peak
+        self.scheduled = first_scheduled
         self.requested: float | None = None
         self.rate_to_undo_to: float | None = None
-        self.mark()
+        self.show(self.proportion * self.scheduled)
 
-    def mark(self) -> None:
-        self.group["lr"] = Scheduled(self.group["lr"])
+    def show(self, rate: float) -> None:
+        self.shown = Scheduled(rate)
+        self.group["lr"] = self.shown
 
-    def schedule(self, scheduled: float) -> None:
-        if self.requested is None:
-            self.group["lr"] = self.proportion * scheduled
-        elif scheduled > 0:
-            self.proportion = self.requested / scheduled
+    def prepare_step(self) -> None:
+        if self.requested is not None and self.scheduled > 0:
+            self.proportion = self.requested / self.scheduled
+        self.show(self.proportion * self.scheduled if self.requested is None else self.requested)
         self.requested = None
-        self.given = self.group["lr"]
-        self.mark()
+        self.rate_to_undo_to = None
 
     def begin_step(self) -> None:
-        self.rate_to_undo_to = None if isinstance(self.group["lr"], Scheduled) else self.given
-        self.mark()
+        if self.group["lr"] is not self.shown:
+            self.rate_to_undo_to = float(self.shown)
+            self.show(self.group["lr"])
+
+    def end_step(self, next_scheduled: float) -> None:
+        self.scheduled = next_scheduled
+        if self.rate_to_undo_to is None:
+            self.show(self.proportion * self.scheduled)
 
     def notice_change(self) -> None:
         rate = self.group["lr"]
-        if isinstance(rate, Scheduled):
+        if rate is self.shown:
             return
-        is_undone = self.rate_to_undo_to is not None and math.isclose(rate, self.rate_to_undo_to, rel_tol=1e-12)
-        is_scaled_zero = rate == 0 and self.given == 0  # a scheduled rate of zero keeps the proportion
-        self.requested = None if is_undone or is_scaled_zero else rate
-        self.rate_to_undo_to = None
-        self.mark()
+        if self.rate_to_undo_to is None:
+            is_undone = isinstance(rate, Scheduled)  # the number of the finished step
+            rate_without_callbacks = self.proportion * self.scheduled
+        else:
+            is_undone = math.isclose(rate, self.rate_to_undo_to, rel_tol=1e-12)
+            rate_without_callbacks = self.rate_to_undo_to
+
+        if is_undone:
+            self.requested = None
+            self.rate_to_undo_to = None
+            self.show(self.proportion * self.scheduled)
+        else:
+            is_scaled_zero = rate == 0 and rate_without_callbacks == 0  # a scheduled rate of zero keeps the proportion
+            self.requested = None if is_scaled_zero else rate
+            self.show(rate)
 
 
 class NorMuon(torch.optim.Optimizer):
@@ -178,6 +194,11 @@ def train_with_callbacks(
         for rate in rates:
             rate.begin_step()
 
+    def end_step(*_: Any) -> None:
+        next_step = min(run.step + 1, NUM_UPDATES)
+        for rate in rates:
+            rate.end_step(config.optim.lr * schedule(next_step))
+
     def call(event: str) -> None:
         for callback in callbacks:
             if hasattr(callback, event):
@@ -185,8 +206,9 @@ def train_with_callbacks(
                 if event != "on_before_optimizer_step":
                     notice_changes()
 
+    optimizer.register_step_post_hook(end_step)  # before the callbacks' own post-hooks
     call("on_train_start")
-    rates.extend(GroupRate(group, config.optim.lr) for group in optimizer.param_groups)
+    rates.extend(GroupRate(group, config.optim.lr, config.optim.lr * schedule(1)) for group in optimizer.param_groups)
     optimizer.register_step_pre_hook(begin_step)  # after the callbacks' own pre-hooks
 
     micro_batch_tokens = BATCH_SEQUENCES * LENGTH // NUM_MICRO_BATCHES
@@ -205,7 +227,7 @@ def train_with_callbacks(
             call("on_micro_batch_end")
 
         for rate in rates:
-            rate.schedule(config.optim.lr * schedule(step))
+            rate.prepare_step()
         call("on_before_optimizer_step")
         nn.utils.clip_grad_norm_(model.parameters(), config.optim.grad_clip)
         optimizer.step()
