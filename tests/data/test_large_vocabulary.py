@@ -48,7 +48,8 @@ def corpus(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def prepare(corpus: Path, cache: Path, *extra: str, size: str = "large") -> TokenCache:
-    data = ["data=files", f"data.files={corpus}/*.gz", f"data.tokenizer={corpus / size}.json", "data.max_duplicates=1"]
+    data = ["data=files", f"data.files={corpus}/*.gz", f"data.tokenizer={corpus / size}.json"]
+    data.append("data.max_duplicates=0.9")  # one of the two validation documents is repeated
     small = ["data.shard_tokens=256", "data.shuffle_documents=0", "data.prepare_processes=1", f"data.cache_dir={cache}"]
     assert main(["prepare", *MODEL, *data, *small, *extra]) == 0
     return TokenCache.open(cache, verify=True)
