@@ -15,6 +15,8 @@ from llama_c4.results.runs.run_summary import read_run
 from llama_c4.run.compose import compose_config
 from llama_c4.run.published.export import export_run_dataset, export_study_dataset
 from llama_c4.storage.metrics.records import compute_edges
+from llama_c4.storage.metrics.wandb.pipe import build_log_item
+from llama_c4.storage.metrics.wandb.process import convert_values
 from llama_c4.storage.metrics.wandb.sink import WandbSink
 from llama_c4.storage.metrics.wandb.upload import rebuild_wandb
 from tests.end_to_end.runs import records, train_until
@@ -81,6 +83,14 @@ def test_tensorboard_has_each_once(resumed):
         assert (image.width, image.height) == (20, 10)
 
 
+def test_a_record_becomes_wandbs_own_types(resumed):
+    look = read_looks(resumed)[0]
+    values = convert_values(build_log_item(look, 1, resumed)["values"])
+    assert values["look/weights_histogram"].histogram == look["weights_histogram"]["counts"]
+    assert values["look/a/color_image"].image.getpixel((0, 0)) == (1, 0, 0, 255)
+
+
+@pytest.mark.release
 def test_wandb_has_each_once_live_and_uploaded(micro, tmp_path, wandb_server, monkeypatch):
     monkeypatch.setitem(WandbSink.__init__.__kwdefaults__, "close_seconds", 600.0)
     folder = tmp_path / "runs" / "micro"
