@@ -9,9 +9,12 @@ import pytest
 
 import llama_c4
 from llama_c4.config.errors import TrainingError
+from llama_c4.run.train import run_training
 from llama_c4.storage.metrics.logger import RunLogger
 from tests.emulated_gpu.controls import get_variable
 from tests.emulated_gpu.machine import EmulatedGpus
+from tests.end_to_end.extensions import observers
+from tests.end_to_end.runs import StopAt, records
 from tests.micro_run import micro_overrides
 
 pytestmark = [pytest.mark.emulated_gpu, pytest.mark.slow]
@@ -67,13 +70,34 @@ def list_waiting_updates(cache: Path, runs: Path, *overrides: str) -> list[int]:
 
 @pytest.mark.parametrize(
     ("name", "affects_training", "expected"),
-    [("EmbeddingNorm", False, [10]), ("Hooks", False, []), ("MomentumWarmup", True, [])],
+    [("EmbeddingNorm", False, [10]), ("Hooks", False, []), ("Hooks", True, []), ("MomentumWarmup", True, [])],
 )
 def test_a_callback_waits_only_if_it_logs(
     emulated: EmulatedGpus, micro_cache: Path, tmp_path: Path, name: str, affects_training: bool, expected: list[int]
 ) -> None:
     callback = f"+callbacks.c={{_target_:{__name__}.{name},affects_training:{affects_training}}}"
     assert emulated.call(list_waiting_updates, micro_cache, tmp_path, callback) == expected
+
+
+def list_observations(cache: Path, runs: Path) -> list[list[tuple[float, float]]]:
+    """Return an observer's records in a run that is stopped within its third update, and in an uninterrupted one."""
+    observer = f"+callbacks.c._target_={observers.__name__}.Distance"
+    short = ["training.total_tokens=512", "training.epoch_tokens=512"]
+    observations = []
+    for name, num_polls in (("resumed", 9), ("whole", None)):
+        config = llama_c4.compose(*micro_overrides(cache, runs), *RUN, *short, observer, f"run.name={name}")
+        if num_polls is not None:
+            assert run_training(config, stop=StopAt(num_polls)) == 75
+        assert run_training(config) == 0
+        observations.append([(row["count"], row["distance"]) for row in records(runs / name) if row["kind"] == "c"])
+    return observations
+
+
+def test_an_observer_continues_with_its_tensors_on_the_gpu(
+    emulated: EmulatedGpus, micro_cache: Path, tmp_path: Path
+) -> None:
+    resumed, whole = emulated.call(list_observations, micro_cache, tmp_path)
+    assert resumed == whole and len(whole) == 4
 
 
 def read_error(cache: Path, runs: Path) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
+from operator import is_
 from typing import Any
 
 import torch
@@ -67,12 +68,18 @@ class ObserverCheck:
 
         Args:
             args: The hook's arguments.
-            reads_run: Whether to compare samples of the whole run too, and not only the hook's module and arguments.
+            reads_run: Whether to compare samples of the whole run too, and not only the hook's module, its arguments
+                and the groups' options.
         """
         changes: Changes = []
         rest = self._compare(self._list_unhooked_parts, changes, None) if reads_run else nullcontext()
+        options = self._list_assigned_options()
         with self._compare(lambda: self._list_hooked_parts(args), changes, self._rewritten_parts), rest:
             yield changes
+        new_options = self._list_assigned_options()
+        is_same = len(new_options) == len(options) and all(map(is_, new_options, options))
+        if not is_same and fingerprint(new_options) != fingerprint(options):
+            changes.append(("optimizer's hyperparameters", True))
 
     @contextmanager
     def _compare(
@@ -139,6 +146,13 @@ class ObserverCheck:
             attributes.append(module.training)
             attributes += [vars(module).get(key) for key in self._float_names.get(module, ())]
         return {"weights": list(root.parameters()), "buffers": list(root.buffers()), "modules' attributes": attributes}
+
+    def _list_assigned_options(self) -> list[Any]:
+        """List the groups' values without opening them, which is fast enough for each hook of a pass."""
+        values: list[Any] = []
+        for group in self._optimizer.param_groups:
+            values += group.values()
+        return values
 
     def _list_options(self) -> list[Any]:
         options: list[Any] = []

@@ -33,6 +33,30 @@ class ScaleAndRestore:
             group["lr"] /= 0.3
 
 
+class SavesAndRestores:
+    """Puts back the rate of each step, which it has changed only in the second."""
+
+    def on_before_optimizer_step(self, run):
+        self.saved = [group["lr"] for group in run.optimizer.param_groups]
+        for group in run.optimizer.param_groups:
+            if run.step == 2:
+                group["lr"] = 0.001
+
+    def on_update_end(self, run):
+        for group, lr in zip(run.optimizer.param_groups, self.saved, strict=True):
+            group["lr"] = lr
+
+
+class HalvesEachMember:
+    def on_train_start(self, run):
+        for member in run.optimizer.members:
+            member.register_step_post_hook(self.halve)
+
+    def halve(self, optimizer, args, kwargs):
+        for group in optimizer.param_groups:
+            group["lr"] /= 2
+
+
 class DecayFromStart:
     """Takes the bases of its schedules from the groups, and has no state_dict."""
 

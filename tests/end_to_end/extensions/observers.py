@@ -96,6 +96,54 @@ class Ablation:
         pickle.dumps(run.model.norm)
 
 
+class Distance:
+    """Logs the distance of the embedding from its first value, its number of updates, and the rate that it sees."""
+
+    def on_train_start(self, run):
+        self.initial = run.model.embedding.weight.detach().clone()
+        self.count = torch.zeros((), device=self.initial.device)
+
+    def on_update_start(self, run):
+        run.log("lr", run.optimizer.param_groups[0]["lr"])
+
+    def on_update_end(self, run):
+        self.count += 1
+        run.log({"distance": (run.model.embedding.weight - self.initial).norm(), "count": self.count})
+
+
+class Unreadable:
+    @property
+    def __class__(self):
+        raise RuntimeError("this proxy has no target")
+
+
+class Troubled(Distance):
+    """Gains something in its second update that cannot be saved, or that cannot be restored."""
+
+    def __init__(self, trouble):
+        self.trouble = trouble
+        if trouble == "state_dict":
+            self.state_dict = lambda: {"value": getattr(self, "value", None)}
+            self.load_state_dict = lambda state: None
+
+    def on_update_end(self, run):
+        super().on_update_end(run)
+        if run.step == 2 and self.trouble == "missing":  # a resume builds no such module
+            run.model.unused = torch.nn.Identity()
+            self.value = [[[[run.model.unused]]]]
+        elif run.step == 2:
+            self.value = Unreadable()
+
+
+class ClassIterator:
+    """Keeps something in its class that a checkpoint cannot hold."""
+
+    steps = None
+
+    def on_update_end(self, run):
+        ClassIterator.steps = iter([run.step])
+
+
 class InferenceMomentum(torch.optim.Optimizer):
     def __init__(self, params, lr):
         super().__init__(params, {"lr": lr})

@@ -227,6 +227,38 @@ def test_a_run_of_an_earlier_version_resumes_with_one_warning(compose, run, obse
         run(*observer, "run.on_finished=restart")
 
 
+def read_observations(folder):
+    return [(row["count"], row["distance"], row["lr"]) for row in records(folder) if row["kind"] == "c"]
+
+
+@pytest.mark.parametrize("optimizer", [[], ["optim=schedule_free"]], ids=["adamw", "schedule_free"])
+def test_an_observer_continues_in_an_extended_run(run, optimizer):
+    settings = [*optimizer, "lr_schedule=constant", "training.epoch_tokens=384", *callback("Distance")]
+    longer = [*settings, "training.total_tokens=1152"]
+    run(*settings)
+    extended = run(*longer, "training.extend=true")
+    whole = run(*longer, name="whole")
+    assert read_observations(extended) == read_observations(whole)
+    assert_same_weights(extended, whole)
+
+
+@pytest.mark.parametrize("trouble", ["unreadable", "state_dict", "missing"])
+def test_an_observer_gets_none_of_its_memory_if_a_part_fails(compose, run, trouble):
+    observer = callback("Troubled", trouble=trouble)
+    assert run_training(compose(*observer), stop=StopAt(9)) == 75
+    folder = run(*observer)
+    assert [count for count, _, _ in read_observations(folder)] == [1, 2, 1, 2, 3, 4]
+    assert "callbacks.c: starts afresh" in (folder / "run.log").read_text()
+
+
+def test_an_observers_class_does_not_block_a_training_callback_of_its_module(compose, run):
+    training = f"+callbacks.d={{_target_:{observers.__name__}.Distance,affects_training:true}}"
+    overrides = [*callback("ClassIterator"), training]
+    assert run_training(compose(*overrides), stop=StopAt(9)) == 75
+    assert not read_warnings(run(*overrides))
+    observers.ClassIterator.steps = None
+
+
 def test_a_new_run_fails_also_after_a_resume(compose, run):
     observer = callback("Method", code="state.clear()", step=3)
     assert run_training(compose(*observer), stop=StopAt(5)) == 75
