@@ -118,20 +118,23 @@ class Unreadable:
 
 
 class Troubled(Distance):
-    """Gains something in its second update that cannot be saved, or that cannot be restored."""
+    """Gains something in its second update that cannot be saved, or makes restoring fail halfway."""
 
     def __init__(self, trouble):
         self.trouble = trouble
+        self.constants = [[[torch.zeros(1)]]]  # not saved, and deep enough to be restored after the count
         if trouble == "state_dict":
             self.state_dict = lambda: {"value": getattr(self, "value", None)}
             self.load_state_dict = lambda state: None
 
+    def on_train_start(self, run):
+        super().on_train_start(run)
+        if run.is_resumed and self.trouble == "changed":
+            self.constants[0][0][0] += 1
+
     def on_update_end(self, run):
         super().on_update_end(run)
-        if run.step == 2 and self.trouble == "missing":  # a resume builds no such module
-            run.model.unused = torch.nn.Identity()
-            self.value = [[[[run.model.unused]]]]
-        elif run.step == 2:
+        if run.step == 2 and self.trouble != "changed":
             self.value = Unreadable()
 
 

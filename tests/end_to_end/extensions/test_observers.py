@@ -242,7 +242,7 @@ def test_an_observer_continues_in_an_extended_run(run, optimizer):
     assert_same_weights(extended, whole)
 
 
-@pytest.mark.parametrize("trouble", ["unreadable", "state_dict", "missing"])
+@pytest.mark.parametrize("trouble", ["unreadable", "state_dict", "changed"])
 def test_an_observer_gets_none_of_its_memory_if_a_part_fails(compose, run, trouble):
     observer = callback("Troubled", trouble=trouble)
     assert run_training(compose(*observer), stop=StopAt(9)) == 75
