@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 from collections import Counter
 from collections.abc import Container, Iterator, Sequence
@@ -14,6 +15,8 @@ from pyarrow import parquet
 
 from llama_c4.config.errors import DataError
 from llama_c4.data.cache import FIRST_MIXED_LAYOUT, MIXED_LAYOUT
+from llama_c4.data.sources.mixing import Mixer
+from llama_c4.data.sources.source import build_source
 from tests.data.mixed_cache import configure, prepare_cache, read_source, use_folder
 from tests.data.sorted_corpus import write_file
 from tests.data.sources.hub_server import connect
@@ -119,9 +122,11 @@ def test_error_for_a_dataset_of_one_small_text_names_the_source_that_reads_it(so
 
 @pytest.mark.slow
 @pytest.mark.parametrize("source", ["hub", "remote"])
-def test_a_dataset_of_few_small_texts_is_rejected_unless_they_are_enough(source: str) -> None:
+@pytest.mark.parametrize("suffix", ["txt", "txt.gz"])
+def test_a_dataset_of_few_small_texts_is_rejected_unless_they_are_enough(source: str, suffix: str) -> None:
     for index in range(4):
-        write_file(Path(f"in/train-{index}.txt"), [f"Text {index}."] * 50)
+        text = f"Text {index}.\n".encode() * 50
+        Path(f"in/train-{index}.{suffix}").write_bytes(text if suffix == "txt" else gzip.compress(text))
     with pytest.raises(DataError, match="data=files"):
         read_source(configure(source), "train")
     assert len(read_source(configure(source, "data.holdout_every=4"), "validation")) >= 1
@@ -135,3 +140,31 @@ def test_few_texts_with_a_validation_file_or_a_long_text_are_accepted() -> None:
     Path("in/validation.txt").unlink()
     write_file(Path("in/train-1.txt"), [f"Paragraph {index}." for index in range(100_000)])
     assert len(read_source(configure("hub"), "train")) > 20
+
+
+@pytest.mark.slow
+def test_a_small_text_that_its_card_splits_into_paragraphs_is_accepted() -> None:
+    write_file(Path("in/train.txt"), [f"Paragraph {index}." for index in range(100)])
+    card = "---\nconfigs:\n- config_name: default\n  data_files: train.txt\n  sample_by: paragraph\n---\n"
+    Path("in/README.md").write_text(card)
+    assert len(read_source(configure("hub"), "train")) == 95
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["files", "hub", "remote"])
+def test_a_json_array_may_hold_bare_texts(source: str) -> None:
+    texts = [f"Document {index}." for index in range(100)]
+    Path("in/train.json").write_text(json.dumps(texts, indent=1))
+    data = configure(source)
+    assert sorted(read_source(data, "train") + read_source(data, "validation")) == sorted(texts)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("suffix", "num_own_lanes"), [("json", 0), ("jsonl", 40), ("parquet", 40)])
+def test_large_json_arrays_on_the_hub_share_lanes(suffix, num_own_lanes, monkeypatch) -> None:
+    monkeypatch.setattr("llama_c4.data.sources.file_blocks._MAX_HELD_BYTES", 100)
+    for index in range(40):
+        write_file(Path(f"in/train-{index:02}.{suffix}"), [f"Document {index:02} {row}." for row in range(9)])
+    source = build_source(configure("remote"))
+    blocks = source._list_blocks("train", Mixer(source.spool, "text", MIXED_LAYOUT, keeps_order=False))
+    assert sum(block.needs_own_lane for block in blocks) == num_own_lanes
