@@ -101,12 +101,12 @@ def test_checkpoints_hold_the_first_weights_after_init_from(project, trains):
 
 
 def test_checkpoints_hold_the_first_weights_of_an_observer_that_was_added_later(project):
-    project.stop("run", sequences=8)
+    project.stop("run", sequences=6)
     folder = project.train_in_parts("run", *use("mine.Witness"))
     project.train("fresh", *use("mine.Witness"))
     first, repeated, untrained = read_calls(project)
     assert repeated == first and first[0] != untrained[0]
-    assert [row["update"] for row in read_records(folder) if "initial_norm" in row] == [2]
+    assert [row["update"] for row in read_records(folder) if "initial_norm" in row] == [1]
 
 
 def test_a_repeated_call_sees_the_change_of_an_earlier_callback_which_applies_once(project):
