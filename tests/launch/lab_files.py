@@ -20,16 +20,14 @@ TARGET = "_target_: hydra_plugins.hydra_submitit_launcher.submitit_launcher.Slur
 HEADER = "# @package _global_\ndefaults:\n  - override /hydra/launcher: submitit_slurm\n"
 OVERRIDES = HEADER + "hydra:\n  launcher:\n" + indent(SETTINGS, "    ")
 LAB_FILES = [
-    pytest.param(path, override, text, id=f"{path}-{style}")
+    pytest.param(path, "=".join(path.rsplit("/", 1)), text, id=f"{path}-{style}")
     for style, text, paths in [
         ("defaults", EXTENDS, ["hydra/launcher/ours", "hydra/launcher/slurm"]),
         ("target", TARGET, ["hydra/launcher/ours"]),
         ("override", OVERRIDES, ["hydra/launcher/ours", "experiment/ours"]),
-        ("plain", SETTINGS, ["hydra/launcher/slurm", "hydra/launcher/submitit_slurm", "launch/slurm"]),
-        ("node", HEADER + "launch:\n" + indent(RESOURCES, "  "), ["experiment/ours"]),
+        ("plain", SETTINGS, ["hydra/launcher/slurm", "hydra/launcher/submitit_slurm"]),
     ]
     for path in paths
-    for override in ["hydra/launcher=submitit_slurm" if path == "launch/slurm" else "=".join(path.rsplit("/", 1))]
 ]
 
 

@@ -70,7 +70,7 @@ def test_a_detached_search_submits_each_batch_once(micro, tmp_path, monkeypatch)
     slurm = FakeSlurm(tmp_path)
     slurm.install()
     monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
-    launcher = ["hydra/launcher=submitit_slurm", "hydra.launcher.partition=gpu", "launch.detach=true"]
+    launcher = ["hydra/launcher=submitit_slurm", "hydra.launcher.partition=gpu", "hydra.launcher.detach=true"]
     command = ["train", "-m", *micro, *SEARCH, *launcher]
     assert main(command) == 0
     first, second = sorted(Path("runs/sweeps").rglob("configs/00?.yaml"))
@@ -154,7 +154,7 @@ def test_max_batch_size_splits_a_grid(micro, monkeypatch):
     "overrides",
     [
         "hydra.sweeper.max_batch_size=0",
-        "hydra.sweeper.max_batch_size=1 hydra/launcher=local launch.detach=true",
+        "hydra.sweeper.max_batch_size=1 hydra/launcher=local hydra.launcher.detach=true",
         "hydra.sweeper.n_trials=3",
         "hydra.sweeper._target_=no.Such",
         "hydra.launcher.n_job=2 hydra/launcher=joblib",

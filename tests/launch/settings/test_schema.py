@@ -11,9 +11,8 @@ import pytest
 from llama_c4.commands.train import train_main
 from llama_c4.config.conf_files import LAUNCH_KEY, conf_dir
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.stored import to_yaml
 from llama_c4.launch.job_arrays import CLUSTERS
-from llama_c4.launch.settings.launcher_config import select_launcher, split_launch
+from llama_c4.launch.settings.launcher_config import select_launcher
 from llama_c4.launch.settings.resources import read_defaults, read_resources
 from llama_c4.launch.settings.schema import LAUNCH_FIELDS, load_resources
 from llama_c4.run.compose import compose_config
@@ -34,8 +33,15 @@ def _to_dict(launch: object) -> dict[str, Any]:
 
 
 def test_overrides_are_parsed_to_the_field_types() -> None:
-    overrides = ["launch.time=90", "launch.mem=16GB", "+launch.gpus=2", "launch.setup=[module load cuda,'echo a,b']"]
-    launch = read("slurm", [*overrides, "launch.environment={aarch64:{A:1,B:x}}", "launch.account=1E234"])
+    overrides = [
+        "hydra.launcher.time=90",
+        "hydra.launcher.mem=16GB",
+        "+hydra.launcher.gpus=2",
+        "hydra.launcher.setup=[module load cuda,'echo a,b']",
+    ]
+    launch = read(
+        "slurm", [*overrides, "hydra.launcher.environment={aarch64:{A:1,B:x}}", "hydra.launcher.account=1E234"]
+    )
     assert (launch.time, launch.mem, launch.gpus, launch.account) == ("90", "16G", 2, "1E234")
     assert launch.setup == ("module load cuda", "echo a,b") and launch.environment == {"aarch64": {"A": 1, "B": "x"}}
     assert load_resources(json.loads(json.dumps(_to_dict(launch)))) == launch
@@ -44,21 +50,21 @@ def test_overrides_are_parsed_to_the_field_types() -> None:
 @pytest.mark.parametrize(
     ("cluster", "override", "expected"),
     [
-        ("slurm", "launch.gpu=1", "launch.gpus"),
-        ("slurm", "launch.time=soon", "12:00:00"),
-        ("slurm", "launch.mem=much", "16G"),
-        ("slurm", "launch.cpus=0", "> 0"),
-        ("slurm", "launch.setup=module load cuda", "brackets"),
-        ("slurm", "launch.signal_seconds=null", "120"),
-        ("slurm", "launch.environment=3", "NAME:VALUE"),
-        ("slurm", "launch.slots=2", "slurm launcher"),
-        ("local", "launch.partition=main", "local launcher"),
-        ("debug", "launch.code_change=maybe", "tell, refuse"),
+        ("slurm", "hydra.launcher.gpu=1", "hydra.launcher.gpus"),
+        ("slurm", "hydra.launcher.time=soon", "12:00:00"),
+        ("slurm", "hydra.launcher.mem=much", "16G"),
+        ("slurm", "hydra.launcher.cpus=0", "> 0"),
+        ("slurm", "hydra.launcher.setup=module load cuda", "brackets"),
+        ("slurm", "hydra.launcher.signal_seconds=null", "120"),
+        ("slurm", "hydra.launcher.environment=3", "NAME:VALUE"),
+        ("slurm", "hydra.launcher.slots=2", "slurm launcher"),
+        ("local", "hydra.launcher.partition=main", "local launcher"),
+        ("debug", "hydra.launcher.code_change=maybe", "tell, refuse"),
     ],
 )
 def test_an_invalid_override_is_rejected_with_the_expected_value(cluster: str, override: str, expected: str) -> None:
     with pytest.raises(ConfigError) as caught:
-        read(cluster, [override, "launch.nothing=1"])
+        read(cluster, [override, "hydra.launcher.nothing=1"])
     assert override in str(caught.value) and expected in str(caught.value) and len(caught.value.messages) == 2
 
 
@@ -74,16 +80,7 @@ def test_a_launcher_given_as_a_key_suggests_the_group_override(key: str) -> None
         compose_config([f"{key}=slurm"])
 
 
-def test_launch_overrides_are_not_part_of_a_run_config() -> None:
-    launch_overrides, rest = split_launch(["model=20m", "launch.gpus=1", "++launch.cpus=2"])
-    assert launch_overrides == ["launch.gpus=1", "++launch.cpus=2"] and rest == ["model=20m"]
-    assert "launch" not in to_yaml(compose_config(rest))
-    for override in ("launch.gpus=1", "launch=slurm"):
-        with pytest.raises(ConfigError, match=r"-m hydra/launcher="):
-            compose_config([override])
-
-
 @pytest.mark.slow
 def test_the_basic_launcher_rejects_launch_overrides(capsys: pytest.CaptureFixture[str]) -> None:
-    assert train_main(["-m", "launch.gpus=1", "optim.lr=1e-3,2e-3"]) == 2
+    assert train_main(["-m", "hydra.launcher.gpus=1", "optim.lr=1e-3,2e-3"]) == 2
     assert "hydra/launcher=submitit_slurm" in capsys.readouterr().err

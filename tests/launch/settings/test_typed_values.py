@@ -52,16 +52,6 @@ def read_experiment(settings):
     return read_lab(SLURM, "experiment=night")
 
 
-def read_launch_section(settings):
-    write_config("experiment/night", f"launch: {settings}")
-    return read_lab(SLURM, "experiment=night")
-
-
-def read_user_defaults(settings):
-    write_config("launch/slurm", settings)
-    return read_lab(SLURM)
-
-
 def read_campaign(settings):
     stage = f"{{axes: {{optim.lr: [1e-3]}}, resources: {settings}}}"
     Path("campaign.yaml").write_text(f"name: night\nseeds: [1]\nstages: {{first: {stage}}}")
@@ -78,10 +68,7 @@ def read_command_line(settings):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "source",
-    [read_launcher_file, read_experiment, read_launch_section, read_user_defaults, read_campaign, read_command_line],
-)
+@pytest.mark.parametrize("source", [read_launcher_file, read_experiment, read_campaign, read_command_line])
 def test_every_source_keeps_values_as_typed(source):
     resources = source(SETTINGS)
     assert {option: str(value) for option, value in build_options(resources).items()} == EXPECTED

@@ -110,7 +110,7 @@ def test_local_launchers_follow_the_same_rule_on_one_node(backend, monkeypatch):
 
 @pytest.mark.parametrize("settings", [{"nodes": 2}, {"tasks_per_node": 2}, {OPTIONS: {"ntasks": 2}}])
 def test_analyses_reject_several_tasks(settings, tmp_path):
-    launch = build_resources("slurm", read_layer("slurm", settings, "launch."))
+    launch = build_resources("slurm", read_layer("slurm", settings, "hydra.launcher."))
     work = {"a": [WorkUnit(label="unit", call="a:b", arguments={}, reads=tmp_path, digest="")]}
     with pytest.raises(ConfigError, match="=2: expected 1, because analysis"):
         run_work(work, num_jobs=1, launcher="slurm", resources=launch, outputs=tmp_path)
@@ -129,7 +129,12 @@ def test_ranks_of_torchrun_do_not_each_launch_the_sweep(launcher, monkeypatch):
 
 @pytest.mark.slow
 def test_the_command_submits_eight_tasks(fake, micro_cache, tmp_path, capsys):
-    launcher = ["hydra/launcher=submitit_slurm", "launch.nodes=2", "launch.gpus=4", "launch.detach=true"]
+    launcher = [
+        "hydra/launcher=submitit_slurm",
+        "hydra.launcher.nodes=2",
+        "hydra.launcher.gpus=4",
+        "hydra.launcher.detach=true",
+    ]
     assert main(["train", "-m", *launcher, *micro_overrides(micro_cache, tmp_path / "runs")]) == 0
     assert fake.scripts()[0].items() >= {"nodes": "2", "ntasks-per-node": "4", "gpus-per-node": "4"}.items()
     assert " --ntasks=8 " in (fake.folder / "1.sh").read_text() and "8 ranks per run" in capsys.readouterr().out

@@ -56,7 +56,12 @@ def accounts(slurm: TestCluster, folder: Path) -> dict[str, str]:
 
 def sweep(cache: Path, runs: Path, *extra: str) -> subprocess.CompletedProcess[str]:
     overrides = [o for o in micro_overrides(cache, runs) if not o.startswith("run.name=")]
-    launch = ["hydra/launcher=slurm", "launch.partition=main", "launch.cpus=1", "launch.parallel=2"]
+    launch = [
+        "hydra/launcher=slurm",
+        "hydra.launcher.partition=main",
+        "hydra.launcher.cpus=1",
+        "hydra.launcher.parallel=2",
+    ]
     command = [sys.executable, "train.py", "-m", *launch, *overrides, *extra]
     return subprocess.run(command, capture_output=True, text=True, timeout=600)
 

@@ -343,7 +343,7 @@ def test_only_a_crashed_job_may_lack_host_memory(fake, folder, single, job, step
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("nodes", "ending"), [("node7", "launch.mem) [on node7]"), ("None assigned", "launch.mem)")])
+@pytest.mark.parametrize(("nodes", "ending"), [("node7", "mem_gb) [on node7]"), ("None assigned", "mem_gb)")])
 def test_a_job_that_fails_before_its_record_names_its_node(fake, folder, single, nodes, ending):
     fake.set_output("squeue", row(folder, "1", "FAILED"))
     fake.set_output("sacct", f"1|{nodes}\n")

@@ -20,11 +20,15 @@ def test_longer_runs_wait_without_an_allocation_and_outlive_a_cancelled_shorter_
     slurm: TestCluster, cluster: SlurmCluster, micro_cache: Path, tmp_path: Path
 ) -> None:
     def run_sweep(budgets: object, *extra: str) -> int:
-        launcher = ["hydra/launcher=slurm", "launch.partition=main", "launch.cpus=1", ANY_SOURCE]
+        launcher = ["hydra/launcher=slurm", "hydra.launcher.partition=main", "hydra.launcher.cpus=1", ANY_SOURCE]
         return main(["train", "-m", *launcher, *overrides(micro_cache, tmp_path, budgets), *extra])
 
     with slurm.drained():
-        assert run_sweep(SHORT, "launch.detach=true") == run_sweep(f"{LONG},{MIDDLE}", "launch.detach=true") == 0
+        assert (
+            run_sweep(SHORT, "hydra.launcher.detach=true")
+            == run_sweep(f"{LONG},{MIDDLE}", "hydra.launcher.detach=true")
+            == 0
+        )
         submissions = [submission for folder in tmp_path.glob("sweeps/*") for submission in read_manifest(folder)]
         short, middle, long = sorted((submission.job or "" for submission in submissions), key=int)
         queue = slurm.run("squeue", "--noheader", "--format=%i %E", f"--jobs={middle},{long}").stdout

@@ -96,7 +96,7 @@ def test_a_detached_sweep_grows_when_the_command_is_repeated(
         return []
 
     monkeypatch.setattr(sweep, "run_cluster_sweep", submit)
-    command = ["optim.lr=4e-3,8e-3", "widen=3", "hydra/launcher=local", "launch.detach=true"]
+    command = ["optim.lr=4e-3,8e-3", "widen=3", "hydra/launcher=local", "hydra.launcher.detach=true"]
     assert run_sweep(command, train=train) == 0
     assert "widen: 2 runs" in capsys.readouterr().out
     for job in read_sweep(command).jobs:
