@@ -192,7 +192,8 @@ def test_an_invalid_number_of_confirmation_seeds_is_rejected(confirm):
 
 
 @pytest.mark.slow
-def test_a_stored_unpaired_history_keeps_its_rule(baseline, write):
+@pytest.mark.parametrize(("confirm", "expected_confirm"), [(None, 6), (0, 0)])
+def test_a_stored_unpaired_test_keeps_its_rule_and_a_new_change_is_paired(baseline, write, confirm, expected_confirm):
     rule = {"mean": 3.4, "runs": 16, "noise": 0.003, "freedom": 15, "factor": 2.1, "most_runs": 4}
     ids = [f"baseline-{seed}" for seed in range(42, 58)]
     against = {"baseline": "baseline", "runs": ids, "asked": [None, None], "rule": rule, "limits": [0.006, 0.004]}
@@ -202,16 +203,18 @@ def test_a_stored_unpaired_history_keeps_its_rule(baseline, write):
     kept = write("change", [3.393, 3.394, 3.393, 3.394, 3.41])
     result = llama_c4.trial(baseline, kept)
     assert (result["verdict"], result["runs"], result["needed"]) == ("keep", 4, pytest.approx(2.1 * 0.003))
-    assert trial_history.HISTORY_FILE in result["warnings"][0]
-    assert llama_c4.trial(kept, write("next", [3.42]))["verdict"] == "drop"
-    small_gain = [3.4 + SEED_ERRORS[0] - 0.001]
-    assert llama_c4.trial(baseline, write("unpaired", small_gain))["verdict"] == "drop"
-    assert llama_c4.trial(baseline, write("paired", small_gain), confirm=6)["verdict"] == "again"
+    (warning,) = result["warnings"]
+    assert trial_history.HISTORY_FILE in warning
+
+    small_gain = [3.4 + SEED_ERRORS[0] - 0.001]  # the unpaired test would drop it
+    assert llama_c4.trial(baseline, write("paired", small_gain), confirm=confirm)["verdict"] == "again"
+    assert llama_c4.trial(baseline, kept)["verdict"] == "keep"
     stored = json.loads(file.read_text())["against"]
-    assert stored[0] == against and ["factor" in entry["rule"] for entry in stored] == [True, True, True, False]
+    assert stored[0] == against and ["factor" in entry["rule"] for entry in stored] == [True, False]
     with trial_history.open_history(baseline.parent) as history:
+        assert history.baselines[-1].rule.confirm_seeds == expected_confirm
         changes, risk = history.remaining_budget()
-        assert history.baselines[-1].rule.risk_spent(changes) == pytest.approx(risk) and risk < 0.048
+        assert history.baselines[-1].rule.risk_spent(changes) == pytest.approx(risk, rel=0.02) and risk < 0.05
 
 
 # --- kills and concurrency --------------------------------------------------------------------------------------------

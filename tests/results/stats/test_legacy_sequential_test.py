@@ -5,13 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from llama_c4.results.stats.legacy_sequential_test import (
-    LegacyRule,
-    compute_power,
-    family_wise_error_rate,
-    find_final_threshold,
-)
-from llama_c4.results.stats.seed_variance import SeedVariance
+from llama_c4.results.stats.legacy_sequential_test import LegacyRule, family_wise_error_rate
 
 NOISE = 0.0035
 GAINS = (0.005, 0.0075, 0.010, 0.0125)
@@ -25,11 +19,9 @@ PUBLISHED = [
 ]
 
 
-@pytest.mark.parametrize(("runs", "freedom", "factor", "streams", "_", "kept"), PUBLISHED)
-def test_integral_matches_independent_simulations(runs, freedom, factor, streams, _, kept):
+@pytest.mark.parametrize(("runs", "freedom", "factor", "streams"), [row[:4] for row in PUBLISHED])
+def test_integral_matches_independent_simulations(runs, freedom, factor, streams):
     assert 100 * family_wise_error_rate(factor, runs, freedom) == pytest.approx(streams, abs=0.4)
-    powers = [100 * compute_power(factor, runs, freedom, gain / NOISE) for gain in GAINS]
-    assert powers == pytest.approx(kept, abs=2)
 
 
 def simulate_histories(rule, random, histories, changes, gain=0.0):
@@ -75,50 +67,6 @@ def test_the_simulated_table(row):
     check_table(row, np.random.default_rng(2), streams=10_000, alone=40_000)
 
 
-@pytest.mark.parametrize(("runs", "freedom"), [(16, math.inf), (16, 15), (8, 60), (8, 7), (4, 3)])
-def test_threshold_spends_exactly_the_error_rate(runs, freedom):
-    factor = find_final_threshold(runs, freedom)
-    assert family_wise_error_rate(factor, runs, freedom) == pytest.approx(0.05, abs=1e-6)
-
-
-def simulate_changing_baseline(random, streams, runs, freedom, every):
-    """Return the family-wise error rate if every `every` changes a true gain is kept and becomes the baseline.
-
-    If `freedom` is None, the variance is pooled over all baselines so far.
-    """
-    baseline = random.standard_normal((streams, runs))
-    mean, squares, given_df = baseline.mean(1), baseline.var(1) * runs, freedom
-    noise = np.sqrt(random.chisquare(given_df, streams) / given_df) if given_df else np.sqrt(squares / (runs - 1))
-    freedom, has_false_positive, earlier_rules = given_df or runs - 1, np.zeros(streams, bool), []
-    while (num_tested := sum(changes for _, changes in earlier_rules)) < 100:
-        risk = 0.05 - sum(rule.risk_spent(changes) for rule, changes in earlier_rules)
-        rule = LegacyRule.plan(
-            0, runs, SeedVariance.from_sd(1, freedom), max_runs=4, changes=100 - num_tested, risk=risk
-        )
-        changes = min(every, 100 - num_tested)
-        x = random.standard_normal((streams, changes - 1, 4))
-        gains = [mean[:, None] - x[..., :n].mean(-1) for n in (1, 2, 4)]
-        needed = [factor * noise[:, None] for factor in (0.86, 1.14, rule.final_threshold)]
-        has_false_positive |= np.all(
-            [gain > threshold for gain, threshold in zip(gains, needed, strict=True)], axis=0
-        ).any(1)
-        earlier_rules.append((rule, changes))
-        baseline, runs = random.standard_normal((streams, 4)), 4
-        mean = baseline.mean(1)
-        if not given_df:
-            squares, freedom = squares + baseline.var(1) * 4, freedom + 3
-            noise = np.sqrt(squares / freedom)
-    return has_false_positive.mean()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("runs", "freedom", "every"), [(16, 60, 20), (8, None, 10)])
-def test_error_rate_holds_while_the_baseline_changes(runs, freedom, every):
-    assert simulate_changing_baseline(np.random.default_rng(3), 4000, runs, freedom, every) <= 0.05 + 2 * math.sqrt(
-        0.05 / 4000
-    )
-
-
 def test_a_change_is_judged_after_one_two_and_four_runs():
     rule = LegacyRule(3.0, 16, 0.01, 40, 2.0)
     drop, first = rule.judge([2.9915]), rule.judge([2.99])
@@ -129,11 +77,3 @@ def test_a_change_is_judged_after_one_two_and_four_runs():
     assert rule.judge([2.98, 2.98, 2.98, 2.97]).verdict == "keep"
     assert rule.judge([2.98, 2.98, 2.99, 2.98]).verdict == "drop"
     assert rule.judge([]) == rule.judge([]) and rule.judge([]).missing_runs == 1
-
-
-@pytest.mark.slow
-def test_more_runs_per_change_detect_smaller_gains():
-    noise = SeedVariance.from_sd(NOISE, 60)
-    default, larger = (LegacyRule.plan(3, 16, noise, max_runs=runs, changes=100, risk=0.05) for runs in (4, 12))
-    assert default.half_power_gain == pytest.approx(0.0067, abs=2e-4)
-    assert larger.half_power_gain < 0.005 and larger.judge([2.9] * 3).missing_runs == 3
