@@ -137,6 +137,30 @@ def test_values_that_lose_by_order_name_self(defaults: str, is_lost: bool) -> No
     assert ("_self_" in " ".join(llama_c4.compose(*MINE).run.overruled)) == is_lost
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("entry", "overrides"),
+    [("machine: laptop", []), ("optional machine: laptop", []), ("local", []), ("machine: desk", ["machine=laptop"])],
+)
+def test_a_file_after_self_overrides_the_primary_config(entry: str, overrides: list[str]) -> None:
+    write(f"defaults: [train, _self_, {entry}]\ntraining: {{micro_batch_size: 4}}")
+    write("# @package _global_\ntraining: {micro_batch_size: 8}", "machine/desk")
+    for name in ("machine/laptop", "local"):
+        write("# @package _global_\ntraining: {micro_batch_size: 2}", name)
+    config = llama_c4.compose(*MINE, *overrides)
+    assert (config.training.micro_batch_size, config.run.overruled) == (2, ())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("own", "local"), [("model: {num_layers: 3}", ""), ("", "model: {num_layers: 3}")])
+def test_a_layered_primary_config_must_not_undo_an_experiment(own: str, local: str) -> None:
+    write(f"defaults: [train, _self_, local]\n{own}")
+    write(f"runtime: {{threads: 1}}\n{local}", "local")
+    write("model: {num_layers: 30}", "experiment/deep")
+    (message,) = llama_c4.compose(*MINE, "experiment=deep").run.overruled
+    assert "deep.yaml" in message and "model.num_layers" in message
+
+
 def test_one_wrong_choice_gives_one_error() -> None:
     write("defaults: [_self_, train, override model: 50m, override optim: adamx]")
     with pytest.raises(ConfigError, match="adamx") as error:
