@@ -1,0 +1,186 @@
+"""A repeated sweep must not silently skip finished runs that lack the outputs which it requests."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from llama_c4.commands.main import main
+from llama_c4.config.errors import ConfigError, DivergedError
+from llama_c4.config.identity import run_folder
+from llama_c4.config.schema import RunConfig
+from llama_c4.launch.sweeps.sweep import read_sweep, resume_sweep, run_sweep
+from llama_c4.launch.sweeps.sweep_record import name_record
+from llama_c4.run.code_changes import record_run_code
+from llama_c4.run.state import inspect_run
+from tests.launch.campaign.slots import write_run
+from tests.micro_run import micro_overrides
+from tests.run.fake_training import with_tokens
+from tests.user_project import Project, open_project
+
+pytestmark = pytest.mark.slow
+
+GRID = ["optim.lr=0.01,0.02"]
+NORM = "+callbacks.norm._target_=observers.Norm"
+NO_CHECKPOINTS = "training.checkpoint_policy=none"
+OBSERVERS = """
+    class Norm:
+        def __init__(self, every=1):
+            self.every = every
+
+        def on_update_end(self, run):
+            run.log({"my_norm": next(run.model.parameters()).norm()})
+"""
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Project]:
+    monkeypatch.setattr("llama_c4.run.reuse_warnings._logged_warnings", set())
+    with open_project(tmp_path) as project:
+        project.write("observers.py", OBSERVERS)
+        yield project
+
+
+@pytest.fixture
+def _without_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("llama_c4.launch.workload.check_runs", with_tokens)
+    monkeypatch.setattr("llama_c4.launch.search.search.check_runs", with_tokens)
+
+
+def sweep(*overrides: str) -> int:
+    """Run a sweep that writes finished runs without training, and count those that it has written."""
+    written = []
+
+    def train(config: RunConfig, inputs: object) -> int:
+        if not inspect_run(config, in_sweep=True).has_ended:
+            write_run(config, 3.0 + config.optim.lr)
+            record_run_code(config, run_folder(config), is_resumed=False)
+            written.append(config)
+        return 0
+
+    assert run_sweep(list(overrides), train=train) == 0
+    return len(written)
+
+
+def every(epochs: int) -> list[str]:
+    return ["training.checkpoint_policy=interval", f"training.checkpoint_every_epochs={epochs}"]
+
+
+@pytest.mark.usefixtures("_without_data")
+@pytest.mark.parametrize(
+    ("first", "second", "missing"),
+    [
+        ([], [NORM], "observers.Norm"),
+        ([], ["dynamics.norms=log"], "dynamics.norms=log"),
+        (["dynamics.norms=10"], ["dynamics.norms=5"], "dynamics.norms=5"),
+        (["dynamics.norms=10"], ["dynamics.norms=10", "dynamics.on_event=[norms]"], "dynamics.on_event=[norms]"),
+        ([], ["evaluation.sampled_train_tokens=4096"], "evaluation.sampled_train_tokens=4096"),
+        ([NO_CHECKPOINTS], [], "training.checkpoint_policy=final"),
+        (every(4), every(2), "training.checkpoint_policy=interval"),
+    ],
+)
+def test_a_grid_stops_if_finished_runs_lack_an_output(first: list[str], second: list[str], missing: str) -> None:
+    sweep(*GRID, *first)
+    with pytest.raises(ConfigError, match=f"2 finished runs.*{re.escape(missing)}"):
+        sweep("optim.lr=0.01,0.02,0.04", *second)
+    assert sweep(*GRID, *first) == 0
+
+
+@pytest.mark.usefixtures("_without_data")
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ([NORM, "dynamics.norms=5"], [NORM, "dynamics.norms=5"]),
+        ([NORM, "dynamics.norms=5"], [NO_CHECKPOINTS]),
+        ([NORM], ["+callbacks.renamed._target_=observers.Norm"]),
+        (["dynamics.norms=5"], ["dynamics.norms=10"]),
+        (["dynamics.norms=5"], ["dynamics.norms=log", "logging.log_every=1"]),
+        (every(2), every(4)),
+        (every(2), []),
+    ],
+)
+def test_a_grid_that_asks_for_no_more_skips_its_runs_quietly(
+    first: list[str], second: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    sweep(*GRID, *first)
+    assert sweep("optim.lr=0.01,0.02,0.04", *second) == 1
+    assert "reusing" not in capsys.readouterr().err
+
+
+def test_train_and_preflight_stop_and_both_printed_fixes_work(
+    micro_cache: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    overrides = ["-m", *micro_overrides(micro_cache, Path("runs")), "run.name=lr${optim.lr}", *GRID]
+    assert main(["train", *overrides]) == 0
+    assert main(["preflight", *overrides]) == 0
+    assert main(["preflight", *overrides, NORM]) == 2
+    capsys.readouterr()
+    assert main(["train", *overrides, NORM]) == 2
+    error = capsys.readouterr().err
+    skip, restart = re.findall(r"run\.on_finished=\w+", error)
+    assert "(2 runs;" in error
+
+    metrics = [Path("runs", name, "metrics.jsonl") for name in ("lr0.01", "lr0.02")]
+    assert main(["train", *overrides, NORM, skip]) == 0
+    assert not any("my_norm" in file.read_text() for file in metrics)
+    assert main(["train", *overrides, NORM, restart]) == 0
+    assert all("my_norm" in file.read_text() for file in metrics)
+    assert main(["train", *overrides, NORM]) == 0
+
+
+def test_an_extended_run_is_exempt(micro_cache: Path) -> None:
+    run = [*micro_overrides(micro_cache, Path("runs")), "lr_schedule=constant"]
+    assert main(["train", "-m", *run, NORM]) == 0
+    assert main(["train", *run, "training.total_tokens=2800", "training.extend=true"]) == 0
+    assert main(["train", "-m", *run, NORM]) == 0
+
+
+@pytest.mark.usefixtures("_without_data")
+def test_a_diverged_run_is_exempt() -> None:
+    def diverge(config: RunConfig, inputs: object) -> int:
+        write_run(config, "diverged")
+        raise DivergedError("the loss is nan")
+
+    run_sweep(GRID, train=diverge)
+    assert sweep(*GRID, NORM) == 0
+
+
+@pytest.mark.usefixtures("_without_data")
+def test_resume_is_exempt(monkeypatch: pytest.MonkeyPatch) -> None:
+    sweep(*GRID)
+    monkeypatch.setattr("llama_c4.launch.sweeps.sweep.train_in_sweep", lambda config, inputs: 0)
+    record = name_record(read_sweep([*GRID, NORM]).jobs)
+    assert resume_sweep([*GRID, NORM], record, [None, None]) == 0
+
+
+@pytest.mark.usefixtures("_without_data")
+def test_other_arguments_or_an_edit_of_an_observer_give_a_warning(
+    project: Project, capsys: pytest.CaptureFixture[str]
+) -> None:
+    sweep(*GRID, NORM)
+    assert sweep(*GRID, NORM, "+callbacks.norm.every=2") == 0
+    assert capsys.readouterr().err.count("other arguments for observers.Norm") == 1
+    project.edit("observers.py", "my_norm", "weight_norm")
+    assert sweep(*GRID, NORM) == 0
+    assert capsys.readouterr().err.count("an edit of observers.Norm") == 1
+
+
+@pytest.mark.usefixtures("_without_data")
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_a_search_warns_and_its_printed_fix_trains_again(is_stored: bool, capsys: pytest.CaptureFixture[str]) -> None:
+    pytest.importorskip("optuna")
+    search = ["hydra/sweeper=optuna", "hydra.sweeper.n_trials=2", "optim.lr=interval(0.01,0.02)"]
+    if is_stored:
+        search += ["hydra.sweeper.storage=sqlite:///study.db", "hydra.sweeper.study_name=first"]
+    assert sweep(*search) == 2
+    assert sweep(*search, NORM) == 0
+    (warning,) = [line for line in capsys.readouterr().err.splitlines() if "lacks the callback" in line]
+
+    fix = ["hydra.sweeper.study_name=second", "run.output_dir=second"] if is_stored else ["run.on_finished=restart"]
+    assert ("restart" in warning) != is_stored
+    assert all(override.partition("=")[0] in warning for override in fix)
+    assert sweep(*search, NORM, *fix) == 2
