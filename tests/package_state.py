@@ -6,19 +6,21 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.runtime.user_code import package_files
-from llama_c4.runtime.user_code.package_files import DIGESTS_VARIABLE, TRACKED_PATHS, read_package_sources
+from llama_c4.config.shipped_files import DIGESTS_VARIABLE, read_digests
+from llama_c4.runtime.user_code import new_files, package_files
+from llama_c4.runtime.user_code.package_files import TRACKED_PATHS, read_package_sources
 
 EDITED_FILE = "llama_c4/optim/muon.py"
 
 
 def hide_edits(monkeypatch: pytest.MonkeyPatch, folder: Path) -> None:
     """Let this process and all that it starts take the checkout's files as the originals."""
-    if any(map(package_files.read_edited_sources, TRACKED_PATHS)):
+    if new_files.list_new_files() or any(map(package_files.read_edited_sources, TRACKED_PATHS)):
         digests = folder / "digests.yaml"
         digests.write_text(package_files.format_digests())
         monkeypatch.setenv(DIGESTS_VARIABLE, str(digests))
-        package_files._read_digests.cache_clear()
+        read_digests.cache_clear()
+        new_files.list_new_files.cache_clear()
         package_files._is_edited.cache_clear()
 
 
@@ -28,7 +30,7 @@ def edit_package(monkeypatch: pytest.MonkeyPatch, line: str, file: str = EDITED_
     def read_sources(key: str) -> dict[str, bytes]:
         sources = read_package_sources(key)
         if package_files.is_tracked(file, key):
-            sources[file] = sources.get(file, b"") + f"{line}\n".encode()
+            sources[file] = sources[file] + f"{line}\n".encode()
         return sources
 
     monkeypatch.setattr(package_files, "read_package_sources", read_sources)

@@ -12,7 +12,7 @@ from pathlib import Path
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import DataConfig
 from llama_c4.runtime.user_code.record import CODE_FOLDER, add_versions, find_changes, read_versions
-from llama_c4.runtime.user_code.snapshot import take_section_snapshots
+from llama_c4.runtime.user_code.snapshot import Snapshot, take_section_snapshots
 
 
 def check_cache_code(data: DataConfig, *, accept: bool) -> None:
@@ -27,18 +27,23 @@ def check_cache_code(data: DataConfig, *, accept: bool) -> None:
     snapshots = take_section_snapshots("data", data)
     if not snapshots:
         return
-    changes = find_changes(read_versions(path), snapshots)
-    if not changes:
-        return
-
-    if not accept:
+    versions = read_versions(path)
+    changes = find_changes(versions, snapshots)
+    if changes and not accept:
         raise DataError(
             f"data.cache_dir={path}: the code has changed since the cache was prepared: {'; '.join(changes)}.\n"
             f"Restore it (see {path / CODE_FOLDER}), add run.code_change=accept if the edit does not affect the text, "
             "or prepare another data.cache_dir."
         )
-    if os.access(path / CODE_FOLDER, os.W_OK):
+
+    lacks_files = any(_lacks_files(versions[key][-1], snapshots[key]) for key in snapshots.keys() & versions.keys())
+    if (changes or lacks_files) and os.access(path / CODE_FOLDER, os.W_OK):
         add_versions(path, snapshots)
+
+
+def _lacks_files(recorded: Snapshot, current: Snapshot) -> bool:
+    """Check whether a version matches without having all files. Only recording them makes their next edit count."""
+    return recorded.target == current.target and recorded.digest != current.digest and current.matches(recorded)
 
 
 def record_cache_code(data: DataConfig) -> None:

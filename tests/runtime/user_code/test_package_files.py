@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
+from llama_c4.config.shipped_files import DIGESTS_FILE
 from llama_c4.runtime.user_code.package_files import (
-    DIGESTS_FILE,
     MODELS_KEY,
     TRACKED_PATHS,
     TRAINING_KEY,
@@ -24,8 +24,8 @@ from tests.package_state import EDITED_FILE, edit_package
 def test_shipped_digests_are_current():
     is_current = DIGESTS_FILE.read_text() == format_digests()
     assert is_current, (
-        "Files in data/, model/, optim/ or trainer/ have changed. For an experiment, ignore this test: runs then "
-        "record your edit. For a contribution, run `python scripts/record_digests.py`."
+        "A module was added or removed, or files in data/, model/, optim/ or trainer/ have changed. For an experiment, "
+        "ignore this test: runs then record your code. For a contribution, run `python scripts/record_digests.py`."
     )
 
 
@@ -33,7 +33,6 @@ def test_shipped_digests_are_current():
     ("file", "line", "key"),
     [
         (EDITED_FILE, "IDEA = 1", TRAINING_KEY),
-        ("llama_c4/optim/mine.py", "IDEA = 1", TRAINING_KEY),
         ("llama_c4/config/budget.py", "IDEA = 1", TRAINING_KEY),
         ("llama_c4/trainer/callbacks/runner.py", "IDEA = 1", TRAINING_KEY),
         ("llama_c4/model/fused_llama.py", "IDEA = 1", MODELS_KEY),

@@ -1,0 +1,37 @@
+"""Distinguish the modules that the package ships from the *new files* that a user has added to it."""
+
+from __future__ import annotations
+
+import os
+import re
+from functools import cache
+from pathlib import Path
+
+DIGESTS_FILE = Path(__file__).parents[1] / "runtime" / "user_code" / "package_digests.yaml"
+DIGESTS_VARIABLE = "LLAMA_C4_TEST_DIGESTS"
+"""Replaces `DIGESTS_FILE` in all processes of the test suite, so that no test depends on the edits of a checkout."""
+_MODULE_PATH = re.compile(r"llama_c4(/\w+)+\.py")
+_BUNDLED_FOLDERS = ("llama_c4/conf/", "llama_c4/sweeps/", "llama_c4/examples/")
+"""Only a wheel or a job's copy has these inside the package."""
+
+
+def is_module_file(file: str) -> bool:
+    """Check whether a path such as `llama_c4/optim/muon.py` can be a module. An editor's backup cannot."""
+    return bool(_MODULE_PATH.fullmatch(file)) and not file.startswith(_BUNDLED_FOLDERS)
+
+
+def is_new_file(file: str) -> bool:
+    """Check whether a path such as `llama_c4/optim/mine.py` is that of a module which the package does not ship."""
+    return file not in read_digests() and is_module_file(file)
+
+
+@cache
+def read_digests() -> dict[str, list[str]]:
+    """Map each shipped file to the digests of its bytes and of its syntax tree. They are empty unless it is tracked."""
+    path = Path(os.environ.get(DIGESTS_VARIABLE, DIGESTS_FILE))
+    digests = {}
+    for line in path.read_text(encoding="utf-8").splitlines():
+        if not line.startswith("#"):
+            file, _, values = line.partition(":")
+            digests[file] = values.split()
+    return digests
