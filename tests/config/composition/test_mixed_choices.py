@@ -97,9 +97,9 @@ def test_a_drawn_grid_equals_the_union_of_its_separate_sweeps(seed: int) -> None
 @pytest.mark.slow
 def test_the_plan_names_the_choices_that_lack_a_key(capsys: pytest.CaptureFixture[str]) -> None:
     assert run_sweep(["optim=adamw,sgd,muon", "optim.ns_steps=3,4"], train=Recorder()) == 0
-    assert re.search(r"optim\.ns_steps .* adamw, sgd,", capsys.readouterr().err)
+    assert re.search(r"optim\.ns_steps .* adamw, sgd,", capsys.readouterr().out)
     plan_sweep(["optim=muon,normuon", "optim.down_lr_ratio=1,2"])
-    assert "down_lr_ratio" not in capsys.readouterr().err
+    assert "down_lr_ratio" not in capsys.readouterr().out
 
 
 @pytest.mark.slow
