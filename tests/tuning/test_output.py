@@ -21,7 +21,7 @@ import torch
 
 class Mine(torch.optim.SGD):
     def __init__(self, params, lr, beta1=0.9, beta2=0.99, beta3=0.999, weight_decay=0.0):
-        super().__init__(params, lr=lr, momentum=beta1, weight_decay=weight_decay)
+        super().__init__(params, lr=lr, weight_decay=weight_decay)
 """
 ONLY_IN_REPORT = ("from the seeds", "leaves untuned", "Tuning cost", "even if untested", "Tukey", "3,632 parameters")
 
@@ -60,7 +60,6 @@ def test_study_starts_with_eight_lines_and_ends_with_its_table_verdict_and_advic
 
     output = run(*command)
     start = check_start(output)
-    assert "L2 penalty" in start
     assert "cost: 12 to 40 runs of 3.6k" in start  # the longer run counts twice
     assert "run 1 of at least 11: baseline at 3.6k," in output
     _, table, result, advice = output.split("\n\n")

@@ -1,0 +1,171 @@
+"""A new run is refused if a default rate or warm-up would mislead. What the user wrote passes, and stored work too."""
+
+import shlex
+from pathlib import Path
+
+import pytest
+import yaml
+
+import llama_c4
+from llama_c4.commands.main import main
+from llama_c4.config.errors import ConfigError
+from llama_c4.launch.sweeps.sweep import read_sweep
+from tests.micro_run import micro_overrides
+
+pytestmark = pytest.mark.slow
+
+ADADELTA = "torch.optim.Adadelta"
+RELATIVE = f"optim._target_={ADADELTA}"
+IN_GROUP = f"optim.groups.matrix._target_={ADADELTA}"
+CYCLE = ["lr_schedule._target_=torch.optim.lr_scheduler.OneCycleLR", "lr_schedule.cycle_momentum=false"]
+BATCHES = ["training.total_tokens=20480", "training.batch_tokens=16,256"]
+
+
+@pytest.fixture
+def micro(micro_cache, tmp_path, monkeypatch):
+    """The overrides of a micro run without a rate, a warm-up or a name."""
+    monkeypatch.chdir(tmp_path)
+    omitted = ("optim.lr", "lr_schedule.", "run.name")
+    overrides = [text for text in micro_overrides(micro_cache, tmp_path) if not text.startswith(omitted)]
+    return [*overrides, "logging.progress=off"]
+
+
+def read_error(overrides):
+    with pytest.raises(ConfigError) as caught:
+        read_sweep(overrides)
+    (message,) = caught.value.messages
+    return message
+
+
+def write_choice(group, settings):
+    """Write the user's file `mine` of a config group, and return the overrides that select it."""
+    Path("conf", group).mkdir(parents=True)
+    Path("conf", group, "mine.yaml").write_text(yaml.safe_dump(settings))
+    return ["--config-dir=conf", f"{group}=mine"]
+
+
+# --- the rate of a class whose default is 1 ---------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("overrides", "key"), [([RELATIVE], "optim.lr"), (["optim=sgd", RELATIVE], "optim.lr"), ([IN_GROUP], "matrix.lr")]
+)
+def test_class_with_a_relative_rate_is_refused_until_it_has_one(micro, overrides, key):
+    fix = read_error([*micro, *overrides]).rpartition("Add ")[2].partition(",")[0]
+    assert fix.endswith(f"{key}=1")
+    assert read_sweep([*micro, *overrides, fix]).jobs
+
+
+def test_rate_of_a_built_in_experiment_is_not_the_users(micro):
+    assert "optim.lr is not set" in read_error(["experiment=demo_packed", "topology=sync", RELATIVE])
+
+
+@pytest.mark.parametrize(
+    "overrides",
+    [
+        [RELATIVE, "optim.lr=0.004"],
+        [RELATIVE, "optim.lr=0.5,1"],
+        [RELATIVE, "optim.groups.all.pattern=*", "optim.groups.all.lr=1"],
+        [RELATIVE, *CYCLE, "lr_schedule.max_lr=1"],
+        [RELATIVE, "hydra/sweeper=optuna", "hydra.sweeper.n_trials=2", "optim.lr=interval(0.1,2)"],
+        [IN_GROUP, "optim.groups.matrix.lr_ratio=100"],
+        ["optim._target_=torch.optim.Adagrad"],
+    ],
+)
+def test_written_rate_and_other_classes_pass(micro, overrides):
+    assert read_sweep([*micro, *overrides]).jobs
+
+
+@pytest.mark.parametrize("has_rate", [False, True])
+def test_rate_in_the_users_file_counts_even_if_it_is_the_default(micro, has_rate):
+    settings = {"_target_": ADADELTA}
+    if has_rate:
+        settings["lr"] = llama_c4.compose(*micro).optim.lr
+    overrides = [*micro, *write_choice("optim", settings)]
+    for command in (["preflight"], ["preflight", "-m"], ["train"]):
+        assert main([*command, *overrides]) == (0 if has_rate else 2)
+
+
+@pytest.mark.parametrize(("other", "marker"), [("null", " add "), ("torch.optim.Adagrad", " list with ")])
+def test_fix_of_a_sweep_pairs_each_optimizer_with_its_rate(micro, other, marker):
+    classes = f"optim._target_={other},{ADADELTA}"
+    fix = shlex.split(read_error([*micro, classes]).rpartition(marker)[2])
+    jobs = read_sweep([*micro, classes, *fix] if other == "null" else [*micro, *fix]).jobs
+    assert [job.config.optim.lr for job in jobs] == [llama_c4.compose(*micro).optim.lr, 1]
+    assert jobs[1].config.optim.custom_class == ADADELTA
+
+
+def test_api_needs_a_rate_and_a_small_rate_keeps_its_warning(micro):
+    with pytest.raises(ConfigError, match=r"optim\.lr is not set"):
+        llama_c4.train(llama_c4.compose(*micro, RELATIVE))
+    default_rate = llama_c4.compose(*micro).optim.lr
+    llama_c4.train(llama_c4.compose(*micro, RELATIVE, f"optim.lr={default_rate}", "run.name=small"))
+    assert "set optim.lr=1" in Path("small/run.log").read_text()
+
+
+def test_started_run_without_a_rate_resumes_and_branches(micro):
+    command = ["train", *micro, RELATIVE, "training.checkpoint_policy=interval"]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("llama_c4.run.train.check_new_runs", lambda *args: None)
+        assert main([*command, "run.name=trunk", "training.stop_after_minutes=1e-9"]) == 75
+    assert main([*command, "run.name=trunk"]) == 0
+    assert main([*command, "run.name=branch", "training.branch_from=trunk/checkpoints/epoch-0001"]) == 0
+
+
+@pytest.mark.parametrize(("axes", "exit_code"), [({"optim.rho": [0.8, 0.9]}, 2), ({"optim.lr": [0.5, 1]}, 0)])
+def test_campaign_needs_a_rate(micro, axes, exit_code):
+    overrides = [text for text in micro if not text.startswith("run.")]
+    tree = {"name": "port", "overrides": [*overrides, RELATIVE], "seeds": [1], "stages": {"small": {"axes": axes}}}
+    Path("port.yaml").write_text(yaml.safe_dump(tree))
+    assert main(["campaign", "port.yaml", "hydra/launcher=debug", "--dry-run"]) == exit_code
+
+
+# --- the default warm-up in a grid ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("overrides", [[], ["lr_schedule=wsd"], ["training.batch_tokens=32,64"]])
+def test_grid_with_a_run_that_is_mostly_default_warmup_is_refused(micro, overrides):
+    overrides = [*micro, *BATCHES, "training.epoch_tokens=20480", *overrides]
+    message = read_error(overrides)
+    assert "lr_schedule.warmup_steps=312" in message
+    assert len(read_sweep([*overrides, message.rpartition(" add ")[2]]).jobs) == 2
+
+
+@pytest.mark.parametrize(
+    "overrides",
+    [
+        ["lr_schedule.warmup_steps=312"],
+        ["lr_schedule=cosine_5pct"],
+        [*CYCLE, "lr_schedule.max_lr=0.01"],
+        ["training.batch_tokens=16,32"],  # 312 of 640 updates
+        ["training.batch_tokens=160,256"],  # less than twice the updates
+        ["training.batch_tokens=256", "optim.lr=0.01,0.02"],
+        ["training.batch_tokens=256", "training.total_tokens=20480,204800"],
+        ["+pair=[16,16],[256,32]", "training.batch_tokens=${pair.0}", "model.hidden_size=${pair.1}"],
+    ],
+)
+def test_other_grids_pass(micro, overrides):
+    by_key = {text.partition("=")[0]: text for text in [*micro, *BATCHES, "training.epoch_tokens=20480", *overrides]}
+    assert len(read_sweep(list(by_key.values())).jobs) == 2
+
+
+def test_warmup_in_the_users_file_counts_even_if_it_is_the_default(micro):
+    choice = write_choice("lr_schedule", {"defaults": ["cosine", "_self_"], "warmup_steps": 312})
+    assert len(read_sweep([*micro, *BATCHES, *choice]).jobs) == 2
+
+
+def test_warmup_of_a_built_in_experiment_passes(micro):
+    assert len(read_sweep(["experiment=demo", "run.name=null", "training.batch_tokens=2048,32768"]).jobs) == 2
+
+
+@pytest.mark.parametrize("repeats_command", [False, True])
+def test_started_grid_continues_with_a_warning(micro, tmp_path, repeats_command):
+    command = ["train", "-m", *micro, "training.batch_tokens=128,512"]
+    assert main(command) == 2
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("llama_c4.launch.sweeps.sweep.check_default_warmups", lambda jobs: None)
+        patch.setattr("llama_c4.launch.sweeps.sweep.train_in_sweep", lambda *args: 75)
+        assert main(command) == 75
+    assert main(command if repeats_command else ["resume", str(tmp_path)]) == 0
+    logs = [path.with_name("run.log").read_text() for path in tmp_path.glob("*/result.json")]
+    assert len(logs) == 2 and all("during its warm-up" in log for log in logs)
