@@ -264,6 +264,6 @@ def test_ladder_lists_what_it_varies_and_the_suggested_arguments_hold_that_equal
 def test_class_outside_torch_keeps_its_own_meaning_of_decoupled_weight_decay(tmp_path, monkeypatch):
     (tmp_path / "other_decay.py").write_text("import torch\n\nclass Other(torch.optim.NAdam):\n    pass\n")
     monkeypatch.syspath_prepend(tmp_path)
-    study = configure("optim._target_=null,other_decay.Other").study
+    study = configure("optim._target_=null,other_decay.Other", "optim.weight_decay=0.001").study
     assert "decoupled_weight_decay" not in list_starts(study)["Other"].optim.init_args
-    assert "keeps its class's default" in study.list_notes("Other")[-2]
+    assert any("default optim.decoupled_weight_decay=false" in note for note in study.list_notes("Other"))

@@ -181,7 +181,7 @@ def test_error_comes_at_submission_and_before_the_first_update(
     assert not list(tmp_path.rglob("metrics.jsonl"))
 
 
-@pytest.mark.parametrize(("overrides", "warns"), [([], True), (["optim.lr=1"], False)])
-def test_a_class_that_expects_lr_1_warns_about_the_presets_rate(overrides, warns, micro, tmp_path) -> None:
+@pytest.mark.parametrize(("overrides", "warns"), [(["optim.lr=0.004"], True), (["optim.lr=1"], False)])
+def test_a_class_that_expects_lr_1_warns_about_a_small_rate(overrides, warns, micro, tmp_path) -> None:
     assert train_main([*micro, "optim._target_=torch.optim.Adadelta", *overrides]) == 0
     assert ("set optim.lr=1" in (tmp_path / "runs/micro/run.log").read_text()) is warns

@@ -10,7 +10,9 @@ from llama_c4.config.conf_files import group_choices, sweeps_dir
 from llama_c4.config.errors import ConfigError
 from llama_c4.launch.campaign.definition import load_definition
 from llama_c4.run.checks.new_runs import check_new_runs
+from llama_c4.run.checks.unsuited_defaults import check_default_warmups
 from llama_c4.run.compose import compose_config
+from llama_c4.run.sweep import plan_jobs
 from tests.checkout import ROOT
 
 pytestmark = pytest.mark.slow
@@ -34,13 +36,16 @@ def list_examples():
     return [[f"--config-dir={EXAMPLES / 'conf'}", f"{file.parent.name}={file.stem}"] for file in files]
 
 
-def list_sweep_jobs():
-    """List the jobs that differ in more than the optimizer's numbers and the seed."""
+def list_distinct_jobs(name):
+    """List the jobs of a built-in sweep that differ in more than the optimizer's numbers and the seed."""
     jobs = {}
-    for name in group_choices()["sweep"]:
-        for job in expand_sweep(prepend_sweep_axes([f"+sweep={name}"])):
-            jobs[tuple(text for text in job if not text.lstrip("+").startswith(("optim.", "runtime.seed")))] = job
+    for job in expand_sweep(prepend_sweep_axes([f"+sweep={name}"])):
+        jobs[tuple(text for text in job if not text.lstrip("+").startswith(("optim.", "runtime.seed")))] = job
     return list(jobs.values())
+
+
+def list_sweep_jobs():
+    return [job for name in group_choices()["sweep"] for job in list_distinct_jobs(name)]
 
 
 def list_campaign_stages():
@@ -64,3 +69,11 @@ def test_shipped_config_is_accepted(list_commands, tmp_path, monkeypatch):
 
     for config in configs:
         check_new_runs([config], [True])
+
+
+def test_warmups_of_shipped_sweeps_are_accepted(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    grids = [jobs for jobs in map(list_distinct_jobs, group_choices()["sweep"]) if len(jobs) > 1]
+    assert grids
+    for jobs in grids:
+        check_default_warmups(plan_jobs(jobs))

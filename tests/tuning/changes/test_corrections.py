@@ -250,7 +250,7 @@ def test_moved_start_changes_one_arm_and_survives_the_first_command(lab, capsys)
 
 @pytest.mark.release
 def test_corrected_baseline_changes_what_an_omitted_arm_inherits(lab):
-    arms = ["--arm=base=", "--arm=idea=optim._target_=torch.optim.Adamax"]
+    arms = ["--arm=base=", "--arm=idea=optim._target_=torch.optim.NAdam"]
     lab.best_rates["custom"] = 0.01
     assert lab.start(*arms, "--no-speedup") == 0
     trained = lab.grow("--arm=base=optim.weight_decay=0.05", RESTART)

@@ -275,7 +275,7 @@ def test_deeper_plan_names_the_numeric_arguments_that_it_does_not_search(lab, ca
     Path("radius_class.py").write_text(RADIUS_CLASS)
     monkeypatch.syspath_prepend(Path.cwd())
     lab.best_rates["custom"] = 0.01
-    arms = ["--arm=base=", "--arm=own=optim._target_=radius_class.Radius optim.period=5"]
+    arms = ["--arm=base=", "--arm=own=optim._target_=radius_class.Radius optim.period=5 optim.weight_decay=0"]
     assert lab.start(*arms, "--no-speedup") == 0
     capsys.readouterr()
     assert lab.tune("study/deeper.yaml", "--dry-run", folder="deeper") == 0
