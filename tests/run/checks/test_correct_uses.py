@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 FILES = {
     "model/small": "defaults: [tiny, _self_]\nmodel: {num_layers: 1, hidden_size: 16, num_heads: 2}",
-    "model/large": "defaults: [small, _self_]\nmodel: {hidden_size: 32, num_heads: 4}",
+    "model/large": "defaults: [small, _self_]\nmodel: {hidden_size: 32, num_layers: 2}",
     "model/rate": "defaults: [small, _self_]\noptim: {weight_decay: 0.3}",
     "experiment/deep": "model: {num_layers: 3}",
     "experiment/cosine": "defaults: [{override /lr_schedule: cosine}]",
@@ -157,7 +157,7 @@ def plan_sizes(base, shared, variants):
     return main(["tune", *base, *shared, f"model={sizes}", "--folder", "study", "--dry-run"])
 
 
-@pytest.mark.parametrize("plan", [plan_stages, plan_stages_in_file, plan_axis])
+@pytest.mark.parametrize("plan", [plan_stages, plan_stages_in_file, plan_axis, plan_arms, plan_sizes])
 def test_no_override_is_suggested_that_would_give_all_sizes_one_width(base, plan, capsys):
     variants = ["model=small", "model=large"]
     assert plan(base, ["experiment=wide"], variants) == 2
