@@ -15,6 +15,8 @@ STOPPED_BY = "stopped_by"
 """The key of a stop request in the runner's state."""
 IS_TOLERANT = "tolerates_observers"
 """The key that marks a run which began without the errors of `ObserverGuard`, and must still resume."""
+PARENT_SEED = "parent_seed"
+"""In the state that a branch has from its parent, the key of that run's `initial_seed`."""
 
 
 def migrate_state(saved: Mapping[str, Any], groups: Sequence[Sequence[int]], initial_seed: int | None) -> State:
@@ -28,7 +30,7 @@ def migrate_state(saved: Mapping[str, Any], groups: Sequence[Sequence[int]], ini
     if "memory" not in state:
         state = _convert_0_21(state, groups)
     if "starts" not in saved:
-        state = _convert_0_22(state, initial_seed)
+        state = _convert_0_22(state, saved.get(PARENT_SEED, initial_seed))
     return state
 
 

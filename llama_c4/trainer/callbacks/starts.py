@@ -58,15 +58,17 @@ class CallbackStarts:
             sequences: The run's position.
         """
         self._records = _select_records(saved, calls.keys() & continuing)
-        first_calls: dict[str, tuple[State, Weights]] = {}
-        for record in self._records:
-            weights = self._load_weights(record)
-            first_calls |= dict.fromkeys(record["keys"], (record, weights))
-
-        if new_keys := [key for key in calls if key not in first_calls]:
+        recorded_keys = {key for record in self._records for key in record["keys"]}
+        if new_keys := [key for key in calls if key not in recorded_keys]:
             is_initial = sequences == 0 and self.initial_seed is not None
             present = None if is_initial else _copy_weights(self._model)
             self._records.append({"keys": new_keys, "seed": self._seed, "sequences": sequences, "weights": present})
+
+        # The checkpoint already has a continuing callback's changes of the weights, even if it has no record.
+        first_calls: dict[str, tuple[State, Weights]] = {}
+        for record in _select_records(self._records, continuing):
+            weights = self._load_weights(record)
+            first_calls |= dict.fromkeys(record["keys"], (record, weights))
 
         for key, call in calls.items():
             if key in first_calls:

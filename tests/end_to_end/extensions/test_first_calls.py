@@ -1,9 +1,11 @@
 """A continuing callback's `on_train_start` sees the weights and the random numbers of its first call."""
 
 import shutil
+from contextlib import contextmanager
 
 import pytest
 
+from llama_c4.trainer.callbacks.runner import CallbackRunner
 from tests.end_to_end.extensions.callback_project import (
     KEEP_CHECKPOINTS,
     CallbackProject,
@@ -128,3 +130,43 @@ def test_a_branch_keeps_a_cap_from_the_initial_weights(project):
 def test_a_resume_keeps_the_drawn_layers(project):
     subset = use("mine.Subset", trains=True)
     assert read_loss(project.train_in_parts("parts", *subset)) == read_loss(project.train("whole", *subset))
+
+
+@contextmanager
+def save_as_version_0_22():
+    """Write checkpoints without a record of the first calls."""
+    state_dict = CallbackRunner.state_dict
+
+    def save_earlier_state(runner):
+        state = state_dict(runner)
+        del state["starts"]
+        for group in state["memory"]["rates"]:
+            group["rate"].pop()
+        return state
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(CallbackRunner, "state_dict", save_earlier_state)
+        yield
+
+
+def test_an_earlier_checkpoint_without_first_weights_is_not_edited_twice(project):
+    source = project.train("source")
+    overrides = [*use("mine.Rescale", trains=True), f"training.init_from={source}"]
+    with save_as_version_0_22():
+        project.stop("run", *overrides)
+    assert read_loss(project.train("run", *overrides)) == read_loss(project.train("whole", *overrides))
+
+
+def test_a_branch_of_an_earlier_checkpoint_gets_the_first_weights_from_its_parents_seed(project):
+    witness = use("mine.Witness", trains=True)
+    with save_as_version_0_22():
+        trunk = project.train("trunk", *witness, KEEP_CHECKPOINTS)
+    project.branch("branch", trunk, *witness, "optim.lr=0.02")
+    first, repeated = read_calls(project)
+    assert repeated == first
+
+
+def test_an_observer_that_starts_afresh_keeps_what_its_first_call_logs(project):
+    project.stop("run", *use("mine.Witness"))
+    project.lab.edit("mine.py", '"calls.txt"', '"later_calls.txt"')
+    assert len(read_column(project.train("run", *use("mine.Witness")), "initial_norm")) == 2

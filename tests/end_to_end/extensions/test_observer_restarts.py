@@ -17,6 +17,7 @@ pytestmark = pytest.mark.slow
 
 SOURCE = """
 import itertools
+import pathlib
 import time
 
 in_module = 0
@@ -71,6 +72,13 @@ class KeepsLastFile(Counter):
             self.last.unlink()
         self.last = run.folder / f"own-{run.step}.txt"
         self.last.write_text("weights")
+
+class SavesLastFile(KeepsLastFile, WithLateFile):
+    def state_dict(self):
+        return {"last": self.last and str(self.last)}
+
+    def load_state_dict(self, state):
+        self.last = state["last"] and pathlib.Path(state["last"])
 
 class WithStateDict:
     def __init__(self):
@@ -160,6 +168,20 @@ def test_a_path_continues_in_its_run_but_not_in_a_branch(project):
     branch = project.branch("branch", trunk, *overrides, "optim.lr=0.02")
     assert_starts_afresh(branch, counts=range(1, 5))
     assert sorted(map(str, Path("outputs").glob("*/own-*"))) == ["outputs/branch/own-8.txt", "outputs/trunk/own-8.txt"]
+
+
+def test_a_path_continues_if_the_run_folder_has_another_spelling(project):
+    folder = project.stop("run", *use("mine.KeepsLastFile"))
+    project.lab.forget()
+    project.lab.run("resume", str(folder.absolute()))
+    assert_continues(folder)
+
+
+def test_a_path_in_a_state_dict_does_not_continue_in_a_branch(project):
+    overrides = use("mine.SavesLastFile")
+    trunk = project.train("trunk", *overrides, KEEP_CHECKPOINTS)
+    branch = project.branch("branch", trunk, *overrides, "optim.lr=0.02")
+    assert_starts_afresh(branch, counts=range(1, 5), reason="another run")
 
 
 def test_an_observer_without_a_path_continues_in_a_branch(project):
