@@ -157,7 +157,7 @@ def plan_sizes(base, shared, variants):
     return main(["tune", *base, *shared, f"model={sizes}", "--folder", "study", "--dry-run"])
 
 
-@pytest.mark.parametrize("plan", [plan_stages, plan_stages_in_file, plan_axis, plan_arms, plan_sizes])
+@pytest.mark.parametrize("plan", [*PLANS, plan_sizes])
 def test_no_override_is_suggested_that_would_give_all_sizes_one_width(base, plan, capsys):
     variants = ["model=small", "model=large"]
     assert plan(base, ["experiment=wide"], variants) == 2
