@@ -131,6 +131,13 @@ def test_all_memory_is_restored_in_each_of_two_resumes(project):
     assert_continues(project.train_in_parts("run", *COUNTER))
 
 
+@pytest.mark.parametrize("trains", [False, True])
+def test_a_file_may_have_the_name_of_a_standard_module(project, trains, monkeypatch):
+    project.lab.write("tabnanny.py", SOURCE)  # like sched.py or trace.py, but no library here imports it
+    monkeypatch.syspath_prepend(project.lab.path)
+    assert_continues(project.train_in_parts("run", *use("tabnanny.Counter", trains=trains)))
+
+
 def test_a_new_observer_starts_afresh(project):
     project.stop("run")
     assert_starts_afresh(project.train("run", *COUNTER), counts=range(1, 6))
