@@ -71,7 +71,7 @@ def test_joint_moves_follow_a_ridge_on_which_single_moves_stop():
     result = search_rate_and_decay(ridge, interactions=True)
     assert result.recommended == {"optim.lr": 0.016, "optim.weight_decay": 0.4}
     bracket_error = 0.04 * math.sqrt(2) * 2 * 0.032
-    assert result.tuning_error == pytest.approx(math.hypot(bracket_error, 0.003))
+    assert result.tuning_error == pytest.approx(math.hypot(bracket_error, 0.006))
 
 
 @pytest.mark.parametrize(("gain", "is_tie"), [(0.0009, True), (0.0011, False)])

@@ -165,8 +165,8 @@ def test_coverage_power_and_cost_on_dense_curves(draw_published):
 def test_deeper_study_on_crossed_grids(shared):
     grids = simulation.read_crossed_grids(shared / "data" / "losses")
     figures = average(partial(simulation.measure_deeper_study, grids, interactions=True), range(80))
-    assert figures["coverage"] >= 0.92 - compute_margin(0.92, 80)
-    assert figures["power at 0.02"] >= 0.7 - compute_margin(0.7, 80)
+    assert figures["coverage"] >= 0.95 - compute_margin(0.95, 80)
+    assert figures["power at 0.02"] >= 0.45 - compute_margin(0.45, 80)
 
 
 @pytest.mark.slow

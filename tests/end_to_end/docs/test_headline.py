@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import csv
 import json
+import math
 from itertools import product
 from statistics import fmean
 
 import pytest
 
 from llama_c4.commands.main import main
+from llama_c4.results.ladder_search import INTERACTION_ERROR
 from scripts.draw_headline import build_chart
 from tests.checkout import ROOT
 
 LOSSES = ROOT / "docs/headline/losses.csv"
+STORED_INTERACTION_ERROR = 0.003  # the part of the stored deeper study's tuning errors
 LABELS = {"adamw": "AdamW", "muon": "Muon", "soap": "SOAP", "lion": "Lion"}
 RIVALS = ["muon", "soap", "lion"]
 MOMENTUM_KEYS = ["optim.momentum", "optim.beta1", "optim.beta2", "optim.betas.0", "optim.betas.1", "optim.shampoo_beta"]
@@ -79,7 +82,9 @@ def test_table_has_twenty_seeds_and_the_tuning_errors_of_the_deeper_study():
     rows = list(csv.DictReader(LOSSES.read_text().splitlines()))
     assert [(row["recipe"], int(row["seed"])) for row in rows] == list(product(LABELS, range(1, 21)))
     for row in rows:
-        assert float(row["tuning_error"]) == pytest.approx(deeper[row["recipe"]]["tuning_error"], abs=1e-6)
+        bracket_variance = deeper[row["recipe"]]["tuning_error"] ** 2 - STORED_INTERACTION_ERROR**2
+        expected = math.sqrt(bracket_variance + INTERACTION_ERROR**2)
+        assert float(row["tuning_error"]) == pytest.approx(expected, abs=1e-6)
 
 
 def test_compare_prints_the_intervals_of_the_figure(capsys):

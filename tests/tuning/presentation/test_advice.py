@@ -75,9 +75,9 @@ def test_deeper_study_starts_from_the_recommended_runs_and_advises_no_third(lab,
     assert deeper.tuning.search.bounds == first.tuning.search.bounds
     assert deeper.tuning.search.budget is None
     assert deeper.tuning.search.interactions and not first.tuning.search.interactions
-    for results, has_caveat in [(first, False), (collect_results(deeper), True)]:
+    for results in (first, collect_results(deeper)):
         kinds = [caveat.kind for caveat in list_caveats(results, name_arms(results, labels=()))]
-        assert ("interactions" in kinds) == has_caveat
+        assert "interactions" not in kinds
     for row in first.rows[-2:]:
         recommended = first.study.build_config(row.runs[0]._replace(seed=42))
         assert recipe_identity(deeper.templates["size-2", row.arm].start) == recipe_identity(recommended)
