@@ -33,7 +33,7 @@ def recipes(folder: str | Path, *, pool_code: bool = False) -> list[dict[str, An
         corpus               the text and vocabulary; each corpus is ranked separately
         loss                 mean final loss across seeds, on the full validation split; lowest first
         reach                half-width of the mean's 95% confidence interval (CI)
-        behind               loss difference from the best recipe; a paired test uses only the shared seeds
+        behind               loss difference from the best recipe of any size and budget; paired tests use shared seeds
         behind_low/_high     CI of that difference, simultaneous for all recipes
         confidence           level of that CI: 0.95, or 0.99 after seeds were added to a finished study of `tune`
         tuning_error         tuning error of both recipes, which that CI and `p` include; 0 outside such a study

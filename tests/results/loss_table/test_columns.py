@@ -124,10 +124,10 @@ def test_some_of_our_keys_do_not_make_a_table_our_export(read):
 
 def test_messages_about_unknown_columns_name_the_loss_in_use(read):
     rows = [(*run, 3.5, 3 + number / 100) for number, run in enumerate(GRID)]
-    hint = "'eval_loss'.*--loss-column selects another loss than 'loss'"
+    hint = "'z_loss'.*--loss-column selects another loss than 'loss'"
     with pytest.raises(DataError, match=hint):
-        read(f"{HEADER},loss,eval_loss", rows)
-    assert re.search(hint, read(f"{HEADER},loss,eval_loss", rows, recipe_column=["optimizer"]).notes[0])
+        read(f"{HEADER},loss,z_loss", rows)
+    assert re.search(hint, read(f"{HEADER},loss,z_loss", rows, recipe_column=["optimizer"]).notes[0])
 
 
 def test_option_lets_models_compete(read):
