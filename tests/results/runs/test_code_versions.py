@@ -52,16 +52,17 @@ def test_only_callbacks_that_affect_training_distinguish_recipes(tmp_path: Path)
     assert "c=Class" in group_by_recipe(scan(tmp_path))[1].label
 
 
-def test_different_commits_are_pooled_with_a_warning_and_an_untracked_edit_without(tmp_path: Path) -> None:
+def test_different_versions_are_pooled_with_a_warning_and_commits_of_one_without(tmp_path: Path) -> None:
     for seed, digest in enumerate(("1" * 64, "2" * 64)):
         path = write_run(tmp_path, f"s{seed}", seed=seed) / "environment.json"
         path.write_text(json.dumps(json.loads(path.read_text()) | {"source_sha256": digest}))
 
-    def list_warnings(*commits: str) -> list[str]:
-        for seed, commit in enumerate(commits):
-            (tmp_path / f"s{seed}/lineage.jsonl").write_text(json.dumps({"code_version": f"1.0.0 ({commit})"}) + "\n")
+    def list_warnings(*versions: str) -> list[str]:
+        for seed, version in enumerate(versions):
+            (tmp_path / f"s{seed}/lineage.jsonl").write_text(json.dumps({"code_version": version}) + "\n")
         return list_code_warnings(scan(tmp_path))
 
-    assert not list_warnings("aaaa", "aaaa, changed")
-    (warning,) = list_warnings("aaaa", "bbbb")
-    assert group_seeds(tmp_path) == [[0, 1]] and "commits of llama_c4" in warning and "bbbb" in warning
+    assert not list_warnings("1.0.0 (aaaa)", "1.0.0 (aaaa, changed)")
+    assert not list_warnings("1.0.0 (aaaa)", "1.0.0 (bbbb)")
+    (warning,) = list_warnings("1.0.0 (aaaa)", "1.1.0 (bbbb)")
+    assert group_seeds(tmp_path) == [[0, 1]] and "versions of llama_c4" in warning and "bbbb" in warning
