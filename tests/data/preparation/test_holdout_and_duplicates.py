@@ -143,6 +143,16 @@ def test_limits_below_1_share_a_cache_that_skips_duplicates():
         prepare_cache(data, max_duplicates=1.0)
 
 
+def test_copies_of_documents_after_the_end_of_validation_stay_in_training():
+    write_sums(count=400)
+    data = configure("files", "data.validation_tokens=40", "data.max_duplicates=0.9")
+    train, validation = read_texts(prepare_cache(data))
+    unused = set(read_source(data, "validation")) - set(validation)  # the reader runs ahead of the writer
+    expected = [text for text in read_source(data, "train") if text not in validation]
+    assert unused.intersection(expected)
+    assert Counter(train) == Counter(expected)
+
+
 @pytest.mark.slow
 def test_cache_that_keeps_duplicates_resumes_and_extends():
     write_sums()
