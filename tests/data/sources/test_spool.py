@@ -57,7 +57,7 @@ def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Disk]:
     class ObservedFile(tempfile.SpooledTemporaryFile[bytes]):
         def __init__(self, max_size: int, dir: Path) -> None:
             super().__init__(max_size, dir=dir)
-            self.folder = dir
+            self.folder = Path(dir)
 
         def rollover(self) -> None:
             super().rollover()

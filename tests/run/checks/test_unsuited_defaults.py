@@ -95,6 +95,23 @@ def test_fix_of_a_sweep_pairs_each_optimizer_with_its_rate(micro, other, marker)
     assert jobs[1].config.optim.custom_class == ADADELTA
 
 
+@pytest.mark.parametrize(
+    "overrides",
+    [
+        [f"optim._target_=null,{ADADELTA}", "model=20m,50m", "model.context_length=16"],
+        [
+            f"optim._target_=torch.optim.Adagrad,{ADADELTA}",
+            "optim.rho=0.8,0.9",
+            "model=tiny",
+            "model.context_length=16",
+        ],
+    ],
+)
+def test_no_pair_is_suggested_that_would_change_another_job(micro, overrides):
+    shared = [text for text in micro if not text.startswith("model") or "vocab" in text]
+    assert "a config file with its `lr`" in read_error([*shared, *overrides])
+
+
 def test_api_needs_a_rate_and_a_small_rate_keeps_its_warning(micro):
     with pytest.raises(ConfigError, match=r"optim\.lr is not set"):
         llama_c4.train(llama_c4.compose(*micro, RELATIVE))
@@ -163,9 +180,11 @@ def test_started_grid_continues_with_a_warning(micro, tmp_path, repeats_command)
     command = ["train", "-m", *micro, "training.batch_tokens=128,512"]
     assert main(command) == 2
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("llama_c4.launch.sweeps.sweep.check_default_warmups", lambda jobs: None)
+        patch.setattr("llama_c4.launch.sweeps.sweep.check_default_warmups", lambda jobs, is_new: None)
         patch.setattr("llama_c4.launch.sweeps.sweep.train_in_sweep", lambda *args: 75)
         assert main(command) == 75
     assert main(command if repeats_command else ["resume", str(tmp_path)]) == 0
     logs = [path.with_name("run.log").read_text() for path in tmp_path.glob("*/result.json")]
     assert len(logs) == 2 and all("during its warm-up" in log for log in logs)
+    assert len(read_sweep([*command[2:], "runtime.seed=42,43"]).jobs) == 4
+    assert "batch_tokens=1024" in read_error([*micro, "training.batch_tokens=128,512,1024"])
