@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cache
@@ -9,7 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from llama_c4.config.formatting import escape_control_characters, format_count
-from llama_c4.results.ladder_search import Axis, Candidate, compute_tuning_error
+from llama_c4.results.ladder_search import INTERACTION_ERROR, Axis, Candidate, compute_tuning_error
 from llama_c4.results.loss_table.names import BIAS_HEADING, CONFIDENCE_HEADING, TUNING_ERROR_HEADING
 from llama_c4.results.runs.final_losses import Recipe, drop_biased_runs, group_by_recipe
 from llama_c4.results.runs.run_summary import RunSummary, read_run
@@ -126,7 +127,10 @@ def _read_records(folder: Path) -> dict[Path, _Record]:
     for entry in read_run_entries(folder, _estimate_error):
         if entry.tuning_error is None or entry.confidence is None:
             continue
-        record = _Record(entry.role == "confirm", entry.confidence, entry.tuning_error, entry.is_bracketed)
+        tuning_error = entry.tuning_error
+        if entry.interaction_error and entry.interaction_error != INTERACTION_ERROR:  # as the study's report has it
+            tuning_error = math.sqrt(tuning_error**2 - entry.interaction_error**2 + INTERACTION_ERROR**2)
+        record = _Record(entry.role == "confirm", entry.confidence, tuning_error, entry.is_bracketed)
         run_dir = folder / entry.run
         records[run_dir] = max(record, records.get(run_dir, record))
     return records

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, fields
+from functools import cache
 from pathlib import Path
 from typing import Any, Literal
 
@@ -12,7 +13,7 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.runtime.atomic_io import read_json, write_json
 from llama_c4.runtime.file_lookup import exists
 from llama_c4.storage.checkpoint.paths import LOSSES_FILE
-from llama_c4.storage.study_migration import ErrorEstimator, convert_runs
+from llama_c4.storage.study_migration import ErrorEstimator, convert_runs, read_unrecorded_interaction_error
 
 _ROLES = ("tuning", "long", "confirm")
 
@@ -28,6 +29,7 @@ class RunEntry:
         timing: The fields of `Timing`, for a finished run on a new seed.
         retry: The run is being trained again.
         tuning_error: The tuning error of its settings, in nats, for a run on a new seed that counts.
+        interaction_error: The part of that error that allows for interactions.
         confidence: The level of that run's intervals.
         is_bracketed: False for such a run if the optimum of its arm may be beyond the tested values.
     """
@@ -42,6 +44,7 @@ class RunEntry:
     timing: Mapping[str, Any] | None = None
     retry: bool = False
     tuning_error: float | None
+    interaction_error: float | None = None
     confidence: float | None
     is_bracketed: bool = True
 
@@ -74,12 +77,15 @@ def read_run_entries(study: Path, estimate_error: ErrorEstimator | None = None) 
     path = study / LOSSES_FILE
     stored = read_json(path) if exists(path) else {"runs": convert_runs(study, estimate_error)}
     known_keys = {entry_field.name for entry_field in fields(RunEntry)}
+    read_earlier_error = cache(read_unrecorded_interaction_error)
     entries = []
     try:
         for entry in stored["runs"]:
             values = {key: value for key, value in entry.items() if key in known_keys}
             if entry.get("user_code"):  # up to version 0.21, this key holds some fields of the timing
                 values["timing"] = entry["timing"] | entry["user_code"]
+            if entry["tuning_error"] is not None and "interaction_error" not in entry:
+                values["interaction_error"] = read_earlier_error(study)
             entries.append(RunEntry(**values))
     except (AttributeError, KeyError, TypeError, ValueError) as error:
         reason = f"{error} is missing" if isinstance(error, KeyError) else str(error)

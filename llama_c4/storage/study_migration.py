@@ -1,6 +1,6 @@
-"""Convert the record of a study of version 0.9 to the entries of today's losses.json, without writing.
+"""Convert the record of an earlier study to the entries of today's losses.json, without writing.
 
-That version has no such file. It has a folder for each round: STAGE, STAGE@2, …, STAGE@confirm and STAGE@long.
+Version 0.9 has no such file. It has a folder for each round: STAGE, STAGE@2, …, STAGE@confirm and STAGE@long.
 
 search.json                the stages in `sizes`, and each arm's axes
 stages/ROUND/plan.json     the round's runs
@@ -27,6 +27,13 @@ ErrorEstimator = Callable[[Sequence[Mapping[str, Any]], SearchLosses], float]
 
 CONFIDENCE = 0.95
 """The level of all intervals in such a study."""
+
+
+def read_unrecorded_interaction_error(study: Path) -> float:
+    """Read the part of a study's tuning errors that allows for interactions, which 0.22 and earlier did not record."""
+    with _open_json(study / SEARCH_FILE) as stored:
+        search = stored.get("definition", {}).get("search") or {}
+        return 0.003 if search.get("interactions") else 0.0
 
 
 def convert_runs(study: Path, estimate_error: ErrorEstimator | None) -> list[dict[str, Any]]:

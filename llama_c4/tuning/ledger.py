@@ -293,6 +293,7 @@ def write_ledger(study: ComposedStudy, ledger: Ledger, *, is_kept: Callable[[Run
             timing=asdict(timing) if timing else None,
             retry=name in ledger.retried,
             tuning_error=tuning_error,
+            interaction_error=None if search is None else search.interaction_error,
             confidence=confidence,
             is_bracketed=is_bracketed,
         )
