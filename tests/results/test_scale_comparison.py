@@ -127,6 +127,13 @@ def test_one_scale_or_one_recipe_per_scale_is_not_split(capsys, dropped):
     assert rows[1]["p"]
 
 
+def test_latex_names_each_rows_scale_first(capsys):
+    text = run_compare(capsys, write_table(TWO_SIZES), "--format", "latex")
+    rows = [line for line in text.splitlines() if "muon" in line and "&" in line]
+    assert rows
+    assert all("20m" in row.partition("&")[0] or "90m" in row.partition("&")[0] for row in rows)
+
+
 def test_baseline_tests_across_scales_with_a_caveat(capsys):
     text = run_compare(capsys, write_table(TWO_SIZES), "--baseline", "muon")
     assert "-0.4005" in text
@@ -153,7 +160,17 @@ def test_loss_beside_another_column_needs_no_choice(capsys, heading):
 
 
 @pytest.mark.parametrize(
-    ("columns", "code"), [("sd,n", 2), ("sd,N", 2), ("sd,seeds", 0), ("sd,parameters", 0), ("seed,n", 0)]
+    ("columns", "code"),
+    [
+        ("sd,n", 2),
+        ("sd,N", 2),
+        ("std,n", 2),
+        ("loss_sem,n", 2),
+        ("init_std,n", 0),
+        ("sd,seeds", 0),
+        ("sd,parameters", 0),
+        ("seed,n", 0),
+    ],
 )
 def test_n_beside_sd_is_ambiguous(capsys, columns, code):
     path = write_table(f"recipe,loss,{columns}\na,3.1,1,3\nb,3.2,1,5\n")
