@@ -80,9 +80,9 @@ CASES = {
     ),
     "key_of_one_choice_in_a_sweep": Case(
         f"train -m {TOY} optim=adamw,muon optim.momentum=0.9",
-        r"(optim=muon)\b.* one sweep per choice with the same (\S+),",
-        [f"train -m {TOY} optim=adamw {{1}}=both", f"train -m {TOY} {{0}} optim.momentum=0.9 {{1}}=both"],
-        {"optim.name": ["adamw", "muon"], "optim.momentum": [None, 0.9], "run.output_dir": ["both", "both"]},
+        r"make it an axis: ('.+')",
+        [f"train -m {TOY} optim=adamw,muon {{0}}"],
+        {"optim.name": ["adamw", "muon"], "optim.momentum": [None, 0.9]},
     ),
     "key_of_one_choice_in_a_study": Case(
         f"tune {TOY} optim=adamw,muon optim.momentum=0.9 --dry-run",

@@ -1,5 +1,6 @@
 """A resume restores all of an observer's memory, or none of it, and an observer never blocks a resume."""
 
+import sys
 from pathlib import Path
 
 import pytest
@@ -132,9 +133,9 @@ def test_all_memory_is_restored_in_each_of_two_resumes(project):
 
 
 @pytest.mark.parametrize("trains", [False, True])
-def test_a_file_may_have_the_name_of_a_standard_module(project, trains, monkeypatch):
+def test_a_file_may_have_the_name_of_a_standard_module(project, trains):
     project.lab.write("tabnanny.py", SOURCE)  # like sched.py or trace.py, but no library here imports it
-    monkeypatch.syspath_prepend(project.lab.path)
+    sys.path.insert(0, str(project.lab.path))  # the project restores it
     assert_continues(project.train_in_parts("run", *use("tabnanny.Counter", trains=trains)))
 
 
