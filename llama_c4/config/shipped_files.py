@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 import os
 import re
 from functools import cache
@@ -10,6 +12,8 @@ from pathlib import Path
 DIGESTS_FILE = Path(__file__).parents[1] / "runtime" / "user_code" / "package_digests.yaml"
 DIGESTS_VARIABLE = "LLAMA_C4_TEST_DIGESTS"
 """Replaces `DIGESTS_FILE` in all processes of the test suite, so that no test depends on the edits of a checkout."""
+SHIPPED_CODE_KEY = "shipped_code"
+"""The key of `hash_shipped_code` in lineage.jsonl."""
 _MODULE_PATH = re.compile(r"llama_c4(/\w+)+\.py")
 _BUNDLED_FOLDERS = ("llama_c4/conf/", "llama_c4/sweeps/", "llama_c4/examples/")
 """Only a wheel or a job's copy has these inside the package."""
@@ -35,3 +39,10 @@ def read_digests() -> dict[str, list[str]]:
             file, _, values = line.partition(":")
             digests[file] = values.split()
     return digests
+
+
+def hash_shipped_code() -> str:
+    """Hash the tracked files as shipped. An upgrade of their syntax changes this hash, and a user's edit does not."""
+    syntax_digests = {file: digests[1] for file, digests in read_digests().items() if digests}
+    text = json.dumps(syntax_digests, sort_keys=True)
+    return hashlib.sha256(text.encode()).hexdigest()[:12]

@@ -7,11 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from llama_c4.config import shipped_files
 from llama_c4.results.runs.final_losses import group_by_recipe
 from llama_c4.results.runs.pooling import list_code_warnings
 from llama_c4.results.runs.run_summary import scan
 from llama_c4.runtime.user_code.record import add_versions
 from llama_c4.runtime.user_code.snapshot import Snapshot
+from llama_c4.storage.checkpoint.run_folder import RunFolder
 from tests.fake_runs import write_run
 
 
@@ -66,3 +68,34 @@ def test_different_versions_are_pooled_with_a_warning_and_commits_of_one_without
     assert not list_warnings("1.0.0 (aaaa)", "1.0.0 (bbbb)")
     (warning,) = list_warnings("1.0.0 (aaaa)", "1.1.0 (bbbb)")
     assert group_seeds(tmp_path) == [[0, 1]] and "versions of llama_c4" in warning and "bbbb" in warning
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+@pytest.mark.parametrize(
+    ("upgrade", "warns"),
+    [
+        ({"llama_c4/optim/muon.py": ["other bytes", "other syntax"]}, True),
+        ({"llama_c4/optim/muon.py": ["other bytes", "syntax"]}, False),
+        ({"llama_c4/results/figure.py": []}, False),
+    ],
+)
+def test_upgrade_within_a_version_warns_if_the_training_code_changed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, upgrade: dict[str, list[str]], warns: bool, is_resumed: bool
+) -> None:
+    digests = {"llama_c4/optim/muon.py": ["bytes", "syntax"]}
+    monkeypatch.setattr(shipped_files, "read_digests", lambda: digests)
+
+    attempts = tmp_path / "attempts"
+    with RunFolder.claim(attempts, config_yaml="") as folder:
+        for commit in ("aaaa", "bbbb"):
+            position = {"total_targets": 1, "resumed_from": None, "update": 0, "sequences": 0}
+            folder.record_start(config_yaml="", code_version=f"1.0.0 ({commit})", **position)
+            digests.update(upgrade)
+    before, after = (attempts / "lineage.jsonl").read_text().splitlines(keepends=True)
+
+    lineages = [before + after, before] if is_resumed else [before, after]
+    for seed, lineage in enumerate(lineages):
+        run = write_run(tmp_path / "runs", f"s{seed}", seed=seed)
+        (run / "lineage.jsonl").write_text(lineage)
+    warnings = list_code_warnings(scan(tmp_path / "runs"))
+    assert ["1.0.0 (aaaa), 1.0.0 (bbbb)" in warning for warning in warnings] == [True] * warns
