@@ -127,6 +127,12 @@ def test_one_scale_or_one_recipe_per_scale_is_not_split(capsys, dropped):
     assert rows[1]["p"]
 
 
+def test_recipe_that_is_alone_in_its_scale_has_no_test(capsys):
+    largest, *_, last_line = run_compare(capsys, write_table(TWO_SIZES)).split("\n\n")
+    assert "the only recipe of this scale" in largest
+    assert "--baseline" in last_line
+
+
 def test_latex_names_each_rows_scale_first(capsys):
     text = run_compare(capsys, write_table(TWO_SIZES), "--format", "latex")
     rows = [line for line in text.splitlines() if "muon" in line and "&" in line]
@@ -188,7 +194,9 @@ def test_n_beside_sd_is_the_size_if_seeds_are_counted_or_an_option_says_so(capsy
 def test_report_advises_the_tables_own_scale_column(capsys, column):
     path = write_table(f"{column},seed,loss\nsmall,1,3.5\nsmall,2,3.51\nlarge,1,3.1\nlarge,2,3.11\n")
     assert main(["report", str(path)]) == 2
-    assert f"--recipe-column {column}." in capsys.readouterr().err
+    error = capsys.readouterr().err
+    assert "such as 'large', has" in error
+    assert f"--recipe-column {column}." in error
     assert main(["report", str(path), "--recipe-column", column]) == 0
 
 
