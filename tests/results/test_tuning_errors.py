@@ -13,8 +13,10 @@ import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.results.recipe_set import RecipeSet
+from llama_c4.results.runs.final_losses import group_by_recipe
 from llama_c4.results.runs.run_summary import read_folders, scan
 from llama_c4.results.trial import trial
+from llama_c4.results.tuning_errors import add_tuning_errors
 from llama_c4.storage.study_losses import read_run_entries
 from tests.results.compare_command import run_compare
 from tests.results.fake_recipes import write_recipes
@@ -108,6 +110,19 @@ def test_every_format_has_the_t_that_gives_its_p(study, capsys):
     assert float(printed[1]) == pytest.approx(difference["t"], abs=0.005)
     rows = csv.DictReader(run_compare(capsys, folder, "--format=csv").splitlines())
     assert [float(row["t"]) for row in rows if row["t"]] == [pytest.approx(difference["t"])]
+
+
+@pytest.mark.parametrize(
+    ("interactions", "recorded", "added_variance"),
+    [(True, {}, 0.006**2 - 0.003**2), (True, {"interaction_error": 0.006}, 0), (False, {}, 0)],
+)
+def test_only_an_earlier_deeper_study_gets_a_wider_interval(study, interactions, recorded, added_variance):
+    write_json(study / "search.json", {"definition": {"search": {"interactions": interactions}}})
+    entries = json.loads((study / "losses.json").read_text())["runs"]
+    confirmed = [entry | {"tuning_error": 0.007} | recorded for entry in entries if entry["role"] == "confirm"]
+    write_json(study / "losses.json", {"runs": confirmed})
+    recipes = add_tuning_errors(group_by_recipe(scan(study / "confirm/20m")))
+    assert [recipe.tuning_error**2 for recipe in recipes] == pytest.approx([0.007**2 + added_variance] * 2)
 
 
 def test_intervals_of_version_0_9_are_corrected(legacy, capsys):
