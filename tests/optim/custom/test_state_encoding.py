@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import importlib
 import io
 import pickle
 import random
@@ -148,3 +149,14 @@ def test_foreign_class_is_neither_imported_nor_created(class_name: tuple[str, st
     with pytest.raises(UnsupportedState, match=class_name[1]):
         CODEC.decode({KIND: "object", "contents": [class_name, None, {}]}, None, "state")
     assert not CALLS and "this" not in sys.modules
+
+
+def test_class_in_a_file_with_the_name_of_a_standard_module_is_rebuilt(tmp_path, monkeypatch):
+    (tmp_path / "pyclbr.py").write_text("class Window:\n    pass\n")  # like sched.py, but no library here imports it
+    monkeypatch.syspath_prepend(tmp_path)
+    window = importlib.import_module("pyclbr").Window()
+    window.length = 3
+    codec = StateCodec(type(window), [PARAMETER])
+    restored = codec.decode(codec.encode(window, "state"), None, "state")
+    assert type(restored) is type(window)
+    assert restored.length == 3
