@@ -10,6 +10,7 @@ import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.config.errors import ConfigError
 from llama_c4.launch.sweeps.sweep import read_sweep
+from llama_c4.run.checks.data import format_prepare_command
 from tests.micro_run import micro_overrides
 
 pytestmark = pytest.mark.slow
@@ -188,3 +189,11 @@ def test_started_grid_continues_with_a_warning(micro, tmp_path, repeats_command)
     assert len(logs) == 2 and all("during its warm-up" in log for log in logs)
     assert len(read_sweep([*command[2:], "runtime.seed=42,43"]).jobs) == 4
     assert "batch_tokens=1024" in read_error([*micro, "training.batch_tokens=128,512,1024"])
+
+
+def test_prepare_command_of_a_paired_run_keeps_the_pair_in_use(caplog):
+    paired = ["+coupled=[0.02,0.1]", "optim.lr=${coupled.0}"]
+    overrides = ["model=tiny", *paired, "optim.beta1=0.8"]
+    command = format_prepare_command(llama_c4.compose(*overrides), overrides, {})
+    assert shlex.split(command) == ["llama-c4", "prepare", "model=tiny", *paired]
+    assert "no setting refers to" not in caplog.text
