@@ -57,6 +57,8 @@ class RunEntry:
             return
         if not 0 <= self.tuning_error < math.inf:
             raise ValueError(f"tuning_error={self.tuning_error}: expected a finite number >= 0")
+        if not 0 <= (self.interaction_error or 0) <= self.tuning_error:
+            raise ValueError(f"interaction_error={self.interaction_error}: expected a number from 0 to tuning_error")
         if self.confidence is None or not 0.5 < self.confidence < 1:
             raise ValueError(f"confidence={self.confidence}: expected a number between 0.5 and 1")
 
@@ -84,7 +86,8 @@ def read_run_entries(study: Path, estimate_error: ErrorEstimator | None = None) 
             values = {key: value for key, value in entry.items() if key in known_keys}
             if entry.get("user_code"):  # up to version 0.21, this key holds some fields of the timing
                 values["timing"] = entry["timing"] | entry["user_code"]
-            if entry["tuning_error"] is not None and "interaction_error" not in entry:
+            may_interact = entry["tuning_error"] is not None and len(entry["settings"]) > 1
+            if may_interact and "interaction_error" not in entry:
                 values["interaction_error"] = read_earlier_error(study)
             entries.append(RunEntry(**values))
     except (AttributeError, KeyError, TypeError, ValueError) as error:

@@ -114,15 +114,28 @@ def test_every_format_has_the_t_that_gives_its_p(study, capsys):
 
 @pytest.mark.parametrize(
     ("interactions", "recorded", "added_variance"),
-    [(True, {}, 0.006**2 - 0.003**2), (True, {"interaction_error": 0.006}, 0), (False, {}, 0)],
+    [
+        (True, {}, 0.006**2 - 0.003**2),
+        (True, {"interaction_error": 0.006}, 0),
+        (True, {"settings": {"optim.lr": 0.01}}, 0),
+        (False, {}, 0),
+    ],
 )
 def test_only_an_earlier_deeper_study_gets_a_wider_interval(study, interactions, recorded, added_variance):
     write_json(study / "search.json", {"definition": {"search": {"interactions": interactions}}})
     entries = json.loads((study / "losses.json").read_text())["runs"]
-    confirmed = [entry | {"tuning_error": 0.007} | recorded for entry in entries if entry["role"] == "confirm"]
+    stored = {"tuning_error": 0.007, "settings": {"optim.lr": 0.01, "optim.weight_decay": 0.1}} | recorded
+    confirmed = [entry | stored for entry in entries if entry["role"] == "confirm"]
     write_json(study / "losses.json", {"runs": confirmed})
     recipes = add_tuning_errors(group_by_recipe(scan(study / "confirm/20m")))
     assert [recipe.tuning_error**2 for recipe in recipes] == pytest.approx([0.007**2 + added_variance] * 2)
+
+
+def test_a_part_above_the_whole_tuning_error_is_corrupt(study):
+    entry = json.loads((study / "losses.json").read_text())["runs"][1]
+    write_json(study / "losses.json", {"runs": [entry | {"interaction_error": 0.1}]})
+    with pytest.raises(CheckpointError, match=r"interaction_error=0\.1"):
+        read_run_entries(study)
 
 
 def test_intervals_of_version_0_9_are_corrected(legacy, capsys):
