@@ -8,6 +8,7 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.storage.checkpoint.paths import SEARCH_FILE
 from tests.fake_runs import write_run
+from tests.micro_run import micro_overrides
 
 
 @pytest.fixture(autouse=True)
@@ -37,3 +38,12 @@ def test_other_folders_get_no_such_command(capsys, path):
     write_run(Path(), "run", updates=10, state="interrupted")
     assert main(["export", path, "--to", "out"]) == 2
     assert "--as dataset" not in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_weights_of_the_only_exported_run_in_a_folder_are_exported(micro_cache, tmp_path):
+    assert main(["train", *micro_overrides(micro_cache, tmp_path), "run.name=run"]) == 0
+    assert main(["export", "run", "--as", "dataset", "--to", "published"]) == 0
+    (config_file,) = Path("published").rglob("config.yaml")
+    assert main(["export", str(config_file.parents[1]), "--as", "safetensors", "--to", "weights"]) == 0
+    assert Path("weights/model.safetensors").is_file()
