@@ -116,6 +116,7 @@ def test_a_repeated_value_is_still_an_error() -> None:
         plan_sweep(["optim=adamw,muon", "optim.momentum=0.9,0.95", "runtime.seed=1,1"])
 
 
+@pytest.mark.slow
 def test_a_single_value_must_suit_every_job_and_its_fix_makes_it_an_axis() -> None:
     with pytest.raises(ConfigError, match=r"optim\.beta2=0\.9: .* muon\.") as caught:
         plan_sweep(["optim=adamw,muon", "optim.beta2=0.9"])

@@ -191,6 +191,12 @@ def test_started_grid_continues_with_a_warning(micro, tmp_path, repeats_command)
     assert "batch_tokens=1024" in read_error([*micro, "training.batch_tokens=128,512,1024"])
 
 
+@pytest.mark.parametrize("batch_tokens", [128, 512])
+def test_one_earlier_run_does_not_exempt_a_new_grid(micro, batch_tokens):
+    assert main(["train", *micro, f"training.batch_tokens={batch_tokens}"]) == 0
+    assert "warmup_fraction" in read_error([*micro, "training.batch_tokens=128,512"])
+
+
 def test_prepare_command_of_a_paired_run_keeps_the_pair_in_use(caplog):
     paired = ["+coupled=[0.02,0.1]", "optim.lr=${coupled.0}"]
     overrides = ["model=tiny", *paired, "optim.beta1=0.8"]
