@@ -172,6 +172,8 @@ def test_loss_beside_another_column_needs_no_choice(capsys, heading):
         ("sd,N", 2),
         ("std,n", 2),
         ("loss_sem,n", 2),
+        ("val_loss_std,n", 2),
+        ("std_loss,n", 2),
         ("init_std,n", 0),
         ("sd,seeds", 0),
         ("sd,parameters", 0),
