@@ -148,13 +148,20 @@ def test_baseline_tests_across_scales_with_a_caveat(capsys):
 
 
 @pytest.mark.parametrize("heading", ["eval_loss", "eval/loss", "test_loss", "valid_ppl", "evalLoss", "loss_val"])
-def test_loss_beside_a_held_out_loss_needs_a_choice(capsys, heading):
-    path = write_table(f"recipe,seed,loss,{heading}\na,1,3.1,3.5\nb,1,3.2,3.4\n")
+@pytest.mark.parametrize("listed", ["loss", "final_loss"])
+def test_loss_beside_a_held_out_loss_needs_a_choice(capsys, heading, listed):
+    path = write_table(f"recipe,seed,{listed},{heading}\na,1,3.1,3.5\nb,1,3.2,3.4\n")
     error = run_compare(capsys, path, code=2)
     assert heading in error
     assert "--loss-column" in error
-    assert "3.1000" in run_compare(capsys, path, "--loss-column", "loss")
+    assert "3.1000" in run_compare(capsys, path, "--loss-column", listed)
     assert "3.5000" in run_compare(capsys, path, "--loss-column", heading)
+
+
+@pytest.mark.parametrize("listed", ["val_loss", "validation/loss", "val_bpb", "final_validation/loss"])
+def test_validation_loss_beside_a_test_loss_needs_no_choice(capsys, listed):
+    path = write_table(f"recipe,seed,{listed},test_loss\na,1,3.1,3.5\nb,1,3.2,3.4\n")
+    assert "3.1000" in run_compare(capsys, path)
 
 
 @pytest.mark.parametrize(
