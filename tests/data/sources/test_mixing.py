@@ -112,8 +112,10 @@ def test_sorted_corpus_is_sampled_evenly_and_reproducibly(seed: int, arrangement
     assert len(train) == pytest.approx(0.95 * len(corpus), rel=0.01)
     text = "".join(train)
     tenths = [text[index * len(text) // 10 : (index + 1) * len(text) // 10] for index in range(10)]
-    for sample in (*tenths, "".join(validation)):
+    for sample in (*tenths, "".join(held_out)):
         assert measure_shares([sample]) == pytest.approx(measure_shares(corpus), abs=0.1)
+    # 10,000 tokens are a random sample of about 50 documents, whose shares have a standard deviation of about 0.05.
+    assert measure_shares(validation) == pytest.approx(measure_shares(corpus), abs=0.2)
 
     data = replace(data, cache_dir="in steps")
     interrupt(data, train_tokens=100_000)
