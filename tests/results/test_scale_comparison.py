@@ -147,7 +147,9 @@ def test_baseline_tests_across_scales_with_a_caveat(capsys):
     assert "90m" in caveat
 
 
-@pytest.mark.parametrize("heading", ["eval_loss", "eval/loss", "test_loss", "valid_ppl", "evalLoss", "loss_val"])
+@pytest.mark.parametrize(
+    "heading", ["eval_loss", "eval/loss", "test_loss", "valid_ppl", "evalLoss", "loss_val", "val_loss", "val_bpb"]
+)
 @pytest.mark.parametrize("listed", ["loss", "final_loss"])
 def test_loss_beside_a_held_out_loss_needs_a_choice(capsys, heading, listed):
     path = write_table(f"recipe,seed,{listed},{heading}\na,1,3.1,3.5\nb,1,3.2,3.4\n")
