@@ -167,7 +167,8 @@ def test_validation_loss_beside_a_test_loss_needs_no_choice(capsys, listed):
 
 
 @pytest.mark.parametrize(
-    "heading", ["z_loss", "loss_std", "train_loss", "eval_loss_std", "latest_loss", "interval_loss", "eval_steps"]
+    "heading",
+    ["z_loss", "loss_std", "train_loss", "eval_loss_std", "std_val_loss", "latest_loss", "interval_loss", "eval_steps"],
 )
 def test_loss_beside_another_column_needs_no_choice(capsys, heading):
     path = write_table(f"recipe,seed,loss,{heading}\na,1,3.1,1\nb,1,3.2,1\n")
@@ -183,6 +184,7 @@ def test_loss_beside_another_column_needs_no_choice(capsys, heading):
         ("loss_sem,n", 2),
         ("val_loss_std,n", 2),
         ("std_loss,n", 2),
+        ("val_bpb_std,n", 2),
         ("init_std,n", 0),
         ("sd,seeds", 0),
         ("sd,parameters", 0),
