@@ -154,7 +154,7 @@ def test_run_ids_never_become_recipes(read):
         read(header, rows)
     table = read(header, rows, recipe_column=["configuration"], seed_column="run")
     assert {name: len(losses) for name, losses in table.losses.items()} == {"plain": 3, "gated": 3}
-    assert "ignored columns: 'log_uuid';" in table.notes[0]
+    assert "ignored columns: 'log_uuid'." in table.notes[0]
 
 
 def test_only_column_that_could_name_the_recipes_names_them(read):
