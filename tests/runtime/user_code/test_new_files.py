@@ -104,7 +104,7 @@ def test_edit_of_a_new_optimizer_retrains_only_its_runs(command, micro_cache, tm
         settings = [text for text in micro_overrides(micro_cache, runs) if not text.startswith("run.")]
         arguments = ["train", "-m", *settings, f"optim._target_=null,{TARGET}", f"run.output_dir={runs}"]
     else:
-        arms = ["--arm", "adamw=optim=adamw", "--arm", f"mine=optim._target_={TARGET}"]
+        arms = ["--arm", "adamw=optim=adamw", "--arm", f"mine=optim._target_={TARGET} optim.weight_decay=0"]
         arguments = list_arguments(micro_cache, runs, *arms, "--search", "optim.lr=0.01:0.04", "--no-speedup")
     clone.run(*arguments)
     before = read_results(runs)
