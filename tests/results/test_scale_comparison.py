@@ -148,7 +148,8 @@ def test_baseline_tests_across_scales_with_a_caveat(capsys):
 
 
 @pytest.mark.parametrize(
-    "heading", ["eval_loss", "eval/loss", "test_loss", "valid_ppl", "evalLoss", "loss_val", "val_loss", "val_bpb"]
+    "heading",
+    ["eval_loss", "eval/loss", "test_loss", "valid_ppl", "evalLoss", "loss_val", "val_loss", "val_bits_per_byte"],
 )
 @pytest.mark.parametrize("listed", ["loss", "final_loss"])
 def test_loss_beside_a_held_out_loss_needs_a_choice(capsys, heading, listed):
@@ -185,6 +186,7 @@ def test_loss_beside_another_column_needs_no_choice(capsys, heading):
         ("val_loss_std,n", 2),
         ("std_loss,n", 2),
         ("val_bpb_std,n", 2),
+        ("val_bits_per_byte_std,n", 2),
         ("init_std,n", 0),
         ("sd,seeds", 0),
         ("sd,parameters", 0),
