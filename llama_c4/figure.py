@@ -1,7 +1,5 @@
 """The figure that `llama-c4 plot` and `llama_c4.plot` draw of runs or a study."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -5,8 +5,6 @@ to the application's handlers. If none of those writes to the console, the packa
 stdout, and warnings and errors to stderr. The results of a command, such as tables and JSON, are printed, not logged.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -10,8 +10,6 @@ it exceeds `TOLERANCE`. Install the peers in a separate folder, because torchft 
 torchft's servers listen on all interfaces. On a shared network, run the script in a private network namespace.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterable, Sequence
 from importlib.metadata import version

@@ -1,7 +1,5 @@
 """Draw the README's figure from docs/headline/losses.csv, with the intervals of `llama-c4 compare --baseline adamw`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from llama_c4.results.comparison import Comparison

@@ -6,8 +6,6 @@ PART is `hub`, `open_files` or `cpu_time`. FOLDER keeps the generated files, 4.5
 CHECKOUT is measured in turn; the default is this one. With `hub`, release 0.22.0 needs about 19 GiB.
 """
 
-from __future__ import annotations
-
 import argparse
 import gzip
 import json

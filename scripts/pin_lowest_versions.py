@@ -3,8 +3,6 @@
 The pins are exact, so an installation fails if a bound is not a release or another library excludes it.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

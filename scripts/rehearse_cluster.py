@@ -7,8 +7,6 @@ seconds, because a formula replaces its training and a sparse file its checkpoin
 `python -m tests.launch.slurm.cluster up` starts a cluster on this machine, whose partition `strict` has site rules.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import math

@@ -13,8 +13,6 @@ studies give the power. docs/appendix/results.md has the results and the sources
     adamw_crossed.csv       grid, lr, beta1, beta2, loss
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import math

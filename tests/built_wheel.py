@@ -1,7 +1,5 @@
 """A fixture that builds the project's wheel."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

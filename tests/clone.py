@@ -1,7 +1,5 @@
 """A git clone of the package that a test can edit, and whose commands run in new interpreters."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The environment of commands that run in a child process, and the types of the fixtures that start them."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Callable

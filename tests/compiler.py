@@ -1,7 +1,5 @@
 """Skip marker for tests that need a C++ compiler for torch.compile."""
 
-from __future__ import annotations
-
 import os
 import shutil
 

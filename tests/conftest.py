@@ -4,8 +4,6 @@ Do not import a fixture that starts processes into a test module: pytest would t
 the processes again.
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

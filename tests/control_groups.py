@@ -1,7 +1,5 @@
 """Fake cgroup files, laid out as Linux presents them to a process."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Custom models in the styles that users write them, and the overrides of a toy run that trains them."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Put the inputs of an export where its config expects them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from llama_c4.config.private_data import remove_private_data

@@ -1,7 +1,5 @@
 """Fake run folders in the real format, without training: healthy, diverged, unfinished, truncated and resumed."""
 
-from __future__ import annotations
-
 import json
 import math
 import socket

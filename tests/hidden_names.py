@@ -1,7 +1,5 @@
 """Hide private names of torch from llama_c4, as a release that renames them would. torch itself still finds them."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

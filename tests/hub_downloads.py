@@ -1,7 +1,5 @@
 """Download from the Hugging Face Hub. A test skips if the Hub is unavailable, unless REQUIRE_HUB=1."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import NoReturn

@@ -1,7 +1,5 @@
 """Keep the Hugging Face client of this process away from other machines. Mock servers on this one stay reachable."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Iterator
 from contextlib import contextmanager

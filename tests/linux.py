@@ -1,7 +1,5 @@
 """The mark for tests that need Linux."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """Read-only bind mounts. File permissions would not stop tests that run as root."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager

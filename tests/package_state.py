@@ -1,7 +1,5 @@
 """Set the edits of the package that runs record, so that no test depends on the state of this checkout."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

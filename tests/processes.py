@@ -1,7 +1,5 @@
 """Inspect other processes through /proc. A process may exit at any moment, which makes its files unreadable."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The training plan: worked examples, and properties that hold for all plans."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """A tiny Llama, and helpers that train it without checkpoints or logging."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -3,8 +3,6 @@
 The inputs come from an integer hash, so that they depend on no library's random number generator.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

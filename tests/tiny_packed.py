@@ -1,7 +1,5 @@
 """A tiny packed engine and its batches."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A tiny speedrun model."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """A minimal training setup for tests: model, data stream, plan and engine."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A user's project folder whose modules can be edited and imported afresh, as in a new process."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Iterator

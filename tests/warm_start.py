@@ -5,8 +5,6 @@ directory, output, signals and exit code behave as in a fresh process. Other tes
 subprocesses.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import pickle

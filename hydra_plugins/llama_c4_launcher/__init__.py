@@ -4,8 +4,6 @@ Hydra imports this module in every Hydra application of the Python environment, 
 no configs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

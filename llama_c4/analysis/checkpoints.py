@@ -1,7 +1,5 @@
 """Select the checkpoints to analyze and the weights within each."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

@@ -12,8 +12,6 @@ eigenvalue or curvature is its sampling error: half the difference between its v
 whole set or on one half, in a single process.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -6,8 +6,6 @@ an update, so one update yields N batches.
 Notation: N = number of workers that split each update, T = tokens per sequence.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 

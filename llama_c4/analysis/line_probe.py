@@ -3,8 +3,6 @@
 The loss is measured along the whole update, and along the update of each parameter block (layer) separately.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any

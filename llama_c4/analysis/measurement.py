@@ -5,8 +5,6 @@ a part by locking its folder, and the lock is released if the process dies. The 
 any number of machines at any time. An interrupted part resumes from its last save.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import time

@@ -6,8 +6,6 @@ was recorded at the end of the epoch. A match confirms that the weights, the tok
 same as in training.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Analysis settings: `analysis.KEY=VALUE` overrides of `conf/analysis.yaml`, and the `--at` option."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal, cast
 

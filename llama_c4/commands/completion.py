@@ -1,7 +1,5 @@
 """Shell completion for `llama-c4` and `python train.py`."""
 
-from __future__ import annotations
-
 import os
 from argparse import ArgumentParser, Namespace
 

@@ -1,7 +1,5 @@
 """`llama-c4 diff`: list the differences between two runs."""
 
-from __future__ import annotations
-
 import json
 from argparse import ArgumentParser, Namespace
 

@@ -1,7 +1,5 @@
 """`llama-c4 examples`: copy the example files out of the package."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`llama-c4 generate`: stream text from a checkpoint."""
 
-from __future__ import annotations
-
 import re
 import sys
 from argparse import ArgumentParser, Namespace

@@ -1,7 +1,5 @@
 """`llama-c4 parity`: check that alternative implementations, such as compiled and eager, agree numerically."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, Namespace
 
 from llama_c4.commands.command import Command, add_config_dir, add_overrides

@@ -1,7 +1,5 @@
 """`llama-c4 plot`: draw one figure for a paper."""
 
-from __future__ import annotations
-
 import re
 from argparse import ArgumentParser, Namespace
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """`llama-c4 prepare`: build the token cache of a configuration. Does not import torch."""
 
-from __future__ import annotations
-
 import shlex
 from argparse import ArgumentParser, Namespace
 from pathlib import Path

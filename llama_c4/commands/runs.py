@@ -1,7 +1,5 @@
 """`llama-c4 runs`: list runs with their status and loss."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, Namespace
 
 from llama_c4.commands.command import DEFAULT_OUTPUT_DIR, Command, add_labels, add_pool_code

@@ -1,7 +1,5 @@
 """`llama-c4 trial`: decide with a sequential test whether a changed configuration beats a baseline."""
 
-from __future__ import annotations
-
 import json
 import math
 from argparse import ArgumentParser, Namespace

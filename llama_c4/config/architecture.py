@@ -1,7 +1,5 @@
 """Count the parameters that a budget refers to, and derive and check a Llama's settings. Does not import torch."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Parse and validate config groups that are not part of a run's configuration, such as `analysis.*`."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@
 so that one training has one identity.
 """
 
-from __future__ import annotations
-
 import math
 from fractions import Fraction
 from functools import cache

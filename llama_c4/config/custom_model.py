@@ -1,7 +1,5 @@
 """Construct a custom model and count its parameters. Imports torch only when it is called."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import random

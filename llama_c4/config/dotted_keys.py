@@ -1,7 +1,5 @@
 """Read, write and flatten nested dictionaries and configs by dotted key."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, TypeVar, cast

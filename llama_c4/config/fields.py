@@ -4,8 +4,6 @@ A *section* is a key that contains other keys, such as `optim`. A *leaf* is a ke
 `optim.lr`. A *variant* is one of the dataclasses between which a section's `name` selects, such as `AdamWConfig`.
 """
 
-from __future__ import annotations
-
 import ast
 import dataclasses
 import inspect

@@ -1,7 +1,5 @@
 """Format values, numbers and paths for messages and reports, and parse paths. None is shown as a dash."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

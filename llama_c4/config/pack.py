@@ -4,8 +4,6 @@ Such a group of runs is a *pack*. It reuses the code for simulated decentralized
 the workers never average their parameters.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Sequence

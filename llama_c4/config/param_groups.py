@@ -1,7 +1,5 @@
 """Query `optim.groups` without importing torch."""
 
-from __future__ import annotations
-
 from typing import TypeVar
 
 from llama_c4.config.schema import MatrixConfig, OptimConfig, ParamGroupConfig

@@ -8,8 +8,6 @@ weight decay / c and eps / c, unless gradients are clipped. The factors therefor
 final norm if the head is tied, and 1/n into the residual projections.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

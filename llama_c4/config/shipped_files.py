@@ -1,7 +1,5 @@
 """Distinguish the modules that the package ships from the *new files* that a user has added to it."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

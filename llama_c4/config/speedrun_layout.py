@@ -5,8 +5,6 @@ A bank is a parameter that stacks the matrices of several layers. Does not impor
 Notation: C hidden size, D head size (C/6), F MLP width, V vocabulary size.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Literal, NamedTuple
 

@@ -10,8 +10,6 @@ The first of these that applies decides:
 Otherwise the process is alone, and starts `runtime.processes` ranks itself.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """A batch of token sequences, and the host buffer that assembles it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -4,8 +4,6 @@ The code is recorded next to the manifest, so it does not affect the cache's ide
 whose class is not on this machine, is used unchecked.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

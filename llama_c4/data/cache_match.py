@@ -1,7 +1,5 @@
 """Check that a token cache suits a run: its source, tokenizer, vocabulary and token count."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from fractions import Fraction

@@ -5,8 +5,6 @@ pass, so each micro-batch always has the same sequences. If a batch is smaller t
 seed SeedSequence([seed, 2, k]).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any, final

@@ -12,8 +12,6 @@ is one that nanogpt-fullbatch wrote, rather than this module. The same cache and
 even after the cache is extended. Does not import torch.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Read the column `input_ids` of Parquet and Arrow files, as Hugging Face `datasets` saves a tokenized dataset."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

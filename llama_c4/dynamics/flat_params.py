@@ -6,8 +6,6 @@ appears once. A partition groups the tensors into named blocks.
 Notation: D = number of parameters.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -23,8 +23,6 @@ of the model's predictive distribution (Martens 2020, arXiv 1412.1193).
 Notation: D = number of parameters, z = logits, T = sequence length, V = vocabulary size, w = tokens in the loss.
 """
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -13,8 +13,6 @@ Memory: the basis has (k + 1) · D elements of the operator's dtype, or 3.3 GB f
 Notation: D = number of parameters, k = number of matrix-vector products so far.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

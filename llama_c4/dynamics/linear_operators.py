@@ -6,8 +6,6 @@ implement it. Lanczos and the trace and density estimators accept any of them.
 Notation: D = number of parameters, D_B = number of parameters in a diagonal block.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ gradients and Hessians in this package use this objective, so measurements at di
 Notation: D = number of parameters.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable, Iterator, Sequence

@@ -4,8 +4,6 @@ Rank 0 runs every estimator. For each pass it sends a pickled function to the ot
 changed. Every rank applies the function to its share of the batches, and rank 0 receives the combined result.
 """
 
-from __future__ import annotations
-
 import io
 import math
 import pickle

@@ -5,8 +5,6 @@ Saving them lets different runs be measured on the same tokens. A safetensors fi
 digest as JSON. Each recorded measurement names the digest of the set that it used.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import BinaryIO

@@ -10,8 +10,6 @@ Checkpoints and analysis folders store the progress of a search under these name
 Notation: D = number of parameters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 

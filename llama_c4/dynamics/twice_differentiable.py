@@ -5,8 +5,6 @@ the same function of the same weights (see docs/appendix/methods.md) faster than
 scaled_dot_product_attention switches to its math kernel, the only one with a double backward.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 

@@ -1,7 +1,5 @@
 """The cores, GPUs and environment variables of a job's process. Does not import torch."""
 
-from __future__ import annotations
-
 import os
 import platform
 import re

@@ -1,7 +1,5 @@
 """Keep the values of `hydra.job.env_copy`, which may be secrets, in a job folder only while its jobs need them."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Mapping, Sequence

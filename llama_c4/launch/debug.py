@@ -1,7 +1,5 @@
 """The `debug` launcher: run all jobs in order in this process, for toy runs or under a debugger."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from contextlib import nullcontext
 from pathlib import Path

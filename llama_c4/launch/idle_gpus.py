@@ -1,7 +1,5 @@
 """Suggest the local launcher when runs would train one after another while other GPUs of this machine are idle."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path

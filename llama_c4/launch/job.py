@@ -4,8 +4,6 @@ The function to run and its settings are read from the manifest. The job writes 
 it ends, so its status can be read without asking the scheduler.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import signal

@@ -4,8 +4,6 @@ A job needs only its folder, its array's name and its index, and reads everythin
 It can therefore be restarted at any time, and resumes by itself.
 """
 
-from __future__ import annotations
-
 import pkgutil
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass

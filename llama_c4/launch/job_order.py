@@ -3,8 +3,6 @@
 The order only saves work. A job starts when its predecessor has ended in any state, or is not queued at all.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

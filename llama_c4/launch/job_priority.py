@@ -6,8 +6,6 @@ critical-path and longest-processing-time rules of list scheduling. A chain is c
 later arrays are not chosen yet.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path

@@ -6,8 +6,6 @@ running the same command again waits for the running jobs and starts the pending
 `python -m llama_c4.launch.local FOLDER` is the background driver of a sweep that was submitted with `detach`.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -4,8 +4,6 @@ The first line (`submitting`) holds a unique job name. If the submitting process
 (`submitted`), the next command queries the scheduler for that name, so no job is submitted twice.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import os

@@ -5,8 +5,6 @@ FOLDER/submitted/packages/HASH/submission.json   the commit of its latest submis
 FOLDER/submitted/packages/HASH/__main__.py       `python HASH -u -m MODULE` runs a module with this copy
 """
 
-from __future__ import annotations
-
 import hashlib
 from functools import cache
 from pathlib import Path

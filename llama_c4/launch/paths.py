@@ -8,8 +8,6 @@ FOLDER/submitted/                    the user's code that the jobs import (submi
 FOLDER/jobs/                         submitit's files, without subfolders
 """
 
-from __future__ import annotations
-
 import dataclasses
 import tempfile
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Every submission appends to the manifest, and every record is replaced by a rena
 of its folder. Only a process that exits changes a job's status without a write, and that releases a lock.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Find the function that a job folder names. Add an entry here whenever such a function is moved or renamed."""
 
-from __future__ import annotations
-
 import pkgutil
 from collections.abc import Callable
 from pathlib import Path

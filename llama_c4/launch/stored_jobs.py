@@ -5,8 +5,6 @@ stages/NAME/hydra.json         each distinct set of Hydra settings once, and the
 stages/NAME/.env_copy.json     values of `hydra.job.env_copy`, readable only by the owner; null after the jobs
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

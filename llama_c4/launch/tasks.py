@@ -1,7 +1,5 @@
 """The unit of work that `status`, `cancel` and `resume` see, and the interface of whatever schedules such units."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

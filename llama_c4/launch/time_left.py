@@ -1,7 +1,5 @@
 """Estimate how long the running and queued runs will train, from the speed of those that have started."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Check that the rivals in a study, a campaign or a search will be scored on the same validation tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 

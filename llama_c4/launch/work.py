@@ -7,8 +7,6 @@ arrays, which run in sequence, and the last array's output is printed. In additi
     FOLDER/stages/NAME/results/0007.txt  the output of unit 7; its presence marks the unit as done
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Memory estimates, computed from the config. Does not import torch."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Literal
 

@@ -4,8 +4,6 @@ torch restores only its own random number generators. A user's layer may also dr
 buffer, which would otherwise happen a second time in backward.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from functools import partial

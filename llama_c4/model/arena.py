@@ -7,8 +7,6 @@ column ranges. Gradients and optimizer moments are stored in separate buffers wi
 buffer is called a storage.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Mapping

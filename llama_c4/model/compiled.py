@@ -1,7 +1,5 @@
 """Compilation of the training loss with torch.compile."""
 
-from __future__ import annotations
-
 import math
 from functools import cache, partial
 from types import FunctionType

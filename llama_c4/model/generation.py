@@ -6,8 +6,6 @@ whole sequence for each token.
 Notation: T context length, V vocabulary size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from typing import cast
 

@@ -10,8 +10,6 @@ lacks a private name that a check reads, the check gives the answer that selects
 Notation: N workers, B micro-batch size, T sequence length, C hidden size, V vocabulary size.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from functools import partial

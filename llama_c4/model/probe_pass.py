@@ -3,8 +3,6 @@
 Notation: B batch size, T sequence length.
 """
 
-from __future__ import annotations
-
 import pickle
 import random
 from collections.abc import Callable, Iterator, Mapping

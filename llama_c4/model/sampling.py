@@ -1,7 +1,5 @@
 """Sampling settings for text generation. Does not import torch."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

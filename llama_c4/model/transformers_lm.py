@@ -4,8 +4,6 @@ transformers gets only the fields of a config.json and tensors, never a folder o
 cannot download anything, unpickle a file or run a repository's code.
 """
 
-from __future__ import annotations
-
 import copy
 import io
 import re

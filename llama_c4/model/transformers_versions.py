@@ -6,8 +6,6 @@ shape, the weights do not load. This module covers the fields that change only t
 The fields are not translated, because a run that started with a misread field would resume as another model.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 from collections.abc import Iterator, Mapping

@@ -6,8 +6,6 @@ dict keeps its keys. The modules below also accept weights without the axis, as 
 Notation: N workers, B micro-batch size, T sequence length.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import torch

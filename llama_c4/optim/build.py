@@ -1,7 +1,5 @@
 """Build a run's optimizer: assign the parameters to groups, and the groups to a built-in rule or to custom classes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Any
 

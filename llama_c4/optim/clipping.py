@@ -4,8 +4,6 @@ In decentralized training, the gradients of N workers are the rows of one [N, D]
 clipped separately.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

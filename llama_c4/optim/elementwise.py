@@ -4,8 +4,6 @@ The formulas update the parameter x with its gradient g, the learning rate lr an
 at 0.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar

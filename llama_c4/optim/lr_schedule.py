@@ -8,8 +8,6 @@ Notation: `total` is the length of the run and `warmup` the warm-up length, both
 `min_lr_ratio`, and q in [0, 1] is the progress through the decay.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Callable, Sequence

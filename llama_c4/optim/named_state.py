@@ -9,8 +9,6 @@ A custom optimizer saves its own state dict; see `custom.state`. Older checkpoin
 optimizers, with the group options added.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any

@@ -15,8 +15,6 @@ The matrix is first divided by its Frobenius norm, which bounds its singular val
 Shapes: a stack has k matrices, each with a shorter side s and a longer side l.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import reduce
 

@@ -1,7 +1,5 @@
 """Assign the parameters of any model to parameter groups: by default, and by role or name in `optim.groups`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any

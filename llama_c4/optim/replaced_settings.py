@@ -1,7 +1,5 @@
 """Find the optimizer settings that `optim.groups` replaces for all the parameters that they apply to."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

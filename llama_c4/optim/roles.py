@@ -11,8 +11,6 @@
 A *bare* parameter belongs to no module of a known type, so only its name shows whether it is a table.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -14,8 +14,6 @@ This analysis does not apply to orthogonalized (Muon-style) updates or to sign d
 `dynamics.estimators.sharpness.norm_sharpness` covers these optimizers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import torch

@@ -4,8 +4,6 @@ A synchronous run in one process sends nothing, and on several ranks its traffic
 decentralized runs, it therefore counts as data parallelism among as many workers as those runs have.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain

@@ -1,7 +1,5 @@
 """The curves of runs as a table. Figures select and group runs by the same columns."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Sequence

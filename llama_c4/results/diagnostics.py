@@ -4,8 +4,6 @@ The checks cover failed runs (the loss is not finite), identical losses, roundin
 across seeds (`--noise`) that contradicts the data.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from statistics import fmean, median

@@ -3,8 +3,6 @@
 Blocks hold unescaped text, and only this module escapes it, so a run's name cannot become markup in either format.
 """
 
-from __future__ import annotations
-
 import html
 import json
 import math

@@ -1,7 +1,5 @@
 """Convert results to JSON values under their released keys, which may differ from the field names."""
 
-from __future__ import annotations
-
 from dataclasses import fields, is_dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Escape plain text for pdfLaTeX without packages. Greek letters and mathematical signs become formulas."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Preregister a research question before the first result, to separate confirmatory from exploratory findings."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from llama_c4.config.errors import CheckpointError, ConfigError

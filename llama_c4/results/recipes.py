@@ -1,7 +1,5 @@
 """Summarize recipes as dicts: settings, mean loss and confidence intervals."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from pathlib import Path

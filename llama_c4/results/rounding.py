@@ -3,8 +3,6 @@
 Labels stay exact until they are displayed, because JSON, CSV, `--baseline` and `--label` identify recipes by them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ Only final losses of complete schedules are used. Where a training curve crosses
 learning-rate decay.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Render a result table as aligned text, Markdown, CSV or LaTeX."""
 
-from __future__ import annotations
-
 import csv
 import io
 import sys

@@ -1,7 +1,5 @@
 """Break the cells of a table into lines, so that it fits a terminal or a page."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

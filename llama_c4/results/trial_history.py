@@ -4,8 +4,6 @@ The history is `trials.json`, in the parent folder of the baseline and the chang
 folders may be moved, renamed or reused.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Give the recipes that `llama-c4 tune` has chosen their tuning error and confidence level, from the study's files."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Find the layout of the cache that a saved config was trained on. An export has it in a comment of its config."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

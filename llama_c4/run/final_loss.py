@@ -1,7 +1,5 @@
 """Read the loss that a run returns to Hydra's callbacks and sweepers. Does not import torch."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 They evaluate the model, compare its training and evaluation forward passes, and record training dynamics.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A trunk is copied into the longer run's folder as its first metric records and a
 run is an ordinary interrupted run: it resumes like one, and no longer needs the shorter run.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

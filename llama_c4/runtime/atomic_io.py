@@ -5,8 +5,6 @@ process to lock the folder removes. All persistent output goes through this modu
 token caches and reports.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """Run a function in a child process group that never outlives its parent. Does not import torch."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal

@@ -9,8 +9,6 @@ kernels (torch 2.13), so every process would run the C++ compiler again.
     /tmp/llama_c4-compiled-UID/process-…/    private cache, locked by its process
 """
 
-from __future__ import annotations
-
 import atexit
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Build environment.json: the software and hardware needed to explain a run's results, without any secrets."""
 
-from __future__ import annotations
-
 import os
 import platform
 import socket

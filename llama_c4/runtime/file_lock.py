@@ -5,8 +5,6 @@ end when the file is closed. `flock` remains because other systems have no OFD l
 that processes of llama_c4 0.12 and earlier take and see.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

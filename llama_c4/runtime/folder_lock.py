@@ -1,7 +1,5 @@
 """An exclusive folder lock that the kernel releases when its process exits."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

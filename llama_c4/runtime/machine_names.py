@@ -4,8 +4,6 @@ The name ends the first line, because tables show only that line. The message in
 since reports quote that message; the file has a field for the host.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The outcome of a job, which every launcher derives and reports in the same way."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable, Sequence
 from typing import Literal, NamedTuple

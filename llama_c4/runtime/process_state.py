@@ -5,8 +5,6 @@ Commands and jobs own their process, so they leave process-wide settings in plac
 value `auto` never makes an irreversible change, such as reconfiguring the C heap.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -3,8 +3,6 @@
 Every kind of resumable work reports here, so a job can detect an attempt without progress, whatever it runs.
 """
 
-from __future__ import annotations
-
 _count = 0
 
 

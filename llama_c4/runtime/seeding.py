@@ -4,8 +4,6 @@ llama_c4 never draws from the global generators. Their state is checkpointed any
 them also resumes exactly.
 """
 
-from __future__ import annotations
-
 import hashlib
 import random
 from collections.abc import Iterator

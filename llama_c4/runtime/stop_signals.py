@@ -1,7 +1,5 @@
 """Graceful stopping on a signal or a deadline. The signal handler only sets a flag, which the training loop polls."""
 
-from __future__ import annotations
-
 import signal
 import threading
 import time

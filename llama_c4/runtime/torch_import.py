@@ -1,7 +1,5 @@
 """Contexts in which to import torch, which make the import faster and protect it from Ctrl-C."""
 
-from __future__ import annotations
-
 import atexit
 import gc
 import os

@@ -1,7 +1,5 @@
 """Use torch's private names without depending on them, because any release may rename or remove them."""
 
-from __future__ import annotations
-
 import torch
 
 from llama_c4.log import get_logger, log_once

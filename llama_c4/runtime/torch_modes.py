@@ -1,7 +1,5 @@
 """Contexts that change a model's or torch's modes and restore them afterwards."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext

@@ -1,7 +1,5 @@
 """Read and write losses.json, in which a study of `llama-c4 tune` records its runs."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, fields

@@ -7,8 +7,6 @@ stages/ROUND/plan.json     the round's runs
 stages/ROUND/losses.json   the losses of a search's round, once it has ended
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

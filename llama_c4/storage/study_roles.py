@@ -1,7 +1,5 @@
 """Find out which arm, size and role a run has in a study of `llama-c4 tune`, from the study's files."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -6,8 +6,6 @@ the same tokens after a resume, even if a callback has changed them or the numbe
 Notation: B sequences, T sequence length, V vocabulary size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

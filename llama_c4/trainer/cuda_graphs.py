@@ -12,8 +12,6 @@ mixing matrices must also repeat after a few updates, because each mixing matrix
 update may have thousands of micro-batches, so its graph covers only the gradient of one micro-batch.
 """
 
-from __future__ import annotations
-
 import gc
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence

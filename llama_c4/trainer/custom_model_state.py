@@ -3,8 +3,6 @@
 The built-in models use neither.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 

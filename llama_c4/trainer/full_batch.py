@@ -12,8 +12,6 @@ A checkpoint can be saved between any two micro-batches. It holds the gradient s
 losses of the completed micro-batches, a digest of the weights at which they were computed, and each rank's buffers.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

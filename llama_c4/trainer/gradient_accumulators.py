@@ -12,8 +12,6 @@ Measured on an update of 16,272 micro-batches:
 Notation: g is a gradient and s the running sum of its tensor.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol

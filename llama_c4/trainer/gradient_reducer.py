@@ -8,8 +8,6 @@ rank can therefore choose for itself, and a rank without data needs no dummy bat
 resumed run adds in the same order as an uninterrupted run.
 """
 
-# No `from __future__ import annotations`: DDP compares the annotations of a communication hook with classes.
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial

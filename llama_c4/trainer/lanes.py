@@ -4,8 +4,6 @@ A lane's state dict has the same format as that of the single-model engine, so a
 standalone, regardless of how it started.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

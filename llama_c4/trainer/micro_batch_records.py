@@ -6,8 +6,6 @@ Losses are computed at the weights before the update. Each file is written after
 like a checkpoint. On resume, files newer than the checkpoint are deleted, because their updates will be repeated.
 """
 
-from __future__ import annotations
-
 import math
 import zipfile
 from collections.abc import Callable

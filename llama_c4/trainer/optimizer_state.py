@@ -7,8 +7,6 @@ A *constant* is a numeric attribute that has not changed since construction, suc
 the ranks' states differ. The entry `constants` has them for each rank and each member of the optimizer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -7,8 +7,6 @@ one dict per rank:
     sources   for each tensor of that state, the index of the equal tensor in rank 0's state, or None
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from typing import Any

@@ -8,8 +8,6 @@ Such values exist if the checkpoint was saved in the middle of an update, or if 
 saving the checkpoint.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from pathlib import Path

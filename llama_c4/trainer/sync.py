@@ -11,8 +11,6 @@ the gradients overlaps the update's last backward pass; see `gradient_reducer`.
 An optimizer that needs a second gradient, such as SAM, gets a closure that repeats all of this within its step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """State the cost of a study's remaining work as one range, for its offer, its plan and its start."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from llama_c4.config.formatting import format_duration

@@ -1,7 +1,5 @@
 """Describe what a command would do to a study: what it reuses, what it trains, and what that costs."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from dataclasses import replace

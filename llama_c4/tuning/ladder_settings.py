@@ -1,7 +1,5 @@
 """List what a study's ladder varies besides the model's size, which confounds a comparison across sizes."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass

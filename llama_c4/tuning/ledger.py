@@ -4,8 +4,6 @@ A run's folder decides its outcome. The copy in losses.json stands in once the f
 folder's name, which ends in its recipe's identity, so keys with equal recipes share one run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, field
 from itertools import product

@@ -5,8 +5,6 @@ stages/STAGE/candidates.json has each arm's start, and the runs that differ from
 For the record of its runs, see storage/study_migration.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path

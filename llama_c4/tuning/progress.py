@@ -1,7 +1,5 @@
 """Describe the progress of a study in terms of its runs, sizes and arms, whichever jobs train them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Read what a command asks of a study: the arguments of `llama-c4 tune`, or a campaign file with a search."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -1,7 +1,5 @@
 """A study as `status`, `cancel` and `resume` see it."""
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """Name a study's sizes for readers. Folders, JSON and campaign files use the names of the stages instead."""
 
-from __future__ import annotations
-
 import math
 import re
 

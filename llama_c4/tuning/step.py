@@ -4,8 +4,6 @@ The step reads everything from the folder, and each of its writes is atomic. It 
 and the next step completes one that was killed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Store a configured study, and submit the jobs that it lacks. Jobs that are still useful stay in the queue."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Check that the arms of a study are scored on the baseline's validation tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from llama_c4.config.errors import DataError

@@ -1,7 +1,5 @@
 """The alignment measurement: resuming, sharing parts between processes, and the zero-noise case."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The curvature measurement: resuming eigenvalue searches, and the settings that identify a result."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import count
 from pathlib import Path

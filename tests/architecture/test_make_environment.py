@@ -1,7 +1,5 @@
 """make recovers from a failed or unsuitable .venv, and never deletes installed packages."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The package uses only those private names of other libraries that the development appendix lists."""
 
-from __future__ import annotations
-
 import ast
 import re
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """The invariants. Each check reaches the result of a finished run in another way, and asserts that both agree."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The project folder in which the toy runs train."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Build few rows that together contain given combinations of levels: a greedy covering array."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections import Counter

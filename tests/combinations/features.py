@@ -4,8 +4,6 @@ A factor is one choice, such as the optimizer, and its levels are the alternativ
 and describes a toy run of two epochs with four updates each.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Flag, auto
 

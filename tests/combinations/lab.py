@@ -1,7 +1,5 @@
 """A user's model, optimizer, callbacks, auxiliary loss, schedule and rule."""
 
-from __future__ import annotations
-
 import signal
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Train and read toy runs in the working directory, which the fixture `project` provides."""
 
-from __future__ import annotations
-
 import io
 import tempfile
 from contextlib import redirect_stdout

@@ -1,7 +1,5 @@
 """Choose the cases: a fixed selection by default, and all pairs of features with `--all-pairs SEED`."""
 
-from __future__ import annotations
-
 from tests.combinations.checks import CHECKS
 from tests.combinations.covering import build_rows, list_levels, list_main_levels, list_missing, list_pairs, select_rows
 from tests.combinations.features import Row, is_rejected, parse_level, parse_row

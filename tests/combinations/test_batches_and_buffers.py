@@ -1,7 +1,5 @@
 """Callbacks that change the batch, and models that keep statistics in buffers, train as in a plain float64 loop."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

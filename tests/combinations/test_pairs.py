@@ -1,7 +1,5 @@
 """Features work in combination, or the combination is rejected. `features.py` lists them."""
 
-from __future__ import annotations
-
 import pytest
 
 from llama_c4.commands.main import main

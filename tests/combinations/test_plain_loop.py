@@ -4,8 +4,6 @@ The loop takes only its tokens and its unscaled initial weights from llama_c4. I
 weight average, and it writes muP and CompleteP with explicit multipliers.
 """
 
-from __future__ import annotations
-
 import copy
 import itertools
 import math

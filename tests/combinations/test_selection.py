@@ -1,7 +1,5 @@
 """The generated cases cover what they claim to cover."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.combinations.checks import CHECKS

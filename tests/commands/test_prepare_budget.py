@@ -1,7 +1,5 @@
 """The budgets that `prepare` suggests, and those of the documented published runs, fit their corpora."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 

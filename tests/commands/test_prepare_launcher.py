@@ -1,7 +1,5 @@
 """`prepare` runs where it is typed, and warns about a launcher."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 

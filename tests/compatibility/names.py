@@ -1,7 +1,5 @@
 """List the names that this checkout offers its users, in the form of released_names.yaml."""
 
-from __future__ import annotations
-
 import argparse
 import inspect
 import pkgutil

@@ -3,8 +3,6 @@
 The mixed order depends on the sizes of files, so these are the same with every version of zlib and pyarrow.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import struct

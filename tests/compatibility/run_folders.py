@@ -1,7 +1,5 @@
 """Find the folders in which a command trains. A folder's name ends with a hash of the run's identity."""
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import chdir
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A layout keeps its order, because a cache is resumed, extended and rebuilt by reading its corpus again."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

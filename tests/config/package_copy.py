@@ -1,7 +1,5 @@
 """Copy the package and its config files, so that a test can damage or move them."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

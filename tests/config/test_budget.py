@@ -1,7 +1,5 @@
 """By default only a run's last batch is short, and a command whose batches `exact` also gives has that identity."""
 
-from __future__ import annotations
-
 import dataclasses
 import random
 

@@ -1,7 +1,5 @@
 """Formatting of values, durations and paths."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The settings of a Llama's optional features: validation, hints, names and the token budget."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Size-independent defaults of the published recipes: data, loaders, schedules, evaluation and runtime."""
 
-from __future__ import annotations
-
 import pytest
 
 from llama_c4.run.compose import compose_config

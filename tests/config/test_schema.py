@@ -1,7 +1,5 @@
 """The schema and the YAML files agree: every variant can be selected, and every choice is valid."""
 
-from __future__ import annotations
-
 import pytest
 
 from llama_c4.config.conf_files import group_choices

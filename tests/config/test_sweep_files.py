@@ -1,7 +1,5 @@
 """The sweeps in `sweeps/sweep/` are valid, and the archived ones have the published number of runs."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from functools import cache

@@ -1,7 +1,5 @@
 """A process finds its rank and world size under every launcher, and the rules use that world size."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

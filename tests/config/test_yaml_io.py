@@ -1,7 +1,5 @@
 """Saved settings round-trip exactly, with this reader and with other YAML readers."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Read or prepare the corpus in the folder `in` of the working directory, through each source that can mix it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

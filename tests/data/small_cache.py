@@ -1,7 +1,5 @@
 """Small token caches, written as real files: the fixture of the data and evaluation tests."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import threading

@@ -1,7 +1,5 @@
 """Small text corpora in C4's file layout, with matching configs and tokenizers."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from collections.abc import Iterable

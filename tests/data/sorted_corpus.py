@@ -1,7 +1,5 @@
 """Corpora that are sorted by source. Each source has its own letters, so any text shows where it is from."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import random

@@ -1,7 +1,5 @@
 """Reading a token cache: reads across shards, and detection of every kind of corruption."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Matching a cache to a config and a token budget: the reported differences and the suggested overrides."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The fixed set: repeated passes over the first sequences of a cache."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Fixed set files: their tokens, attention segments and verification."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Caches, loaders and training with token ids above 65,535."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Caches with one padded document per row, and vocabularies below the tokenizer's."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

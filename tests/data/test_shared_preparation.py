@@ -1,7 +1,5 @@
 """The working folder of a token cache tolerates the processes that wait for its lock."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

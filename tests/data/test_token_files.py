@@ -1,7 +1,5 @@
 """Token files in the published format: validation, packing into a cache, and fixed sets."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`data=tokens` on Parquet and Arrow files with a column `input_ids`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

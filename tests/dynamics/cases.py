@@ -1,7 +1,5 @@
 """A tiny Llama with ragged batches, its dense float64 Hessian, and models whose curvature is known in closed form."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 from typing import final

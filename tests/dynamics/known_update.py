@@ -1,7 +1,5 @@
 """An update of the tiny Llama whose gradient, step and weight decay are known."""
 
-from __future__ import annotations
-
 import torch
 
 from llama_c4.dynamics.estimators.gradient_noise import NoiseAverage

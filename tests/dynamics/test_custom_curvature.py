@@ -1,7 +1,5 @@
 """Curvature of custom models, against finite differences of the user's own module in float64."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

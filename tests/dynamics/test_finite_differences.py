@@ -1,7 +1,5 @@
 """Finite-difference HVPs against the dense Hessian: step size, order, zero tensors and noise."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Flat vectors, blocks, and sums in float64."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Gauss-Newton products against J'BJ, and against the Hessian where the logits are linear in the weights."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor, nn

@@ -1,7 +1,5 @@
 """Exact HVPs, compared with the dense Hessian of a tiny Llama and with closed forms."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor, nn

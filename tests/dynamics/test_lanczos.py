@@ -1,7 +1,5 @@
 """Lanczos against dense eigenvalues: extremes, spurious copies, residuals, resuming and warm starts."""
 
-from __future__ import annotations
-
 import io
 import math
 

@@ -1,7 +1,5 @@
 """Diagonal blocks, scaling and noise of linear operators."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Memory use of Hessian-vector products, measured with the torch profiler."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable
 from itertools import accumulate

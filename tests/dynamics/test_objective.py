@@ -1,7 +1,5 @@
 """The mean loss over a probe set: weighting, gradients, weight perturbation and sampling errors."""
 
-from __future__ import annotations
-
 import statistics
 
 import pytest

@@ -1,7 +1,5 @@
 """Passes that are split across ranks: equal statistics, shared work, restored models and recoverable errors."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Probe set files round-trip, and invalid files are rejected."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

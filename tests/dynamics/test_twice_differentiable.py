@@ -1,7 +1,5 @@
 """Switching a model to twice-differentiable backends, and restoring the originals."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

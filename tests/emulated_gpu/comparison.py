@@ -3,8 +3,6 @@
 The GPUs are real if this machine has enough of them, and emulated otherwise.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Sequence

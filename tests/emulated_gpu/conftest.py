@@ -1,7 +1,5 @@
 """Fixtures that count a GPU's launches, synchronizations and memory, and that compare its values with the CPU's."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path

@@ -3,8 +3,6 @@
 A switch applies to the calling process, from the call on.
 """
 
-from __future__ import annotations
-
 import ctypes
 from functools import cache
 

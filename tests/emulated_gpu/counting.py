@@ -1,7 +1,5 @@
 """Count the launches, synchronizations and memory of training on the emulated GPU."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 from unittest.mock import patch

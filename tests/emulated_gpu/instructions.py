@@ -1,7 +1,5 @@
 """Count the machine instructions of Triton kernels, with the assembler and disassembler that Triton ships."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

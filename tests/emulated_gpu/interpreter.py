@@ -5,8 +5,6 @@ element. These patches supply the three, and let kernels work directly on the de
 of the torch and Triton versions that `library/requirements.txt` pins.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -3,8 +3,6 @@
 Each takes the operator's arguments and returns its leading outputs. Attention tensors are [B, H, T, K].
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """A machine with emulated GPUs: a fork server whose commands use the CUDA build of torch and the stub library."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import tempfile

@@ -6,8 +6,6 @@ computes the values, on tensors that alias the same memory. During CUDA graph ca
 raw addresses, and a replay runs the record, so stale addresses and frozen scalars give wrong numbers as on a GPU.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import cache

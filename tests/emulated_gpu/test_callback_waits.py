@@ -1,7 +1,5 @@
 """A callback that reads no value lets the host run ahead of the GPU, and an observer's changes still fail the run."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

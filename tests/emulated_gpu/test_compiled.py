@@ -1,7 +1,5 @@
 """Compiled bfloat16 runs, the default on GPUs, give the losses of an eager CPU run."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from functools import partial

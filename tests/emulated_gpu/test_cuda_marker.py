@@ -1,7 +1,5 @@
 """The tests that are marked `cuda` pass on the emulated GPU."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from xml.etree import ElementTree

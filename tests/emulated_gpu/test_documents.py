@@ -1,7 +1,5 @@
 """Document masking and sliding-window attention, compiled for a GPU."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A full-batch run records the same training dynamics on GPUs as on the CPU."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """The emulated GPU itself: its values, its NCCL and its failure switches. Other tests rely on these."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """CUDA graphs in every engine: few launches remain on the host, and no call violates the capture rules."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable
 from typing import Any

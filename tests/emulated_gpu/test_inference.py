@@ -1,7 +1,5 @@
 """A Hugging Face checkpoint generates, is scored on tasks and is fine-tuned on a GPU as on the CPU."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The comparisons on the emulated GPU fail for errors that CPU tests cannot see."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs in one process do not keep the GPU memory of earlier runs."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Sequence
 from unittest.mock import patch

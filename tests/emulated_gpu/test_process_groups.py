@@ -1,7 +1,5 @@
 """The backends and the GPU of a run's process group."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

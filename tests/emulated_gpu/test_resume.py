@@ -1,7 +1,5 @@
 """A run stops and resumes on GPUs, and its checkpoint moves between GPUs and the CPU."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Memory traffic and instruction counts of the kernels that torch.compile generates."""
 
-from __future__ import annotations
-
 import io
 import math
 from contextlib import redirect_stdout

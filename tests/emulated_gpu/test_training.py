@@ -1,7 +1,5 @@
 """Every engine and built-in optimizer gives the losses of one CPU process on one and on several GPUs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

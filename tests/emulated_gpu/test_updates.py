@@ -1,7 +1,5 @@
 """GPU behaviour of training: kernel launches, host syncs, recompilation, peak memory and CUDA graphs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

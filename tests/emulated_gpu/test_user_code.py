@@ -1,7 +1,5 @@
 """What users bring to a GPU run: extra state, TF32 settings, their own `srun` options and another torch version."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The GPU memory of custom models and auxiliary losses is measured, and their default batch sizes fit."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Fixtures for the micro run, and for commands that run in a separate process."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

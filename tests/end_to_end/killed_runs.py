@@ -8,8 +8,6 @@ uniformly drawn number of stop polls. Polls are unevenly spaced and times vary, 
 planned. It then dies in the last update, so that only the attempt after all kills finishes the run.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import os

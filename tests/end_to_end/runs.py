@@ -1,7 +1,5 @@
 """Helpers that stop runs and compare them by their records (without timings) and final checkpoint."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

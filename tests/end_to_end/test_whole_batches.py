@@ -1,7 +1,5 @@
 """Runs with whole batches extend, branch and pool, and stored work keeps the short batches that it began with."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Fused and reference attention agree in values and gradients, and the reference has second derivatives."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

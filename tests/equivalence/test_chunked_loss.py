@@ -1,7 +1,5 @@
 """The chunked cross-entropy against the plain implementation and against the definition."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Deterministic mode at realistic shapes, because some kernels are deterministic only for small inputs."""
 
-from __future__ import annotations
-
 import hashlib
 import multiprocessing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A checkpoint resumes correctly with a different optimizer kernel and on a different device."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

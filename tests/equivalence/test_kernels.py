@@ -1,7 +1,5 @@
 """Optimizer kernels, torch.compile and repeated runs agree with each other and with a reference loop."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Gradient accumulation with the real model: gradient, loss and step do not depend on the micro-batch split."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

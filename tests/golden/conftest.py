@@ -3,8 +3,6 @@
 `pytest tests/golden --update-golden` regenerates them. The commit message must then explain why they changed.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Golden losses and gradient norms: 20 updates of a tiny Llama in float64."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Golden curves of both recipes in float64, which cover composition, the loader, the schedule and the training loop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Fixtures for a real SLURM, and for the campaigns that tests launch."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator
 from pathlib import Path

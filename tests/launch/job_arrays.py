@@ -1,7 +1,5 @@
 """Helpers that build job arrays, run them and wait for their effects."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path

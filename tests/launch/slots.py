@@ -1,7 +1,5 @@
 """Fast job functions that replace training in tests. Each logs its progress to a file in the job folder."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A command that trains its runs one after another says once how to use the machine's other GPUs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

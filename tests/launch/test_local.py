@@ -1,7 +1,5 @@
 """The `local` and `debug` launchers: the file-based queue, and processes that outlive their driver."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -1,7 +1,5 @@
 """The local launcher's order of jobs, and its driver's sleep. Processes that never exit stand in for the jobs."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Fast work units that replace analyses in tests. Each counts its calls in a file."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A small Llama with the training kernels, its batches, and a reference loss from its logits."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

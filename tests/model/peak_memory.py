@@ -1,7 +1,5 @@
 """Measure the peak memory of training on the CPU."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import accumulate
 

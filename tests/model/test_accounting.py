@@ -1,7 +1,5 @@
 """Parameter counts, FLOPs and memory estimates, against published sizes and measured allocations."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from typing import Any

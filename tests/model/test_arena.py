@@ -1,7 +1,5 @@
 """The arena: layout, padding, views and error handling."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

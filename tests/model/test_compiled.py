@@ -1,7 +1,5 @@
 """The compiled training loss."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """The fast path computes the same function as Llama's ordinary modules, and runs only while that is true."""
 
-from __future__ import annotations
-
 import copy
 import functools
 from collections.abc import Callable

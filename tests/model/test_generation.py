@@ -1,7 +1,5 @@
 """Generation: the KV cache against full forward passes, and sampling against its probabilities."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Hooks fire with the expected values in every kind of forward pass, and can be detected."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

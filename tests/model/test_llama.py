@@ -1,7 +1,5 @@
 """The Llama model: state dict keys, initialization, causality and input validation."""
 
-from __future__ import annotations
-
 import copy
 import random
 

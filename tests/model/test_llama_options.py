@@ -1,7 +1,5 @@
 """Grouped-query attention, head_dim, the untied head, QK-norm and RoPE scaling, against independent implementations."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

@@ -3,8 +3,6 @@
 `.ci/installed` also runs this file with the oldest supported transformers, so it uses no other test module.
 """
 
-from __future__ import annotations
-
 from importlib import metadata
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A Llama with the training kernels supports torch.func, higher derivatives, casts and pickling."""
 
-from __future__ import annotations
-
 import pickle
 
 import pytest

@@ -1,7 +1,5 @@
 """A model with a worker axis equals N separate models: values, derivatives and initial weights."""
 
-from __future__ import annotations
-
 import random
 from typing import Literal
 

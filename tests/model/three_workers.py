@@ -1,7 +1,5 @@
 """A small Llama with three packed workers, and its batches."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import torch

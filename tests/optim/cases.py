@@ -1,7 +1,5 @@
 """Test cases for all optimizers: configs, and deterministic gradients for a tiny Llama."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

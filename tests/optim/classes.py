@@ -1,7 +1,5 @@
 """Custom optimizers with the habits and mistakes of real ones."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """A subclass of Llama with an additional embedding and matrix."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import nn

@@ -4,8 +4,6 @@ They are written from the definitions. Orthogonalization applies the polynomials
 whereas the implementation uses matmuls.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ Each class trains a toy Llama with its default arguments through the real engine
 from several checkpoint files. The survey takes minutes, so CI runs only a few classes (test_libraries.py).
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import logging

@@ -1,7 +1,5 @@
 """AccumAdamW against a reference that is computed from the gradient history."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

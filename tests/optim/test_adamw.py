@@ -1,7 +1,5 @@
 """AdamW as built from the configuration, against a float64 reference written from the equations."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Gradient norm and clipping factor against plain float64 arithmetic."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -3,8 +3,6 @@
 `test_libraries.py` covers the optimizers of other libraries, such as `optim=soap`, which follow their own rules.
 """
 
-from __future__ import annotations
-
 import copy
 import io
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`optim.groups`: selection, errors, and agreement with separately configured optimizers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

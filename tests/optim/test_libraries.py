@@ -1,7 +1,5 @@
 """Optimizers of other libraries, selected by config, match a plain PyTorch loop in float64 and resume exactly."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable
 from typing import Any

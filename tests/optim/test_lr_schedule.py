@@ -1,7 +1,5 @@
 """Learning-rate schedules at worked points. Positions are in targets, with 8 targets per update."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Muon-style optimizers: parameter groups, momentum schedules, normalization, and agreement with torch's Muon."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

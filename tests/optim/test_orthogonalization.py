@@ -1,7 +1,5 @@
 """Orthogonalization iterations against their published output ranges and against the SVD."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

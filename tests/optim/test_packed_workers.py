@@ -1,7 +1,5 @@
 """Packed workers: built-in optimizers match N independent runs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

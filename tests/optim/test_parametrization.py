@@ -1,7 +1,5 @@
 """muP and CompleteP: the factors, their equivalence to explicit multipliers, and the coordinate check."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from functools import cache

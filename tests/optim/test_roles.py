@@ -1,7 +1,5 @@
 """Roles of the parameters of built-in and custom models, and the matrix optimizers' use of them."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import numpy as np

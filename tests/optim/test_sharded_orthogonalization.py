@@ -1,7 +1,5 @@
 """Orthogonalization that is split across ranks gives the step of one process, with a share of the FLOPs."""
 
-from __future__ import annotations
-
 import copy
 from itertools import product
 from typing import Any

@@ -1,7 +1,5 @@
 """The speedrun optimizer: ANVIL on banks, per-parameter Adam settings, and step counts that scale with the run."""
 
-from __future__ import annotations
-
 import io
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """On a quadratic, SGD and its momentum variants are stable up to a curvature that is known in closed form."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """The speedrun model and its optimizers give the values of the record's code. README.md describes their origin."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Mapping

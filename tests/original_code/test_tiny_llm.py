@@ -1,7 +1,5 @@
 """`prepare` and `train` give the numbers that tiny-llm's own trainer logged. README.md describes their origin."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Next to decentralized runs, synchronous training counts as one all-reduce per update."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

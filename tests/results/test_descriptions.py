@@ -1,7 +1,5 @@
 """Ranking recipes and summarizing the ranking, mostly on published losses."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from pathlib import Path

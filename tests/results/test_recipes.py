@@ -1,7 +1,5 @@
 """The rows of `llama_c4.recipes`."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 import sys

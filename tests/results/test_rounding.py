@@ -1,7 +1,5 @@
 """A search's values are rounded for people, and stay exact for programs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`llama-c4 compare` and the report on stored task results."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Stand-ins for the training function and the token caches of a sweep."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

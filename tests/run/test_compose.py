@@ -1,7 +1,5 @@
 """Composition: presets, override precedence, parsing of values, and saved configurations."""
 
-from __future__ import annotations
-
 import dataclasses
 import shutil
 import warnings

@@ -1,7 +1,5 @@
 """A repeated sweep must not silently skip finished runs that lack the outputs which it requests."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

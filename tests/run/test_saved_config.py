@@ -1,7 +1,5 @@
 """Composing a run from a saved config, with `--config-path` and `--config-name`."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from pathlib import Path

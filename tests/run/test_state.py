@@ -1,7 +1,5 @@
 """The action for every combination of a run folder's state and the settings that concern it."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

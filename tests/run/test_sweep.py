@@ -1,7 +1,5 @@
 """Sweeps: all jobs are validated first, each equals the single run, and one failure does not stop the others."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

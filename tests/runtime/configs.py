@@ -1,7 +1,5 @@
 """Build the runtime section of a config without composing it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from llama_c4.config.schema import RuntimeConfig

@@ -1,7 +1,5 @@
 """Files and folders are written atomically, whatever interrupts the write."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """Results, errors and lifetime of a child process."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

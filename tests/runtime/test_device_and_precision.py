@@ -1,7 +1,5 @@
 """The settings that `build_runtime` resolves, applies and rejects."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A failure names its machine once, on the first line, and the name can be removed again."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

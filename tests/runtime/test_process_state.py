@@ -1,7 +1,5 @@
 """Temporary changes of the environment."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

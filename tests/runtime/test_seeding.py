@@ -1,7 +1,5 @@
 """Keyed generators, and saving and restoring the global RNG state."""
 
-from __future__ import annotations
-
 import io
 import random
 from typing import Any

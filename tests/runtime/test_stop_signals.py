@@ -1,7 +1,5 @@
 """Stop requests, tested with real signals to the test process."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """`SkipIfMissing` handles missing names and nothing else, also in compiled code."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor

@@ -1,7 +1,5 @@
 """`full_precision` with each of torch's ways to allow TF32, `default_torch_modes` and `preserve_buffers`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from typing import Any

@@ -1,7 +1,5 @@
 """Functions for tests to run in child processes. Does not import torch."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

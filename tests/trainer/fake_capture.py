@@ -1,7 +1,5 @@
 """CUDA graph capture without a GPU."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reference implementation of packed training: plain loops over workers and tensors, written from the formulas."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Test doubles that record the training loop's calls."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from copy import deepcopy

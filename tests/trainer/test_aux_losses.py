@@ -1,7 +1,5 @@
 """Auxiliary losses are compiled with the model where they allow it, and give the values of eager code."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """An optimizer's closure in one process: the examples SAM and Sophia against plain loops, in float64."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import deepcopy
 from functools import partial

@@ -1,7 +1,5 @@
 """torch.compile: only the full shape is compiled, once, with unchanged numbers and state dict keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """CUDA graph engines match the eager engines, including for updates that cannot be replayed."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext

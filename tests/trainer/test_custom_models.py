@@ -1,7 +1,5 @@
 """Custom models in the training engines, against a plain PyTorch loop."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Deferred divergence checks: no host synchronization between log records, and nothing diverged is logged or saved."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The full-batch engine computes the exact gradient of the fixed set, in any order and across interruptions."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from copy import deepcopy
 from itertools import product

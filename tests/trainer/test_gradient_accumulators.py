@@ -1,7 +1,5 @@
 """Gradient accumulators meet their error bounds, and fixed-point sums are independent of order and ranks."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 All cases of a world size run in one process group, through the training loop.
 """
 
-from __future__ import annotations
-
 import copy
 import gc
 import weakref

@@ -1,7 +1,5 @@
 """An update reads no tensor values, which would force a host synchronization on a GPU."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A lane of a pack equals a standalone run, and state can move between the two at any point."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`run.log` turns arrays into histograms with NumPy's counts, and figures into files."""
 
-from __future__ import annotations
-
 import io
 import sys
 from pathlib import Path

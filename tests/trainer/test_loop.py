@@ -1,7 +1,5 @@
 """The training loop: order of events, stop points, and exact resumption."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """An observer sees the mean gradient and the weights before and after a step, and changes nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """The hook before the optimizer step, and user code that decides which parameters take a step."""
 
-from __future__ import annotations
-
 import math
 from copy import deepcopy
 from typing import Any

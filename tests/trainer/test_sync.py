@@ -1,7 +1,5 @@
 """The synchronous engine: loss normalization, clipping, divergence and checkpoints."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

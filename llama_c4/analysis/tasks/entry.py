@@ -1,7 +1,5 @@
 """The Python entry point for lm-evaluation-harness. Importable without the harness."""
 
-from __future__ import annotations
-
 import importlib.util
 from pathlib import Path
 from typing import TYPE_CHECKING

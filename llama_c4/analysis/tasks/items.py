@@ -1,7 +1,5 @@
 """Convert the harness's samples to per-item records, and aggregate those to scores with confidence intervals."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence

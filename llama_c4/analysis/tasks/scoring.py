@@ -3,8 +3,6 @@
 Notation: B batch size, T sequence length, V vocabulary size.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence

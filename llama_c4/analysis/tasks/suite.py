@@ -1,7 +1,5 @@
 """Load the tasks that `--tasks` names, and evaluate models on them with the prompts and seeds of the harness."""
 
-from __future__ import annotations
-
 import glob
 import logging
 import random

@@ -4,8 +4,6 @@ The manifest (see `data/cache.py`) records the corpus, tokenizer, shuffle, vocab
 the source texts and the tokenizer do not affect the tokens, so they are stored separately in `places.json`.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import os

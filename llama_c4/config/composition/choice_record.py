@@ -3,8 +3,6 @@
 They are settings so that every launcher, checkpoint and export carries them, but they are not part of the recipe.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Complete overrides in the shell, including launchers and sweepers. Only those two import Hydra, which is slow."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

@@ -5,8 +5,6 @@ The settings of the built-in model that a custom model replaces move to `preset.
 back, and other models may interpolate them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from functools import cache

@@ -6,8 +6,6 @@ evidence is Hydra's record of the application's files, and every difference from
 replaces the remaining values, with a warning.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial

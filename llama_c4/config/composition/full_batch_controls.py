@@ -9,8 +9,6 @@ That can give fewer evaluations.
 A control ignores `training.batch_tokens` in a file. There, `preset.batch_tokens` sets the model's default instead.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from fractions import Fraction

@@ -4,8 +4,6 @@ The merged defaults list is cached per set of group choices, and each job of a s
 The cache matters because merging takes more than ten times as long as all other work to plan a job.
 """
 
-from __future__ import annotations
-
 import copy
 import pickle
 import re

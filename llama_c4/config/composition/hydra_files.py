@@ -1,7 +1,5 @@
 """Hydra plugins that find and read the built-in and the user's config files."""
 
-from __future__ import annotations
-
 import io
 import pickle
 import re

@@ -4,8 +4,6 @@ Launcher and sweeper plugins take a `HydraContext`, which consists of a config l
 public implementation of either, and no public way to nest applications.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Validate the `hydra` node of a config, fill in its runtime values, and map its directories to the run folder."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

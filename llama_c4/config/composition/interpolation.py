@@ -1,7 +1,5 @@
 """Resolve a config's interpolations key by key, so that every failure can be reported; define `${calc:…}`."""
 
-from __future__ import annotations
-
 import ast
 import math
 import operator

@@ -7,8 +7,6 @@ the suffix in their defaults lists, so they still include each other.
 A *name* is a file's path below a config folder, without `.yaml`, such as `optim/soap`.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ A source run, a tokenizer, a token cache and the presets each replace the values
 differ in what counts as a choice, and these rules determine run identities: changing one renames existing runs.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Sequence
 from enum import Enum, auto

@@ -3,8 +3,6 @@
 Reports call the runs of mine.yaml `config_name=mine`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ These are the commit, the EOS token, the vocabulary size and the default cache f
 with the tokenizer provides them, so training needs neither the network nor the tokenizer's files.
 """
 
-from __future__ import annotations
-
 import glob
 import os
 import re

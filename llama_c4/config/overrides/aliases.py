@@ -1,7 +1,5 @@
 """Alternative spellings of overrides: aliases, `--key=value` flags and Python literals. Does not import Hydra."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 Some variants have no file, and are selected only by `GROUP.name`. `folders` holds the user's config directories.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from difflib import get_close_matches

@@ -4,8 +4,6 @@ Without the quotes, Hydra would read `run.name=1E234` as a number. `+` and `++` 
 settings, because the schema decides which keys exist.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field

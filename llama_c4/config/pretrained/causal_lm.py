@@ -4,8 +4,6 @@ Its settings hold the fields of its config.json, so a run needs neither its sour
 from a stranger. They are accepted only if they can select nothing but an architecture of the installed transformers.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Collection, Iterator, Mapping

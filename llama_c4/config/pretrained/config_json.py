@@ -5,8 +5,6 @@ variant of the architecture, so it is rejected too, unless the user lists it in 
 defaults of transformers.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Collection, Mapping

@@ -1,7 +1,5 @@
 """Download single files of a model from the Hugging Face Hub, through the standard client and its cache."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import logging

@@ -1,7 +1,5 @@
 """Read the vocabulary and the EOS token of a tokenizer, from a local folder or the Hugging Face Hub."""
 
-from __future__ import annotations
-
 import filecmp
 import json
 import os

@@ -1,7 +1,5 @@
 """The `dynamics` section: which measurements run during training, and what each needs."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal, NamedTuple, cast
 
 from llama_c4.config.schema.base import PositiveInt, frozen, observation

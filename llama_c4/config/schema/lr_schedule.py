@@ -1,7 +1,5 @@
 """The `lr_schedule` section: the learning-rate schedules."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from pydantic import Field

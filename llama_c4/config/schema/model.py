@@ -1,7 +1,5 @@
 """The `model` section: the Llama, the speedrun architecture and custom models."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from pydantic import Field

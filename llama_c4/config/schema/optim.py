@@ -1,7 +1,5 @@
 """The `optim` section: the optimizers and their parameter groups."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import AfterValidator, Field

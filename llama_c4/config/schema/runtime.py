@@ -1,7 +1,5 @@
 """The `runtime` section: seeds, precision, devices and kernels."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from llama_c4.config.schema.base import Seed, frozen, machine, observation, recipe

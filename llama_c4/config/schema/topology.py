@@ -1,7 +1,5 @@
 """The `topology` section: one model, or the workers of decentralized training."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from pydantic import Field

@@ -1,7 +1,5 @@
 """Settings that apply only if another setting of their section has certain values."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from llama_c4.config.formatting import format_value

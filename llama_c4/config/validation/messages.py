@@ -1,7 +1,5 @@
 """Translate pydantic's validation errors into messages that give the key, the value, the expectation and a fix."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Mapping

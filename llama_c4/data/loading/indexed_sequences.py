@@ -3,8 +3,6 @@
 Validation reads its data this way. Unlike in training, a partial final sequence is padded and included.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import numpy as np

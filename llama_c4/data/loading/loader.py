@@ -10,8 +10,6 @@ indexing into shards that are already in memory delivers hundreds of millions of
 models consume.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Protocol
 

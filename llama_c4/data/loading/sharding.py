@@ -10,8 +10,6 @@ With `split`, a stream position counts the sequences of all workers. Otherwise i
 If the workers are spread over ranks, positions stay the same, and a rank's batches have only its own workers' rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, final
 

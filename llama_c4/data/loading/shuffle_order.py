@@ -11,8 +11,6 @@ Permutations come from NumPy's PCG64, seeded with `SeedSequence([seed, purpose, 
 releases. With several passes (`data.passes`), pass k >= 1 uses `SeedSequence([seed, purpose, counter, k])`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from copy import copy

@@ -3,8 +3,6 @@
 The stream reads one `Span` at a time, and converts sequences to int64 only when it assembles a batch.
 """
 
-from __future__ import annotations
-
 import hashlib
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping

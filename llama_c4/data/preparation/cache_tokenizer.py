@@ -1,7 +1,5 @@
 """Obtain the tokenizer of a text cache, and compare it with the configured tokenizer."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 from collections.abc import Mapping

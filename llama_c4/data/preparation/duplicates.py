@@ -1,7 +1,5 @@
 """Keep the validation documents out of the training split."""
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Count the validation documents that also occur, token for token, in the training split."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Iterable, Iterator

@@ -6,8 +6,6 @@ therefore starts at a document boundary, and the last target of a complete docum
 document.
 """
 
-from __future__ import annotations
-
 import math
 import shutil
 from collections.abc import Callable, Iterable, Iterator

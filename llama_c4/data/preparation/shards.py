@@ -1,7 +1,5 @@
 """Write the tokens of a split to shards, so that writing can resume at any shard boundary."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Shuffle, tokenize and write one split of a text corpus, resuming after its existing full shards."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Iterator

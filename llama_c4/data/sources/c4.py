@@ -1,7 +1,5 @@
 """Stream English C4 from the Hugging Face Hub, at a pinned commit."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Generator
 from contextlib import closing

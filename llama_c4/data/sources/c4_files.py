@@ -1,7 +1,5 @@
 """Read English C4 from local gzipped JSON Lines files, selected by their Hub names or by a glob."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Generator
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Read a custom corpus from a user-defined class that yields texts."""
 
-from __future__ import annotations
-
 import inspect
 import json
 from collections.abc import Generator, Iterable

@@ -3,8 +3,6 @@
 A dataset folder is a copy of a Hugging Face repository, or the output of `save_to_disk`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

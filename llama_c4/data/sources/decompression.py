@@ -1,7 +1,5 @@
 """Detect a file's container format from its first bytes, and decompress gzip, zstd, xz or bzip2 while hashing it."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import hashlib

@@ -3,8 +3,6 @@
 The position in the file would be exact, but it depends on the readers' buffers and on interruptions.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterator
 from contextlib import suppress

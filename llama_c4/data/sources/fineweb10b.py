@@ -4,8 +4,6 @@ The formats are those of `token_files` and `token_tables`, and the `train_tokens
 sequence packing was already applied.
 """
 
-from __future__ import annotations
-
 import glob
 import hashlib
 from collections.abc import Callable, Iterator

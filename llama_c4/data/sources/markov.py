@@ -9,8 +9,6 @@ H(p) is a lower bound on any model's expected loss. The mean of -ln p over n tok
 `entropy_std` / sqrt(n).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, final
 

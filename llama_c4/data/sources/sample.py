@@ -4,8 +4,6 @@ The texts are public-domain works of the United States government. They are spli
 page.
 """
 
-from __future__ import annotations
-
 import hashlib
 import importlib.util
 import re

@@ -3,8 +3,6 @@
 A single emoji makes a Python `str` take four bytes for every character.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterable, Iterator
 

@@ -4,8 +4,6 @@ A cache of encoded words (`word_encoder.py`) is used if it gives exactly the sam
 otherwise that library encodes the text.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -4,8 +4,6 @@ Each worker is a fresh interpreter with its own pipes. A forked worker would han
 threads, and workers that share pipes would keep running after the parent is killed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import pickle
 import queue

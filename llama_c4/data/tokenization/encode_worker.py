@@ -4,8 +4,6 @@ It reads pickles from stdin (the encoder settings, then batches of documents) an
 stdout. Stdin closes even if the parent is killed, so a worker outlives its parent by at most one batch.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pickle

@@ -3,8 +3,6 @@
 In a document, text that spells a special token, such as `</s>`, is encoded as plain text.
 """
 
-from __future__ import annotations
-
 import codecs
 import hashlib
 import re

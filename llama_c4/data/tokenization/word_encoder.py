@@ -12,8 +12,6 @@ The `tokenizers` library handles all other tokenizers, and texts that contain an
 (GPT-NeoX).
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 import unicodedata

@@ -23,8 +23,6 @@ minimizer a_star and the third derivative φ'''.
 Notation: D = number of parameters.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -20,8 +20,6 @@ same micro-batches as the training run of interest.
 Notation: n = number of micro-batches, w = total number of targets.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any

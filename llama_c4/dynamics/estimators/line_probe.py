@@ -10,8 +10,6 @@ and reports its residual. The search for the minimum is limited to the measured 
 Notation: D = number of parameters.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

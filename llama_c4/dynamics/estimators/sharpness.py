@@ -23,8 +23,6 @@ iteration ends in a local maximum, so the result is a lower bound.
 Notation: D = number of parameters.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ not the quadrature error.
 Notation: D = number of parameters, k = Lanczos steps.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Callable, Sequence

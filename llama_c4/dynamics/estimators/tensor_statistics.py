@@ -16,8 +16,6 @@ optimizer orthogonalizes, and nothing about training dynamics.
 Notation: D = number of parameters, m = rows, n = columns.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass

@@ -6,8 +6,6 @@ with the text.
 Notation: M = number of sequences, T = tokens per sequence.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Measurement schedules. They depend only on the update number, so resuming does not shift them. Imports no torch."""
 
-from __future__ import annotations
-
 from llama_c4.config.schema import DYNAMICS_NEEDS, Cadence, DynamicsConfig
 
 

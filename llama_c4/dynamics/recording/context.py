@@ -6,8 +6,6 @@ measured on the probe set is stored as `KEY_error`. docs/appendix/formats.md def
 Notation: D = number of parameters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any

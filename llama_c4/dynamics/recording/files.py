@@ -11,8 +11,6 @@ An update's files are written atomically and before its row. A resumed run delet
 checkpoint and measures those updates again, so each row appears exactly once.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Mapping

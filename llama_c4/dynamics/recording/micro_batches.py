@@ -6,8 +6,6 @@ it measures an update or saves a checkpoint, so the rows in a checkpoint do not 
 Notation: n = number of micro-batches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial

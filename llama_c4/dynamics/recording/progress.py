@@ -5,8 +5,6 @@ finished searches and the state of the active search. That state is a dict of pl
 updates in place and resumes from.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

@@ -11,8 +11,6 @@ With several ranks, rank 0 holds all model-sized vectors. If exact Hessian-vecto
 Notation: D = number of parameters.
 """
 
-from __future__ import annotations
-
 import time
 import warnings
 from collections.abc import Callable, Collection, Iterator, Sequence

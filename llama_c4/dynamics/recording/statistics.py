@@ -6,8 +6,6 @@ the probe set.
 Notation: D = number of parameters.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Notation: D = number of parameters.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 from dataclasses import dataclass

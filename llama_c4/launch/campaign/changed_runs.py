@@ -1,7 +1,5 @@
 """Find the runs whose results have changed since a promotion or an interim analysis used them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Describe the work of a stored campaign, from whose cost a resumed campaign derives its jobs' time limits."""
 
-from __future__ import annotations
-
 from llama_c4.config.stored import load_config
 from llama_c4.launch.campaign.driver import Campaign
 from llama_c4.launch.campaign.plans import read_candidates

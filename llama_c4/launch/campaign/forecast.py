@@ -4,8 +4,6 @@ At each promotion, a campaign records the prediction for its next stage and chec
 `llama-c4 scaling --predict` describes its runs with `parse_targets`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ A preset selects built-in config files, and sets the values that the user chose 
 needs none of the user's files, and all other values still follow a choice such as `model=50m`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from collections.abc import Collection, Mapping, Sequence

@@ -6,8 +6,6 @@ Exactly equal losses are ordered by the tie-breaker keys (lower is better) and t
 so a ranking never depends on the order in which runs finish.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Take jobs out of the queue that a campaign or study has submitted before their runs were known."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from pathlib import Path

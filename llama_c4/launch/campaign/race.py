@@ -5,8 +5,6 @@ runs' losses and the earlier analyses, so it is reproduced if its job is killed 
 describes the settings.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path

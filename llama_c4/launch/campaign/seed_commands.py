@@ -3,8 +3,6 @@
 They can name a SLURM account and absolute paths, so only a terminal shows them, and never a page or an export.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from pathlib import Path

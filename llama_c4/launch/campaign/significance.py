@@ -1,7 +1,5 @@
 """Test whether the loss differences between the recipes of a stage are significant."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean

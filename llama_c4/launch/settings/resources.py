@@ -4,8 +4,6 @@ Each source (a file, a campaign stage, the command line) is read into a *layer*,
 to values and remembers how the user wrote them. Values are validated after merging, so an override can correct a file.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator, Mapping

@@ -5,8 +5,6 @@ it. The exception is a single-node job whose runs set `runtime.processes`: it st
 ranks and shares its `cpus_per_task` with them. Such runs may leave GPUs idle, as in a scaling experiment.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import re

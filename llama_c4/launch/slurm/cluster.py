@@ -4,8 +4,6 @@ Jobs that exceed the site's submit limit, and the jobs of all later arrays, are 
 waiting command submits deferred jobs, and no others, as the queue drains. Submitting and cancelling share one lock.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import os

@@ -1,7 +1,5 @@
 """Reject a job folder whose path would not survive the batch script."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from pathlib import Path

@@ -3,8 +3,6 @@
 Finds out whether SLURM would reject the job or keep it pending forever, and how many jobs the submit limits admit.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from bisect import bisect_left

@@ -4,8 +4,6 @@ The codes are listed at https://slurm.schedmd.com/job_reason_codes.html. Limits 
 because they usually pass when other jobs end, and so is PartitionNodeLimit, which can also mean drained nodes.
 """
 
-from __future__ import annotations
-
 import re
 
 _FIXES = {

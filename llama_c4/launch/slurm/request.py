@@ -5,8 +5,6 @@ three stay within the limits that the site publishes. Rules that it does not pub
 plugin, are found with `sbatch --test-only`.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Let a SLURM job requeue itself after a stop signal, unless it was cancelled or makes no progress."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

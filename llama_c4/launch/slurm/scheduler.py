@@ -4,8 +4,6 @@ A failed command raises SchedulerError unless a fallback is documented. On a mul
 cluster to query; None means this machine's.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import pwd

@@ -4,8 +4,6 @@
 `EnforcePartLimits` or `DenyOnLimit`. Such a job would pend forever, so these limits are read here.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping, Sequence

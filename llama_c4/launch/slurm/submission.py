@@ -6,8 +6,6 @@ before the release, the held chunk never runs: the next command finds it by name
 the process dies after the release, the next command finds the chunk and records it as submitted.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ submitit writes the batch script, pickles each task's arguments to `slurm_job`, 
 srun so that signals reach Python. We replace submitit's signal handlers and do not read its result files.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

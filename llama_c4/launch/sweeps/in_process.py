@@ -3,8 +3,6 @@
 `basic` trains the jobs one after another. `packed` trains them in as few packs as the device's memory allows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING

@@ -5,8 +5,6 @@ The launcher is used only to distribute the jobs to its workers. It gets a place
 other launcher.
 """
 
-from __future__ import annotations
-
 import copy
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """The work of one run, including its validations, and its published throughput on a GH200. Does not import torch."""
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 from pathlib import Path

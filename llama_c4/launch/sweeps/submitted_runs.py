@@ -4,8 +4,6 @@ Earlier sweeps are found in the `sweeps/` subdirectory of each output directory,
 symlinks to them.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ The plan only orders jobs and forecasts their cost. Each run looks for a trunk w
 in any order, and if a shorter run fails.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter, defaultdict
 from collections.abc import Sequence

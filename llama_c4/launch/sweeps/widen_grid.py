@@ -3,8 +3,6 @@
 The new values depend only on the losses, so running the same command again resumes a killed or detached sweep.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -17,8 +17,6 @@ masked half of the score matrix and keeps temporaries in cache.
 Notation: H heads, T sequence length, K head size; ' is the transpose and · the element-wise product.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import Any

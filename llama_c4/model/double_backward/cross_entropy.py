@@ -11,8 +11,6 @@ a, and materializes dz one chunk of rows at a time.
 Notation: C hidden size, V vocabulary size, one row per token; ' is the transpose and · the element-wise product.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

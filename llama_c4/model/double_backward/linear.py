@@ -6,8 +6,6 @@ differentiable placeholder filled with NaN. This saves one ninth of an HVP's FLO
 linear function of the parameters, so other weights, such as parametrized ones, keep their true gradient.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar

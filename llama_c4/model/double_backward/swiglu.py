@@ -3,8 +3,6 @@
 With s = sigmoid(x) and f = silu(x) = x s:   f' = s + f (1 - s),   f'' = (1 - s) (2 f' - f).
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

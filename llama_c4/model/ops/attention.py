@@ -20,8 +20,6 @@ isolation.
 Notation: B batch size, T sequence length, H query heads, G key and value heads, K head size.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any, Protocol
 

@@ -18,8 +18,6 @@ With a worker axis (hidden [N, ..., T, C], weight [N, V, C]), the result is one 
 Notation: N workers, T sequence length, C hidden size, V vocabulary size. A row is one token position.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from functools import partial

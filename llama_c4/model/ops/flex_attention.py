@@ -6,8 +6,6 @@ the index of each query's first visible key, and one flag for each of the (T/128
 Notation: B batch size, T sequence length, H heads, K head size.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -7,8 +7,6 @@ autograd and save fewer activations: a norm saves its input or its output, and S
 Notation: N workers, T sequence length, C hidden size, F intermediate size, H heads, K head size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple

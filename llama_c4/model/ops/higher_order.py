@@ -6,8 +6,6 @@ if the second backward pass reaches that node, and `autograd.grad` with explicit
 drop the term.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import torch

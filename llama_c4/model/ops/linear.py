@@ -12,8 +12,6 @@ If a weight has a worker axis, [N, m, n], a batched matmul applies worker i's ma
 Notation: N workers, n input features, m output features.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

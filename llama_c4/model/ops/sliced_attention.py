@@ -7,8 +7,6 @@ attention implementation can be used per slice, and the result is twice differen
 Notation: T sequence length, w window size, S slices of Q positions, H heads, K head size.
 """
 
-from __future__ import annotations
-
 import torch
 import torch.nn.functional as F
 from torch import Tensor

@@ -1,7 +1,5 @@
 """When and how the loss is split into chunks and attention into blocks. Does not import torch."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 CHUNK_ROWS = {"cpu": 512, "cuda": 8192}

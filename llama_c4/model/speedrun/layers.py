@@ -7,8 +7,6 @@ per-token scale factor; two small MLPs, gate networks 0 and 1, compute the gates
 Notation: T sequence length, C hidden size, D default head size (C/6), H heads, K a layer's head size, F MLP width.
 """
 
-from __future__ import annotations
-
 import math
 from itertools import pairwise
 from typing import NamedTuple

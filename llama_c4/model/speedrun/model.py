@@ -20,8 +20,6 @@ github.com/shawnghu/nanogpt-fullbatch.
 Notation: T sequence length, C hidden size, V vocabulary size. The building blocks are in `speedrun.layers`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from itertools import pairwise

@@ -5,8 +5,6 @@ result is an average x. `eval()` overwrites the parameters with x, and `train()`
 rounds, so y is restored from a copy instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Notice whether anything calls an optimizer's `update_hessian`, which Sophia leaves to the training loop."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

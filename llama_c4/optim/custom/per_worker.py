@@ -4,8 +4,6 @@ Each instance gets its own copy of a worker's weights, and new gradient tensors 
 Views of the arena would not do: many classes assign to `p.data`, or keep a reference to an old gradient.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from typing import Any

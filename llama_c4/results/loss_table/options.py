@@ -1,7 +1,5 @@
 """Options for reading a table of final losses. `--help` imports this module, so it must avoid heavy imports."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Split a table file into a header and rows of text cells: CSV, TSV, Markdown, aligned text or JSON Lines."""
 
-from __future__ import annotations
-
 import csv
 import json
 import re

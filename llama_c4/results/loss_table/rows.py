@@ -1,7 +1,5 @@
 """Separate the completed runs in a table of losses from summary rows, comments, and failed or unfinished runs."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter, defaultdict

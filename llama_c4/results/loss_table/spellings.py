@@ -1,7 +1,5 @@
 """Give equal values in a loss table one spelling, so that `lr=4e-3` and `lr=0.004` are the same recipe."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Hashable, Sequence

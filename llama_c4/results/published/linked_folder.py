@@ -5,8 +5,6 @@ A published run is a dataset export (see `results/published/layout.py`) or the r
 modified. Does not import torch.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Recognize the figure files of an earlier report, so that rewriting it removes none of the user's files."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Mapping

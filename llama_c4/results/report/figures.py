@@ -1,7 +1,5 @@
 """Build a report's figures from charts and drawings."""
 
-from __future__ import annotations
-
 from llama_c4.results.document import Figure, Markup, element
 from llama_c4.results.report.interactive import chart_to_json
 from llama_c4.results.report.plotting.chart import Chart

@@ -1,7 +1,5 @@
 """Make a report's loss curves interactive: convert a chart to the data of report.js, which draws it with plotly.js."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import math

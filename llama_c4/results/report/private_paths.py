@@ -1,7 +1,5 @@
 """Remove absolute paths from a report, because they can identify its author."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import fields, is_dataclass, replace

@@ -1,7 +1,5 @@
 """Build the per-run parts of the report: key metrics, the run table, and each run's settings and attempts."""
 
-from __future__ import annotations
-
 import html
 import json
 import re

@@ -1,7 +1,5 @@
 """Give a branch the names of the config files from which it has inherited its settings."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ A run stores only resolved values, and no hash of the primary config. A setting 
 may therefore have been edited by hand, and counts as derived only with further evidence.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

@@ -3,8 +3,6 @@
 These files can be large, so only reports read them; run listings and sweeps do not.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 from pathlib import Path

@@ -9,8 +9,6 @@ A run folder holds them in two subfolders, which this module handles without imp
   on, such as a test set. The digest identifies the validation tokens.
 """
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import json

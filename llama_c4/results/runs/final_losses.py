@@ -1,7 +1,5 @@
 """Group final losses by recipe and seed, and runs by corpus: only losses on one corpus are comparable."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence

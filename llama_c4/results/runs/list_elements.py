@@ -1,7 +1,5 @@
 """Treat the elements of a class's list argument, such as `optim.betas.2`, as settings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

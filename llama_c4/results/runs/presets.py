@@ -1,7 +1,5 @@
 """Infer which settings a run's command has overridden, and which are *presets*: values from its config files."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Parse the values of `--label`, and apply them to runs."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Shorten the names of run folders for tables and legends."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Read the values of settings, and find those that vary between runs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import chain
 from typing import Any

@@ -1,7 +1,5 @@
 """Identify the tokens on which a loss is measured, so that runs with different training data can be compared."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from llama_c4.config.errors import DataError

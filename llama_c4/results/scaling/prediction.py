@@ -1,7 +1,5 @@
 """Predict a target's loss and best learning rate from the smaller runs, and score predictions against finished runs."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace

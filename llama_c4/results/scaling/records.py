@@ -1,7 +1,5 @@
 """Record predictions before their target runs, score them on reading, and format them. A record is never changed."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import os

@@ -3,8 +3,6 @@
 SciPy is imported on first use, so that `--help` and configuration errors do not wait for it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import cache, lru_cache

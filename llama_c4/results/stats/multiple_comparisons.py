@@ -1,7 +1,5 @@
 """Compare many recipes with the best one: simultaneous intervals, subset selection and selection bias."""
 
-from __future__ import annotations
-
 import math
 import sys
 from dataclasses import dataclass, replace

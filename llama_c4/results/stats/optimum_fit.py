@@ -12,8 +12,6 @@ loss.
 `fit_transfer` fits how the optimum x* scales with the number of parameters N: ln x* = a + b ln N.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence

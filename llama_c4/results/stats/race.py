@@ -16,8 +16,6 @@ If the true best m are better than the rest by `tie`, each survives with probabi
 covers only elimination. `estimate_risk` also accounts for the final cut to a fixed number of recipes.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Sequence

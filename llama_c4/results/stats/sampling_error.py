@@ -9,8 +9,6 @@ residuals (x_i - R w_i) / mean(w). The units are
   tasks are independent strata.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

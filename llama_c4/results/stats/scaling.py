@@ -5,8 +5,6 @@ quirks of the smallest models, so the curvature is fixed, the curve passes throu
 is empirical. The constants were chosen on published runs; see docs/appendix/methods.md.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ With recipe i and seed j, the model is loss_ij = recipe_i + seed_j + residual_ij
 `estimate_pooled_variance` assumes that all variances are equal.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -17,8 +17,6 @@ values do not rely on them (non-binding futility stopping), so the error rate ho
 analyses.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Every test is a t-test, either paired by seed or unpaired. `compare_means` chooses between them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

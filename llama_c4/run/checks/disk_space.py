@@ -1,7 +1,5 @@
 """Estimate the disk space of a run, and compare it with the free space. Does not import torch."""
 
-from __future__ import annotations
-
 import math
 import os
 import shutil

@@ -3,8 +3,6 @@
 A cache's identity depends on each size that it has had, so a cache prepared for the run's budget may be another one.
 """
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 

@@ -7,8 +7,6 @@ The passes start with one and two sequences, and double while they stay small. T
 would be too steep for a chunked loss, which stops growing, and too flat where the weights' gradients set the peak.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Estimate the time that a Muon variant loses on a GPU by orthogonalizing in float32, and warn about it."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Estimate the disk space and time of a token cache that is not prepared yet. Reads no data."""
 
-from __future__ import annotations
-
 from llama_c4.config.formatting import format_count, format_memory
 from llama_c4.config.schema import DataConfig, RunConfig
 from llama_c4.data.cache import get_token_dtype

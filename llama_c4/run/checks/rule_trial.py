@@ -5,8 +5,6 @@ must end at the same values. A resumed run also loses the rule's global variable
 another size, speed and learning rate takes turns with the second run.
 """
 
-from __future__ import annotations
-
 import inspect
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Check that a custom scheduler treats the run's parameter groups as it treats the stand-in that tabulates it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any

@@ -4,8 +4,6 @@ A *shortcut* is a way in which a run departs from calling the modules as the con
 `model.custom.SHORTCUTS`. The models' own conditions recognize common changes. This check compares results instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial

@@ -3,8 +3,6 @@
 The paths of a corpus and of its token cache are not part of a recipe, so other data leads to the same run folder.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

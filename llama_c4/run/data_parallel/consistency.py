@@ -1,7 +1,5 @@
 """Check that all ranks train the same thing. Each node has its own config files, code, data and hardware."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from pathlib import Path

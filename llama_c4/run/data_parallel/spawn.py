@@ -1,7 +1,5 @@
 """Spawn and supervise the additional local ranks of `runtime.processes`, without torchrun."""
 
-from __future__ import annotations
-
 import json
 import os
 import pickle

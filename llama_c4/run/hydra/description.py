@@ -1,7 +1,5 @@
 """Capture a job's Hydra settings, so that another process can run the job without the user's config files."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import pickle

@@ -8,8 +8,6 @@ Hydra's `run_job` writes into the output directory first, but a run folder may b
 With `hydra/launcher=packed`, several jobs train together in one process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import logging

@@ -1,7 +1,5 @@
 """Apply Hydra's logging settings for the duration of a job. Log files open only after the run folder is locked."""
 
-from __future__ import annotations
-
 import io
 import logging
 from collections import deque

@@ -1,7 +1,5 @@
 """Write and inspect `hydra.output_subdir` (`.hydra/`) in a run folder."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

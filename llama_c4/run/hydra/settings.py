@@ -1,7 +1,5 @@
 """Resolve and validate the Hydra settings that apply while a job runs, and instantiate the job's callbacks."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import os

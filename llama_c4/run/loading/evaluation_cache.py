@@ -1,7 +1,5 @@
 """Open the token cache on which a model is evaluated: its training cache, or any cache with the same token ids."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from llama_c4.config.errors import CheckpointError, DataError

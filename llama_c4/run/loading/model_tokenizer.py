@@ -1,7 +1,5 @@
 """Find the tokenizer of a trained model, and store it in a run folder or an export."""
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import suppress
 from pathlib import Path

@@ -4,8 +4,6 @@ A *foreign* model has no llama_c4 config. It gets the default config, of which o
 an overridden `data.cache_dir` are meaningful.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ dataset` or by another program. Commands read it through a run folder of symboli
 `results.published.linked_folder` creates.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Collection
 from pathlib import Path

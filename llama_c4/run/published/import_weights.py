@@ -1,7 +1,5 @@
 """Convert published weight files to llama_c4 checkpoints, so that every command can read them."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import re

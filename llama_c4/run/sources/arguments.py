@@ -3,8 +3,6 @@
 The source's config is untrusted, so only plain values are copied. The caller has rejected interpolations.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Read the source that a run starts from, and compute the digest that identifies it."""
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ A *repeated* file is one that the user must select again to name a class of the 
 It resets none of the source's settings. Any other file takes precedence over the source.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass

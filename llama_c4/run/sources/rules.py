@@ -1,7 +1,5 @@
 """Check that a run's settings fit its source. Does not read the source or import torch."""
 
-from __future__ import annotations
-
 import os
 from bisect import bisect_left
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The byte count follows from the algorithm, so it is the same in a simulation and
 It includes only the parameters or gradients that an update exchanges.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Iterator

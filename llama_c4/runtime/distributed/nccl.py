@@ -4,8 +4,6 @@ From torch 2.15 on, `nccl` names a rewritten implementation, nccl2. The earlier 
 torch 2.16 removes it. Runs work with both, and prefer the earlier one, which has been in use for years.
 """
 
-from __future__ import annotations
-
 import os
 
 import torch

@@ -12,8 +12,6 @@ After a failure, NCCL is aborted. An aborted collective returns without an error
 calls `Ranks.raise_if_failed` or `Ranks.synchronize` between a collective and storing anything that depends on it.
 """
 
-from __future__ import annotations
-
 import ctypes
 import io
 import math

@@ -5,8 +5,6 @@ ranks connect to it and introduce themselves. The token then prefixes the keys o
 earlier job or of a restarted attempt in the same store do no harm. The connections remain open for the watchdog.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -4,8 +4,6 @@ A call that blocks while it holds the GIL, such as a kernel launch into a full q
 torch's NCCL timeout and `faulthandler` need no GIL, but they follow the clock, so they would also end a suspended job.
 """
 
-from __future__ import annotations
-
 import ctypes
 import io
 import os

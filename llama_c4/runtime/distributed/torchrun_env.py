@@ -1,7 +1,5 @@
 """Set torchrun's environment variables, and report the errors of several ranks once. Does not import torch."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -7,8 +7,6 @@ After a failure, the watchdog makes blocked collectives raise. If the rank has n
 grace period, the watchdog exits the process. If the watchdog cannot run either, the `Supervisor` kills it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import selectors

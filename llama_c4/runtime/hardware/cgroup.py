@@ -1,7 +1,5 @@
 """Read the limits of this process's container or job from its Linux cgroups. Does not import torch."""
 
-from __future__ import annotations
-
 import math
 import os
 from pathlib import Path

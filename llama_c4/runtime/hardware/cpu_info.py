@@ -1,7 +1,5 @@
 """Identify the CPU from /proc/cpuinfo. Does not import torch, so that memory estimates can depend on the CPU."""
 
-from __future__ import annotations
-
 import platform
 from functools import cache
 from pathlib import Path

@@ -11,8 +11,6 @@ megabytes. Page faults on fresh memory (4 KiB each) are most of eager PyTorch's 
 `runtime.allocator=retain` keeps the freed pages.
 """
 
-from __future__ import annotations
-
 import ctypes
 import platform
 import sys

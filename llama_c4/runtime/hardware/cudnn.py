@@ -1,7 +1,5 @@
 """Avoid a cuDNN whose attention fails. torch prefers it on Hopper and newer GPUs, and then tries no other kernel."""
 
-from __future__ import annotations
-
 import re
 import socket
 

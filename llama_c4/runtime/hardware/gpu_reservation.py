@@ -1,7 +1,5 @@
 """Detect a job that has reserved a GPU but cannot use it. Imports torch only when a job has reserved one."""
 
-from __future__ import annotations
-
 import os
 
 from llama_c4.runtime.hardware.nvidia_driver import describe_missing_gpu

@@ -6,8 +6,6 @@ set. oneDNN, which torch also includes, is faster there: with AVX-512 in general
 Every choice follows from the hardware and the shapes, never from a timing, so a resumed run uses the same kernels.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from functools import cache

@@ -1,7 +1,5 @@
 """Query total, free and peak memory, from the CUDA allocator on GPU and from the kernel on CPU, and release it."""
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import os

@@ -1,7 +1,5 @@
 """Query the NVIDIA driver: its version, its compatibility with torch, and the GPUs that this process may use."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """The peak FLOP/s of GPUs, by which model FLOPs utilization (MFU) divides."""
 
-from __future__ import annotations
-
 import re
 
 BFLOAT16_TFLOPS = {

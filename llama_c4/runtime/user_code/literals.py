@@ -3,8 +3,6 @@
 Only numbers, strings, None and tuples of them count, because training may fill a list or a dict.
 """
 
-from __future__ import annotations
-
 import ast
 import dis
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Recognize an edit of Llama's files. It is the user's model code, whether or not it is committed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

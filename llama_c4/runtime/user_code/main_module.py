@@ -4,8 +4,6 @@ The rest of the script is left out, so editing the lines that compose, train or 
 settings are recorded by value, and the state that its classes modify by its statements.
 """
 
-from __future__ import annotations
-
 import ast
 import hashlib
 import math

@@ -3,8 +3,6 @@
 Any other new file counts only for the targets that can import it, like a module outside the package.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from functools import cache

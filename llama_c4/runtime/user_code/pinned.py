@@ -4,8 +4,6 @@ A pinned module keeps its name, `__file__` and `__path__`. Pickles and the run's
 without pinning, and data files next to the module are found.
 """
 
-from __future__ import annotations
-
 import io
 import linecache
 import sys

@@ -1,6 +1,5 @@
 """Read the source that this process runs, which differs from the file if that was edited after its import."""
 
-from __future__ import annotations
 import __future__
 
 import ast

@@ -1,7 +1,5 @@
 """The stateful components of a run: collect their state dicts for a checkpoint, and restore them from one."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Protocol

@@ -8,8 +8,6 @@
 The folder is written under a temporary name, renamed once everything is on disk, and never modified afterwards.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from pathlib import Path

@@ -19,8 +19,6 @@ same structure:
 directory and ignores trailing data. The lengths in the footer are validated against the file size before they are used.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

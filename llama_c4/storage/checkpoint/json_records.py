@@ -5,8 +5,6 @@ conventions.json    the tokenizer files, special ids and length limit of a Huggi
                     so that no program mistakes the run for a transformers folder
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """File and folder names inside a run folder. Numbers are zero-padded, so names sort by training progress."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -10,8 +10,6 @@ parameters are not exact, because stored updates are rounded to their dtype. Wit
     Σ (ε_stored + ε_weights) |u_t|  +  ε_weights |θ_k|.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Find the latest valid checkpoint of a run, and resume from it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

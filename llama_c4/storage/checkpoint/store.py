@@ -10,8 +10,6 @@ atomically and never modified. Periodic recovery checkpoints are copied to host 
 thread. All other checkpoints, including the recovery checkpoint of a stopping run, are written synchronously.
 """
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections import defaultdict

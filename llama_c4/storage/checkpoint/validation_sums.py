@@ -7,8 +7,6 @@ Until a run has its result, rescue/validation-pass-001.json holds the same lists
 final validation has evaluated so far, and the `digest` of the weights and settings that they belong to.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from pathlib import Path

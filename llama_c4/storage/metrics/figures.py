@@ -4,8 +4,6 @@ Callbacks may save files of their own in that folder. A file counts as a logged 
 of its content, so no other file is ever replaced, removed, uploaded or exported.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Aggregate updates into metric records and dispatch them to the journal (`metrics.jsonl`), sinks and displays."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

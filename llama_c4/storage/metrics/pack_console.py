@@ -1,7 +1,5 @@
 """Share one console display among the runs (lanes) of a pack: merge their records and label their messages."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Sequence

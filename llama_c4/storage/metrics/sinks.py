@@ -1,7 +1,5 @@
 """Define the sink and display interfaces, and write `metrics.jsonl`, the source of truth for all other sinks."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path

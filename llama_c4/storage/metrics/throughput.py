@@ -1,7 +1,5 @@
 """Measure the time and peak memory of training, excluding startup, evaluation and checkpointing."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 The sums stay on the device until a record is due. With N packed workers, each measurement has N values.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

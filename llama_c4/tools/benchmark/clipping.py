@@ -7,8 +7,6 @@ time, because a step is so short that other load on the machine would dominate w
     python -m llama_c4.tools.benchmark.clipping --model 20m
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -13,8 +13,6 @@ The other libraries must be installed: pip install curvlinops-for-pytorch hessia
 written as x · sigmoid(x), because torch has no forward-mode derivative for the backward pass of SiLU.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from collections.abc import Callable, Sequence

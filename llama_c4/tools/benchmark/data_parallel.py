@@ -7,8 +7,6 @@ rounds, with a 95% confidence interval (CI) from the t-distribution. Needs two i
     python -m llama_c4.tools.benchmark.data_parallel
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 from collections.abc import Callable, Sequence

@@ -6,8 +6,6 @@ CPU time, so other load on the machine has little effect.
     python -m llama_c4.tools.benchmark.full_batch --model 20m --micro-batch-size 4 --context-length 1024
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Sequence
 from functools import partial

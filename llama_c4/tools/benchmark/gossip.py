@@ -8,8 +8,6 @@ Needs two idle cores, `unshare`, `ip` and `tc`, and root or unprivileged user na
     python -m llama_c4.tools.benchmark.gossip
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -20,8 +20,6 @@ Exit codes: 0 on success, 1 if a step other than the tuner failed or a check of 
 is no GPU, 130 after Ctrl-C.
 """
 
-from __future__ import annotations
-
 import math
 import subprocess
 import sys

@@ -18,8 +18,6 @@ litdata depends on torchvision, which would replace a CPU build of torch, so ins
     litdata-env/bin/pip install boto3 filelock lightning-utilities obstore requests tifffile urllib3
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

@@ -6,8 +6,6 @@ in bfloat16; our version is measured in both float32 and bfloat16.
     python -m llama_c4.tools.benchmark.muon --model 20m
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Sequence

@@ -9,8 +9,6 @@ with a float64 reference.
     python -m llama_c4.tools.benchmark.output_head --device cpu --rows 256 --vocabulary 1000 --rounds 2
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial

@@ -4,8 +4,6 @@ Each function returns a module and its mean-loss function. Tokens and targets ar
 nothing from llama_c4 except the config.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -20,8 +20,6 @@ needs:
     pip install --no-deps jsonargparse docstring-parser typeshed-client
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 import time

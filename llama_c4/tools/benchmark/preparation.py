@@ -12,8 +12,6 @@ the tokenizer. Unlike wall time, CPU time is insensitive to other load on the ma
     python -m llama_c4.tools.benchmark.preparation --files DIR --tokenizer DIR/tokenizer.json --processes 2
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import tempfile

@@ -7,8 +7,6 @@ otherwise the wait for the rest of the write counts as checkpoint overhead.
     python -m llama_c4.tools.benchmark.rescue --model 20m --micro-steps 4 --rounds 10
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 import time

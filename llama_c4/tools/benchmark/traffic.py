@@ -10,8 +10,6 @@ bound by them, such as the backward passes of RoPE and SwiGLU (see docs/appendix
 graph are not counted. The update includes auxiliary losses, but not callbacks.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager

@@ -8,8 +8,6 @@ shortened update. The check compares the training loss of every update and the f
 Exit codes: 0 if all cases agree, 1 otherwise, 2 if there are fewer than two GPUs.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import tempfile

@@ -7,8 +7,6 @@ larger difference indicates a bug.
 Notation: N = number of workers (usually 1), D = number of parameters, T = context length.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Train our weights through the forward pass of transformers' Llama or Qwen3. Only this parity module uses them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch.nn.functional as F

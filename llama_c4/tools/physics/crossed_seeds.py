@@ -4,8 +4,6 @@ llama-c4 train -m sweep=demo_seeds
 python -m llama_c4.tools.physics.crossed_seeds outputs/demo_seeds
 """
 
-from __future__ import annotations
-
 import argparse
 from itertools import product
 

@@ -3,8 +3,6 @@
 python -m llama_c4.tools.physics.figures --out docs/images
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Mapping, Sequence
 from functools import partial

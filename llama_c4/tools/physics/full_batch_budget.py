@@ -7,8 +7,6 @@ Let B be the tokens per update, and S(B) the updates needed to reach the loss wi
 length tried. We fit S(B) = S_min (1 + B_noise / B) (McCandlish et al. 2018, arXiv 1812.06162).
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import sys

@@ -5,8 +5,6 @@
 At equal training loss, a lower curve means better generalization and less memorization.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -13,8 +13,6 @@ Each experiment checks one of our estimators against a published law:
   2103.00065, 2207.14484).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Shared options and output (a table and a JSON line) of the `python -m llama_c4.tools.benchmark.NAME` commands."""
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Callable, Iterable, Mapping

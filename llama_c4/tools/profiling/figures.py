@@ -1,7 +1,5 @@
 """Figures for the benchmark commands, in the style of the reports."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 

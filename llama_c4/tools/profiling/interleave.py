@@ -7,8 +7,6 @@ GPU candidates are not interleaved, because a GPU has no competing load and its 
 turns before the next candidate starts. The parent process does not import torch.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import resource

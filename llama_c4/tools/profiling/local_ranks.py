@@ -1,7 +1,5 @@
 """Run a function on several local ranks, in fresh processes, and time it."""
 
-from __future__ import annotations
-
 import os
 import socket
 import time

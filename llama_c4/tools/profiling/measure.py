@@ -1,7 +1,5 @@
 """Measure the speed of several training runs, each in its own process. Does not import torch."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 

@@ -6,8 +6,6 @@ computation, which their losses confirm. The synchronous model processes the who
 `timed_run` for the measurement and `stopwatch` for the breakdown by phase.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path

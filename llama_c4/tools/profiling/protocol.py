@@ -1,7 +1,5 @@
 """Settings for timing training runs, each in its own process (see `interleave`). Does not import torch."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from pathlib import Path

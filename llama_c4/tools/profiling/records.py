@@ -4,8 +4,6 @@ Machine settings are the settings that affect speed and memory, such as the micr
 candidate is one combination of them.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

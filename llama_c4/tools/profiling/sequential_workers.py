@@ -4,8 +4,6 @@ As with packed workers, the models' parameters are rows of one matrix, so the me
 the same. The only difference is that each worker runs its own forward pass, backward pass and gradient clipping.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, cast, final
 

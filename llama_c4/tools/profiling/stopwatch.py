@@ -8,8 +8,6 @@ hooks mark each step, and the mixing function is patched in this process. Time i
 last. On CUDA the marks are stream events, so they measure device time without synchronizing.
 """
 
-from __future__ import annotations
-
 import math
 import time
 import warnings

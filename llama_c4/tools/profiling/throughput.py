@@ -4,8 +4,6 @@ Each configuration in the sweep becomes one line in the figure and one row in th
 of one micro-batch per model, whose size is doubled until memory runs out. The parent process does not import torch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

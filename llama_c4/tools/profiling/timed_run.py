@@ -1,7 +1,5 @@
 """Time one training run for a benchmark, using the real training loop. Runs in the candidate's process."""
 
-from __future__ import annotations
-
 import dataclasses
 import statistics
 import time

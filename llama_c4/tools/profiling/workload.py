@@ -1,7 +1,5 @@
 """Shared workload of the component benchmarks: a CPU run config and random tokens."""
 
-from __future__ import annotations
-
 import argparse
 
 import torch

@@ -1,7 +1,5 @@
 """Count values in bins whose width is a power of two, so that a histogram can widen its bins without an error."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Follow the torch hooks of callbacks. A resume has only those of `on_train_start`."""
 
-from __future__ import annotations
-
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Sequence

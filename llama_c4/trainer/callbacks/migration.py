@@ -1,7 +1,5 @@
 """Convert the callbacks' part of an earlier checkpoint. Only this module knows their formats."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

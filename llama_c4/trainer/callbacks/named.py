@@ -1,7 +1,5 @@
 """Pair a callback with its settings, and convert its own `state_dict` for a checkpoint."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Find out whether a callback that only observes has changed the training state, without waiting for the device."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from operator import is_

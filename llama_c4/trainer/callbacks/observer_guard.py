@@ -1,7 +1,5 @@
 """Fail a run whose observer changes the training. It would be pooled with runs that lack the observer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """Find the torch hooks that a piece of code registers, and check whether a hook's result replaces a value."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ for each set of callbacks that have started together:
     weights     its weights, or None if the seed builds them again
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 

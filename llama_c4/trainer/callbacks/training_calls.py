@@ -1,7 +1,5 @@
 """Call the methods and hooks of the callbacks that affect training, and follow what they change."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any

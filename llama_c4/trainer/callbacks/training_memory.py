@@ -12,8 +12,6 @@ The part `memory` of a checkpoint has these entries for each rank:
     hooks       see `CallbackHooks.state_dict`
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any
 

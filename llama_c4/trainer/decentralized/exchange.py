@@ -7,8 +7,6 @@ R ranks hold N workers, n = N / R each: rank r holds the workers [r·n, (r + 1)�
 rank if W_ij ≠ 0 for one of that rank's workers i, and only once, however many of its workers need them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache

@@ -8,8 +8,6 @@ Topologies are pure functions of (N, t, seed), so checkpoints need no topology s
 N, and a single worker never mixes. Exponential graphs use the offsets 1, 2, 4, … below N.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

@@ -9,8 +9,6 @@ global mean), and rounding errors in the row sums of W cannot shrink or inflate 
 updates. Columns are processed in slices to bound temporary memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache
 

@@ -7,8 +7,6 @@ after a divergence, because their peers would otherwise wait forever; nothing is
 `GatheringLogger` holds the updates' records back in the same way.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager

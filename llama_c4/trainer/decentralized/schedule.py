@@ -1,7 +1,5 @@
 """When workers mix (local steps) and how strongly (adaptive consensus). Does not import torch."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """`Workers`: the argument of a custom rule of decentralized training."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any

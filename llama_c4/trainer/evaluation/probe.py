@@ -1,7 +1,5 @@
 """Probes that evaluate the model at the end of each virtual epoch, and the final validation record."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterable, Mapping

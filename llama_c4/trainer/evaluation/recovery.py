@@ -5,8 +5,6 @@ and their EMA. Every pass stores its sums with a digest of its weights and setti
 An interrupted `llama-c4 evaluate` starts that checkpoint's evaluation again instead.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import time

@@ -3,8 +3,6 @@
 A loss significantly below the entropy rate of the data source is reported as a label leak.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field

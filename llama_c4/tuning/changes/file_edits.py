@@ -4,8 +4,6 @@ Removing an arm or a last stage, and changing resources or `skip_failed`, takes 
 templates, so only `tune` applies it. Until then, no part of the file's edits applies.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path

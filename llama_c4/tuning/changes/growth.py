@@ -1,7 +1,5 @@
 """Merge a request into a study's definition. No arm or stage is removed, and a new study grows from an empty one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Check that a stored study can take a new definition, and adjust its error rates."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import replace

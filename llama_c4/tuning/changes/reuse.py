@@ -1,7 +1,5 @@
 """Decide which of a study's existing runs a command reuses, and which it trains again."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 

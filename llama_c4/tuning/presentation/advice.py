@@ -1,7 +1,5 @@
 """State what a study has left untuned, and the command that tunes more, with its cost."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Collection, Sequence

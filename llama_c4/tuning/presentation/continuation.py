@@ -1,7 +1,5 @@
 """Explain why the searches behind a study's verdicts have no bracket, and build the command that continues them."""
 
-from __future__ import annotations
-
 import math
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Build a study's result table: a few columns for readers, or one number per column for CSV."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from statistics import mode

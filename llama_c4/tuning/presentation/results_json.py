@@ -1,7 +1,5 @@
 """Convert a study's results to the JSON of comparison.json and `llama-c4 report --json`."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import Any
 

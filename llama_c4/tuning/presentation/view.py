@@ -1,7 +1,5 @@
 """A view of a study, which `--arms` selects: find its arms, state its limits, and keep it off the study's files."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Fixtures that score small local tasks with a tiny run."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from pathlib import Path

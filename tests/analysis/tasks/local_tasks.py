@@ -1,7 +1,5 @@
 """Small local tasks of every request type, and helpers that score them with the harness and read scored items."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from pathlib import Path

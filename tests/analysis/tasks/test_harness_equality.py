@@ -1,7 +1,5 @@
 """Task scores equal those of lm-evaluation-harness's own `hf` back end, item by item."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The attention kernels of task scoring and generation."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

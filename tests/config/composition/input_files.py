@@ -1,7 +1,5 @@
 """Cache manifests and tokenizer folders, from which composition takes defaults."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

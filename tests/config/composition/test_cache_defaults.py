@@ -1,7 +1,5 @@
 """Settings that are not given next to `data.cache_dir` come from the cache's manifest."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Launchers, sweepers and their keys complete in the shell."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """A target's arguments are ordinary settings: overridden, swept, saved and part of the recipe."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

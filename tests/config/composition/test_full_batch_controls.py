@@ -1,7 +1,5 @@
 """Control runs derive their settings from the full-batch run."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Grids over several choices: an axis applies to the choices that have its key, and each other choice runs once."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Iterator

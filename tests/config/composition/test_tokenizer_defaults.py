@@ -1,7 +1,5 @@
 """`data.tokenizer` alone determines the commit, the EOS token, the vocabulary size and the cache folder."""
 
-from __future__ import annotations
-
 import hashlib
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Splitting, quoting and classification of overrides, checked against Hydra's grammar."""
 
-from __future__ import annotations
-
 import pytest
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hypothesis import given

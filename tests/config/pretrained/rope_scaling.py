@@ -1,7 +1,5 @@
 """Llama 3's RoPE scaling, in the form of a config.json."""
 
-from __future__ import annotations
-
 LLAMA3_ROPE = {
     "rope_type": "llama3", "factor": 32.0, "low_freq_factor": 1.0, "high_freq_factor": 4.0,
     "original_max_position_embeddings": 8192,

@@ -1,7 +1,5 @@
 """The fields of a config.json that become the settings of a model that transformers builds."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Translation of a Hugging Face config.json: every field is honoured or rejected by name."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Each invalid configuration is rejected with its key, the value as given, the expectation and a fix."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import sys

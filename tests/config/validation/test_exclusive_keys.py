@@ -1,7 +1,5 @@
 """An override of the budget, epoch length or warm-up displaces the alternative keys."""
 
-from __future__ import annotations
-
 from operator import attrgetter
 from pathlib import Path
 

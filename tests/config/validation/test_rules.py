@@ -1,7 +1,5 @@
 """Cross-key rules: each has a violating configuration, and a valid one at its boundary."""
 
-from __future__ import annotations
-
 import ast
 import sys
 from collections.abc import Collection

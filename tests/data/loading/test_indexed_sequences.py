@@ -1,7 +1,5 @@
 """Validation sequences: 30 tokens give 7 full sequences of 4 targets and a partial sequence of one target."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

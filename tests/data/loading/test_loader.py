@@ -1,7 +1,5 @@
 """Loader v2 on real files: 28 sequences of 4 targets in 5 groups of two shards of 11 tokens."""
 
-from __future__ import annotations
-
 import io
 import itertools
 import json

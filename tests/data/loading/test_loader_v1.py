@@ -1,7 +1,5 @@
 """Loader v1 on real files. Ranges have at least 1 MiB: there are 8 ranges of 4 long sequences of 131,072 targets."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Multi-pass training: each pass has a different order, and resuming is exact at any position."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Distribution of the training stream to packed workers and ranks, across shuffle groups and epochs."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

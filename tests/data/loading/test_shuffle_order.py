@@ -1,7 +1,5 @@
 """Compare the orders of both loaders with plain-loop implementations of their definitions."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

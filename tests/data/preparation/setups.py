@@ -1,7 +1,5 @@
 """A config of a small Markov cache, and a script that prepares a corpus in a child process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from llama_c4.config.schema import MarkovConfig

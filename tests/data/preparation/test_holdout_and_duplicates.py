@@ -1,7 +1,5 @@
 """A corpus of few documents gives validation their ends, accepted duplicates are kept, and any edit is noticed."""
 
-from __future__ import annotations
-
 import random
 import shutil
 from collections import Counter

@@ -1,7 +1,5 @@
 """Sequence packing of text corpora."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Preparation gives the documents' tokens for any process count, and reuses, extends or rejects existing caches."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections import Counter

@@ -1,7 +1,5 @@
 """An interrupted preparation never looks complete, leaves no process, and resumes to identical bytes."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import json

@@ -1,7 +1,5 @@
 """Preparation memory does not grow with the corpus, and stays bounded for a huge document."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

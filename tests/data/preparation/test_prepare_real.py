@@ -1,7 +1,5 @@
 """Prepare real English C4 with a real 32,000-entry tokenizer, and the entire embedded corpus."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

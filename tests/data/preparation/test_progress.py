@@ -1,7 +1,5 @@
 """Preparation progress: a bar on a terminal, lines otherwise, and only warnings when silenced."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re

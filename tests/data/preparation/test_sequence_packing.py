@@ -1,7 +1,5 @@
 """Packing of documents into rows."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

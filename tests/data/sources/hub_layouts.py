@@ -1,7 +1,5 @@
 """Small datasets in the file layouts of FineWeb-Edu, DCLM and TinyStories."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Local C4 files: selection, order, invalid rows and corrupt archives."""
 
-from __future__ import annotations
-
 import errno
 import gzip
 import hashlib

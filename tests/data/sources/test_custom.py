@@ -3,8 +3,6 @@
 `.ci/installed` also runs this file with Python 3.14, so it uses no other test module.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The shuffle buffer and the read snapshots of documents."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Local text corpora: file selection, held-out documents, and errors for missing data."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Hub corpora, tested on small copies of their repositories with the same folders, files, fields and types."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import json

@@ -1,7 +1,5 @@
 """Hub streaming: the calls to `datasets`, and that failures neither lose nor duplicate rows."""
 
-from __future__ import annotations
-
 import errno
 import io
 import itertools

@@ -1,7 +1,5 @@
 """Prepare folders that other tools wrote, and check the splits and the report."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import os

@@ -1,7 +1,5 @@
 """Mixed corpora whose rows are not all alike: null texts, lists of lines, and columns that only some files have."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from collections import Counter

@@ -1,7 +1,5 @@
 """Symbolic links in a corpus: a broken link is an error unless it would be skipped, and a repeated file is reported."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Check the Markov chain's transitions, entropy and independent splits against its sampled tokens."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 

@@ -1,7 +1,5 @@
 """Every stretch of training, the validation split and the tokenizer's text are samples of a sorted corpus."""
 
-from __future__ import annotations
-
 import gzip
 import itertools
 import json

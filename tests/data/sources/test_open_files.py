@@ -1,7 +1,5 @@
 """An open file of a mixed corpus costs a bounded buffer, and its download survives an outage."""
 
-from __future__ import annotations
-
 import math
 import os
 import time

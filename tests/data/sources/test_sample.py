@@ -1,7 +1,5 @@
 """The embedded corpus: paragraph packing, the split by speech, and reading through the C4 reader."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Temporary copies of files that cannot be divided: when they are made, where, and that they never stay."""
 
-from __future__ import annotations
-
 import errno
 import gzip
 import json

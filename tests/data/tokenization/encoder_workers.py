@@ -1,7 +1,5 @@
 """Build batches for the encoder pool, and watch its worker processes."""
 
-from __future__ import annotations
-
 import os
 import time
 

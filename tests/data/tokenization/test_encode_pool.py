@@ -1,7 +1,5 @@
 """The encoder pool: order, memory bound and shutdown. The tests use real processes, so each starts only a few."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Reading, tokenizer training and encoding in pieces agree with processing a document at once."""
 
-from __future__ import annotations
-
 import io
 import json
 import random

@@ -1,7 +1,5 @@
 """Tokenizers are compared by their ids, not by their files."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

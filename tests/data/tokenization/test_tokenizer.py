@@ -1,7 +1,5 @@
 """Tokenizer validation, training and document encoding."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """The tokenizer stored in a cache: older caches stay valid, and lost text is reported."""
 
-from __future__ import annotations
-
 import codecs
 import json
 import re

@@ -1,7 +1,5 @@
 """Our ids match the `tokenizers` library for every tokenizer family and any text, with or without cutting."""
 
-from __future__ import annotations
-
 import gzip
 import itertools
 import json

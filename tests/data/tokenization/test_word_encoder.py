@@ -1,7 +1,5 @@
 """The word encoder matches the `tokenizers` library for every character and any mix of whitespace."""
 
-from __future__ import annotations
-
 import json
 import unicodedata
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Small tokenizers with the structure of well-known tokenizers, built on demand."""
 
-from __future__ import annotations
-
 import json
 from functools import cache
 from typing import Any

@@ -1,7 +1,5 @@
 """Norms, cosines and ratios, compared with torch on the flat vector."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

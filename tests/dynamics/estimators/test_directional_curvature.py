@@ -1,7 +1,5 @@
 """Curvature along directions against quadratic forms of the dense Hessian."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

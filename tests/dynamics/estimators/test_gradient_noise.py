@@ -1,7 +1,5 @@
 """The gradient noise scale, checked on gradients with a known scale and against explicit loops."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

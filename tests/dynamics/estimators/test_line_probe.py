@@ -1,7 +1,5 @@
 """Line probes on polynomials with known per-sequence losses."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Generalized sharpness for sign descent and Muon, compared with exhaustive search over corners and rotations."""
 
-from __future__ import annotations
-
 import itertools
 import math
 

@@ -1,7 +1,5 @@
 """Secant estimates on polynomials with known derivatives."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Relative sharpness, compared with dense eigenvalues and with where the optimizer actually diverges."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

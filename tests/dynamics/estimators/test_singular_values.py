@@ -1,7 +1,5 @@
 """Summaries of matrices with chosen singular values."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

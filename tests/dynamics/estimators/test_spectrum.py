@@ -1,7 +1,5 @@
 """Trace and spectral density, compared with the dense Hessian within their standard errors."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

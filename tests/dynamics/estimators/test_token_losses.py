@@ -1,7 +1,5 @@
 """Per-target losses: values, indexing and absence of side effects."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Per-micro-batch statistics: they refer to mean-loss gradients and cover only complete updates."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from torch import Tensor

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import re
 
 from llama_c4.dynamics.recording.progress import MeasurementProgress

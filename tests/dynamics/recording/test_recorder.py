@@ -1,7 +1,5 @@
 """The recorder in a manual training loop: it has no side effects and leaks no memory."""
 
-from __future__ import annotations
-
 import gc
 from contextlib import nullcontext
 from pathlib import Path

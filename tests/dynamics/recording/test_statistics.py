@@ -1,7 +1,5 @@
 """Recorded statistics, compared with the dense Hessian and gradient of a tiny Llama."""
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Callable

@@ -5,8 +5,6 @@
 Both are installed into the folder given as the argument. torch's other dependencies come from the current environment.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

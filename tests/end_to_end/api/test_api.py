@@ -1,7 +1,5 @@
 """The top-level Python API: cheap to import, typed, and sufficient for training."""
 
-from __future__ import annotations
-
 import ast
 import json
 import signal

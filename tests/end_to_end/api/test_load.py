@@ -1,7 +1,5 @@
 """`llama_c4.load` and `llama-c4 generate`, including runs and token caches that were moved."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """`llama-c4 analyse`: agreement with plain autograd, reuse of stored results, and invalid input."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

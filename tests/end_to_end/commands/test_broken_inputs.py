@@ -1,7 +1,5 @@
 """Invalid input gives one clear message and exit code 2, without a traceback or partial files."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import shlex

@@ -1,7 +1,5 @@
 """Another Unix user reads, copies and continues a study whose config directory is in its owner's closed home."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

@@ -1,7 +1,5 @@
 """Commands on a finished run (evaluate, export, report, runs), and the consistency of the run's files."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """`evaluate` and `compare` on token caches that a run was not trained on."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Following the advice in a message gives the runs that the user meant."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from dataclasses import asdict, dataclass

@@ -1,7 +1,5 @@
 """The trial loop of docs/reference/python.md on real runs, with one ineffective change and one improvement."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Take one run on C4 files through preparation, a kill, resuming, evaluation, export and a report."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

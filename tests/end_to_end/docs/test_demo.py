@@ -1,7 +1,5 @@
 """Check the README's claims that the demo and the toy campaign learn, and that packed workers learn the demo corpus."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

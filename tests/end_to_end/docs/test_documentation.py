@@ -3,8 +3,6 @@
 test_manual.py and test_how_to.py run the other pages, and test_documented_commands.py checks what is not run.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

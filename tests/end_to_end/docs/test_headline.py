@@ -1,7 +1,5 @@
 """Check the headline's numbers in the README and the appendix against the stored studies and losses."""
 
-from __future__ import annotations
-
 import csv
 import json
 import math

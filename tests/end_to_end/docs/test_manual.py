@@ -3,8 +3,6 @@
 A block whose first line is a comment with a file name is appended to that file. Other `bash` and `python` blocks run.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

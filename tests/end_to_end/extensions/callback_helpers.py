@@ -1,7 +1,5 @@
 """A user's library: the objects that the drawn callbacks take from another module, an optimizer and a model."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

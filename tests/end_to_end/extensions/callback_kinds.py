@@ -3,8 +3,6 @@
 The tests import this module afresh for each attempt, so that its classes and globals start as in a new process.
 """
 
-from __future__ import annotations
-
 import collections
 import copy
 import dataclasses

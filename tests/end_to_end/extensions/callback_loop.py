@@ -1,7 +1,5 @@
 """A plain float64 loop that calls callbacks. It takes only the model and the tokens from llama_c4."""
 
-from __future__ import annotations
-
 import inspect
 import math
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Train, stop and resume micro runs with the callbacks of a user's project. Each attempt imports them afresh."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The user's project in which the tests of extensions run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

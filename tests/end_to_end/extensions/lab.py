@@ -1,7 +1,5 @@
 """A user's model and optimizer in a project folder, and a command line that runs in the test's process."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Whole runs of custom models: resuming, data parallelism, measurements and the commands that read a run."""
 
-from __future__ import annotations
-
 import json
 import signal
 from pathlib import Path

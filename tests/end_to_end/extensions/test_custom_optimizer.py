@@ -1,7 +1,5 @@
 """Whole runs with custom optimizers and parameter groups."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

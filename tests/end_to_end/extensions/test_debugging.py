@@ -1,7 +1,5 @@
 """`run.debug` and HYDRA_FULL_ERROR."""
 
-from __future__ import annotations
-
 import os
 import pty
 import subprocess

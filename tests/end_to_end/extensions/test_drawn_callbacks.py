@@ -3,8 +3,6 @@
 The release tier has 300 cases. Run a part of them with, for example, `-m release -k part3`.
 """
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import math

@@ -1,7 +1,5 @@
 """Custom models follow the selected size: a subclass of Llama through its config, and others by interpolation."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from pathlib import Path

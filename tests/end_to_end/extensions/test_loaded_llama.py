@@ -1,7 +1,5 @@
 """A loaded Llama is an ordinary module. tests/model covers each feature in depth."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

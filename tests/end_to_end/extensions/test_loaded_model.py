@@ -1,7 +1,5 @@
 """`load`, `evaluate` and `export` give the model that was trained, or an error."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

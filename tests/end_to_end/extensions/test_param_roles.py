@@ -1,7 +1,5 @@
 """Parameter roles in whole runs: their log, their assignment, and the rules that an existing run keeps."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

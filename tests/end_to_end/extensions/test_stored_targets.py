@@ -1,7 +1,5 @@
 """A stored config calls no arbitrary function. Here, such a call would create the folder `marker`."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The record of a custom optimizer's weight decay that the user has not chosen."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

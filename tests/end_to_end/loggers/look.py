@@ -1,7 +1,5 @@
 """A callback that logs histograms and a figure, and saves a file of its own beside the figures."""
 
-from __future__ import annotations
-
 from matplotlib.figure import Figure
 
 

@@ -1,7 +1,5 @@
 """A run's records relate its FLOP/s to its throughput and to the peak of its GPU."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

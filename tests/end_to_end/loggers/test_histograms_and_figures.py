@@ -1,7 +1,5 @@
 """A callback's histograms and figures reach the run folder, dashboards and exports once, across stops and a kill."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

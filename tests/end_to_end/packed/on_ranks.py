@@ -1,7 +1,5 @@
 """Train packed workers on several ranks, and compare the run with its simulation in one process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Micro runs that can train as the lanes of one pack, or each by itself."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from llama_c4.run.compose import compose_config

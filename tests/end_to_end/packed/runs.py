@@ -1,7 +1,5 @@
 """Overrides and helpers for end-to-end tests of the micro run with packed workers."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

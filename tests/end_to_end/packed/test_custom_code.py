@@ -1,7 +1,5 @@
 """A run records the code of its rule, and its branches can change the arguments of its custom code."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

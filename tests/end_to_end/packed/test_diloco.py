@@ -1,7 +1,5 @@
 """Whole runs with local steps and an outer optimizer: records, resuming, extending, trunks and sources."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Invalid settings for packed workers are rejected quickly, with one message per error and without importing torch."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Matrix optimizers in packed runs: packs, checkpoints, sources and ranks, in float64."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

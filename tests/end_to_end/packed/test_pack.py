@@ -1,7 +1,5 @@
 """Packs: runs (lanes) that train together in one process must match the same runs trained separately."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """Independent workers (topology=identity) match their solo runs, and diverging workers are handled."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

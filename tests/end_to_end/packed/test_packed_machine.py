@@ -1,7 +1,5 @@
 """Packed runs under other runtime settings: compiled, deterministic, logged to W&B and with a progress bar."""
 
-from __future__ import annotations
-
 import io
 import json
 import math

@@ -3,8 +3,6 @@
 Most cases are runs of one process group, because starting the ranks takes longer than a run.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import time

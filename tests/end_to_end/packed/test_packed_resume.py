@@ -1,7 +1,5 @@
 """Stopped or killed packed runs resume bitwise, and resuming with a different recipe is rejected."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """The outputs of packed runs, and the evaluate, export, report and runs commands on them."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """`-m hydra/launcher=packed`: diverging runs and signals. `tests/combinations` compares its results."""
 
-from __future__ import annotations
-
 import json
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Whole runs with a complete graph, a single worker and a matrix file. `tests/combinations` trains every graph."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

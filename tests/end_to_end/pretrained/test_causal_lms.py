@@ -1,7 +1,5 @@
 """Causal language models that only transformers implements: loading, fine-tuning, resuming and exporting."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Local folders in the transformers format: agreement with transformers, own exports, and broken folders."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

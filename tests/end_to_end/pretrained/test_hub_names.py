@@ -1,7 +1,5 @@
 """Hub names in `load` and the commands, with the real client and a local server."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

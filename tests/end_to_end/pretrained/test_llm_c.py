@@ -5,8 +5,6 @@ shakespeare_gpt2_ids.txt has the first GPT-2 token ids of its public-domain text
 speech. The test covers the token reader, the loader, the loss, AdamW and the loop. It does not cover Llama or a GPU.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The tests skip if the Hub is unreachable, unless REQUIRE_HUB=1.
 """
 
-from __future__ import annotations
-
 import gzip
 import json
 import re

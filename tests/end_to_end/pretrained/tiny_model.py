@@ -1,7 +1,5 @@
 """A tiny model in the transformers format, and a local server that serves it like the Hugging Face Hub."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import threading

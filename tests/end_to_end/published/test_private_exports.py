@@ -1,7 +1,5 @@
 """No byte of an export names its author's folders or W&B account, and the export still works."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A full-batch run exported as a dataset: its files are consistent and usable without the original run."""
 
-from __future__ import annotations
-
 import hashlib
 import html
 import json

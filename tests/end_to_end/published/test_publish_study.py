@@ -1,7 +1,5 @@
 """A folder of runs exported as tables for pandas."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Speedrun model weights published by another program, without optimizer state."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The run folders, checkpoints and token caches of tiny-llm, as its users bring them."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Start the same training run many times, to kill and resume it."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

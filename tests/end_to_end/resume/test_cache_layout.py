@@ -1,7 +1,5 @@
 """A run keeps the layout of its token cache, and is pooled only with runs on the same layout."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

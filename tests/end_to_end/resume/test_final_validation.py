@@ -1,7 +1,5 @@
 """The final validation resumes where it stopped, and never from the sums of other weights, data or settings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

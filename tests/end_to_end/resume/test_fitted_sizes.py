@@ -1,7 +1,5 @@
 """A CPU run keeps its fitted batch sizes when it resumes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A full-batch run survives 106 kills at random moments, the number of preemptions of the published run."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A full disk causes an error that names the file, and no data is lost."""
 
-from __future__ import annotations
-
 import json
 import mmap
 import os

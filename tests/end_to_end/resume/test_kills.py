@@ -1,7 +1,5 @@
 """A process that receives a signal loses only the work since its last recovery checkpoint."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

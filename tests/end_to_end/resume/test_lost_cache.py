@@ -1,7 +1,5 @@
 """The commands that a stopped run prints rebuild its token cache."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """A run whose checkpoints are gone loses none of its records, and one whose records are gone still resumes."""
 
-from __future__ import annotations
-
 import json
 import shutil
 

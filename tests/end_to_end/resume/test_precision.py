@@ -1,7 +1,5 @@
 """An automatic precision is chosen once: a run keeps it when it resumes on another device."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A run that is stopped at any moment, any number of times, is bit-identical to an uninterrupted run."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Signals during torch.compile, sent to the run's process or, like Ctrl-C, to its whole process group."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Fixtures for runs that start from a source. Every test runs in an empty directory, with its runs in `outputs`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

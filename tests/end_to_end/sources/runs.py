@@ -1,7 +1,5 @@
 """Train parent runs and the runs that start from them, and compare the two."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`training.branch_from`: a branch continues its parent exactly, with its own settings."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """A source neither replaces the user's choices nor runs code, and is neither moved nor continued misleadingly."""
 
-from __future__ import annotations
-
 import json
 import math
 import shutil

@@ -1,7 +1,5 @@
 """A Hugging Face model's special tokens, chat template and limits apply to it and to the runs that descend from it."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """`training.init_from`: a run starts at update 0 from the weights of anything that `load` reads."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Whole runs under CompleteP: warnings, saved configs, export, and branches that change the base model."""
 
-from __future__ import annotations
-
 import pytest
 
 from llama_c4.config.errors import ConfigError

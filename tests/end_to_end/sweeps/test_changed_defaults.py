@@ -1,7 +1,5 @@
 """`resume` continues a stopped sweep or search as it started, although a default has changed in between."""
 
-from __future__ import annotations
-
 import json
 import signal
 from pathlib import Path

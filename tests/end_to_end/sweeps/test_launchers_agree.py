@@ -1,7 +1,5 @@
 """Every launcher does the same with a run folder in a given state, whatever its own job records say."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

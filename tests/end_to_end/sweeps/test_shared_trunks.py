@@ -1,7 +1,5 @@
 """A WSD run that starts from a shorter run's trunk equals the same run from scratch, bit for bit."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

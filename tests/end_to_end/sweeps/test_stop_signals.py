@@ -1,7 +1,5 @@
 """A stop signal at any phase of a sweep, study or campaign ends the command, and no further run starts."""
 
-from __future__ import annotations
-
 import json
 import pkgutil
 import signal

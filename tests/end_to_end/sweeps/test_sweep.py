@@ -1,7 +1,5 @@
 """Sweeps from the command line: jobs equal single runs, failures are isolated, and a signal stops the sweep."""
 
-from __future__ import annotations
-
 import html
 import json
 import re

@@ -1,7 +1,5 @@
 """WSD runs of three budgets that can share a trunk."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

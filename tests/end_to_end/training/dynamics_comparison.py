@@ -1,7 +1,5 @@
 """Compare the dynamics files of two runs up to rounding errors."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A ten-update full-batch run of a tiny speedrun model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

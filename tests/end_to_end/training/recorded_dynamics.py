@@ -1,7 +1,5 @@
 """Overrides that record training dynamics, and readers for exact comparisons of two runs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.end_to_end.runs import records

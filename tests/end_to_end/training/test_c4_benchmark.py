@@ -1,7 +1,5 @@
 """The Llama-60M/130M C4 benchmark: its settings, and its protocol at toy size against transformers."""
 
-from __future__ import annotations
-
 import json
 import math
 import signal

@@ -1,7 +1,5 @@
 """Fallback when CUDA graph capture fails."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

@@ -3,8 +3,6 @@
 torchrun's processes are cold starts, and so are spawned ranks that get a signal from another process.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

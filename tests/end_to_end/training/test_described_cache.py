@@ -1,7 +1,5 @@
 """After `prepare`, `data.cache_dir` is the only data setting that later commands need."""
 
-from __future__ import annotations
-
 import dataclasses
 import random
 import re

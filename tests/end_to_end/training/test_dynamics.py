@@ -1,7 +1,5 @@
 """Recording dynamics does not change training, and stops do not change the recorded rows and files."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Data-parallel runs record the dynamics of a single process, also across stops and changes of the world size."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

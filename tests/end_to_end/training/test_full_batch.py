@@ -1,7 +1,5 @@
 """Full-batch training: every update uses the exact gradient of the mean loss over the fixed set."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Whole runs of a Llama with grouped-query attention, an untied head, QK-norm and RoPE scaling."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A run on a torch that lacks a private name trains on the plain path, with one warning."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

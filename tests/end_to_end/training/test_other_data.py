@@ -1,7 +1,5 @@
 """Commands reject a cache or tokenizer that differs from the run's, name both and suggest a fix."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

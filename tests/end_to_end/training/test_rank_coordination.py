@@ -1,7 +1,5 @@
 """Ranks find each other under every launcher, check that they train the same thing, and report each other's errors."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

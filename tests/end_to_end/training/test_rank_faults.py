@@ -1,7 +1,5 @@
 """After a rank is killed or frozen at any moment, all ranks exit and the same command resumes, with any world size."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """A stuck run ends on all ranks, and one rank's failure raises on the others, on CPUs and on emulated GPUs."""
 
-from __future__ import annotations
-
 import ctypes
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Ranks share the preparation of a token cache, connect between hosts, and report their world size."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import secrets

@@ -1,7 +1,5 @@
 """The speedrun model on synthetic token files: prepare, train full-batch, publish and analyze."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

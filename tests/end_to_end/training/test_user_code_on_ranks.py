@@ -1,7 +1,5 @@
 """User code that was written for plain DDP: initialization that no seed controls, and collectives of its own."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Run a function on two ranks in the fork server."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

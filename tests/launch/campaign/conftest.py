@@ -1,7 +1,5 @@
 """The parsed definition of the small campaign."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The published campaign of twelve runs: (size, lr, decay, beta2) → loss, and the promoted recipes."""
 
-from __future__ import annotations
-
 LOSSES = {
     ("20m", 0.001, 0.1, 0.95): 3.609748,
     ("20m", 0.003, 0.1, 0.95): 3.613574,

@@ -1,7 +1,5 @@
 """Mock training jobs that immediately write a run folder with a prescribed outcome."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -1,7 +1,5 @@
 """Campaign files: the built-in campaigns, and errors reported all at once with dotted keys."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

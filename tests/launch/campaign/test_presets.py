@@ -1,7 +1,5 @@
 """A preset composes to the recipe of its run, without the user's files."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Ranking and promotion: the published outcome, ties, incomplete recipes, means over seeds, and order independence."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

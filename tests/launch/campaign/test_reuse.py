@@ -1,7 +1,5 @@
 """`campaign --reuse` with real runs of four updates. Most tests share one finished campaign, which must not change."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

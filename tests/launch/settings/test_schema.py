@@ -1,7 +1,5 @@
 """Launcher settings: overrides on top of YAML defaults, all errors at once, and no effect on a run's config."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from typing import Any, cast

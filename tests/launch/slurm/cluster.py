@@ -19,8 +19,6 @@ limit and memory. `gpuonly` accepts a job without a GPU, but never starts it.
                                                         prints the variable that clients need
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

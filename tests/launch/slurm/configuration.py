@@ -1,7 +1,5 @@
 """The configuration files of a test SLURM cluster, for a given port and folder."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -1,7 +1,5 @@
 """A mock of SLURM's commands: one script that prints what a test has configured, and logs its arguments."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Session-scoped SLURM clusters for the tests marked `slurm`, and a mock SLURM for the others."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Start daemons, and kill them and the processes of jobs by pid."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

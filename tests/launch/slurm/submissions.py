@@ -1,7 +1,5 @@
 """Write and query the state of submitted jobs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from llama_c4.launch.manifest import read_manifest

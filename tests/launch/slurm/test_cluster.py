@@ -1,7 +1,5 @@
 """Tests on a real SLURM: the queue, accounting, and recovery from failures."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

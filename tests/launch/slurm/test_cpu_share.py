@@ -1,7 +1,5 @@
 """A job that requests only GPUs gets a proportional share of a node's physical cores."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

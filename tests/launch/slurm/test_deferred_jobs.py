@@ -1,7 +1,5 @@
 """The guarantees of the submission protocol under a submit limit, on a simulated queue that tests step through."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Cases that a small real cluster cannot produce on demand: oversized arrays, failing commands, delayed accounting."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

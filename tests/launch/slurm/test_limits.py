@@ -1,7 +1,5 @@
 """Jobs that SLURM would reject or never start are reported before anything is submitted."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

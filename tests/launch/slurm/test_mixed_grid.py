@@ -1,7 +1,5 @@
 """A grid over several choices with their own keys, as one array on a real SLURM."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

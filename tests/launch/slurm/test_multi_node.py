@@ -1,7 +1,5 @@
 """Jobs with one rank on each of two nodes of a real SLURM."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

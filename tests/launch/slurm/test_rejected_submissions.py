@@ -1,7 +1,5 @@
 """Jobs that a real SLURM rejects, keeps pending or cancels, and how they are reported."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

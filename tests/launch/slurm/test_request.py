@@ -1,7 +1,5 @@
 """A job gets the memory and the time limit that the user has left open, within the site's limits."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """WSD sweeps on a real SLURM: longer runs wait in the queue for the shorter runs whose trunks they start from."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

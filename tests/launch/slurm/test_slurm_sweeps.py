@@ -1,7 +1,5 @@
 """Whole sweeps on a real SLURM, most of whose jobs are interrupted."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from pathlib import Path

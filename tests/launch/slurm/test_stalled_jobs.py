@@ -1,7 +1,5 @@
 """A job that makes no progress in three consecutive attempts fails with the reason, instead of requeueing forever."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Grouping runs into packs: which settings may differ, and what fits in memory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

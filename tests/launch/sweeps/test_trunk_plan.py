@@ -1,7 +1,5 @@
 """The plan of which WSD runs start from a shorter run's trunk."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 from typing import Any

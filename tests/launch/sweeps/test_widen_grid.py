@@ -1,7 +1,5 @@
 """`widen=N` extends a grid where the optimum may be outside it, with any launcher."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from pathlib import Path

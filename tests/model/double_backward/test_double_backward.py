@@ -1,7 +1,5 @@
 """Closed-form double backward for Hessian-vector products: values, derivatives and errors."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 import torch.nn.functional as F

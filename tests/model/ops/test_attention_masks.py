@@ -1,7 +1,5 @@
 """Document masking and sliding windows, against isolated documents and masks built with plain loops."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

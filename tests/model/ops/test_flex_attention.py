@@ -1,7 +1,5 @@
 """Block masks against torch's `create_block_mask`, and FlexAttention models against dense masks."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

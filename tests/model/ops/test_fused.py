@@ -1,7 +1,5 @@
 """Hand-written backward passes against autograd, and RMSNorm against its formula."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

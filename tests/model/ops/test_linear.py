@@ -1,7 +1,5 @@
 """Matmuls under bfloat16 autocast: the emulation against exact arithmetic on rounded inputs."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 import torch.nn.functional as F

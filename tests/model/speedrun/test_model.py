@@ -1,7 +1,5 @@
 """The speedrun model against an independent float64 implementation, and its variants against each other."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

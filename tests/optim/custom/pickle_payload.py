@@ -1,7 +1,5 @@
 """An object that records a call when it is unpickled."""
 
-from __future__ import annotations
-
 from typing import Any
 
 CALLS: list[str] = []

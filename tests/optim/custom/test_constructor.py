@@ -1,7 +1,5 @@
 """The values that a custom optimizer's constructor receives, and what follows for the checks of a run."""
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """Custom optimizers: the checks before training, learning rates, and saving and loading."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

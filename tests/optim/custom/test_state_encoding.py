@@ -1,7 +1,5 @@
 """Encoded state survives `weights_only=True`, and decoding runs no code that a checkpoint names."""
 
-from __future__ import annotations
-
 import copy
 import importlib
 import io

@@ -1,7 +1,5 @@
 """Which files of a run a dataset export includes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

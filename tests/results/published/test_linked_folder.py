@@ -1,7 +1,5 @@
 """Runs in the published layout, read as run folders."""
 
-from __future__ import annotations
-
 import json
 import math
 from pathlib import Path

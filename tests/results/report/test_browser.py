@@ -1,7 +1,5 @@
 """The page in a real browser. Needs Debian's packages `chromium` and `chromium-driver`."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """Labels keep the names of the selected config files. The configs are composed, and the results are made up."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

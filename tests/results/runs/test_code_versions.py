@@ -1,7 +1,5 @@
 """Runs are pooled only if their user code is the same, or was accepted as the same."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Labels name a `_target_` by its setting and its class."""
 
-from __future__ import annotations
-
 import pytest
 
 from llama_c4.results.runs.labels import build_run_labels

@@ -1,7 +1,5 @@
 """`llama-c4 diff` on made-up run folders."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

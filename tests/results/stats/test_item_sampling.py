@@ -1,7 +1,5 @@
 """Confidence intervals over items agree with SciPy and have their nominal coverage."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Default batch sizes are fitted to the host's memory, and the run identity stays the same."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from pathlib import Path

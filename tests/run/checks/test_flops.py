@@ -1,7 +1,5 @@
 """The counted FLOPs of user code match counts by hand, and an incomplete count is marked as an estimate."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """The checks that a custom model passes before training."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """A bfloat16 run on a GPU warns once about the time that orthogonalizing in float32 costs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

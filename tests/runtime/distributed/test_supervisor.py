@@ -1,7 +1,5 @@
 """The supervisor kills a process that stops renewing its time limit, unless that process is suspended."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

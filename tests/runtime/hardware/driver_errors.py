@@ -1,7 +1,5 @@
 """Make CUDA's initialization fail, as it does with an unsuitable driver."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Try settings that a process cannot undo, each in a fork of one new interpreter, which imports torch only once."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The C heap settings, measured by page faults in a subprocess."""
 
-from __future__ import annotations
-
 import platform
 import subprocess
 from functools import cache

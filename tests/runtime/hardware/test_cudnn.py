@@ -1,7 +1,5 @@
 """cuDNN's attention is disabled only if it is the cause of a failure."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 import torch.nn.functional as F

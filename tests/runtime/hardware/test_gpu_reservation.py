@@ -1,7 +1,5 @@
 """A job that has reserved a GPU does not train on the CPU by accident."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

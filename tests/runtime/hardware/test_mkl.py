@@ -1,7 +1,5 @@
 """MKL's kernel selection, as reported by MKL_VERBOSE. Uses subprocesses, because MKL chooses once per process."""
 
-from __future__ import annotations
-
 import ctypes
 import re
 import subprocess

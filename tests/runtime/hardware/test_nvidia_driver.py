@@ -1,7 +1,5 @@
 """An incompatible NVIDIA driver is reported, but never blocks a run that chose the CPU."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """A GPU's peak is found by the name that its driver reports."""
 
-from __future__ import annotations
-
 import pytest
 
 from llama_c4.runtime.hardware.peak_flops import find_peak_flops

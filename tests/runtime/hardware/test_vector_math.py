@@ -1,7 +1,5 @@
 """MKL's first vector-math call must have one thread, and must not choose the kernels before `runtime.mkl` applies."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A snapshot holds the user's code that a target runs, and the versions of the libraries that it uses."""
 
-from __future__ import annotations
-
 import ast
 import hashlib
 import importlib

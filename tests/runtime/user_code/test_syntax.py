@@ -1,7 +1,5 @@
 """The hash of a source file depends on what it does, and neither on its layout nor on the Python version."""
 
-from __future__ import annotations
-
 import pytest
 
 from llama_c4.runtime.user_code.syntax import hash_source, list_imports

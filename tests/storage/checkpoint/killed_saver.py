@@ -5,8 +5,6 @@ adds rounds while fewer than a quarter of the kills have hit a save. Children ar
 Recovery checkpoints are written asynchronously, while the weights are already changing.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """A miniature run for checkpoint tests: stateful components, a header and a training config."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

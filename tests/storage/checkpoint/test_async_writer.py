@@ -1,7 +1,5 @@
 """Asynchronous recovery checkpoints are unaffected by training that continues during the write."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from threading import Event

@@ -1,7 +1,5 @@
 """The checkpoint format: values round-trip exactly, and any corruption is detected."""
 
-from __future__ import annotations
-
 import random
 import struct
 import zlib

@@ -1,7 +1,5 @@
 """Hugging Face export: identical logits and weights, and rejection of invalid exports."""
 
-from __future__ import annotations
-
 import json
 import os
 from codecs import BOM_UTF8

@@ -1,7 +1,5 @@
 """After a kill during a save or a full disk, the latest complete checkpoint always loads."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

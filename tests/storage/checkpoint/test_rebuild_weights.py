@@ -1,7 +1,5 @@
 """Reconstructed weights are exact at a checkpoint, within the error bound elsewhere, and rejected if unreachable."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The recovery checkpoint benchmark saves real checkpoints and measures their cost against a baseline."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from pathlib import Path
 

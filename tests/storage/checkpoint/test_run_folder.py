@@ -1,7 +1,5 @@
 """Claiming a run folder: one process and one recipe per folder, and no data loss."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Checkpoint policies, recovery checkpoints, and the choice of the checkpoint to resume from."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any

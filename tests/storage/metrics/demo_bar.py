@@ -1,7 +1,5 @@
 """Show a run's display for a few seconds in a real terminal: `demo_bar.py [auto|bar|plain] [SECONDS]`."""
 
-from __future__ import annotations
-
 import sys
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """Updates, outcomes and clocks for the tests of records."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

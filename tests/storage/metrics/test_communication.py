@@ -1,7 +1,5 @@
 """Bytes sent and waiting time, from an engine's counter to the records of a resumed run or a branch."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

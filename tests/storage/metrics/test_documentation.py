@@ -1,7 +1,5 @@
 """The manual documents the record fields and run states that the code writes."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import get_args

@@ -1,7 +1,5 @@
 """Only logged figures are ever removed or published, and only unused ones are removed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from llama_c4.runtime.atomic_io import get_temp_path

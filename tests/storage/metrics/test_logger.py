@@ -1,7 +1,5 @@
 """Window sums, throughput and phases. A resumed run writes the same records as an uninterrupted run."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import math

@@ -1,7 +1,5 @@
 """Records round-trip through strict JSON."""
 
-from __future__ import annotations
-
 import json
 import math
 from typing import Any

@@ -1,7 +1,5 @@
 """metrics.jsonl has only complete lines, and resuming never duplicates rows."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Run the benchmark commands in this process, so that their forks need not import torch again."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from types import ModuleType

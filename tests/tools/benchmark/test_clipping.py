@@ -1,7 +1,5 @@
 """A minimal clipping benchmark: torch and llama_c4 take the same steps."""
 
-from __future__ import annotations
-
 import pytest
 
 from llama_c4.tools.benchmark import clipping

@@ -1,7 +1,5 @@
 """A minimal Hessian-vector product benchmark, without the other libraries."""
 
-from __future__ import annotations
-
 import pytest
 
 from llama_c4.tools.benchmark import curvature

@@ -1,7 +1,5 @@
 """A minimal data-parallel benchmark: a plain DDP loop and llama_c4 train the same model."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

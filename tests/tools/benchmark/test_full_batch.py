@@ -1,7 +1,5 @@
 """A minimal gradient accumulation benchmark."""
 
-from __future__ import annotations
-
 import pytest
 
 from llama_c4.tools.benchmark import full_batch

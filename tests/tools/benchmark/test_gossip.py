@@ -1,7 +1,5 @@
 """A minimal gossip benchmark: the link is throttled, and every candidate is timed."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

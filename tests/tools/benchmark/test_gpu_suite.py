@@ -1,7 +1,5 @@
 """The GPU suite: a CPU smoke test, and the formatting of its results page."""
 
-from __future__ import annotations
-
 import json
 import math
 import time

@@ -1,7 +1,5 @@
 """The loading benchmark on 60 blocks: all loaders yield the same tokens, and missing libraries are reported."""
 
-from __future__ import annotations
-
 import importlib.util
 
 import pytest

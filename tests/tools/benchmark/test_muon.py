@@ -1,7 +1,5 @@
 """A minimal Muon benchmark: all candidates take the same steps."""
 
-from __future__ import annotations
-
 import pytest
 
 from llama_c4.tools.benchmark import muon

@@ -1,7 +1,5 @@
 """The output head benchmark: every available implementation matches the float64 gradients."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor

@@ -1,7 +1,5 @@
 """A minimal peer benchmark: all libraries compute the same update and are recorded."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A minimal data preparation benchmark: all candidates do the same work."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

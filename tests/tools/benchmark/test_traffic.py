@@ -1,7 +1,5 @@
 """The memory traffic counter, checked on operands of known size."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Parity checks pass on this machine and detect wrong implementations."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Updates to a target loss against batch size, as predicted by the gradient noise scale."""
 
-from __future__ import annotations
-
 import pytest
 
 from llama_c4.tools.physics.small_networks import count_updates_with_tuned_lr, measure_noise_scale_at_target

@@ -1,7 +1,5 @@
 """Full-batch training reaches the edge of stability and stays there, measured with the real estimators."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor

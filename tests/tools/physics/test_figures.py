@@ -1,7 +1,5 @@
 """The figures plot the measured data."""
 
-from __future__ import annotations
-
 from functools import partial
 from io import BytesIO
 

@@ -1,7 +1,5 @@
 """Full-batch update predictions, on synthetic runs that follow a known curve."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The table of full batch, small batches and fresh data."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from llama_c4.results.runs.final_losses import group_by_recipe

@@ -1,7 +1,5 @@
 """Dummy candidates for testing the interleaving."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

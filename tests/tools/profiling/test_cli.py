@@ -1,7 +1,5 @@
 """Shared benchmark options and the results table."""
 
-from __future__ import annotations
-
 import re
 from argparse import Namespace
 

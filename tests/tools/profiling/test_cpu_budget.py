@@ -1,7 +1,5 @@
 """Shrinking benchmarks to the CPU budget."""
 
-from __future__ import annotations
-
 import pytest
 
 from llama_c4.run.compose import compose_config

@@ -1,7 +1,5 @@
 """Interleaved benchmarking: turn order and isolation of failures."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A minimal packed-workers benchmark: all candidates train on the same sequences and are recorded."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Stopwatch diagnostics outside the timing windows."""
 
-from __future__ import annotations
-
 import warnings
 from types import SimpleNamespace
 from typing import Any

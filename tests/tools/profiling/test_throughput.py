@@ -1,7 +1,5 @@
 """The throughput benchmark doubles each recipe's batch size until memory runs out."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Short training runs for measurements."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """The autotuner: candidate selection and the `runtime=tuned` preset."""
 
-from __future__ import annotations
-
 import json
 from contextlib import nullcontext
 from dataclasses import replace

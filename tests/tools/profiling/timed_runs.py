@@ -1,7 +1,5 @@
 """The smallest run to measure, and a fixture that measures runs in forked processes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from multiprocessing.context import ForkServerContext
 from multiprocessing.forkserver import set_forkserver_preload

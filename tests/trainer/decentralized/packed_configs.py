@@ -1,7 +1,5 @@
 """Minimal packed configs, and reference mixing matrices built with plain loops."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The adaptive mixing strength at worked points."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """Each worker has its own instance of a custom optimizer, unless the class would undo the mixing."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

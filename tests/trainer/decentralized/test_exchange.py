@@ -1,7 +1,5 @@
 """Routes between ranks: matching messages, each needed row once, and the simulation's result for every topology."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Mixing rounds of every topology against matrices built with plain loops."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import typing

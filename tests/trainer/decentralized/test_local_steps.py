@@ -1,7 +1,5 @@
 """Local steps and outer momentum in the packed engine, against implementations that use only torch's optimizers."""
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Iterable

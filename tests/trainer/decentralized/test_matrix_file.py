@@ -1,7 +1,5 @@
 """Mixing matrices from files: accepted formats, and one error message for each invalid input."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

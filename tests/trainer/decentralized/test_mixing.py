@@ -1,7 +1,5 @@
 """Gossip mixing against the dense matrix product, and the consensus distance against numpy."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

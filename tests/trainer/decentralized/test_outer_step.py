@@ -1,7 +1,5 @@
 """The outer step against worked values, the division of updates into rounds, and the bytes that a round sends."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The packed engine against a reference, the synchronous engine and standalone runs; divergence and checkpoints."""
 
-from __future__ import annotations
-
 import copy
 import math
 from typing import Any, Literal

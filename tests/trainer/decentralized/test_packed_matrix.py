@@ -1,7 +1,5 @@
 """Packed workers with a matrix optimizer match a plain loop over separate models with separate optimizers."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from typing import Any

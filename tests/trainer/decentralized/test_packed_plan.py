@@ -1,7 +1,5 @@
 """Training plans of the packed presets: update, target and epoch counts, and divisibility among workers."""
 
-from __future__ import annotations
-
 from itertools import accumulate, pairwise
 
 import pytest

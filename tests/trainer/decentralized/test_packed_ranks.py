@@ -1,7 +1,5 @@
 """Packed workers on four ranks: every topology matches the simulation, and an update involves only the peers' ranks."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Published rules equal built-in methods in their limits, and the examples match loops over separate models."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

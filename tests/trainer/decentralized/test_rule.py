@@ -1,7 +1,5 @@
 """A custom rule's traffic, metrics and state, and the mistakes that are rejected before training."""
 
-from __future__ import annotations
-
 import math
 import random
 import re

@@ -1,7 +1,5 @@
 """Build the engine of a toy run from overrides, and train it in float64 on random tokens."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

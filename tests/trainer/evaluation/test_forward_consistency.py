@@ -1,7 +1,5 @@
 """The consistency check between training and evaluation forward passes, and its warning."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 

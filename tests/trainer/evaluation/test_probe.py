@@ -1,7 +1,5 @@
 """The validator and the probes: data access, compilation, records, and absence of side effects on training."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass

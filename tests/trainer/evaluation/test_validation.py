@@ -1,7 +1,5 @@
 """Validation against a plain loop over targets. The split has 30 tokens: 7 sequences of 4 targets, plus 1 target."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

@@ -1,7 +1,5 @@
 """A tiny model with the interface that validation needs, and the runtime to evaluate it in."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy

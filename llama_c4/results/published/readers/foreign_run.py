@@ -4,8 +4,6 @@ Unlike our own files, these may contain an unquoted NaN or Infinity and may lack
 instead of raised.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Mapping, Sequence

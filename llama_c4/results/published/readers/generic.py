@@ -1,7 +1,5 @@
 """Read another program's metrics.jsonl of unknown format by its common key names, and report every assumption."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

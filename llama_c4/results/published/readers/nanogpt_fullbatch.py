@@ -19,8 +19,6 @@ config's `loss_scale`, so a statistic that uses optimizer state must compensate.
 `sharp/adam_precond_lambda_max` does not.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any

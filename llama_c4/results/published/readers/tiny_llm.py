@@ -5,8 +5,6 @@ steps, and `tokens` is cumulative. `training_seconds` covers only the time since
 run appends to the file, so steps can repeat.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import zipfile

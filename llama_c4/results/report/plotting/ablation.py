@@ -1,7 +1,5 @@
 """Chart an ablation: the difference that each single change makes to the baseline's final loss."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from llama_c4.results.descriptions import format_difference, format_interval

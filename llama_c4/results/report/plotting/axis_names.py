@@ -1,7 +1,5 @@
 """Name settings and metrics in words, for the titles of axes and figures."""
 
-from __future__ import annotations
-
 _SETTING_NAMES = {
     "optim": "optimizer",
     "lr_schedule": "learning rate schedule",

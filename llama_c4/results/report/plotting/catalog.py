@@ -1,7 +1,5 @@
 """Define the standard figures of a report. `render.py` draws them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The data that a figure shows: styled series or estimates, their intervals, the axes and the legend."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Group runs into the lines of a figure, extract their curves, and compute means and bands across seeds."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@
 from modded-nanogpt.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

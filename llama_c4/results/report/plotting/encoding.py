@@ -1,7 +1,5 @@
 """Find the settings that a set of runs sweeps, group the runs by them, and map them to colours, dashes and labels."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Hashable, Iterable, Mapping, Sequence

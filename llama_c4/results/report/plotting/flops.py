@@ -1,7 +1,5 @@
 """Count the training FLOPs of stored runs, for the x axis of a figure."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from llama_c4.results.runs.run_summary import RunSummary

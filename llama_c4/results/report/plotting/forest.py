@@ -1,7 +1,5 @@
 """Draw a forest plot: one row per estimate, with its name and numbers on the left and its interval on the right."""
 
-from __future__ import annotations
-
 import math
 import textwrap
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """State what a figure leaves out: runs without data for its axes, and differences that its legend does not name."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 
 from llama_c4.config.formatting import format_count

@@ -4,8 +4,6 @@ The colours are colour-blind safe. Since no palette works for every reader and p
 markers, and in their dashes once the colours repeat.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

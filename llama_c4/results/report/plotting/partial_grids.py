@@ -1,7 +1,5 @@
 """Apply the rule of `design.py` to the figures of runs that are not a full grid, such as an ablation or a search."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import combinations
 

@@ -1,7 +1,5 @@
 """Chart the recorded predictions of larger models' losses."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

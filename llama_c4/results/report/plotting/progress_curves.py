@@ -1,7 +1,5 @@
 """Fill a chart with curves against tokens, updates, time, FLOPs or bytes: means across seeds and their bands."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import replace

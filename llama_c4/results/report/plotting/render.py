@@ -4,8 +4,6 @@ Inline SVG keeps text as text and uses CSS variables for colours (`var(--ink)`),
 and the dark theme. matplotlib's global state is left unchanged.
 """
 
-from __future__ import annotations
-
 import io
 import math
 import os

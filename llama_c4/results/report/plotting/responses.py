@@ -1,7 +1,5 @@
 """Fill a chart with final values against a setting: means across seeds, their intervals and the fitted optimum."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Declarative figure specifications. `catalog.py` defines the figures, and `chart_builder.py` turns them into data."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

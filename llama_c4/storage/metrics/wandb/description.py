@@ -1,7 +1,5 @@
 """Describe a run to W&B beyond its config and records: its environment, its state, and the details on request."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path

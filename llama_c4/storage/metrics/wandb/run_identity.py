@@ -9,8 +9,6 @@ the defaults, which `wandb init` can select. There are two exceptions, both for 
 The variables are read when a run starts, not when its config is composed, so that a job script can export them.
 """
 
-from __future__ import annotations
-
 import configparser
 import copy
 import os

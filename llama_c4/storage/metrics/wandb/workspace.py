@@ -3,8 +3,6 @@
 Charts use the names that the W&B sink logs: KIND/FIELD for a record's field, and the dotted key for a setting.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs of other programs: each known format has its own conventions, and an unknown format's are stated."""
 
-from __future__ import annotations
-
 import json
 import math
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The figure that a set of runs gets, its data, and `llama-c4 plot`."""
 
-from __future__ import annotations
-
 import math
 import shutil
 import statistics

@@ -1,7 +1,5 @@
 """Training dynamics figures: for one run, with other runs, and from corrupt files."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Grouping runs into the lines of a figure, and labelling them."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Figures of ablations, partial grids and searches credit a difference only to the settings that caused it."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

@@ -1,7 +1,5 @@
 """Set W&B's environment variables."""
 
-from __future__ import annotations
-
 import pytest
 
 

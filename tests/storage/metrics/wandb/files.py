@@ -1,7 +1,5 @@
 """Read W&B's offline files without a server. They are LevelDB-format logs with one protobuf per record."""
 
-from __future__ import annotations
-
 import json
 import struct
 import time

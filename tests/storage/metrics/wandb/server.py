@@ -1,7 +1,5 @@
 """A local mock of the W&B server, with the operations that runs, sweeps and workspaces need."""
 
-from __future__ import annotations
-
 import gzip
 import itertools
 import json

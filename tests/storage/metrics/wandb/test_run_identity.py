@@ -1,7 +1,5 @@
 """Precedence of explicit settings, WANDB_* variables, stored values and defaults."""
 
-from __future__ import annotations
-
 import random
 import sys
 from pathlib import Path
