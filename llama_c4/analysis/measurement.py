@@ -84,7 +84,7 @@ class Part:
         state: ResumeState = read_checkpoint(path).parts["search"] if exists(path) else {}
         try:
             yield state
-        except (KeyboardInterrupt, SystemExit):
+        except KeyboardInterrupt, SystemExit:
             write_checkpoint(path, {"search": state}, header={}, progress={})
             if state:
                 count_progress()

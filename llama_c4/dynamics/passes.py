@@ -114,7 +114,7 @@ class DistributedPasses(Passes):
         try:
             with mode():
                 yield
-        except (TrainingError, KeyboardInterrupt, SystemExit):  # the run ends, and a request might never be received
+        except TrainingError, KeyboardInterrupt, SystemExit:  # the run ends, and a request might never be received
             raise
         except BaseException:
             self._end_measurement()

@@ -38,7 +38,7 @@ def read_predecessors(folder: Path, array_name: str) -> dict[int, JobRef]:
                 job_folder = (folder / run["after"]["folder"]).resolve()
                 predecessors[index] = JobRef(job_folder, int(run["after"]["slot"]))
         return predecessors
-    except (CheckpointError, KeyError, TypeError, ValueError):  # the jobs report a missing or corrupt plan
+    except CheckpointError, KeyError, TypeError, ValueError:  # the jobs report a missing or corrupt plan
         return {}
 
 

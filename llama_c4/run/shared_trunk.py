@@ -197,7 +197,7 @@ class TrunkSharing:
                 part = {"trunk": self._own_trunk.to_json(), "records": self._logger.read_records()}
                 state_dicts = self._components.collect() | {TRUNK_PART: part}
                 self._write(self._folder / TRUNK_FILE, _get_position(self._own_trunk), state_dicts)
-        except (DivergedError, RankError):  # detected while collecting the state; not a write error
+        except DivergedError, RankError:  # detected while collecting the state; not a write error
             raise
         except TrainingError as error:
             self._logger.message(f"warning: longer runs cannot start from this run's trunk: {error}")

@@ -284,7 +284,7 @@ def explain_disk_errors() -> Iterator[None]:
     """Convert an OSError that comes from the state of a file system to a TrainingError, which needs no traceback."""
     try:
         yield
-    except (FileNotFoundError, FileExistsError):  # usually a mistake in the code
+    except FileNotFoundError, FileExistsError:  # usually a mistake in the code
         raise
     except OSError as error:
         is_disk_error = error.filename is not None or error.errno in (*UNWRITABLE_ERRNOS, errno.EIO, errno.ESTALE)

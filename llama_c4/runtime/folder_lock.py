@@ -145,7 +145,7 @@ def read_holder(path: Path) -> dict[str, Any]:
     """Return the pid, host and time of a lock file's current or last holder, or an empty dict if unknown."""
     try:
         holder = json.loads(path.read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
     return holder if isinstance(holder, dict) else {}
 

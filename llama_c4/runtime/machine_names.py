@@ -55,7 +55,7 @@ def name_machine_in_errors() -> Iterator[None]:
     try:
         with explain_disk_errors():
             yield
-    except (UserError, DivergedError):
+    except UserError, DivergedError:
         raise
     except TrainingError as error:
         error.args = (name_this_machine(str(error)),)

@@ -133,7 +133,7 @@ def read_micro_batches(run_dir: Path, update: int) -> dict[str, Any] | None:
     try:
         with np.load(micro_batches_path(run_dir, update), allow_pickle=False) as arrays:
             return {"loss_sum": arrays["loss_sum"], "num_targets": arrays["num_targets"]}
-    except (FileNotFoundError, ValueError, KeyError, EOFError, zipfile.BadZipFile):
+    except FileNotFoundError, ValueError, KeyError, EOFError, zipfile.BadZipFile:
         return None
 
 

@@ -137,7 +137,7 @@ class TaskSuite:
             return items, output["results"]
         except DivergedError as error:
             raise DivergedError(f"{model.run.path}: {error}") from error
-        except (UserError, TrainingError):
+        except UserError, TrainingError:
             raise
         except Exception as error:  # a task's templates and code run on every document, and raise unrelated types
             message = " ".join(str(error).split())

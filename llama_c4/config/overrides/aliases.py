@@ -51,6 +51,6 @@ def translate_python_value(text: str) -> str:
         return text
     try:
         value = ast.literal_eval(text)
-    except (ValueError, SyntaxError, TypeError, MemoryError, RecursionError):
+    except ValueError, SyntaxError, TypeError, MemoryError, RecursionError:
         return text
     return text if isinstance(value, tuple) else to_hydra_value(value)  # a tuple is a sweep of lists

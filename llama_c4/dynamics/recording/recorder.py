@@ -315,7 +315,7 @@ class DynamicsRecorder:
         """Warn about a failed measurement and append it to `failed`. Stop requests and write errors propagate."""
         try:
             yield
-        except (Stopped, TrainingError):
+        except Stopped, TrainingError:
             raise
         except Exception as error:  # measurements are optional: no error in one may end training
             failed.append(name)

@@ -79,7 +79,7 @@ def warn_about_dropped_settings(folder: Path) -> None:
     for path in sorted(folder.rglob(HYDRA_FILE)):
         try:
             stored = yaml.safe_load(path.read_bytes()) if _has_our_header(path) else None
-        except (OSError, ValueError, yaml.YAMLError):
+        except OSError, ValueError, yaml.YAMLError:
             logger.warning(f"{path} is unreadable; --resume uses the default Hydra settings.")
             continue
         keys = ("callbacks", "job.env_set", "job.chdir", "job_logging.handlers")

@@ -47,7 +47,7 @@ def open_evaluation_cache(run: LoadedRun, cache_overrides: list[str]) -> tuple[T
     if not run.is_foreign:
         try:
             cache = open_trained_cache(config, identity, checkpoint=run.path)
-        except (CheckpointError, DataError):
+        except CheckpointError, DataError:
             if config.data.is_synthetic:  # the ids of another chain mean something else
                 raise
         else:

@@ -70,7 +70,7 @@ def find_tokenizer(config: RunConfig, weights: Weights) -> Tokenizer:
 
     try:
         cache = open_trained_cache(config, identity, checkpoint=weights.path)
-    except (CheckpointError, DataError):
+    except CheckpointError, DataError:
         if not weights.has_recipe and is_on_hub(data.tokenizer):
             return _load_from_hub(data, vocab_size=config.model.vocab_size, model=weights.path)
         if (tokenizer_copy := _find_identical_tokenizer(data, read_tokenizer_record(weights))) is None:

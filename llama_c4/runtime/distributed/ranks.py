@@ -457,7 +457,7 @@ class Ranks:
         self.report_progress()
         try:
             yield
-        except (TrainingError, UserError):
+        except TrainingError, UserError:
             self.raise_if_failed()  # an aborted collective's output can look like a divergence
             raise
         except RuntimeError as error:  # gloo has no specific exception

@@ -260,7 +260,7 @@ def _join(
                 continue
             store, host, port, token = endpoint
             connection = cleanup.enter_context(socket.create_connection((host, port), STOP_SILENCE_SECONDS))
-        except (OSError, dist.DistError):  # rank 0 is not there yet, or the store has an earlier attempt's port
+        except OSError, dist.DistError:  # rank 0 is not there yet, or the store has an earlier attempt's port
             _stores.clear()
             time.sleep(5 * _POLL_SECONDS)
             continue

@@ -32,7 +32,7 @@ def _detect_native_bfloat16() -> bool:
         # oneDNN reports support on every AVX-512 CPU, but without the instructions it is 4x slower than float32.
         is_emulated = torch.cpu._is_avx512_supported() and not torch.cpu._is_avx512_bf16_supported()
         return torch.ops.mkldnn._is_mkldnn_bf16_supported() and not is_emulated
-    except (AttributeError, RuntimeError):  # these queries are private
+    except AttributeError, RuntimeError:  # these queries are private
         return not {"avx512_bf16", "amx_bf16", "bf16"}.isdisjoint(read_cpu_flags())
 
 

@@ -280,7 +280,7 @@ class CheckpointStore:
         """Extend the error message of a failed save with the path of the latest intact checkpoint."""
         try:
             yield
-        except (DivergedError, RankError):  # detected while collecting the state; not a write error
+        except DivergedError, RankError:  # detected while collecting the state; not a write error
             raise
         except (TrainingError, OSError) as error:
             reason = describe_write_error(path, error, needed_bytes=0) if isinstance(error, OSError) else str(error)

@@ -61,7 +61,7 @@ def read_validation_sums(run_dir: Path, update: int) -> np.ndarray | None:
     try:
         content = json.loads(_get_path(run_dir, update).read_bytes())
         return _parse_sums(content)
-    except (FileNotFoundError, ValueError, KeyError, TypeError):
+    except FileNotFoundError, ValueError, KeyError, TypeError:
         return None
 
 

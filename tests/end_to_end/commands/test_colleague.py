@@ -75,7 +75,7 @@ def group(warm: WarmStart) -> Iterator[Group]:
     probe = [sys.executable, "-c", "import llama_c4, yaml"]
     try:
         subprocess.run(probe, user=COLLEAGUE, group=COLLEAGUE, cwd=ROOT, check=True, capture_output=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip("other users cannot read this checkout or its environment")
 
     with tempfile.TemporaryDirectory() as name:  # pytest's own folders are private
