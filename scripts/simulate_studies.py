@@ -24,7 +24,7 @@ from functools import cache, partial
 from itertools import combinations, pairwise, product
 from pathlib import Path
 from statistics import fmean, median, pstdev
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from scipy.interpolate import PchipInterpolator, RegularGridInterpolator
@@ -62,7 +62,6 @@ DIVERGED_EXCESS = 0.9
 Cells = dict[tuple[float, ...], float]
 """Searched settings → the measured loss."""
 Figures = dict[str, float]
-Study = TypeVar("Study")
 
 
 @dataclass(frozen=True)
@@ -516,7 +515,7 @@ def measure_deeper_study(grids: Sequence[CrossedGrid], index: int, *, interactio
     return figures
 
 
-def average(measure: Callable[[Study], Figures], studies: Sequence[Study]) -> Figures:
+def average[Study](measure: Callable[[Study], Figures], studies: Sequence[Study]) -> Figures:
     """Average each figure over the studies that have it."""
     columns = defaultdict(list)
     for study in studies:

@@ -4,7 +4,7 @@ import dataclasses
 import json
 from collections.abc import Mapping, Sequence
 from functools import cached_property
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -14,11 +14,9 @@ from llama_c4.config.formatting import format_value
 from llama_c4.config.overrides.parser import Override, quote_text, read_values, split_top_level
 from llama_c4.config.validation.messages import translate_validation_error
 
-C = TypeVar("C")
-
 
 @dataclasses.dataclass(frozen=True)
-class AuxiliaryGroup(Generic[C]):
+class AuxiliaryGroup[C]:
     """A flat group of settings that is not part of a run's configuration.
 
     Attributes:

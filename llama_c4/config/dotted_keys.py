@@ -2,9 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any, TypeVar, cast
-
-T = TypeVar("T")
+from typing import Any, cast
 
 
 def flatten_keys(tree: Mapping[Any, Any], prefix: str = "") -> dict[str, Any]:
@@ -40,7 +38,7 @@ def set_dotted(tree: dict[str, Any], key: str, value: Any) -> None:
     tree[name] = value
 
 
-def apply_settings(config: T, settings: Mapping[str, Any]) -> T:
+def apply_settings[T](config: T, settings: Mapping[str, Any]) -> T:
     """Return a copy of a frozen config with new values at dotted keys. Each changed section is validated once."""
     changes = {}
     settings_by_section: dict[str, dict[str, Any]] = {}

@@ -1,10 +1,6 @@
 """Query `optim.groups` without importing torch."""
 
-from typing import TypeVar
-
 from llama_c4.config.schema import MatrixConfig, OptimConfig, ParamGroupConfig
-
-T = TypeVar("T")
 
 ROLES_VERSION_KEY = "model.param_roles_version"
 TRANSPOSED_MATRIX = "transposed_matrix"
@@ -51,7 +47,7 @@ def list_patterns(group: ParamGroupConfig) -> tuple[str, ...]:
     return to_tuple(group.pattern)
 
 
-def to_tuple(value: T | tuple[T, ...] | None) -> tuple[T, ...]:
+def to_tuple[T](value: T | tuple[T, ...] | None) -> tuple[T, ...]:
     """Convert a setting that takes null, one value or a list."""
     if value is None:
         return ()

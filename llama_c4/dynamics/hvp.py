@@ -107,7 +107,7 @@ class DoubleBackward:
                 has_more_directions = index + 1 < len(vectors)
                 retain_graph = bool(self._cached_graphs) or has_more_directions
                 hvps = self._backward(gradients, vector, retain_graph)
-                forms[index] += math.fsum(map(dot, hvps, components[index]))
+                forms[index] += math.fsum(map(dot, hvps, components[index], strict=True))
         return None, [forms]
 
     def _run_pass(self, function: Callable[[Sequence[Batch]], PassResult]) -> PassResult:

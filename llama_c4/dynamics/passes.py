@@ -10,7 +10,7 @@ import pickle
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -21,7 +21,6 @@ from llama_c4.dynamics.flat_params import FlatLayout, swap_weights
 from llama_c4.runtime.distributed.ranks import Ranks
 from llama_c4.runtime.torch_modes import preserve_state
 
-Item = TypeVar("Item")
 PassResult = tuple[Tensor | None, list[Any]]
 """A contiguous tensor to sum over the shares (or None), and host values to concatenate in the order of the items."""
 Mode = Callable[[], AbstractContextManager[object]]
@@ -37,7 +36,7 @@ class Passes:
 
     num_shares = 1
 
-    def run(self, function: Callable[[Sequence[Item]], PassResult], items: Sequence[Item]) -> PassResult:
+    def run[Item](self, function: Callable[[Sequence[Item]], PassResult], items: Sequence[Item]) -> PassResult:
         """Apply a function to the items, usually batches.
 
         Args:
@@ -78,7 +77,7 @@ class DistributedPasses(Passes):
         self._modes = ExitStack()
         self._weights = ExitStack()
 
-    def run(self, function: Callable[[Sequence[Item]], PassResult], items: Sequence[Item]) -> PassResult:
+    def run[Item](self, function: Callable[[Sequence[Item]], PassResult], items: Sequence[Item]) -> PassResult:
         """Split the items into consecutive shares, one per rank.
 
         Raises:
@@ -146,7 +145,7 @@ class DistributedPasses(Passes):
             self._modes.enter_context(job.mode())
         self._combine(lambda: job.function(self._select_share(job.items)))
 
-    def _select_share(self, items: Sequence[Item]) -> Sequence[Item]:
+    def _select_share[Item](self, items: Sequence[Item]) -> Sequence[Item]:
         """Select this rank's consecutive items. Of five items on two ranks, rank 0 gets the first three."""
         rank = self._ranks.rank
         start = math.ceil(len(items) * rank / self.num_shares)

@@ -7,7 +7,7 @@ buffer, which would otherwise happen a second time in backward.
 import random
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -19,10 +19,8 @@ from llama_c4.model.double_backward.linear import build_checkpoint_contexts
 from llama_c4.model.ops.linear import is_transformed
 from llama_c4.runtime.torch_modes import BufferSnapshot
 
-Result = TypeVar("Result")
 
-
-def call_with_checkpointing(function: Callable[..., Result], *args: object, is_pure: bool) -> Result:
+def call_with_checkpointing[Result](function: Callable[..., Result], *args: object, is_pure: bool) -> Result:
     """Call a module or function, and recompute its activations in backward instead of saving them.
 
     Args:
@@ -46,7 +44,7 @@ def call_with_checkpointing(function: Callable[..., Result], *args: object, is_p
     return result
 
 
-def _make_repeatable(function: Callable[..., Result], module: nn.Module | None) -> Callable[..., Result]:
+def _make_repeatable[Result](function: Callable[..., Result], module: nn.Module | None) -> Callable[..., Result]:
     """Wrap a function so that later calls start from the state that the first call had, and leave no trace."""
     initial_state: _StateSnapshot | None = None
 

@@ -13,7 +13,7 @@ Notation: N workers, B micro-batch size, T sequence length, C hidden size, V voc
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, Protocol, Self, TypeGuard, TypeVar
+from typing import Any, Protocol, Self, TypeGuard
 
 import torch
 from torch import Tensor, nn
@@ -34,8 +34,6 @@ from llama_c4.model.ops.cross_entropy import (
 from llama_c4.model.ops.linear import WorkerLinear, is_transformed, linear
 from llama_c4.runtime.hardware.cpu_tuning import initialize_vector_math
 from llama_c4.runtime.torch_internals import SkipIfMissing
-
-Result = TypeVar("Result")
 
 
 class LanguageModel(nn.Module, ABC):
@@ -220,7 +218,7 @@ class LinearHeadModel(LanguageModel):
         """
         return hidden(tokens)
 
-    def maybe_checkpoint(self, function: Callable[..., Result], *args: object, is_pure: bool = False) -> Result:
+    def maybe_checkpoint[Result](self, function: Callable[..., Result], *args: object, is_pure: bool = False) -> Result:
         """Call `function`, with activation checkpointing if `recompute` is set and gradients are enabled.
 
         The recomputation gets the same random numbers and, if `function` is a module, the same buffers.

@@ -49,7 +49,7 @@ def _resolve(fields: Mapping[str, Any]) -> tuple[Any, Any]:
             "pip install 'llama-c4[transformers]'"
         ) from error
 
-    config_class: Any = transformers.CONFIG_MAPPING[model_type] if model_type in transformers.CONFIG_MAPPING else None  # noqa: SIM401 - `get` skips the lazy entries
+    config_class: Any = transformers.CONFIG_MAPPING[model_type] if model_type in transformers.CONFIG_MAPPING else None
     if config_class is None or config_class not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
         raise ConfigError(
             f"{subject}: transformers {transformers.__version__} has no causal language model of this type, and a "

@@ -6,7 +6,7 @@ Labels stay exact until they are displayed, because JSON, CSV, `--baseline` and 
 import re
 from collections.abc import Sequence
 
-from llama_c4.results.report.private_paths import Content, map_text
+from llama_c4.results.report.private_paths import map_text
 from llama_c4.results.runs.final_losses import Recipe
 from llama_c4.results.runs.run_summary import RunSummary
 
@@ -17,7 +17,7 @@ _NUMBER = re.compile(r"(?<![\w.])\d+(?:\.\d+)?(?:[eE][-+]?\d+)?(?!\w)")
 _COMMAND_OR_WORD = re.compile(r"llama-c4 [^`\n]*|[^\s`]+")
 
 
-def round_values(content: Content, sources: Sequence[Recipe | RunSummary]) -> Content:
+def round_values[Content](content: Content, sources: Sequence[Recipe | RunSummary]) -> Content:
     """Copy blocks, charts or text, with the long values of the sources' settings rounded.
 
     Paths, the runs' names and commands stay exact. A command extends from `llama-c4` to a backtick or its line's end.

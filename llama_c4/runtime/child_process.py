@@ -10,12 +10,10 @@ from contextlib import suppress
 from functools import partial
 from multiprocessing.connection import Connection, wait
 from multiprocessing.context import ForkServerContext, SpawnContext
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-def run_in_child_process(function: Callable[..., T], *arguments: Any) -> T | None:
+def run_in_child_process[T](function: Callable[..., T], *arguments: Any) -> T | None:
     """Call a module-level function in a child process and return its result, or re-raise its exception.
 
     Returns None if the child was killed, for example by the out-of-memory killer.

@@ -43,7 +43,7 @@ def test_cached_graphs_give_bit_identical_products() -> None:
     expected = [operator(vector) for vector in vectors]
     with operator.graphs_kept():
         kept = [operator(vector) for vector in vectors]
-    assert all(map(torch.equal, kept, expected))
+    assert all(map(torch.equal, kept, expected, strict=True))
 
 
 def test_cached_graphs_reject_modified_weights() -> None:

@@ -121,7 +121,7 @@ def test_saved_iteration_resumes_bit_exactly() -> None:
     assert second.estimate_extremes(**counts, tolerance=1e-3) == uninterrupted.estimate_extremes(
         **counts, tolerance=1e-3
     )
-    assert all(map(torch.equal, second.vectors(**counts), uninterrupted.vectors(**counts)))
+    assert all(map(torch.equal, second.vectors(**counts), uninterrupted.vectors(**counts), strict=True))
     with pytest.raises(ValueError, match="does not fit"):
         Lanczos(operator, start, capacity=5).load_state_dict(first.state_dict())
 

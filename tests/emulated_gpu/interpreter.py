@@ -67,9 +67,9 @@ def _reduce(self, operands):
     arrays, dtypes = [x.handle.data for x in operands], [x.dtype for x in operands]
     while arrays[0].shape[axis] > 1:
         left, right = zip(*(np.split(array, 2, axis) for array in arrays), strict=True)
-        result = self.combine_fn.fn(*map(self.to_tensor, map(np.array, left + right), dtypes * 2))
+        result = self.combine_fn.fn(*map(self.to_tensor, map(np.array, left + right), dtypes * 2, strict=True))
         arrays = [x.handle.data for x in (result if isinstance(result, tuple) else (result,))]
-    return list(map(self.to_tensor, (x if self.keep_dims else x.squeeze(axis) for x in arrays), dtypes))
+    return list(map(self.to_tensor, (x if self.keep_dims else x.squeeze(axis) for x in arrays), dtypes, strict=True))
 
 
 def _call_helper(self, *args, **kwargs):

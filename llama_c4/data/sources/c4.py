@@ -21,7 +21,7 @@ class C4Source(TextSource[C4Config]):
         data = self.data
         return {"dataset": data.dataset, "dataset_config": data.dataset_config, "revision": data.revision}
 
-    def documents(self, split: str, read_progress: ReadProgress) -> Generator[Document, None, None]:
+    def documents(self, split: str, read_progress: ReadProgress) -> Generator[Document]:
         """Yield each document of a split exactly once, in file order, resuming after network failures.
 
         Raises:

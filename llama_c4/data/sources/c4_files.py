@@ -31,7 +31,7 @@ class C4FilesSource(TextSource[C4FilesConfig]):
     def settings(self) -> dict[str, object]:
         return {}
 
-    def documents(self, split: str, read_progress: ReadProgress) -> Generator[Document, None, None]:
+    def documents(self, split: str, read_progress: ReadProgress) -> Generator[Document]:
         """Yield the documents of a split in file and line order."""
         files = [(path.name, path) for path in self._selection.files(split)]
         yield from read_documents(files, read_progress, TextFormat())

@@ -32,7 +32,7 @@ class CustomSource(TextSource[CustomDataConfig]):
         arguments = json.dumps(self.data.init_args, sort_keys=True)
         return {"class_path": self.data.class_path, "init_args": arguments}
 
-    def documents(self, split: str, read_progress: ReadProgress) -> Generator[Document, None, None]:
+    def documents(self, split: str, read_progress: ReadProgress) -> Generator[Document]:
         """Yield the documents of a split. Raises ConfigError if the class or its arguments are invalid."""
         factory = import_target("data", self.data.class_path, base=Corpus)
         if not isinstance(factory, type) and "split" in inspect.signature(factory).parameters:  # a generator function

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path, PurePath
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from llama_c4.config.errors import DataError
 from llama_c4.data.sources.text_files import (
@@ -20,8 +20,6 @@ from llama_c4.data.sources.text_files import (
     translate_read_errors,
 )
 from llama_c4.runtime.file_lookup import is_file
-
-File = TypeVar("File", bound=str | PurePath)
 
 _SPLIT_KEYWORDS = {
     **dict.fromkeys(("train", "training"), "train"),
@@ -40,7 +38,7 @@ _METADATA_FILE = re.compile(
 
 
 @dataclass
-class FileSelection(Generic[File]):
+class FileSelection[File: str | PurePath]:
     """The files of each split in reading order, and the skipped files with the reason for skipping each."""
 
     train: list[File] = field(default_factory=list)
@@ -196,7 +194,9 @@ def _read_front_matter(folder: Path) -> str:
     return text.partition("\n---")[0] if text.startswith("---") else ""
 
 
-def select_declared(splits: Mapping[str, Sequence[File]], *, by_name: bool = True) -> FileSelection[File]:
+def select_declared[File: str | PurePath](
+    splits: Mapping[str, Sequence[File]], *, by_name: bool = True
+) -> FileSelection[File]:
     """Choose the training and validation files among the splits of a dataset.
 
     Args:
@@ -227,7 +227,7 @@ def select_declared(splits: Mapping[str, Sequence[File]], *, by_name: bool = Tru
     return selection
 
 
-def _move_held_out_files(selection: FileSelection[File], names: Mapping[File, str]) -> None:
+def _move_held_out_files[File: str | PurePath](selection: FileSelection[File], names: Mapping[File, str]) -> None:
     """Remove files such as val.txt and test.txt from the training split, unless all its names indicate one split.
 
     The validation files among them become the validation split if that is empty. The others are skipped.
@@ -264,7 +264,7 @@ def infer_split(name: str) -> str | None:
     return exact or partial
 
 
-def compute_relative_names(files: Sequence[File]) -> dict[File, str]:
+def compute_relative_names[File: str | PurePath](files: Sequence[File]) -> dict[File, str]:
     """Map each path or URL to its name relative to the deepest folder that contains all of them.
 
     `corpus/train/a.txt` and `corpus/val.txt` get the names `train/a.txt` and `val.txt`.
@@ -285,7 +285,7 @@ def _is_bare_keyword(name: str) -> bool:
     return False
 
 
-def _match_counterparts(names: dict[File, str]) -> dict[File, str]:
+def _match_counterparts[File: str | PurePath](names: dict[File, str]) -> dict[File, str]:
     """Find split keywords in names that are otherwise equal, such as `TinyTrain.txt` and `TinyValid.txt`."""
     groups: dict[tuple[str, str], dict[File, str]] = {}
     for file, name in names.items():
@@ -303,7 +303,7 @@ def _match_counterparts(names: dict[File, str]) -> dict[File, str]:
     return split_by_file
 
 
-def select_by_name(names: dict[File, str], *, explicit: bool) -> FileSelection[File]:
+def select_by_name[File: str | PurePath](names: dict[File, str], *, explicit: bool) -> FileSelection[File]:
     """Assign files to splits by name. Test files are skipped.
 
     A file without a split keyword in its name is normally training data. It is skipped if the corpus is already split,

@@ -34,7 +34,7 @@ class SampleSource(TextSource[SampleConfig]):
             "text_sha256": digest.hexdigest(),
         }
 
-    def documents(self, split: str, read_progress: ReadProgress) -> Generator[Document, None, None]:
+    def documents(self, split: str, read_progress: ReadProgress) -> Generator[Document]:
         paths = self._list_speeches(split)
         for number, path in enumerate(paths, start=1):
             for text in pack_paragraphs(path.read_text(encoding="utf-8"), self.data.document_bytes):

@@ -43,7 +43,7 @@ class SerialEncoder:
     def __init__(self, tokenizer: Tokenizer) -> None:
         self.tokenizer = tokenizer
 
-    def encode_in_order(self, batches: Iterator[list[Document]]) -> Generator[EncodedBatch, None, None]:
+    def encode_in_order(self, batches: Iterator[list[Document]]) -> Generator[EncodedBatch]:
         """Yield the encoded batches in input order. Close the generator to stop early."""
         for batch in batches:
             texts = [document.text for document in batch]
@@ -79,7 +79,7 @@ class EncoderPool:
             self._idle.put(worker)
         self._threads = ThreadPoolExecutor(processes, thread_name_prefix="encode")
 
-    def encode_in_order(self, batches: Iterator[list[Document]]) -> Generator[EncodedBatch, None, None]:
+    def encode_in_order(self, batches: Iterator[list[Document]]) -> Generator[EncodedBatch]:
         """Yield the encoded batches in input order. A slow batch delays later batches that are already encoded.
 
         Raises:

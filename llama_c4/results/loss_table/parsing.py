@@ -8,12 +8,10 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import chain, islice
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import DataError
-
-T = TypeVar("T")
 
 _ALIGNED_DELIMITER = "  "
 _DELIMITERS = ("\t", ";", ",", "|", _ALIGNED_DELIMITER)
@@ -77,7 +75,7 @@ def build_size_error(location: object, limit: int) -> DataError:
     )
 
 
-def _collect_up_to(rows: Iterable[T], limit: int, path: Path) -> list[T]:
+def _collect_up_to[T](rows: Iterable[T], limit: int, path: Path) -> list[T]:
     collected: list[T] = []
     for row in rows:
         if len(collected) == limit:

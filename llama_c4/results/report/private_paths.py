@@ -5,16 +5,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import fields, is_dataclass, replace
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from llama_c4.config.private_data import USER_PARENTS, replace_paths
 from llama_c4.results.document import Markup
 from llama_c4.results.runs.run_summary import RunSummary
 
-Content = TypeVar("Content")
 
-
-def hide_paths(content: Content) -> Content:
+def hide_paths[Content](content: Content) -> Content:
     """Copy blocks, charts or text without absolute paths, except for finished markup.
 
     A path becomes relative to the working directory, or `.../NAME` with as many folders as tell it from the others.
@@ -35,7 +33,7 @@ def hide_paths(content: Content) -> Content:
     return map_text(content, lambda text: replace_paths(text, shorten))
 
 
-def map_text(content: Content, change: Callable[[str], str]) -> Content:
+def map_text[Content](content: Content, change: Callable[[str], str]) -> Content:
     """Copy nested lists, tuples, dicts and dataclasses, applying `change` to every string in them."""
     if isinstance(content, (Markup, RunSummary, float, int)):
         return cast("Content", content)

@@ -6,7 +6,7 @@ These files can be large, so only reports read them; run listings and sweeps do 
 import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from zipfile import BadZipFile
 
 import numpy as np
@@ -14,8 +14,6 @@ import numpy as np
 from llama_c4.results.runs.run_summary import Metrics, RunSummary
 from llama_c4.storage.checkpoint.paths import ARRAYS_FOLDER
 from llama_c4.storage.metrics.records import Record, read_json, read_lines
-
-R = TypeVar("R", bound=Record)
 
 MAX_PLOTTED_UPDATES = 5
 """Maximum number of updates that get a curve in a figure, evenly spaced over the measured updates."""
@@ -60,7 +58,7 @@ def load_dynamics(run: RunSummary) -> RunSummary:
     return dataclasses.replace(run, metrics=metrics, errors=(*run.errors, *errors))
 
 
-def subsample_rows(rows: Sequence[R]) -> list[R]:
+def subsample_rows[R: Record](rows: Sequence[R]) -> list[R]:
     """Select at most `MAX_PLOTTED_UPDATES` evenly spaced rows, including the first and the last."""
     num_selected = min(MAX_PLOTTED_UPDATES, len(rows))
     indices = np.linspace(0, len(rows) - 1, num_selected).round().astype(int)

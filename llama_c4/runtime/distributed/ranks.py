@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -48,8 +48,6 @@ from llama_c4.runtime.torch_internals import SkipIfMissing
 
 logger = get_logger(__name__)
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 BROADCAST_CHUNK_BYTES = 1 << 28
 _CAUSE_SECONDS = 5.0
@@ -270,7 +268,7 @@ class Ranks:
             dist.all_reduce(maxima, dist.ReduceOp.MAX, group=self._groups.control)
         return maxima.tolist()
 
-    def gather(self, value: T) -> list[T]:
+    def gather[T](self, value: T) -> list[T]:
         """Return every rank's small picklable value on every rank."""
         values = [value] * self.size
         if self.size > 1:
@@ -315,7 +313,7 @@ class Ranks:
             with self.translate_errors():
                 transfer(flat[start : start + BROADCAST_CHUNK_BYTES], group=self._groups.control)
 
-    def gather_state(self, state: T) -> list[T]:
+    def gather_state[T](self, state: T) -> list[T]:
         """Send every rank's picklable value with large tensors to rank 0's CPU. The other ranks get an empty list."""
         if self.size == 1:
             return [state]
@@ -379,7 +377,7 @@ class Ranks:
         self._is_finished = is_finished
         return has_request
 
-    def register(self, name: str, function: Callable[P, T]) -> Callable[P, T]:
+    def register[**P, T](self, name: str, function: Callable[P, T]) -> Callable[P, T]:
         """Wrap a collective so that rank 0 can call it in `rank_zero_work`. Every rank must register the name.
 
         The other ranks then call their function of that name, with the same picklable arguments.

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -26,7 +26,6 @@ ORIGIN_FILE = "origin.json"
 CONVENTIONS_FILE = "conventions.json"
 TOKENIZER_FILES = (TOKENIZER_FILE, "tokenizer_config.json", "special_tokens_map.json", "chat_template.jinja")
 
-Record = TypeVar("Record")
 SourceKind = Literal["init", "branch"]
 
 
@@ -187,7 +186,7 @@ def read_conventions(folder: Path) -> Conventions | None:
     return _read_optional_record(folder / CONVENTIONS_FILE, Conventions)
 
 
-def _read_optional_record(path: Path, record_type: type[Record]) -> Record | None:
+def _read_optional_record[Record](path: Path, record_type: type[Record]) -> Record | None:
     """Read and validate a JSON file, or return None if it does not exist.
 
     Raises:

@@ -16,11 +16,10 @@ import traceback
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from multiprocessing.connection import Connection
-from typing import Any, TypeVar, final
+from typing import Any, final
 
 from llama_c4.runtime.child_process import ChildProcess
 
-T = TypeVar("T")
 Result = dict[str, Any]
 """Result of a candidate. `status` is `measured`, `time_out`, `killed` or a value from `classify_failure`. Any status
 other than `measured` comes with a `reason`.
@@ -114,7 +113,7 @@ def run_interleaved_fresh(candidates: Mapping[str, Candidate], *, rounds: int) -
     return results
 
 
-def run_interleaved_in_process(
+def run_interleaved_in_process[T](
     functions: Mapping[str, Callable[[], T]], *, rounds: int, warmup: int
 ) -> dict[str, list[T]]:
     """Interleave functions within this process, to resolve differences of about 1%.
@@ -134,7 +133,7 @@ def run_interleaved_in_process(
     return {name: values[warmup:] for name, values in samples.items()}
 
 
-def time_call(function: Callable[[], T], *, clock: Callable[[], float] = time.process_time) -> tuple[float, T]:
+def time_call[T](function: Callable[[], T], *, clock: Callable[[], float] = time.process_time) -> tuple[float, T]:
     """Call a function, and return its duration in seconds (by default of CPU time) and its result."""
     start = clock()
     result = function()

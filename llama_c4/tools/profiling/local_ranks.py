@@ -7,17 +7,14 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from functools import partial
 from multiprocessing.connection import Connection
-from typing import TypeVar
 
 from llama_c4.config.errors import TrainingError, UserError
 from llama_c4.runtime.child_process import ChildProcess
 from llama_c4.runtime.distributed.ranks import Ranks
 from llama_c4.runtime.distributed.torchrun_env import build_rank_environments
 
-T = TypeVar("T")
 
-
-def run_on_ranks(function: Callable[[], T], size: int, *, forks: bool = True) -> T:
+def run_on_ranks[T](function: Callable[[], T], size: int, *, forks: bool = True) -> T:
     """Call a module-level function in `size` processes that have torchrun's variables, and return rank 0's result.
 
     Args:

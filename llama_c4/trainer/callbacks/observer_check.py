@@ -75,7 +75,7 @@ class ObserverCheck:
         with self._compare(lambda: self._list_hooked_parts(args), changes, self._rewritten_parts), rest:
             yield changes
         new_options = self._list_assigned_options()
-        is_same = len(new_options) == len(options) and all(map(is_, new_options, options))
+        is_same = len(new_options) == len(options) and all(map(is_, new_options, options, strict=True))
         if not is_same and fingerprint(new_options) != fingerprint(options):
             changes.append(("optimizer's hyperparameters", True))
 

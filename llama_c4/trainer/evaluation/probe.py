@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -25,8 +25,6 @@ from llama_c4.trainer.engine import Engine, Probe
 from llama_c4.trainer.evaluation.recovery import ValidationRecovery
 from llama_c4.trainer.evaluation.validation import ValidationResult, Validator
 from llama_c4.training_plan import Progress, TrainingPlan
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -196,7 +194,7 @@ def _validate(
     return fields, mean_result
 
 
-def validate_workers(
+def validate_workers[T](
     evaluate: Callable[[T], ValidationResult], workers: Iterable[tuple[int, T]], *, are_independent: bool
 ) -> dict[int, ValidationResult | None]:
     """Validate the workers sequentially.

@@ -5,7 +5,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from llama_c4.config.conf_files import CONFIG_DIR, split_config_dirs
 from llama_c4.config.errors import ConfigError
@@ -36,7 +36,6 @@ TUNING_SEED = 42
 NEW_FOLDER_HINT = "start another study in a new --folder"
 _OPTIMIZER_KEYS = ("optim", "optim._target_")
 _BUDGET_UNITS = dict(zip(BUDGET_KEYS, ("tpp", "tokens", "updates"), strict=True))
-Item = TypeVar("Item")
 
 
 class Growth:
@@ -406,7 +405,7 @@ def describe_other_baseline(first_arm: str, baseline: str) -> str:
     )
 
 
-def _unite(first: Sequence[Item], second: Sequence[Item]) -> list[Item]:
+def _unite[Item](first: Sequence[Item], second: Sequence[Item]) -> list[Item]:
     return list(dict.fromkeys([*first, *second]))
 
 

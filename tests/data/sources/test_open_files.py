@@ -35,7 +35,7 @@ def _workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("in").mkdir()
 
 
-def open_training_split(source: str, layout: int) -> closing[Generator[Document, None, None]]:
+def open_training_split(source: str, layout: int) -> closing[Generator[Document]]:
     return closing(build_source(configure(source), layout).documents("train", ReadProgress(0)))
 
 
@@ -45,7 +45,7 @@ def link_shards(suffix: str, count: int) -> None:
         os.link(f"in/train-0.{suffix}", f"in/train-{index}.{suffix}")
 
 
-def measure_held_bytes(documents: Generator[Document, None, None]) -> int:
+def measure_held_bytes(documents: Generator[Document]) -> int:
     """Measure what Python and Arrow hold once every lane has opened a file."""
     arrow_bytes = pyarrow.total_allocated_bytes()
     tracemalloc.start()

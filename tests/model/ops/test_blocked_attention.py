@@ -86,7 +86,7 @@ def test_backward_can_be_repeated():
     q, k, v, grad = sample()
     output = in_blocks_of(4)(q, k, v)
     first, second = (torch.autograd.grad(output, (q, k, v), grad, retain_graph=True) for _ in range(2))
-    assert all(map(torch.equal, first, second))
+    assert all(map(torch.equal, first, second, strict=True))
 
 
 @pytest.mark.parametrize("batch", [(), (2,), (2, 3)])
