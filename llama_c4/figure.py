@@ -13,6 +13,8 @@ from llama_c4.results.report.plotting.request import PlotRequest, chart_folders,
 from llama_c4.results.report.plotting.spec import PAPER_LAYOUT
 from llama_c4.runtime.atomic_io import atomic_write_files
 from llama_c4.storage.checkpoint.paths import is_tuning_folder
+lazy from llama_c4.tuning.presentation.figure import chart_study
+lazy from llama_c4.tuning.presentation.view import check_view_output
 
 logger = get_logger(__name__)
 
@@ -61,8 +63,6 @@ def _build_chart(folders: Sequence[Path], request: PlotRequest, out: Path | None
             f"{study}: has both tuning runs and runs on new seeds. Plot the study without other folders, or pass "
             f"{study / 'confirm'} (new seeds), {study / 'runs'} (tuning) or one size in them."
         )
-    from llama_c4.tuning.presentation.figure import chart_study  # only a study needs Hydra
-    from llama_c4.tuning.presentation.view import check_view_output
 
     if request.arms and out is not None:
         check_view_output(study, out)

@@ -2,17 +2,15 @@
 
 from llama_c4.results.document import Markup
 
-RENDER_MODULE = "llama_c4.results.report.plotting.render"
-
 
 def skip_figure_files(patch):
     """Write a placeholder into each figure file. The page keeps its drawings."""
-    patch.setattr(f"{RENDER_MODULE}.render_figure_file", lambda *_: b"figure")
+    patch.setattr("llama_c4.results.report.html.render_figure_file", lambda *_: b"figure")
 
 
 def skip_inline_figures(patch):
     """Put an empty drawing into the page for each figure. The files keep their drawings."""
-    patch.setattr(f"{RENDER_MODULE}.render_svg", lambda *_: Markup("<svg></svg>"))
+    patch.setattr("llama_c4.results.report.figures.render_svg", lambda *_: Markup("<svg></svg>"))
 
 
 def skip_figures(patch):

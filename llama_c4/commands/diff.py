@@ -4,6 +4,8 @@ import json
 from argparse import ArgumentParser, Namespace
 
 from llama_c4.commands.command import Command, resolve_run_path
+lazy from llama_c4.results.runs.differences import diff_runs, format_run_diff
+lazy from llama_c4.results.runs.run_summary import read_run
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -13,9 +15,6 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    from llama_c4.results.runs.differences import diff_runs, format_run_diff
-    from llama_c4.results.runs.run_summary import read_run
-
     run_a = read_run(resolve_run_path(args.a))
     run_b = read_run(resolve_run_path(args.b))
     diff = diff_runs(run_a, run_b)

@@ -3,11 +3,12 @@
 from argparse import ArgumentParser, Namespace
 
 from llama_c4.commands.command import Command, add_config_dir, add_overrides
+lazy from llama_c4.config.composition.hydra_node import reject_hydra_overrides
+lazy from llama_c4.tools.parity.cases import CASE_GROUPS
+lazy from llama_c4.tools.parity.runner import run_parity
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    from llama_c4.tools.parity.cases import CASE_GROUPS
-
     add_overrides(
         parser, "overrides of model, optim, runtime.device, runtime.precision, …; default: model=tiny in float32"
     )
@@ -18,9 +19,6 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    from llama_c4.config.composition.hydra_node import reject_hydra_overrides
-    from llama_c4.tools.parity.runner import run_parity
-
     reject_hydra_overrides(args.rest, "parity")
     return run_parity(args.rest, skip=args.skip)
 

@@ -7,6 +7,8 @@ from pathlib import Path
 
 from llama_c4.commands.command import RUNS_HELP, Command, add_arms, add_labels, add_pool_code, resolve_run_path
 from llama_c4.config.formatting import parse_path
+lazy from llama_c4.figure import plot_folders
+lazy from llama_c4.results.report.plotting.request import PlotRequest
 
 _MAX_NAME_CHARS = 60
 _MAPPINGS = {
@@ -31,9 +33,6 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    from llama_c4.figure import plot_folders
-    from llama_c4.results.report.plotting.request import PlotRequest
-
     mappings = {name: getattr(args, name) for name in _MAPPINGS}
     request = PlotRequest(**mappings, ylim=args.ylim, labels=args.label, pool_code=args.pool_code, arms=args.arms)
     out = args.out or _name_figure(args.arms)

@@ -3,16 +3,24 @@
 import shlex
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from llama_c4.commands.command import Command, add_config_dir, add_overrides, add_saved_config
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.config.formatting import parse_path, to_hydra_value
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
 from llama_c4.log import get_logger
-
-if TYPE_CHECKING:
-    from llama_c4.config.schema import RunConfig
+lazy from llama_c4.config.composition.hydra_compose import compose_command
+lazy from llama_c4.config.identity import recipe_identity
+lazy from llama_c4.config.overrides.parser import read_overrides, read_values
+lazy from llama_c4.config.pretrained.hub import forbid_downloads
+lazy from llama_c4.config.schema import RunConfig
+lazy from llama_c4.data.cache import TokenCache
+lazy from llama_c4.data.cache_match import count_usable_sequences
+lazy from llama_c4.data.preparation.prepare import exit_on_sigterm
+lazy from llama_c4.run.checks.data import compute_budget_multiplier
+lazy from llama_c4.run.checks.estimate import build_run_plan
+lazy from llama_c4.run.compose import compose_config
+lazy from llama_c4.run.preparation import run_preparation
 
 logger = get_logger(__name__)
 
@@ -34,14 +42,10 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    from llama_c4.run.compose import compose_config
-
     config = compose_config(args.rest)
     _check_shard_size(args.rest, config)
     overrides = _drop_launcher(args.rest, config)
     _warn_of_ignored_launcher(args, overrides, config)
-    from llama_c4.data.preparation.prepare import exit_on_sigterm
-    from llama_c4.run.preparation import run_preparation
 
     with exit_on_sigterm(owns_process=True):
         exit_code = run_preparation(config, verify=args.verify, fixed_set=args.fixed_set, overrides=args.rest)
@@ -58,17 +62,12 @@ def run(args: Namespace) -> int:
 
 
 def _list_launcher_overrides(overrides: list[str]) -> list[str]:
-    from llama_c4.config.overrides.parser import read_overrides
-
     hydra_overrides = read_overrides(overrides).hydra
     return [item.text for item in hydra_overrides if item.key.startswith(("hydra/launcher", "hydra.launcher"))]
 
 
 def _drop_launcher(overrides: list[str], config: RunConfig) -> list[str]:
     """Remove the launcher's overrides, unless its config file also changes the data or the recipe."""
-    from llama_c4.config.identity import recipe_identity
-    from llama_c4.run.compose import compose_config
-
     launcher_overrides = _list_launcher_overrides(overrides)
     if not launcher_overrides:
         return overrides
@@ -83,8 +82,6 @@ def _drop_launcher(overrides: list[str], config: RunConfig) -> list[str]:
 
 def _warn_of_ignored_launcher(args: Namespace, job_overrides: list[str], config: RunConfig) -> None:
     """Warn that a selected launcher submits nothing, and give the commands that limit the cores or submit a job."""
-    from llama_c4.config.composition.hydra_compose import compose_command
-
     ignored = _list_launcher_overrides(args.rest)
     launcher = compose_command(args.rest).defaults.choices["hydra/launcher"]
     if launcher != "basic" and not any("hydra/launcher=" in override for override in ignored):
@@ -113,8 +110,6 @@ def _warn_of_ignored_launcher(args: Namespace, job_overrides: list[str], config:
 
 def _check_shard_size(overrides: list[str], config: RunConfig) -> None:
     """Reject a `data.shard_tokens` override that differs from the existing cache, which cannot be resharded."""
-    from llama_c4.config.overrides.parser import read_overrides, read_values
-
     key = "data.shard_tokens"
     actual = config.data.shard_tokens
     request = read_overrides(overrides)
@@ -129,9 +124,6 @@ def _check_shard_size(overrides: list[str], config: RunConfig) -> None:
 
 def minimize_overrides(overrides: list[str]) -> list[str]:
     """Shorten the overrides as far as possible without changing the token cache, training or evaluation."""
-    from llama_c4.config.identity import recipe_identity
-    from llama_c4.config.pretrained.hub import forbid_downloads
-    from llama_c4.run.compose import compose_config
 
     def compute_identity(candidate: list[str]) -> object:
         try:
@@ -164,13 +156,6 @@ def minimize_overrides(overrides: list[str]) -> list[str]:
 
 def _fit_budget_to_cache(overrides: list[str]) -> list[str]:
     """Add overrides that shrink the token budget, and if needed the batch and warm-up, to fit the cached data."""
-    from llama_c4.config.overrides.parser import read_overrides
-    from llama_c4.data.cache import TokenCache
-    from llama_c4.data.cache_match import count_usable_sequences
-    from llama_c4.run.checks.data import compute_budget_multiplier
-    from llama_c4.run.checks.estimate import build_run_plan
-    from llama_c4.run.compose import compose_config
-
     config = compose_config(overrides)
     if config.data.fixed_tokens is not None:  # training repeats a fixed subset, so any budget fits
         return overrides

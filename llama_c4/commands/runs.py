@@ -4,6 +4,7 @@ from argparse import ArgumentParser, Namespace
 
 from llama_c4.commands.command import DEFAULT_OUTPUT_DIR, Command, add_labels, add_pool_code
 from llama_c4.config.formatting import parse_path
+lazy from llama_c4.results.run_table import print_runs
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -20,8 +21,6 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    from llama_c4.results.run_table import print_runs
-
     print_runs(args.folder, pool_code=args.pool_code, labels=args.label)
     return 0
 

@@ -7,6 +7,8 @@ from argparse import ArgumentParser, Namespace
 from llama_c4.commands.command import Command, add_pool_code, parse_positive_nats, resolve_run_path
 from llama_c4.commands.comparison_options import add_format, check_format
 from llama_c4.log import get_logger
+lazy from llama_c4.results.table_formats import print_table
+lazy from llama_c4.results.trial import tabulate_trial, trial
 
 logger = get_logger(__name__)
 
@@ -47,9 +49,6 @@ def run(args: Namespace) -> int:
     Raises:
         UserError: The runs cannot be compared, or this baseline has reached its limit of tested changes.
     """
-    from llama_c4.results.table_formats import print_table
-    from llama_c4.results.trial import tabulate_trial, trial
-
     check_format(args)
     result = trial(
         args.baseline,

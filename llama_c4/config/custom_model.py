@@ -4,15 +4,15 @@ import inspect
 import json
 import random
 from dataclasses import asdict, replace
-from typing import TYPE_CHECKING
+
+lazy import numpy as np
+lazy import torch
+lazy from torch import nn
 
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.instantiate import BoundTarget, bind_target, import_target, translate_user_errors
 from llama_c4.config.schema import CustomModelConfig, LlamaSubclassConfig, RunConfig
-
-if TYPE_CHECKING:
-    from torch import nn
 
 _LLAMA_ARGUMENTS = {
     "config": "the settings model.*",
@@ -32,8 +32,6 @@ def bind_model(model: CustomModelConfig) -> BoundTarget:
 
     A subclass of Llama also receives its config and a seed. The caller may pass the other arguments of `Llama`.
     """
-    from torch import nn
-
     offered = {"vocab_size": model.vocab_size, "context_length": model.context_length}
     if not isinstance(model, LlamaSubclassConfig):
         try:
@@ -57,8 +55,6 @@ def needs_llama_config(path: str) -> bool:
 
     This runs the model's code. A subclass that builds its own config is an ordinary custom model.
     """
-    import torch
-
     try:
         factory = import_target("model", path)
         if not extends_llama(factory):
@@ -98,9 +94,6 @@ def with_parameter_counts(config: RunConfig) -> RunConfig:
 
 def construct_without_storage(target: BoundTarget) -> nn.Module:
     """Construct the model on the meta device or, if its constructor needs values, on the CPU."""
-    import numpy as np
-    import torch
-
     python_state = random.getstate()
     numpy_state = np.random.get_state()  # noqa: NPY002 - user code may use it
     try:
@@ -122,8 +115,6 @@ def count_parameters(module: nn.Module, subject: str) -> tuple[int, int]:
     Raises:
         ConfigError: The module has lazy parameters, or nothing to train.
     """
-    from torch import nn
-
     if lazy := [name for name, p in module.named_parameters() if isinstance(p, nn.UninitializedParameter)]:
         raise ConfigError(f"{subject}: {lazy[0]} has no shape before a forward pass. Replace the lazy module.")
     if not any(p.requires_grad for p in module.parameters()):

@@ -19,12 +19,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from llama_c4.config.errors import ConfigError
-
-if TYPE_CHECKING:
-    from llama_c4.config.schema import RuntimeConfig
+lazy from llama_c4.config.schema import RuntimeConfig
 
 OWNER_VARIABLE = "LLAMA_C4_RANK_OWNER"
 """Names the process that has taken the environment's rank, so that its children do not take it too."""

@@ -5,6 +5,8 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+lazy import pyarrow
+lazy from pyarrow import compute, ipc, parquet
 
 from llama_c4.config.errors import DataError
 from llama_c4.data.cache import Tokens
@@ -22,9 +24,6 @@ def read_token_table(path: Path) -> Iterator[Tokens]:
     Raises:
         DataError: The file cannot be read, has no token ids, or has tokens that were not meant to be predicted.
     """
-    import pyarrow
-    from pyarrow import ipc, parquet
-
     try:
         with translate_read_errors(path), pyarrow.OSFile(str(path)) as file:
             if path.suffix == ".parquet":
@@ -69,8 +68,6 @@ def _select_tokens(path: Path, batch: Any) -> Tokens:
 
 def _read_column(path: Path, batch: Any, name: str, id_lengths: Any = None) -> tuple[np.ndarray, np.ndarray]:
     """Return a list column's concatenated values, and its rows' lengths, which must equal any `id_lengths`."""
-    from pyarrow import compute
-
     column = batch.column(name)
     if hasattr(column.type, "value_type"):
         values = column.flatten().to_numpy(zero_copy_only=False)  # a null turns integers into floats

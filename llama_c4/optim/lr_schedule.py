@@ -30,6 +30,7 @@ from llama_c4.config.schema import (
 )
 from llama_c4.config.workers import broadcast_to_workers, require_scalar
 from llama_c4.training_plan import TrainingPlan, Update
+lazy from llama_c4.optim.custom.schedule import tabulate_schedule
 
 Multiplier = Callable[[int], float]
 WorkerLrs = Callable[[float, Update], Sequence[float]]
@@ -46,8 +47,6 @@ def build_lr_function(
     """
     peak_lr = get_reference_lr(optim)
     if isinstance(schedule, CustomScheduleConfig):
-        from llama_c4.optim.custom.schedule import tabulate_schedule
-
         max_lr_hint = "${optim.lr}" if optim.lr == peak_lr else str(peak_lr)  # optim.lr may be a list, or 0
         lrs = tabulate_schedule(
             schedule, peak_lr=peak_lr, num_updates=plan.num_updates, checks_peak=checks_peak, max_lr_hint=max_lr_hint

@@ -5,10 +5,11 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 from statistics import fmean
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
+lazy import pandas
 
 from llama_c4.config.formatting import escape_control_characters
 from llama_c4.log import get_logger, log_once
@@ -21,9 +22,6 @@ from llama_c4.results.runs.presets import collapse_model_shape
 from llama_c4.results.runs.run_summary import RunSummary, read_folders
 from llama_c4.results.runs.setting_values import add_neutral_values
 from llama_c4.storage.study_roles import CONFIRM, STUDY_COLUMNS, StudyRole
-
-if TYPE_CHECKING:
-    import pandas
 
 logger = get_logger(__name__)
 
@@ -58,8 +56,6 @@ def curves(folders: str | Path | Sequence[str | Path], *, pool_code: bool = Fals
     Raises:
         UserError: A folder does not exist or contains no run.
     """
-    import pandas
-
     paths = [folders] if isinstance(folders, (str, os.PathLike)) else folders
     runs = read_folders([Path(path).expanduser() for path in paths], pool_code=pool_code)
     labels = label_each_run(runs)

@@ -149,7 +149,7 @@ def test_a_diverged_run_is_exempt() -> None:
 @pytest.mark.usefixtures("_without_data")
 def test_resume_is_exempt(monkeypatch: pytest.MonkeyPatch) -> None:
     sweep(*GRID)
-    monkeypatch.setattr("llama_c4.launch.sweeps.sweep.train_in_sweep", lambda config, inputs: 0)
+    monkeypatch.setattr("llama_c4.launch.training.train_in_sweep", lambda config, inputs: 0)
     record = name_record(read_sweep([*GRID, NORM]).jobs)
     assert resume_sweep([*GRID, NORM], record, [None, None]) == 0
 

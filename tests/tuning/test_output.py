@@ -74,7 +74,7 @@ def test_study_starts_with_eight_lines_and_ends_with_its_table_verdict_and_advic
     assert advice.endswith("\n  llama-c4 tune study/deeper.yaml --folder study-deeper\n")
 
     report = run("report", "study")
-    monkeypatch.setattr("llama_c4.tuning.presentation.charts.build_tuning_charts", lambda results, names: [])
+    monkeypatch.setattr("llama_c4.tuning.presentation.report.build_tuning_charts", lambda results, names: [])
     monkeypatch.setattr("llama_c4.tuning.presentation.report._select_featured_runs", lambda results: [])
     write_report(collect_results(read_study(Path("study"))), Path("page.html"))
     page = Path("page.html").read_text()

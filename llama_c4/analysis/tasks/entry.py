@@ -2,14 +2,11 @@
 
 import importlib.util
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.runtime.process_state import restore_process_state
-
-if TYPE_CHECKING:
-    from llama_c4.analysis.tasks.harness_model import HarnessModel
-    from llama_c4.run.loading.inference import LoadedRun
+lazy from llama_c4.analysis.tasks.harness_model import HarnessModel
+lazy from llama_c4.run.loading.inference import LoadedRun, load
 
 
 def require_harness(subject: str) -> None:
@@ -34,8 +31,6 @@ def load_harness_model(
         UserError: The extra `tasks` is not installed, the model cannot be loaded, or an argument is invalid.
     """
     require_harness("load_harness_model")
-    from llama_c4.analysis.tasks.harness_model import HarnessModel
-    from llama_c4.run.loading.inference import LoadedRun, load
 
     for name, value in (("batch_size", batch_size), ("context_length", context_length)):
         if value is not None and (not isinstance(value, int) or value < 1):

@@ -3,9 +3,15 @@
 from collections.abc import Sequence
 from contextlib import suppress
 
+lazy from hydra.core.global_hydra import GlobalHydra
+lazy from omegaconf import OmegaConf
+
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.overrides.hints import complete_override
+lazy from llama_c4.config.composition.hydra_compose import compose_command
+lazy from llama_c4.config.composition.hydra_files import initialize_hydra
+lazy from llama_c4.config.overrides.parser import read_overrides
 
 _PLUGIN_PREFIXES = ("hydra/launcher=", "hydra/sweeper=", "hydra.launcher.", "hydra.sweeper.")
 
@@ -25,13 +31,6 @@ def complete_argument(prefix: str, previous_args: Sequence[str]) -> list[str]:
 
 def _list_plugin_overrides(partial: str, previous_args: Sequence[str]) -> list[str]:
     """List the choices after `hydra/launcher=`, or the selected launcher's keys after `hydra.launcher.`."""
-    from hydra.core.global_hydra import GlobalHydra
-    from omegaconf import OmegaConf
-
-    from llama_c4.config.composition.hydra_compose import compose_command
-    from llama_c4.config.composition.hydra_files import initialize_hydra
-    from llama_c4.config.overrides.parser import read_overrides
-
     overrides = [arg for arg in previous_args if "=" in arg]
     if partial.startswith("hydra."):
         node = OmegaConf.to_container(compose_command(overrides).config.hydra)

@@ -9,6 +9,9 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, final
 
+lazy import huggingface_hub
+lazy from huggingface_hub import errors
+
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import escape_control_characters
 
@@ -105,11 +108,9 @@ def download_file(repository: str, filename: str, revision: str | None) -> Path 
 
 
 def _request_file(repository: str, filename: str, revision: str | None) -> Path | None:
-    from huggingface_hub import errors, hf_hub_download  # slow to import
-
     try:
         with collapse_retry_messages():
-            return Path(hf_hub_download(repository, filename, revision=revision))
+            return Path(huggingface_hub.hf_hub_download(repository, filename, revision=revision))
     except Exception as error:  # the client's HTTP library, and so its errors, vary between releases
         causes: list[BaseException] = [error]
         while (cause := causes[-1].__cause__) is not None:

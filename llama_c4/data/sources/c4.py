@@ -5,6 +5,8 @@ from collections.abc import Generator
 from contextlib import closing
 from typing import Any, final
 
+lazy import datasets
+
 from llama_c4.config.schema import C4Config
 from llama_c4.data.sources.documents import Document, ReadProgress, parse_documents
 from llama_c4.data.sources.hub_streaming import stream_rows
@@ -30,8 +32,6 @@ class C4Source(TextSource[C4Config]):
         data = self.data
 
         def open_split() -> Any:
-            import datasets
-
             return datasets.load_dataset(
                 data.dataset, data.dataset_config, split=split, streaming=True, revision=data.revision
             )

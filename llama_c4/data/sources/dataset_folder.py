@@ -11,6 +11,10 @@ from dataclasses import dataclass, field
 from pathlib import Path, PurePath
 from typing import Any
 
+lazy import datasets
+lazy from datasets.data_files import get_data_patterns, sanitize_patterns
+lazy from datasets.load import dataset_module_factory
+
 from llama_c4.config.errors import DataError
 from llama_c4.data.sources.text_files import (
     check_links,
@@ -125,7 +129,6 @@ def read_card_splits(folder: Path) -> dict[str, list[Path]] | None:
     """Return the files of each split of a dataset card's default configuration; None if no card declares any."""
     if not re.search(r"^configs:", _read_front_matter(folder), re.MULTILINE):
         return None
-    import datasets
 
     root = folder.resolve()
     try:
@@ -151,9 +154,6 @@ def list_files_with_broken_links(folder: Path, config: Any, data_files: Any = No
         config: The `BuilderConfig` that `datasets` has loaded from it.
         data_files: The patterns that were passed to `datasets` in place of the configuration's, if any.
     """
-    from datasets.data_files import get_data_patterns, sanitize_patterns
-    from datasets.load import dataset_module_factory
-
     splits = {str(split): list(files) for split, files in config.data_files.items()}
     if not find_broken_links(folder, "**"):
         return splits

@@ -9,6 +9,8 @@ from contextlib import suppress
 from datetime import date
 from typing import BinaryIO, NamedTuple
 
+lazy from pyarrow import parquet
+
 from llama_c4.data.sources.decompression import TABLE_CONTAINERS, HashedFile, decompress, detect_container
 from llama_c4.data.sources.json_rows import SkippedRow, parse_line
 
@@ -33,8 +35,6 @@ def count_text_bytes(row: object) -> int:
 
 def estimate_disk_share(file: BinaryIO, name: str, size: int) -> DiskShare:
     """Use the number of rows of a parquet file, or else the text in the file's start."""
-    from pyarrow import parquet
-
     head = file.read(_CHUNK_BYTES)
     container = detect_container(head)
     if container == "parquet":

@@ -32,6 +32,7 @@ from llama_c4.launch.slurm.request import complete_request
 from llama_c4.launch.slurm.sbatch import read_target_cluster
 from llama_c4.launch.slurm.scheduler import QueueEntry, SchedulerError
 from llama_c4.runtime.folder_lock import FolderLock
+lazy from llama_c4.launch.slurm.submitit_adapter import submit_held
 
 LOCK_TIMEOUT_SECONDS = 120.0
 
@@ -128,8 +129,6 @@ def _submit_chunk(
     Returns:
         The chunk's job id and its number of tasks, or ("", 0) if not even one task fits.
     """
-    from llama_c4.launch.slurm.submitit_adapter import submit_held
-
     if not indices:
         return "", 0
     submission = begin_submission(

@@ -5,7 +5,8 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
+
+lazy import torch
 
 from llama_c4.config.errors import RankLostError
 from llama_c4.config.formatting import format_count
@@ -21,9 +22,12 @@ from llama_c4.run.hydra.job import activate_jobs, run_hydra_job
 from llama_c4.run.sweep import Job
 from llama_c4.runtime.child_process import run_in_child_process
 from llama_c4.runtime.outcome import JobOutcome, run_job
-
-if TYPE_CHECKING:
-    from llama_c4.run.pack import PackJob
+lazy from llama_c4.data.batch import Batch
+lazy from llama_c4.run.build import build_engine
+lazy from llama_c4.run.checks.memory_fit import resolve_auto
+lazy from llama_c4.run.pack import PackJob
+lazy from llama_c4.runtime.device_and_precision import build_runtime
+lazy from llama_c4.runtime.hardware.memory import read_peak_memory, read_total_memory
 
 logger = get_logger(__name__)
 
@@ -136,10 +140,6 @@ def _fits(config: RunConfig, estimate: MemoryFraction, measure: MemoryFraction) 
 
 def estimate_memory_fraction(config: RunConfig) -> float | None:
     """Estimate the fraction of device memory that a pack needs from its tensor sizes."""
-    from llama_c4.run.checks.memory_fit import resolve_auto
-    from llama_c4.runtime.device_and_precision import build_runtime
-    from llama_c4.runtime.hardware.memory import read_total_memory
-
     runtime = build_runtime(config.runtime)
     total_bytes = read_total_memory(runtime.device)
     if total_bytes is None:
@@ -150,13 +150,6 @@ def estimate_memory_fraction(config: RunConfig) -> float | None:
 
 def measure_memory_fraction(config: RunConfig) -> float | None:
     """Measure the fraction of device memory that one training step on random tokens uses; None if out of memory."""
-    import torch
-
-    from llama_c4.data.batch import Batch
-    from llama_c4.run.build import build_engine
-    from llama_c4.runtime.device_and_precision import build_runtime
-    from llama_c4.runtime.hardware.memory import read_peak_memory, read_total_memory
-
     runtime = build_runtime(config.runtime)
     plan = build_run_plan(config)
     shape = (num_workers(config.topology) or 1, config.training.micro_batch_size, config.model.context_length)

@@ -22,6 +22,7 @@ from hydra.core.plugins import Plugins
 from hydra.types import HydraContext
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
+lazy from joblib import effective_n_jobs
 
 from llama_c4.config.composition.hydra_compose import compose_hydra, use_as_hydra_config
 from llama_c4.config.composition.hydra_internals import Callbacks, ConfigLoaderImpl, restore_hydra_config
@@ -108,8 +109,6 @@ def _build_launcher_config(jobs: Sequence[Job]) -> DictConfig:
     hydra.verbose = False
     hydra.hydra_logging = hydra.job_logging = {"root": None}
     if hydra.launcher._target_ == JOBLIB_LAUNCHER and hydra.launcher.get("n_jobs"):
-        from joblib import effective_n_jobs
-
         # Start no idle workers: a stop signal would kill them, and joblib would then kill the rest before they save.
         hydra.launcher.n_jobs = min(effective_n_jobs(hydra.launcher.n_jobs), len(jobs))
     return OmegaConf.masked_copy(config, "hydra")

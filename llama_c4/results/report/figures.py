@@ -5,6 +5,7 @@ from llama_c4.results.report.interactive import chart_to_json
 from llama_c4.results.report.plotting.chart import Chart
 from llama_c4.results.report.plotting.palette import LineStyle
 from llama_c4.results.report.plotting.spec import LAYOUTS, WIDE_LAYOUT
+lazy from llama_c4.results.report.plotting.render import render_svg
 
 # Outlines of matplotlib's markers in a box of 30 x 12 around (15, 6).
 _MARKER_PATHS = {
@@ -34,8 +35,6 @@ def build_chart_figure(chart: Chart, file: str = "") -> Figure:
     Args:
         file: Relative URL of the chart's image file, if it has one.
     """
-    from llama_c4.results.report.plotting.render import render_svg  # imports matplotlib, which takes a second
-
     data = chart_to_json(chart)
     layouts = {"any": WIDE_LAYOUT} if data else {layout.name: layout for layout in LAYOUTS}
     drawings = {screen: render_svg(chart, layout) for screen, layout in layouts.items()}

@@ -8,28 +8,25 @@ from collections.abc import Callable
 from functools import cache, lru_cache
 
 import numpy as np
+lazy from scipy.optimize import brentq
+lazy from scipy.special import chdtrc, chndtr, fdtrc, ncfdtr, ndtri, stdtr, stdtrit
+lazy from scipy.stats import studentized_range
 
 DEFAULT_CONFIDENCE = 0.95
 
 
 def t_tail(t: float, df: float) -> float:
     """Compute the two-sided p-value P(|T| > |t|) of Student's t."""
-    from scipy.special import stdtr
-
     return float(2 * stdtr(df, -abs(t)))
 
 
 def t_quantile(level: float, df: float) -> float:
     """Compute a quantile of Student's t, such as 2.776 for level 0.975 and 4 degrees of freedom."""
-    from scipy.special import ndtri, stdtrit
-
     return float(ndtri(level) if math.isinf(df) else stdtrit(df, level))
 
 
 def f_tail(f: float, numerator_df: float, denominator_df: float) -> float:
     """Compute P(F > f) for a ratio of two variance estimates."""
-    from scipy.special import chdtrc, fdtrc
-
     if math.isinf(denominator_df):
         return float(chdtrc(numerator_df, numerator_df * f))
     return float(fdtrc(numerator_df, denominator_df, f))
@@ -38,8 +35,6 @@ def f_tail(f: float, numerator_df: float, denominator_df: float) -> float:
 @cache
 def minimum_detectable_effect(df: float, *, power: float = 0.8, level: float = 0.95) -> float:
     """Compute the smallest true effect, in standard errors, that a two-sided t-test detects with the given power."""
-    from scipy.special import chndtr, ncfdtr
-
     critical = t_quantile((1 + level) / 2, df)
 
     def excess_power(effect: float) -> float:
@@ -89,8 +84,6 @@ def tukey_critical(num_groups: int, df: float, level: float = DEFAULT_CONFIDENCE
 @cache
 def _log_range_tail(num_groups: int) -> tuple[np.ndarray, np.ndarray]:
     """Tabulate r and ln P(range of `num_groups` standard normal values > r)."""
-    from scipy.stats import studentized_range
-
     ranges = np.linspace(0, 14, 701)
     tails = studentized_range.sf(ranges, num_groups, math.inf)
     return ranges, np.log(np.maximum(tails, 1e-12))
@@ -118,8 +111,6 @@ def build_scale_quadrature(df: float, *, points: int = 801) -> tuple[np.ndarray,
 
 def find_root(function: Callable[[float], float], low: float, high: float) -> float:
     """Find the zero of an increasing function, clipped to [low, high]."""
-    from scipy.optimize import brentq
-
     if function(low) >= 0:
         return low
     if function(high) <= 0:

@@ -8,6 +8,7 @@ from functools import cache, cached_property
 from statistics import fmean
 
 import numpy as np
+lazy from scipy.special import ndtr
 
 from llama_c4.results.stats.distributions import (
     DEFAULT_CONFIDENCE,
@@ -174,8 +175,6 @@ def select_best_subset(losses: Losses, seed_variance: SeedVariance) -> list[str]
 @cache
 def gupta_critical(num_recipes: int, df: float) -> float:
     """Compute Dunnett's one-sided critical value: the 95% quantile of max_i (Z_0 - Z_i) / sqrt(2 χ²_df / df)."""
-    from scipy.special import ndtr
-
     scales, weights = build_scale_quadrature(df, points=101)
     z = np.linspace(-9, 9, 91)
     density = np.exp(-(z**2) / 2)
@@ -192,8 +191,6 @@ def gupta_critical(num_recipes: int, df: float) -> float:
 
 def compute_selection_bias(num_recipes: int, num_seeds: int, sd: float) -> float:
     """Compute the selection bias: how far the lowest mean of equally good recipes is below their true loss."""
-    from scipy.special import ndtr
-
     # Integrate the expected maximum of `num_recipes` standard normal values with the midpoint rule.
     z = np.linspace(-9, 9, 3601)
     max_cdf = ndtr(z) ** num_recipes

@@ -24,6 +24,7 @@ from statistics import fmean
 from typing import Any
 
 import numpy as np
+lazy from scipy.stats import levene
 
 from llama_c4.results.json_keys import json_key
 from llama_c4.results.stats.seed_variance import Losses, SeedVariance, estimate_pooled_variance
@@ -132,8 +133,6 @@ def _fails_levene(losses: Losses) -> bool:
 
     Do not switch to another test: that would change the decisions of multi-stage sweeps that are already submitted.
     """
-    from scipy.stats import levene
-
     residuals = [np.array(list(runs.values())) - fmean(runs.values()) for runs in losses.values()]
     with np.errstate(divide="ignore", invalid="ignore"):
         result = levene(*residuals, center="mean")

@@ -12,6 +12,10 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 import numpy as np
+lazy from scipy.sparse import csr_matrix
+lazy from scipy.sparse.csgraph import connected_components
+lazy from scipy.sparse.linalg import LinearOperator, lsqr
+lazy from scipy.special import chdtri
 
 from llama_c4.results.json_keys import json_key
 from llama_c4.results.stats.distributions import f_tail
@@ -137,7 +141,6 @@ def estimate_moderated_variance(losses: Losses) -> SeedVariance | None:
     replicated = [runs for runs in finite_recipes.values() if len(set(runs.values())) > 1]
     if not replicated:
         return None
-    from scipy.special import chdtri
 
     replicated.sort(key=lambda runs: fmean(runs.values()))
     cutoff = fmean(replicated[0].values()) + NEAR_BEST_MARGIN
@@ -209,10 +212,6 @@ def compute_bartlett_p(estimates: Sequence[Variance]) -> float:
 
 def _fit_anova(recipes: Sequence[Mapping[Any, float]]) -> SeedVariance:
     """Fit the additive two-way ANOVA of recipe and seed, in memory linear in the number of runs N."""
-    from scipy.sparse import csr_matrix
-    from scipy.sparse.csgraph import connected_components
-    from scipy.sparse.linalg import LinearOperator, lsqr
-
     index_by_seed: dict[Any, int] = {}
     run_seeds = []
     centered_losses = []

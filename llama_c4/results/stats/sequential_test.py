@@ -24,6 +24,8 @@ from functools import cache
 from statistics import fmean
 
 import numpy as np
+lazy from scipy.optimize import brentq
+lazy from scipy.special import log_ndtr, stdtr
 
 from llama_c4.results.json_keys import json_key
 from llama_c4.results.stats.distributions import build_scale_quadrature, t_quantile
@@ -291,8 +293,6 @@ def dunnett_risk(alpha: float, num_changes: int, correlation: float, df: float) 
     1 - E[Φ((t S - √r Z) / √(1 - r))^n], with n changes, t the critical value, Z the standardized error of the
     baseline's mean, S² ~ χ²(df) / df and r the correlation of two test statistics.
     """
-    from scipy.special import log_ndtr
-
     scales, scale_weights = build_scale_quadrature(df, points=201)
     z = np.linspace(-8, 8, 161)
     weights = np.exp(-(z**2) / 2)
@@ -308,7 +308,6 @@ def dunnett_risk(alpha: float, num_changes: int, correlation: float, df: float) 
 @cache
 def dunnett_alpha(risk: float, num_changes: int, correlation: float, df: float) -> float:
     """Find the per-test significance level at which `dunnett_risk` equals `risk`."""
-    from scipy.optimize import brentq
 
     def excess(alpha: float) -> float:
         return dunnett_risk(alpha, num_changes, correlation, df) - risk
@@ -332,6 +331,4 @@ def _sample_variance(values: Collection[float]) -> float:
 
 
 def _upper_tail(t: float, df: float) -> float:
-    from scipy.special import stdtr
-
     return float(stdtr(df, -t))

@@ -39,6 +39,7 @@ from llama_c4.storage.checkpoint.paths import (
     list_checkpoints,
     list_steps,
 )
+lazy from llama_c4.run.published.import_weights import convert_tiny_llm_checkpoint, convert_to_checkpoints
 
 logger = get_logger(__name__)
 
@@ -93,8 +94,6 @@ def resolve_published_run(path: Path, *, at: Updates = None, rebuild: int | None
         if not (linked_folder / get_final_path(update)).exists():
             unconverted[update] = weight_files[update]
     if unconverted:
-        from llama_c4.run.published.import_weights import convert_to_checkpoints
-
         convert_to_checkpoints(unconverted, linked_folder, published=run)
     return linked_folder if step is None else linked_folder / get_final_path(step)
 
@@ -112,8 +111,6 @@ def _import_tiny_llm(source: Path) -> Path:
     folder = as_run_folder(source.parent) if is_in_run else get_linked_folder(source.resolve())
     converted = folder / source.name
     if not converted.is_file() or converted.stat().st_mtime_ns != source.stat().st_mtime_ns:
-        from llama_c4.run.published.import_weights import convert_tiny_llm_checkpoint
-
         convert_tiny_llm_checkpoint(source, converted)
     return converted
 

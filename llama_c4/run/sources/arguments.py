@@ -20,6 +20,7 @@ from llama_c4.config.instantiate import TARGET_KEY
 from llama_c4.config.schema import CustomScheduleConfig, RunConfig
 from llama_c4.run.checks.estimate import build_plan_without_schedule_checks
 from llama_c4.storage.checkpoint.json_records import Origin
+lazy from llama_c4.optim.custom.schedule import LENGTH_ARGUMENTS
 
 _CODE_ARGUMENT = re.compile(r"_target_|class_path|remote_code|auto_map|_implementation")
 """Names of arguments with which Hydra or transformers load code."""
@@ -95,7 +96,6 @@ def _drop_old_horizon(arguments: Mapping[str, Any], config: DictConfig, parent: 
         keys = [key for key in keys if key != BOUNDARY_KEY]
     if all(OmegaConf.select(config, key, throw_on_resolution_failure=False) == recipe[key] for key in keys):
         return arguments
-    from llama_c4.optim.custom.schedule import LENGTH_ARGUMENTS  # imports torch
 
     num_updates = build_plan_without_schedule_checks(parent).num_updates
     return {name: value for name, value in arguments.items() if name not in LENGTH_ARGUMENTS or value != num_updates}

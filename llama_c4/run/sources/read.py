@@ -25,6 +25,7 @@ from llama_c4.storage.checkpoint.json_records import Origin, SourceKind, read_or
 from llama_c4.storage.checkpoint.paths import TOKENIZER_FILE, find_run_folder
 from llama_c4.storage.checkpoint.run_folder import read_status
 from llama_c4.storage.checkpoint.weights import StoredWeights, Weights
+lazy from llama_c4.run.published.import_run import resolve_weights_path
 
 _NOT_A_CHECKPOINT = (
     "it has weights, but no optimizer state or data position that llama_c4 can resume. Use training.init_from, or "
@@ -68,7 +69,6 @@ def read_source(kind: SourceKind, name: str, ignored_fields: Sequence[str] = ())
 
 def _read(kind: SourceKind, name: str, ignored_fields: Sequence[str]) -> SourceRun:
     # This import loads results/, which a run from scratch does not need.
-    from llama_c4.run.published.import_run import resolve_weights_path
 
     if (pretrained := find_pretrained(name, ignored_fields)) is not None:  # reject it before downloading the weights
         if kind == "branch":

@@ -18,7 +18,12 @@ from functools import partial
 from multiprocessing.connection import Connection
 from typing import Any, final
 
+lazy import torch
+
 from llama_c4.runtime.child_process import ChildProcess
+lazy from llama_c4.config.errors import DivergedError, UserError
+lazy from llama_c4.runtime.compilation import is_compiler_error
+lazy from llama_c4.runtime.hardware.memory import read_peak_memory
 
 Result = dict[str, Any]
 """Result of a candidate. `status` is `measured`, `time_out`, `killed` or a value from `classify_failure`. Any status
@@ -158,10 +163,6 @@ def time_updates(turns: Turns, update: Callable[[], tuple[float, float]], *, rou
 
 def summarize_updates(updates: Sequence[tuple[float, float]], *, warmup: int) -> Result:
     """Return the `seconds` after the warm-up, the check `values` of all updates, and the process's `peak_bytes`."""
-    import torch
-
-    from llama_c4.runtime.hardware.memory import read_peak_memory
-
     seconds = [duration for duration, _ in updates]
     values = [value for _, value in updates]
     # ru_maxrss would include the peak of the process that this one was forked from.
@@ -220,11 +221,6 @@ def classify_failure(error: BaseException) -> str:
     The status is `settings` (invalid config or input), `device_memory`, `host_memory`, `compiler`, `not_finite`
     (training diverged), `missing` (a library is not installed) or `error` (anything else).
     """
-    import torch
-
-    from llama_c4.config.errors import DivergedError, UserError
-    from llama_c4.runtime.compilation import is_compiler_error
-
     message = str(error)
     # Drivers and libraries raise their own out-of-memory errors.
     is_out_of_memory = "CUDA error: out of memory" in message or "CUBLAS_STATUS_ALLOC_FAILED" in message

@@ -7,6 +7,7 @@ from llama_c4.config.errors import ConfigError, TrainingError
 from llama_c4.config.schema import RunConfig
 from llama_c4.tools.profiling.interleave import Result, Turns, run_interleaved
 from llama_c4.tools.profiling.protocol import MeasuredRun, TimingProtocol
+lazy from llama_c4.tools.profiling.timed_run import measure, resolve_settings
 
 
 def measure_runs(runs: Mapping[str, MeasuredRun], protocol: TimingProtocol) -> dict[str, Result]:
@@ -32,12 +33,8 @@ def resolve_defaults(config: RunConfig, protocol: TimingProtocol) -> Result:
 
 
 def _resolve_settings(run: MeasuredRun, turns: Turns) -> Result:
-    from llama_c4.tools.profiling.timed_run import resolve_settings
-
     return resolve_settings(run.config)
 
 
 def _measure(run: MeasuredRun, protocol: TimingProtocol, turns: Turns) -> Result:
-    from llama_c4.tools.profiling.timed_run import measure
-
     return measure(run, protocol, turns)

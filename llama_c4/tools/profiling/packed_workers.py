@@ -25,6 +25,7 @@ from llama_c4.tools.profiling.interleave import Result
 from llama_c4.tools.profiling.measure import measure_runs
 from llama_c4.tools.profiling.protocol import PHASES, MeasuredRun, TimingProtocol, build_single_model_config
 from llama_c4.tools.profiling.records import check_output_writable
+lazy from llama_c4.tools.profiling.figures import render_packed_figure, write_figure
 
 logger = get_logger(__name__)
 
@@ -88,7 +89,6 @@ def run_packed_benchmark(
     if profile is not None:
         logger.info(f"profiles: {profile}/N-workers/CANDIDATE/trace.json (for ui.perfetto.dev), operators.txt")
     # Imported late so that the benchmark subprocesses do not load matplotlib.
-    from llama_c4.tools.profiling.figures import render_packed_figure, write_figure
 
     write_figure(records.with_name("benchmark-packed.png"), render_packed_figure(results))
     return 0 if all(succeeded) else 1

@@ -27,6 +27,7 @@ from llama_c4.tools.profiling.records import (
     get_machine_settings,
 )
 from llama_c4.tools.profiling.tuner import format_result, format_utilization
+lazy from llama_c4.tools.profiling.figures import render_throughput_figure, write_figure
 
 logger = get_logger(__name__)
 
@@ -91,7 +92,6 @@ def run_throughput_benchmark(overrides: Sequence[str], protocol: TimingProtocol,
             measured[label] = usable
     if measured:
         # Imported late so that the benchmark subprocesses do not load matplotlib.
-        from llama_c4.tools.profiling.figures import render_throughput_figure, write_figure
 
         write_figure(records.with_name("benchmark-throughput.png"), render_throughput_figure(measured))
 

@@ -31,7 +31,6 @@ from llama_c4.runtime.folder_lock import FolderLock
 from llama_c4.runtime.user_code.package_files import TRAINING_KEY
 from llama_c4.runtime.user_code.record import add_versions
 from llama_c4.runtime.user_code.snapshot import ORIGINALS
-from llama_c4.storage.metrics.wandb import workspace
 from llama_c4.storage.metrics.wandb.run_identity import WandbRun, resolve_run, save_rebuilt_run, save_run
 from tests.micro_run import BUDGET, DATA, SHAPE, text_overrides
 from tests.package_state import EDITED_FILE
@@ -640,7 +639,9 @@ def dashboard(monkeypatch, capsys):
 
     def run(*folders):
         shown = []
-        monkeypatch.setattr(workspace, "save_workspace", lambda *args, run_ids, **kwargs: shown.extend(run_ids))
+        monkeypatch.setattr(
+            "llama_c4.commands.wandb.save_workspace", lambda *args, run_ids, **kwargs: shown.extend(run_ids)
+        )
         capsys.readouterr()
         assert main(["wandb", "workspace", "lab/llama-c4", *folders]) == 0
         return shown, capsys.readouterr().err

@@ -12,7 +12,7 @@ import pytest
 from llama_c4.launch.job_order import JobRef
 from llama_c4.launch.manifest import Submission
 from llama_c4.launch.paths import JobPaths, jobs_folder, make_folders
-from llama_c4.launch.slurm import cluster, scheduler, submitit_adapter
+from llama_c4.launch.slurm import cluster, scheduler
 from llama_c4.launch.slurm.cluster import MAX_TOP_UP_ERRORS, SlurmCluster
 from llama_c4.launch.slurm.job_states import TOP_UP_LOCK
 from llama_c4.launch.slurm.scheduler import QueueEntry, SchedulerError
@@ -99,7 +99,7 @@ def queue(monkeypatch: pytest.MonkeyPatch) -> Queue:
     monkeypatch.setattr(scheduler, "check_commands", list)
     monkeypatch.setattr(cluster, "compute_source_sha256", str)
     monkeypatch.setattr(cluster, "time", SimpleNamespace(sleep=queue.step, monotonic=time.monotonic))
-    monkeypatch.setattr(submitit_adapter, "submit_held", queue.sbatch)
+    monkeypatch.setattr("llama_c4.launch.slurm.submission.submit_held", queue.sbatch)
     monkeypatch.setattr(scheduler, "check_submission", queue.test_only)
     monkeypatch.setattr(scheduler, "query_queue", queue.squeue)
     monkeypatch.setattr(scheduler, "_run_command", lambda *args, **options: "")

@@ -1,6 +1,7 @@
 import html
 import itertools
 import json
+import pkgutil
 import re
 import shlex
 from dataclasses import replace
@@ -14,7 +15,6 @@ from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError
 from llama_c4.config.fields import leaves
 from llama_c4.results.document import Paragraph
 from llama_c4.results.report.html import Opening, render_page, write_page, write_report
-from llama_c4.results.report.plotting import render
 from llama_c4.results.report.plotting.catalog import PLOTS, TRAIN_LOSS_PLOT
 from llama_c4.results.report.plotting.chart import Chart
 from llama_c4.results.report.plotting.chart_builder import build_chart
@@ -198,8 +198,8 @@ def write_figures(out: Path, run_dir: Path, names: list[str], formats: tuple[str
     """Write a report whose figure files contain the run's name, since drawing is slow."""
     charts = [build_chart(replace(TRAIN_LOSS_PLOT, name=name), [read_run(run_dir)]) for name in names]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(render, "render_figure_file", lambda *_: run_dir.name.encode())
-        patch.setattr(render, "render_svg", lambda *_: "")
+        patch.setattr("llama_c4.results.report.html.render_figure_file", lambda *_: run_dir.name.encode())
+        patch.setattr("llama_c4.results.report.figures.render_svg", lambda *_: "")
         write_page([], out, Opening(title="study", charts=charts), formats=formats)
 
 
@@ -233,16 +233,18 @@ def number_figure_files(monkeypatch: pytest.MonkeyPatch) -> None:
     """Draw no figure, and fill each file with another number, so that a replaced file can be detected."""
     skip_figures(monkeypatch)
     numbers = itertools.count()
-    monkeypatch.setattr(render, "render_figure_file", lambda *_: str(next(numbers)).encode())
+    monkeypatch.setattr("llama_c4.results.report.html.render_figure_file", lambda *_: str(next(numbers)).encode())
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("renderer_name", [pytest.param("render_figure_file", marks=pytest.mark.release), "render_svg"])
+@pytest.mark.parametrize(
+    "renderer_name", [pytest.param("html.render_figure_file", marks=pytest.mark.release), "figures.render_svg"]
+)
 def test_figure_error_leaves_the_earlier_report_intact(
     renderer_name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     number_figure_files(monkeypatch)
-    renderer = getattr(render, renderer_name)
+    renderer = pkgutil.resolve_name(f"llama_c4.results.report.{renderer_name}")
     out = tmp_path / "out" / "r.html"
     write_report([write_run(tmp_path, "early")], out)
     earlier = read_files(out.parent)
@@ -252,7 +254,7 @@ def test_figure_error_leaves_the_earlier_report_intact(
             raise ZeroDivisionError
         return renderer(chart, *args)
 
-    monkeypatch.setattr(render, renderer_name, fail_at_the_last)
+    monkeypatch.setattr(f"llama_c4.results.report.{renderer_name}", fail_at_the_last)
     for folder in (out, tmp_path / "fresh.html"):
         with pytest.raises(ZeroDivisionError):
             write_report([write_run(tmp_path / folder.stem, "later")], folder)

@@ -42,7 +42,7 @@ def page_charts(monkeypatch, tmp_path):
         charts[chart.plot.name] = chart
         return b""
 
-    monkeypatch.setattr(render, "render_figure_file", record)
+    monkeypatch.setattr("llama_c4.results.report.html.render_figure_file", record)
     skip_inline_figures(monkeypatch)
 
     def build(folder, *labels):

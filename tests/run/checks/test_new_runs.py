@@ -165,7 +165,7 @@ def test_stopped_sweep_starts_its_remaining_runs(micro, tmp_path, repeats_comman
     command = ["train", "-m", *micro, "run.name=null", *OWN_RATES, "optim.lr=0.1,0.2"]
     assert main(command) == 2
     with as_earlier_release(), pytest.MonkeyPatch.context() as patch:
-        patch.setattr("llama_c4.launch.sweeps.sweep.train_in_sweep", lambda *args: 75)
+        patch.setattr("llama_c4.launch.training.train_in_sweep", lambda *args: 75)
         assert main(command) == 75
     assert main(command if repeats_command else ["resume", str(tmp_path)]) == 0
     assert len(list(tmp_path.glob("*/result.json"))) == 2

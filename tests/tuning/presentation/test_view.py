@@ -126,7 +126,7 @@ def test_view_has_the_interval_of_compare_in_every_output_and_changes_no_file(la
     run("plot", *view)
     assert [path.name for path in Path().glob("*.pdf")] == ["plot-muon-sgd.pdf"]
     skip_figures(monkeypatch)
-    monkeypatch.setattr("llama_c4.results.report.plotting.render.render_figure_file", record)
+    monkeypatch.setattr("llama_c4.results.report.html.render_figure_file", record)
     monkeypatch.setattr("llama_c4.tuning.presentation.report.write_report", write_report)
     run("report", *view, "--out=view.md")
     page = Path("view.md").read_text()

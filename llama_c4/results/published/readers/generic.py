@@ -7,6 +7,8 @@ from fractions import Fraction
 from itertools import pairwise
 from typing import Any
 
+lazy import numpy as np
+
 from llama_c4.results.published.readers.foreign_run import (
     RESULT_FILE,
     UNKNOWN_STATE,
@@ -171,8 +173,6 @@ def _infer_batch_tokens(files: RunFiles, rows: Sequence[Row]) -> tuple[int | Non
 
     fixed_set = files.folder.parent / "dataset" / "train_tokens.npy"
     if files.folder.name == "full_batch" and fixed_set.is_file():
-        import numpy as np  # slow to import, and most listings of runs never get here
-
         try:
             num_rows, length = np.load(fixed_set, mmap_mode="r").shape
             return num_rows * (length - 1), "each step uses all of dataset/train_tokens.npy"

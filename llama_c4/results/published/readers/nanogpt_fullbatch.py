@@ -24,6 +24,8 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 from zipfile import BadZipFile
 
+lazy import numpy as np
+
 from llama_c4.config.errors import CheckpointError
 from llama_c4.results.published.readers.foreign_run import (
     UNKNOWN_STATE,
@@ -251,7 +253,6 @@ def _read_line_probe(files: RunFiles, step: int) -> dict[str, list[float]]:
     path = files.folder / ARRAYS_FOLDER / f"step_{step:06d}.npz"
     if not path.is_file():
         return {}
-    import numpy as np  # slow to import, and most listings of runs never get here
 
     try:
         with path.open("rb") as file, np.load(file, allow_pickle=False) as arrays:

@@ -7,6 +7,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+lazy import wandb_workspaces.reports.v2 as panels
+lazy import wandb_workspaces.workspaces as library
+
 from llama_c4.config.errors import ConfigError, TrainingError
 
 WORKSPACE_NAME = "llama_c4"
@@ -151,8 +154,6 @@ def save_workspace(
 
 
 def _build_plot(chart: Chart) -> Any:
-    import wandb_workspaces.reports.v2 as panels
-
     first = chart.metrics[0]
     kind, _, _ = first.partition("/")
     lines = {"metric_regex": f"{first}.*"} if first.endswith("/") else {"y": list(chart.metrics)}
@@ -170,9 +171,6 @@ def _build_plot(chart: Chart) -> Any:
 
 def _build_sweep_section(settings: Sequence[str], swept: Mapping[str, Sequence[float]]) -> Any:
     """Build the section that plots the final loss against the swept settings, and against the first two together."""
-    import wandb_workspaces.reports.v2 as panels
-    import wandb_workspaces.workspaces as library
-
     loss = panels.SummaryMetric(FINAL_LOSS)
     keys = sorted(swept, key=lambda key: (key != LEARNING_RATE_KEY, -len(swept[key])))
     is_log = {}
