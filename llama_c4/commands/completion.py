@@ -6,8 +6,8 @@ from argparse import ArgumentParser, Namespace
 import argcomplete
 
 from llama_c4.commands.command import Command
-from llama_c4.config.composition.completion import complete_argument
 from llama_c4.config.conf_files import join_config_dir_args
+lazy from llama_c4.config.composition.completion import complete_argument
 
 
 def add_arguments(parser: ArgumentParser) -> None:

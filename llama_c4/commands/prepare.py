@@ -7,13 +7,13 @@ from pathlib import Path
 from llama_c4.commands.command import Command, add_config_dir, add_overrides, add_saved_config
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.config.formatting import parse_path, to_hydra_value
-from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
 from llama_c4.log import get_logger
 lazy from llama_c4.config.composition.hydra_compose import compose_command
 lazy from llama_c4.config.identity import recipe_identity
 lazy from llama_c4.config.overrides.parser import read_overrides, read_values
 lazy from llama_c4.config.pretrained.hub import forbid_downloads
 lazy from llama_c4.config.schema import RunConfig
+lazy from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
 lazy from llama_c4.data.cache import TokenCache
 lazy from llama_c4.data.cache_match import count_usable_sequences
 lazy from llama_c4.data.preparation.prepare import exit_on_sigterm

@@ -6,13 +6,13 @@ from pathlib import Path
 
 from llama_c4.launch.allocation import check_gpu_requests, list_visible_gpus
 from llama_c4.launch.file_queue import end_pending_job, enqueue, read_statuses, withdraw_jobs
-from llama_c4.launch.job import begin, run_job_function
 from llama_c4.launch.job_arrays import SKIPPED, JobArray, JobStatus, StatusObserver, find_blocker, is_ready
 from llama_c4.launch.paths import JobPaths, jobs_folder
 from llama_c4.log import get_logger
 from llama_c4.runtime.folder_lock import try_lock
 from llama_c4.runtime.outcome import JobOutcome
 from llama_c4.runtime.stop_signals import exit_on_stop_signal
+lazy from llama_c4.launch.job import begin, run_job_function
 
 logger = get_logger(__name__)
 

@@ -9,7 +9,7 @@ from typing import Protocol
 from llama_c4.config.schema import RunConfig
 from llama_c4.launch.paths import JobPaths
 from llama_c4.model.accounting import num_parameters
-from llama_c4.run.checks.estimate import build_run_plan
+lazy from llama_c4.run.checks.estimate import build_run_plan
 
 ACCEPT_OVERRIDE = "run.code_change=accept"
 ACTIVE_STATES = ("running", "queued")

@@ -8,13 +8,13 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from llama_c4.config.formatting import escape_control_characters, format_count
-from llama_c4.results.ladder_search import INTERACTION_ERROR, Axis, Candidate, compute_tuning_error
 from llama_c4.results.loss_table.names import BIAS_HEADING, CONFIDENCE_HEADING, TUNING_ERROR_HEADING
 from llama_c4.results.runs.final_losses import Recipe, drop_biased_runs, group_by_recipe
 from llama_c4.results.runs.run_summary import RunSummary, read_run
 from llama_c4.storage.checkpoint.paths import CONFIG_FILE, find_tuning_folder, is_tuning_run
 from llama_c4.storage.study_losses import read_run_entries
 from llama_c4.storage.study_migration import SearchLosses
+lazy from llama_c4.results.ladder_search import INTERACTION_ERROR, Axis, Candidate, compute_tuning_error
 
 
 class _Record(NamedTuple):

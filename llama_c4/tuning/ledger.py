@@ -20,7 +20,6 @@ from llama_c4.runtime.atomic_io import find_unused_path, move, write_text
 from llama_c4.runtime.file_lookup import exists, is_file, list_folder
 from llama_c4.runtime.folder_lock import LOCK_FILE, is_locked
 from llama_c4.storage.checkpoint.paths import CONFIG_FILE, LOSSES_FILE, RESULT_FILE, SUPERSEDED_SUFFIX
-from llama_c4.storage.checkpoint.run_folder import OLD_LABEL
 from llama_c4.storage.metrics import records
 from llama_c4.storage.study_losses import RunEntry, read_run_entries, write_run_entries
 from llama_c4.tuning.changes.file_edits import format_listing
@@ -28,6 +27,7 @@ from llama_c4.tuning.planner import ROLES, Outcome, Plan, Role, RunKey, find_unb
 from llama_c4.tuning.storage import ComposedStudy, explain_corruption
 from llama_c4.tuning.templates import locate_runs
 from llama_c4.tuning.timing import Timing, read_timing
+lazy from llama_c4.storage.checkpoint.run_folder import OLD_LABEL
 
 
 @dataclass

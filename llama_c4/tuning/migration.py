@@ -19,11 +19,11 @@ from llama_c4.launch.stored_jobs import load_job
 from llama_c4.results.ladder_search import Axis
 from llama_c4.results.runs.run_summary import SEED_KEY
 from llama_c4.runtime.atomic_io import move_aside
-from llama_c4.storage.checkpoint.run_folder import OLD_LABEL
 from llama_c4.storage.metrics import records
 from llama_c4.storage.study_migration import CONFIDENCE, select_searched_settings
 from llama_c4.tuning.planner import Role, Tuning
 from llama_c4.tuning.templates import LONG_CHANGE, Change, Template, diff_trees, name_change, name_group
+lazy from llama_c4.storage.checkpoint.run_folder import OLD_LABEL
 
 
 def convert_search(folder: Path, stored: Mapping[str, Any]) -> dict[str, Any]:

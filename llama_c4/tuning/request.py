@@ -10,7 +10,6 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.composition.sweep_axes import check_sweep_size, expand_sweep
 from llama_c4.config.conf_files import SHAPE_FIELDS, group_choices, split_config_dirs
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import parse_path, quote_path
@@ -26,6 +25,7 @@ from llama_c4.launch.campaign.definition import (
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.results.runs.run_summary import SEED_KEY
 from llama_c4.tuning.templates import BUDGET_KEYS
+lazy from llama_c4.config.composition.sweep_axes import check_sweep_size, expand_sweep
 
 DEFAULT_ARM = "baseline"
 """The name of an arm without overrides."""

@@ -8,26 +8,26 @@ from pathlib import Path
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import escape_control_characters, quote_path
-from llama_c4.launch.campaign.commands import check_owner
 from llama_c4.launch.campaign.paths import COMPARISON_FILE, REPORT_FILE
 from llama_c4.launch.job_arrays import JobStatus, load_cluster
 from llama_c4.launch.job_folder import TRUST_HINT, JobFolder
 from llama_c4.launch.paths import JobPaths, jobs_folder
 from llama_c4.launch.slurm.job_states import TOP_UP_LOCK
-from llama_c4.launch.submitted_code import pin_latest_code
 from llama_c4.launch.tasks import ACTIVE_STATES, UNWRITTEN_REPORT, Task
 from llama_c4.log import get_logger
 from llama_c4.run.stored_targets import check_stored_targets
 from llama_c4.runtime.file_lookup import exists
 from llama_c4.runtime.folder_lock import is_locked
 from llama_c4.storage.metrics.records import read_json
-from llama_c4.tuning.changes.file_edits import describe_edits
-from llama_c4.tuning.command import continue_study
-from llama_c4.tuning.configure import ConfiguredStudy
-from llama_c4.tuning.forecast import Preview
-from llama_c4.tuning.progress import StudyProgress
-from llama_c4.tuning.rounds import build_arrays, read_assignments, read_queue
-from llama_c4.tuning.storage import read_study
+lazy from llama_c4.launch.campaign.commands import check_owner
+lazy from llama_c4.launch.submitted_code import pin_latest_code
+lazy from llama_c4.tuning.changes.file_edits import describe_edits
+lazy from llama_c4.tuning.command import continue_study
+lazy from llama_c4.tuning.configure import ConfiguredStudy
+lazy from llama_c4.tuning.forecast import Preview
+lazy from llama_c4.tuning.progress import StudyProgress
+lazy from llama_c4.tuning.rounds import build_arrays, read_assignments, read_queue
+lazy from llama_c4.tuning.storage import read_study
 
 logger = get_logger(__name__)
 

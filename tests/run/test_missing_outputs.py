@@ -44,8 +44,8 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Project
 
 @pytest.fixture
 def _without_data(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("llama_c4.launch.workload.check_runs", with_tokens)
     monkeypatch.setattr("llama_c4.launch.search.search.check_runs", with_tokens)
+    monkeypatch.setattr("llama_c4.launch.workload.check_runs", with_tokens)
 
 
 def sweep(*overrides: str) -> int:

@@ -11,7 +11,6 @@ from pathlib import Path
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.overrides.aliases import read_override_key
-from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import load_config
 from llama_c4.launch.campaign.paths import copy_folder, warnings_file
@@ -19,12 +18,15 @@ from llama_c4.launch.campaign.plans import PlannedRun
 from llama_c4.launch.campaign.promotion import serialize_recipe
 from llama_c4.log import get_logger
 from llama_c4.model.accounting import num_parameters
-from llama_c4.results.loss_table.rows import parse_positive
-from llama_c4.results.loss_table.spellings import normalize_number
-from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.runs.final_losses import describe_mixed_corpus
 from llama_c4.results.runs.run_summary import scan
-from llama_c4.results.scaling.observations import (
+from llama_c4.results.stats.scaling import is_close
+from llama_c4.runtime.atomic_io import read_json, write_json
+lazy from llama_c4.config.overrides.from_config import to_overrides
+lazy from llama_c4.results.loss_table.rows import parse_positive
+lazy from llama_c4.results.loss_table.spellings import normalize_number
+lazy from llama_c4.results.recipe_set import RecipeSet
+lazy from llama_c4.results.scaling.observations import (
     BUDGET_KEYS,
     LR_KEY,
     Observation,
@@ -34,7 +36,7 @@ from llama_c4.results.scaling.observations import (
     observe,
     select_settings,
 )
-from llama_c4.results.scaling.prediction import (
+lazy from llama_c4.results.scaling.prediction import (
     EDGE_WARNING,
     Prediction,
     check_grid,
@@ -42,11 +44,9 @@ from llama_c4.results.scaling.prediction import (
     select_inputs,
     select_recipes,
 )
-from llama_c4.results.scaling.records import has_started, locate_records, write_record
-from llama_c4.results.stats.scaling import is_close
-from llama_c4.run.checks.estimate import build_plan_without_schedule_checks
-from llama_c4.run.compose import compose_config
-from llama_c4.runtime.atomic_io import read_json, write_json
+lazy from llama_c4.results.scaling.records import has_started, locate_records, write_record
+lazy from llama_c4.run.checks.estimate import build_plan_without_schedule_checks
+lazy from llama_c4.run.compose import compose_config
 
 logger = get_logger(__name__)
 

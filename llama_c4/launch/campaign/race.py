@@ -25,14 +25,14 @@ from llama_c4.launch.campaign.promotion import (
     serialize_recipe,
 )
 from llama_c4.launch.campaign.schema import CampaignDefinition, Promotion
-from llama_c4.launch.sweeps.cost_forecast import Forecast
 from llama_c4.log import get_logger
 from llama_c4.results.json_keys import to_json
-from llama_c4.results.stats.race import DEFAULT_RISK, Race, estimate_risk
 from llama_c4.results.stats.seed_variance import SeedVariance
 from llama_c4.results.stats.t_tests import DEFAULT_TIE_MARGIN
 from llama_c4.runtime.atomic_io import read_json, write_json
 from llama_c4.runtime.file_lookup import exists
+lazy from llama_c4.launch.sweeps.cost_forecast import Forecast
+lazy from llama_c4.results.stats.race import DEFAULT_RISK, Race, estimate_risk
 
 logger = get_logger(__name__)
 

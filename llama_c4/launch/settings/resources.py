@@ -26,7 +26,7 @@ from llama_c4.launch.settings.schema import (
     load_resources,
     split_gres,
 )
-from llama_c4.launch.slurm.sbatch import FLAGS, OPTION_FIELDS, explain_rejection
+lazy from llama_c4.launch.slurm.sbatch import FLAGS, OPTION_FIELDS, explain_rejection
 
 ALIASES = {alias: field for field, alias in get_tags("alias").items()}
 """Key of hydra-submitit-launcher → field of `LaunchConfig`, where they differ."""

@@ -14,12 +14,12 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import format_count
 from llama_c4.config.identity import run_folder
 from llama_c4.log import get_logger
-from llama_c4.results.optima import estimate_optima, format_optimum
-from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.runs.final_losses import describe_mixed_corpus, get_final_loss
 from llama_c4.results.runs.run_summary import SEED_KEY, read_run
 from llama_c4.run.sweep import Job
 from llama_c4.runtime.file_lookup import is_file
+lazy from llama_c4.results.optima import estimate_optima, format_optimum
+lazy from llama_c4.results.recipe_set import RecipeSet
 
 logger = get_logger(__name__)
 

@@ -13,7 +13,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from llama_c4.config.yaml_io import write_tree
-from llama_c4.results.published.readers import generic, nanogpt_fullbatch, tiny_llm
 from llama_c4.results.published.readers.foreign_run import (
     ENVIRONMENT_FILE,
     RECORDS_FILE,
@@ -47,6 +46,7 @@ from llama_c4.storage.checkpoint.paths import (
 )
 from llama_c4.storage.metrics.figures import FIGURES_FOLDER
 from llama_c4.storage.metrics.records import read_json, to_line
+lazy from llama_c4.results.published.readers import generic, nanogpt_fullbatch, tiny_llm
 
 LINKED_FOLDERS_DIR = Path("outputs", "caches", "published")
 _MAX_ERRORS = 5

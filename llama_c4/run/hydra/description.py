@@ -14,8 +14,6 @@ from hydra.core.utils import setup_globals
 from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 
-from llama_c4.config.composition.hydra_compose import compose_hydra, use_as_hydra_config
-from llama_c4.config.composition.hydra_node import UNSET_DIR, format_override_dirname
 from llama_c4.config.composition.interpolation import (
     escape_interpolations,
     map_text,
@@ -24,9 +22,11 @@ from llama_c4.config.composition.interpolation import (
 )
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import run_folder
-from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
+lazy from llama_c4.config.composition.hydra_compose import compose_hydra, use_as_hydra_config
+lazy from llama_c4.config.composition.hydra_node import UNSET_DIR, format_override_dirname
+lazy from llama_c4.config.overrides.from_config import to_overrides
 
 _RUN_NODES = tuple(field.name for field in dataclasses.fields(RunConfig))
 _RUN_PREFIXES = tuple(f"{name}." for name in _RUN_NODES)
