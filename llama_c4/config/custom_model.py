@@ -1,6 +1,5 @@
 """Construct a custom model and count its parameters. Imports torch only when it is called."""
 
-import inspect
 import json
 import random
 from dataclasses import asdict, replace
@@ -11,7 +10,7 @@ lazy from torch import nn
 
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.instantiate import BoundTarget, bind_target, import_target, translate_user_errors
+from llama_c4.config.instantiate import BoundTarget, bind_target, import_target, read_signature, translate_user_errors
 from llama_c4.config.schema import CustomModelConfig, LlamaSubclassConfig, RunConfig
 
 _LLAMA_ARGUMENTS = {
@@ -44,7 +43,7 @@ def bind_model(model: CustomModelConfig) -> BoundTarget:
     if not extends_llama(target.factory):
         raise ConfigError(f"{target.subject}: model.name={model.name} needs a subclass of llama_c4.model.llama.Llama.")
     try:
-        inspect.signature(target.factory).bind_partial(**_LLAMA_ARGUMENTS)
+        read_signature(target.factory).bind_partial(**_LLAMA_ARGUMENTS)
     except TypeError:
         raise ConfigError(f"{target.subject}: the constructor must take the run's options. {FORWARD_HINT}") from None
     return replace(target, arguments={**target.arguments, "config": model, "seed": 0})
@@ -59,7 +58,7 @@ def needs_llama_config(path: str) -> bool:
         factory = import_target("model", path)
         if not extends_llama(factory):
             return False
-        if (parameter := inspect.signature(factory).parameters.get("config")) is not None:
+        if (parameter := read_signature(factory).parameters.get("config")) is not None:
             return parameter.default is parameter.empty
         with torch.device("meta"):
             factory()  # it may pass on *args or **kwargs

@@ -1,11 +1,10 @@
 """Read a custom corpus from a user-defined class that yields texts."""
 
-import inspect
 import json
 from collections.abc import Generator, Iterable
 from typing import Protocol, final, runtime_checkable
 
-from llama_c4.config.instantiate import bind_target, import_target
+from llama_c4.config.instantiate import bind_target, import_target, read_signature
 from llama_c4.config.schema import CustomDataConfig
 from llama_c4.data.sources.documents import Document, ReadProgress, parse_documents
 from llama_c4.data.sources.text import TextSource
@@ -35,7 +34,7 @@ class CustomSource(TextSource[CustomDataConfig]):
     def documents(self, split: str, read_progress: ReadProgress) -> Generator[Document]:
         """Yield the documents of a split. Raises ConfigError if the class or its arguments are invalid."""
         factory = import_target("data", self.data.class_path, base=Corpus)
-        if not isinstance(factory, type) and "split" in inspect.signature(factory).parameters:  # a generator function
+        if not isinstance(factory, type) and "split" in read_signature(factory).parameters:  # a generator function
             read_texts = bind_target("data", self.data, reserved={"split": "llama-c4 prepare"})
             texts = read_texts(split=split)
         else:

@@ -3,7 +3,6 @@
 `.ci/installed` also runs this file with Python 3.14, so it uses no other test module.
 """
 
-import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -74,7 +73,6 @@ def test_invalid_class_leaves_no_files(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="needs deferred annotations")
 def test_a_constructor_may_name_a_type_that_is_not_imported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "deferred_annotations.py").write_text(
         f"from {__name__} import Numbers\n"
