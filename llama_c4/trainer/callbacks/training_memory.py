@@ -162,8 +162,11 @@ class TrainingMemory:
             CheckpointError: A saved value cannot be restored.
         """
         roots: dict[str, Any] = {}
+        complete_roots = []
         for key in saved["roots"].keys() & continuing:
             roots |= dict.fromkeys(saved["roots"][key])
+            if not defines_state_dict(self.owners[key]):
+                complete_roots += saved["roots"][key]
         for key in saved["roots"].keys() & self.owners.keys() - set(continuing):
             for path in saved["roots"][key]:  # such as a module that it shares
                 roots.pop(path, None)
@@ -180,7 +183,7 @@ class TrainingMemory:
 
         paths = [*sorted(roots), *map(format_path, targets)]
         try:
-            values = self._memory.restore(dict(saved["entries"]), paths, is_same_run=is_same_run)
+            values = self._memory.restore(dict(saved["entries"]), paths, complete_roots, is_same_run=is_same_run)
         except UnsupportedState as error:
             raise CheckpointError(f"this run cannot resume, because {error}. {NEW_RUN_HINT}") from error
         saved_paths = {path for path, _ in saved["entries"]}

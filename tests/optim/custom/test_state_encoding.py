@@ -72,6 +72,7 @@ def round_trip(value: Any, initial: Any = None) -> Any:
     [
         {1, 2}, frozenset({(1, "a")}), (1, [2.5, None]), {0.5: 1, (1, 2): 3, None: 4}, {KIND: "set"}, 1j, b"\x00raw",
         bytearray(b"1"), pickle.dumps(0.1), deque([1, 2], maxlen=3), OrderedDict(b=1, a=2), Counter("aab"),
+        frozendict(a=(1,)),
         defaultdict(list, a=[1]), torch.bfloat16, torch.Size([2, 3]), torch.device("cpu"), np.float32(0.1),
         np.arange(6).reshape(2, 3).T, SimpleNamespace(a=1), Mode.FAST, Pair(1, 2.0), Options(a=1), Projector(4),
     ],

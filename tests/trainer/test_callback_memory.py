@@ -1,0 +1,133 @@
+"""A callback's memory is restored in a process that has compiled its code again, or is rejected."""
+
+import importlib
+import io
+
+import pytest
+import torch
+
+from llama_c4.optim.custom.state import StateCodec, UnsupportedState
+from llama_c4.trainer.callbacks.fingerprints import iter_leaves
+from llama_c4.trainer.callbacks.memory import Memory
+from tests.user_project import open_project
+
+SOURCE = """
+import torch
+
+class Frozen(frozendict):
+    pass
+
+class Mine:
+    def __init__(self):
+        self.rule = None
+        self.totals = {totals}
+    def update(self):
+        low, high = 2, 5
+        {update}
+"""
+CLOSURE = "self.rule = lambda x: low * x + high"
+
+
+@pytest.fixture
+def project(tmp_path):
+    with open_project(tmp_path / "project") as opened:
+        yield opened
+
+
+def start(project, update, totals="None", edit=("", "")):
+    """Import and construct the callback as a new process would. Return it with its roots and its memory."""
+    project.forget()
+    project.write("mine.py", SOURCE.format(update=update, totals=totals).replace(*edit))
+    module = importlib.import_module("mine")
+    callback = module.Mine()
+    roots = {"callbacks.mine": callback, "mine.Mine": module.Mine, "module mine": module}
+    memory = Memory(roots, dict, StateCodec(object, [torch.zeros(1)]), {"mine"}, [])
+    memory.start(roots)
+    return callback, roots, memory
+
+
+def save_after_update(project, update, totals="None"):
+    callback, roots, memory = start(project, update, totals)
+    callback.update()
+    snapshot = memory.take(roots)
+    assert not snapshot.obstacles
+    file = io.BytesIO()
+    torch.save(memory.list_changes(snapshot), file)
+    return dict(torch.load(io.BytesIO(file.getvalue()), weights_only=True))
+
+
+def resume(project, saved, update, totals="None", edit=("", ""), has_state_dict=False):
+    callback, roots, memory = start(project, update, totals, edit)
+    memory.restore(saved, roots, () if has_state_dict else roots, is_same_run=True)
+    return callback
+
+
+def convert_to_python_3_11(saved, name="Mine.update.<locals>.<lambda>"):
+    """Describe the function as 0.23 did on Python 3.11, whose bytecode differs."""
+    entry = saved["callbacks.mine.rule"]
+    entry["code"] = ["mine", name, "0123456789abcdef"]
+    del entry["variables"]
+
+
+@pytest.mark.parametrize("update", [CLOSURE, f"{CLOSURE}; sorted([], key=lambda x: -x)"], ids=["only", "other cells"])
+def test_function_from_another_python_is_found_by_its_name(project, update):
+    saved = save_after_update(project, update)
+    convert_to_python_3_11(saved)
+    assert resume(project, saved, update).rule(10) == 25
+
+
+def test_function_from_a_comprehension_of_python_3_11_is_found(project):
+    update = "(self.rule,) = [lambda x: low * x + gain for gain in [high]]"
+    saved = save_after_update(project, update)
+    convert_to_python_3_11(saved, "Mine.update.<locals>.<listcomp>.<lambda>")
+    assert resume(project, saved, update).rule(10) == 25
+
+
+@pytest.mark.parametrize("has_state_dict", [False, True])
+def test_ambiguous_function_from_another_python_is_rejected(project, has_state_dict):
+    update = f"self.rule = lambda x: low - x * high; {CLOSURE}"
+    saved = save_after_update(project, update)
+    assert resume(project, saved, update).rule(10) == 25
+    convert_to_python_3_11(saved)
+    with pytest.raises(UnsupportedState, match=r"callbacks\.mine\.rule .*Mine\.update"):
+        resume(project, saved, update, has_state_dict=has_state_dict)
+
+
+@pytest.mark.parametrize("index", [0, 1])
+def test_functions_that_differ_only_in_a_string_are_distinguished(project, index):
+    update = f"self.rule = [lambda: 'a', lambda: 'b'][{index}]"
+    saved = save_after_update(project, update)
+    assert resume(project, saved, update).rule() == "ab"[index]
+
+
+def test_edited_function_gets_its_saved_variables(project):
+    saved = save_after_update(project, CLOSURE)
+    assert resume(project, saved, CLOSURE, edit=("low * x + high", "high + x * low")).rule(10) == 25
+
+
+@pytest.mark.parametrize("edit", [("low", "gain"), ("def update", "def step")], ids=["variable", "method"])
+def test_renamed_function_is_rejected(project, edit):
+    saved = save_after_update(project, CLOSURE)
+    with pytest.raises(UnsupportedState, match=r"callbacks\.mine\.rule"):
+        resume(project, saved, CLOSURE, edit=edit)
+
+
+def test_unknown_function_is_left_to_load_state_dict(project):
+    saved = save_after_update(project, CLOSURE)
+    assert resume(project, saved, CLOSURE, edit=("def update", "def step"), has_state_dict=True).rule is None
+
+
+@pytest.mark.parametrize("container", ["frozendict", "Frozen"])
+@pytest.mark.parametrize(
+    "update", ["self.totals[1].add_(3)", "self.totals = type(self.totals)({1: torch.tensor(3.0), 'name': 'a'})"]
+)
+def test_frozendict_is_restored_like_other_containers(project, container, update):
+    totals = f"{container}({{1: torch.zeros(()), 'name': 'a'}})"
+    saved = save_after_update(project, update, totals)
+    restored = resume(project, saved, update, totals).totals
+    assert type(restored).__name__ == container
+    assert dict(restored) == {1: 3.0, "name": "a"}
+
+
+def test_leaves_include_the_values_of_a_frozendict():
+    assert list(iter_leaves([frozendict(a=1, b={"c": 2}), 3])) == [1, 2, 3]
