@@ -100,11 +100,17 @@ def _list_assigned_attributes(cls: type, namespace: Mapping[str, Any]) -> Iterat
             owners = {}  # attribute → the variable whose attribute an augmented assignment reads
             for index, (previous, current) in enumerate(pairwise(instructions)):
                 if current.opname == "LOAD_ATTR" and previous.opname == "COPY":
-                    owners[current.argval] = instructions[index - 1].argval
+                    owners[current.argval] = _get_variable(instructions[index - 1])
                 elif current.opname == "STORE_ATTR":
-                    owner = owners.get(current.argval) if previous.opname == "SWAP" else previous.argval
+                    owner = owners.get(current.argval) if previous.opname == "SWAP" else _get_variable(previous)
                     if owner != "self":
                         yield current.argval
+
+
+def _get_variable(instruction: dis.Instruction) -> Any:
+    """Return the variable that an instruction loads last. One instruction may name two, as for `self.x = y`."""
+    argument = instruction.argval
+    return argument[-1] if "FAST" in instruction.opname and isinstance(argument, tuple) else argument
 
 
 def _has_defaults(function: FunctionType, arguments: ast.arguments) -> bool:

@@ -19,6 +19,7 @@ from typing import Any
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.log import get_logger, log_once
+from llama_c4.runtime.user_code.lazy_imports import resolve_lazy_name
 from llama_c4.runtime.user_code.literals import (
     describe_attributes,
     describe_defaults,
@@ -40,6 +41,7 @@ MAIN = "__main__"
 MAX_ITEMS = 10_000
 """Size limit of a container that is recorded by value. Larger ones are data, and are recorded by their statements."""
 _MUTATORS = {"append", "extend", "insert", "remove", "pop", "popitem", "clear", "update", "setdefault", "sort"}
+_MAPPINGS = (dict, frozendict)
 _DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 _EXECUTING_MAGICS = ("time", "capture", "prun")
 """IPython's magics that run their text in the notebook's namespace."""
@@ -113,6 +115,7 @@ def _select_definitions(
         if current in seen or current not in namespace or current.startswith("__"):
             continue
         seen.add(current)
+        resolve_lazy_name(sys.modules[MAIN], current)  # otherwise its first use would change the digest
         value = namespace[current]
         if current not in state and _is_literal(value):
             constants[current] = value
@@ -247,9 +250,11 @@ def _list_statements(namespace: dict[str, Any]) -> Iterator[ast.stmt]:
 def _split_import(statement: ast.stmt) -> list[ast.stmt]:
     """Split `import a, b` into `import a` and `import b`, and likewise a `from` import. Keep any other statement."""
     if isinstance(statement, ast.Import):
-        return [ast.Import([alias]) for alias in statement.names]
+        return [ast.Import([alias], statement.is_lazy) for alias in statement.names]
     if isinstance(statement, ast.ImportFrom):
-        return [ast.ImportFrom(statement.module, [alias], statement.level) for alias in statement.names]
+        return [
+            ast.ImportFrom(statement.module, [alias], statement.level, statement.is_lazy) for alias in statement.names
+        ]
     return [statement]
 
 
@@ -288,10 +293,31 @@ def _list_bindings(statement: ast.stmt) -> Iterator[tuple[str, bool]]:
             yield _find_root_name(node), False
 
 
+class _ScopeNormalizer(ast.NodeTransformer):
+    """Rewrite code so that `symtable` finds the same names in every Python version, because digests depend on them.
+
+    It omits the annotations of local variables, and merges a comprehension's variables into the enclosing scope.
+    """
+
+    def visit_AnnAssign(self, node: ast.AnnAssign) -> list[ast.stmt]:
+        self.generic_visit(node)
+        return [node, ast.Expr(node.annotation)]
+
+    def visit_ListComp(self, node: ast.ListComp | ast.SetComp) -> ast.AST:
+        return self.generic_visit(ast.GeneratorExp(node.elt, node.generators))
+
+    visit_SetComp = visit_ListComp
+
+    def visit_DictComp(self, node: ast.DictComp) -> ast.AST:
+        parts = [node.key] if node.value is None else [node.key, node.value]  # `**mapping` has no value
+        return self.generic_visit(ast.GeneratorExp(ast.Tuple(parts), node.generators))
+
+
 def _list_global_names(statement: ast.stmt) -> Iterator[str]:
     """Yield the global names that a statement reads, including those in its functions."""
     try:
-        tables = [symtable.symtable(ast.unparse(statement), MAIN, "exec")]
+        tree = _ScopeNormalizer().visit(ast.parse(ast.unparse(statement)))
+        tables = [symtable.symtable(ast.unparse(tree), MAIN, "exec")]
     except SyntaxError:  # IPython allows `await` outside functions
         return
     while tables:
@@ -307,10 +333,10 @@ def _is_literal(value: Any) -> bool:
     """Check whether `ascii(value)` is source code for a number, a string, or a tuple, list or dict of such values."""
     items = [value]
     for item in items:  # the list grows as containers are opened
-        if type(item) in (tuple, list, dict):
+        if type(item) in (tuple, list, *_MAPPINGS):
             if len(items) + len(item) > MAX_ITEMS:  # also stops at a container that contains itself
                 return False
-            items += [*item, *item.values()] if type(item) is dict else item
+            items += [*item, *item.values()] if type(item) in _MAPPINGS else item
         elif type(item) is float:
             if not math.isfinite(item):  # `inf` and `nan` would be undefined names
                 return False
@@ -321,7 +347,7 @@ def _is_literal(value: Any) -> bool:
 
 def _drop_unread_keys(name: str, value: Any, statements: Sequence[ast.stmt]) -> Any:
     """Reduce a dict that the statements use only as `name["key"]` to those keys; others may hold a seed or a path."""
-    if type(value) is not dict:
+    if type(value) not in _MAPPINGS:
         return value
     num_uses = 0
     keys = []
@@ -334,7 +360,7 @@ def _drop_unread_keys(name: str, value: Any, statements: Sequence[ast.stmt]) -> 
                     keys.append(key)
     if len(keys) < num_uses:
         return value
-    return {key: value[key] for key in keys if key in value}
+    return type(value)({key: value[key] for key in keys if key in value})
 
 
 def _list_state(used: Iterable[ast.stmt], statements: Sequence[ast.stmt]) -> Iterator[str]:

@@ -222,6 +222,39 @@ def test_changes_between_two_runs_of_a_script_count_unless_training_makes_them(
     assert (before != after) == is_edit
 
 
+@pytest.mark.parametrize("is_notebook", [False, True])
+def test_a_frozendict_is_recorded_by_the_values_that_are_read(project, monkeypatch, is_notebook):
+    source = """
+class Model:
+    def forward(self): return SETTINGS["gain"]
+def configure(**settings):
+    global SETTINGS
+    SETTINGS = frozendict(settings)
+for gain, seed in [(1, 1), (1, 2), (2, 2)]:
+    configure(gain=gain, seed=seed)
+    train()
+"""
+    first, other_seed, other_gain = run_script(project, monkeypatch, source, is_notebook)
+    assert first == other_seed != other_gain
+
+
+@pytest.mark.parametrize("is_notebook", [False, True])
+def test_the_first_use_of_a_lazy_name_changes_no_digest(project, monkeypatch, is_notebook):
+    project.write("helper.py", "GAIN = 1")
+    source = """
+lazy from helper import GAIN
+lazy import absent_library
+class Model:
+    def forward(self): return GAIN or absent_library
+train()
+Model().forward()
+train()
+"""
+    before, after = run_script(project, monkeypatch, source, is_notebook)
+    assert before == after
+    assert b"lazy import absent_library" in snapshot("__main__.Model").sources["__main__.py"]
+
+
 CELL = """
 import math
 def scale(x):
@@ -315,6 +348,8 @@ class Model:
         self.history.append(1)
         seen[self.calls] = self.rate = 1
         self.rate *= 2
+    def reset(self, rate):
+        self.rate = rate
 """
 
 
