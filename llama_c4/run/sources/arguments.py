@@ -24,7 +24,7 @@ lazy from llama_c4.optim.custom.schedule import LENGTH_ARGUMENTS
 
 _CODE_ARGUMENT = re.compile(r"_target_|class_path|remote_code|auto_map|_implementation")
 """Names of arguments with which Hydra or transformers load code."""
-_ABSENT: Any = object()
+_ABSENT: Any = sentinel("_ABSENT")
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,4 @@
-"""A custom corpus (`class_path`) is prepared like any other, and its class is not needed for training.
-
-`.ci/installed` also runs this file with Python 3.14, so it uses no other test module.
-"""
+"""A custom corpus (`class_path`) is prepared like any other, and its class is not needed for training."""
 
 from collections.abc import Iterator
 from dataclasses import replace
