@@ -1,4 +1,4 @@
-# `make demo` and `make test` create .venv and install what they need. PYTHON selects its interpreter (3.11 to 3.14).
+# `make demo` and `make test` create .venv and install what they need. PYTHON selects its interpreter (3.15 or newer).
 PYTHON ?= python3
 BIN := .venv/bin
 WORKERS ?= 2

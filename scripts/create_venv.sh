@@ -3,10 +3,8 @@
 # An environment with installed packages is never deleted.
 set -eu
 venv_python=.venv/bin/python
-# The lower bound is in pyproject.toml. The torch of constraints.txt has no wheels above the upper bound.
-oldest=11
-newest=14
-supported="Python 3.$oldest to 3.$newest"
+version=3.15
+supported="Python $version or newer"
 
 fail() {
     echo "$*" >&2
@@ -14,7 +12,7 @@ fail() {
 }
 
 is_supported() {
-    "$@" -c "import sys; sys.exit(not (3, $oldest) <= sys.version_info[:2] <= (3, $newest))" 2>/dev/null
+    "$@" -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null
 }
 
 describe() {
@@ -44,11 +42,11 @@ if is_supported $venv_python; then
 elif [ -e $venv_python ] && has_packages; then
     # It may work for other purposes, or after a `module load`.
     fail ".venv has $(describe $venv_python), but make needs $supported. It has installed packages, so it is kept." \
-        "Move it away or run \`make clean\`, and repeat the command with such a Python, as in PYTHON=python3.$newest."
+        "Move it away or run \`make clean\`, and repeat the command with such a Python, as in PYTHON=python$version."
 fi
 
-is_supported "$@" || fail "PYTHON=$*: expected $supported, but found $(describe "$@"). Add PYTHON=python3.$newest," \
-    "or another supported interpreter, to the command."
+is_supported "$@" || fail "PYTHON=$*: expected $supported, but found $(describe "$@"). Install it," \
+    "and add PYTHON=python$version to the command."
 require_ensurepip "$@"
 
 if has_packages; then  # its interpreter is missing here, but may exist in a container or on another machine

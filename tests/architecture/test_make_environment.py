@@ -1,19 +1,24 @@
-"""make recovers from a failed or unsuitable .venv, and never deletes installed packages."""
+"""make recovers from a failed or unsuitable .venv, and never deletes installed packages. Old versions are named."""
 
+import ast
 import os
+import re
 import shutil
 import subprocess
 import sys
+import tomllib
+from itertools import chain
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 from tests.checkout import ROOT
 
 pytestmark = pytest.mark.skipif(shutil.which("make") is None, reason="needs make")
 
-TOO_NEW = "sys.version_info = (3, 15, 0)"
-TOO_OLD = "sys.version_info = (3, 10, 0)"
+TOO_OLD = "sys.version_info = (3, 14, 8)"
 NO_ENSUREPIP = "sys.modules['ensurepip'] = None"
 PACKAGE = Path("lib/python3/site-packages/torch-2.0.dist-info")
 
@@ -52,8 +57,7 @@ def install(python: str) -> subprocess.CompletedProcess[str]:
 @pytest.mark.parametrize(
     ("startup", "expected"),
     [
-        (TOO_NEW, "3.11 to 3.14, but found Python 3.15"),
-        (TOO_OLD, "3.11 to 3.14, but found Python 3.10"),
+        (TOO_OLD, "3.15 or newer, but found Python 3.14"),
         (NO_ENSUREPIP, f"apt install python3.{sys.version_info.minor}-venv"),
     ],
 )
@@ -63,14 +67,14 @@ def test_unsuitable_python_is_named_and_creates_nothing(startup: str, expected: 
     assert not Path(".venv").exists()
 
 
-@pytest.mark.parametrize("startup", [TOO_NEW, "sys.modules['pip'] = None"])
+@pytest.mark.parametrize("startup", [TOO_OLD, "sys.modules['pip'] = None"])
 def test_failed_environment_is_replaced(startup: str) -> None:
     write_python(".venv/bin/python", startup)
     assert install(write_python("python")).returncode == 0
     assert Path(".venv/pyvenv.cfg").exists() and Path(".venv/bin/python").is_symlink()
 
 
-@pytest.mark.parametrize(("startup", "is_used"), [("", True), (TOO_NEW, False), ("import os; os._exit(127)", False)])
+@pytest.mark.parametrize(("startup", "is_used"), [("", True), (TOO_OLD, False), ("import os; os._exit(127)", False)])
 def test_environment_with_packages_is_kept(startup: str, is_used: bool) -> None:
     write_python(".venv/bin/python", startup)
     (".venv" / PACKAGE).mkdir(parents=True)
@@ -107,3 +111,30 @@ def test_working_environment_without_pip_gets_it() -> None:
     (".venv" / PACKAGE).mkdir(parents=True)
     assert install("no-such-python").returncode == 0
     assert Path(".venv/bin/pip").exists() and (".venv" / PACKAGE).exists()
+
+
+@pytest.mark.parametrize("arguments", [["train.py"], ["-m", "llama_c4"], ["-c", "import llama_c4.api"]])
+def test_older_python_gets_one_message(arguments: list[str]) -> None:
+    command = [write_python("python", TOO_OLD), *arguments]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    (message,) = result.stderr.splitlines()
+    assert result.returncode == 2 and "Python 3.15" in message and "Python 3.14" in message
+
+
+@pytest.mark.parametrize("file", ["train.py", "llama_c4/__init__.py", "llama_c4/runtime/platform_check.py"])
+def test_older_python_can_parse_the_files_before_that_message(file: str) -> None:
+    assert ast.parse((ROOT / file).read_text(), feature_version=(3, 6)).body
+
+
+def test_all_files_require_the_same_versions() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    assert project["requires-python"] == ">=" + (ROOT / ".python-version").read_text().strip()
+
+    pins = {}
+    for name, version in re.findall(r"(?m)^(\S+)==(\S+)$", (ROOT / "constraints.txt").read_text()):
+        pins[canonicalize_name(name)] = version
+    for text in chain(project["dependencies"], *project["optional-dependencies"].values()):
+        requirement = Requirement(text)
+        if requirement.name != project["name"]:
+            lower_bounds = [bound.version for bound in requirement.specifier if bound.operator == ">="]
+            assert lower_bounds == [pins[canonicalize_name(requirement.name)]], text
