@@ -4,7 +4,6 @@ python app.py experiment=demo optim.lr=3e-3
 
 * With `hydra.job.chdir=true`, give `data.cache_dir` an absolute path.
 * If a run starts from a checkpoint, the values in this application's files override the settings that it would inherit.
-* On Python 3.14, `@hydra.main` needs Hydra 1.4.
 """
 
 import json

@@ -135,6 +135,11 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+def pytest_unconfigure() -> None:
+    """Let the exit collect the frozen objects. Triton would print them as leaks."""
+    gc.unfreeze()
+
+
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Skip tests marked `cuda` if torch sees no GPU. `emulated_gpu/test_cuda_marker.py` then runs them."""
     import torch
