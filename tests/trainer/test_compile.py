@@ -147,11 +147,3 @@ def test_many_shapes_compile_in_one_process_and_no_graph_is_discarded(monkeypatc
     callers_function(torch.ones(1))
     assert len(graphs) == 1 + 10
     assert torch._dynamo.config.recompile_limit == 8
-
-
-def test_torch_2_10_compiles_without_mix_order_reductions(monkeypatch: pytest.MonkeyPatch) -> None:
-    settings, real_compile = {}, torch.compile
-    monkeypatch.setattr(torch, "compile", lambda f, **kwargs: settings.update(kwargs) or real_compile(f, **kwargs))
-    monkeypatch.setattr(torch, "__version__", type(torch.__version__)("2.10.0+cu128"))
-    compile_for_shape(lambda tokens: tokens.sum(), shape=(2,), mode="reduce-overhead")
-    assert settings["options"] == {"triton.cudagraphs": True, "triton.mix_order_reduction": False}

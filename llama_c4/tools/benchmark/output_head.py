@@ -49,7 +49,7 @@ def _our_compiled_loss(hidden: Tensor, weight: Tensor, labels: Tensor) -> Tensor
 
 
 def _build_torch_loss() -> HeadLoss:
-    options = torch.nn.LinearCrossEntropyOptions()  # since torch 2.13
+    options = torch.nn.LinearCrossEntropyOptions()
     return lambda hidden, weight, labels: F.linear_cross_entropy(
         hidden.bfloat16(), weight.bfloat16(), labels, reduction="sum", options=options
     )

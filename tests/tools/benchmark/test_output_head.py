@@ -16,9 +16,7 @@ def test_losses_match_float64_and_missing_ones_are_reported(monkeypatch: pytest.
     def missing() -> output_head.HeadLoss:
         raise ImportError("no kernels of others here")
 
-    names = ["plain", "chunked"]
-    if hasattr(torch.nn, "LinearCrossEntropyOptions"):  # since torch 2.13
-        names.append("torch, chunked")
+    names = ["plain", "chunked", "torch, chunked"]
     available = {name: CANDIDATES[name] for name in names}
     monkeypatch.setattr(output_head, "CANDIDATES", available | {"theirs": missing})
     _, record = compare(output_head, TRIAL_ARGS["output-head"])

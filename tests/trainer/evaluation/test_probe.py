@@ -107,7 +107,7 @@ def test_only_batches_of_the_full_size_run_compiled(cache: TokenCache, monkeypat
     modes, shapes = [], []
 
     def counting(function: Callable[[Tensor, Tensor], Tensor], *, mode: str = "default", **_: object) -> object:
-        modes.append(mode)  # torch 2.10 gets the mode's options instead
+        modes.append(mode)
 
         def compiled(tokens: Tensor, targets: Tensor) -> Tensor:
             shapes.append(tuple(tokens.shape))
