@@ -10,9 +10,7 @@ import torch.distributed as dist
 from llama_c4.config.errors import ConfigError
 from llama_c4.run.compose import compose_config
 from llama_c4.runtime.device_and_precision import build_runtime
-from llama_c4.runtime.distributed.nccl import LEGACY_BACKEND, NCCL2_VARIABLE
 from llama_c4.runtime.distributed.ranks import init_distributed
-from llama_c4.runtime.process_state import override_environment
 from tests.emulated_gpu import controls
 from tests.emulated_gpu.machine import EmulatedGpus
 from tests.end_to_end.training.two_ranks import assert_success, start_on_two_ranks
@@ -33,22 +31,16 @@ def connect(device: str) -> tuple[str, torch.device | None]:
         return type(dist.group.WORLD._get_backend(runtime.device)).__name__, dist.group.WORLD.bound_device_id
 
 
-def connect_where_nccl_means_nccl2() -> int:
-    """Run as one rank. torch reads its variable only once, so this gives `nccl` its later meaning in 2.14 too."""
-    with override_environment({NCCL2_VARIABLE: "1"}):
-        dist.Backend._ensure_backend_registered("nccl")
+def connect_on_the_cpu_and_then_on_a_gpu() -> int:
     assert connect("cpu") == ("ProcessGroupGloo", None)
     assert controls.get_variable("contexts").value == 0
     gpu = torch.device("cuda", int(os.environ["RANK"]))
-    default_backend = "ProcessGroupNCCL" if dist.is_backend_available(LEGACY_BACKEND) else "ProcessGroupNCCL2"
-    assert connect("cuda") == (default_backend, gpu)
-    with override_environment({NCCL2_VARIABLE: "1"}):
-        assert connect("cuda") == ("ProcessGroupNCCL2", gpu)
+    assert connect("cuda") == ("ProcessGroupNCCL2", gpu)
     return 0
 
 
-def test_only_gpu_runs_use_nccl_and_they_prefer_its_legacy_backend(emulated: EmulatedGpus) -> None:
-    assert_success(start_on_two_ranks(emulated, connect_where_nccl_means_nccl2))
+def test_only_gpu_runs_use_nccl(emulated: EmulatedGpus) -> None:
+    assert_success(start_on_two_ranks(emulated, connect_on_the_cpu_and_then_on_a_gpu))
 
 
 def connect_in_the_group_of_the_script(group_file: Path) -> int:

@@ -32,7 +32,6 @@ from torch import Tensor
 from llama_c4.config.errors import ConfigError, DivergedError, RankError, TrainingError, UserError
 from llama_c4.config.world import build_owner_variables, has_own_threads, read_rank_info
 from llama_c4.log import get_logger
-from llama_c4.runtime.distributed.nccl import select_nccl_backend
 from llama_c4.runtime.distributed.rendezvous import Meeting, build_gloo_variables, meet
 from llama_c4.runtime.distributed.watchdog import (
     GRACE_SECONDS,
@@ -110,7 +109,7 @@ class _ProcessGroups:
 
         excepthook = sys.excepthook
         dist.init_process_group(
-            f"cpu:gloo,cuda:{select_nccl_backend()}",
+            "cpu:gloo,cuda:nccl",
             store=dist.PrefixStore("nccl", self._store),
             rank=rank,
             world_size=size,
