@@ -84,10 +84,20 @@ def test_only_an_optimizer_with_parameters_off_the_cpu_opens_a_visible_gpu(monke
     with restore_process_state():
         build_runtime(config(device="cpu"))
         assert step("cpu").item() == pytest.approx(-0.5)
-        if "_accelerator_graph_capture_health_check" in methods:
-            with pytest.raises(RuntimeError, match="busy"):
-                step("meta")
+        with pytest.raises(RuntimeError, match="busy"):
+            step("meta")
     assert vars(torch.optim.Optimizer) == methods
+
+
+def test_a_cpu_run_warns_if_torch_has_renamed_its_capture_check(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    name = "_accelerator_graph_capture_health_check"
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda check_available=False: torch.device("cuda"))
+    monkeypatch.delattr(torch.optim.Optimizer, name)
+    log_once.cache_clear()
+    assert build_runtime(config(device="cpu")).device.type == "cpu"
+    assert name in caplog.text
 
 
 def test_threads_are_set_and_null_takes_the_usable_cores() -> None:
