@@ -26,14 +26,11 @@ AVX2_FEATURES = range(256, 8193)
 
 
 def _detect_native_bfloat16() -> bool:
-    if not torch.backends.mkldnn.is_available():  # some ARM builds, which also lack the query below
+    if not torch.backends.mkldnn.is_available():  # some ARM builds
         return False
-    try:
-        # oneDNN reports support on every AVX-512 CPU, but without the instructions it is 4x slower than float32.
-        is_emulated = torch.cpu._is_avx512_supported() and not torch.cpu._is_avx512_bf16_supported()
-        return torch.ops.mkldnn._is_mkldnn_bf16_supported() and not is_emulated
-    except AttributeError, RuntimeError:  # these queries are private
-        return not {"avx512_bf16", "amx_bf16", "bf16"}.isdisjoint(read_cpu_flags())
+    # oneDNN also emulates bfloat16 with plain AVX-512, but is then 4x slower than in float32.
+    capabilities = torch.cpu.get_capabilities()
+    return any(capabilities.get(name) for name in ("avx512_bf16", "amx_bf16", "avx_ne_convert", "bf16"))
 
 
 # Evaluated once at import, so that torch.compile treats it as a constant.

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from llama_c4.runtime.hardware import cpu_info, matmul
+from llama_c4.runtime.hardware import matmul
 
 FLAGS = torch.backends.mkldnn.matmul
 ZEN4 = "AuthenticAMD avx512_bf16"
@@ -26,18 +26,23 @@ def test_bfloat16_support_matches_the_cpu_flags() -> None:
 
 def test_torch_without_onednn_reports_no_bfloat16_support(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.backends.mkldnn, "is_available", lambda: False)
-    monkeypatch.setattr(torch.ops, "mkldnn", object())  # such builds have no mkldnn operators at all
+    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"bf16": True})
     assert not matmul._detect_native_bfloat16()
 
 
-@pytest.mark.parametrize(("flags", "expected"), [("avx512f avx512_bf16", True), ("avx512f", False)])
-def test_cpu_flags_replace_a_removed_private_query(
-    flags: str, expected: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("capabilities", "expected"),
+    [
+        ({"avx512_f": True, "avx512_bf16": True}, True),
+        ({"avx512_f": True, "avx512_bf16": False}, False),
+        ({"neon": True, "bf16": True}, True),
+    ],
+)
+def test_bfloat16_needs_its_own_instructions(
+    capabilities: dict[str, bool], expected: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (tmp_path / "cpuinfo").write_text(f"flags : {flags}\n")
-    monkeypatch.setattr(cpu_info, "CPUINFO", tmp_path / "cpuinfo")
     monkeypatch.setattr(torch.backends.mkldnn, "is_available", lambda: True)
-    monkeypatch.delattr(torch.cpu, "_is_avx512_supported")
+    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: capabilities)
     assert matmul._detect_native_bfloat16() == expected
 
 
