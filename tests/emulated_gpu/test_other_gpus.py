@@ -43,7 +43,7 @@ def test_20m_trains_in_8_gb_without_bfloat16_and_without_a_compiler(emulated: Em
 
 def test_a_gpu_without_kernels_in_this_torch_build_is_rejected(emulated: EmulatedGpus, tmp_path: Path) -> None:
     result = start(emulated, tmp_path, "model=tiny", EMULATED_GPU_SM="70")
-    assert result["code"] == 2 and "runtime.device=auto" in result["output"] and "cu126" in result["output"]
+    assert result["code"] == 2 and "runtime.device=auto" in result["output"] and "T4" in result["output"]
 
 
 def train_with_cudnn(overrides: list[str]) -> int:

@@ -3,9 +3,7 @@
 import errno
 import os
 import re
-import shlex
 import socket
-import sys
 from collections.abc import Sequence
 from itertools import takewhile
 from pathlib import Path
@@ -14,6 +12,8 @@ NVIDIA_DRIVER = Path("/proc/driver/nvidia/version")
 WSL_DRIVER = Path("/usr/lib/wsl/lib/libcuda.so.1")
 """NVIDIA's Windows driver provides this library to WSL, which has no NVIDIA kernel module."""
 DEV_DIR = Path("/dev")
+OLD_GPU_HINT = "llama_c4 0.23.0 with torch for CUDA 12.6"
+"""What runs on a V100 or with a driver from 525 to 579, for which no supported torch has a build."""
 _GPU_ID_PATTERN = re.compile(r"\d+|(GPU|MIG)-.+")
 
 
@@ -27,13 +27,6 @@ def read_driver_version() -> str | None:
     text = NVIDIA_DRIVER.read_text(errors="replace") if NVIDIA_DRIVER.is_file() else ""
     version = re.search(r"\b\d{3,}\.[\d.]+", text)
     return version[0] if version else None
-
-
-def format_cu126_command() -> str:
-    """Format the command that replaces this interpreter's torch with the build for older drivers and GPUs."""
-    # Unless the version names the build, pip keeps the installed torch.
-    requirement = "torch==2.13.0+cu126 --index-url https://download.pytorch.org/whl/cu126"
-    return f"{shlex.quote(sys.executable)} -m pip install {requirement}"
 
 
 def describe_driver_error() -> str | None:
@@ -57,10 +50,10 @@ def describe_driver_error() -> str | None:
     match = re.search(r"driver on your system is (too old)|Error 80[34]: (.+)", reason)
     if match is None:
         return None
+    fix = f"install driver 580 or newer with its matching libraries or, with driver 525 or newer, use {OLD_GPU_HINT}"
     return (
         f"torch {torch.__version__}, built for CUDA {torch.version.cuda}, cannot use the NVIDIA driver "
-        f"{read_driver_version() or ''} ({match[1] or match[2]}); update it or, with driver 525 or newer, install "
-        f"torch for CUDA 12.6 with `{format_cu126_command()}`"
+        f"{read_driver_version() or ''} ({match[1] or match[2]}); {fix}"
     )
 
 

@@ -3,7 +3,6 @@
 import errno
 import os
 import re
-import sys
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -15,7 +14,6 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.runtime.device_and_precision import build_runtime, check_training_gpu
 from llama_c4.runtime.hardware import nvidia_driver
 from llama_c4.runtime.hardware.nvidia_driver import has_kernels_for
-from tests.checkout import ROOT
 from tests.micro_run import micro_overrides
 from tests.runtime.configs import config
 from tests.runtime.hardware.driver_errors import TOO_OLD, fail_cuda_init
@@ -53,30 +51,25 @@ def test_old_driver_is_rejected_with_version_and_hints(choice: str) -> None:
         resolve_device(choice)
     message = str(caught.value)
     assert message.startswith(f"runtime.device={choice}: torch {torch.__version__}, built for CUDA 13.0, ")
-    assert re.search(r"driver 550\.54\.15 .*too old.*update.*install.*torch", message)
+    assert re.search(r"driver 550\.54\.15 .*too old.*driver 580.*llama_c4 0\.23\.0", message)
     assert "set runtime.device=cpu" in message and "\n" not in message
     assert resolve_device("cpu") == "cpu"
 
 
-@pytest.mark.parametrize("is_v100", [False, True])
-def test_the_advice_replaces_this_torch_with_a_build_of_the_pinned_version(
-    is_v100: bool, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("capability", "is_old"), [((7, 0), True), ((12, 0), False)])
+def test_only_a_gpu_before_the_t4_is_referred_to_the_last_release_for_it(
+    capability: tuple[int, int], is_old: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if is_v100:
-        monkeypatch.setattr(torch.cuda, "init", lambda: None)
-        monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-        monkeypatch.setattr(torch.cuda, "get_device_capability", lambda device: (7, 0))
-        monkeypatch.setattr(torch.cuda, "get_device_name", lambda device: "Tesla V100")
-        monkeypatch.setattr(torch.cuda, "get_arch_list", lambda: ["sm_75", "sm_90"])
-        monkeypatch.setattr("llama_c4.runtime.device_and_precision.has_fast_bfloat16", lambda device: False)
-    with pytest.raises(ConfigError) as caught:
+    monkeypatch.setattr(torch.cuda, "init", lambda: None)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda device: capability)
+    monkeypatch.setattr(torch.cuda, "get_device_name", lambda device: "a GPU")
+    monkeypatch.setattr(torch.cuda, "get_arch_list", lambda: ["sm_75", "sm_90"])
+    monkeypatch.setattr("llama_c4.runtime.device_and_precision.has_fast_bfloat16", lambda device: False)
+    with pytest.raises(ConfigError, match=r"runtime\.device=cpu") as caught:
         resolve_device("auto")
-
-    (pin,) = re.findall(r"^torch==\S+", (ROOT / "constraints.txt").read_text(), flags=re.MULTILINE)
-    command = f"pip install {pin}+cu126 --index-url https://download.pytorch.org/whl/cu126"
-    assert sys.executable in str(caught.value)
-    for text in (str(caught.value), (ROOT / "docs/troubleshooting.md").read_text()):
-        assert command in text and "CUDA_VISIBLE_DEVICES= make demo" in text
+    assert ("llama_c4 0.23.0" in str(caught.value)) == is_old
+    assert ("newer CUDA" in str(caught.value)) != is_old
 
 
 def test_driver_mismatch_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
