@@ -62,7 +62,7 @@ class TinyStream:
 def tiny_runtime(**changes: Any) -> Runtime:
     runtime = Runtime(
         device=torch.device("cpu"), precision="float64", deterministic=False, threads=1,
-        compile_mode=None, optimizer_kernel="auto", allocator="default", mkl="default",
+        compile_mode=None, optimizer_kernel="auto", allocator="default",
         batch_workers=True,
     )  # fmt: skip
     return replace(runtime, **changes)

@@ -40,7 +40,6 @@ def describe_environment(runtime: Runtime) -> dict[str, Any]:
         "deterministic": runtime.deterministic,
         "threads": runtime.threads,
         "allocator": runtime.allocator,
-        "mkl": runtime.mkl,
         "batch_workers": runtime.batch_workers,
         "compile_mode": runtime.compile_mode,
         "cuda_graph": runtime.cuda_graph,

@@ -80,9 +80,8 @@ class RuntimeConfig:
     CPUs, except in calls of the Python API.
     """
     mkl: Literal["auto", "avx512", "default"] = machine(before="default", tags={"not_inherited"})
-    """MKL kernels for float32 matmuls on AVX-512 CPUs. By default, MKL uses its fast kernels only on Intel processors.
-    avx512 patches MKL in memory to use them on any processor. auto patches MKL only to resume a run that used avx512.
-    Without the patch, built-in models use oneDNN on AMD processors where that is faster.
+    """MKL kernels for float32 matmuls. auto and default both leave the choice to MKL. avx512 is an error in a new run,
+    and has no effect in a stored one.
     """
     ignore_hf_fields: tuple[str, ...] = observation(before=[], default=(), tags={"not_inherited"})
     """Unknown fields to accept in the config.json of a Hugging Face model, because they do not affect the logits."""

@@ -1,7 +1,7 @@
 """Which matmul kernels are fast on this machine: native bfloat16, TF32, and oneDNN for float32.
 
-torch multiplies float32 matrices with Intel MKL, which uses generic kernels on AMD CPUs unless `runtime.mkl=avx512` is
-set. oneDNN, which torch also includes, is faster there: with AVX-512 in general, and with AVX2 for large projections.
+torch multiplies float32 matrices with Intel MKL, which uses generic kernels on AMD CPUs. oneDNN, which torch also
+includes, is faster there: with AVX-512 in general, and with AVX2 for large projections.
 
 Every choice follows from the hardware and the shapes, never from a timing, so a resumed run uses the same kernels.
 """
@@ -14,7 +14,6 @@ import torch
 from torch import Tensor
 
 from llama_c4.runtime.hardware.cpu_info import read_cpu_flags
-from llama_c4.runtime.hardware.cpu_tuning import uses_avx512_kernels
 from llama_c4.runtime.torch_modes import restore_fp32_precision
 
 MIN_ONEDNN_ROWS = 256
@@ -61,9 +60,9 @@ def allows_tf32(device: torch.device) -> bool:
 
 @cache
 def _has_generic_mkl() -> bool:
-    """Check for MKL's generic kernels on an AMD CPU. Call this only after `configure_mkl`."""
+    """Check for MKL's generic kernels on an AMD CPU."""
     has_libraries = torch.backends.mkl.is_available() and torch.backends.mkldnn.is_available()
-    return has_libraries and "AuthenticAMD" in read_cpu_flags() and not uses_avx512_kernels()
+    return has_libraries and "AuthenticAMD" in read_cpu_flags()
 
 
 def prefers_onednn() -> bool:

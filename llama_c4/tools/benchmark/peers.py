@@ -11,9 +11,8 @@ that all candidates did the same work. The medians include the optimizer step on
     python -m llama_c4.tools.benchmark.peers --pretrained HuggingFaceTB/SmolLM2-135M
 
 All candidates use torch's fused AdamW. Those marked "same levers" also get llama_c4's allocator, which keeps freed
-pages, and the kernels selected by --mkl. Libraries that are not installed are reported as missing. Install
-litgpt with --no-deps, because its dependencies would downgrade huggingface_hub below the version that transformers
-needs:
+pages. Libraries that are not installed are reported as missing. Install litgpt with --no-deps, because its dependencies
+would downgrade huggingface_hub below the version that transformers needs:
 
     pip install transformers accelerate
     pip install --no-deps litgpt lightning pytorch-lightning lightning-utilities torchmetrics
@@ -59,7 +58,7 @@ class Peer:
 
     Attributes:
         model: Name of a function in `peer_models`. None is our engine, built as `llama-c4 train` builds it.
-        has_our_settings: Use our allocator and MKL kernels.
+        has_our_settings: Use our allocator.
         is_compiled: Compile the forward pass and the loss with torch.compile.
     """
 
@@ -312,7 +311,6 @@ def main(args: Sequence[str] | None = None) -> None:
     help_text = f"micro-batches per update; default: as in the model's preset, or 1 with the {HF_TRAINER_NAME}"
     parser.add_argument("--micro-steps", type=partial(parse_int, minimum=1), metavar="N", help=help_text)
     parser.add_argument("--precision", choices=("float32", "bfloat16"), default="float32")
-    parser.add_argument("--mkl", choices=("default", "avx512"), default="default", help="set runtime.mkl")
     parser.add_argument("--context-length", type=int, metavar="N", help="default: the model preset's value")
     parser.add_argument("--evaluation", action="store_true", help="measure only the forward pass and loss")
     parser.add_argument("--candidates", nargs="+", choices=CANDIDATES, default=list(DEFAULT_CANDIDATES))

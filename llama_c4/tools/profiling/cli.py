@@ -15,7 +15,6 @@ OPTION_KEYS = {
     "model": "model",
     "context_length": "model.context_length",
     "micro_batch_size": "training.micro_batch_size",
-    "mkl": "runtime.mkl",
     "precision": "runtime.precision",
     "threads": "runtime.threads",
 }

@@ -1,15 +1,14 @@
 """Try settings that a process cannot undo, each in a fork of one new interpreter, which imports torch only once."""
 
 import json
-import os
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 Arguments = tuple[str, ...]
 
 PARENT = """
-import ctypes, json, os, sys, tempfile, traceback
+import json, os, sys, tempfile, traceback
 import numpy, torch
 import llama_c4.runtime.hardware.cpu_tuning
 
@@ -24,7 +23,6 @@ def run_child(script, arguments, stdout, stderr):
         traceback.print_exc()
         code = 1
     sys.stdout.flush()
-    ctypes.CDLL(None).fflush(None)  # MKL prints through the C library
     os._exit(code)
 
 results = []
@@ -41,16 +39,9 @@ print(json.dumps(results))
 """
 
 
-def run_in_forks(
-    script: str, cases: Sequence[Arguments], variables: Mapping[str, str] | None = None
-) -> dict[Arguments, subprocess.CompletedProcess[str]]:
-    """Run a script once with each tuple of arguments.
-
-    Args:
-        variables: Additional environment variables, which are set before torch is imported.
-    """
+def run_in_forks(script: str, cases: Sequence[Arguments]) -> dict[Arguments, subprocess.CompletedProcess[str]]:
+    """Run a script once with each tuple of arguments."""
     command = [sys.executable, "-c", PARENT, script, json.dumps(cases)]
-    environment = {**os.environ, **(variables or {})}
-    parent = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=True)
+    parent = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True)
     results = json.loads(parent.stdout)
     return {case: subprocess.CompletedProcess(case, *result) for case, result in zip(cases, results, strict=True)}

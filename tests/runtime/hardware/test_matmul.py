@@ -53,10 +53,9 @@ def pretend_cpu(monkeypatch):
     if "amx_bf16" in matmul.read_cpu_flags():
         pytest.skip("with AMX, the test matmul rejects oneDNN")
 
-    def pretend(cpuinfo, *, is_patched=False):
+    def pretend(cpuinfo):
         monkeypatch.setattr(matmul, "read_cpu_flags", lambda: set(cpuinfo.split()))
         monkeypatch.setattr(matmul, "_CPU_MULTIPLIES_BFLOAT16", "avx512_bf16" in cpuinfo)
-        monkeypatch.setattr(matmul, "uses_avx512_kernels", lambda: is_patched)
         for name in ("_flag_keeps_float32", "_has_generic_mkl"):  # without their caches
             monkeypatch.setattr(matmul, name, getattr(matmul, name).__wrapped__)
 
@@ -64,17 +63,16 @@ def pretend_cpu(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("cpuinfo", "is_patched", "narrow", "wide"),
+    ("cpuinfo", "narrow", "wide"),
     [
-        (ZEN4, False, True, True),
-        (ZEN4, True, False, False),
-        ("AuthenticAMD avx2", False, False, True),
-        ("GenuineIntel avx512_bf16 amx_bf16", False, False, False),
-        ("", False, False, False),
+        (ZEN4, True, True),
+        ("AuthenticAMD avx2", False, True),
+        ("GenuineIntel avx512_bf16 amx_bf16", False, False),
+        ("", False, False),
     ],
 )
-def test_onednn_replaces_only_the_generic_kernels_on_amd(pretend_cpu, cpuinfo, is_patched, narrow, wide):
-    pretend_cpu(cpuinfo, is_patched=is_patched)
+def test_onednn_replaces_only_the_generic_kernels_on_amd(pretend_cpu, cpuinfo, narrow, wide):
+    pretend_cpu(cpuinfo)
     choices = [matmul.uses_onednn(torch.empty(4, 256, size), torch.empty(size, size)) for size in (128, 320)]
     assert choices == [narrow, wide]
     assert not matmul.uses_onednn(torch.empty(1, 1, 320), torch.empty(320, 320))

@@ -1,4 +1,4 @@
-"""MKL's first vector-math call must have one thread, and must not choose the kernels before `runtime.mkl` applies."""
+"""MKL's first vector-math call must have one thread."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -10,14 +10,12 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import llama_c4
-from llama_c4.model.family import get_family
 from llama_c4.model.llama import Llama, build_llama_config
 from llama_c4.results.runs.run_summary import read_run
 from llama_c4.run.train import run_training
-from llama_c4.runtime.hardware import cpu_tuning
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
 from tests.micro_run import micro_overrides
-from tests.tiny_speedrun import speedrun_config, tiny_speedrun
+from tests.tiny_speedrun import tiny_speedrun
 
 VECTOR_MATH = {"cos", "sin", "tan", "exp", "log", "log2", "log10", "sqrt", "tanh", "erf", "erfinv"}
 
@@ -59,28 +57,16 @@ def test_first_call_of_a_directly_constructed_model_has_one_element(construct: C
     assert calls.sizes[0] == 1 < max(calls.sizes)
 
 
-def test_speedrun_model_without_storage_leaves_the_choice_of_kernels_open() -> None:
-    with VectorMathCalls() as calls:
-        get_family(speedrun_config()).build_without_storage(torch.float32)
-    assert calls.sizes == []
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("is_custom", [False, True])
-def test_first_call_of_a_run_has_one_element_and_follows_the_choice_of_kernels(
-    is_custom: bool, micro_cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    overrides = [*micro_overrides(micro_cache, tmp_path), "training.total_tokens=560", "runtime.mkl=avx512"]
+def test_first_call_of_a_run_has_one_element(is_custom: bool, micro_cache: Path, tmp_path: Path) -> None:
+    overrides = [*micro_overrides(micro_cache, tmp_path), "training.total_tokens=560"]
     if is_custom:
         shape = ("model.num_", "model.hidden_size", "model.intermediate_size")
         overrides = [override for override in overrides if not override.startswith(shape)]
         overrides.append(f"model._target_={__name__}.Sinusoidal")
-    calls = VectorMathCalls()
-    num_earlier_calls = []
-    monkeypatch.setattr(cpu_tuning, "_enable_avx512", lambda: num_earlier_calls.append(len(calls.sizes)))
-    with calls:
+    with VectorMathCalls() as calls:
         llama_c4.train(llama_c4.compose(*overrides))
-    assert num_earlier_calls == [0]
     assert calls.sizes[0] == 1 < max(calls.sizes)
 
 

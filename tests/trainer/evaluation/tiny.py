@@ -37,6 +37,5 @@ def runtime(precision: Precision = "float32", *, compile_mode: str | None = None
         compile_mode=compile_mode,
         optimizer_kernel="auto",
         allocator="default",
-        mkl="default",
         batch_workers=True,
     )
