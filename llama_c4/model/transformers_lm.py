@@ -15,20 +15,21 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.instantiate import translate_user_errors
 from llama_c4.config.pretrained.causal_lm import NESTED_CONFIGS, list_unsafe_fields
-from llama_c4.model.transformers_versions import check_fields_are_used
 
 _OLD_BUFFER = re.compile(r"\.((attn|attention)\.(masked_)?bias|rotary_emb\.inv_freq)$")  # constants in old checkpoints
+_LOST_ROPE_BASES = {"olmo3": "rope_theta", "dbrx": "attn_config.rope_theta"}
+"""Model type → the field of a config.json from transformers 4 that holds the RoPE base of all layers."""
 
 
 def causal_lm(config: dict[str, Any]) -> nn.Module:
     """Build a model with random weights from the fields of its config.json. Runs store this function's import path.
 
     Raises:
-        ConfigError: transformers is not installed, has no such text-only model or would misread a field, or a field may
-            load code.
+        ConfigError: transformers is not installed or has no such text-only model, or a field may load code.
     """
     model_class, hf_config = _resolve(config)
     return model_class(hf_config)
@@ -45,7 +46,7 @@ def _resolve(fields: Mapping[str, Any]) -> tuple[Any, Any]:
         import transformers
     except ImportError as error:
         raise ConfigError(
-            f"{subject}: the built-in Llama cannot represent this model, so it needs transformers 4.57 or later. Run: "
+            f"{subject}: the built-in Llama cannot represent this model, so it needs transformers. Run: "
             "pip install 'llama-c4[transformers]'"
         ) from error
 
@@ -60,11 +61,23 @@ def _resolve(fields: Mapping[str, Any]) -> tuple[Any, Any]:
 
     arguments = {name: value for name, value in copy.deepcopy(dict(fields)).items() if name != "model_type"}
     arguments["use_cache"] = False
-    if fields.get("attn_logit_softcapping"):  # version 4 defaults to SDPA, which ignores the cap
-        arguments["attn_implementation"] = "eager"
     hf_config = config_class(**arguments)
-    check_fields_are_used(fields, hf_config, transformers.__version__)
+    _restore_rope_base(fields, hf_config)
     return transformers.MODEL_FOR_CAUSAL_LM_MAPPING[config_class], hf_config
+
+
+def _restore_rope_base(fields: Mapping[str, Any], hf_config: Any) -> None:
+    """Apply a RoPE base that transformers silently replaces by its default, in some or all layers."""
+    key = _LOST_ROPE_BASES.get(fields["model_type"])
+    if key is None or fields.get("rope_parameters"):
+        return
+    base = flatten_keys(fields).get(key)
+    if base is None:
+        return
+    rope = hf_config.rope_parameters
+    for parameters in (rope, *rope.values()):  # either one set of parameters, or one for each layer type
+        if isinstance(parameters, dict) and "rope_theta" in parameters:
+            parameters["rope_theta"] = base
 
 
 def _choose_dtype(tensors: Mapping[str, Tensor]) -> torch.dtype:
@@ -122,7 +135,7 @@ def _check_tied_weights(model: Any, fields: Mapping[str, Any], tensors: Mapping[
     first_copies: dict[int, Tensor] = {}
     with torch.device("meta"):
         parameters = dict(causal_lm(dict(fields)).named_parameters(remove_duplicate=False))
-    for name, parameter in parameters.items():  # of tied tensors that differ, transformers 4 drops one and 5 keeps both
+    for name, parameter in parameters.items():  # transformers unties tensors that differ, but `causal_lm` would not
         key = name if name in tensors else name.removeprefix(f"{model.base_model_prefix}.")
         stored = tensors[key] if key in tensors else model.get_parameter(name)
         first_copy = first_copies.setdefault(id(parameter), stored)

@@ -1,15 +1,10 @@
-"""A config.json builds the model that was saved, or is rejected, whichever major version of transformers wrote it.
+"""A config.json builds the model that was saved, whichever major version of transformers wrote it."""
 
-`.ci/installed` also runs this file with the oldest supported transformers, so it uses no other test module.
-"""
-
-from importlib import metadata
 from typing import Any
 
 import pytest
 import torch
 
-from llama_c4.config.errors import ConfigError
 from llama_c4.config.pretrained.causal_lm import describe_causal_lm
 from llama_c4.model.transformers_lm import causal_lm
 
@@ -30,9 +25,8 @@ LINEAR = {"rope_type": "linear", "factor": 4.0}
 
 
 @pytest.fixture(autouse=True)
-def major_version() -> int:
+def _needs_transformers() -> None:
     pytest.importorskip("transformers")
-    return int(metadata.version("transformers").partition(".")[0])
 
 
 def compute_logits(model_type: str, fields: dict[str, Any]) -> torch.Tensor:
@@ -58,23 +52,17 @@ def rope_by_layer_type(*, full: float, sliding: float) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("model_type", "fields", "defaults", "key"),
+    ("model_type", "fields", "defaults"),
     [
-        ("qwen2", rope(77.0), {}, "rope_parameters.rope_theta=77.0"),
-        ("qwen2", rope(1e4, **LINEAR), {}, "rope_parameters.rope_type"),
-        ("gpt_neox", rope(1e4, partial_rotary_factor=0.5), {}, "partial_rotary_factor=0.5"),
-        ("gemma3_text", rope_by_layer_type(full=1e6, sliding=1e6), TWO_LAYER_TYPES, "sliding_attention.rope_theta"),
-        ("qwen2", {"is_causal": False}, {}, "is_causal=false"),
+        ("qwen2", rope(77.0), {}),
+        ("qwen2", rope(1e4, **LINEAR), {}),
+        ("gpt_neox", rope(1e4, partial_rotary_factor=0.5), {}),
+        ("gemma3_text", rope_by_layer_type(full=1e6, sliding=1e6), TWO_LAYER_TYPES),
+        ("qwen2", {"is_causal": False}, {}),
     ],
 )
-def test_field_of_version_5_takes_effect_or_is_rejected(
-    model_type: str, fields: dict[str, Any], defaults: dict[str, Any], key: str, major_version: int
-) -> None:
-    if major_version == 4:
-        with pytest.raises(ConfigError, match=f"{key}.*transformers>=5"):
-            compute_logits(model_type, fields)
-    else:
-        assert not torch.allclose(compute_logits(model_type, fields), compute_logits(model_type, defaults))
+def test_field_of_version_5_takes_effect(model_type: str, fields: dict[str, Any], defaults: dict[str, Any]) -> None:
+    assert not torch.allclose(compute_logits(model_type, fields), compute_logits(model_type, defaults))
 
 
 @pytest.mark.parametrize(
@@ -83,10 +71,11 @@ def test_field_of_version_5_takes_effect_or_is_rejected(
         ("gpt_neox", {}, rope(1e4, partial_rotary_factor=0.25)),
         ("gemma3_text", TWO_LAYER_TYPES, rope_by_layer_type(full=1e6, sliding=1e4)),
         ("olmo3", {"rope_theta": 5e5, **TWO_LAYER_TYPES}, rope_by_layer_type(full=5e5, sliding=5e5)),
+        ("olmo3", {"rope_theta": 77.0, **TWO_LAYER_TYPES}, rope_by_layer_type(full=77.0, sliding=77.0)),
         ("qwen2", {"rope_theta": 77.0, "rope_scaling": LINEAR}, rope(77.0, **LINEAR)),
     ],
 )
-def test_config_that_both_versions_read_alike_is_accepted(
+def test_fields_of_both_versions_give_the_same_model(
     model_type: str, fields_of_4: dict[str, Any], fields_of_5: dict[str, Any]
 ) -> None:
     assert torch.equal(compute_logits(model_type, fields_of_4 | fields_of_5), compute_logits(model_type, fields_of_4))
@@ -100,11 +89,7 @@ def test_config_that_both_versions_read_alike_is_accepted(
     ],
     ids=lambda fields: fields["model_type"],
 )
-def test_rope_base_of_version_4_reaches_all_layers_or_is_rejected(fields: dict[str, Any], major_version: int) -> None:
-    if major_version > 4:
-        with pytest.raises(ConfigError, match=r"rope_theta=77\.0.*<5"):
-            causal_lm(fields)
-        return
+def test_rope_base_of_version_4_reaches_all_layers(fields: dict[str, Any]) -> None:
     frequencies = [buffer for name, buffer in causal_lm(fields).named_buffers() if name.endswith("inv_freq")]
     assert torch.allclose(torch.stack(frequencies), 77.0 ** -(torch.arange(8) / 8))
 

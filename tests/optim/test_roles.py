@@ -170,10 +170,6 @@ def test_muon_orthogonalizes_each_expert(family: str) -> None:
     shape = {"hidden_size": 8, "intermediate_size": 12, "num_hidden_layers": 1, "num_local_experts": 3, "head_dim": 4}
     shape |= {"num_attention_heads": 2, "num_key_value_heads": 2, "num_experts_per_tok": 2, "vocab_size": 16}
     model = getattr(transformers, f"{family}ForCausalLM")(getattr(transformers, f"{family}Config")(**shape)).double()
-    if transformers.__version__.startswith("4."):
-        if family == "Mixtral":
-            pytest.skip("transformers 4 does not stack the experts of Mixtral")
-        model.config.param_roles = {"transposed_matrix": "*.experts.*_proj"}  # it does not declare their layout
     experts = dict(model.model.layers[0].mlp.experts.named_parameters())
     before = {name: p.detach().numpy().copy() for name, p in experts.items()}
     optim = optim_config("muon", "optim.adjust_lr=original", "optim.down_lr_ratio=2")
