@@ -8,7 +8,6 @@ import gc
 import logging
 import os
 import signal
-import sys
 import threading
 from collections.abc import Iterator
 from contextlib import nullcontext
@@ -293,12 +292,3 @@ def _one_thread_and_clean_determinism() -> object:
     torch.set_num_threads(threads)
     if torch.are_deterministic_algorithms_enabled() != deterministic:
         torch.use_deterministic_algorithms(deterministic)
-
-
-@pytest.fixture(autouse=True)
-def _reset_hub_sessions() -> Iterator[None]:
-    """Keep a test's offline mode from later tests: before 1.0, huggingface_hub caches it in its HTTP sessions."""
-    yield
-    reset_sessions = getattr(sys.modules.get("huggingface_hub.utils"), "reset_sessions", None)
-    if reset_sessions is not None:
-        reset_sessions()

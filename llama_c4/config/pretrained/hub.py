@@ -111,7 +111,7 @@ def _request_file(repository: str, filename: str, revision: str | None) -> Path 
     try:
         with collapse_retry_messages():
             return Path(huggingface_hub.hf_hub_download(repository, filename, revision=revision))
-    except Exception as error:  # the client's HTTP library, and so its errors, vary between releases
+    except Exception as error:  # the errors of the client and of its HTTP library share no base class
         causes: list[BaseException] = [error]
         while (cause := causes[-1].__cause__) is not None:
             causes.append(cause)

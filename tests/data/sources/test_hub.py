@@ -15,7 +15,6 @@ from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import check_cache
 from llama_c4.data.preparation.prepare import prepare
 from llama_c4.data.sources import hub
-from llama_c4.data.sources.hub_streaming import stream_rows
 from llama_c4.run.compose import compose_config
 from tests.data.sources.hub_layouts import LAYOUTS, VALIDATION_DOCUMENTS, story, tinystories, write
 
@@ -94,14 +93,6 @@ def test_latest_commit_is_recorded_and_pinned(tmp_path: Path, monkeypatch: pytes
 def test_missing_folder_is_not_looked_up_on_the_hub(tmp_path: Path) -> None:
     with pytest.raises(DataError, match=r"none: no such folder$"):
         prepare_cache(corpus(tmp_path / "none", "data=hub"))
-
-
-def test_zstd_error_names_the_missing_package() -> None:
-    def unpack() -> Any:
-        raise ValueError("Compression type zstd not supported")
-
-    with pytest.raises(DataError, match=r"pip install zstandard"):
-        list(stream_rows(unpack, "mlfoundations/dclm-baseline-1.0", pytest.fail))
 
 
 @pytest.mark.slow

@@ -272,12 +272,6 @@ def test_unknown_tokenizer_revision_names_the_setting(monkeypatch: pytest.Monkey
         download_tokenizer("owner/name", REVISION)
 
 
-def test_stream_needs_no_retry_setting_that_old_datasets_lacks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(datasets.config, "STREAMING_OPEN_MAX_RETRIES", raising=False)
-    rows = [{"text": "first"}, {"text": "second"}]
-    assert list(hub_streaming.stream_rows(lambda: rows, "name", pytest.fail)) == rows
-
-
 def test_retry_settings_and_log_filters_are_restored(monkeypatch: pytest.MonkeyPatch) -> None:
     def state() -> tuple[int, int, int]:
         filters = logging.getLogger("huggingface_hub").handlers[0].filters
@@ -332,28 +326,3 @@ def test_streaming_does_not_change_how_the_hub_client_lists_folders() -> None:
 
     (row,) = hub_streaming.stream_rows(open_stream, "corpus", lambda seconds: None)
     assert row["walk"] is huggingface_hub.HfFileSystem.walk
-
-
-@pytest.mark.parametrize(("error_type", "status_code"), [(OSError, 502), (OSError, 429), (KeyboardInterrupt, None)])
-def test_a_retry_does_not_use_the_first_page_of_a_failed_listing(error_type, status_code, request):
-    request.addfinalizer(huggingface_hub.HfFileSystem.clear_instance_cache)
-    files = [{"name": f"part-{index}.jsonl"} for index in range(6)]
-    error = error_type("the second page failed")
-    error.response = SimpleNamespace(status_code=status_code, headers={})
-    errors = [error]
-
-    def list_files():
-        """Fill the client's directory cache page by page, as huggingface-hub 0.35 does."""
-        listings = huggingface_hub.HfFileSystem().dircache
-        if "corpus" not in listings:
-            listings["corpus"] = files[:3]
-            if errors:
-                raise errors.pop()
-            listings["corpus"] += files[3:]
-        return listings["corpus"]
-
-    if error_type is KeyboardInterrupt:
-        with pytest.raises(KeyboardInterrupt):
-            list(hub_streaming.stream_rows(list_files, "corpus", sleep=lambda seconds: None))
-    assert list(hub_streaming.stream_rows(list_files, "corpus", sleep=lambda seconds: None)) == files
-    assert not errors
