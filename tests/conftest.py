@@ -86,6 +86,8 @@ def pytest_configure() -> None:
         del os.environ[name]  # a developer's WANDB_MODE would upload every test run
     # Otherwise huggingface_hub precedes a process's first request with another, which a mock Hub does not expect.
     os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
+    # huggingface_hub reads this on import. A huge inherited value would overflow in httpcore2, and fail every request.
+    os.environ["HF_HUB_ETAG_TIMEOUT"] = "300"
     # Otherwise each process that compiles starts further interpreters: a pool of workers, and a check per vector ISA.
     os.environ.setdefault("TORCHINDUCTOR_COMPILE_THREADS", "1")
     os.environ.setdefault("TORCHINDUCTOR_VEC_ISA_OK", "1")
