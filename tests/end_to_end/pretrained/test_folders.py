@@ -115,8 +115,8 @@ def write_pickle(folder: Path, content: object) -> None:
     torch.save(content, folder / "pytorch_model.bin")
 
 
-@pytest.mark.parametrize(("num_shards", "is_zip"), [(1, True), (1, False), (2, True)])
-def test_pickled_weights_equal_their_safetensors_twin(num_shards: int, is_zip: bool, folder: Path) -> None:
+@pytest.mark.parametrize("num_shards", [1, 2])
+def test_pickled_weights_equal_their_safetensors_twin(num_shards: int, folder: Path) -> None:
     expected = load(folder).model.state_dict()
     tensors = {name: tensor.clone() for name, tensor in load_file(folder / "model.safetensors").items()}
     tensors["lm_head.weight"] = tensors[EMBEDDING]  # unlike safetensors, a pickle has both names of a tied pair
@@ -125,10 +125,25 @@ def test_pickled_weights_equal_their_safetensors_twin(num_shards: int, is_zip: b
     for index in range(num_shards):
         names = list(tensors)[index::num_shards]
         file = "pytorch_model.bin" if num_shards == 1 else f"pytorch_model-{index}.bin"
-        torch.save({name: tensors[name] for name in names}, folder / file, _use_new_zipfile_serialization=is_zip)
+        torch.save({name: tensors[name] for name in names}, folder / file)
         weight_map |= dict.fromkeys(names, file)
     if num_shards > 1:
         (folder / "pytorch_model.bin.index.json").write_text(json.dumps({"weight_map": weight_map}))
+    torch.testing.assert_close(load(folder).model.state_dict(), expected, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("protocol", [2, 4])
+def test_a_pickle_from_before_torch_1_6_gets_a_conversion_that_works(protocol: int, folder: Path) -> None:
+    expected = load(folder).model.state_dict()
+    file = folder / "pytorch_model.bin"
+    tensors = load_file(folder / "model.safetensors")
+    torch.save(tensors, file, pickle_protocol=protocol, _use_new_zipfile_serialization=False)
+    (folder / "model.safetensors").unlink()
+    with pytest.raises(CheckpointError, match=r"pytorch_model\.bin .*before 1\.6") as caught:
+        load(folder)
+    assert "LFS" not in str(caught.value)
+
+    exec(str(caught.value).split("`")[1], {"torch": torch, "FILE": file})
     torch.testing.assert_close(load(folder).model.state_dict(), expected, rtol=0, atol=0)
 
 
