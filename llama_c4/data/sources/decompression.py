@@ -6,6 +6,7 @@ import hashlib
 import io
 import lzma
 import re
+from compression import zstd
 from typing import Any, BinaryIO
 
 from llama_c4.log import get_logger, log_once
@@ -13,6 +14,7 @@ from llama_c4.log import get_logger, log_once
 logger = get_logger(__name__)
 
 _HASH_BUFFER_BYTES = 1 << 20
+_MAX_ZSTD_WINDOW_LOG = 31  # 2 GiB, as written by `zstd --long=31`; the default limit is 128 MiB
 _CONTAINER_SIGNATURES = {
     "gzip": rb"\x1f\x8b",
     "zstd": rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18",  # a data frame or a skippable frame
@@ -118,9 +120,7 @@ def decompress(file: HashedFile, container: str | None) -> Any:
     if container in ("bzip2", "xz"):
         return io.BufferedReader(_ConcatenatedStreams(file, container))
     if container == "zstd":
-        import pyarrow
-
-        return pyarrow.CompressedInputStream(pyarrow.PythonFile(file, mode="r"), "zstd")
+        return zstd.ZstdFile(file, options={zstd.DecompressionParameter.window_log_max: _MAX_ZSTD_WINDOW_LOG})
     return file
 
 
