@@ -200,7 +200,7 @@ def test_jobs_share_the_cpu_quota_of_the_container(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     show_groups(tmp_path, monkeypatch, {"cgroup2/cpu.max": "400000 100000"})
-    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: range(8), raising=False)
+    monkeypatch.setattr(os, "process_cpu_count", lambda: 8)
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     array = make_array("a", 4, "note", slots=2)
     assert _Queue(folder, [array])._build_environment(array, 0)["OMP_NUM_THREADS"] == "2"

@@ -19,7 +19,7 @@ from llama_c4.data.sources.text_files import (
     read_documents,
     translate_read_errors,
 )
-from llama_c4.runtime.file_lookup import is_dir, resolve_links
+from llama_c4.runtime.file_lookup import is_dir
 
 _HUB_NAME = re.compile(r"c4-(train|validation)\.(\d+)-of-(\d+)\.json\.gz")
 
@@ -90,8 +90,8 @@ def find_c4_files(files: str | None, validation_files: str | None, *, by_name: b
     else:
         validation = _list_hub_files(validation_folder, "validation")
 
-    held_out = {resolve_links(path) for path in validation}
-    candidates = [path for path in matches if resolve_links(path) not in held_out]
+    held_out = {path.resolve() for path in validation}
+    candidates = [path for path in matches if path.resolve() not in held_out]
     if by_name:
         selection = select_by_name(compute_relative_names(candidates), explicit=True)
         selection.check_skipped_folders()

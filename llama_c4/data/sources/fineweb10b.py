@@ -32,7 +32,7 @@ from llama_c4.data.sources.source import CacheRequest, Source, warn_of_repeated_
 from llama_c4.data.sources.text_files import check_links, find_files, translate_read_errors
 from llama_c4.data.token_files import read_token_file, read_vocab_size
 from llama_c4.data.token_tables import TABLE_SUFFIXES, read_token_table
-from llama_c4.runtime.file_lookup import is_dir, list_folder, resolve_links
+from llama_c4.runtime.file_lookup import is_dir, list_folder
 
 _PIECE_TOKENS = 1 << 24
 _NANOGPT_NAMES = ("train.bin", "val.bin")
@@ -257,8 +257,8 @@ def _select_files(location: str, validation_location: str | None) -> FileSelecti
     preferred = list_folder(folder, TOKENS_FILE) or list_folder(folder, _FINEWEB_PATTERNS["train"])
     if preferred:
         selection = FileSelection(train=preferred)
-    held_out = {resolve_links(path) for path in validation}
-    selection.train = [path for path in selection.train if resolve_links(path) not in held_out]
+    held_out = {path.resolve() for path in validation}
+    selection.train = [path for path in selection.train if path.resolve() not in held_out]
     if not selection.train:
         raise DataError(f"data.files={location} contains only validation or test files. Add training files.")
     selection.replace_validation(validation)

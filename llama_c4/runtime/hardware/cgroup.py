@@ -42,7 +42,7 @@ def find_cgroups(controller: str) -> list[Path]:
 
 def count_usable_cores() -> int:
     """Return the smaller of the CPU affinity and the cgroup CPU quota, in cores."""
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    cores = os.process_cpu_count() or 1
     for group in find_cgroups("cpu"):
         if (v2_file := group / "cpu.max").exists():
             quota, period = v2_file.read_text().split()

@@ -65,7 +65,7 @@ def test_process_count_follows_the_cgroup_cpu_limit(
     data: C4FilesConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     show_groups(tmp_path, monkeypatch, {"cgroup2/cpu.max": "300000 100000"})
-    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: range(8), raising=False)
+    monkeypatch.setattr(os, "process_cpu_count", lambda: 8)
     process_counts, build = list[int](), text_source.build_encoder
 
     def counted(tokenizer: Tokenizer, *, processes: int) -> AbstractContextManager[Encoder]:
