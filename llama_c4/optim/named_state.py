@@ -167,14 +167,8 @@ def _load_by_name(optimizer: torch.optim.Optimizer, model: nn.Module, saved: dic
     ordered_parameters = [p for group in optimizer.param_groups for p in group["params"]]
     indices = {p: index for index, p in enumerate(ordered_parameters)}
     states = {indices[parameters[name]]: _clone_tensors(state) for name, state in saved["parameters"].items()}
-    optimizer.load_state_dict(state_dict | {"state": states})
-
-    for name, state in saved["parameters"].items():
-        loaded = optimizer.state[parameters[name]]
-        for key, value in state.items():
-            # Undo torch's cast to the parameter dtype.
-            if isinstance(value, Tensor) and loaded[key].dtype != value.dtype:
-                loaded[key] = value.to(loaded[key].device, copy=True)
+    with torch.optim.preserve_state_dtype_on_load():
+        optimizer.load_state_dict(state_dict | {"state": states})
 
 
 def _clone_tensors(state: dict[str, Any]) -> dict[str, Any]:

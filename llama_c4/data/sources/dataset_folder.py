@@ -4,7 +4,6 @@ A dataset folder is a copy of a Hugging Face repository, or the output of `save_
 """
 
 import json
-import os
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -271,7 +270,11 @@ def compute_relative_names[File: str | PurePath](files: Sequence[File]) -> dict[
     """
     parts = [PurePath(file).parts for file in files]
     folders = [path[:-1] for path in parts]
-    depth = len(os.path.commonprefix(folders))  # noqa: RUF071 - compares tuples of components
+    depth = 0
+    for names in zip(*folders, strict=False):
+        if len(set(names)) > 1:
+            break
+        depth += 1
     return {file: "/".join(path[depth:]) for file, path in zip(files, parts, strict=True)}
 
 
