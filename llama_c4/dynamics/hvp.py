@@ -44,6 +44,7 @@ from llama_c4.dynamics.twice_differentiable import native_recurrent_layers, twic
 from llama_c4.model.custom import extract_logits, unwrap_model
 from llama_c4.model.double_backward.linear import graph_only_gradients
 from llama_c4.model.language_model import LanguageModel
+from llama_c4.runtime.process_state import ignore_warning
 from llama_c4.runtime.torch_modes import full_precision
 
 
@@ -264,6 +265,8 @@ class GaussNewton:
         """Compute the Jacobian-vector product J v, [..., T, V]."""
         layout = self._objective.layout
         weights = {name: p.detach() for name, p in zip(layout.slices, self._objective.parameters, strict=True)}
+        # The first `make_dual` imports torch's decompositions, which use its own deprecated `torch.jit.script`.
+        ignore_warning("`torch.jit.script` is not supported")
         with dual_level():
             dual_weights = {name: make_dual(weights[name], tangent) for name, tangent in layout.named_views(vector)}
             logits = functional_call(unwrap_model(self._module), dual_weights, (tokens,))
