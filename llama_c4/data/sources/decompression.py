@@ -6,9 +6,10 @@ import hashlib
 import io
 import lzma
 import re
-from compression import zstd
 from typing import Any, BinaryIO
+lazy from compression import zstd
 
+from llama_c4.config.errors import DataError
 from llama_c4.log import get_logger, log_once
 
 logger = get_logger(__name__)
@@ -107,6 +108,29 @@ class _ConcatenatedStreams(io.RawIOBase):
         return b""
 
 
+class _ZstdStream(io.RawIOBase):
+    """The content of a zstd file. As for gzip, corrupt data raises an OSError without an errno."""
+
+    def __init__(self, file: HashedFile) -> None:
+        try:
+            options = {zstd.DecompressionParameter.window_log_max: _MAX_ZSTD_WINDOW_LOG}
+        except ImportError as error:  # only such files need this optional part of Python
+            raise DataError(
+                f"{file.name} is compressed with zstd, but this Python was built without libzstd. Decompress the file "
+                "with `zstd -d --long=31`, or use another build of Python."
+            ) from error
+        self._stream = zstd.ZstdFile(file, options=options)
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: bytearray) -> int:  # type: ignore[override]
+        try:
+            return self._stream.readinto(buffer)
+        except zstd.ZstdError as error:
+            raise OSError(str(error)) from error
+
+
 def detect_container(head: bytes) -> str | None:
     for kind, signature in _CONTAINER_SIGNATURES.items():
         if re.match(signature, head, re.DOTALL):
@@ -120,7 +144,7 @@ def decompress(file: HashedFile, container: str | None) -> Any:
     if container in ("bzip2", "xz"):
         return io.BufferedReader(_ConcatenatedStreams(file, container))
     if container == "zstd":
-        return zstd.ZstdFile(file, options={zstd.DecompressionParameter.window_log_max: _MAX_ZSTD_WINDOW_LOG})
+        return _ZstdStream(file)
     return file
 
 

@@ -5,7 +5,6 @@ The position in the file would be exact, but it depends on the readers' buffers 
 
 import io
 from collections.abc import Iterator
-from compression.zstd import ZstdError
 from contextlib import suppress
 from datetime import date
 from typing import BinaryIO, NamedTuple
@@ -68,6 +67,6 @@ def decompress_head(head: bytes, name: str) -> Iterator[bytes]:
     probe = io.BytesIO(head)
     probe.name = name
     stream = decompress(HashedFile(probe), detect_container(head))
-    with suppress(EOFError, OSError, ZstdError):  # the probe ends within the archive, or the reader will report it
+    with suppress(EOFError, OSError):  # the probe ends within the archive
         while chunk := stream.read(_CHUNK_BYTES):
             yield chunk
