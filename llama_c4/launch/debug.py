@@ -12,7 +12,7 @@ from llama_c4.log import get_logger
 from llama_c4.runtime.folder_lock import try_lock
 from llama_c4.runtime.outcome import JobOutcome
 from llama_c4.runtime.stop_signals import exit_on_stop_signal
-lazy from llama_c4.launch.job import begin, run_job_function
+lazy from llama_c4.launch.job import begin, import_launch_code, run_job_function
 
 logger = get_logger(__name__)
 
@@ -78,6 +78,7 @@ class DebugCluster:
         if (lock := try_lock(paths.lock.parent, paths.lock.name)) is None:
             return  # another command has just started this job
         with lock:
+            import_launch_code()
             attempt = begin(folder, status.array_name, status.index, job=None)
             result = run_job_function(paths, attempt.submission)
             attempt.write_result(result)

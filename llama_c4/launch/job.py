@@ -8,14 +8,17 @@ import dataclasses
 import os
 import signal
 import socket
+import sys
 import threading
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass
+from importlib import import_module
 from pathlib import Path
 
 from llama_c4.config.errors import CheckpointError, ConfigError, UserError
 from llama_c4.config.formatting import current_timestamp
+from llama_c4.config.shipped_files import read_digests
 from llama_c4.launch.copied_env import delete_copied_values
 from llama_c4.launch.manifest import Submission, find_latest_submission, read_manifest
 from llama_c4.launch.paths import JobPaths, JobRecord, count_planned_jobs, read_record, write_record
@@ -26,6 +29,7 @@ from llama_c4.runtime.code_version import compute_source_sha256, is_job_copy
 from llama_c4.runtime.hardware.gpu_reservation import read_assigned_gpus
 from llama_c4.runtime.outcome import JobOutcome, run_job
 from llama_c4.runtime.torch_import import fast_torch_import, preload_dynamo
+from llama_c4.runtime.user_code.modules import get_module_name
 
 logger = get_logger(__name__)
 
@@ -151,3 +155,16 @@ def import_run_training() -> Callable[..., int]:
 def _stop_at_time_limit(submission: Submission) -> None:
     logger.info(f"{submission.resources.describe('timeout_min')}: time limit reached")
     os.kill(os.getpid(), signal.SIGTERM)
+
+
+def import_launch_code() -> None:
+    """Import the modules that plan, rank and report runs, if this process could later load them by a `lazy` import.
+
+    Call this before a process trains several runs. A `git pull` during training would otherwise mix two versions.
+    """
+    packages = ("llama_c4.launch.", "llama_c4.results.", "llama_c4.tuning.")
+    modules = [get_module_name(file) for file in read_digests()]
+    candidates = {name for name in modules if name.startswith(packages)}
+    while pending := sorted((candidates & sys.lazy_modules) - sys.modules.keys()):
+        for name in pending:
+            import_module(name)

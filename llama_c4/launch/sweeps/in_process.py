@@ -14,6 +14,7 @@ from llama_c4.config.pack import build_pack_config, compute_pack_key
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import num_workers
 from llama_c4.config.world import read_rank_info
+from llama_c4.launch.job import import_launch_code
 from llama_c4.log import get_logger
 from llama_c4.run.checks.data import RunInputs
 from llama_c4.run.checks.estimate import build_run_plan, estimate_run_memory
@@ -64,6 +65,7 @@ def train_job(
     Raises:
         RankLostError: A process that torchrun or srun started is lost, and every later job would wait for it.
     """
+    import_launch_code()
     if num_trials is None:
         logger.info(f"[{job.number + 1}/{num_jobs}] job {job.hydra_job_num}: {job.label}")
     else:
@@ -83,6 +85,7 @@ def run_sweep_in_packs(jobs: Sequence[Job], run_inputs: Sequence[RunInputs | Non
     Raises:
         ConfigError: A Hydra setting is invalid, or differs between jobs that share this process.
     """
+    import_launch_code()
     hydra_jobs = describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs)
     with activate_jobs(hydra_jobs, run_sweep_in_packs, in_pack=True):
         from llama_c4.run.pack import PackJob, run_pack  # imports torch, so hydra.job.env_set comes first
