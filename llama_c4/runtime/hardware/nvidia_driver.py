@@ -8,6 +8,8 @@ from collections.abc import Sequence
 from itertools import takewhile
 from pathlib import Path
 
+lazy import torch
+
 NVIDIA_DRIVER = Path("/proc/driver/nvidia/version")
 WSL_DRIVER = Path("/usr/lib/wsl/lib/libcuda.so.1")
 """NVIDIA's Windows driver provides this library to WSL, which has no NVIDIA kernel module."""
@@ -36,8 +38,6 @@ def describe_driver_error() -> str | None:
         The problem and its fix, without final punctuation so that callers can extend it. None if CUDA works, or if it
         fails for another reason, such as a missing driver or GPU.
     """
-    import torch  # imported lazily: the rest of this module works without torch
-
     if torch.version.cuda is None:
         return None
     try:
@@ -59,8 +59,6 @@ def describe_driver_error() -> str | None:
 
 def describe_missing_gpu() -> str | None:
     """Explain why torch has no GPU, and the fix, without final punctuation. Return None if it has one."""
-    import torch
-
     if torch.cuda.is_available():
         return None
     if torch.version.cuda is None and torch.version.hip is None:
