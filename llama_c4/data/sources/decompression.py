@@ -113,13 +113,13 @@ class _ZstdStream(io.RawIOBase):
 
     def __init__(self, file: HashedFile) -> None:
         try:
-            options = {zstd.DecompressionParameter.window_log_max: _MAX_ZSTD_WINDOW_LOG}
+            window_log_max: int = zstd.DecompressionParameter.window_log_max
         except ImportError as error:  # only such files need this optional part of Python
             raise DataError(
                 f"{file.name} is compressed with zstd, but this Python was built without libzstd. Decompress the file "
                 "with `zstd -d --long=31`, or use another build of Python."
             ) from error
-        self._stream = zstd.ZstdFile(file, options=options)
+        self._stream = zstd.ZstdFile(file, options={window_log_max: _MAX_ZSTD_WINDOW_LOG})
 
     def readable(self) -> bool:
         return True

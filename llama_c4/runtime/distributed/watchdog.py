@@ -419,7 +419,7 @@ class Watchdog:
         if self._rank > 0 and not self._peers[0].has_left.is_set():
             return
         peers = [peer for peer in self._peers if peer.heartbeat and not peer.has_left.is_set()]
-        heartbeats = {self._rank: heartbeat} | {peer.rank: peer.heartbeat for peer in peers}
+        heartbeats: dict[int, Any] = {self._rank: heartbeat} | {peer.rank: peer.heartbeat for peer in peers}
         progress = sum(beat["progress"] for beat in heartbeats.values())
         if progress == self._last_progress:
             self._stalled_seconds += interval

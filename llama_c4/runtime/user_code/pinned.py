@@ -84,4 +84,4 @@ def find_pinned_spec(name: str) -> ModuleSpec | None:
     if module.source is None:
         return None
     loader = PinnedLoader(name, module.file, module.source)
-    return spec_from_file_location(name, module.file, loader=loader, submodule_search_locations=module.folders)
+    return spec_from_file_location(name, module.file, loader=loader, submodule_search_locations=module.folders)  # type: ignore[arg-type]

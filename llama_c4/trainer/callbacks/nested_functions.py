@@ -27,7 +27,7 @@ def find_named_code(entry: Mapping[str, Any], objects: Iterable[Any]) -> Namespa
     """Find all code with a saved function's name within the functions among some objects."""
     module, saved_name, _ = entry["code"]
     name = _COMPREHENSION.sub("", saved_name)
-    namespaces = {}
+    namespaces: Namespaces = {}
     for function in objects:
         if isinstance(function, FunctionType) and function.__module__ == module:
             namespaces |= {

@@ -35,7 +35,7 @@ def build_prediction_chart(scores: Sequence[Score]) -> Chart:
         for anchor_size, _ in prediction.anchors:
             ticks[float(anchor_size)] = format_compact(anchor_size)
 
-        size = np.array([prediction.parameters])
+        size = np.array([prediction.parameters], dtype=float)
         low, high = np.array(prediction.interval)[:, None]  # [1] each
         observed = Curve(np.empty(0), np.empty(0))
         if score.observed is not None:

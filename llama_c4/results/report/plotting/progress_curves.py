@@ -160,7 +160,7 @@ def _average_seeds(plot: Plot, line: Series) -> Iterator[tuple[Series, Points]]:
         end = first_run.update if plot.x == "step" else first_run.targets
         is_finite = all(np.isfinite(values).all() for _, _, values in aligned)
         if end is not None and is_finite:
-            aligned.append((plot.layers[0], np.array([end]), np.array([[np.nan]])))
+            aligned.append((plot.layers[0], np.array([end], dtype=float), np.array([[np.nan]])))
 
     flops = count_flops(first_run) if plot.x == "flops" else None
     for layer, x, y in aligned:

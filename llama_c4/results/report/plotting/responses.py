@@ -93,7 +93,7 @@ def add_scatter(chart: Chart, rows: Rows) -> Chart:
         x, y = np.array(sorted(points)).reshape(-1, 2).T
         best = None
         if layer.field.endswith("loss") and np.isfinite(y).sum() > 1:
-            best = (x[np.nanargmin(y)], np.nanmin(y))
+            best = (float(x[np.nanargmin(y)]), float(np.nanmin(y)))
         series.append(replace(group, layer=layer, curve=Curve(x, y), best=best))
     chart = replace(chart, series=series)
 
