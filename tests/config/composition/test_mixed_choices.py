@@ -174,7 +174,7 @@ def test_a_stored_sweep_that_gave_a_key_to_kwargs_resumes(
     overrides = ["optim._target_=null,mixed_classes.swallow", f"optim.beta2={values}"]
     record = name_record(read_sweep(overrides, is_stored=True, is_full_product=True).jobs)
     train = Recorder()
-    monkeypatch.setattr("llama_c4.launch.training.train_in_sweep", train)
+    monkeypatch.setattr("llama_c4.launch.sweeps.sweep.train_in_sweep", train)
     assert resume_sweep(overrides, record, [None] * num_runs) == 0
     assert len(train.seen) == num_runs
 

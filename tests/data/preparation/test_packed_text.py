@@ -72,7 +72,7 @@ def test_packed_and_unpacked_caches_are_not_interchangeable(data: C4FilesConfig)
 def test_text_as_token_files_gives_the_same_rows(data: C4FilesConfig, tmp_path: Path) -> None:
     packed, stream = run(data, **PACKED), run(data, cache_dir=f"{data.cache_dir}-stream")
     for split, name in (("train", "train_000001"), ("validation", "val_000000")):
-        write_token_file(tmp_path / f"fineweb_{name}.bin", np.append(stream.eos_id, read_tokens(stream, split)[:-1]))
+        write_token_file(tmp_path / f"fineweb_{name}.bin", np.insert(read_tokens(stream, split)[:-1], 0, stream.eos_id))
     overrides = [f"data.files={tmp_path}", f"data.document_begin={stream.eos_id}", f"model.vocab_size={VOCAB_SIZE}"]
     overrides += ["data.longest_document=50", "data.train_tokens=1000000", f"data.cache_dir={tmp_path}/of-files"]
     config = compose_config(["model=tiny", "data=fineweb10b", *overrides])

@@ -108,7 +108,8 @@ def test_breakpoint_and_post_mortem_on_a_terminal(lab: Lab, warm_python: Path) -
     command = [warm_python, "-u", "-m", "pdb", "-c", "continue", "-m", "llama_c4", "train", *overrides]
     answers = ["p 'at breakpoint', len(tokens)", "continue", "p 'post mortem', len(tokens)", "import os; os._exit(0)"]
     (terminal, child), output, num_answered = pty.openpty(), "", 0
-    with subprocess.Popen(command, stdin=child, stdout=child, stderr=child, env=os.environ | {"TERM": "xterm"}):
+    environment = os.environ | {"TERM": "xterm", "PYTHON_BASIC_REPL": "1"}  # pdb's line editor also hides the cursor
+    with subprocess.Popen(command, stdin=child, stdout=child, stderr=child, env=environment):
         os.close(child)
         with os.fdopen(terminal, "r+b", buffering=0) as file, suppress(OSError):  # raised when the child has exited
             while chunk := file.read(4096):

@@ -5,7 +5,6 @@ import json
 import pytest
 
 from llama_c4.commands.main import main
-from llama_c4.launch.sweeps import ranking
 from llama_c4.results.runs.run_summary import scan
 from tests.tiers import release_after_first_case
 
@@ -28,7 +27,7 @@ def test_a_sweep_keeps_the_names_and_ends_with_its_ranking(launcher, micro, tmp_
     if launcher != "basic":
         return
 
-    monkeypatch.setattr(ranking, "format_sweep_ranking", lambda folders: 1 / 0)
+    monkeypatch.setattr("llama_c4.launch.sweeps.sweep.format_sweep_ranking", lambda folders: 1 / 0)
     assert main(command) == 0 and "cannot rank" in capsys.readouterr().err
 
     assert main(["export", "runs", "--as", "dataset", "--to", "study"]) == 0
