@@ -80,6 +80,14 @@ def _restore_rope_base(fields: Mapping[str, Any], hf_config: Any) -> None:
             parameters["rope_theta"] = base
 
 
+def convert_rope_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields to add to a config.json, so that transformers reads the RoPE base that `causal_lm` uses."""
+    if fields["model_type"] not in _LOST_ROPE_BASES:
+        return {}
+    _, hf_config = _resolve(fields)
+    return {"rope_parameters": hf_config.rope_parameters}
+
+
 def _choose_dtype(tensors: Mapping[str, Tensor]) -> torch.dtype:
     return torch.float64 if any(tensor.dtype == torch.float64 for tensor in tensors.values()) else torch.float32
 

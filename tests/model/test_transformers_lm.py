@@ -1,12 +1,15 @@
 """A config.json builds the model that was saved, whichever major version of transformers wrote it."""
 
+from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 
-from llama_c4.config.pretrained.causal_lm import describe_causal_lm
+from llama_c4.config.pretrained.causal_lm import CAUSAL_LM_TARGET, describe_causal_lm
+from llama_c4.config.schema import CustomModelConfig
 from llama_c4.model.transformers_lm import causal_lm
+from llama_c4.storage.checkpoint.huggingface import export_hugging_face
 
 pytestmark = pytest.mark.slow  # importing transformers takes seconds
 
@@ -89,9 +92,16 @@ def test_fields_of_both_versions_give_the_same_model(
     ],
     ids=lambda fields: fields["model_type"],
 )
-def test_rope_base_of_version_4_reaches_all_layers(fields: dict[str, Any]) -> None:
-    frequencies = [buffer for name, buffer in causal_lm(fields).named_buffers() if name.endswith("inv_freq")]
-    assert torch.allclose(torch.stack(frequencies), 77.0 ** -(torch.arange(8) / 8))
+def test_rope_base_of_version_4_reaches_all_layers_and_the_export(fields: dict[str, Any], tmp_path: Path) -> None:
+    model = causal_lm(fields)
+    config = CustomModelConfig(
+        name="custom", vocab_size=8, context_length=4, class_path=CAUSAL_LM_TARGET, init_args={"config": fields}
+    )
+    export_hugging_face(model.state_dict(), config, tmp_path / "export")
+    exported = pytest.importorskip("transformers").AutoModelForCausalLM.from_pretrained(tmp_path / "export")
+    for module in (model, exported):
+        frequencies = [buffer for name, buffer in module.named_buffers() if name.endswith("inv_freq")]
+        assert torch.allclose(torch.stack(frequencies), 77.0 ** -(torch.arange(8) / 8))
 
 
 def test_attention_logits_are_soft_capped() -> None:
