@@ -6,6 +6,8 @@ import itertools
 import json
 import logging
 import os
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from functools import cache
@@ -25,6 +27,7 @@ from llama_c4.data.sources import c4, hub_streaming
 from llama_c4.data.sources.documents import ReadProgress
 from llama_c4.data.sources.hub_streaming import OPEN_DELAYS_SECONDS, READ_DELAYS_SECONDS, download_tokenizer
 from llama_c4.run.compose import compose_config
+from tests.checkout import ROOT
 
 REVISION = "1588ec454efa1a09f29cd18ddd04fe05fc8653a2"
 ROWS = 1000
@@ -326,3 +329,14 @@ def test_streaming_does_not_change_how_the_hub_client_lists_folders() -> None:
 
     (row,) = hub_streaming.stream_rows(open_stream, "corpus", lambda seconds: None)
     assert row["walk"] is huggingface_hub.HfFileSystem.walk
+
+
+@pytest.mark.slow
+def test_retry_messages_are_filtered_from_the_first_use_of_datasets() -> None:
+    code = """
+import logging
+from llama_c4.data.sources.hub_streaming import limit_retries
+with limit_retries():
+    print([len(handler.filters) for handler in logging.getLogger("datasets").handlers])
+"""
+    assert subprocess.check_output([sys.executable, "-c", code], text=True, cwd=ROOT).strip() == "[1]"
