@@ -63,7 +63,7 @@ class CrashModel:
 def fail_once(monkeypatch, operation, pattern, *, number=errno.ESTALE):
     """Let the next `stat`, `list` or `open` of a path that matches a pattern fail. Return the list of failed paths.
 
-    `Path.exists`, `is_file` and `is_dir` hide the error, as in Python 3.14.
+    `Path.exists`, `is_file` and `is_dir` hide the error.
     """
     failed = []
 
@@ -79,7 +79,4 @@ def fail_once(monkeypatch, operation, pattern, *, number=errno.ESTALE):
     functions = {"stat": [(os, "stat")], "list": [(os, "listdir"), (os, "scandir")], "open": [(io, "open")]}
     for module, name in functions[operation]:
         monkeypatch.setattr(module, name, wrap(getattr(module, name)))
-    monkeypatch.setattr(Path, "exists", lambda path: os.path.exists(path))  # noqa: PTH110
-    monkeypatch.setattr(Path, "is_file", lambda path: os.path.isfile(path))  # noqa: PTH113
-    monkeypatch.setattr(Path, "is_dir", lambda path: os.path.isdir(path))  # noqa: PTH112
     return failed

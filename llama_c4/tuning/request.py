@@ -1,7 +1,6 @@
 """Read what a command asks of a study: the arguments of `llama-c4 tune`, or a campaign file with a search."""
 
 import math
-import os
 import re
 import shlex
 from collections.abc import Mapping, Sequence
@@ -111,7 +110,7 @@ def parse_file_request(
 def _names_file(argument: str, config_dirs: Sequence[str]) -> bool:
     """Distinguish a file from an override. Only a file that exists may have `=` in its path."""
     if "=" in argument:
-        return os.path.isfile(argument)  # noqa: PTH113 - Path raises for a text that is too long for a path
+        return Path(argument).is_file()
     return names_definition(parse_path(argument), config_dirs)
 
 

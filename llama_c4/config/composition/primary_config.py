@@ -43,7 +43,7 @@ def find_primary_config(name: str | None, folders: Sequence[Path]) -> Path | Non
     stems = [other.stem for folder in folders for other in folder.glob("*.yaml")]
     hint = suggest_conf(name, folders) or did_you_mean(name, stems, capital=True)
     hint = hint or f"The file must end in .yaml. Pass its directory to {CONFIG_DIR}."
-    if os.path.isfile(file):  # noqa: PTH113 - no errors
+    if file.is_file():
         hint = f"Use {CONFIG_DIR} {quote_path(file.parent)} {CONFIG_NAME} {file.stem}"
     searched = " or ".join(dict.fromkeys(map(str, candidates)))
     raise ConfigError(f"{CONFIG_NAME} {name}: expected a file in a config directory, at {searched}. {hint}")

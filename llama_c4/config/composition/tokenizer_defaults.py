@@ -57,7 +57,7 @@ def apply_tokenizer_defaults(config: DictConfig, explicit: Collection[str]) -> N
     revision = str(revision) if revision is not None and REVISION_KEY in explicit else None
 
     try:
-        if is_local_tokenizer(tokenizer) or (revision is None and os.path.isdir(tokenizer)):  # noqa: PTH112 - no errors
+        if is_local_tokenizer(tokenizer) or (revision is None and Path(tokenizer).is_dir()):
             settings = _derive_from_path(config, tokenizer, explicit) if TOKENIZER_KEY in explicit else {}
         else:
             settings = _derive_from_hub(config, tokenizer, revision, explicit)
@@ -81,7 +81,7 @@ def _derive_from_path(config: DictConfig, tokenizer: str, explicit: Collection[s
         tokenizer = f"{tokenizer}/"  # the slash distinguishes a folder from a Hub name
         settings[TOKENIZER_KEY] = tokenizer
 
-    file = path / TOKENIZER_JSON if os.path.isdir(path) else path  # noqa: PTH112 - no errors
+    file = path / TOKENIZER_JSON if path.is_dir() else path
     if read_tokens(file):
         if not _fits(config, file):
             settings |= _read_from_files(config, file, None, explicit)
@@ -142,7 +142,7 @@ def _derive_from_hub(config: DictConfig, name: str, revision: str | None, explic
     try:
         file = _download_once(repository, revision)
     except DataError as error:
-        if revision is None and os.path.isdir(os.path.dirname(name)):  # noqa: PTH112, PTH120 - no errors
+        if revision is None and "/" in name and Path(name).parent.is_dir():
             raise DataError(f"{error} If you meant a folder: {name} does not exist.") from error
         if not is_pinned_by_key:
             raise

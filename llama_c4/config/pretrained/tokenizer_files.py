@@ -61,7 +61,7 @@ def find_run_tokenizer(path: Path) -> Path | None:
         return None
     has_copy = all(os.access(run_dir / name, os.F_OK) for name in ("status.json", "tokenizer_info.json"))
     copy = run_dir / TOKENIZER_JSON if has_copy else None
-    if copy is None and os.path.isfile(path / TOKENIZER_JSON):  # noqa: PTH113 - no errors
+    if copy is None and (path / TOKENIZER_JSON).is_file():
         return None
 
     with suppress(ConfigError, OSError):

@@ -1,7 +1,6 @@
 """Estimate the disk space of a run, and compare it with the free space. Does not import torch."""
 
 import math
-import os
 import shutil
 from pathlib import Path
 
@@ -57,7 +56,7 @@ def warn_if_disk_is_short(output_dir: Path, required_bytes: int, subject: str) -
 def read_free_bytes(path: Path) -> int | None:
     """Read the free space where `path` is or would be created; None if the file system reports no size."""
     candidates = (path, *path.absolute().parents)
-    nearest_existing = next(folder for folder in candidates if os.path.isdir(folder))  # noqa: PTH112 - no errors
+    nearest_existing = next(folder for folder in candidates if folder.is_dir())
     usage = shutil.disk_usage(nearest_existing)
     return usage.free if usage.total else None
 
@@ -116,7 +115,7 @@ def estimate_disk_bytes(config: RunConfig) -> int:
     if keeps_trunk(config):
         total_bytes += checkpoint_bytes
     tokenizer = Path(config.data.cache_dir, CACHE_TOKENIZER_FILE)
-    if keeps_tokenizer(config) and os.path.isfile(tokenizer):  # noqa: PTH113 - no errors
+    if keeps_tokenizer(config) and tokenizer.is_file():
         total_bytes += tokenizer.stat().st_size
     return total_bytes + estimate_dynamics_bytes(config)
 

@@ -57,7 +57,7 @@ def check_source_fits(config: RunConfig, origin: Origin, parent: RunConfig) -> N
     source = Path(origin.source)
     folder = run_folder(config).resolve()
     paths = []
-    if os.path.exists(source):  # noqa: PTH110 - no errors
+    if Path(source).exists():
         # The second path is that of a link, which would move with the folder.
         paths = [source.resolve(), source.parent.resolve() / source.name]
     if any(Path(os.path.normpath(path)).is_relative_to(folder) for path in paths):

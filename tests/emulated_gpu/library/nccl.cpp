@@ -1,4 +1,4 @@
-// NCCL for emulated GPUs, on which torch's own ProcessGroupNCCL runs. Messages are files in EMULATED_NCCL_DIR.
+// NCCL for emulated GPUs, on which torch's own NCCL backend runs. Messages are files in EMULATED_NCCL_DIR.
 //
 // It keeps NCCL's rules:
 //   * A communicator runs its groups in order, and a send ends only when its receive is posted, so deadlocks occur.

@@ -29,7 +29,7 @@ def test_tukey_matches_the_studentized_range(groups, df):
 @pytest.mark.parametrize("df", [1, 2.5, 30, 1e5])
 def test_the_detectable_effect_has_80_percent_power(df):
     power = stats.nct.sf(stats.t.ppf(0.975, df), df, minimum_detectable_effect(df))
-    assert power == pytest.approx(0.8, abs=1e-4)  # `ncfdtr` of SciPy 1.13 is off by 6e-5 at df=1
+    assert power == pytest.approx(0.8, abs=1e-6)
 
 
 def test_large_and_infinite_degrees_of_freedom():
