@@ -29,6 +29,7 @@ from llama_c4.runtime.code_version import compute_source_sha256, is_job_copy
 from llama_c4.runtime.hardware.gpu_reservation import read_assigned_gpus
 from llama_c4.runtime.outcome import JobOutcome, run_job
 from llama_c4.runtime.torch_import import fast_torch_import, preload_dynamo
+from llama_c4.runtime.user_code.lazy_imports import resolve_lazy_imports
 from llama_c4.runtime.user_code.modules import get_module_name
 
 logger = get_logger(__name__)
@@ -168,3 +169,4 @@ def import_launch_code() -> None:
     while pending := sorted((candidates & sys.lazy_modules) - sys.modules.keys()):
         for name in pending:
             import_module(name)
+    resolve_lazy_imports(["llama_c4.run.state"])  # only inspecting a finished run uses some of them
