@@ -21,20 +21,6 @@ from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from llama_c4.config.composition.custom_sections import (
-    SIZE_KEY,
-    complete_custom_sections,
-    inherit_model_defaults,
-    restore_size,
-)
-from llama_c4.config.composition.hydra_files import (
-    GLOBAL_GROUPS,
-    FileLog,
-    LoadedFile,
-    initialize_hydra,
-    list_selected_groups,
-)
-from llama_c4.config.composition.hydra_node import apply_hydra_override, check_files, delete_key, fill_runtime
 from llama_c4.config.composition.interpolation import (
     escape_interpolations,
     read_unresolved,
@@ -52,6 +38,20 @@ from llama_c4.config.overrides.hints import explain_syntax
 from llama_c4.config.overrides.parser import Override, Request, read_overrides
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import load_config
+lazy from llama_c4.config.composition.custom_sections import (
+    SIZE_KEY,
+    complete_custom_sections,
+    inherit_model_defaults,
+    restore_size,
+)
+lazy from llama_c4.config.composition.hydra_files import (
+    GLOBAL_GROUPS,
+    FileLog,
+    LoadedFile,
+    initialize_hydra,
+    list_selected_groups,
+)
+lazy from llama_c4.config.composition.hydra_node import apply_hydra_override, check_files, delete_key, fill_runtime
 
 _DEFAULT_SIZE = Override("model=20m", "model", "20m", is_group=True)
 _timestamps: ContextVar[dict[Any, str] | None] = ContextVar("timestamps", default=None)

@@ -20,7 +20,6 @@ from llama_c4.log import get_logger
 from llama_c4.model.accounting import num_parameters
 from llama_c4.results.runs.final_losses import describe_mixed_corpus
 from llama_c4.results.runs.run_summary import scan
-from llama_c4.results.stats.scaling import is_close
 from llama_c4.runtime.atomic_io import read_json, write_json
 lazy from llama_c4.config.overrides.from_config import to_overrides
 lazy from llama_c4.results.loss_table.rows import parse_positive
@@ -45,6 +44,7 @@ lazy from llama_c4.results.scaling.prediction import (
     select_recipes,
 )
 lazy from llama_c4.results.scaling.records import has_started, locate_records, write_record
+lazy from llama_c4.results.stats.scaling import is_close
 lazy from llama_c4.run.checks.estimate import build_plan_without_schedule_checks
 lazy from llama_c4.run.compose import compose_config
 

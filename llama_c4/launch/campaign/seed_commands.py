@@ -15,11 +15,11 @@ from llama_c4.launch.job_folder import find_job_folders
 from llama_c4.launch.manifest import find_latest_submission, read_manifest
 from llama_c4.launch.settings.resources import read_defaults
 from llama_c4.launch.settings.schema import LAUNCHER_PREFIX, LaunchConfig, get_tags
-from llama_c4.launch.sweeps.submitted_runs import SWEEP_ARRAY, read_planned_runs
 from llama_c4.results.comparability.advice import list_missing_seeds
-from llama_c4.results.optima import format_sweep_command
 from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.runs.run_summary import SEED_KEY, RunSummary
+lazy from llama_c4.launch.sweeps.submitted_runs import SWEEP_ARRAY, read_planned_runs
+lazy from llama_c4.results.optima import format_sweep_command
 
 
 def format_seed_commands(recipe_set: RecipeSet) -> list[str]:

@@ -40,7 +40,6 @@ from llama_c4.launch.paths import (
     make_folders,
     make_submitit_folder,
 )
-from llama_c4.launch.slurm import limits, scheduler
 from llama_c4.launch.slurm.job_states import (
     TOP_UP_LOCK,
     Observation,
@@ -48,14 +47,15 @@ from llama_c4.launch.slurm.job_states import (
     list_deferred,
     observe,
 )
-from llama_c4.launch.slurm.request import complete_request
-from llama_c4.launch.slurm.sbatch import read_target_cluster
 from llama_c4.launch.slurm.scheduler import SchedulerError
-from llama_c4.launch.slurm.submission import group_by_submission, lock_and_reconcile, submit_array
 from llama_c4.log import get_logger
 from llama_c4.runtime.code_version import compute_source_sha256
 from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock, is_locked, try_lock
 from llama_c4.runtime.outcome import JobOutcome
+lazy from llama_c4.launch.slurm import limits, scheduler
+lazy from llama_c4.launch.slurm.request import complete_request
+lazy from llama_c4.launch.slurm.sbatch import read_target_cluster
+lazy from llama_c4.launch.slurm.submission import group_by_submission, lock_and_reconcile, submit_array
 
 logger = get_logger(__name__)
 

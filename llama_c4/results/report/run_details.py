@@ -25,12 +25,12 @@ from llama_c4.config.formatting import (
 )
 from llama_c4.config.overrides.from_config import format_override, to_overrides
 from llama_c4.config.stored import load_config
-from llama_c4.results.document import Block, Code, Facts, Markup, Paragraph, Section, Span, Table, Text
 from llama_c4.results.published.linked_folder import is_foreign
 from llama_c4.results.runs.labels import spell_key
 from llama_c4.results.runs.run_summary import CODE_SUFFIX, LAYOUT_KEY, NO_CHECKPOINT, SOURCE_KEY, RunSummary
 from llama_c4.runtime.file_lookup import read_bytes
 from llama_c4.storage.checkpoint.run_folder import ACCEPTED_KEY
+lazy from llama_c4.results.document import Block, Code, Facts, Markup, Paragraph, Section, Span, Table, Text
 lazy from llama_c4.results.report.sections import build_setting_columns
 
 MAX_DETAILS = 50

@@ -23,8 +23,8 @@ from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.results.ladder_search import Axis
 from llama_c4.results.runs.run_summary import SEED_KEY, is_recipe_key
 from llama_c4.tuning.planner import Tuning
-from llama_c4.tuning.request import SIZE_KEYS
 from llama_c4.tuning.templates import BUDGET_KEYS, INHERITED_KEYS, Template, Templates, is_group_rate
+lazy from llama_c4.tuning.request import SIZE_KEYS
 
 _MAX_LISTED_LINES = 20
 _RESPELLED_KEY = re.compile(r"(select_)?resources\b|stages\.[^.]+\.(resources|arms)\b")
