@@ -20,6 +20,13 @@ class Mine:
             Path("gain.py").write_text("GAIN = 22")
         run.log({"gain": statistics.mean([read_gain()])})
 """
+LIBRARY_CALLBACK = """
+lazy import statistics
+
+class Mine:
+    def on_update_end(self, run):
+        run.log({"gain": statistics.mean([1, 3])})
+"""
 ANNOTATED = """
 import torch
 lazy from absent_library import Absent
@@ -78,6 +85,14 @@ def test_lazy_imports_run_the_recorded_code_and_resume(project):
     project.stop("run", *callback)
     project.lab.write("gain.py", "GAIN = 1")
     assert read_column(project.train("run", *callback), "gain") == [1] * 8
+
+
+def test_callback_of_an_installed_library_resumes_with_lazy_imports(project):
+    project.lab.write("lazy_library.py", LIBRARY_CALLBACK)
+    project.lab.write("lazy_library-1.dist-info/METADATA", "Name: lazy_library\nVersion: 1\n")
+    project.lab.write("lazy_library-1.dist-info/RECORD", "lazy_library.py,,\n")
+    folder = project.train_in_parts("run", *use("lazy_library.Mine", trains=True))
+    assert read_column(folder, "gain") == [2] * 8
 
 
 def test_default_rate_is_read_despite_an_unknown_annotation(lab):
