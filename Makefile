@@ -39,7 +39,7 @@ $(INSTALLED): pyproject.toml constraints.txt $(if $(realpath $(BIN)/python),,rei
 # pip uses one core, so the other compiles the packages that are already installed; the rest compile on import. Errors of
 # compileall are ignored, because some packages have templates that are not valid Python.
 $(SETUP): $(INSTALLED)
-	$(BIN)/python -m compileall -qq -x /tests/ llama_c4 .venv/lib/*/site-packages/*/ & \
+	$(BIN)/python -W ignore -m compileall -qq -x /tests/ llama_c4 .venv/lib/*/site-packages/*/ & \
 	$(PIP) --no-compile -e '.[dev]' && wait
 	@touch $@
 
