@@ -23,8 +23,7 @@ def gradient_norm(gradients: Sequence[Tensor]) -> Tensor:
     """Compute the global L2 norm of the gradients, sqrt(Σ g²).
 
     Norms of short chunks are computed in the gradients' dtype and combined in float64. This reads the gradients only
-    once, and has a relative error of 2e-7 for ten million elements. For comparison, torch 2.13's total norm sums in
-    float32 on CPU and has a relative error of 2e-4.
+    once, and has a relative error of 2e-7 for ten million elements.
 
     Args:
         gradients: Contiguous tensors of any shape, on one device.
