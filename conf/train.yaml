@@ -39,3 +39,4 @@ run:
   on_finished: refuse
   code_change: refuse
   debug: false
+  accept_unscheduled: false

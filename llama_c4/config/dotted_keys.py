@@ -50,8 +50,10 @@ def apply_settings[T](config: T, settings: Mapping[str, Any]) -> T:
             changes[key] = value
 
     for name, section_settings in settings_by_section.items():
-        section = changes.get(name, getattr(config, name))
-        changes[name] = apply_settings(section, section_settings)
+        old_section = config[name] if isinstance(config, dict) else getattr(config, name)
+        changes[name] = apply_settings(changes.get(name, old_section), section_settings)
+    if isinstance(config, dict):  # such as optim.groups
+        return cast("T", config | changes)
     return replace(cast("Any", config), **changes)
 
 

@@ -202,7 +202,7 @@ class FullBatchEngine(SingleModelEngine):
 
     def clear(self) -> None:
         """Reset the accumulated gradients for the next update."""
-        self._optimizer.zero_grad(set_to_none=True)
+        self._clear_gradients()
         self._accumulator.clear()
         self._num_dispatched = None
         self._weights_digest = None

@@ -286,7 +286,7 @@ class SyncEngine(SingleModelEngine):
         """Let the other ranks continue from zero, so that the next reduction counts the reduced sums only once."""
         self._is_reduced = False
         if not self.runtime.ranks.is_rank_zero:
-            self._model.zero_grad()  # also of the parameters that the optimizer does not have
+            self._model.zero_grad()  # the optimizer's own method may keep some gradients
             self._reset_sums()
 
     def clear(self) -> None:
@@ -299,7 +299,7 @@ class SyncEngine(SingleModelEngine):
 
     def _reset_sums(self) -> None:
         """Reset gradients, loss sum and token count. Gradients become None if possible, which saves an addition."""
-        self._optimizer.zero_grad(set_to_none=True)
+        self._clear_gradients()
         self._allocate_gradients()
         # Use float64 so that summing thousands of float32 losses does not lose precision.
         self._loss_sum = torch.zeros((), dtype=torch.float64, device=self.runtime.device)

@@ -236,9 +236,211 @@ class AdaptsLr(Base):
         return p.grad
 
 
-class IgnoresLr(Base):
+class AdaptsLrWithoutState(Base):
+    """Adapts its rate after each step, and omits its groups from its state."""
+
     def step(self, closure: None = None) -> None:  # type: ignore[override]
+        super().step()
+        for group in self.param_groups:
+            group["lr"] *= 0.9
+
+    def state_dict(self) -> dict[str, Any]:
+        return {}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         pass
+
+
+class Relative(torch.optim.Optimizer):
+    """Takes steps of its own size, as Adafactor does. It reads its rate and ignores it."""
+
+    def __init__(self, params: Any, lr: float = 0.001) -> None:
+        super().__init__(params, {"lr": lr})
+        self.count = 0
+
+    def step_size(self, lr: float) -> float:
+        return 0.002 / self.count**0.5
+
+    @torch.no_grad()
+    def step(self, closure: None = None) -> None:  # type: ignore[override]
+        self.count += 1
+        for group in self.param_groups:
+            for p in group["params"]:
+                p.sub_(p.grad.sign(), alpha=self.step_size(group["lr"]))
+
+
+class RejectsRate(Relative):
+    def __init__(self, params: Any, lr: float | None = None) -> None:
+        if lr is not None:
+            raise ValueError("a rate cannot be combined with relative steps")
+        super().__init__(params, lr)
+
+
+class MultipliesOwnRate(Relative):
+    """Multiplies a growing step size by its rate, as Prodigy and DoG do."""
+
+    def __init__(self, params: Any, lr: float = 1.0) -> None:
+        super().__init__(params, lr)
+
+    def step_size(self, lr: float) -> float:
+        return lr * min(1e-6 * 2**self.count, 0.01)
+
+
+class HasFloor(Relative):
+    """Its steps have a floor, as AdaGO's do. The usual rates are below it."""
+
+    def step_size(self, lr: float) -> float:
+        return max(0.01 * lr, 0.001)
+
+
+class WarmsUp(Relative):
+    def __init__(self, params: Any, lr: float) -> None:
+        super().__init__(params, lr)
+        self.peak = lr
+
+    def step_size(self, lr: float) -> float:
+        return self.peak * self.count / 20 if self.count < 20 else lr
+
+
+class DecaysLater(Base):
+    def direction(self, p: torch.Tensor, group: dict[str, Any]) -> Any:
+        return p.grad + group["weight_decay"] * p if self.count > 20 else p.grad
+
+
+class IgnoresDecay(Base):
+    def __init__(self, params: Any, lr: float, weight_decay: float = 0.0) -> None:
+        super().__init__(params, lr)
+        self.defaults["weight_decay"] = weight_decay
+
+
+class HidesAdamW(torch.optim.Optimizer):
+    """Updates the hidden matrices, and leaves the rest to an inner AdamW whose groups it does not list."""
+
+    def __init__(self, groups: Any, lr: float) -> None:
+        super().__init__(self.select(groups, is_hidden=True), {"lr": lr})
+        self.num_own_groups = len(self.param_groups)
+        self.inner = torch.optim.AdamW(self.select(groups, is_hidden=False), lr=0.003)
+        self.list_inner_groups()
+
+    @staticmethod
+    def select(groups: Any, *, is_hidden: bool) -> list[dict[str, Any]]:
+        selected = []
+        for group in groups:
+            pairs = zip(group["param_names"], group["params"], strict=True)
+            params = [p for name, p in pairs if ("layers" in name and p.dim() == 2) == is_hidden]
+            options = {key: group[key] for key in ("lr", "weight_decay") if key in group}
+            if params:
+                selected.append({"params": params, **options})
+        return selected
+
+    def list_inner_groups(self) -> None:
+        pass
+
+    @torch.no_grad()
+    def step(self, closure: None = None) -> None:  # type: ignore[override]
+        for group in self.param_groups[: self.num_own_groups]:
+            for p in group["params"]:
+                p.mul_(1 - group["lr"] * group["weight_decay"])
+                p.sub_(p.grad / (p.grad.norm() + 1e-8), alpha=group["lr"])
+        self.inner.step()
+
+    def state_dict(self) -> dict[str, Any]:
+        return self.inner.state_dict()
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self.inner.load_state_dict(state_dict)
+        self.list_inner_groups()
+
+
+class ListsAdamW(HidesAdamW):
+    def list_inner_groups(self) -> None:
+        self.param_groups[self.num_own_groups :] = self.inner.param_groups
+
+
+class ClipsAndHidesAdamW(HidesAdamW):
+    """Its clipping makes the inner AdamW's gradients depend on all other tensors."""
+
+    def step(self, closure: None = None) -> None:  # type: ignore[override]
+        groups = [*self.param_groups, *self.inner.param_groups]
+        torch.nn.utils.clip_grad_norm_([p for group in groups for p in group["params"]], 0.1)
+        super().step()
+
+
+class FloatRate(torch.optim.Optimizer):
+    """Heavy ball, whose rate may be a number or a tensor."""
+
+    def __init__(self, params: Any, lr: Any) -> None:
+        super().__init__(params, {"lr": lr})
+
+    def read_rate(self, group: dict[str, Any]) -> Any:
+        return group["lr"]
+
+    def pack(self, momentum: torch.Tensor) -> torch.Tensor:
+        return momentum
+
+    @torch.no_grad()
+    def step(self, closure: None = None) -> None:  # type: ignore[override]
+        for group in self.param_groups:
+            for p in group["params"]:
+                previous = self.state[p].get("momentum", 0)
+                if isinstance(previous, Quantized):
+                    previous = previous.codes * previous.scale
+                momentum = 0.9 * previous + p.grad
+                p.sub_(self.read_rate(group) * momentum)
+                self.state[p]["momentum"] = self.pack(momentum)
+
+
+class TensorRate(FloatRate):
+    """Its groups start with one shared tensor, and it needs a tensor in each step, as torchao's classes do."""
+
+    def __init__(self, params: Any, lr: float) -> None:
+        super().__init__(params, torch.tensor(lr))
+        for group in self.param_groups:
+            group["lr"] = torch.as_tensor(group["lr"])
+
+    def read_rate(self, group: dict[str, Any]) -> Any:
+        assert isinstance(group["lr"], torch.Tensor), "the rate must stay a tensor"
+        return group["lr"]
+
+
+class KeepsRateTensor(TensorRate):
+    """Reads the tensor that it has created, as a captured step would."""
+
+    def read_rate(self, group: dict[str, Any]) -> Any:
+        return self.defaults["lr"]
+
+
+class Quantized(torch.Tensor):
+    """8-bit codes and their scale."""
+
+    def __new__(cls, codes: torch.Tensor, scale: torch.Tensor) -> Any:
+        return torch.Tensor._make_wrapper_subclass(cls, codes.shape, dtype=scale.dtype, device=codes.device)
+
+    def __init__(self, codes: torch.Tensor, scale: torch.Tensor) -> None:
+        self.codes = codes
+        self.scale = scale
+
+    def __tensor_flatten__(self) -> Any:
+        return ["codes", "scale"], None
+
+    @classmethod
+    def __torch_dispatch__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        raise NotImplementedError(function)
+
+
+class QuantizesState(TensorRate):
+    def pack(self, momentum: torch.Tensor) -> torch.Tensor:
+        scale = momentum.abs().max() / 127 + 1e-20
+        return Quantized((momentum / scale).round().to(torch.int8), scale)
+
+
+class KeepsSparseState(FloatRate):
+    """Only a large tensor gets a state that no checkpoint can hold."""
+
+    def pack(self, momentum: torch.Tensor) -> torch.Tensor:
+        if momentum.numel() >= 4096:
+            self.state["sketch"] = momentum.to_sparse()
+        return momentum
 
 
 class LoadsInSetstate(Base):

@@ -1,16 +1,6 @@
-"""Resume every optimizer class of torch, pytorch-optimizer and heavyball: `python -m tests.optim.survey [NAME ...]`.
+"""Train a toy Llama with a custom optimizer through the real engine, with and without resumes from checkpoint files."""
 
-Each class trains a toy Llama with its default arguments through the real engine, once uninterrupted and once resumed
-from several checkpoint files. The survey takes minutes, so CI runs only a few classes (test_libraries.py).
-"""
-
-import argparse
-import importlib
-import logging
-import sys
 import tempfile
-import warnings
-from collections import Counter
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
@@ -29,8 +19,6 @@ from llama_c4.storage.checkpoint.components import Components
 from llama_c4.storage.checkpoint.format import read_checkpoint, write_checkpoint
 from tests.tiny_training import tiny_runtime
 
-LIBRARIES = ("torch.optim", "pytorch_optimizer", "heavyball")
-OUTCOMES = ("exact", "to rounding", "rejected", "differs", "crashes")
 VOCAB_SIZE, CONTEXT_LENGTH = 50, 8
 TOY = (
     "model=llama", "model.num_layers=1", "model.hidden_size=16", "model.num_heads=2", "model.intermediate_size=24",
@@ -75,7 +63,7 @@ def train(config: RunConfig, resume_after: Collection[int] = (), precision: str 
 
 
 def classify(class_path: str, *, num_updates: int = 60, resume_after: Collection[int] = (1, 6, 27, 44, 100)) -> str:
-    """Return one of `OUTCOMES`, followed by a colon and details."""
+    """Return `exact`, `to rounding`, `rejected`, `differs` or `crashes`, followed by a colon and details."""
     try:
         for lr in (1e-3, 1e-5, 1e-7):  # some classes diverge at a usual learning rate
             try:
@@ -93,35 +81,3 @@ def classify(class_path: str, *, num_updates: int = 60, resume_after: Collection
         return f"crashes: {error!r}"
     difference = max(float((actual[name] - expected[name]).abs().max()) for name in expected)
     return f"{'exact' if difference == 0 else 'to rounding' if difference < 1e-6 else 'differs'}: {difference:.1e}"
-
-
-def list_classes(library: str) -> list[str]:
-    module = importlib.import_module(library)
-    classes = {name: getattr(module, name) for name in dir(module)}
-    base = torch.optim.Optimizer
-    return [
-        f"{library}.{n}" for n, c in classes.items() if isinstance(c, type) and issubclass(c, base) and c is not base
-    ]
-
-
-def main() -> int:
-    """Survey the given libraries or classes, print a table, and return 1 if a class differs or crashes."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("names", nargs="*", help="libraries or class paths (default: all three libraries)")
-    names = parser.parse_args().names
-    warnings.simplefilter("ignore")
-    logging.disable(logging.INFO)
-    counts: dict[str, Counter[str]] = {}
-    for name in names or LIBRARIES:
-        for class_path in list_classes(name) if name in (*LIBRARIES, "schedulefree") else [name]:
-            result = classify(class_path)
-            print(f"{class_path}: {result}", flush=True)
-            counts.setdefault(class_path.rpartition(".")[0], Counter())[result.partition(":")[0]] += 1
-    print("| library | classes |", " | ".join(OUTCOMES), "|")
-    for library, count in counts.items():
-        print(f"| {library} | {count.total()} |", " | ".join(str(count[outcome]) for outcome in OUTCOMES), "|")
-    return int(any(count["differs"] or count["crashes"] for count in counts.values()))
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -39,7 +39,7 @@ from llama_c4.dynamics.recording.progress import MeasurementProgress, PartialRes
 from llama_c4.dynamics.recording.statistics import STATISTICS, build_secant
 from llama_c4.dynamics.recording.update_snapshot import Snapshot, flatten_gradient
 from llama_c4.model.language_model import LanguageModel
-from llama_c4.optim.optimizer import set_lr
+from llama_c4.optim.optimizer import LR_FACTOR
 from llama_c4.runtime.stop_signals import Stopped
 from llama_c4.runtime.torch_modes import preserve_state
 from llama_c4.storage.checkpoint.paths import GRADIENTS_FOLDER, UPDATES_FOLDER
@@ -245,8 +245,8 @@ class DynamicsRecorder:
         """Give the groups the rates of the measured step. A resume or a callback may have changed them since."""
         groups = self._run.optimizer.param_groups
         present_lrs = [group["lr"] for group in groups]
-        set_lr(self._run.optimizer, snapshot.lr)
-        for group, lr in zip(groups, snapshot.group_lrs or (), strict=False):
+        step_lrs = snapshot.group_lrs or [snapshot.lr * group.get(LR_FACTOR, 1.0) for group in groups]
+        for group, lr in zip(groups, step_lrs, strict=False):
             group["lr"] = lr
         try:
             yield

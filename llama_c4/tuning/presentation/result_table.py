@@ -255,7 +255,7 @@ def _list_notes(results: TuningResults, names: Names) -> list[str]:
     """Define the columns and state their limits, briefly enough for a paper."""
     tuning = results.tuning
     reference = names[results.reference]
-    notes = [f"Tuned: {describe_tuned(results.study, {arm: names[arm] for arm in results.arms})}."]
+    notes = [f"Tuned: {describe_tuned(results, {arm: names[arm] for arm in results.arms})}."]
     if seed_counts := sorted({len(row.runs) for row in results.rows if row.runs}):
         seeds = " or ".join(map(str, seed_counts))
         notes.append(f"Loss: final validation nats per token, mean of {seeds} seeds not used for tuning.")
@@ -336,7 +336,7 @@ def build_csv_table(results: TuningResults, names: Names) -> Table:
         cells.append(Number(row.training_seconds))
         cells += _split_speedup(row.time_speedup or Speedup())
         cells.append("" if row.optimizer_state_bytes is None else str(row.optimizer_state_bytes))
-        cells.append(" ".join(axis.key for axis in tuning.stages[row.stage].axes[row.arm]))
+        cells.append(" ".join(results.list_tuned_keys(row.stage, row.arm)))
         cells.append(row.verdict or "")
         cells.append(Number(row.contrast.confidence) if row.contrast else "")
         rows.append(cells)

@@ -34,7 +34,7 @@ def results_to_json(results: TuningResults) -> dict[str, Any]:
                 "confidence": stage.confidence,
                 "p": row.contrast and row.contrast.p,
                 "verdict": row.verdict,
-                "tuned": [axis.key for axis in stage.axes[row.arm]],
+                "tuned": results.list_tuned_keys(row.stage, row.arm),
                 "bracketed": is_bracketed,
                 "speedup": row.speedup and asdict(row.speedup),
                 "training_seconds": row.training_seconds,

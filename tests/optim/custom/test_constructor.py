@@ -2,6 +2,7 @@
 
 import os
 import sys
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,6 +13,7 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.optim.build import build_optimizer, plan_optimizers
 from llama_c4.optim.custom.plan import CustomPlan
 from llama_c4.run.checks.config_and_inputs import check_config
+from llama_c4.run.checks.optimizer_findings import examine_run
 from llama_c4.run.checks.optimizer_trial import run_trial
 from llama_c4.run.trunk_rules import describe_trunk, find_obstacle
 from tests.optim.survey import compose_toy
@@ -32,16 +34,16 @@ def build(config: RunConfig, kernel: str = "auto") -> Any:
     return build_optimizer(config.optim, tiny_llama(), kernel=kernel, num_updates=NUM_UPDATES)
 
 
-def list_warnings(config: RunConfig) -> list[str]:
-    plans = plan_optimizers(config.optim, tiny_llama(), num_updates=NUM_UPDATES)
-    return [warning for plan in plans if isinstance(plan, CustomPlan) for warning in run_trial(plan, "auto")]
+def list_findings(config: RunConfig) -> list[str]:
+    findings = examine_run(config, Path())
+    return findings.errors + findings.warnings
 
 
 @pytest.mark.slow
 def test_constructor_without_lr_finds_it_in_the_groups() -> None:
     config = compose("RatesInGroups", "optim.groups.norm.lr=0.5")
     assert [group["lr"] for group in build(config).param_groups] == [0.01, 0.5]
-    assert list_warnings(config) == []
+    assert list_findings(config) == []
 
 
 @pytest.mark.slow
@@ -59,7 +61,7 @@ def test_muon_class_without_lr_keeps_the_default_of_its_adam_part(kernel: str) -
 def test_function_receives_the_decay_of_its_groups(role: str, overrides: list[str], expected: float) -> None:
     config = compose("flatten", *overrides, key=f"optim.groups.{role}", decay=0.1)
     assert build(config).param_groups[-1]["weight_decay"] == expected
-    assert list_warnings(config) == []
+    assert list_findings(config) == []
 
 
 @pytest.mark.slow
@@ -68,22 +70,7 @@ def test_groups_keep_their_own_decay() -> None:
     optimizer = build(config)
     assert optimizer.defaults["weight_decay"] == 0.1
     assert [group["weight_decay"] for group in optimizer.param_groups] == [0.1, 0.5, 0.0]
-    assert list_warnings(config) == []
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "fragment"),
-    [
-        ("flatten", "0.1 instead of 0."),
-        ("DecaysEverything", "0.1 instead of 0."),
-        ("flatten_without_decay", "0 instead of 0.1"),
-    ],
-)
-def test_target_that_discards_the_decays_of_its_groups_gets_a_warning(name: str, fragment: str) -> None:
-    (warning,) = list_warnings(compose(name, decay=0.1))
-    assert name in warning and fragment in warning
-    assert list_warnings(compose(name)) == []
+    assert list_findings(config) == []
 
 
 @pytest.mark.slow
@@ -126,8 +113,9 @@ def test_class_that_needs_ranks_is_tested_before_they_exist(processes: int, capl
     state_before = (sys.excepthook, dict(os.environ))
     check_config(compose("NeedsRanks", f"runtime.processes={processes}"))
     assert ("will fail in a single process" in caplog.text) == (processes == 1)
-    with pytest.raises(ConfigError, match="does not support weight decay"):
-        check_config(compose("NeedsRanks", f"runtime.processes={processes}", decay=0.1))
+    assert list_findings(compose("NeedsRanks", f"runtime.processes={processes}")) == []
+    (error,) = list_findings(compose("NeedsRanks", f"runtime.processes={processes}", decay=0.1))
+    assert "optim.weight_decay=0.1 has no effect" in error
     assert not torch.distributed.is_initialized()
     assert (sys.excepthook, dict(os.environ)) == state_before
 

@@ -47,9 +47,10 @@ def custom(class_path: str, *overrides: str) -> Any:
     return compose_config(["optim=custom", "optim.lr=0.01", f"optim.class_path={class_path}", *overrides]).optim
 
 
-def check(optim: Any, model: Any = None) -> list[str]:
-    plans = plan_optimizers(optim, model or tiny_llama())
-    return [warning for plan in plans if isinstance(plan, CustomPlan) for warning in run_trial(plan, "auto")]
+def check(optim: Any, model: Any = None) -> None:
+    for plan in plan_optimizers(optim, model or tiny_llama()):
+        if isinstance(plan, CustomPlan):
+            run_trial(plan, "auto")
 
 
 CLASSES = "tests.optim.classes"
@@ -69,7 +70,6 @@ NADAM = "torch.optim.NAdam"
         (NADAM, ["optim.init_args.betas=[0.9,2]"], ["ValueError: Invalid beta parameter"]),
         (NADAM, ["optim.init_args.weight_decay=0.1"], ["is set by optim.weight_decay"]),
         (COUNTING, ["optim.init_args.words={}"], ["optim.rate", "Counting"]),
-        ("torch.optim.Rprop", ["optim.weight_decay=0.1"], ["torch.optim.Rprop", "Set optim.weight_decay=0"]),
         ("torch.optim.LBFGS", [], ["torch.optim.LBFGS", "test step"]),
         ("torch.optim.SparseAdam", [], ["does not support dense gradients"]),
         (f"{__name__}.Broken", [], ["KeyError: 'momentum' (test_custom.py, line "]),
@@ -85,7 +85,6 @@ NADAM = "torch.optim.NAdam"
         (NADAM, ["optim.groups.norm.rank=2"], ["optim.groups.norm.rank=2", "no effect"]),
         (NADAM, ["optim.groups.norm.betas=[0.9,2]"], ["optim.groups.norm.betas=[0.9,2]", "Invalid beta"]),
         (NADAM, ["optim.groups.norm._target_=torch.optim.SGD", "optim.groups.norm.momentun=0.9"], ["norm.momentum?"]),
-        ("torch.optim.Rprop", ["optim.groups.norm.weight_decay=0.1"], ["optim.groups.norm.weight_decay=0.1"]),
     ],
 )
 def test_unusable_class_or_argument_is_rejected(class_path: str, overrides: list[str], fragments: list[str]) -> None:
@@ -152,12 +151,13 @@ def test_suggested_overrides_for_a_matrix_optimizer_work() -> None:
     with pytest.raises(ConfigError) as caught:
         check(custom(f"{CLASSES}.NeedsMatrices"))
     overrides = [word for word in str(caught.value).split() if word.startswith("+optim.")]
-    assert len(overrides) == 3 and check(custom(f"{CLASSES}.NeedsMatrices", *overrides)) == []
+    assert len(overrides) == 3
+    check(custom(f"{CLASSES}.NeedsMatrices", *overrides))
 
 
 @pytest.mark.slow
 def test_class_that_needs_large_tensors_is_tested_on_them() -> None:
-    assert check(custom(f"{CLASSES}.NeedsLargeTensors"), Llama(llama_config(hidden_size=64), device="meta")) == []
+    check(custom(f"{CLASSES}.NeedsLargeTensors"), Llama(llama_config(hidden_size=64), device="meta"))
 
 
 def test_error_with_large_tensors_is_reported() -> None:
@@ -167,16 +167,7 @@ def test_error_with_large_tensors_is_reported() -> None:
 
 @pytest.mark.slow
 def test_trial_passes_a_required_closure() -> None:
-    assert check(custom(f"{CLASSES}.TakesSecondGradient")) == []
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "fragment"), [("AdaptsLr", "resets"), ("IgnoresLr", "no effect"), ("flatten_with_fixed_lr", "optim.lr")]
-)
-def test_class_that_does_not_follow_the_schedule_gets_a_warning(name: str, fragment: str) -> None:
-    (warning,) = check(custom(f"{CLASSES}.{name}"))
-    assert name in warning and fragment in warning
+    check(custom(f"{CLASSES}.TakesSecondGradient"))
 
 
 @pytest.mark.slow

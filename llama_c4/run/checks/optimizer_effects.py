@@ -1,0 +1,185 @@
+"""Measure which parameters a setting of a custom optimizer reaches.
+
+The stand-ins are trained twice on the same gradients, and only one setting differs. If a tensor moves but ends at
+exactly the same weights, the setting does not reach it. A frozen tensor does not move, so it proves nothing.
+"""
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from llama_c4.config.instantiate import translate_user_errors
+from llama_c4.config.param_groups import get_reference_lr
+from llama_c4.optim.custom.plan import CustomPlan
+from llama_c4.optim.optimizer import SCHEDULED_LR, needs_closure, set_lr, step_optimizer
+from llama_c4.optim.roles import ParameterInfo
+from llama_c4.run.checks.stand_ins import LARGE_SIZE, NUM_UPDATES, StandIns, shrink_dimensions
+from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS
+
+LENGTHS = (1, 3, NUM_UPDATES)
+"""The updates after which weights can be compared. Most settings show their effect by the second, which ends a test."""
+MAX_DELAY = 1024
+"""A setting may start to act after this many updates, as after a class's own warm-up."""
+MIN_MOVEMENT = 1e-4
+"""If a tensor moves by less than this fraction of its norm, rounding may hide an effect."""
+
+Weights = dict[str, Tensor]
+Replan = Callable[[Mapping[str, float]], CustomPlan]
+"""Returns the plan of the same optimizer with other values at some keys, such as `optim.lr`."""
+
+
+@dataclass(frozen=True)
+class Change:
+    """How a test differs from training at a constant rate.
+
+    Attributes:
+        settings: New values, by dotted key.
+        lr_swing: The first rate is the peak. The later rates are in turn higher and lower by this factor.
+        resets_lr: Set each rate even if it is the previous one, which undoes the class's own changes.
+    """
+
+    settings: Mapping[str, float] = field(default_factory=dict)
+    lr_swing: float = 1.0
+    resets_lr: bool = False
+
+
+class Effect(NamedTuple):
+    """The parameters that a change has reached, and those that it has missed although they move."""
+
+    reached: list[ParameterInfo]
+    missed: list[ParameterInfo]
+
+
+class EffectTest:
+    """Compares changed runs of one optimizer with a reference run."""
+
+    def __init__(self, plan: CustomPlan, kernel: str, replan: Replan, decay_keys: Collection[str]) -> None:
+        """Train the reference. It has no decay if possible, because a decay would pass on a rate that the step ignores.
+
+        Raises:
+            ConfigError: The class fails.
+        """
+        self._plan = plan
+        self._replan = replan
+        small = StandIns(shrink_dimensions(plan), kernel)
+        large = StandIns(partial(min, LARGE_SIZE), kernel)
+        no_decay = dict.fromkeys(decay_keys, 0.0)
+        attempts = [(small, no_decay), (large, no_decay), (small, {}), (large, {})]
+        with translate_user_errors(plan.subject, "a test of its settings"):
+            for number, (stand_ins, settings) in enumerate(attempts, start=1):
+                self._stand_ins = stand_ins
+                self._settings = settings
+                try:
+                    self._reference, self._writes_lr = self._train(Change(), NUM_UPDATES)
+                    break
+                except Exception:  # user code may raise anything
+                    if number == len(attempts):
+                        raise
+
+        self._moved = set()
+        for name, initial in self._reference[0].items():
+            if torch.dist(self._reference[NUM_UPDATES][name], initial) > MIN_MOVEMENT * initial.norm():
+                self._moved.add(name)
+
+    def measure(self, change: Change, infos: Sequence[ParameterInfo], lengths: Sequence[int] = LENGTHS[1:]) -> Effect:
+        """Find the effect of a change on some parameters. If the class rejects the change, both lists are empty."""
+        same = list(infos)
+        for length in lengths:
+            try:
+                changed, _ = self._train(change, length)
+            except Exception:  # user code may raise anything
+                return Effect([], [])
+            same = [info for info in same if _is_same(self._reference[length], changed[length], info)]
+            if not same:
+                break
+        reached = [info for info in infos if info not in same]
+        missed = [info for info in same if info.name in self._moved]
+        return Effect(reached, missed)
+
+    def measure_later(self, change: Change, missed: Sequence[ParameterInfo]) -> Effect:
+        """Repeat a test for the run's length or `MAX_DELAY`, with one tensor of each kind, which keeps it cheap."""
+        samples = {}
+        for index, group in enumerate(self._plan.groups):
+            for info in group.members:
+                samples[index, info.role, info in missed] = info
+        names = {info.name for info in samples.values()}
+        tested = [info for info in missed if info.name in names]
+
+        length = min(self._plan.num_updates or MAX_DELAY, MAX_DELAY)
+        try:
+            reference, _ = self._train(Change(), length, names)
+            changed, _ = self._train(change, length, names)
+        except Exception:  # the class may need all tensors, so the short test decides
+            return Effect([], tested)
+        same = [info for info in tested if _is_same(reference[length], changed[length], info)]
+        return Effect([info for info in tested if info not in same], same)
+
+    def adapts_lr(self) -> bool:
+        """Check whether the class changes `group["lr"]` for its later steps."""
+        if not self._writes_lr:
+            return False
+        infos = [info for group in self._plan.groups for info in group.members]
+        return bool(self.measure(Change(resets_lr=True), infos, [NUM_UPDATES]).reached)
+
+    def _train(self, change: Change, length: int, names: Collection[str] = ()) -> tuple[dict[int, Weights], bool]:
+        """Train the named parameters, or else all.
+
+        Returns:
+            The weights after 0 updates, after each of `LENGTHS` and at the end, and whether a step has changed a rate.
+        """
+        plan = self._replan({**self._settings, **change.settings})
+        if names:
+            groups = [replace(g, members=tuple(info for info in g.members if info.name in names)) for g in plan.groups]
+            plan = replace(plan, groups=tuple(groups))
+        peak_lr = get_reference_lr(plan.optim)
+
+        with self._stand_ins.isolate():
+            optimizer, parameters = self._stand_ins.build(plan)
+            infos = [info for group in plan.groups for info in group.members]
+            named_parameters = {info.name: p for info, p in zip(infos, parameters, strict=True)}
+            history = {0: _copy_weights(named_parameters)}
+            takes_closure = needs_closure(optimizer)
+            writes_lr = False
+            for update in range(1, length + 1):
+                exponent = 0 if update == 1 else (-1) ** update
+                if change.resets_lr:
+                    for group in optimizer.param_groups:
+                        group.pop(SCHEDULED_LR, None)
+                set_lr(optimizer, peak_lr * change.lr_swing**exponent)
+                lrs = [group["lr"] for group in optimizer.param_groups]
+
+                closure = partial(_replay_gradients, named_parameters, history[0], update)
+                closure()
+                step_optimizer(optimizer, SINGLE_PROCESS, closure if takes_closure else None)
+                writes_lr = writes_lr or lrs != [group["lr"] for group in optimizer.param_groups]
+                optimizer.zero_grad(set_to_none=True)
+                if update in (*LENGTHS, length):
+                    history[update] = _copy_weights(named_parameters)
+        return history, writes_lr
+
+
+def _replay_gradients(parameters: Weights, initial: Weights, update: int, loss: object = None) -> Tensor:
+    """Set the gradients of a linear loss, and return its value. As a closure, it ignores `loss`.
+
+    The gradients do not depend on the weights, so a change cannot reach other tensors through a statistic of all
+    gradients, such as their norm.
+    """
+    generator = torch.Generator().manual_seed(update)
+    terms = []
+    for name, p in parameters.items():
+        noise = torch.randn(p.shape, generator=generator, dtype=p.dtype)
+        p.grad = 0.1 * (noise + initial[name])
+        terms.append((p.grad * (p.detach() - initial[name])).sum())
+    return 10 + torch.stack(terms).sum()  # some step sizes need a positive loss
+
+
+def _copy_weights(parameters: Weights) -> Weights:
+    return {name: p.detach().clone() for name, p in parameters.items()}
+
+
+def _is_same(first: Weights, second: Weights, info: ParameterInfo) -> bool:
+    return torch.allclose(first[info.name], second[info.name], rtol=0, atol=0, equal_nan=True)
