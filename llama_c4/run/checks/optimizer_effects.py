@@ -4,9 +4,10 @@ The stand-ins are trained twice on the same gradients, and only one setting diff
 exactly the same weights, the setting does not reach it. A frozen tensor does not move, so it proves nothing.
 """
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import count, islice
 from typing import NamedTuple
 
 import torch
@@ -20,8 +21,8 @@ from llama_c4.optim.roles import ParameterInfo
 from llama_c4.run.checks.stand_ins import LARGE_SIZE, NUM_UPDATES, StandIns, shrink_dimensions
 from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS
 
-LENGTHS = (1, 3, NUM_UPDATES)
-"""The updates after which weights can be compared. Most settings show their effect by the second, which ends a test."""
+NUM_QUICK_UPDATES = 3
+"""Most settings show their effect by then, which ends a test."""
 MAX_DELAY = 1024
 """A setting may start to act after this many updates, as after a class's own warm-up."""
 MIN_MOVEMENT = 1e-4
@@ -74,7 +75,7 @@ class EffectTest:
                 self._stand_ins = stand_ins
                 self._settings = settings
                 try:
-                    self._reference, self._writes_lr = self._train(Change(), NUM_UPDATES)
+                    self._train_reference()
                     break
                 except Exception:  # user code may raise anything
                     if number == len(attempts):
@@ -82,20 +83,29 @@ class EffectTest:
 
         self._moved = set()
         for name, initial in self._reference[0].items():
-            if torch.dist(self._reference[NUM_UPDATES][name], initial) > MIN_MOVEMENT * initial.norm():
+            if torch.dist(self._reference[-1][name], initial) > MIN_MOVEMENT * initial.norm():
                 self._moved.add(name)
 
-    def measure(self, change: Change, infos: Sequence[ParameterInfo], lengths: Sequence[int] = LENGTHS[1:]) -> Effect:
+    def _train_reference(self) -> None:
+        self._reference: list[Weights] = []  # after 0 to NUM_UPDATES updates
+        self._writes_lr = False
+        with self._stand_ins.isolate():
+            for weights, has_changed_lr in islice(self._train(Change()), 1 + NUM_UPDATES):
+                self._reference.append(_copy_weights(weights))
+                self._writes_lr = self._writes_lr or has_changed_lr
+
+    def measure(self, change: Change, infos: Sequence[ParameterInfo], length: int = NUM_UPDATES) -> Effect:
         """Find the effect of a change on some parameters. If the class rejects the change, both lists are empty."""
         same = list(infos)
-        for length in lengths:
-            try:
-                changed, _ = self._train(change, length)
-            except Exception:  # user code may raise anything
-                return Effect([], [])
-            same = [info for info in same if _is_same(self._reference[length], changed[length], info)]
-            if not same:
-                break
+        try:
+            with self._stand_ins.isolate():
+                for update, (weights, _) in enumerate(self._train(change)):
+                    if update in (NUM_QUICK_UPDATES, length):
+                        same = [info for info in same if _is_same(self._reference[update], weights, info)]
+                    if not same or update == length:
+                        break
+        except Exception:  # user code may raise anything
+            return Effect([], [])
         reached = [info for info in infos if info not in same]
         missed = [info for info in same if info.name in self._moved]
         return Effect(reached, missed)
@@ -110,12 +120,18 @@ class EffectTest:
         tested = [info for info in missed if info.name in names]
 
         length = min(self._plan.num_updates or MAX_DELAY, MAX_DELAY)
+
+        def train(change: Change) -> Weights:
+            with self._stand_ins.isolate():
+                weights, _ = next(islice(self._train(change, names), length, None))
+            return weights
+
         try:
-            reference, _ = self._train(Change(), length, names)
-            changed, _ = self._train(change, length, names)
+            reference = train(Change())
+            changed = train(change)
         except Exception:  # the class may need all tensors, so the short test decides
             return Effect([], tested)
-        same = [info for info in tested if _is_same(reference[length], changed[length], info)]
+        same = [info for info in tested if _is_same(reference, changed, info)]
         return Effect([info for info in tested if info not in same], same)
 
     def adapts_lr(self) -> bool:
@@ -123,13 +139,13 @@ class EffectTest:
         if not self._writes_lr:
             return False
         infos = [info for group in self._plan.groups for info in group.members]
-        return bool(self.measure(Change(resets_lr=True), infos, [NUM_UPDATES]).reached)
+        return bool(self.measure(Change(resets_lr=True), infos).reached)
 
-    def _train(self, change: Change, length: int, names: Collection[str] = ()) -> tuple[dict[int, Weights], bool]:
+    def _train(self, change: Change, names: Collection[str] = ()) -> Iterator[tuple[Weights, bool]]:
         """Train the named parameters, or else all.
 
-        Returns:
-            The weights after 0 updates, after each of `LENGTHS` and at the end, and whether a step has changed a rate.
+        Yields:
+            Before the first update and after each, the parameters and whether the class has changed a rate.
         """
         plan = self._replan({**self._settings, **change.settings})
         if names:
@@ -137,29 +153,26 @@ class EffectTest:
             plan = replace(plan, groups=tuple(groups))
         peak_lr = get_reference_lr(plan.optim)
 
-        with self._stand_ins.isolate():
-            optimizer, parameters = self._stand_ins.build(plan)
-            infos = [info for group in plan.groups for info in group.members]
-            named_parameters = {info.name: p for info, p in zip(infos, parameters, strict=True)}
-            history = {0: _copy_weights(named_parameters)}
-            takes_closure = needs_closure(optimizer)
-            writes_lr = False
-            for update in range(1, length + 1):
-                exponent = 0 if update == 1 else (-1) ** update
-                if change.resets_lr:
-                    for group in optimizer.param_groups:
-                        group.pop(SCHEDULED_LR, None)
-                set_lr(optimizer, peak_lr * change.lr_swing**exponent)
-                lrs = [group["lr"] for group in optimizer.param_groups]
+        optimizer, parameters = self._stand_ins.build(plan)
+        infos = [info for group in plan.groups for info in group.members]
+        weights = {info.name: p for info, p in zip(infos, parameters, strict=True)}
+        initial = _copy_weights(weights)
+        takes_closure = needs_closure(optimizer)
+        yield weights, False
 
-                closure = partial(_replay_gradients, named_parameters, history[0], update)
-                closure()
-                step_optimizer(optimizer, SINGLE_PROCESS, closure if takes_closure else None)
-                writes_lr = writes_lr or lrs != [group["lr"] for group in optimizer.param_groups]
-                optimizer.zero_grad(set_to_none=True)
-                if update in (*LENGTHS, length):
-                    history[update] = _copy_weights(named_parameters)
-        return history, writes_lr
+        for update in count(1):
+            if change.resets_lr:
+                for group in optimizer.param_groups:
+                    group.pop(SCHEDULED_LR, None)
+            exponent = 0 if update == 1 else (-1) ** update
+            set_lr(optimizer, peak_lr * change.lr_swing**exponent)
+            lrs = [group["lr"] for group in optimizer.param_groups]
+
+            closure = partial(_replay_gradients, weights, initial, update)
+            closure()
+            step_optimizer(optimizer, SINGLE_PROCESS, closure if takes_closure else None)
+            optimizer.zero_grad(set_to_none=True)
+            yield weights, lrs != [group["lr"] for group in optimizer.param_groups]
 
 
 def _replay_gradients(parameters: Weights, initial: Weights, update: int, loss: object = None) -> Tensor:
@@ -182,4 +195,4 @@ def _copy_weights(parameters: Weights) -> Weights:
 
 
 def _is_same(first: Weights, second: Weights, info: ParameterInfo) -> bool:
-    return torch.allclose(first[info.name], second[info.name], rtol=0, atol=0, equal_nan=True)
+    return torch.allclose(first[info.name], second[info.name].detach(), rtol=0, atol=0, equal_nan=True)

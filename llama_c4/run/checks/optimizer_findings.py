@@ -28,7 +28,7 @@ lazy from llama_c4.optim.build import plan_optimizers
 lazy from llama_c4.optim.custom.plan import CustomPlan
 lazy from llama_c4.optim.roles import ParameterInfo, summarize_names
 lazy from llama_c4.run.checks.optimizer import build_model_without_storage, single_rank_group
-lazy from llama_c4.run.checks.optimizer_effects import Change, Effect, EffectTest
+lazy from llama_c4.run.checks.optimizer_effects import NUM_QUICK_UPDATES, Change, Effect, EffectTest
 lazy from llama_c4.run.checks.optimizer_trial import check_large_state
 
 LR_KEY = "optim.lr"
@@ -214,8 +214,8 @@ class _Examination:
         for (key, value), infos in _list_rates(self._plan).items():
             lower = Change({key: value / LR_RATIO or TEST_LR})
             higher = Change({key: value * LR_RATIO or TEST_LR})
-            effect = self._test.measure(lower, infos)
-            if _reaches_none(effect):
+            effect = self._test.measure(lower, infos, NUM_QUICK_UPDATES)
+            if not effect.reached:
                 effect = self._test.measure(higher, infos)
             if _reaches_none(effect) and self._is_written(key):
                 effect = self._test.measure_later(higher, effect.missed)
@@ -294,7 +294,7 @@ class _Examination:
 
         # After more than one update, a statistic of all weights could pass the change on, such as Prodigy's distance.
         others = [info for info in self._infos if info not in infos]
-        also_reached = self._test.measure(change, others, [1]).reached
+        also_reached = self._test.measure(change, others, length=1).reached
         if not also_reached:
             return
         problem = (
