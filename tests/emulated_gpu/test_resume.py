@@ -27,6 +27,7 @@ from tests.warm_start import Started
 pytestmark = pytest.mark.slow
 
 STOPPED = StopAt.exit_code
+CLASSES = "optim._target_=tests.optim.classes"
 ENGINES = {
     "sync, muon": [*LLAMA, "optim=muon"],
     "diloco": [
@@ -37,6 +38,8 @@ ENGINES = {
         "runtime.sync_every=1",
     ],
     "full batch": [*LLAMA, "trainer=full_batch", "data.fixed_tokens=128", "trainer.accumulator=int64"],
+    "wrapper": [*LLAMA, f"{CLASSES}.HidesAdamW", "optim.lr=0.01", "run.accept_unscheduled=true"],
+    "tensor rate": [*LLAMA, f"{CLASSES}.TensorRate", "optim.lr=0.01"],
 }
 
 

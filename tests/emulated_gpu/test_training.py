@@ -70,6 +70,8 @@ ON_ONE = {
     "graph": [*LLAMA, *GRAPH],
     "graph, muon": [*LLAMA, *GRAPH, "optim=muon"],
     "graph, kept gradient": [*LLAMA, *GRAPH, "optim._target_=tests.combinations.lab.KeepsGradient"],
+    "graph, wrapper": [*LLAMA, *GRAPH, "optim._target_=tests.optim.classes.HidesAdamW", "run.accept_unscheduled=true"],
+    "graph, tensor rate": [*LLAMA, *GRAPH, "optim._target_=tests.optim.classes.TensorRate"],
     "graph, closure": [*LLAMA, *GRAPH, "optim._target_=examples.sam.SAM"],
     "graph, packed": [
         *PACKED,

@@ -13,6 +13,7 @@ from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.run.build import build_engine, build_run_model
 from llama_c4.run.checks.estimate import build_run_plan
+from tests.optim.census import LIBRARIES, take_census
 from tests.optim.custom.pickle_payload import CALLS, Payload
 from tests.optim.survey import classify, compose_toy, make_batch, train
 from tests.tiers import release_after_first_case, slow_after_first_case
@@ -126,6 +127,16 @@ def test_resumed_run_matches_a_plain_loop(name: str) -> None:
 def test_class_resumes_exactly_or_is_rejected(class_path: str, outcome: str) -> None:
     result = classify(class_path, num_updates=10, resume_after=(7,))
     assert result.startswith(outcome), result
+
+
+@pytest.mark.release
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_every_class_trains_as_in_a_plain_loop_or_is_refused_for_a_true_cause(library: str) -> None:
+    results = take_census(library)
+    assert [result for result in results if result[1] in ("falsely refused", "wrong")] == []
+    assert any(outcome == "right" for _, outcome, _ in results)
 
 
 @pytest.mark.slow

@@ -32,6 +32,9 @@ RATES = "optim.groups.embedding.lr=0.011 optim.groups.norm.lr=0.007"
 CYCLE = "lr_schedule._target_=torch.optim.lr_scheduler.OneCycleLR lr_schedule.cycle_momentum=false"
 SMALL = "model=small"
 DECAYS = ("optim.weight_decay=0.1", "optim.weight_decay=0.2")
+OWN = f"{SMALL} optim.weight_decay=0 optim._target_=tests.optim.classes"
+CONSTANT = "lr_schedule=constant lr_schedule.warmup_steps=0"
+CLIPS = ("optim.grad_clip=0.5", "optim.grad_clip=1.0")
 
 CORRECT_USES = {
     "depth beside a size": (SMALL, "model.num_layers=2", "model.num_layers=3"),
@@ -58,6 +61,18 @@ CORRECT_USES = {
         "data.shuffle_blocks=true",
         "data.shuffle_blocks=false",
     ),
+    "schedule-free": (f"{SMALL} optim=schedule_free", *CLIPS),
+    "Prodigy": (f"{SMALL} optim._target_=pytorch_optimizer.Prodigy optim.lr=1 optim.weight_decay=0.1", *CLIPS),
+    "step size of its own, like DoG": (f"{OWN}.MultipliesOwnRate optim.lr=1", *CLIPS),
+    "relative steps": (f"{SMALL} optim._target_=transformers.optimization.Adafactor", *CLIPS),
+    "frozen group": (f"{OWN}.ListsAdamW optim.groups.norm.lr=0", *CLIPS),
+    "steps with a floor": (f"{SMALL} optim._target_=pytorch_optimizer.AdaGO optim.lr=0.001", *CLIPS),
+    "Rprop without a schedule": (f"{SMALL} optim._target_=torch.optim.Rprop {CONSTANT}", *CLIPS),
+    "rate that one variant uses": (
+        f"{SMALL} optim.lr=0.01 optim.weight_decay=0",
+        "optim._target_=tests.optim.classes.Base",
+        "optim._target_=tests.optim.classes.Relative",
+    ),
 }
 # Each case comes with the text that precedes the fix in its error.
 MISTAKES = {
@@ -66,6 +81,8 @@ MISTAKES = {
     "schedule under an experiment": ((f"{SMALL} experiment=cosine optim=schedule_free", *DECAYS), ", or add "),
     "rate that no group uses": ((f"{SMALL} {RATES} optim.groups.matrix.lr=0.03 optim.lr=0.1", *DECAYS), " set "),
     "rate under a fixed peak": ((f"{SMALL} optim.lr=0.1 {CYCLE} lr_schedule.max_lr=0.01", *DECAYS), " as in "),
+    "inner optimizer": ((f"{OWN}.HidesAdamW", *CLIPS), " add "),
+    "adapted rate": ((f"{OWN}.AdaptsLrWithoutState", *CLIPS), " settings with "),
 }
 
 
@@ -150,6 +167,14 @@ def test_the_fix_for_a_swept_rate_keeps_its_axis(base, plan, capsys):
     fix = shlex.split(capsys.readouterr().err.splitlines()[-1].rpartition(" set ")[2])
     assert "optim.lr" not in [split_override(text).key for text in fix]
     assert plan(base, [*shared, *fix], variants) == 0
+
+
+@pytest.mark.parametrize("plan", PLANS)
+def test_the_fix_for_an_ignored_decay_is_accepted(base, plan, capsys):
+    shared = [*f"{OWN}.IgnoresDecay".split(), "optim.weight_decay=0.1"]
+    assert plan(base, shared, CLIPS) == 2
+    fix = capsys.readouterr().err.splitlines()[-1].rpartition(" Set ")[2].removesuffix(".")
+    assert plan(base, [*shared, fix], CLIPS) == 0, capsys.readouterr().err[-600:]
 
 
 def plan_sizes(base, shared, variants):
