@@ -47,7 +47,7 @@ class Preview:
         remaining: The work that is left, if the runs that train again keep their results.
     """
 
-    def __init__(self, configured: ConfiguredStudy, code_change: str = "refuse") -> None:
+    def __init__(self, configured: ConfiguredStudy, code_change: str = "refuse", *, is_resumed: bool = False) -> None:
         self._configured = configured
         self._code_change = code_change
         study = configured.study
@@ -60,7 +60,7 @@ class Preview:
             ledger.restrict(configured.keeps_run)
             recover_runs(study, ledger)
         derive_plan(study, ledger, with_retried=True)  # finds the folders that the user has copied into the study
-        self.reuse = plan_reuse(configured, ledger, code_change)
+        self.reuse = plan_reuse(configured, ledger, code_change, needs_observers=not is_resumed)
         self.reuse.apply(ledger)
 
         plan = derive_plan(study, ledger, with_retried=True)

@@ -113,7 +113,7 @@ class StudyFolder(JobFolder):
             file_definition=self._study.tuning.definition,
         )
         with pin_latest_code(self.folder) if trust_code else nullcontext():
-            preview = Preview(configured, "accept" if accept else "refuse")
+            preview = Preview(configured, "accept" if accept else "refuse", is_resumed=True)
             if errors := preview.list_errors():
                 raise ConfigError(*errors)
             workload = preview.describe_workload(self.folder)

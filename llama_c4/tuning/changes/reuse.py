@@ -55,11 +55,12 @@ class Reuse:
         ledger.retried.update(name for name in self.retried if name in ledger.outcomes)
 
 
-def plan_reuse(configured: ConfiguredStudy, ledger: Ledger, code_change: str) -> Reuse:
+def plan_reuse(configured: ConfiguredStudy, ledger: Ledger, code_change: str, *, needs_observers: bool) -> Reuse:
     """Inspect the folders of all runs, including superseded ones, which may count again. Writes nothing.
 
     Args:
         code_change: The value of `run.code_change`.
+        needs_observers: See `inspect_run`.
     """
     study = configured.study
     arm_by_name = {}
@@ -70,8 +71,8 @@ def plan_reuse(configured: ConfiguredStudy, ledger: Ledger, code_change: str) ->
         run_dir = ledger.find_folder(name)
         if run_dir is None:
             continue
-        config = study.build_config(key)
-        state = inspect_run(apply_settings(config, {CODE_CHANGE_KEY: code_change}), run_dir, in_sweep=True)
+        config = apply_settings(study.build_config(key), {CODE_CHANGE_KEY: code_change})
+        state = inspect_run(config, run_dir, in_sweep=True, needs_observers=needs_observers)
         if state.code_changes:
             edited_arms[key.arm] = None
         states[name] = state
