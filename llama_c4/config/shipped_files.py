@@ -30,7 +30,11 @@ def is_new_file(file: str) -> bool:
 @cache
 def read_digests() -> dict[str, list[str]]:
     """Map each shipped file to the digests of its bytes and of its syntax tree. They are empty unless it is tracked."""
-    path = Path(os.environ.get(DIGESTS_VARIABLE, DIGESTS_FILE))
+    return parse_digests(Path(os.environ.get(DIGESTS_VARIABLE, DIGESTS_FILE)))
+
+
+def parse_digests(path: Path) -> dict[str, list[str]]:
+    """Read a file in the format of `DIGESTS_FILE`."""
     digests = {}
     for line in path.read_text(encoding="utf-8").splitlines():
         if not line.startswith("#"):

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from llama_c4.commands.main import main
-from llama_c4.config.errors import ConfigError, DivergedError
+from llama_c4.config.errors import CheckpointError, ConfigError, DivergedError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.schema import RunConfig
 from llama_c4.launch.sweeps.sweep import read_sweep, resume_sweep, run_sweep
@@ -22,6 +22,11 @@ from tests.user_project import Project, open_project
 pytestmark = pytest.mark.slow
 
 GRID = ["optim.lr=0.01,0.02"]
+SEARCH = ["hydra/sweeper=optuna", "hydra.sweeper.n_trials=2", "optim.lr=interval(0.01,0.02)"]
+STORAGE = ["hydra.sweeper.storage=sqlite:///study.db", "hydra.sweeper.study_name=first"]
+NEW_STUDY = ["hydra.sweeper.study_name=second", "run.output_dir=second"]
+ACCEPT = "run.code_change=accept"
+RESTART = "run.code_change=restart"
 NORM = "+callbacks.norm._target_=observers.Norm"
 NO_CHECKPOINTS = "training.checkpoint_policy=none"
 OBSERVERS = """
@@ -76,6 +81,8 @@ def every(epochs: int) -> list[str]:
         (["dynamics.norms=10"], ["dynamics.norms=5"], "dynamics.norms=5"),
         (["dynamics.norms=10"], ["dynamics.norms=10", "dynamics.on_event=[norms]"], "dynamics.on_event=[norms]"),
         ([], ["evaluation.sampled_train_tokens=4096"], "evaluation.sampled_train_tokens=4096"),
+        ([], ["evaluation.context_length=8"], "evaluation.context_length=8"),
+        ([NORM], [NORM, "+callbacks.norm.every=2"], "callbacks.norm"),
         ([NO_CHECKPOINTS], [], "training.checkpoint_policy=final"),
         (every(4), every(2), "training.checkpoint_policy=interval"),
     ],
@@ -95,7 +102,7 @@ def test_a_grid_stops_if_finished_runs_lack_an_output(first: list[str], second: 
         ([NORM, "dynamics.norms=5"], [NO_CHECKPOINTS]),
         ([NORM], ["+callbacks.renamed._target_=observers.Norm"]),
         (["dynamics.norms=5"], ["dynamics.norms=10"]),
-        (["dynamics.norms=5"], ["dynamics.norms=log", "logging.log_every=1"]),
+        (["dynamics.norms=5"], ["dynamics.norms=log", "logging.log_every=100"]),
         (every(2), every(4)),
         (every(2), []),
     ],
@@ -147,38 +154,61 @@ def test_a_diverged_run_is_exempt() -> None:
 
 
 @pytest.mark.usefixtures("_without_data")
-def test_resume_is_exempt(monkeypatch: pytest.MonkeyPatch) -> None:
-    sweep(*GRID)
+@pytest.mark.parametrize("first", [[], [NORM]], ids=["new observer", "edited observer"])
+def test_resume_is_exempt(project: Project, first: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    sweep(*GRID, *first)
+    project.edit("observers.py", "my_norm", "weight_norm")
     monkeypatch.setattr("llama_c4.launch.training.train_in_sweep", lambda config, inputs: 0)
     record = name_record(read_sweep([*GRID, NORM]).jobs)
     assert resume_sweep([*GRID, NORM], record, [None, None]) == 0
 
 
 @pytest.mark.usefixtures("_without_data")
-def test_other_arguments_or_an_edit_of_an_observer_give_a_warning(
-    project: Project, capsys: pytest.CaptureFixture[str]
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.parametrize("command", [GRID, SEARCH], ids=["grid", "search"])
+@pytest.mark.parametrize(("fix", "num_trained"), [(ACCEPT, 0), (RESTART, 2)])
+def test_an_edit_of_an_observer_stops_a_sweep_until_a_printed_fix(
+    project: Project, command: list[str], fix: str, num_trained: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    sweep(*GRID, NORM)
-    assert sweep(*GRID, NORM, "+callbacks.norm.every=2") == 0
-    assert capsys.readouterr().err.count("other arguments for observers.Norm") == 1
+    assert sweep(*command, NORM) == 2
+    project.edit("observers.py", "class Norm:", "class Norm:  # a comment")
+    assert sweep(*command, NORM) == 0
+
     project.edit("observers.py", "my_norm", "weight_norm")
-    assert sweep(*GRID, NORM) == 0
-    assert capsys.readouterr().err.count("an edit of observers.Norm") == 1
+    with pytest.raises(ConfigError, match=f"(?s)observers.Norm.*{fix}"):
+        sweep(*command, NORM)
+    assert sweep(*command) == 0
+    assert sweep(*command, NORM, "run.on_finished=skip") == 0
+    assert capsys.readouterr().err.count("before an edit of") == 1
+
+    assert sweep(*command, NORM, fix) == num_trained
+    assert sweep(*command, NORM) == 0
 
 
 @pytest.mark.usefixtures("_without_data")
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("is_stored", [False, True])
-def test_a_search_warns_and_its_printed_fix_trains_again(is_stored: bool, capsys: pytest.CaptureFixture[str]) -> None:
-    pytest.importorskip("optuna")
-    search = ["hydra/sweeper=optuna", "hydra.sweeper.n_trials=2", "optim.lr=interval(0.01,0.02)"]
-    if is_stored:
-        search += ["hydra.sweeper.storage=sqlite:///study.db", "hydra.sweeper.study_name=first"]
+def test_a_search_stops_and_its_printed_fixes_work(is_stored: bool) -> None:
+    search = [*SEARCH, *STORAGE] if is_stored else SEARCH
     assert sweep(*search) == 2
-    assert sweep(*search, NORM) == 0
-    (warning,) = [line for line in capsys.readouterr().err.splitlines() if "lacks the callback" in line]
+    with pytest.raises(ConfigError, match=r"observers\.Norm.*run\.on_finished=skip") as error:
+        sweep(*search, NORM)
+    assert sweep(*search, NORM, "run.on_finished=skip") == 0
 
-    fix = ["hydra.sweeper.study_name=second", "run.output_dir=second"] if is_stored else ["run.on_finished=restart"]
-    assert ("restart" in warning) != is_stored
-    assert all(override.partition("=")[0] in warning for override in fix)
+    fix = NEW_STUDY if is_stored else ["run.on_finished=restart"]
+    assert ("restart" in str(error.value)) != is_stored
+    assert all(override.partition("=")[0] in str(error.value) for override in fix)
     assert sweep(*search, NORM, *fix) == 2
+
+
+@pytest.mark.usefixtures("_without_data")
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_an_edit_of_an_observer_stops_a_stored_search(project: Project) -> None:
+    search = [*SEARCH, *STORAGE, NORM]
+    assert sweep(*search) == 2
+    project.edit("observers.py", "my_norm", "weight_norm")
+    with pytest.raises(CheckpointError, match=f"(?s)observers.Norm.*{ACCEPT}.*study_name"):
+        sweep(*search)
+    assert sweep(*search, *NEW_STUDY) == 2
+    assert sweep(*search, ACCEPT) == 0
+    assert sweep(*search) == 0

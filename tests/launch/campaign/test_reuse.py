@@ -259,7 +259,7 @@ def test_using_the_copies_leaves_the_originals_unchanged(campaign, old):
     ("override", "reason"),
     [
         ("optim.beta1=0.5", "optim.beta1"),
-        ("evaluation.subset_blocks=8", "evaluation.subset_blocks: 16 → 8"),
+        ("evaluation.subset_blocks=8", "evaluation.subset_blocks=8 (found 16)"),
         ("evaluation.forward_tolerance=0.02", "evaluation.forward_tolerance"),
         ("dynamics=basic", "dynamics.norms"),
         ("training.checkpoint_policy=interval", "epoch-0001"),
@@ -411,6 +411,8 @@ def test_a_setting_is_compared_unless_the_schema_exempts_it():
     assert exempt == {
         *("run*", "logging.wandb*", "logging.progress", "evaluation.batch_size", "training.rescue.every_minutes"),
         *("training.stop_after_minutes", "training.share_trunk", "runtime.ignore_hf_fields"),
+        *("evaluation.samples", "trainer.rechecked_micro_batches"),
+        "logging.tensorboard",  # its folder is checked instead
         *("model.num*", "optim.is_decay_unset"),  # derived from the recipe
         *("training.init_from", "training.branch_from"),  # the recipe has the digest of their weights
         *("training.checkpoint*", "training.extend"),  # the run's files and history are checked instead
@@ -588,6 +590,40 @@ def test_a_better_copy_is_named_but_changes_no_decision(campaign, old, capsys, i
     assert [entry["recipe"] for entry in large["ranking"]] == [{"optim.lr": 0.01}]
     preset = Path("new/presets/c-large-1.yaml").read_text()
     assert "# But optim.lr=0.001 was reused" in preset and re.search(r"\blr: 0.01\b", preset)
+
+
+def test_an_edit_of_an_observer_stops_a_campaign_until_a_printed_fix(campaign, tmp_path, capsys):
+    callback = "+callbacks.saver._target_=saver.Saver"
+    options = {"rates": RATES[:1], "num_stages": 1}
+    with open_project(tmp_path / "project") as project:
+        os.chdir(tmp_path)
+        project.write("saver.py", CALLBACK)
+        campaign("first", callback, **options)
+        project.edit("saver.py", "import torch", "import torch  # a comment")
+        campaign("first", callback, **options)
+
+        project.edit("saver.py", "run.step", "-run.step")
+        capsys.readouterr()
+        campaign("first", callback, exit_code=2, **options)
+        assert re.search(f"(?s)saver.py.*{ACCEPT}.*--trust-code.*--folder", capsys.readouterr().err)
+        assert main(["resume", "first"]) == 0
+        assert main(["resume", "first", "--trust-code"]) == 0
+
+        campaign("second", callback, "--reuse", "first", **options)
+        assert count_trained("second", "first") == 1
+        campaign("copied", callback, ACCEPT, "--reuse", "first", **options)
+        assert count_trained("copied", "first") == 0
+        campaign("copied", callback, **options)
+
+        campaign("first", callback, ACCEPT, **options)
+        campaign("first", callback, **options)
+        campaign("first", **options)  # without the observer
+
+
+def test_a_run_with_more_measurements_or_without_text_samples_is_reused(campaign, forecast):
+    campaign("sources", "dynamics.norms=1", "evaluation.samples=0", rates=RATES[:1], num_stages=1)
+    assert "found 1 equal run" in forecast("dynamics.norms=2", "evaluation.samples=2")
+    assert "dynamics.noise=2" in find_reason(forecast("dynamics.noise=2"))
 
 
 def test_callbacks_and_dynamics_need_their_whole_output(campaign, forecast, source, tmp_path):

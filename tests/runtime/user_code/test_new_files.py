@@ -40,9 +40,10 @@ CASES = {
     "edit that names it": ({MUON: f"PATH = '{TARGET}'", MINE: ""}, {TRAINING: [MINE, MUON]}),
     "unrelated edit": ({MUON: "X = 1", MINE: ""}, {TRAINING: [MUON]}),
     "Llama imports it": ({LLAMA: "import llama_c4.idea", IDEA: ""}, {MODELS: [IDEA]}),
-    "untracked file imports it": (
+    "report imports it": ({"llama_c4/results/document.py": "import llama_c4.idea", IDEA: ""}, {}),
+    "run's builder imports it": (
         {"llama_c4/run/train.py": "from llama_c4.optim import (\n    muon,\n    mine,\n)", MINE: "", IDEA: ""},
-        {TRAINING: [MINE]},
+        {TRAINING: [MINE, "llama_c4/run/train.py"]},
     ),
     "package replaces a module": (
         {"llama_c4/optim/muon/__init__.py": ""},

@@ -1,4 +1,4 @@
-"""An edit of the package's data, models, optimizers or trainer is the user's code, and an upgrade is not."""
+"""An edit of the package's models or training code is the user's code, and an upgrade is not."""
 
 import json
 import sys
@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from llama_c4.config.shipped_files import DIGESTS_FILE
+from llama_c4.runtime.user_code import new_files, package_files
 from llama_c4.runtime.user_code.package_files import (
     MODELS_KEY,
     TRACKED_PATHS,
@@ -24,7 +25,7 @@ from tests.package_state import EDITED_FILE, edit_package
 def test_shipped_digests_are_current():
     is_current = DIGESTS_FILE.read_text() == format_digests()
     assert is_current, (
-        "A module was added or removed, or files in data/, model/, optim/ or trainer/ have changed. For an experiment, "
+        "A module was added or removed, or a file in TRACKED_PATHS has changed. For an experiment, "
         "ignore this test: runs then record your code. For a contribution, run `python scripts/record_digests.py`."
     )
 
@@ -35,17 +36,42 @@ def test_shipped_digests_are_current():
         (EDITED_FILE, "IDEA = 1", TRAINING_KEY),
         ("llama_c4/config/budget.py", "IDEA = 1", TRAINING_KEY),
         ("llama_c4/trainer/callbacks/runner.py", "IDEA = 1", TRAINING_KEY),
+        ("llama_c4/run/build.py", "IDEA = 1", TRAINING_KEY),
+        ("llama_c4/runtime/seeding.py", "IDEA = 1", TRAINING_KEY),
+        ("llama_c4/config/param_groups.py", "IDEA = 1", TRAINING_KEY),
+        ("llama_c4/config/parametrization.py", "IDEA = 1", TRAINING_KEY),
+        ("llama_c4/config/workers.py", "IDEA = 1", TRAINING_KEY),
         ("llama_c4/model/fused_llama.py", "IDEA = 1", MODELS_KEY),
         (EDITED_FILE, "# an idea", None),
         ("llama_c4/optim/.ipynb_checkpoints/muon-checkpoint.py", "IDEA = 1", None),
         ("llama_c4/model/llama.py", "IDEA = 1", None),  # it has a key of its own
         ("llama_c4/results/document.py", "IDEA = 1", None),
+        ("llama_c4/commands/main.py", "IDEA = 1", None),
+        ("llama_c4/run/published/export.py", "IDEA = 1", None),
+        ("llama_c4/run/build.py", "# an idea", None),
     ],
 )
 def test_only_the_code_of_tracked_files_counts(monkeypatch, file, line, key):
     edit_package(monkeypatch, line, file)
     for tracked_key in TRACKED_PATHS:
         assert list(read_edited_sources(tracked_key)) == ([file] if tracked_key == key else [])
+
+
+def test_new_file_counts_only_through_a_tracked_importer(monkeypatch, tmp_path):
+    helper = "llama_c4/results/my_style.py"
+    line = "from llama_c4.results import my_style"
+    sources = {helper: b"COLOR = 'red'\n", "llama_c4/results/table_formats.py": line.encode()}
+    (tmp_path / helper).parent.mkdir(parents=True)
+    for file, source in sources.items():
+        (tmp_path / file).write_bytes(source)
+    monkeypatch.setattr(new_files, "IMPORT_ROOT", tmp_path)
+    monkeypatch.setattr(new_files, "list_new_files", lambda: (helper,))
+    monkeypatch.setattr(package_files, "list_module_files", lambda: list(sources))
+    monkeypatch.setattr(package_files, "read_source", sources.get)
+    assert take_package_snapshot(TRAINING_KEY) == ORIGINALS[TRAINING_KEY]
+
+    edit_package(monkeypatch, line)
+    assert take_package_snapshot(TRAINING_KEY).files.keys() == {EDITED_FILE, helper}
 
 
 def test_recorded_edit_of_a_file_that_has_moved_stays_an_edit(tmp_path):
