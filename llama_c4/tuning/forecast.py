@@ -12,6 +12,7 @@ from llama_c4.launch.job_arrays import JobArray
 from llama_c4.launch.sweeps.cost_forecast import Forecast, format_forecast
 from llama_c4.launch.workload import Workload
 from llama_c4.results.runs.run_summary import read_run
+from llama_c4.run.checks.optimizer_findings import examine_run
 from llama_c4.run.code_changes import collect_code
 from llama_c4.run.state import RunState
 from llama_c4.run.sweep import Job
@@ -114,7 +115,7 @@ class Preview:
 
     def list_errors(self) -> list[str]:
         """List the reasons why new runs cannot train, or cannot be compared with the existing ones."""
-        errors = [*self.reuse.list_errors(), *self._list_unimportable_classes()]
+        errors = [*self.reuse.list_errors(), *self._list_unimportable_classes(), *self._examine_changed_arms()]
         if not self.remaining:
             return errors
         errors += list_validation_errors(self._configured.study, self.remaining)
@@ -131,6 +132,25 @@ class Preview:
         stages = {work.stage for work in self.remaining}
         reused = [key for key in self._plan.runs if key.stage in stages and self._ledger.names[key] in self._reused]
         return errors or list_changed_validation_errors(self._configured.study, self._ledger, reused)
+
+    def _examine_changed_arms(self) -> list[str]:
+        """Test the optimizers of the stored arms that start again, or that would lose `run.accept_unscheduled`."""
+        configured = self._configured
+        if configured.stored is None:
+            return []
+        restarted = set(self.reuse.restarted_arms)
+        restarted.update(change.arm for change in configured.new_corrections if change.kind == "recipe")
+
+        errors = []
+        for (stage, arm), old in configured.stored.templates.items():
+            template = configured.study.templates.get((stage, arm))
+            if template is None:
+                continue
+            is_revoked = old.start.run.accept_unscheduled and not template.start.run.accept_unscheduled
+            if arm in restarted or is_revoked:
+                findings = examine_run(template.start, configured.study.folder)
+                errors += [f"arm {arm}: {error}" for error in findings.errors]
+        return list(dict.fromkeys(errors))
 
     def _list_unimportable_classes(self) -> list[str]:
         launcher = self._configured.launcher

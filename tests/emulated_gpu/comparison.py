@@ -17,6 +17,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from llama_c4.config.schema import RunConfig
 from llama_c4.run.compose import compose_config
+from llama_c4.run.replica import Replica
 from llama_c4.run.train import run_training
 from tests.command_line import quiet_environment
 from tests.end_to_end.runs import StopAt, records
@@ -47,8 +48,14 @@ def train(config: RunConfig, stops: bool = False) -> int:
         stops: Request a stop after the first optimizer step of this attempt.
     """
     graph, stop = torch.cuda.CUDAGraph, StopAt(None)
+
+    def request_stop(*_: object) -> None:
+        if execute.called:  # earlier steps belong to the checks of a custom optimizer
+            stop.k = 0
+
     with (
-        register_optimizer_step_post_hook(lambda *_: setattr(stop, "k", 0)) if stops else nullcontext(),
+        patch.object(Replica, "execute", autospec=True, side_effect=Replica.execute) as execute,
+        register_optimizer_step_post_hook(request_stop) if stops else nullcontext(),
         patch.object(graph, "replay", autospec=True, side_effect=graph.replay) as replay,
     ):
         code = run_training(config, stop=stop)

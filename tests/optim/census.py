@@ -178,14 +178,14 @@ class PlainLoop:
             return replace(self, **changes).train(gradients)[1]
 
         ignored = set()
-        unscheduled = moved & list_same(final, replay(schedule=lambda index: cosine(index) / (1 + index)))
+        unscheduled = moved & list_same(final, replay(schedule=lambda index: cosine(index) * (1 + 8 * index)))
         # A scheduler undoes a class's own changes of its rate.
         is_reset = list_same(replay(schedule=None), replay(schedule=lambda _: 1)) != final.keys()
         if unscheduled or is_reset:
             ignored.add("schedule")
         if moved and unscheduled == moved and (self.lr is None or moved <= list_same(final, replay(lr=self.lr / 2))):
             ignored.add("rate")
-        if moved and self.decay and list_same(final, replay(decay=2 * self.decay)) == final.keys():
+        if moved and self.decay and list_same(final, replay(decay=0.9)) == final.keys():
             ignored.add("decay")
         return ignored
 

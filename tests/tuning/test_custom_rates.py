@@ -48,6 +48,7 @@ def test_verdict_states_an_accepted_fixed_rate(lab, tmp_path, is_in_arm, is_adde
     assert f"It has rates that may not follow the schedule ({ACCEPT})" in describe(collect_results(study))
     assert ACCEPT in describe(collect_results(study, ["own", "base"]))
     assert lab.grow("runtime.seed=1,2,3")
+    assert lab.start(*arguments, f"--arm=own={HIDDEN}") == (2 if is_in_arm else 0)  # a shared override is kept
 
 
 @pytest.mark.slow
@@ -55,3 +56,4 @@ def test_arm_that_is_corrected_to_another_class_is_checked(lab):
     lab.best_rates["custom"] = 0.01
     assert lab.start("--arm=base=", "--arm=own=optim._target_=tests.optim.classes.ListsAdamW", "--no-speedup") == 0
     assert lab.tune(f"--arm=own={HIDDEN}", "run.code_change=restart") == 2
+    assert lab.grow(f"--arm=own={HIDDEN}", "run.code_change=restart", ACCEPT)
