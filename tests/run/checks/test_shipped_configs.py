@@ -76,4 +76,4 @@ def test_warmups_of_shipped_sweeps_are_accepted(tmp_path, monkeypatch):
     grids = [jobs for jobs in map(list_distinct_jobs, group_choices()["sweep"]) if len(jobs) > 1]
     assert grids
     for jobs in grids:
-        check_default_warmups(plan_jobs(jobs), [True] * len(jobs))
+        check_default_warmups([job.config for job in plan_jobs(jobs)], [True] * len(jobs), jobs)

@@ -181,7 +181,7 @@ def test_started_grid_continues_with_a_warning(micro, tmp_path, repeats_command)
     command = ["train", "-m", *micro, "training.batch_tokens=128,512"]
     assert main(command) == 2
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("llama_c4.launch.sweeps.sweep.check_default_warmups", lambda jobs, is_new: None)
+        patch.setattr("llama_c4.run.checks.new_runs.check_default_warmups", lambda *args: None)
         patch.setattr("llama_c4.launch.training.train_in_sweep", lambda *args: 75)
         assert main(command) == 75
     assert main(command if repeats_command else ["resume", str(tmp_path)]) == 0
