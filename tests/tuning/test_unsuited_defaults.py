@@ -85,7 +85,7 @@ def test_stored_arm_with_an_l2_penalty_continues_but_a_new_one_is_refused(lab):
     lab.best_rates["custom"] = 0.01
     arguments = ["--arm=base=", f"--arm=own={RMSPROP}", "--no-speedup"]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("llama_c4.run.checks.decay_trial.has_l2_penalty", lambda plan: False)
+        patch.setattr("llama_c4.tuning.arms.find_stronger_decay", lambda config, baseline: None)
         assert lab.start(*arguments) == 0
     assert lab.start(*arguments) == 0
     assert lab.grow("runtime.seed=1,2,3")

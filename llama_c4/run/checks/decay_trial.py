@@ -1,7 +1,7 @@
-"""Find out whether a custom optimizer's weight decay is an L2 penalty, before an arm of a study inherits it."""
+"""Measure how custom optimizers apply their weight decay, before an arm of a study inherits the baseline's."""
 
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 
 import torch
@@ -24,36 +24,64 @@ PENALTY_LR = 0.01
 PENALTY_DECAY = 0.1
 PENALTY_GRADIENT = 0.001
 """The gradients' scale. It is a tenth of the penalty's, so that a penalty decides the step."""
+MAX_STRENGTH_RATIO = 3
+"""One value suits two classes unless it shrinks the weights this many times as fast in one of them."""
 
 
-def find_l2_penalty(config: RunConfig) -> str | None:
-    """Return the path of a class that applies `optim.weight_decay` as an L2 penalty, or None."""
-    optim = select_worker(config.optim, 0)
-    model = build_model_without_storage(config)
-    for plan in plan_optimizers(optim, model, num_updates=build_run_plan(config).num_updates):
-        if isinstance(plan, CustomPlan) and has_l2_penalty(plan):
-            return plan.config.class_path
+@dataclass(frozen=True)
+class _Decay:
+    """The way a class applies its weight decay. The defaults describe the built-in optimizers.
+
+    Attributes:
+        is_penalty: It equals adding decay * weight to the gradient, an L2 penalty.
+        is_decoupled: It equals scaling the weights by 1 - rate * decay. For plain SGD, both hold.
+        strength: How much it shrinks the weights, relative to a decoupled decay.
+    """
+
+    is_penalty: bool = False
+    is_decoupled: bool = True
+    strength: float = 1.0
+
+    def exceeds(self, other: _Decay) -> bool:
+        """Check whether one value decays far more here. Two penalties never do, because they define one objective."""
+        if self.is_penalty and not self.is_decoupled:
+            return not other.is_penalty
+        # A class that scales the rate by a step size of its own seems weak in a short test, but is not in a run.
+        return self.strength > MAX_STRENGTH_RATIO * max(1.0, other.strength)
+
+
+def find_stronger_decay(config: RunConfig, baseline: RunConfig) -> str | None:
+    """Return the path of a class that applies `optim.weight_decay` far more strongly than a baseline does, or None."""
+    baseline_decays = [decay for _, decay in _measure_decays(baseline)] or [_Decay()]
+    for class_path, decay in _measure_decays(config):
+        if all(decay.exceeds(other) for other in baseline_decays):
+            return class_path
     return None
 
 
-def has_l2_penalty(plan: CustomPlan) -> bool:
-    """Check whether a class, with its arguments, applies `optim.weight_decay` as an L2 penalty in some group.
+def _measure_decays(config: RunConfig) -> list[tuple[str, _Decay]]:
+    """List the class and its decay for each group that has a custom class and gets `optim.weight_decay`.
 
-    It does if its decay equals adding decay * weight to the gradient, and differs from a decoupled decay. For plain
-    SGD the two are the same. A class that cannot step here passes, because `run_trial` explains its error.
+    A class that cannot step here is omitted, because `run_trial` explains its error.
     """
-    for group in plan.groups:
-        if not group.weight_decay or group.config.weight_decay is not None:
+    optim = select_worker(config.optim, 0)
+    model = build_model_without_storage(config)
+    decays = []
+    for plan in plan_optimizers(optim, model, num_updates=build_run_plan(config).num_updates):
+        if not isinstance(plan, CustomPlan):
             continue
-        for limit in (SMALL_SIZE, LARGE_SIZE):
-            with suppress(Exception):  # user code may raise anything, perhaps only for the small shapes
-                if _is_penalized(plan, group, StandIns(partial(min, limit))):
-                    return True
-                break
-    return False
+        for group in plan.groups:
+            if not group.weight_decay or group.config.weight_decay is not None:
+                continue
+            for limit in (SMALL_SIZE, LARGE_SIZE):
+                with suppress(Exception):  # user code may raise anything, perhaps only for the small shapes
+                    decay = _measure_decay(plan, group, StandIns(partial(min, limit)))
+                    decays.append((plan.config.class_path, decay))
+                    break
+    return decays
 
 
-def _is_penalized(plan: CustomPlan, group: Group, stand_ins: StandIns) -> bool:
+def _measure_decay(plan: CustomPlan, group: Group, stand_ins: StandIns) -> _Decay:
     """Compare a class's decay with both kinds of decay, on one tensor."""
 
     def train(decay: float, *, penalty: float = 0.0, shrinkage: float = 0.0) -> Tensor:
@@ -70,11 +98,18 @@ def _is_penalized(plan: CustomPlan, group: Group, stand_ins: StandIns) -> bool:
             optimizer, (weight,) = stand_ins.build(test_plan)
             return _train_with_manual_decay(optimizer, weight, penalty, shrinkage)
 
+    shrinkage = PENALTY_LR * PENALTY_DECAY
+    plain = train(0.0)
     decayed = train(PENALTY_DECAY)
-    effect = torch.dist(decayed, train(0.0))
+    effect = torch.dist(decayed, plain)
     distance_to_penalized = torch.dist(decayed, train(0.0, penalty=PENALTY_DECAY))
-    distance_to_decoupled = torch.dist(decayed, train(0.0, shrinkage=PENALTY_LR * PENALTY_DECAY))
-    return bool(distance_to_penalized < 0.01 * effect and distance_to_decoupled > 0.1 * effect)
+    distance_to_decoupled = torch.dist(decayed, train(0.0, shrinkage=shrinkage))
+    lost_fraction = ((plain - decayed) * plain).sum() / plain.square().sum()
+    return _Decay(
+        is_penalty=bool(distance_to_penalized < 0.01 * effect),
+        is_decoupled=bool(distance_to_decoupled <= 0.1 * effect),
+        strength=float(lost_fraction) / (NUM_UPDATES * shrinkage),
+    )
 
 
 def _train_with_manual_decay(
