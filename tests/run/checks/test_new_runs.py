@@ -50,7 +50,7 @@ def unscheduled(micro):
 def as_earlier_release():
     with pytest.MonkeyPatch.context() as patch:
         for module in ("run.train", "launch.sweeps.sweep", "launch.campaign.commands"):
-            patch.setattr(f"llama_c4.{module}.check_new_runs", lambda *args: None)
+            patch.setattr(f"llama_c4.{module}.check_new_runs", lambda *args, **kwargs: None)
         yield
 
 

@@ -12,6 +12,7 @@ from llama_c4.run.checks.new_runs import check_new_runs
 from llama_c4.run.compose import compose_config
 from llama_c4.runtime.seeding import get_rng_state
 from tests.end_to_end.runs import assert_same
+from tests.launch.lab_files import write_config
 from tests.micro_run import SHAPE
 
 BUDGET = ["data=markov", "training.batch_tokens=32", "training.micro_batch_size=2", "training.total_updates=30"]
@@ -110,6 +111,14 @@ def test_correct_use_passes(use, warning, monkeypatch):
     monkeypatch.setattr("llama_c4.run.checks.new_runs.warn_once", warnings.append)
     check(use)
     assert warning in "\n".join(warnings) if warning else not warnings
+
+
+@pytest.mark.slow
+def test_rate_in_a_file_of_the_user_counts_as_written(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_config("experiment/rate", "# @package _global_\noptim: {lr: 0.1}\n")
+    with pytest.raises(ConfigError, match=r"^optim\.lr=0\.1 has no effect"):
+        check("Relative --config-dir=lab experiment=rate")
 
 
 def test_stored_run_is_not_refused():
