@@ -119,5 +119,5 @@ def test_schema_has_no_default_values() -> None:
     optional -= get_fields(LlamaConfig).keys()  # `build_llama_config` reads no YAML; a test compares their defaults
     optional -= {"local_steps", "outer", "rule", "timeout_minutes", "sync_every", "ignore_hf_fields"}
     optional -= {"param_roles", "param_roles_version", "is_decay_unset", "debug", "choices", "overrides"}
-    optional -= {"interpolated", "overruled"}
+    optional -= {"interpolated", "overruled", "accept_unscheduled"}
     assert optional == {"tensorboard", "code_change", "groups", "aux_losses", "callbacks", *counted}

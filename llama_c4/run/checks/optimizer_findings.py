@@ -165,7 +165,7 @@ def _list_decays(plan: CustomPlan) -> dict[str, tuple[float, list[ParameterInfo]
 
 def _list_rates(plan: CustomPlan) -> dict[tuple[str, float], list[ParameterInfo]]:
     """Map the key and value of each rate, and of each ratio of rates, to its parameters."""
-    rates = defaultdict(list)
+    rates: dict[tuple[str, float], list[ParameterInfo]] = defaultdict(list)
     for group in plan.groups:
         if group.config.lr is None:
             rates[LR_KEY, require_scalar(plan.optim.lr)] += group.members
@@ -269,7 +269,7 @@ class _Examination:
     def _check_decays(self) -> None:
         # Keys with one value change together, because a class may apply the value of any of them to all tensors.
         keys_by_value = defaultdict(list)
-        infos_by_value = defaultdict(list)
+        infos_by_value: dict[float, list[ParameterInfo]] = defaultdict(list)
         for key, (value, infos) in _list_decays(self._plan).items():
             keys_by_value[value].append(key)
             infos_by_value[value] += infos
