@@ -291,11 +291,12 @@ def main():
     """Print each use and a table of the counts. Return 1 if a use is wrong or falsely refused."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("libraries", nargs="*", default=LIBRARIES, help="modules with optimizer classes")
+    libraries = parser.parse_args().libraries
     logging.disable(logging.WARNING)
     torch.set_num_threads(1)
 
     counts = {}
-    for library in parser.parse_args().libraries:
+    for library in libraries:
         results = take_census(library)
         for result in results:
             print(*result, sep=": ", flush=True)
