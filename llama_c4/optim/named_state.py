@@ -22,9 +22,9 @@ from llama_c4.log import get_logger, log_once
 from llama_c4.optim.custom.state import UnsupportedState, build_codec, build_custom_state, load_custom_state
 from llama_c4.optim.optimizer import (
     ADAMW,
+    CONSTANT_LR,
     LR_FACTOR,
     RULE_KEYS,
-    SCHEDULED_LR,
     CombinedOptimizer,
     get_rule,
     list_members,
@@ -139,7 +139,7 @@ def _load_custom(optimizer: torch.optim.Optimizer, model: nn.Module, saved: dict
     _load_by_name(optimizer, model, saved)
     for group in optimizer.param_groups:
         group[LR_FACTOR] = 1.0  # runs in the older format train all groups with one learning rate
-        group.pop(SCHEDULED_LR, None)
+        group.pop(CONSTANT_LR, None)
 
 
 def _check_parameters(
@@ -235,8 +235,8 @@ def _list_changed_options(
         for optimizer in members:
             for index, group in enumerate(optimizer.param_groups):
                 yield optimizer, index, LR_FACTOR, group.get(LR_FACTOR, 1.0)
-                if name in ("lr", "lr_ratio") and SCHEDULED_LR in group:  # a constant schedule starts again
-                    yield optimizer, index, SCHEDULED_LR, None
+                if name in ("lr", "lr_ratio") and CONSTANT_LR in group:  # a constant schedule starts again
+                    yield optimizer, index, CONSTANT_LR, None
                 if name in group:
                     is_found = True
                     yield optimizer, index, name, group[name]

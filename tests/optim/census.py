@@ -225,7 +225,7 @@ def judge(overrides, loop, ignored=()):
         is_right = names_cause or loop is None or not loop.can_resume()
         return "rightly refused" if is_right else "falsely refused", str(error)
     except Exception as error:
-        return "wrong" if loop else "rightly refused", f"fails in training: {error!r}"
+        return "wrong", f"fails in training: {error!r}"
     if ignored:
         return "wrong", f"trains, but ignores {sorted(ignored)}"
 

@@ -276,6 +276,26 @@ class RejectsRate(Relative):
         super().__init__(params, lr)
 
 
+class LimitsRate(Base):
+    def __init__(self, params: Any, lr: float | None = None) -> None:
+        if lr is not None and lr > 0.1:
+            raise ValueError("the rate must be at most 0.1")
+        super().__init__(params, lr or 0.001)
+
+
+class PublishesRate(Base):
+    """Keeps a group option with the name that schedule-free's classes use."""
+
+    def __init__(self, params: Any, lr: float) -> None:
+        super().__init__(params, lr)
+        for group in self.param_groups:
+            group["scheduled_lr"] = 0.0
+
+    def direction(self, p: torch.Tensor, group: dict[str, Any]) -> Any:
+        group["scheduled_lr"] = max(group["scheduled_lr"], group["lr"])
+        return p.grad
+
+
 class MultipliesOwnRate(Relative):
     """Multiplies a growing step size by its rate, as Prodigy and DoG do."""
 

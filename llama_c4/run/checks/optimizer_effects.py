@@ -16,7 +16,7 @@ from torch import Tensor
 from llama_c4.config.instantiate import translate_user_errors
 from llama_c4.config.param_groups import get_reference_lr
 from llama_c4.optim.custom.plan import CustomPlan
-from llama_c4.optim.optimizer import SCHEDULED_LR, needs_closure, set_lr, step_optimizer
+from llama_c4.optim.optimizer import CONSTANT_LR, needs_closure, set_lr, step_optimizer
 from llama_c4.optim.roles import ParameterInfo
 from llama_c4.run.checks.stand_ins import LARGE_SIZE, NUM_UPDATES, StandIns, shrink_dimensions
 from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS
@@ -163,7 +163,7 @@ class EffectTest:
         for update in count(1):
             if change.resets_lr:
                 for group in optimizer.param_groups:
-                    group.pop(SCHEDULED_LR, None)
+                    group.pop(CONSTANT_LR, None)
             exponent = 0 if update == 1 else (-1) ** update
             set_lr(optimizer, peak_lr * change.lr_swing**exponent)
             lrs = [group["lr"] for group in optimizer.param_groups]

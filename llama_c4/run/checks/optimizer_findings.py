@@ -6,6 +6,7 @@ Imports torch only for a run with such an optimizer.
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
@@ -98,12 +99,14 @@ def examine_run(config: RunConfig, folder: Path) -> Findings:
         return Findings()
     try:
         with scratch_job(find_active_job(folder)):
-            return _examine(config)
+            if dist.is_initialized():
+                return _examine(config)
+            with suppress(ConfigError):
+                return _examine(config)
+            with single_rank_group():  # the class may need one, and a sweep is checked before it has ranks
+                return _examine(config)
     except ConfigError as error:
-        if dist.is_initialized():
-            return Findings(errors=list(error.messages))
-    with single_rank_group():  # the class may need one, and a sweep is checked before it has ranks
-        return examine_run(config, folder)
+        return Findings(errors=list(error.messages))
 
 
 def _examine(config: RunConfig) -> Findings:
@@ -212,8 +215,8 @@ class _Examination:
         subject = self._plan.subject
         uses_rates = False
         for (key, value), infos in _list_rates(self._plan).items():
-            lower = Change({key: value / LR_RATIO or TEST_LR})
-            higher = Change({key: value * LR_RATIO or TEST_LR})
+            lower = Change({key: value / LR_RATIO if value else TEST_LR})
+            higher = Change({key: value * LR_RATIO if value else TEST_LR})
             effect = self._test.measure(lower, infos, NUM_QUICK_UPDATES)
             if not effect.reached:
                 effect = self._test.measure(higher, infos)

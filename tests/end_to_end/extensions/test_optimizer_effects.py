@@ -7,8 +7,10 @@ import torch
 
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
+from llama_c4.config.errors import ConfigError
 from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.stored import load_config
+from llama_c4.launch.sweeps.sweep import read_sweep
 from llama_c4.run.checks.optimizer_findings import Findings
 from llama_c4.run.compose import compose_config
 from llama_c4.run.train import run_training
@@ -88,6 +90,30 @@ def test_callback_and_measurements_treat_a_tensor_rate_like_a_number(micro, tmp_
     train_with_stop([*overrides, *select("TensorRate")], runs / "resumed")
     torch.testing.assert_close(read_weights(runs / "resumed"), read_weights(runs / "micro"), rtol=0, atol=1e-7)
     assert [row.get("lr") for row in records(runs / "resumed")] == [row.get("lr") for row in records(runs / "micro")]
+
+
+class Watches:
+    def on_train_start(self, run):
+        pass
+
+    def on_update_end(self, run):
+        run.log({"next_lr": run.optimizer.param_groups[0]["lr"]})
+
+
+def test_observer_does_not_change_an_adapted_rate(micro, tmp_path):
+    overrides = [*micro, *BUDGET, *CONSTANT, *select("AdaptsLrWithoutState")]
+    assert train_main(overrides) == 0
+    train_with_stop([*overrides, f"+callbacks.watch._target_={__name__}.Watches"], tmp_path / "runs/resumed")
+    assert_same(read_weights(tmp_path / "runs/resumed"), read_weights(tmp_path / "runs/micro"))
+
+
+@pytest.mark.parametrize("restart", ["run.code_change=restart", "run.on_finished=restart"])
+def test_submitted_sweep_is_checked_again_only_if_it_restarts(restart, micro, tmp_path, monkeypatch):
+    overrides = [*micro, *select("HidesAdamW"), "hydra/launcher=local"]
+    monkeypatch.setattr("llama_c4.launch.sweeps.sweep.locate_sweep_folder", lambda *_, **__: tmp_path)
+    assert read_sweep(overrides).jobs
+    with pytest.raises(ConfigError, match="does not apply the schedule"):
+        read_sweep([*overrides, restart])
 
 
 def test_refusal_ends_both_ranks_and_writes_nothing(micro, warm, tmp_path):

@@ -10,6 +10,7 @@ from llama_c4.optim.named_state import build_named_optimizer_state, keep_changed
 from llama_c4.optim.optimizer import set_lr, step_optimizer
 from llama_c4.run.build import build_run_model
 from llama_c4.run.checks.estimate import build_run_plan
+from llama_c4.trainer.callbacks.rates import CallbackRates
 from tests.optim import classes
 from tests.optim.survey import compose_toy, make_batch, train
 from tests.tiny_llama import tiny_llama
@@ -103,6 +104,22 @@ def test_branch_adapts_its_new_rate():
     with keep_changed_settings([branch], {"optim.lr": "changed"}):
         load_optimizer_state(branch, model, build_named_optimizer_state(parent, model))
     assert take_steps(branch, 0.5, 2) == 0.5 * 0.9 * 0.9
+
+
+def test_rates_that_an_observer_is_shown_keep_an_adapted_rate():
+    optimizer = build(compose("AdaptsLrWithoutState", *CONSTANT), tiny_llama())
+    rates = CallbackRates(optimizer, LR, lambda: LR)
+    for _ in range(2):
+        rates.show_next()
+        adapted_lr = take_steps(optimizer, LR, 1)
+    assert adapted_lr == LR * 0.9 * 0.9
+
+
+def test_branch_sets_its_rate_after_an_observer_has_been_shown_the_parents_next():
+    optimizer = build(compose("Base", *CONSTANT), tiny_llama())
+    take_steps(optimizer, LR, 1)
+    CallbackRates(optimizer, LR, lambda: LR / 2).show_next()
+    assert take_steps(optimizer, LR, 1) == LR
 
 
 def test_groups_that_share_a_rate_tensor_get_their_own_factors():

@@ -177,6 +177,26 @@ def test_the_fix_for_an_ignored_decay_is_accepted(base, plan, capsys):
     assert plan(base, [*shared, fix], CLIPS) == 0, capsys.readouterr().err[-600:]
 
 
+@pytest.mark.parametrize("plan", PLANS)
+@pytest.mark.parametrize(
+    ("use", "mistake", "fix"),
+    [
+        ("flatten", "optim.groups.norm.lr=0.5", ""),
+        ("flatten optim.weight_decay=0.1", "optim.groups.norm.weight_decay=0", "optim.groups.norm.weight_decay=0.1"),
+    ],
+)
+def test_group_setting_that_a_class_ignores_can_be_removed_or_replaced(base, plan, use, mistake, fix, capsys):
+    shared = f"{OWN}.{use}".split()
+    assert plan(base, [*shared, mistake], CLIPS) == 2
+    assert plan(base, [*shared, *fix.split()], CLIPS) == 0, capsys.readouterr().err[-600:]
+
+
+@pytest.mark.parametrize("plan", [plan_sweep, plan_stages, plan_arms])
+@pytest.mark.parametrize("setting", ["optim.lr=0.1", "lr_schedule=wsd"])
+def test_only_a_study_accepts_a_rate_for_a_class_without_one(base, plan, setting):
+    assert plan(base, [*f"{OWN}.Relative".split(), setting], CLIPS) == (0 if plan is plan_arms else 2)
+
+
 def plan_sizes(base, shared, variants):
     sizes = ",".join(split_override(variant).value for variant in variants)
     return main(["tune", *base, *shared, f"model={sizes}", "--folder", "study", "--dry-run"])
