@@ -386,6 +386,40 @@ class ClipsAndHidesAdamW(HidesAdamW):
         super().step()
 
 
+class HidesSlowAdamW(HidesAdamW):
+    """Its inner AdamW steps only in every sixteenth update."""
+
+    count = 0
+
+    def step(self, closure: None = None) -> None:  # type: ignore[override]
+        self.count += 1
+        if self.count % 16:
+            self.inner.zero_grad()
+        super().step()
+
+
+class HidesKeptGradients(HidesAdamW):
+    """Clears its inner AdamW's gradients only in every second update."""
+
+    count = 0
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        super().zero_grad(set_to_none)
+        self.count += 1
+        if self.count % 2 == 0:
+            self.inner.zero_grad()
+
+
+class NeverClears(Base):
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        pass
+
+
+class ClearsInPlace(Base):
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        super().zero_grad(set_to_none=False)
+
+
 class FloatRate(torch.optim.Optimizer):
     """Heavy ball, whose rate may be a number or a tensor."""
 
@@ -455,7 +489,11 @@ class QuantizesState(TensorRate):
 
 
 class KeepsSparseState(FloatRate):
-    """Only a large tensor gets a state that no checkpoint can hold."""
+    """Only a large tensor gets a state that no checkpoint can hold. It needs hidden matrices, as wrappers do."""
+
+    def __init__(self, params: Any, lr: float) -> None:
+        assert any("layers" in name for name in params[0]["param_names"])
+        super().__init__(params, lr)
 
     def pack(self, momentum: torch.Tensor) -> torch.Tensor:
         if momentum.numel() >= 4096:

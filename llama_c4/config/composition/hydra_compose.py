@@ -261,7 +261,8 @@ def _replace_with_saved(defaults: MergedDefaults, path: Path, _changed_ns: int) 
     config = defaults.copy()
     saved = load_config(path)
     tree = asdict(saved)
-    tree["run"] = defaults.settings["run"] | {"output_dir": saved.run.output_dir}
+    kept_run_settings = {key: tree["run"][key] for key in ("output_dir", "accept_unscheduled")}
+    tree["run"] = defaults.settings["run"] | kept_run_settings
     tree["training"] |= {"extend": False, "stop_after_minutes": None}
     for name, section in tree.items():
         config[name] = escape_interpolations(section)  # the file may come from someone else

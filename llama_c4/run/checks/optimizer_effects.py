@@ -4,6 +4,7 @@ The stand-ins are trained twice on the same gradients, and only one setting diff
 exactly the same weights, the setting does not reach it. A frozen tensor does not move, so it proves nothing.
 """
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -25,6 +26,8 @@ NUM_QUICK_UPDATES = 3
 """Most settings show their effect by then, which ends a test."""
 MAX_DELAY = 1024
 """A setting may start to act after this many updates, as after a class's own warm-up."""
+MAX_START = 128
+"""A tensor counts as frozen if it rests for this many updates. A class may accumulate gradients, or warm up slowly."""
 MIN_MOVEMENT = 1e-4
 """If a tensor moves by less than this fraction of its norm, rounding may hide an effect."""
 
@@ -49,10 +52,11 @@ class Change:
 
 
 class Effect(NamedTuple):
-    """The parameters that a change has reached, and those that it has missed although they move."""
+    """The parameters that a change has reached, those that it has missed although they move, and those at rest."""
 
-    reached: list[ParameterInfo]
-    missed: list[ParameterInfo]
+    reached: Sequence[ParameterInfo] = ()
+    missed: Sequence[ParameterInfo] = ()
+    resting: Sequence[ParameterInfo] = ()
 
 
 class EffectTest:
@@ -81,21 +85,18 @@ class EffectTest:
                     if number == len(attempts):
                         raise
 
-        self._moved = set()
-        for name, initial in self._reference[0].items():
-            if torch.dist(self._reference[-1][name], initial) > MIN_MOVEMENT * initial.norm():
-                self._moved.add(name)
-
     def _train_reference(self) -> None:
         self._reference: list[Weights] = []  # after 0 to NUM_UPDATES updates
         self._writes_lr = False
+        self._kept_counts: Counter[str] = Counter()  # the updates after which a parameter still had a gradient
         with self._stand_ins.isolate():
             for weights, has_changed_lr in islice(self._train(Change()), 1 + NUM_UPDATES):
                 self._reference.append(_copy_weights(weights))
                 self._writes_lr = self._writes_lr or has_changed_lr
+                self._kept_counts.update(name for name, p in weights.items() if p.grad is not None and p.grad.any())
 
     def measure(self, change: Change, infos: Sequence[ParameterInfo], length: int = NUM_UPDATES) -> Effect:
-        """Find the effect of a change on some parameters. If the class rejects the change, both lists are empty."""
+        """Find the effect of a change on some parameters. If the class rejects the change, the result is empty."""
         same = list(infos)
         try:
             with self._stand_ins.isolate():
@@ -105,34 +106,47 @@ class EffectTest:
                     if not same or update == length:
                         break
         except Exception:  # user code may raise anything
-            return Effect([], [])
-        reached = [info for info in infos if info not in same]
-        missed = [info for info in same if info.name in self._moved]
-        return Effect(reached, missed)
+            return Effect()
+        return _classify(infos, same, self._reference[0], self._reference[-1])
 
-    def measure_later(self, change: Change, missed: Sequence[ParameterInfo]) -> Effect:
-        """Repeat a test for the run's length or `MAX_DELAY`, with one tensor of each kind, which keeps it cheap."""
+    def measure_later(self, change: Change, infos: Sequence[ParameterInfo], limit: int = MAX_DELAY) -> Effect:
+        """Repeat a test for the run's length or `limit` updates, with one tensor of each kind, which keeps it cheap."""
         samples = {}
         for index, group in enumerate(self._plan.groups):
             for info in group.members:
-                samples[index, info.role, info in missed] = info
+                samples[index, info.role, info in infos] = info
         names = {info.name for info in samples.values()}
-        tested = [info for info in missed if info.name in names]
+        tested = [info for info in infos if info.name in names]
+        length = min(self._plan.num_updates or limit, limit)
 
-        length = min(self._plan.num_updates or MAX_DELAY, MAX_DELAY)
-
-        def train(change: Change) -> Weights:
+        def train(change: Change) -> tuple[Weights, Weights]:
             with self._stand_ins.isolate():
-                weights, _ = next(islice(self._train(change, names), length, None))
-            return weights
+                updates = self._train(change, names)
+                weights, _ = next(updates)
+                initial = _copy_weights(weights)
+                for _ in range(length):
+                    next(updates)
+            return initial, weights
 
         try:
-            reference = train(Change())
-            changed = train(change)
+            initial, reference = train(Change())
+            _, changed = train(change)
         except Exception:  # the class may need all tensors, so the short test decides
-            return Effect([], tested)
+            return _classify(tested, tested, self._reference[0], self._reference[-1])
         same = [info for info in tested if _is_same(reference, changed, info)]
-        return Effect([info for info in tested if info not in same], same)
+        return _classify(tested, same, initial, reference)
+
+    def list_kept_gradients(self) -> list[ParameterInfo]:
+        """List the parameters whose gradients survive `zero_grad`, unless the class leaves clearing them to the run."""
+        infos = [info for group in self._plan.groups for info in group.members]
+        kept = [info for info in infos if self._kept_counts[info.name]]
+        if not kept:
+            return []
+        with self._stand_ins.isolate():
+            optimizer, parameters = self._stand_ins.build(self._plan)
+        listed = {p for group in optimizer.param_groups for p in group["params"]}
+        unlisted = {info for info, p in zip(infos, parameters, strict=True) if p not in listed}
+        return [info for info in kept if info not in unlisted or self._kept_counts[info.name] < NUM_UPDATES]
 
     def adapts_lr(self) -> bool:
         """Check whether the class changes `group["lr"]` for its later steps."""
@@ -188,6 +202,21 @@ def _replay_gradients(parameters: Weights, initial: Weights, update: int, loss: 
         p.grad = 0.1 * (noise + initial[name])
         terms.append((p.grad * (p.detach() - initial[name])).sum())
     return 10 + torch.stack(terms).sum()  # some step sizes need a positive loss
+
+
+def _classify(
+    infos: Sequence[ParameterInfo], same: Sequence[ParameterInfo], initial: Weights, final: Weights
+) -> Effect:
+    """Divide the parameters that have stayed the `same` by their movement in the reference run."""
+    missed = []
+    resting = []
+    for info in same:
+        distance = torch.dist(final[info.name], initial[info.name])
+        if distance > MIN_MOVEMENT * initial[info.name].norm():
+            missed.append(info)
+        else:
+            resting.append(info)
+    return Effect([info for info in infos if info not in same], missed, resting)
 
 
 def _copy_weights(parameters: Weights) -> Weights:

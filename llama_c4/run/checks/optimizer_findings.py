@@ -29,7 +29,7 @@ lazy from llama_c4.optim.build import plan_optimizers
 lazy from llama_c4.optim.custom.plan import CustomPlan
 lazy from llama_c4.optim.roles import ParameterInfo, summarize_names
 lazy from llama_c4.run.checks.optimizer import build_model_without_storage, single_rank_group
-lazy from llama_c4.run.checks.optimizer_effects import NUM_QUICK_UPDATES, Change, Effect, EffectTest
+lazy from llama_c4.run.checks.optimizer_effects import MAX_START, NUM_QUICK_UPDATES, Change, Effect, EffectTest
 lazy from llama_c4.run.checks.optimizer_trial import check_large_state
 
 LR_KEY = "optim.lr"
@@ -194,6 +194,7 @@ class _Examination:
         self._check_schedule(uses_rates=uses_rates)
         self._check_adapted_rates()
         self._check_decays()
+        self._check_kept_gradients()
         return self._findings
 
     @cached_property
@@ -211,7 +212,7 @@ class _Examination:
         return "any of its parameters" if len(infos) == len(self._infos) else summarize_names(infos, limit=4)
 
     def _check_rates(self) -> bool:
-        """Record the rates that reach no parameter, and return whether any rate reaches one."""
+        """Record the rates that reach no parameter, and return whether the class may use any other."""
         subject = self._plan.subject
         uses_rates = False
         for (key, value), infos in _list_rates(self._plan).items():
@@ -224,7 +225,7 @@ class _Examination:
                 effect = self._test.measure_later(higher, effect.missed)
 
             if not _reaches_none(effect):
-                uses_rates = uses_rates or bool(effect.reached)
+                uses_rates = True
             elif key == LR_KEY:
                 self._findings.ignored[key] = f"{subject} takes the same steps at any optim.lr"
             else:
@@ -239,7 +240,11 @@ class _Examination:
         subject = self._plan.subject
         change = Change(lr_swing=LR_RATIO)
         effect = self._test.measure(change, self._infos)
-        if not effect.missed or not self._has_varying_schedule:
+        if not (effect.missed or effect.resting) or not self._has_varying_schedule:
+            return
+        if not effect.missed:  # these tensors may start to move later
+            effect = effect._replace(missed=self._test.measure_later(change, effect.resting, MAX_START).missed)
+        if not effect.missed:
             return
 
         if not uses_rates and not effect.reached:
@@ -268,6 +273,13 @@ class _Examination:
             self._findings.errors.append(f"{problem}, but the schedule resets it. {fix}. Or train {_NO_SCHEDULE_HINT}")
         elif any(callback.affects_training for callback in self._config.callbacks.values()):
             self._findings.errors.append(f"{problem}, but a run resets it if a callback affects training. {fix}.")
+
+    def _check_kept_gradients(self) -> None:
+        if kept := self._test.list_kept_gradients():
+            self._findings.errors.append(
+                f"{self._plan.subject} keeps gradients in p.grad after zero_grad(), for {self._describe(kept)}. But a "
+                "run sums and rescales each update's gradient there. Accumulate them in the optimizer's state instead."
+            )
 
     def _check_decays(self) -> None:
         # Keys with one value change together, because a class may apply the value of any of them to all tensors.

@@ -144,3 +144,4 @@ def test_accepted_run_is_marked_and_can_be_repeated(micro, tmp_path, capsys):
     assert f"rates that may not follow the schedule ({ACCEPT})" in " ".join(capsys.readouterr().out.split())
     folder = next((tmp_path / "runs").glob("*/result.json")).parent
     assert ACCEPT in to_overrides(load_config(folder))
+    assert compose_config([f"--config-path={folder}", "runtime.seed=7"]).run.accept_unscheduled

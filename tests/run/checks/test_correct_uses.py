@@ -65,6 +65,8 @@ CORRECT_USES = {
     "Prodigy": (f"{SMALL} optim._target_=pytorch_optimizer.Prodigy optim.lr=1 optim.weight_decay=0.1", *CLIPS),
     "step size of its own, like DoG": (f"{OWN}.MultipliesOwnRate optim.lr=1", *CLIPS),
     "relative steps": (f"{SMALL} optim._target_=transformers.optimization.Adafactor", *CLIPS),
+    "gradients that are set to zero": (f"{OWN}.ClearsInPlace", *CLIPS),
+    "gradients that the run clears": (f"{OWN}.HidesAdamW {CONSTANT}", *CLIPS),
     "frozen group": (f"{OWN}.ListsAdamW optim.groups.norm.lr=0", *CLIPS),
     "steps with a floor": (f"{SMALL} optim._target_=pytorch_optimizer.AdaGO optim.lr=0.001", *CLIPS),
     "Rprop without a schedule": (f"{SMALL} optim._target_=torch.optim.Rprop {CONSTANT}", *CLIPS),

@@ -48,6 +48,9 @@ def slow(*values):
         ("IgnoresDecay optim.weight_decay=0.1", r"^optim\.weight_decay=0\.1 has no effect.*optim\.weight_decay=0\.$"),
         ("AdaptsLrWithoutState", r"adapts group.*the schedule resets it"),
         ("LimitsRate optim.lr=0.5", r"at most 0\.1"),
+        ("HidesSlowAdamW", r"schedule to embedding\.weight"),
+        ("NeverClears", r"keeps gradients in p\.grad"),
+        slow(f"HidesKeptGradients {CONSTANT}", r"keeps gradients in p\.grad.* embedding\.weight"),
         slow("HidesAdamW optim.weight_decay=0.1", r"schedule to embedding\.weight"),
         slow("HidesAdamW lr_schedule=constant", r"schedule to embedding\.weight"),  # it has a warm-up
         slow("torch.optim.Rprop", r"schedule to any of its parameters"),
@@ -86,6 +89,7 @@ def test_setting_that_the_class_does_not_apply_is_refused(use, pattern):
         ("HidesAdamW run.accept_unscheduled=true", "schedule to embedding.weight"),
         ("Relative", "the same steps at any optim.lr"),
         ("PublishesRate", None),
+        slow("ClearsInPlace", None),
         slow("RejectsRate", "the same steps with any schedule"),
         slow(f"Relative {CONSTANT}", "the same steps at any optim.lr"),
         slow(f"Relative optim.lr=0.1 lr_schedule=wsd {REST}", "the same steps at any optim.lr"),
