@@ -274,7 +274,8 @@ def close(shard, name):
     if name.startswith("train"):
         if left == 0:
             print("waits", flush=True)
-            time.sleep(3600)
+            while True:  # a signal that arrives just before a sleep does not end it
+                time.sleep(0.01)
         left -= 1
     return true_close(shard, name)
 shards._OpenShard.close = close
