@@ -269,6 +269,11 @@ class Relative(torch.optim.Optimizer):
                 p.sub_(p.grad.sign(), alpha=self.step_size(group["lr"]))
 
 
+class StartsLate(Relative):
+    def step_size(self, lr: float) -> float:
+        return 0.01 if self.count > 15 else 0.0
+
+
 class RejectsRate(Relative):
     def __init__(self, params: Any, lr: float | None = None) -> None:
         if lr is not None:

@@ -34,7 +34,7 @@ def config():
         (NORMS | {"dynamics.line": 1, "dynamics.probe_sequences": 8}, NORMS, []),
         (NORMS, {"dynamics.on_event": ("norms",)}, []),
         ({}, {"evaluation.forward_tolerance": 0.5}, []),
-        ({"dynamics.line": 1}, {"dynamics.line": 1, "dynamics.probe_batch_size": 3}, []),
+        ({"dynamics.line": 1}, {"dynamics.line": 1, "dynamics.probe_batch_size": 3}, ["dynamics.probe_batch_size"]),
         (SAMPLE | {"evaluation.sample_blocks": 4}, {}, []),
         ({}, {"evaluation.full_at_end": False, "logging.log_every": 100}, []),
         ({"evaluation.samples": 0}, {"evaluation.batch_size": 2, "logging.tensorboard": True}, []),

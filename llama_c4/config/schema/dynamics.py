@@ -77,7 +77,7 @@ class DynamicsConfig:
     """Size of the probe set (the fixed data on which dynamics are measured), in sequences spread evenly over the run's
     training data.
     """
-    probe_batch_size: int = observation(gt=0, tags={"incidental"})
+    probe_batch_size: int = observation(gt=0)
     """Sequences per batch of the probe set."""
     hessian: HessianForm = observation(before="exact")
     """Method for Hessian-vector products (HVPs): exact (double backward), or finite differences of gradients if the

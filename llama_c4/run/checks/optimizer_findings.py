@@ -211,6 +211,14 @@ class _Examination:
     def _describe(self, infos: Sequence[ParameterInfo]) -> str:
         return "any of its parameters" if len(infos) == len(self._infos) else summarize_names(infos, limit=4)
 
+    def _add_late_misses(self, change: Change, effect: Effect) -> Effect:
+        """If a change has missed no moving tensor, test the resting ones for longer, because they may start later."""
+        if effect.missed or not effect.resting:
+            return effect
+        samples = self._test.measure_later(change, effect.resting, MAX_START).missed
+        roles = {info.role for info in samples}
+        return effect._replace(missed=[info for info in effect.resting if info.role in roles])
+
     def _check_rates(self) -> bool:
         """Record the rates that reach no parameter, and return whether the class may use any other."""
         subject = self._plan.subject
@@ -221,6 +229,8 @@ class _Examination:
             effect = self._test.measure(lower, infos, NUM_QUICK_UPDATES)
             if not effect.reached:
                 effect = self._test.measure(higher, infos)
+            if not effect.reached:
+                effect = self._add_late_misses(higher, effect)
             if _reaches_none(effect) and self._is_written(key):
                 effect = self._test.measure_later(higher, effect.missed)
 
@@ -242,8 +252,7 @@ class _Examination:
         effect = self._test.measure(change, self._infos)
         if not (effect.missed or effect.resting) or not self._has_varying_schedule:
             return
-        if not effect.missed:  # these tensors may start to move later
-            effect = effect._replace(missed=self._test.measure_later(change, effect.resting, MAX_START).missed)
+        effect = self._add_late_misses(change, effect)
         if not effect.missed:
             return
 

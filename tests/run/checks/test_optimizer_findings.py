@@ -59,6 +59,7 @@ def slow(*values):
         slow(f"AdaptsLrWithoutState {CONSTANT} {CALLBACK}", r"adapts group.*callback"),
         slow("Relative lr_schedule=wsd", r"^lr_schedule\.name=wsd has no effect"),
         slow("Relative lr_schedule.warmup_steps=3", r"^lr_schedule\.warmup_steps=3 has no effect"),
+        slow(f"StartsLate optim.lr=0.1 {CONSTANT}", r"^optim\.lr=0\.1 has no effect"),
         slow("RejectsRate optim.lr=0.1", r"^optim\.lr=0\.1 has no effect"),
         slow(f"Relative optim.lr=0.1 {REST} optim.groups.rest.lr=0.01", r"^optim\.lr=0\.1 has no effect"),
         slow("flatten_with_fixed_lr optim.lr=0.01", r"^optim\.lr=0\.01 has no effect"),
