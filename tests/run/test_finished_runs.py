@@ -33,7 +33,7 @@ def config():
         (GRADIENTS, GRADIENTS | {"dynamics.files_without": ("norm",)}, []),
         (NORMS | {"dynamics.line": 1, "dynamics.probe_sequences": 8}, NORMS, []),
         (NORMS, {"dynamics.on_event": ("norms",)}, []),
-        ({}, {"evaluation.forward_tolerance": 0.5}, []),
+        ({}, {"evaluation.forward_tolerance": 0.5}, ["evaluation.forward_tolerance"]),
         ({"dynamics.line": 1}, {"dynamics.line": 1, "dynamics.probe_batch_size": 3}, ["dynamics.probe_batch_size"]),
         (SAMPLE | {"evaluation.sample_blocks": 4}, {}, []),
         ({}, {"evaluation.full_at_end": False, "logging.log_every": 100}, []),
