@@ -391,6 +391,16 @@ class ClipsAndHidesAdamW(HidesAdamW):
         super().step()
 
 
+class LimitsRateAndHidesAdamW(HidesAdamW):
+    def step(self, closure: None = None) -> None:  # type: ignore[override]
+        assert self.param_groups[0]["lr"] <= self.defaults["lr"], "the rate is above its peak"
+        super().step()
+
+
+class LimitsRateAndListsAdamW(LimitsRateAndHidesAdamW, ListsAdamW):
+    pass
+
+
 class HidesSlowAdamW(HidesAdamW):
     """Its inner AdamW steps only in every sixteenth update."""
 

@@ -4,6 +4,7 @@ The stand-ins are trained twice on the same gradients, and only one setting diff
 exactly the same weights, the setting does not reach it. A frozen tensor does not move, so it proves nothing.
 """
 
+import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -43,11 +44,13 @@ class Change:
     Attributes:
         settings: New values, by dotted key.
         lr_swing: The first rate is the peak. The later rates are in turn higher and lower by this factor.
+        max_lr_factor: Limits the rates to this multiple of the peak.
         resets_lr: Set each rate even if it is the previous one, which undoes the class's own changes.
     """
 
     settings: Mapping[str, float] = field(default_factory=dict)
     lr_swing: float = 1.0
+    max_lr_factor: float = math.inf
     resets_lr: bool = False
 
 
@@ -179,7 +182,8 @@ class EffectTest:
                 for group in optimizer.param_groups:
                     group.pop(CONSTANT_LR, None)
             exponent = 0 if update == 1 else (-1) ** update
-            set_lr(optimizer, peak_lr * change.lr_swing**exponent)
+            factor = min(change.lr_swing**exponent, change.max_lr_factor)
+            set_lr(optimizer, peak_lr * factor)
             lrs = [group["lr"] for group in optimizer.param_groups]
 
             closure = partial(_replay_gradients, weights, initial, update)

@@ -250,6 +250,9 @@ class _Examination:
         subject = self._plan.subject
         change = Change(lr_swing=LR_RATIO)
         effect = self._test.measure(change, self._infos)
+        if effect == Effect():  # the class rejects so high a rate, which must not hide a tensor that it misses
+            change = Change(lr_swing=1 / LR_RATIO, max_lr_factor=1.0)
+            effect = self._test.measure(change, self._infos)
         if not (effect.missed or effect.resting) or not self._has_varying_schedule:
             return
         effect = self._add_late_misses(change, effect)
