@@ -1,10 +1,12 @@
 """Find out which arm, size and role a run has in a study of `llama-c4 tune`, from the study's files."""
 
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 
-from llama_c4.storage.checkpoint.paths import find_tuning_folder
-from llama_c4.storage.study_losses import read_run_entries
+from llama_c4.runtime.file_lookup import exists
+from llama_c4.storage.checkpoint.paths import LOSSES_FILE, find_tuning_folder
+from llama_c4.storage.study_losses import RunEntry, read_run_entries
 
 STUDY_COLUMNS = ("arm", "size", "role")
 CONFIRM = "confirm"
@@ -45,13 +47,29 @@ def read_study_role(run_dir: Path) -> StudyRole | None:
     study = find_tuning_folder(run_dir)
     if study is None:
         return None
-    entries = [entry for entry in read_run_entries(study) if entry.name == run_dir.name]
+    entries = _index_entries(study, _read_stamp(study / LOSSES_FILE)).get(run_dir.name, [])
     roles = [StudyRole(study, entry.arm, entry.stage, entry.role) for entry in entries]
     if not roles:
         return None
     first = min(roles, key=lambda candidate: _ROLES.index(candidate.role))
     arms = dict.fromkeys(other.arm for other in roles if (other.size, other.role) == (first.size, first.role))
     return StudyRole(study, "/".join(arms), first.size, first.role)
+
+
+def _read_stamp(path: Path) -> object:
+    """Identify a version of a file that is replaced atomically. A missing file equals no other version."""
+    if not exists(path):
+        return object()
+    status = path.stat()
+    return status.st_ino, status.st_ctime_ns, status.st_size
+
+
+@lru_cache(maxsize=4)  # otherwise reading n runs would parse n² entries
+def _index_entries(study: Path, _stamp: object) -> dict[str, list[RunEntry]]:
+    entries_by_name: dict[str, list[RunEntry]] = {}
+    for entry in read_run_entries(study):
+        entries_by_name.setdefault(entry.name, []).append(entry)
+    return entries_by_name
 
 
 def suggest_confirmation_folder(study: Path) -> Path:
