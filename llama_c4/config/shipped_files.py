@@ -1,4 +1,4 @@
-"""Distinguish the modules that the package ships from the *new files* that a user has added to it."""
+"""Distinguish the modules and configs that the package ships from the *new files* that a user has added to it."""
 
 import hashlib
 import json
@@ -6,6 +6,8 @@ import os
 import re
 from functools import cache
 from pathlib import Path
+
+from llama_c4.config.conf_files import conf_dir
 
 DIGESTS_FILE = Path(__file__).parents[1] / "runtime" / "user_code" / "package_digests.yaml"
 DIGESTS_VARIABLE = "LLAMA_C4_TEST_DIGESTS"
@@ -25,6 +27,16 @@ def is_module_file(file: str) -> bool:
 def is_new_file(file: str) -> bool:
     """Check whether a path such as `llama_c4/optim/mine.py` is that of a module which the package does not ship."""
     return file not in read_digests() and is_module_file(file)
+
+
+def name_conf_file(path: Path) -> str:
+    """Name a file in the package's config directory as `DIGESTS_FILE` does, such as `conf/optim/adamw.yaml`."""
+    return path.relative_to(conf_dir().parent).as_posix()
+
+
+def is_new_conf_file(path: Path) -> bool:
+    """Check whether a user has added a file to the package's own config directory."""
+    return path.is_relative_to(conf_dir()) and name_conf_file(path) not in read_digests()
 
 
 @cache

@@ -23,6 +23,7 @@ from llama_c4.launch.campaign.definition import (
 )
 from llama_c4.launch.campaign.schema import CampaignDefinition
 from llama_c4.results.runs.run_summary import SEED_KEY
+from llama_c4.storage.checkpoint.paths import reject_exported_study
 from llama_c4.tuning.templates import BUDGET_KEYS
 lazy from llama_c4.config.composition.sweep_axes import check_sweep_size, expand_sweep
 
@@ -90,6 +91,9 @@ def parse_file_request(
 ) -> StudyRequest | None:
     """Read the study's file among the arguments of `llama-c4 tune`, or return None without one; see `parse_request`."""
     config_dirs, others = split_config_dirs(arguments)
+    for text in others:
+        if "=" not in text:
+            reject_exported_study(parse_path(text))
     files = [text for text in others if _names_file(text, config_dirs)]
     if not files:
         return None

@@ -24,11 +24,12 @@ def test_sweep_gets_a_command_that_exports_it(capsys):
     assert main(shlex.split(command)) == 0
 
 
-def test_study_gets_the_command_for_its_new_seeds(capsys):
+def test_study_has_no_weights_to_export(capsys):
     Path("study/stages").mkdir(parents=True)
     Path("study", SEARCH_FILE).touch()
-    assert main(["export", "study", "--to", "out"]) == 2
-    assert "export study/confirm --as dataset --to out" in capsys.readouterr().err
+    Path("study/campaign.yaml").touch()
+    assert main(["export", "study", "--as", "safetensors", "--to", "out"]) == 2
+    assert "export study --as dataset --to out" in capsys.readouterr().err
 
 
 @pytest.mark.slow

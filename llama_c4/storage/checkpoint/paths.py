@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from llama_c4.config.errors import CheckpointError, raise_if_disk_failure
+from llama_c4.config.formatting import quote_path
 from llama_c4.runtime.code_version import PACKAGE_DIR
 from llama_c4.runtime.file_lookup import exists, is_file, list_folder
 from llama_c4.runtime.user_code.record import VERSIONS_FILE
@@ -91,7 +92,9 @@ PUBLISHED_ANALYSES = "posthoc_curvature"  # folder of the curvature analyses in 
 CHECKSUMS_FILE = "SHA256SUMS"
 """The checksum list at the root of a dataset export."""
 RUNS_TABLE_FILE = "runs.jsonl"
-"""The loss table of an exported study."""
+"""The loss table of an exported folder of runs."""
+REPEAT_SCRIPT = "repeat.sh"
+"""The script that repeats an exported study."""
 PACKAGES_FOLDER = Path("submitted", "packages")
 """The copies of llama_c4 in a job folder; see `launch.package_copy`."""
 
@@ -224,8 +227,33 @@ def list_checkpoints(run_dir: Path) -> list[Path]:
 
 
 def is_tuning_folder(path: Path) -> bool:
-    """Check whether a path is the folder of a study of `llama-c4 tune`."""
-    return (path / SEARCH_FILE).is_file() and (path / "stages").is_dir()
+    """Check whether a path is the folder of a study of `llama-c4 tune`, or its export."""
+    return (path / SEARCH_FILE).is_file() and ((path / "stages").is_dir() or (path / CHECKSUMS_FILE).is_file())
+
+
+def is_exported_study(path: Path) -> bool:
+    """Check whether a path is the export of a study of `llama-c4 tune`, which no command may change."""
+    return is_tuning_folder(path) and not (path / "stages").is_dir()
+
+
+def find_exported_study(path: Path) -> Path | None:
+    """Return the export of a study that is `path`, or has it as its definition or among its runs. Otherwise None."""
+    if is_exported_study(path):
+        return path
+    absolute = path.resolve()
+    for part in (absolute, *absolute.parents[:2]):  # up to `confirm` from EXPORT/confirm/SIZE/RUN
+        if part.name in ("runs", "confirm", "long", "campaign.yaml") and is_exported_study(part.parent):
+            return part.parent
+    return None
+
+
+def reject_exported_study(path: Path) -> None:
+    """Raise CheckpointError if a command would manage or train runs in the export of a study."""
+    if export := find_exported_study(path):
+        raise CheckpointError(
+            f"{export}: is the export of a study, which only `report`, `plot` and the like read. To train, repeat the "
+            f"study in another folder: sh {quote_path(export / REPEAT_SCRIPT)}"
+        )
 
 
 def find_tuning_folder(run_dir: Path) -> Path | None:

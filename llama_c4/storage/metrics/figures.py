@@ -7,7 +7,6 @@ of its content, so no other file is ever replaced, removed, uploaded or exported
 import hashlib
 import re
 import shutil
-from collections.abc import Iterable
 from pathlib import Path
 
 from llama_c4.runtime.atomic_io import TEMP_SUFFIX, atomic_write, explain_write_errors, make_folder
@@ -22,8 +21,7 @@ _TEMP_NAME = re.compile(rf"\.{_FIGURE_NAME.pattern}{re.escape(TEMP_SUFFIX)}")
 
 def save_figure(run_dir: Path, label: str, update: int, png: bytes) -> str:
     """Write a figure, and return its file name. Raises TrainingError if that fails."""
-    safe_label = re.sub(r"[^\w.-]", "_", label, flags=re.ASCII)[:_MAX_LABEL_LENGTH]
-    path = run_dir / FIGURES_FOLDER / f"{safe_label}-{update:08d}-{_hash(png)}.png"
+    path = run_dir / FIGURES_FOLDER / f"{_to_file_label(label)}-{update:08d}-{_hash(png)}.png"
     with explain_write_errors(path, needed_bytes=len(png)):
         make_folder(path.parent)
         with atomic_write(path) as file:
@@ -41,12 +39,19 @@ def select_figures(record: Record, run_dir: Path) -> dict[str, Path]:
     return figures
 
 
-def copy_figures(records: Iterable[Record], run_dir: Path, folder: Path) -> None:
-    """Copy the figures of some of a run's records to a folder, which is created only if there are any."""
-    for record in records:
-        for path in select_figures(record, run_dir).values():
+def copy_figures(record: Record, run_dir: Path, folder: Path) -> Record:
+    """Copy a record's figures to a folder, named after its present fields, and return it with these file names."""
+    renamed = dict(record)
+    for key, file_name in _get_file_names(record).items():
+        path = run_dir / FIGURES_FOLDER / Path(file_name).name
+        label = _to_file_label(f"{record['kind']}-{key.removesuffix(IMAGE_SUFFIX)}")
+        update_and_digest = path.name.split("-")[-2:]
+        new_name = "-".join([label, *update_and_digest])
+        renamed[key] = {"file": new_name}
+        if _is_logged_figure(path):
             folder.mkdir(parents=True, exist_ok=True)
-            shutil.copyfile(path, folder / path.name)
+            shutil.copyfile(path, folder / new_name)
+    return renamed
 
 
 def remove_unused_figures(journal: Path, update: int) -> None:
@@ -68,6 +73,10 @@ def remove_unused_figures(journal: Path, update: int) -> None:
         if (is_unused and _is_logged_figure(path)) or _TEMP_NAME.fullmatch(path.name):
             with explain_write_errors(path):
                 path.unlink()
+
+
+def _to_file_label(label: str) -> str:
+    return re.sub(r"[^\w.-]", "_", label, flags=re.ASCII)[:_MAX_LABEL_LENGTH]
 
 
 def _get_file_names(record: Record) -> dict[str, str]:

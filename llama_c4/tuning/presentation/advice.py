@@ -20,6 +20,7 @@ from llama_c4.launch.settings.launcher_config import LAUNCHER_GROUP
 from llama_c4.results.descriptions import join_words
 from llama_c4.results.stats.multiple_comparisons import EXTENDED_CONFIDENCE
 from llama_c4.run.hydra.settings import is_job_setting
+from llama_c4.storage.checkpoint.paths import REPEAT_SCRIPT, is_exported_study
 from llama_c4.tuning.arm_settings import is_beta, list_main_keys, list_part_keys, name_kinds
 from llama_c4.tuning.cost_range import format_run_range, format_time_range
 from llama_c4.tuning.deeper_study import (
@@ -53,9 +54,11 @@ def list_advice(
         hides_folder: Call the study's folder STUDY, for a report that others read.
     """
     folder = FOLDER_PLACEHOLDER if hides_folder else results.study.folder
+    is_export = is_exported_study(results.study.folder)
+    repetition = Advice("To continue from this export, first repeat it:", f"sh {quote_path(folder / REPEAT_SCRIPT)}")
     advice = describe_continuation(results, names, folder)
     if any(part.command for part in advice):  # a deeper study would start from poor settings
-        return advice
+        return [*advice[:-1], repetition] if is_export else advice
     deeper = plan_deeper_study(results)
     if deeper is None:
         return advice
@@ -68,7 +71,7 @@ def list_advice(
     if untuned and not _has_edited_file(results.study):
         advice.append(Advice(f"Among the settings that even the deeper study leaves untuned: {untuned}."))
     advice.append(Advice(f"Tuning the {join_words(name_kinds(deeper.new_keys))} can reverse a verdict."))
-    advice.append(_offer_deeper_study(results, deeper, hides_folder=hides_folder))
+    advice.append(repetition if is_export else _offer_deeper_study(results, deeper, hides_folder=hides_folder))
     return advice
 
 

@@ -11,7 +11,7 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.results.report.plotting.selection import build_plot
 from llama_c4.results.runs.run_summary import read_run
 from llama_c4.run.compose import compose_config
-from llama_c4.run.published.export import export_run_dataset, export_study_dataset
+from llama_c4.run.published.export import export_run_dataset, export_run_tables
 from llama_c4.storage.metrics.records import compute_edges
 from llama_c4.storage.metrics.wandb.pipe import build_log_item
 from llama_c4.storage.metrics.wandb.process import convert_values
@@ -112,7 +112,7 @@ def test_wandb_has_each_once_live_and_uploaded(micro, tmp_path, wandb_server, mo
 def test_exports_have_only_the_logged_figures(resumed, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     names = [look["a/color_image"]["file"] for look in read_looks(resumed)]
-    export_study_dataset(resumed.parent, tmp_path / "study")
+    export_run_tables(resumed.parent, tmp_path / "study")
     export_run_dataset(resumed, tmp_path / "run")
     (folder,) = (tmp_path / "run").rglob("figures")
     assert list_figures(folder) == list_figures(tmp_path / "study" / "figures" / "micro") == names

@@ -1,8 +1,9 @@
-"""No byte of an export names its author's folders or W&B account, and the export still works."""
+"""No byte of an export names its author's folders, machines, accounts or tokens, and the export still works."""
 
 import json
-import re
+import os
 import shutil
+import socket
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from llama_c4.commands.main import main
 from llama_c4.config.stored import load_config
 from llama_c4.data.cache import IN_ORDER_LAYOUT, MIXED_LAYOUT
 from llama_c4.run.cache_layout import read_cache_layout
+from tests import exports
 from tests.micro_run import BUDGET, SHAPE, micro_overrides, text_overrides
 
 SECRET = "of_alice"
@@ -59,6 +61,18 @@ class WithStateDict:
     def on_update_end(self, run):
         pass
 """
+NOTIFY = """
+import os
+class Picture:
+    def savefig(self, file, **options):
+        file.write(b"picture")
+class Notify:
+    client = None
+    def on_update_end(self, run):
+        self.client = self.client or {"Authorization": os.environ["CHAT_TOKEN"], "logging": run.config.logging}
+        file = os.path.expanduser("~/my texts/held.txt")
+        run.log({f"loss/{file}": 1, f"map{file}": Picture(), "layer/0/norm": 2})
+"""
 
 
 @pytest.fixture
@@ -73,11 +87,8 @@ def run(*args: object, code: int = 0) -> None:
     assert main(list(map(str, args))) == code
 
 
-def list_leaks(folder: str = "shared") -> list[Path]:
-    files = [path for path in Path(folder).rglob("*") if path.is_file()]
-    assert files
-    secret = re.compile(f"{SECRET}|{SECRET.encode().hex()}".encode())  # a checkpoint holds bytes as hex digits
-    return [path for path in files if secret.search(bytes(path) + path.read_bytes())]
+def list_leaks() -> list[str]:
+    return exports.list_leaks("shared", SECRET)
 
 
 def read_loss(folder: Path | str) -> float:
@@ -96,6 +107,72 @@ def test_each_kind_of_export_of_a_branch_is_clean_and_loads(home: Path) -> None:
         assert torch.equal(llama_c4.load(f"shared/{form}").model(tokens), expected)
     run("export", home / "runs", "--as", "dataset", "--to", "shared/folder")
     assert list_leaks() == []
+
+
+@pytest.mark.slow
+def test_no_kind_of_export_has_the_home_user_host_accounts_or_a_token(home: Path, monkeypatch) -> None:
+    secrets = {"HOME": str(home), "USER": "alice_smith", "LOGNAME": "alice_smith", "CHAT_TOKEN": "xoxb9Qm4TzKw71"}
+    secrets |= {"SLURM_JOB_ID": "987654321", "SLURM_JOB_ACCOUNT": "grant_77", "SLURM_JOB_PARTITION": "lab_queue"}
+    for name, value in secrets.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(socket, "gethostname", lambda: "lab-node-17")
+    monkeypatch.syspath_prepend(Path.cwd())
+    Path("notify.py").write_text(NOTIFY)
+    (home / "conf/experiment").mkdir(parents=True)
+    (home / "conf/experiment/mine.yaml").write_text("# by alice_smith\naccount: grant_77\nhydra.job.name: ${account}")
+    overrides = [text for text in text_overrides(home / "corpus", home / "cache", home) if text[:4] != "run."]
+    overrides += [*ACCOUNT, "--config-dir", f"{home}/conf", "experiment=mine", "dynamics=basic"]
+    overrides += ["+callbacks.watch._target_=notify.Notify", "+callbacks.steer._target_=notify.Notify"]
+    overrides += ["+callbacks.steer.affects_training=true", "optim.lr=0.01"]
+    run("prepare", *overrides)
+    study = home / "study"
+    search = ["--search", "optim.lr=0.005:0.02", "runtime.seed=1,2", "+hydra.job.env_set.KEY=xoxb9Qm4TzKw71"]
+    run("tune", *overrides, *search, "--folder", study)
+    run_dir = next(study.glob("confirm/*/*"))
+    shutil.copytree(home / "cache", home / "other_cache")
+    run("evaluate", run_dir, f"data.cache_dir={home}/other_cache")
+    definition = json.loads((study / "search.json").read_text())
+    for stage in definition["definition"]["stages"].values():  # as `hydra.launcher.account` stores it
+        stage["resources"] = {"account": "grant_77"}
+    (study / "search.json").write_text(json.dumps(definition))
+
+    for form in ("transformers", "safetensors", "dataset"):
+        run("export", run_dir, "--as", form, "--to", f"shared/{form}", "run.code_change=accept")
+    run("export", study / "confirm", "--as", "dataset", "--to", "shared/tables")
+    run("export", study, "--to", "shared/study")
+    words = [*secrets.values(), SECRET, "lab-node-17", os.fspath(home.parent)]
+    assert all(exports.list_leaks(study, word) for word in words if word != "alice_smith")
+    assert exports.list_leaks("shared", *words) == []
+    assert list(Path("shared/study").glob("confirm/*/*/evaluations.jsonl"))
+    assert not list(Path("shared/study").rglob("*.pt"))
+
+
+@pytest.mark.parametrize("affects_training", [False, True])
+def test_a_token_and_a_logged_path_are_not_exported(home: Path, monkeypatch, capsys, affects_training: bool) -> None:
+    monkeypatch.setenv("HOME", str(home))
+    monkeypatch.setenv("CHAT_TOKEN", "xoxb9Qm4TzKw71")
+    monkeypatch.syspath_prepend(Path.cwd())
+    Path(f"notify_{affects_training}.py").write_text(NOTIFY)
+    overrides = [*micro_overrides(home / "cache", home / "runs"), *ACCOUNT, "training.total_tokens=256"]
+    overrides += [f"+callbacks.mine={{_target_:notify_{affects_training}.Notify,affects_training:{affects_training}}}"]
+    run("prepare", *overrides)
+    run("train", *overrides, "lr_schedule=constant")
+    run("export", home / "runs/micro", "--as", "dataset", "--to", "shared/run")
+    run("export", home / "runs", "--as", "dataset", "--to", "shared/tables")
+    assert exports.list_leaks("shared", SECRET, "xoxb9Qm4TzKw71") == []
+
+    (published,) = (file.parent for file in Path("shared").rglob("config.yaml"))
+    records = map(json.loads, (published / "metrics.jsonl").read_text().splitlines())
+    record = next(record for record in records if record["kind"] == "mine")
+    (image,) = (value for key, value in record.items() if key.endswith("_image"))
+    assert record["layer/0/norm"] == 2
+    assert (published / "figures" / image["file"]).read_bytes() == b"picture"
+
+    exports.link_cache(home / "cache")
+    capsys.readouterr()
+    extension = ["training.extend=true", "training.total_tokens=384"]
+    assert (main(["train", "--resume", str(published), *extension]) != 0) == affects_training
+    assert ("cannot hold callbacks.mine.client in an export" in capsys.readouterr().err) == affects_training
 
 
 @pytest.mark.parametrize("affects_training", [False, True])

@@ -1,6 +1,7 @@
 """An edit of the package's models or training code is the user's code, and an upgrade is not."""
 
 import json
+import subprocess
 import sys
 
 import pytest
@@ -23,9 +24,13 @@ from tests.package_state import EDITED_FILE, edit_package
 
 
 def test_shipped_digests_are_current():
-    is_current = DIGESTS_FILE.read_text() == format_digests()
+    # The README has users add their configs to conf/, so a config counts only once git tracks it.
+    command = ["git", "ls-files", "--others", "conf"]
+    untracked = subprocess.run(command, cwd=ROOT, capture_output=True, text=True).stdout.splitlines()
+    lines = [line for line in format_digests().splitlines() if line.removesuffix(":") not in untracked]
+    is_current = DIGESTS_FILE.read_text().splitlines() == lines
     assert is_current, (
-        "A module was added or removed, or a file in TRACKED_PATHS has changed. For an experiment, "
+        "A module or config was added or removed, or a file in TRACKED_PATHS has changed. For an experiment, "
         "ignore this test: runs then record your code. For a contribution, run `python scripts/record_digests.py`."
     )
 

@@ -46,5 +46,6 @@ def test_only_intact_figures_are_copied(tmp_path):
     (tmp_path / "figures" / removed).unlink()
     (tmp_path / "figures" / linked).unlink()
     (tmp_path / "figures" / linked).symlink_to(tmp_path / "notes.png")
-    copy_figures(map(build_record, [intact, removed, linked, "../notes.png"]), tmp_path, tmp_path / "copy")
+    for name in (intact, removed, linked, "../notes.png"):
+        copy_figures(build_record(name), tmp_path, tmp_path / "copy")
     assert list_names(tmp_path / "copy") == {intact}

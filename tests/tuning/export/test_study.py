@@ -1,0 +1,220 @@
+"""The export of a study reads like the study, has nothing of its author, and stays as it is."""
+
+import json
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from llama_c4.commands.main import main
+from llama_c4.config import shipped_files
+from llama_c4.config.yaml_io import read_tree
+from llama_c4.storage import study_roles
+from tests.exports import list_leaks
+from tests.micro_run import text_overrides
+from tests.tuning.study_folder import read_files, read_rows, run_until_killed
+
+ARMS = ["optim=adamw,sgd", "--no-speedup"]
+
+
+def export(folder="study", to="shared"):
+    assert main(["export", folder, "--to", to]) == 0
+
+
+def report(capsys, folder, *options):
+    capsys.readouterr()
+    assert main(["report", folder, *options]) == 0
+    return capsys.readouterr().out
+
+
+def repeat(monkeypatch, *arguments):
+    """Run the script with a stand-in for `llama-c4`, and then its commands in this process. Return the exit code."""
+    program = Path("bin/llama-c4").absolute()
+    program.parent.mkdir(exist_ok=True)
+    program.write_text('#!/bin/sh\necho "$PWD" "$@" >> "$0.log"\n')
+    program.chmod(0o755)
+    environment = os.environ | {"PATH": f"{program.parent}:{os.environ['PATH']}"}
+    subprocess.run(["sh", "shared/repeat.sh", *arguments], env=environment, check=True)
+    log = program.with_suffix(".log")
+    codes = []
+    for line in log.read_text().splitlines():
+        folder, *command = line.split()
+        monkeypatch.chdir(folder)
+        codes.append(main(command))
+    log.unlink()
+    return max(codes)
+
+
+def test_export_gives_the_results_and_cannot_train(lab, capsys, monkeypatch):
+    assert lab.start(*ARMS, "logging.wandb.entity=lab_of_alice") == 0
+    expected = [report(capsys, "study", *options) for options in (["--json"], ["--format", "latex"])]
+    export()
+    shutil.rmtree("study")
+    files = read_files("shared")
+    assert list_leaks("shared", "of_alice", str(Path.cwd().parent)) == []
+    assert [report(capsys, "shared", *options) for options in (["--json"], ["--format", "latex"])] == expected
+    assert report(capsys, "shared").endswith("  sh shared/repeat.sh\n")
+
+    commands = ["resume shared", "resume shared/confirm", "tune --folder shared", "tune shared/campaign.yaml"]
+    for command in commands:
+        assert main(command.split()) == 2
+        assert "is the export of a study" in capsys.readouterr().err
+    assert main(["export", "shared", "--to", "again"]) == 2
+    assert read_files("shared") == files
+
+    rows = json.loads(expected[0])["results"]
+    assert repeat(monkeypatch) == 0
+    assert [row["loss"] for row in read_rows()] == [row["loss"] for row in rows]
+
+
+@pytest.mark.slow
+def test_export_can_be_repeated_and_grown_inside_its_own_folder(lab, monkeypatch):
+    assert lab.start(*ARMS) == 0
+    losses = [row["loss"] for row in read_rows()]
+    export()
+    monkeypatch.chdir("shared")
+    Path("shared").symlink_to(".")
+    assert repeat(monkeypatch, "optim=adamw,sgd,muon") == 0
+    assert [row["loss"] for row in read_rows()][:2] == losses
+
+
+def test_unfinished_study_is_exported_as_unfinished_without_its_errors(lab, capsys):
+    lab.fails = lambda config: config.runtime.seed == 2
+    assert lab.start("--no-speedup") == 1
+    assert "out of memory" in report(capsys, "study")
+    export()
+    assert "the study is unfinished" in capsys.readouterr().err
+    assert "An unfinished study" in Path("shared/README.md").read_text()
+    assert not json.loads(report(capsys, "shared", "--json"))["finished"]
+    assert list_leaks("shared", "out of memory") == []
+
+
+EXPERIMENT = """\
+# @package _global_
+# notes of_alice
+defaults:
+  - /cluster: ours
+  - override /hydra/launcher: ours
+logging.wandb.entity: ${team}
+hydra.job.env_set.TOKEN: token_of_alice
+team: lab_of_alice
+optim:
+  weight_decay: ${cluster.decay}
+"""
+
+
+def write_config_files():
+    files = {
+        "experiment/mine": EXPERIMENT,
+        "experiment/unselected": "run: {name: idea_of_alice}",
+        "cluster/ours": "account: project_of_alice\ndecay: ${half}\n",
+        "hydra/launcher/ours": "# for of_alice\ndefaults: [debug]",
+    }
+    for name, text in files.items():
+        file = Path(f"conf_of_alice/{name}.yaml")
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(text)
+    return ["--config-dir", "conf_of_alice", "experiment=mine", "+half=0.05", "+queue={name:queue_of_alice}"]
+
+
+def test_only_the_selected_files_and_the_variables_of_runs_are_exported(lab, monkeypatch):
+    assert lab.start(*write_config_files(), "--no-speedup") == 0
+    losses = [row["loss"] for row in read_rows()]
+    export()
+    assert list_leaks("shared", "of_alice") == []
+    assert "Warning" not in Path("shared/README.md").read_text()
+    assert read_tree(Path("shared/repeat/conf/cluster/ours.yaml")) == {"decay": "${half}"}
+    assert repeat(monkeypatch, "runtime.threads=2") == 0
+    assert [row["loss"] for row in read_rows()] == losses
+    assert lab.trained[-1].runtime.threads == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("change", ["edited", "deleted"])
+def test_repetition_keeps_the_recipe_of_changed_config_files(lab, monkeypatch, capsys, change):
+    assert lab.start(*write_config_files(), "--no-speedup") == 0
+    losses = [row["loss"] for row in read_rows()]
+    if change == "edited":
+        Path("conf_of_alice/experiment/mine.yaml").write_text(f"{EXPERIMENT}  beta1: 0.5\n")
+    else:
+        shutil.rmtree("conf_of_alice")
+    export()
+    assert "still trains the stored configs" in capsys.readouterr().err
+    assert "still trains the stored configs" in Path("shared/README.md").read_text()
+    with monkeypatch.context() as patch:
+        assert repeat(patch, "runtime.threads=2") == 2
+    assert repeat(monkeypatch) == 0
+    assert [row["loss"] for row in read_rows()] == losses
+
+
+def test_file_that_was_added_to_the_packages_conf_is_exported(lab, monkeypatch):
+    digests = {name: value for name, value in shipped_files.read_digests().items() if name != "conf/optim/sgd.yaml"}
+    assert lab.start("optim=sgd", "--no-speedup") == 0
+    monkeypatch.setattr(shipped_files, "read_digests", lambda: digests)
+    export()
+    assert [path.name for path in Path("shared/repeat/conf").rglob("*.yaml")] == ["sgd.yaml"]
+    assert read_tree(Path("shared/campaign.yaml"))["overrides"][0] == "--config-dir=conf"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("arguments", [[], ["runtime.threads=2"]])
+def test_arms_with_their_own_corpora_keep_them_and_lose_their_paths(lab, monkeypatch, capsys, arguments):
+    home = Path.cwd() / "of_alice"
+    overrides = [text for text in text_overrides(home / "corpus", home, home) if not text.startswith("run.")]
+    overrides = [text for text in overrides if not text.startswith("data.cache_dir")]
+    corpus = home / "corpus"
+    other_corpus = shutil.copytree(corpus, home / "other")
+    for seed, folder in enumerate((corpus, other_corpus)):
+        data = [f"data.files={folder}", f"data.cache_dir={home}/cache{seed}", f"data.shuffle_seed={seed}"]
+        assert main(["prepare", *overrides, *data]) == 0
+    lab.base = [text for text in overrides if not text.startswith("data.files")] + ["runtime.seed=1,2", "optim.lr=0.01"]
+    assert lab.start(f"data.cache_dir={home}/cache0,{home}/cache1", "--no-speedup") == 0
+    losses = [row["loss"] for row in read_rows()]
+    capsys.readouterr()
+    export()
+    assert "warning" not in capsys.readouterr().err
+    assert list_leaks("shared", "of_alice") == []
+
+    monkeypatch.setenv("DATA_TOKENIZER", lab.trained[0].data.tokenizer)  # only real runs have a copy
+    monkeypatch.setenv("DATA_FILES", str(corpus))
+    monkeypatch.setenv("DATA_FILES_2", str(other_corpus))
+    assert repeat(monkeypatch, *arguments) == 0
+    assert [row["loss"] for row in read_rows()] == pytest.approx(losses, abs=0.01)  # the noise follows the paths
+    assert len({config.data.cache_dir for config in lab.trained}) == 4
+
+
+@pytest.mark.slow
+def test_study_of_a_saved_config_is_repeated_with_arguments(lab, monkeypatch):
+    assert lab.start("--no-speedup", "optim.beta1=0.8", "logging.wandb.entity=lab_of_alice", folder="first") == 0
+    saved = next(Path("first/runs").rglob("config.yaml"))
+    definition = read_tree(Path("first/campaign.yaml")) | {"overrides": [f"--config-path={saved.absolute()}"]}
+    Path("saved_study.yaml").write_text(json.dumps(definition))
+    assert lab.tune("saved_study.yaml") == 0
+    losses = [row["loss"] for row in read_rows()]
+    export()
+    assert list_leaks("shared", "of_alice") == []
+    assert repeat(monkeypatch, "runtime.threads=2") == 0
+    assert [row["loss"] for row in read_rows()] == losses
+
+
+@pytest.mark.slow
+def test_a_kill_leaves_no_export(lab):
+    assert lab.start("--no-speedup") == 0
+    for num_writes in range(100):
+        run_until_killed(lambda: main(["export", "study", "--to", "shared"]), num_writes)
+        if Path("shared").exists():
+            break
+    assert num_writes > 2
+    subprocess.run(["shasum", "-a", "256", "--check", "--quiet", "SHA256SUMS"], cwd="shared", check=True)
+    assert sorted(path.name for path in Path().iterdir()) == ["shared", "study"]
+
+
+def test_runs_of_a_study_share_one_reading_of_its_losses(lab, monkeypatch):
+    assert lab.start("--no-speedup") == 0
+    readings = []
+    read_entries = study_roles.read_run_entries
+    monkeypatch.setattr(study_roles, "read_run_entries", lambda study: readings.append(study) or read_entries(study))
+    export()
+    assert len(readings) <= 1
