@@ -51,11 +51,11 @@ def test_worked_example_with_a_cliff(size, center, rate):
     assert result.cost == pytest.approx(1 + 5 * (20_403_520 / size) ** 2)
 
 
-def search_rate_and_decay(compute_loss, *, interactions):
+def search_rate_and_decay(compute_loss, **rules):
     """Search a loss that takes both settings in octaves from their starts."""
     axes = [LR, Axis("optim.weight_decay", 0.1)]
     starts = {axis.key: axis.start for axis in axes}
-    search = SizeSearch(axes=axes, parameters=1, predicted=starts, max_rounds=20, interactions=interactions)
+    search = SizeSearch(axes=axes, parameters=1, predicted=starts, max_rounds=20, **rules)
     losses = {}
     while (progress := search.advance(losses)).result is None:
         for run in progress.runs:
@@ -72,6 +72,19 @@ def test_joint_moves_follow_a_ridge_on_which_single_moves_stop():
     assert result.recommended == {"optim.lr": 0.016, "optim.weight_decay": 0.4}
     bracket_error = 0.04 * math.sqrt(2) * 2 * 0.032
     assert result.tuning_error == pytest.approx(math.hypot(bracket_error, 0.006))
+
+
+@pytest.mark.parametrize(("rate_sign", "decay_sign"), list(product((-1, 1), repeat=2)))
+def test_joint_moves_find_a_ridge_in_any_direction(rate_sign, decay_sign):
+    def ridge(rate, decay):
+        if (rate, decay) == (rate_sign, decay_sign):
+            return 2.99
+        return 3 + 0.02 * (rate**2 + decay**2) - 0.001 * (rate + decay)  # both upper neighbors are better
+
+    best = {"optim.lr": 0.004 * 2**rate_sign, "optim.weight_decay": 0.1 * 2**decay_sign}
+    assert search_rate_and_decay(ridge, interactions=True).best.settings == best
+    stored = search_rate_and_decay(ridge, interactions=True, has_single_diagonals=True)
+    assert (stored.best.settings == best) == (rate_sign == decay_sign == 1)
 
 
 @pytest.mark.parametrize(("gain", "is_tie"), [(0.0009, True), (0.0011, False)])

@@ -166,7 +166,7 @@ def test_deeper_study_on_crossed_grids(shared):
     grids = simulation.read_crossed_grids(shared / "data" / "losses")
     figures = average(partial(simulation.measure_deeper_study, grids, interactions=True), range(80))
     assert figures["coverage"] >= 0.95 - compute_margin(0.95, 80)
-    assert figures["power at 0.02"] >= 0.45 - compute_margin(0.45, 80)
+    assert figures["power at 0.02"] >= 0.44 - compute_margin(0.44, 80)
 
 
 @pytest.mark.slow

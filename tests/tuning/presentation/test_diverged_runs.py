@@ -69,5 +69,5 @@ def test_diverged_diagonal_is_named(lab, capsys):
     Path("study.yaml").write_text(f"name: toy\nseeds: [42]\narms: {{base: []}}\nstages: {{first: {{}}}}\n{search}\n")
     overrides = [text for text in lab.base if not text.startswith("runtime.seed")]
     assert lab.tune("study.yaml", *overrides) == 0
-    (run,), _ = read_advice(capsys.readouterr().out)
-    assert lab.diverges(load_config(run))
+    runs, _ = read_advice(capsys.readouterr().out)
+    assert [lab.diverges(load_config(run)) for run in runs] == [True] * 4
