@@ -27,7 +27,7 @@ def test_rate_that_gave_identical_losses_is_not_called_tuned(lab, tmp_path):
         flat_search = replace(row.search, losses=dict.fromkeys(row.search.losses, 3.0))
         flat_rows.append(replace(row, search=flat_search))
     one_flat = replace(results, rows=[results.rows[0], flat_rows[1]])
-    assert "with only adamw's learning rate tuned" in describe(one_flat)
+    assert "with only the learning rate (for adamw) tuned" in describe(one_flat)
     assert [row["tuned"] for row in results_to_json(one_flat)["results"]] == [["optim.lr"], []]
     assert "with no setting tuned" in describe(replace(results, rows=flat_rows))
 

@@ -86,7 +86,7 @@ def test_deeper_study_starts_from_the_recommended_runs_and_advises_no_third(lab,
     output, commands = report(capsys, "my study-deeper")
     assert not commands
     assert "embedding and norms" in output
-    assert "Tuned: only the learning rate, weight decay, adamw's betas and it's $μ's momentum." in output
+    assert "Tuned: only the learning rate, weight decay, betas (for adamw) and momentum (for it's $μ)." in output
     assert report(capsys, "my study")[1] == [["tune", "--folder", "my study-deeper"]]
 
 
