@@ -238,6 +238,7 @@ class Growth:
         kept = []
         for arm, overrides in self._arms.items():
             starts, _ = self._split_off_starts(overrides)
+            starts = [text for text in starts if not text.startswith("~")]
             if omitted := [text for text in starts if text not in requested.get(arm, ())]:
                 kept.append(f"{' '.join(omitted)} for {arm}")
         if kept:
