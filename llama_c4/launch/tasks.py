@@ -29,6 +29,7 @@ class Task:
         queued_at: Seconds since the epoch. A run that has failed since then is no longer queued.
         failure: The reason why its job has failed, with the machine; empty if there is no such job.
         job: The job that trains the run, if any.
+        label: The settings that distinguish the run from its schedule's other runs, if the schedule knows them.
     """
 
     name: str
@@ -38,6 +39,7 @@ class Task:
     queued_at: float = math.inf
     failure: str = ""
     job: JobPaths | None = None
+    label: str = ""
 
 
 UNWRITTEN_REPORT = Task("report", "not started")

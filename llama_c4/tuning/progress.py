@@ -63,7 +63,7 @@ class StudyProgress:
             else:
                 state = self.ledger.outcomes[name].state.replace("finished", "done")
             size = self._measure(key.stage, key.arm, key.role)
-            tasks.append(Task(name, state, run_dir.resolve() if run_dir else None, size))
+            tasks.append(Task(name, state, run_dir.resolve() if run_dir else None, size, label=self.describe_run(name)))
         for work in list_remaining(self.study.tuning, self.plan):
             if not self.plan.select_runs(work.stage, work.arm, work.role):
                 label = f"{work.arm} at {name_stage(self.study, work.stage)}"
