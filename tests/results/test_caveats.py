@@ -47,6 +47,14 @@ def test_each_difference_has_its_kind_in_both_directions(changes, expected):
     assert [caveat.kind for caveat in compare_conditions("base", BASE, arm)] == list(expected)
 
 
+def test_uncounted_flops_are_attributed_to_a_callback_only_if_the_callbacks_differ():
+    estimated = replace(BASE, has_exact_flops=False)
+    averaged = replace(estimated, callbacks={"lawa": {"callbacks.lawa.init_args.window": 4}})
+    for own, reference in ((averaged, BASE), (BASE, averaged)):
+        assert "a callback's FLOPs are not counted" in compare_conditions("arm", own, reference)[0].text
+    assert "callback" not in compare_conditions("arm", estimated, BASE)[0].text
+
+
 def test_other_parameters_come_with_the_trainable_count_of_a_partly_frozen_model():
     adapted = replace(BASE, parameters=33_000, trainable_parameters=2120)
     assert compare_conditions("arm", adapted, BASE)[0].text == "33,000 parameters (2,120 trainable) instead of 30,880"
