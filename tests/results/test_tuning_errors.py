@@ -5,6 +5,7 @@ import json
 import math
 import re
 import shutil
+from itertools import product
 
 import pytest
 from scipy import stats
@@ -152,6 +153,59 @@ def test_output_labels_the_level_and_advises_no_seeds(study, capsys, command, op
     assert "0.0255" in text
     assert "95%" not in text.replace("per token, 95% CI", "")  # that of the best mean
     assert "seeds per recipe" not in text
+
+
+def test_next_gives_the_interval_of_the_seeds_if_no_seeds_would_suffice(study, capsys):
+    low, high = stats.ttest_rel(*(list(LOSSES[arm].values()) for arm in (MUON, ADAMW))).confidence_interval(0.99)
+    output = " ".join(run_compare(capsys, study / "confirm/20m").split())
+    assert f"For the settings as they were trained, the seeds give a 99% CI [{low:+.4f}, {high:+.4f}]" in output
+
+
+def write_export(folder, stages, *, tuning_error=0.003):
+    """Write the table of an exported study, given stage → its parameters and each arm's tokens per parameter."""
+    rows = []
+    for stage, (parameters, budgets) in stages.items():
+        for (arm, budget), seed in product(budgets.items(), (1, 2)):
+            loss = 3 + 0.01 * len(arm) + 0.001 * seed * len(arm)
+            row = {"run": f"{stage}/{arm}-{seed}", "state": "finished", "final_loss": loss, "best_subset_loss": loss}
+            row |= {"num_parameters": parameters, "training.tokens_per_parameter": budget, "runtime.seed": seed}
+            rows.append(row | {"recipe": f"{arm} {stage}" if len(stages) > 1 else arm, "tuning_error": tuning_error})
+    (folder / "runs.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    return folder / "runs.jsonl"
+
+
+def list_scales(capsys, table):
+    assert main(["report", str(table)]) == 0
+    return re.findall(r"(?m)^\| (.*?) \| (\d+) \| `", capsys.readouterr().out)
+
+
+@pytest.mark.parametrize("names", [("20m", "20m-tpp80", "50m", "50m-tpp80"), ("a", "b", "c", "d")])
+def test_each_stage_of_an_exported_study_is_a_scale_with_its_budget(tmp_path, capsys, names):
+    first = {"base": 20, "idea": 20, "short": 10}  # an arm with a budget of its own stays in its stage
+    longer = {"base": 80, "idea": 80}
+    stages = [(20e6, first), (20e6, longer), (50e6, first), (50e6, longer)]
+    small, _, large, _ = names
+    assert list_scales(capsys, write_export(tmp_path, dict(zip(names, stages, strict=True)))) == [
+        (f"{large}, 80 tokens per parameter", "4"),
+        (f"{large}, 20 tokens per parameter", "6"),
+        (f"{small}, 80 tokens per parameter", "4"),
+        (f"{small}, 20 tokens per parameter", "6"),
+    ]
+
+
+def test_each_stage_of_a_piped_listing_is_a_scale(tmp_path, capsys):
+    stages = ["20m", "20m-tpp80", "50m-tpp80"]
+    lines = ["run,state,final loss,seed,recipe,corpus,role,size,tuning_error"]
+    for stage, arm, seed in product(stages, ("base", "other"), (1, 2)):
+        lines.append(f"{arm}{stage}{seed},finished,{3 + seed / len(arm)},{seed},{arm} {stage},c4,confirm,{stage},0.003")
+    (tmp_path / "runs.csv").write_text("\n".join(lines))
+    assert sorted(list_scales(capsys, tmp_path / "runs.csv")) == [(stage, "4") for stage in stages]
+
+
+def test_folders_of_an_exported_sweep_and_arms_of_one_stage_are_not_scales(tmp_path, capsys):
+    arms = {"base": 20, "idea": 20}
+    assert not list_scales(capsys, write_export(tmp_path, {"a": (20e6, arms), "b": (21e6, arms)}, tuning_error=0))
+    assert not list_scales(capsys, write_export(tmp_path, {"base": (20e6, arms | {"long": 80})}))
 
 
 @pytest.mark.slow
