@@ -8,3 +8,4 @@ full_at_end: true
 per_worker: auto
 forward_tolerance: null
 samples: 3
+weights: trained

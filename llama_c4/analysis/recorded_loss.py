@@ -48,7 +48,7 @@ def check_recorded_loss(
     if not config.trainer.is_full_batch or config.trainer.rechecked_micro_batches == 0:
         return None
     losses = _recompute_micro_batch_loss(run_dir, update, config, config.trainer, cache, model, runtime)
-    if losses is None:
+    if losses is None and config.evaluation.weights == "trained":  # `model` never has the EMA
         losses = _recompute_training_sample_loss(run_dir, update, config.evaluation, cache, model, runtime)
     if losses is None:
         return None

@@ -115,7 +115,7 @@ def test_schema_has_no_default_values() -> None:
     # Users' files and programs may omit these.
     counted = {"num_parameters", "num_embedding_parameters"}
     optional -= {"ema_half_life", "share_trunk", "init_from", "branch_from", "source_digest"}
-    optional -= {"zero_based", "padded_rows"}
+    optional -= {"zero_based", "padded_rows", "weights"}
     optional -= get_fields(LlamaConfig).keys()  # `build_llama_config` reads no YAML; a test compares their defaults
     optional -= {"local_steps", "outer", "rule", "timeout_minutes", "sync_every", "ignore_hf_fields"}
     optional -= {"param_roles", "param_roles_version", "is_decay_unset", "debug", "choices", "overrides"}

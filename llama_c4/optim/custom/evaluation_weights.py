@@ -83,9 +83,11 @@ class WeightEma:
     Attributes:
         parameters: Name → θ, for the floating-point parameters. Buffers are not averaged.
         averages: Name → e, in at least float32, because bfloat16 would round small steps away. Empty until `update`.
+        is_evaluated: True if the averages are the run's evaluation weights, and not only a second measurement.
     """
 
-    def __init__(self, model: nn.Module, half_life: float) -> None:
+    def __init__(self, model: nn.Module, half_life: float, *, is_evaluated: bool = False) -> None:
+        self.is_evaluated = is_evaluated
         self.parameters = {name: p for name, p in model.named_parameters() if p.is_floating_point()}
         self.averages: dict[str, Tensor] = {}
         self._half_life = half_life

@@ -77,6 +77,8 @@ def estimate_checkpoint_bytes(config: RunConfig, *, in_update: bool = False, at_
         values_per_parameter += 1
     if config.callbacks and get_source(config.training) is not None and not at_least:
         values_per_parameter += 1  # the weights that on_train_start first saw, which the seed cannot rebuild
+    if config.evaluation.weights == "ema" and not at_least:
+        values_per_parameter += 1  # the evaluation weights, unless they share the EMA's storage
     num_values = values_per_parameter * num_parameters(config.model)
     if (num_matrix_states := config.optim.num_matrix_states) is not None:
         num_matrix_values = get_family(config.model).num_non_embedding_parameters

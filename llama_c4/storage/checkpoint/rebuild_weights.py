@@ -56,7 +56,7 @@ def rebuild_weights(run_dir: Path, update: int, *, training: bool = False) -> Re
     Start from the nearest valid checkpoint for which all parameter updates in between are stored.
 
     Args:
-        training: Return the training weights, even if the optimizer has separate evaluation weights. Stored updates
+        training: Return the training weights, even if the run has separate evaluation weights. Stored updates
             describe only the training weights, so evaluation weights are available only at a checkpoint.
 
     Raises:
@@ -132,8 +132,8 @@ def _apply_updates(run_dir: Path, base: StoredWeights, update: int, updates_betw
         )
     if base.are_evaluation_weights:
         raise CheckpointError(
-            f"{run_dir}: the optimizer's evaluation weights after update {update} cannot be rebuilt from stored "
-            f"updates. Choose an update that has a checkpoint, such as {base.position.update}."
+            f"{run_dir}: the evaluation weights after update {update} are an average, and cannot be rebuilt from "
+            f"stored updates. Choose an update that has a checkpoint, such as {base.position.update}."
         )
 
     sign = 1.0 if update > base.position.update else -1.0

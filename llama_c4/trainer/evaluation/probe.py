@@ -187,9 +187,12 @@ def _validate(
         )
 
     fields = summarize_validation(mean_result, workers)
-    with engine.use_ema_weights() as ema_model:
-        if ema_model is not None:
-            fields[EMA_LOSS] = evaluate(ema_model, update=progress.update).loss
+    if engine.evaluates_ema:
+        fields[EMA_LOSS] = fields["loss"]
+    else:
+        with engine.use_ema_weights() as ema_model:
+            if ema_model is not None:
+                fields[EMA_LOSS] = evaluate(ema_model, update=progress.update).loss
     fields["seconds"] = time.perf_counter() - start
     return fields, mean_result
 

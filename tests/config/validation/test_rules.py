@@ -42,6 +42,7 @@ VIOLATIONS: list[tuple[list[str], str]] = [
     ([*GPT2, "+model.config.vocab_size=50257"], "model.config.vocab_size=50257"),
     ([*GPT2, "+model.config.n_positions=512"], "raise model.config.n_positions"),
     ([*PACKED, "training.ema_half_life=0.05"], "training.ema_half_life=null"),
+    (["evaluation.weights=ema"], "training.ema_half_life=0.05"),
     (["run.debug=true", "runtime.processes=2"], "runtime.processes=1"),
     (["run.debug=true", "runtime.attention=flex", "runtime.compile=true"], "runtime.attention=auto"),
     (["model.head_init_std=0"], "model.tie_embeddings=false"),

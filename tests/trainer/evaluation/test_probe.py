@@ -54,9 +54,10 @@ def validator(
 
 @dataclass
 class Engine:
-    use_ema_weights = staticmethod(nullcontext)
-
     """The part of an engine that probes use."""
+
+    evaluates_ema = False
+    use_ema_weights = staticmethod(nullcontext)
 
     model: TinyModel
 

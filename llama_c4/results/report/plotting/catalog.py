@@ -88,7 +88,7 @@ PLOTS = (
         "ema_loss",
         "Loss of the weight EMA",
         "validation loss of the EMA",
-        f"The weights' moving average; all other losses are without averaging. {_VALIDATION_CAPTION}",
+        f"The weights' moving average; other losses use it only with evaluation.weights=ema. {_VALIDATION_CAPTION}",
         tuple(replace(layer, field="ema_loss") for layer in _VALIDATION_LOSSES),
         is_optional=True,
     ),
