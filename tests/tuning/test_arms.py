@@ -267,3 +267,24 @@ def test_class_outside_torch_keeps_its_own_meaning_of_decoupled_weight_decay(tmp
     study = configure("optim._target_=null,other_decay.Other", "optim.weight_decay=0.001").study
     assert "decoupled_weight_decay" not in list_starts(study)["Other"].optim.init_args
     assert any("default optim.decoupled_weight_decay=false" in note for note in study.list_notes("Other"))
+
+
+def test_class_in_a_clones_own_conf_keeps_its_settings(lab, monkeypatch):
+    own_conf = Path("clone/conf").absolute()
+    (own_conf / "optim").mkdir(parents=True)
+    (own_conf / "optim/mine.yaml").write_text("_target_: torch.optim.SGD\nweight_decay: 0.0001\n")
+    monkeypatch.setattr("llama_c4.config.composition.hydra_files.is_built_in", lambda path: True)
+    monkeypatch.setattr("llama_c4.config.shipped_files.conf_dir", lambda: own_conf)
+    command = ["--config-dir", str(own_conf), "optim=adamw,mine", "--no-speedup"]
+    lab.best_rates["custom"] = 0.01
+    assert lab.start(*command) == 0
+    assert {config.optim.weight_decay for config in lab.trained if config.optim.custom_class} == {0.0001}
+
+    with monkeypatch.context() as earlier_version:
+        earlier_version.setattr("llama_c4.tuning.arms.is_new_conf_file", lambda path: False)
+        earlier_version.setattr("llama_c4.tuning.arms.find_stronger_decay", lambda *configs: None)
+        assert lab.start(*command, folder="stored") == 0
+    num_trained = len(lab.trained)
+    assert lab.trained[-1].optim.weight_decay == 0.1
+    assert lab.start(*command, folder="stored") == 0
+    assert len(lab.trained) == num_trained
