@@ -1,6 +1,7 @@
 """Studies finish unattended on a real SLURM."""
 
 import json
+import socket
 from contextlib import contextmanager
 
 import pytest
@@ -13,6 +14,7 @@ from llama_c4.launch.slurm.cluster import SlurmCluster
 from llama_c4.tuning.rounds import read_assignments, read_queue
 from llama_c4.tuning.step import advance
 from llama_c4.tuning.storage import read_study
+from tests.exports import list_leaks
 from tests.launch.slurm.processes import poll
 from tests.tuning.micro_study import read_arrays, read_losses, tune
 
@@ -55,6 +57,11 @@ def test_cancelled_study_on_slurm_resumes_and_grows_to_the_same_losses(slurm, mi
     assert (folder / "report.html").exists()
     statuses = SlurmCluster().read_statuses(folder, read_arrays(folder))
     assert sum(status.attempts for status in statuses) == len(losses)  # no job has started without a run
+
+    assert main(["export", str(folder), "--to", str(tmp_path / "shared")]) == 0
+    assert read_losses(tmp_path / "shared") == losses
+    secrets = ["SLURM_JOB", "submitit", "cpus", f'"{socket.gethostname()}"', str(tmp_path)]
+    assert list_leaks(tmp_path / "shared", *secrets) == []
 
 
 @pytest.mark.release

@@ -139,7 +139,7 @@ def _write_data_configs(
     study: ComposedStudy, runs: Mapping[str, Sequence[RunSummary]], folder: Path, repetition: Repetition
 ) -> list[str]:
     """Write the configs from which `prepare` builds the token caches, find the inputs, and return those commands."""
-    run_by_cache = {}
+    run_by_cache: dict[str, RunSummary] = {}
     longest_runs = []
     for (stage, arm), template in study.templates.items():
         if runs[arm]:

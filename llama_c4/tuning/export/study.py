@@ -14,7 +14,7 @@ from llama_c4.config.yaml_io import parse_tree, write_tree
 from llama_c4.launch.campaign.paths import DEFINITION_FILE
 from llama_c4.launch.settings.launcher_config import LAUNCHER_GROUP
 from llama_c4.log import get_logger
-from llama_c4.results.document import Bullets, Code, Paragraph, Section, mark_code
+from llama_c4.results.document import Block, Bullets, Code, Paragraph, Section, mark_code
 from llama_c4.results.published.dataset_card import write_readme
 from llama_c4.results.question import QUESTION_FILE, read_question
 from llama_c4.results.runs.run_summary import RunSummary, find_run_folders, read_run
@@ -93,7 +93,7 @@ def _group_by_arm(results: TuningResults, runs: Mapping[Path, RunSummary]) -> di
     runs_by_arm: dict[str, list[RunSummary]] = {arm: [] for arm in results.arms}
     for key in results.plan.runs:
         run_dir = results.ledger.find_folder(results.ledger.names[key])
-        if run_dir in runs:
+        if run_dir is not None and run_dir in runs:  # a running study may have started it since
             runs_by_arm[key.arm].append(runs[run_dir])
     return runs_by_arm
 
@@ -133,7 +133,8 @@ def _clean_study(study: ComposedStudy, config_files: ConfigFiles) -> dict[str, A
 def _choose_name(study: ComposedStudy) -> str:
     """Keep a study's name, unless `tune` has built it from the name of an arm that has or had a path."""
     name = study.tuning.definition.name
-    public_words = {"tune", "deeper", *re.findall(r"\w+", " ".join(clean(study.tuning.definition.arms.copy())))}
+    arm_names = " ".join(map(clean, study.tuning.definition.arms))
+    public_words = {"tune", "deeper", *re.findall(r"\w+", arm_names)}
     is_public = not name.startswith("tune-") or public_words.issuperset(name.split("-"))
     return name if is_public else "study"
 
@@ -192,7 +193,7 @@ def _write_readme(
         "It trains the stored configs in this process. With arguments for `llama-c4 tune`, such as "
         f"`hydra/launcher=slurm`, it composes `{REPEAT_FOLDER}/conf/` again, and stops if that gives another recipe."
     )
-    blocks = [
+    blocks: list[Block] = [
         Paragraph((warning, ", ".join(sorted(repetition.versions)) or "not recorded", ".")),
         Code(_format_command(repetition, Path(REPEAT_SCRIPT)), "bash"),
         Paragraph("Set each variable to the path of your copy:") if repetition.inputs else None,

@@ -32,8 +32,9 @@ FIGURES = ("", "--x optim.lr", "--x tokens", "--x flops --y grad_norm", "--x lr 
 
 
 def read_losses(study):
+    """Name each run without its identity, which includes the tokenizer's path."""
     files = sorted(study.glob("confirm/*/*/result.json"))
-    return {file.parent.name: json.loads(file.read_text())["loss"] for file in files}
+    return {file.parent.name.rpartition("-")[0]: json.loads(file.read_text())["loss"] for file in files}
 
 
 def test_installed_package_reads_and_repeats_the_study_of_a_clone(wheel, tmp_path):
