@@ -46,10 +46,17 @@ def list_interpolated_keys(config: DictConfig, tree: Tree) -> list[str]:
     keys = set(tree["run"].get("interpolated", ()))  # a saved config has only the results
     formulas = {key: str(value) for key, value in flatten_keys(unresolved).items() if "${" in str(value)}
     for key in select_recipe_keys(formulas):
-        for dots, name in re.findall(r"(?:\$\{|oc\.select:)\s*(\.*)([\w.]+)", formulas[key]):
-            parents = key.split(".")[: -len(dots)] if dots else []  # ${.lr} is relative
-            keys.add(".".join([*parents, name]))
+        keys.update(list_references(key, formulas[key]))
     return select_recipe_keys(key for key in keys if key.partition(".")[0] in tree)
+
+
+def list_references(key: str, formula: str) -> list[str]:
+    """List the keys that the value of a key interpolates. For `${table.${name}}`, those are `table` and `name`."""
+    references = []
+    for dots, name in re.findall(r"(?:\$\{|oc\.select:)\s*(\.*)([\w.]+)", formula):
+        parents = key.split(".")[: -len(dots)] if dots else []  # ${.lr} is relative
+        references.append(".".join([*parents, name]).rstrip("."))
+    return references
 
 
 def _still_applies(tree: Tree, group: str, choice: str, files: Sequence[LoadedFile], *, is_overridden: bool) -> bool:

@@ -2,11 +2,11 @@
 
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.composition.choice_record import hash_files
+from llama_c4.config.composition.choice_record import hash_files, list_references
 from llama_c4.config.composition.hydra_compose import compose_command
 from llama_c4.config.composition.hydra_files import LoadedFile, read_package
 from llama_c4.config.conf_files import CONFIG_DIR, CONFIG_PATH, LAUNCH_KEY, conf_dir, group_choices, split_config_dirs
@@ -27,6 +27,7 @@ from llama_c4.tuning.templates import Template
 
 _CONF_FOLDER = Path("conf")
 _SAVED_CONFIG = Path("saved.yaml")
+_WORD = re.compile(r"[^\W_]+")
 _RUN_ROOTS = (*get_fields(RunConfig), "preset", "control")
 _LAUNCHER_ROOTS = ("hydra", LAUNCH_KEY)
 
@@ -34,8 +35,9 @@ _LAUNCHER_ROOTS = ("hydra", LAUNCH_KEY)
 class ConfigFiles:
     """The config files of a study, as they are now.
 
-    A *variable* is a key outside the run's settings, such as `cluster.account`. It is exported only if an exported
-    setting interpolates it, because it may otherwise serve the launcher or W&B.
+    A *variable* is a key outside the run's settings, such as `cluster.account`. It may serve the launcher or W&B, or be
+    part of a path. An interpolated path is therefore replaced by its result, and a variable is exported only if another
+    setting interpolates it and the cleaned configs have the words of its value.
 
     Attributes:
         problems: The files that are missing, or have changed since the study was composed.
@@ -46,28 +48,49 @@ class ConfigFiles:
         self._files: dict[Path, LoadedFile] = {}  # by their paths below a config directory
         self._saved_config: Path | None = None
         self._groups = set(group_choices())
+        self._paths: dict[tuple[str, str], Any] = {}  # key and interpolation → the private path that it has given
+        self._public_words: set[str] = set()
+        settings = []
         for template in study.templates.values():
             self._groups.update(parse_choices(template.start.run.choices))
-            try:
-                self._add_files(template)
-            except UserError:
-                self.problems.add("some config files of the study are missing or invalid, so the export omits them")
+            own_settings = self._read_settings(template)
+            self._add_results(template.start, own_settings)
+            settings += own_settings
 
-        settings = [pair for file in self._files.values() for pair in file.settings.items()]
-        for template in study.templates.values():
-            for override in self._parse_values(split_config_dirs(template.overrides)[1]):
-                settings += flatten_keys({override.key: override.parse_value()}).items()
-        self._interpolated_names: set[str] = set()
-        while names := self._list_interpolated_names(settings) - self._interpolated_names:
-            self._interpolated_names |= names
+        self._references: set[str] = set()
+        while references := self._list_references(settings) - self._references:
+            self._references |= references
 
-    def _add_files(self, template: Template) -> None:
-        """Add the user's files that a template selects. Raises UserError if they cannot be composed."""
+    def _read_settings(self, template: Template) -> list[tuple[str, Any]]:
+        """List the unresolved settings of a template's files and overrides."""
+        settings: list[tuple[str, Any]] = []
+        try:
+            for file in self._add_files(template):
+                settings += file.settings.items()
+        except UserError:
+            self.problems.add("some config files of the study are missing or invalid, so the export omits them")
+        for override in self._parse_values(split_config_dirs(template.overrides)[1]):
+            settings += flatten_keys({override.key: override.parse_value()}).items()
+        return settings
+
+    def _add_results(self, config: RunConfig, settings: Iterable[tuple[str, Any]]) -> None:
+        """Note the public words of a resolved config, and the private paths that its interpolations have given."""
+        tree = asdict(config)
+        self._public_words.update(_WORD.findall(str(remove_private_data(tree))))
+        results = {key.replace(".init_args.", "."): value for key, value in flatten_keys(tree).items()}
+        for key, value in settings:
+            result = results.get(key.replace(".init_args.", "."))
+            if "${" in str(value) and remove_private_data(result) != result:
+                self._paths.setdefault((key, str(value)), result)
+
+    def _add_files(self, template: Template) -> list[LoadedFile]:
+        """Add and return the user's files that a template selects. Raises UserError if they cannot be composed."""
         composition = compose_command(template.overrides)
         if composition.errors:
             raise ConfigError(*composition.errors)
         self._saved_config = composition.request.saved_config
         choices = parse_choices(template.start.run.choices)
+        files = []
         for file in composition.defaults.files:
             is_added = is_new_conf_file(file.path)
             folders = [conf_dir()] if is_added else composition.request.folders
@@ -75,10 +98,12 @@ class ConfigFiles:
             if parent is None or (file.is_built_in and not is_added) or file.group in ("", "hydra"):
                 continue
             self._files[file.path.relative_to(parent)] = file
+            files.append(file)
             group_files = [other for other in composition.defaults.files if other.group == file.group]
             if file.group in choices and hash_files(group_files) != choices[file.group][1]:
                 choice = f"{file.group}={choices[file.group][0]}"
                 self.problems.add(f"the files of {choice} have changed since the study has composed them")
+        return files
 
     def _parse_values(self, texts: Iterable[str]) -> list[Override]:
         """Parse the overrides that assign a value, and so neither select a file nor delete a key."""
@@ -90,30 +115,33 @@ class ConfigFiles:
                 overrides.append(replace(override, key=key))
         return overrides
 
-    def _list_interpolated_names(self, settings: Iterable[tuple[str, Any]]) -> set[str]:
-        """List the last part of each key that the exported settings may interpolate."""
-        names = set()
+    def _list_references(self, settings: Iterable[tuple[str, Any]]) -> set[str]:
+        """List the keys that the exported settings interpolate."""
+        references = set()
         for key, value in settings:
-            text = str(remove_private_data(value, key=key))
-            if self._is_exported(key) and "${" in text:
-                names.update(re.findall(r"\w+(?![\w.])", text))
-        return names
+            if self._is_exported(key, value):
+                exported_value = remove_private_data(self._paths.get((key, str(value)), value), key=key)
+                references.update(list_references(key, str(exported_value)))
+        return references
 
-    def _is_exported(self, key: str) -> bool:
-        parts = re.split("[./]", key)
-        if parts[0] in _LAUNCHER_ROOTS:
-            return False
-        return parts[0] in _RUN_ROOTS or not self._interpolated_names.isdisjoint(parts)
+    def _is_exported(self, key: str, value: Any) -> bool:
+        root = re.split("[./]", key)[0]
+        if root in (*_RUN_ROOTS, *_LAUNCHER_ROOTS):
+            return root in _RUN_ROOTS
+        is_used = any(f"{key}.".startswith(f"{other}.") or other.startswith(f"{key}.") for other in self._references)
+        is_text = isinstance(value, str) and "${" not in value
+        return is_used and (not is_text or self._public_words.issuperset(_WORD.findall(value)))
 
     def _clean_tree(self, tree: Mapping[str, Any], prefix: str) -> dict[str, Any]:
         """Clean the settings that are exported, and omit the others. `prefix` completes their keys."""
         cleaned = {}
         for name, value in tree.items():
             key = f"{prefix}{name}"
-            if self._is_exported(key):
-                (cleaned[name],) = clean({key: value}).values()
-            elif isinstance(value, dict) and (children := self._clean_tree(value, f"{key}.")):
-                cleaned[name] = children
+            if isinstance(value, dict) and value:
+                if children := self._clean_tree(value, f"{key}."):
+                    cleaned[name] = children
+            elif self._is_exported(key, value):
+                cleaned[name] = clean(self._paths.get((key, str(value)), value), key=key)
         return cleaned
 
     def clean_overrides(self, texts: Iterable[str]) -> list[str]:

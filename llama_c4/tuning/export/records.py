@@ -42,8 +42,8 @@ def copy_run_records(run_dir: Path, copy: Path) -> None:
     for source, target in _pair_files(run_dir, copy, *_RECORD_PATTERNS, _ANALYSIS_PATTERN):
         record = {key: value for key, value in read_json(source).items() if key not in _MACHINE_KEYS}
         if source.name == STATUS_FILE and record.get("message"):
-            is_diverged = record.get("state") == "diverged"
-            record["message"] = remove_machine(record["message"]) if is_diverged else OMITTED_MESSAGE
+            is_result = record.get("state") in ("finished", "diverged")
+            record["message"] = remove_machine(record["message"]) if is_result else OMITTED_MESSAGE
         target.write_text(format_strict_json(clean(record)), encoding="utf-8")
 
     hosts: dict[str, str] = {}

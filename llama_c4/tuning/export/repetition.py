@@ -19,10 +19,11 @@ from llama_c4.config.validation.exclusive_keys import TOKENIZER_KEY
 from llama_c4.config.yaml_io import write_tree
 from llama_c4.launch.campaign.paths import DEFINITION_FILE
 from llama_c4.results.runs.run_summary import RunSummary
-from llama_c4.run.cache_layout import format_layout_comment
+from llama_c4.run.cache_layout import VALIDATION_COMMENT, format_layout_comment
 from llama_c4.run.published.cleaning import clean
 from llama_c4.run.published.repeat import add_input, is_local, list_versions, read_snapshots, set_split_sizes
 from llama_c4.runtime.user_code.main_module import MAIN
+from llama_c4.runtime.user_code.snapshot import list_targets, take_snapshots
 from llama_c4.storage.checkpoint.paths import CONFIG_FILE, REPEAT_SCRIPT, SEARCH_FILE, TOKENIZER_FILE
 from llama_c4.storage.package_edits import read_package_edits
 from llama_c4.tuning.planner import LONG_FACTOR
@@ -80,7 +81,7 @@ def write_repetition(study: ComposedStudy, runs: Mapping[str, Sequence[RunSummar
     (folder / "study").mkdir(parents=True, exist_ok=True)
     write_queue(folder / "study", Queue(launcher="debug", folder=Path()))
     repetition = Repetition()
-    _write_modules(runs, folder, repetition)
+    _write_modules(study, runs, folder, repetition)
     prepare_commands = _write_data_configs(study, runs, folder, repetition)
 
     checks = []
@@ -107,7 +108,9 @@ def write_repetition(study: ComposedStudy, runs: Mapping[str, Sequence[RunSummar
     return repetition
 
 
-def _write_modules(runs: Mapping[str, Sequence[RunSummary]], folder: Path, repetition: Repetition) -> None:
+def _write_modules(
+    study: ComposedStudy, runs: Mapping[str, Sequence[RunSummary]], folder: Path, repetition: Repetition
+) -> None:
     """Write the latest recorded version of each module. One process trains all arms, so it can import only one."""
     arms_and_runs = [(arm, run) for arm, own_runs in runs.items() for run in own_runs]
     arms_and_runs.sort(key=lambda pair: str(pair[1].lineage[-1].get("time")) if pair[1].lineage else "", reverse=True)
@@ -115,15 +118,24 @@ def _write_modules(runs: Mapping[str, Sequence[RunSummary]], folder: Path, repet
     digests: dict[str, str] = {}
     limits = []
     for arm, run in arms_and_runs:
-        snapshots = read_snapshots(run.path)
-        repetition.versions |= list_versions(run, snapshots)
+        recorded = read_snapshots(run.path)
+        repetition.versions |= list_versions(run, recorded)
         if read_package_edits(run.path):
             limits.append("repeating the study needs its author's edit of llama_c4, which the export omits")
-        for snapshot in snapshots:
+        for snapshot in recorded:
             sources = {**snapshot.sources, **sources}
             for name, digest in snapshot.files.items():
                 if digests.setdefault(name, digest) != digest and snapshot.affects_training:
                     limits.append(f"{clean(arm)} may not repeat, because it has trained an earlier {name}")
+
+    for (_, arm), template in study.templates.items():
+        if not runs[arm]:  # it has recorded no code yet
+            snapshots = take_snapshots(template.start)
+            for key, target, _ in list_targets(template.start):
+                if key in snapshots:
+                    sources = {**snapshots[key].sources, **sources}
+                else:
+                    limits.append(f"{clean(arm)} has not started, and needs {target}, which the export could not find")
 
     for name, source in sources.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
@@ -161,6 +173,8 @@ def _write_data_configs(
             continue
         name = f"prepare-{len(commands) + 1}.yaml"
         comment = format_layout_comment(run.path / CONFIG_FILE) if run else ""
+        if run and (validation := run.environment.get("validation_identity")):
+            comment += f"{VALIDATION_COMMENT}{validation}\n"
         (folder / name).write_text(comment + write_tree(clean(tree)), encoding="utf-8")
         commands[needed_tokens] = " ".join(["llama-c4 prepare", CONFIG_PATH, name, *overrides])
     return list(commands.values())
@@ -204,4 +218,4 @@ def _is_input(key: str, text: str) -> bool:
     if ".init_args." not in key:
         return False
     is_replaced = re.match(r"\./inputs/", remove_private_data(text)) is not None
-    return is_replaced or Path(text).is_file() or ("/" in text.strip("/") and Path(text).is_dir())
+    return is_replaced or (bool(text.strip("./")) and Path(text).exists())

@@ -143,7 +143,7 @@ def _set_caches(definition: dict[str, Any], study: ComposedStudy) -> None:
     """Make a definition name the caches of the cleaned configs. The author's may follow from any interpolation."""
 
     def format_cache(stage: str, arm: str) -> str:
-        (cache_dir,) = clean({CACHE_KEY: study.templates[stage, arm].start.data.cache_dir}).values()
+        cache_dir = clean(study.templates[stage, arm].start.data.cache_dir, CACHE_KEY)
         return format_override(CACHE_KEY, cache_dir)
 
     def set_cache(overrides: list[str], cache: str, inherited: str | None) -> None:

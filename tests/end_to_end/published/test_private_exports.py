@@ -61,6 +61,11 @@ class WithStateDict:
     def on_update_end(self, run):
         pass
 """
+EXPERIMENT = """
+# by alice_smith
+cluster: {account: grant_77, user: alice_smith}
+data.cache_dir: ${oc.env:HOME}/${cluster.account}/${cluster.user}/cache
+"""
 NOTIFY = """
 import os
 class Picture:
@@ -119,8 +124,9 @@ def test_no_kind_of_export_has_the_home_user_host_accounts_or_a_token(home: Path
     monkeypatch.syspath_prepend(Path.cwd())
     Path("notify.py").write_text(NOTIFY)
     (home / "conf/experiment").mkdir(parents=True)
-    (home / "conf/experiment/mine.yaml").write_text("# by alice_smith\naccount: grant_77\nhydra.job.name: ${account}")
-    overrides = [text for text in text_overrides(home / "corpus", home / "cache", home) if text[:4] != "run."]
+    (home / "conf/experiment/mine.yaml").write_text(EXPERIMENT)
+    overrides = text_overrides(home / "corpus", home, home)
+    overrides = [text for text in overrides if not text.startswith(("run.", "data.cache_dir"))]
     overrides += [*ACCOUNT, "--config-dir", f"{home}/conf", "experiment=mine", "dynamics=basic"]
     overrides += ["+callbacks.watch._target_=notify.Notify", "+callbacks.steer._target_=notify.Notify"]
     overrides += ["+callbacks.steer.affects_training=true", "optim.lr=0.01"]
@@ -129,7 +135,7 @@ def test_no_kind_of_export_has_the_home_user_host_accounts_or_a_token(home: Path
     search = ["--search", "optim.lr=0.005:0.02", "runtime.seed=1,2", "+hydra.job.env_set.KEY=xoxb9Qm4TzKw71"]
     run("tune", *overrides, *search, "--folder", study)
     run_dir = next(study.glob("confirm/*/*"))
-    shutil.copytree(home / "cache", home / "other_cache")
+    shutil.copytree(home / "grant_77/alice_smith/cache", home / "other_cache")
     run("evaluate", run_dir, f"data.cache_dir={home}/other_cache")
     definition = json.loads((study / "search.json").read_text())
     for stage in definition["definition"]["stages"].values():  # as `hydra.launcher.account` stores it
@@ -141,7 +147,7 @@ def test_no_kind_of_export_has_the_home_user_host_accounts_or_a_token(home: Path
     run("export", study / "confirm", "--as", "dataset", "--to", "shared/tables")
     run("export", study, "--to", "shared/study")
     words = [*secrets.values(), SECRET, "lab-node-17", os.fspath(home.parent)]
-    assert all(exports.list_leaks(study, word) for word in words if word != "alice_smith")
+    assert all(exports.list_leaks(study, word) for word in words)
     assert exports.list_leaks("shared", *words) == []
     assert list(Path("shared/study").glob("confirm/*/*/evaluations.jsonl"))
     assert not list(Path("shared/study").rglob("*.pt"))

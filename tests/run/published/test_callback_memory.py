@@ -3,6 +3,7 @@
 import copy
 import random
 import string
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -31,15 +32,19 @@ def describe(value):
 @pytest.fixture
 def export(tmp_path):
     (tmp_path / "config.yaml").write_text("runtime: {device: quokka}")
+    (tmp_path / "first-try").mkdir()
+    (tmp_path / "first-try/config.yaml").write_text("logging: {wandb: {entity: zebra-norm}}")
+    (tmp_path / "first-try/lineage.jsonl").write_text('{"host": "compute-0-17.example.org"}\n')
+    (tmp_path / "first-try/environment.json").write_text('{"slurm": {"SLURM_JOB_ID": "987654"}}')
     (tmp_path / "metrics.jsonl").write_text('{"kind": "train", "zebra_norm": 1}\n')
-    (tmp_path / "mine.py").write_text('phase, label, file = "cooling", f"walrus{index}", f"best_{step}.ckpt"')
+    (tmp_path / "mine.py").write_text('phase, label, file = "cooling", f"walrus{index}", f"best_{step}.ckpt"; m = 1')
 
     def export(value, *, rank=0):
         memory = NO_MEMORY | {"entries": describe(value), "roots": {"callbacks.mine": []}}
         if rank:
             memory = memory | {"entries": [], OTHER_RANKS: [{"state": memory}]}
         state = {"callbacks": {}, "memory": memory, "obstacles": {}}
-        omit_private_memory(state, {"model": {"blocks.0.ibex.weight": None}}, tmp_path, run_name="first-try")
+        omit_private_memory(state, {"model": {"blocks.0.ibex.weight": None}}, tmp_path, run_dir=tmp_path / "first-try")
         assert (state["memory"] is memory) == (not state["obstacles"])
         return state["obstacles"]
 
@@ -70,12 +75,27 @@ def test_public_memory_stays(export, value):
 @pytest.mark.parametrize("rank", [0, 1])
 @pytest.mark.parametrize(
     "value",
-    ["Bearer xoxb9Qm4", b"xoxb9Qm4", bytearray(b"xoxb9Qm4"), {"xoxb": 1}, {"xoxb"}, [("quokka07",)], "/tmp/a/xoxb.txt"],
+    [
+        *("Bearer xoxb9Qm4", b"xoxb9Qm4", bytearray(b"xoxb9Qm4"), "/tmp/a/xoxb.txt"),
+        *({"xoxb": 1}, {"xoxb"}, SimpleNamespace(xoxb=1)),
+        *([("quokka07",)], "m4392", "compute-0-17", "987654", "zebra-norm"),
+    ],
 )
 def test_private_memory_is_omitted_and_named_without_its_keys(export, value, rank):
     assert export(value, rank=rank) == {
         "callbacks.mine": "callbacks.mine.kept in an export, since its text may be private."
     }
+
+
+def test_key_of_a_value_that_a_checkpoint_cannot_hold_is_not_exported(tmp_path):
+    (tmp_path / "config.yaml").write_text("a: 1")
+    path = "callbacks.mine.clients['xoxb9Qm4']"
+    memory = NO_MEMORY | {"roots": {"callbacks.mine": []}}
+    for parts in ({}, {"iterators": {"callbacks.mine": [path]}}, {"awaited": {"callbacks.mine": {path: "0"}}}):
+        state = {"callbacks": {}, "memory": memory | parts, "obstacles": {"callbacks.mine": f"{path}, a Timeout."}}
+        omit_private_memory(state, {}, tmp_path, run_dir=tmp_path)
+        assert "xoxb" not in repr(state)
+        assert state["obstacles"]["callbacks.mine"].startswith("callbacks.mine.clients")
 
 
 def test_secret_in_an_object_of_torch_is_found(export):
@@ -85,7 +105,15 @@ def test_secret_in_an_object_of_torch_is_found(export):
 
 
 @pytest.mark.parametrize(
-    "name", ["layer/0/norm", "loss/dev/mean", "layers[0]/attn/norm", "https://host/a/b", "a/b", ""]
+    "name",
+    [
+        "layer/0/norm",
+        "loss/dev/null",
+        "layers[0]/attn/norm",
+        "https://host/a/b",
+        "|g|/|w|/layer0",
+        "update / weight / norm",
+    ],
 )
 def test_ordinary_name_has_no_path(name):
     assert split_at_path(name) == (name, "")

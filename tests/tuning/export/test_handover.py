@@ -85,6 +85,9 @@ def test_installed_package_reads_and_repeats_the_study_of_a_clone(wheel, tmp_pat
     command = printed.splitlines()[-1]
     command = command.replace("DATA_FILES=PATH", "DATA_FILES=" + str(corpus.files).removeprefix(f"{home}/"))
     command = command.replace("CALLBACKS_DRAW_TITLE_FILE=PATH", "CALLBACKS_DRAW_TITLE_FILE=title.txt")
-    run_installed("sh", "-c", f"{command} logging.progress=off")
+    run_installed("sh", "-c", command)
     (repeated,) = other.glob("outputs/*/study")
     assert read_losses(repeated) == losses
+    run_installed("sh", "-c", f"{command} logging.progress=off")  # the config files give the same recipes
+    assert read_losses(repeated) == losses
+    assert json.loads((repeated / "comparison.json").read_text())["corrections"] == []

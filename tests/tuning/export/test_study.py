@@ -4,6 +4,7 @@ import json
 import os
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.config import shipped_files
 from llama_c4.config.yaml_io import read_tree
+from llama_c4.data.cache import TokenCache, identify_validation
 from llama_c4.storage import study_roles
 from tests.exports import list_leaks
 from tests.micro_run import text_overrides
@@ -100,16 +102,29 @@ defaults:
 logging.wandb.entity: ${team}
 hydra.job.env_set.TOKEN: token_of_alice
 team: lab_of_alice
+root: /scratch/user_of_alice
+callbacks:
+  table:
+    _target_: table_callback.Table
+    affects_training: true
+    file: ${root}/${cluster.account}/queue/${model.name}.csv
 optim:
   weight_decay: ${cluster.decay}
 """
+TABLE = "class Table:\n    def __init__(self, file): pass\n    def on_update_end(self, run): pass\n"
 
 
-def write_config_files():
+def write_config_files(monkeypatch):
+    monkeypatch.setenv("CALLBACKS_TABLE_FILE", "table.csv")
+    project = Path("project").absolute()
+    project.mkdir()
+    (project / "table_callback.py").write_text(TABLE)
+    monkeypatch.syspath_prepend(project)
+    monkeypatch.delitem(sys.modules, "table_callback", raising=False)
     files = {
         "experiment/mine": EXPERIMENT,
         "experiment/unselected": "run: {name: idea_of_alice}",
-        "cluster/ours": "account: project_of_alice\ndecay: ${half}\n",
+        "cluster/ours": "account: project_of_alice\nname: ours\ndecay: ${half}\n",
         "hydra/launcher/ours": "# for of_alice\ndefaults: [debug]",
     }
     for name, text in files.items():
@@ -120,21 +135,22 @@ def write_config_files():
 
 
 def test_only_the_selected_files_and_the_variables_of_runs_are_exported(lab, monkeypatch):
-    assert lab.start(*write_config_files(), "--no-speedup") == 0
+    assert lab.start(*write_config_files(monkeypatch), "--no-speedup") == 0
     losses = [row["loss"] for row in read_rows()]
     export()
     assert list_leaks("shared", "of_alice") == []
     assert "Warning" not in Path("shared/README.md").read_text()
     assert read_tree(Path("shared/repeat/conf/cluster/ours.yaml")) == {"decay": "${half}"}
     assert repeat(monkeypatch, "runtime.threads=2") == 0
-    assert [row["loss"] for row in read_rows()] == losses
+    assert [row["loss"] for row in read_rows()] == pytest.approx(losses, abs=0.01)  # the noise follows the path
     assert lab.trained[-1].runtime.threads == 2
+    assert Path(lab.trained[-1].callbacks["table"].init_args["file"]).readlink().name == "table.csv"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("change", ["edited", "deleted"])
 def test_repetition_keeps_the_recipe_of_changed_config_files(lab, monkeypatch, capsys, change):
-    assert lab.start(*write_config_files(), "--no-speedup") == 0
+    assert lab.start(*write_config_files(monkeypatch), "--no-speedup") == 0
     losses = [row["loss"] for row in read_rows()]
     if change == "edited":
         Path("conf_of_alice/experiment/mine.yaml").write_text(f"{EXPERIMENT}  beta1: 0.5\n")
@@ -146,7 +162,32 @@ def test_repetition_keeps_the_recipe_of_changed_config_files(lab, monkeypatch, c
     with monkeypatch.context() as patch:
         assert repeat(patch, "runtime.threads=2") == 2
     assert repeat(monkeypatch) == 0
-    assert [row["loss"] for row in read_rows()] == losses
+    assert [row["loss"] for row in read_rows()] == pytest.approx(losses, abs=0.01)
+    assert (lab.trained[-1].optim.weight_decay, lab.trained[-1].optim.beta1) == (0.05, 0.9)
+
+
+def test_arm_that_has_not_started_has_its_module_and_its_relative_folder(lab, monkeypatch):
+    write_config_files(monkeypatch)
+    Path("teacher").mkdir()
+    lab.fails = lambda config: True
+    arm = "late=+callbacks.t={_target_:table_callback.Table,affects_training:true,file:teacher}"
+    assert lab.start("--arm", "early=", "--arm", arm, "--no-speedup") == 1
+    shutil.rmtree("study/runs")
+    export()
+    assert Path("shared/repeat/table_callback.py").read_text() == TABLE
+    assert "CALLBACKS_T_FILE=PATH sh repeat.sh" in Path("shared/README.md").read_text()
+
+
+def test_repetition_stops_if_the_data_gives_other_validation_tokens(lab, monkeypatch, capsys, micro_cache):
+    assert lab.start("--no-speedup") == 0
+    identity = identify_validation(TokenCache.open(micro_cache))
+    for config in Path("study").glob("*/*/*/config.yaml"):
+        config.with_name("environment.json").write_text(json.dumps({"validation_identity": identity}))
+    export()
+    prepare = ["prepare", "--config-path", "shared/repeat/prepare-1.yaml"]
+    assert main(prepare) == 0
+    assert main([*prepare, "data.chain_seed=7", "data.cache_dir=other"]) == 2
+    assert "has other validation tokens than the exported study" in capsys.readouterr().err
 
 
 def test_file_that_was_added_to_the_packages_conf_is_exported(lab, monkeypatch):
