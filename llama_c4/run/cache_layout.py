@@ -1,17 +1,19 @@
-"""Find the layout and validation tokens of the cache behind a saved config. An export has them in comments."""
+"""Find the layout and tokens of the cache behind a saved config. An export has them in comments."""
 
 import re
+from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.yaml_io import read_text
-from llama_c4.data.cache import IN_ORDER_LAYOUT, MIXED_LAYOUT, TokenCache, identify_validation
+from llama_c4.data.cache import IN_ORDER_LAYOUT, MIXED_LAYOUT, TokenCache, hash_training_prefix, identify_validation
 from llama_c4.runtime.file_lookup import is_file
 from llama_c4.storage.checkpoint.paths import CHECKSUMS_FILE, ENVIRONMENT_FILE, WEIGHTS_FILE, find_run_folder
 from llama_c4.storage.metrics.records import read_json
 
 _COMMENT = "# cache_layout: "
-VALIDATION_COMMENT = "# validation_identity: "
+_TOKENS_COMMENT = "# tokens:"
 
 
 def read_cache_layout(config_file: Path) -> int:
@@ -31,12 +33,19 @@ def format_layout_comment(config_file: Path) -> str:
     return f"{_COMMENT}{read_cache_layout(config_file)}\n"
 
 
-def check_validation_comment(config_file: Path, cache: TokenCache) -> None:
-    """Raise DataError if a config of an exported study names other validation tokens than a cache has."""
-    match = re.search(rf"(?m)^{VALIDATION_COMMENT}(\S+)", read_text(config_file)) if is_file(config_file) else None
-    if match and match[1] != identify_validation(cache):
+def format_tokens_comment(environment: Mapping[str, Any]) -> str:
+    """Format the line that identifies a run's first training tokens and its validation tokens, if they are known."""
+    digests = [environment.get("training_prefix"), environment.get("validation_identity")]
+    return f"{_TOKENS_COMMENT} {digests[0]} {digests[1]}\n" if all(digests) else ""
+
+
+def check_tokens_comment(config_file: Path, cache: TokenCache) -> None:
+    """Raise DataError if a config of an exported study identifies other tokens than a cache has."""
+    pattern = rf"(?m)^{_TOKENS_COMMENT} ([0-9a-f]{{64}}) (\S+)"
+    match = re.search(pattern, read_text(config_file)) if is_file(config_file) else None
+    if match and match.groups() != (hash_training_prefix(cache), identify_validation(cache)):
         raise DataError(
-            f"{cache.path.absolute()}: has other validation tokens than the exported study, so its text or tokenizer "
-            f"differs. Delete that cache, and use the author's. To train on it anyway, remove the line "
-            f"`{VALIDATION_COMMENT.strip()}` from {config_file.absolute()}."
+            f"{cache.path.absolute()}: has other tokens than the exported study, so its text or tokenizer differs. "
+            f"Delete that cache, and use the author's data. To train on it anyway, remove the line `{_TOKENS_COMMENT}` "
+            f"from {config_file.absolute()}."
         )

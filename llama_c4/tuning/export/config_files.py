@@ -41,10 +41,12 @@ class ConfigFiles:
 
     Attributes:
         problems: The files that are missing, or have changed since the study was composed.
+        environment_keys: The settings whose exported text came from an environment variable.
     """
 
     def __init__(self, study: ComposedStudy) -> None:
         self.problems: set[str] = set()
+        self.environment_keys: set[str] = set()
         self._files: dict[Path, LoadedFile] = {}  # by their paths below a config directory
         self._saved_config: Path | None = None
         self._groups = set(group_choices())
@@ -80,8 +82,11 @@ class ConfigFiles:
         results = {key.replace(".init_args.", "."): value for key, value in flatten_keys(tree).items()}
         for key, value in settings:
             result = results.get(key.replace(".init_args.", "."))
-            if "${" in str(value) and remove_private_data(result) != result:
+            exported = remove_private_data(result, key=key)
+            if "${" in str(value) and exported != result:
                 self._paths.setdefault((key, str(value)), result)
+            elif "${oc.env:" in str(value) and isinstance(exported, str):
+                self.environment_keys.add(key)
 
     def _add_files(self, template: Template) -> list[LoadedFile]:
         """Add and return the user's files that a template selects. Raises UserError if they cannot be composed."""

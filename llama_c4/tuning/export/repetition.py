@@ -12,14 +12,14 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.conf_files import CONFIG_PATH
+from llama_c4.config.conf_files import CONFIG_DIR, CONFIG_PATH
 from llama_c4.config.fields import list_tagged
 from llama_c4.config.private_data import remove_private_data
 from llama_c4.config.validation.exclusive_keys import TOKENIZER_KEY
 from llama_c4.config.yaml_io import write_tree
 from llama_c4.launch.campaign.paths import DEFINITION_FILE
 from llama_c4.results.runs.run_summary import RunSummary
-from llama_c4.run.cache_layout import VALIDATION_COMMENT, format_layout_comment
+from llama_c4.run.cache_layout import format_layout_comment, format_tokens_comment
 from llama_c4.run.published.cleaning import clean
 from llama_c4.run.published.repeat import add_input, is_local, list_versions, read_snapshots, set_split_sizes
 from llama_c4.runtime.user_code.main_module import MAIN
@@ -56,7 +56,7 @@ echo "Repeating the study in $PWD. Run the commands that it prints in that folde
 if [ $# -eq 0 ]; then
     exec llama-c4 resume study
 fi
-exec llama-c4 tune --folder study "$@"
+exec llama-c4 tune --folder study {config_dir}"$@"
 """
 
 
@@ -76,7 +76,7 @@ class Repetition:
 
 
 def write_repetition(study: ComposedStudy, runs: Mapping[str, Sequence[RunSummary]], copy: Path) -> Repetition:
-    """Write the script and its folder into an export, which has its search.json. `runs` has each arm's runs."""
+    """Write the script and its folder into an export, which has its configs. `runs` has each arm's runs."""
     folder = copy / REPEAT_FOLDER
     (folder / "study").mkdir(parents=True, exist_ok=True)
     write_queue(folder / "study", Queue(launcher="debug", folder=Path()))
@@ -100,6 +100,7 @@ def write_repetition(study: ComposedStudy, runs: Mapping[str, Sequence[RunSummar
         work=f"outputs/repeated-{digest}",
         checks="\n".join(checks),
         preparation="\n".join([*links, *prepare_commands]),
+        config_dir=f"{CONFIG_DIR} conf " if (folder / "conf").is_dir() else "",  # the reader's would replace it
         repeat=REPEAT_FOLDER,
         definition=DEFINITION_FILE,
         search=SEARCH_FILE,
@@ -172,9 +173,7 @@ def _write_data_configs(
         if needed_tokens in commands:
             continue
         name = f"prepare-{len(commands) + 1}.yaml"
-        comment = format_layout_comment(run.path / CONFIG_FILE) if run else ""
-        if run and (validation := run.environment.get("validation_identity")):
-            comment += f"{VALIDATION_COMMENT}{validation}\n"
+        comment = format_layout_comment(run.path / CONFIG_FILE) + format_tokens_comment(run.environment) if run else ""
         (folder / name).write_text(comment + write_tree(clean(tree)), encoding="utf-8")
         commands[needed_tokens] = " ".join(["llama-c4 prepare", CONFIG_PATH, name, *overrides])
     return list(commands.values())
@@ -195,7 +194,7 @@ def _collect_inputs(tree: dict[str, Any], run: RunSummary | None, folder: Path, 
             continue
         variable = add_input(repetition.inputs, key, path)
         if key in _CORPUS_KEYS:
-            overrides.append(f'{key}="${variable}"')
+            overrides.append(f'"{key}=\\"${variable}\\""')  # Hydra needs its own quotes, as around a comma
     return overrides
 
 

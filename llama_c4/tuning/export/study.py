@@ -64,12 +64,15 @@ def export_study(folder: Path, to: Path) -> int:
         if question := read_question(folder):
             write_json(copy / QUESTION_FILE, clean(question))
 
-        repetition = write_repetition(study, _group_by_arm(results, runs), copy)
+        (copy / REPEAT_FOLDER).mkdir()
         config_files.write(copy / REPEAT_FOLDER)
+        repetition = write_repetition(study, _group_by_arm(results, runs), copy)
         _write_readme(copy, results, len(runs), repetition, problems)
 
     if not results.is_finished:
         logger.warning("the study is unfinished, and its export has only the results so far")
+    for key in sorted(config_files.environment_keys):
+        logger.warning(f"{key} is exported with its value from an environment variable; check that it is no secret")
     for warning in (*problems, *repetition.limits):
         logger.warning(escape_control_characters(warning))
     logger.info("`llama-c4 report` and `plot` read it like the study. To repeat the study:")
@@ -117,6 +120,10 @@ def _clean_study(study: ComposedStudy, config_files: ConfigFiles) -> dict[str, A
     for stage in definition["stages"].values():
         stage |= {"overrides": config_files.clean_overrides(stage["overrides"]), "resources": {}}
     _set_caches(definition, study)
+    for arm, overrides in definition["arms"].items():  # a stored arm may ignore an EMA that would now score it
+        start = study.templates[study.tuning.ladder[0], arm].start
+        if start.training.ema_half_life is not None and start.evaluation.weights == "trained":
+            overrides.append("evaluation.weights=trained")
 
     hydra_settings = _format_default_hydra_settings(next(iter(study.templates.values())).start)
     for stage in stored["stages"].values():
@@ -191,7 +198,8 @@ def _write_readme(
     )
     arguments = mark_code(
         "It trains the stored configs in this process. With arguments for `llama-c4 tune`, such as "
-        f"`hydra/launcher=slurm`, it composes `{REPEAT_FOLDER}/conf/` again, and stops if that gives another recipe."
+        f"`hydra/launcher=slurm`, it composes `{REPEAT_FOLDER}/conf/` again, and stops if that gives another recipe. "
+        'Paths in arguments must be absolute, as in `--config-dir "$PWD/conf"` for your own launcher.'
     )
     blocks: list[Block] = [
         Paragraph((warning, ", ".join(sorted(repetition.versions)) or "not recorded", ".")),

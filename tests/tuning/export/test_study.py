@@ -12,8 +12,10 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.config import shipped_files
 from llama_c4.config.yaml_io import read_tree
-from llama_c4.data.cache import TokenCache, identify_validation
+from llama_c4.data.cache import TokenCache, hash_training_prefix, identify_validation
 from llama_c4.storage import study_roles
+from llama_c4.tuning.arms import StageComposer
+from llama_c4.tuning.storage import read_study
 from tests.exports import list_leaks
 from tests.micro_run import text_overrides
 from tests.tuning.study_folder import read_files, read_rows, run_until_killed
@@ -50,7 +52,7 @@ def repeat(monkeypatch, *arguments):
 
 
 def test_export_gives_the_results_and_cannot_train(lab, capsys, monkeypatch):
-    assert lab.start(*ARMS, "logging.wandb.entity=lab_of_alice") == 0
+    assert lab.start(*ARMS, "logging.wandb.entity=lab_of_alice", "logging.wandb.tags=[of_alice]") == 0
     expected = [report(capsys, "study", *options) for options in (["--json"], ["--format", "latex"])]
     export()
     shutil.rmtree("study")
@@ -178,16 +180,26 @@ def test_arm_that_has_not_started_has_its_module_and_its_relative_folder(lab, mo
     assert "CALLBACKS_T_FILE=PATH sh repeat.sh" in Path("shared/README.md").read_text()
 
 
-def test_repetition_stops_if_the_data_gives_other_validation_tokens(lab, monkeypatch, capsys, micro_cache):
+def test_text_from_an_environment_variable_is_reported(lab, monkeypatch, capsys):
+    write_config_files(monkeypatch)
+    monkeypatch.setenv("MY_TABLE", "table")
+    callback = ["+callbacks.t._target_=table_callback.Table", "+callbacks.t.file=${oc.env:MY_TABLE}"]
+    assert lab.start(*callback, "--no-speedup") == 0
+    export()
+    assert "callbacks.t.file is exported with its value from an environment variable" in capsys.readouterr().err
+
+
+def test_repetition_stops_if_the_data_gives_other_tokens(lab, monkeypatch, capsys, micro_cache):
     assert lab.start("--no-speedup") == 0
-    identity = identify_validation(TokenCache.open(micro_cache))
+    cache = TokenCache.open(micro_cache)
+    environment = {"training_prefix": hash_training_prefix(cache), "validation_identity": identify_validation(cache)}
     for config in Path("study").glob("*/*/*/config.yaml"):
-        config.with_name("environment.json").write_text(json.dumps({"validation_identity": identity}))
+        config.with_name("environment.json").write_text(json.dumps(environment))
     export()
     prepare = ["prepare", "--config-path", "shared/repeat/prepare-1.yaml"]
     assert main(prepare) == 0
     assert main([*prepare, "data.chain_seed=7", "data.cache_dir=other"]) == 2
-    assert "has other validation tokens than the exported study" in capsys.readouterr().err
+    assert "has other tokens than the exported study" in capsys.readouterr().err
 
 
 def test_file_that_was_added_to_the_packages_conf_is_exported(lab, monkeypatch):
@@ -206,9 +218,9 @@ def test_arms_with_their_own_corpora_keep_them_and_lose_their_paths(lab, monkeyp
     overrides = [text for text in text_overrides(home / "corpus", home, home) if not text.startswith("run.")]
     overrides = [text for text in overrides if not text.startswith("data.cache_dir")]
     corpus = home / "corpus"
-    other_corpus = shutil.copytree(corpus, home / "other")
+    other_corpus = shutil.copytree(corpus, home / "other,2")
     for seed, folder in enumerate((corpus, other_corpus)):
-        data = [f"data.files={folder}", f"data.cache_dir={home}/cache{seed}", f"data.shuffle_seed={seed}"]
+        data = [f"data.files='{folder}'", f"data.cache_dir={home}/cache{seed}", f"data.shuffle_seed={seed}"]
         assert main(["prepare", *overrides, *data]) == 0
     lab.base = [text for text in overrides if not text.startswith("data.files")] + ["runtime.seed=1,2", "optim.lr=0.01"]
     assert lab.start(f"data.cache_dir={home}/cache0,{home}/cache1", "--no-speedup") == 0
@@ -238,6 +250,24 @@ def test_study_of_a_saved_config_is_repeated_with_arguments(lab, monkeypatch):
     assert list_leaks("shared", "of_alice") == []
     assert repeat(monkeypatch, "runtime.threads=2") == 0
     assert [row["loss"] for row in read_rows()] == losses
+
+
+@pytest.mark.slow
+def test_stored_study_is_repeated_with_its_own_rules_and_the_readers_config_files(lab, monkeypatch):
+    arms = ["--arm", "base=", "--arm", "averaged=training.ema_half_life=0.3", "--no-speedup"]
+    with monkeypatch.context() as earlier_version:
+        earlier_version.setattr(StageComposer, "_tests_ema", lambda *_: False)
+        assert lab.start(*write_config_files(monkeypatch), *arms) == 0
+    stored = json.loads(Path("study/search.json").read_text())
+    del stored["has_single_diagonals"]
+    Path("study/search.json").write_text(json.dumps(stored))
+    export()
+    launcher = Path("conf/hydra/launcher/bobs.yaml").absolute()
+    launcher.parent.mkdir(parents=True)
+    launcher.write_text("defaults: [debug]")
+    assert repeat(monkeypatch, "--config-dir", str(launcher.parents[2]), "hydra/launcher=bobs") == 0
+    assert read_study(Path("study")).tuning.has_single_diagonals
+    assert {config.evaluation.weights for config in lab.trained} == {"trained"}
 
 
 @pytest.mark.slow
