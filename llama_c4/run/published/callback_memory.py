@@ -26,11 +26,12 @@ from llama_c4.trainer.rank_states import OTHER_RANKS, State
 logger = get_logger(__name__)
 
 _WORD = re.compile(r"[^\W_]+")
-_NAME = re.compile(r"[\w-]+")
 _REPLACED_FOLDER = re.compile(r"\./inputs/\w+")
 _NUMBER = re.compile(r"\d+(e\d*)?|inf|nan|True|False|None")
-_FORMATTED_WORD = re.compile(r"""[^\W\d_]+(?=[{%]|["'] *\+)|(?<=})[^\W\d_]+""")
-"""Matches a word to which code can add digits, as in `f"layer{index}"`."""
+_FORMATTED_WORD = re.compile(r"""[^\W\d_]+(?=[{%"'])|(?<=})[^\W\d_]+""")
+"""Matches a word to which code can add digits: at the end of a string, or next to a field as in `f"layer{index}"`."""
+_MIN_JOB_DIGITS = 4
+"""A shorter job id cannot be distinguished from the index of a layer."""
 _KEY = re.compile(r"\[['\"].*\]")
 _QUOTED_OR_ASSIGNED_NAME = re.compile(r'(?<=")\w+(?=")|\b\w+(?= ?=)')
 
@@ -91,7 +92,7 @@ def _find_private_text(texts: Sequence[tuple[str, str]], engine: State, folder: 
 
     for path, text in texts:
         exported_text = _REPLACED_FOLDER.sub("", remove_private_data(text))
-        if not private_names.isdisjoint(_NAME.findall(exported_text)):
+        if any(name.search(exported_text) for name in private_names):
             return path
         for word in _WORD.findall(exported_text):
             if word not in public_words and word.strip("0123456789") not in stems and not _NUMBER.fullmatch(word):
@@ -99,13 +100,17 @@ def _find_private_text(texts: Sequence[tuple[str, str]], engine: State, folder: 
     return None
 
 
-def _read_private_names(run_dir: Path) -> set[str]:
-    """List a run's hosts, jobs and W&B entity, which may consist of public words, as `compute-0-17` does."""
+def _read_private_names(run_dir: Path) -> list[re.Pattern[str]]:
+    """Match a run's hosts, jobs and W&B entity, which may consist of public words, as `compute-0-17` does."""
+    names = {read_settings(run_dir / CONFIG_FILE, []).get("logging.wandb.entity")}
     environment = read_json(run_dir / ENVIRONMENT_FILE, [])
-    names = [get_dotted(environment, f"slurm.{key}") for key in ("SLURM_JOB_ID", "SLURM_ARRAY_JOB_ID")]
-    names += [attempt.get("host") for attempt in iter_lines(run_dir / LINEAGE_FILE, [])]
-    names.append(read_settings(run_dir / CONFIG_FILE, []).get("logging.wandb.entity"))
-    return {str(name).partition(".")[0] for name in names if name}
+    for key in ("SLURM_JOB_ID", "SLURM_ARRAY_JOB_ID"):
+        job = str(get_dotted(environment, f"slurm.{key}") or "")
+        if len(job) >= _MIN_JOB_DIGITS:
+            names.add(job)
+    for attempt in iter_lines(run_dir / LINEAGE_FILE, []):
+        names.add(re.sub(r"\.\D.*", "", attempt.get("host", "")))  # without its domain, unless it is an IP address
+    return [re.compile(rf"(?<![^\W_]){re.escape(name)}(?![^\W_])") for name in names if name]
 
 
 @cache

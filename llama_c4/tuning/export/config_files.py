@@ -40,7 +40,7 @@ class ConfigFiles:
     setting interpolates it and the cleaned configs have the words of its value.
 
     Attributes:
-        problems: The files that are missing, or have changed since the study was composed.
+        problems: Why the exported files may not give the stored configs.
         environment_keys: The settings whose exported text came from an environment variable.
     """
 
@@ -62,6 +62,8 @@ class ConfigFiles:
         self._references: set[str] = set()
         while references := self._list_references(settings) - self._references:
             self._references |= references
+            table_keys = [key for key, _ in settings if self._is_used(key)]  # a variable may select one of them
+            self._public_words.update(_WORD.findall(" ".join(table_keys)))
 
     def _read_settings(self, template: Template) -> list[tuple[str, Any]]:
         """List the unresolved settings of a template's files and overrides."""
@@ -84,7 +86,9 @@ class ConfigFiles:
             result = results.get(key.replace(".init_args.", "."))
             exported = remove_private_data(result, key=key)
             if "${" in str(value) and exported != result:
-                self._paths.setdefault((key, str(value)), result)
+                first_result = self._paths.setdefault((key, str(value)), result)
+                if first_result != result and not key.startswith(("data.", "logging.")):  # the script sets the data
+                    self.problems.add(f"{key} gives several paths, but its exported config has only the first")
             elif "${oc.env:" in str(value) and isinstance(exported, str):
                 self.environment_keys.add(key)
 
@@ -129,13 +133,16 @@ class ConfigFiles:
                 references.update(list_references(key, str(exported_value)))
         return references
 
+    def _is_used(self, key: str) -> bool:
+        """Check whether an exported setting interpolates a key, its section or one of its elements."""
+        return any(f"{key}.".startswith(f"{other}.") or other.startswith(f"{key}.") for other in self._references)
+
     def _is_exported(self, key: str, value: Any) -> bool:
         root = re.split("[./]", key)[0]
         if root in (*_RUN_ROOTS, *_LAUNCHER_ROOTS):
             return root in _RUN_ROOTS
-        is_used = any(f"{key}.".startswith(f"{other}.") or other.startswith(f"{key}.") for other in self._references)
         is_text = isinstance(value, str) and "${" not in value
-        return is_used and (not is_text or self._public_words.issuperset(_WORD.findall(value)))
+        return self._is_used(key) and (not is_text or self._public_words.issuperset(_WORD.findall(value)))
 
     def _clean_tree(self, tree: Mapping[str, Any], prefix: str) -> dict[str, Any]:
         """Clean the settings that are exported, and omit the others. `prefix` completes their keys."""

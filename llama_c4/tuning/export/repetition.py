@@ -155,9 +155,9 @@ def _write_data_configs(
     run_by_cache: dict[str, RunSummary] = {}
     longest_runs = []
     for (stage, arm), template in study.templates.items():
-        if runs[arm]:
-            at_stage = [run for run in runs[arm] if run.path.parent.name == stage]
-            run_by_cache.setdefault(template.start.data.cache_dir, (at_stage or runs[arm])[0])
+        for run in runs[arm]:
+            if run.path.parent.name == stage:
+                run_by_cache.setdefault(template.start.data.cache_dir, run)
         changes = [LONG_CHANGE] if LONG_CHANGE in template.changes else []
         tokens = study.tuning.stages[stage].get_tokens(arm) * (LONG_FACTOR if changes else 1)
         longest_runs.append((tokens, template.build_config(changes, study.folder)))
@@ -165,16 +165,17 @@ def _write_data_configs(
     commands: dict[str, str] = {}
     for tokens, config in sorted(longest_runs, key=lambda pair: -pair[0]):
         tree = asdict(config)
-        run = run_by_cache.get(config.data.cache_dir)
-        overrides = _collect_inputs(tree, run, folder, repetition)
-        if run is not None:
-            set_split_sizes(tree["data"], run)
+        example = run_by_cache.get(config.data.cache_dir)
+        overrides = _collect_inputs(tree, example, folder, repetition)
+        comments = ""
+        if example is not None:
+            set_split_sizes(tree["data"], example)
+            comments = format_layout_comment(example.path / CONFIG_FILE) + format_tokens_comment(example.environment)
         needed_tokens = repr((tree["data"], config.model.context_length, tokens))
         if needed_tokens in commands:
             continue
         name = f"prepare-{len(commands) + 1}.yaml"
-        comment = format_layout_comment(run.path / CONFIG_FILE) + format_tokens_comment(run.environment) if run else ""
-        (folder / name).write_text(comment + write_tree(clean(tree)), encoding="utf-8")
+        (folder / name).write_text(comments + write_tree(clean(tree)), encoding="utf-8")
         commands[needed_tokens] = " ".join(["llama-c4 prepare", CONFIG_PATH, name, *overrides])
     return list(commands.values())
 
@@ -217,4 +218,5 @@ def _is_input(key: str, text: str) -> bool:
     if ".init_args." not in key:
         return False
     is_replaced = re.match(r"\./inputs/", remove_private_data(text)) is not None
-    return is_replaced or (bool(text.strip("./")) and Path(text).exists())
+    is_relative = bool(text.strip("./")) and not Path(text).is_absolute()
+    return is_replaced or (is_relative and Path(text).exists())

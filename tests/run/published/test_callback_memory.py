@@ -34,8 +34,10 @@ def export(tmp_path):
     (tmp_path / "config.yaml").write_text("runtime: {device: quokka}")
     (tmp_path / "first-try").mkdir()
     (tmp_path / "first-try/config.yaml").write_text("logging: {wandb: {entity: zebra-norm}}")
-    (tmp_path / "first-try/lineage.jsonl").write_text('{"host": "compute-0-17.example.org"}\n')
-    (tmp_path / "first-try/environment.json").write_text('{"slurm": {"SLURM_JOB_ID": "987654"}}')
+    (tmp_path / "first-try/lineage.jsonl").write_text('{"host": "compute-0-17.example.org"}\n{"host": "7.0.0.5"}\n')
+    (tmp_path / "first-try/environment.json").write_text(
+        '{"slurm": {"SLURM_JOB_ID": "987654", "SLURM_ARRAY_JOB_ID": "7"}}'
+    )
     (tmp_path / "metrics.jsonl").write_text('{"kind": "train", "zebra_norm": 1}\n')
     (tmp_path / "mine.py").write_text('phase, label, file = "cooling", f"walrus{index}", f"best_{step}.ckpt"; m = 1')
 
@@ -63,7 +65,7 @@ def build_torch_objects():
     [
         "cooling",
         {"walrus12": "quokka 1.5e-03", "zebra_norm": "nan"},
-        ["blocks.7.ibex.weight", b"cooling"],
+        ["blocks.7.ibex.weight", b"cooling", "cooling3"],
         "/home/ada/first-try/best_40.ckpt",
         build_torch_objects(),
     ],
@@ -78,7 +80,7 @@ def test_public_memory_stays(export, value):
     [
         *("Bearer xoxb9Qm4", b"xoxb9Qm4", bytearray(b"xoxb9Qm4"), "/tmp/a/xoxb.txt"),
         *({"xoxb": 1}, {"xoxb"}, SimpleNamespace(xoxb=1)),
-        *([("quokka07",)], "m4392", "compute-0-17", "987654", "zebra-norm"),
+        *([("quokka07",)], "m4392", "compute-0-17_0", "train_987654", "zebra-norm"),
     ],
 )
 def test_private_memory_is_omitted_and_named_without_its_keys(export, value, rank):

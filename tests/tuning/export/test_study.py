@@ -126,14 +126,21 @@ def write_config_files(monkeypatch):
     files = {
         "experiment/mine": EXPERIMENT,
         "experiment/unselected": "run: {name: idea_of_alice}",
-        "cluster/ours": "account: project_of_alice\nname: ours\ndecay: ${half}\n",
+        "cluster/ours": "account: project_of_alice\nname: ours\ndecay: ${decays.${level}}\n",
         "hydra/launcher/ours": "# for of_alice\ndefaults: [debug]",
     }
     for name, text in files.items():
         file = Path(f"conf_of_alice/{name}.yaml")
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text)
-    return ["--config-dir", "conf_of_alice", "experiment=mine", "+half=0.05", "+queue={name:queue_of_alice}"]
+    return [
+        "--config-dir",
+        "conf_of_alice",
+        "experiment=mine",
+        "+decays={gentle:0.05,strong:0.3}",
+        "+level=gentle",
+        "+queue={name:queue_of_alice}",
+    ]
 
 
 def test_only_the_selected_files_and_the_variables_of_runs_are_exported(lab, monkeypatch):
@@ -142,7 +149,7 @@ def test_only_the_selected_files_and_the_variables_of_runs_are_exported(lab, mon
     export()
     assert list_leaks("shared", "of_alice") == []
     assert "Warning" not in Path("shared/README.md").read_text()
-    assert read_tree(Path("shared/repeat/conf/cluster/ours.yaml")) == {"decay": "${half}"}
+    assert read_tree(Path("shared/repeat/conf/cluster/ours.yaml")) == {"decay": "${decays.${level}}"}
     assert repeat(monkeypatch, "runtime.threads=2") == 0
     assert [row["loss"] for row in read_rows()] == pytest.approx(losses, abs=0.01)  # the noise follows the path
     assert lab.trained[-1].runtime.threads == 2
@@ -172,12 +179,12 @@ def test_arm_that_has_not_started_has_its_module_and_its_relative_folder(lab, mo
     write_config_files(monkeypatch)
     Path("teacher").mkdir()
     lab.fails = lambda config: True
-    arm = "late=+callbacks.t={_target_:table_callback.Table,affects_training:true,file:teacher}"
+    arm = "late=+callbacks.t={_target_:table_callback.Table,affects_training:true,file:[teacher,/tmp]}"
     assert lab.start("--arm", "early=", "--arm", arm, "--no-speedup") == 1
     shutil.rmtree("study/runs")
     export()
     assert Path("shared/repeat/table_callback.py").read_text() == TABLE
-    assert "CALLBACKS_T_FILE=PATH sh repeat.sh" in Path("shared/README.md").read_text()
+    assert "\nCALLBACKS_T_FILE=PATH sh repeat.sh" in Path("shared/README.md").read_text()
 
 
 def test_text_from_an_environment_variable_is_reported(lab, monkeypatch, capsys):
@@ -187,6 +194,16 @@ def test_text_from_an_environment_variable_is_reported(lab, monkeypatch, capsys)
     assert lab.start(*callback, "--no-speedup") == 0
     export()
     assert "callbacks.t.file is exported with its value from an environment variable" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_path_that_differs_between_arms_is_reported(lab, monkeypatch, capsys):
+    write_config_files(monkeypatch)
+    callback = ["+callbacks.t._target_=table_callback.Table", "+callbacks.t.file=/of_alice/tables/${optim.name}.txt"]
+    assert lab.start(*callback, *ARMS) == 0
+    export()
+    assert "callbacks.t.file gives several paths" in capsys.readouterr().err
+    assert "CALLBACKS_T_FILE=PATH CALLBACKS_T_FILE_2=PATH sh" in Path("shared/README.md").read_text()
 
 
 def test_repetition_stops_if_the_data_gives_other_tokens(lab, monkeypatch, capsys, micro_cache):
