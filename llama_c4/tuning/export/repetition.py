@@ -52,22 +52,28 @@ if [ ! -d study/stages ]; then
     mkdir study/stages
 fi
 {preparation}
-echo "Repeating the study in $PWD. Run the commands that it prints in that folder." >&2
+{stop}echo "Repeating the study in $PWD. Run the commands that it prints in that folder." >&2
 if [ $# -eq 0 ]; then
     exec llama-c4 resume study
 fi
 exec llama-c4 tune --folder study {config_dir}"$@"
 """
+_STOP = """\
+printf '%s\\n' {limits} >&2
+echo "Nothing has trained. If your code is right for this study, change to $PWD" >&2
+echo 'and run `llama-c4 resume study`, or `llama-c4 tune --folder study` with your arguments.' >&2
+exit 2
+"""
 
 
 @dataclass
 class Repetition:
-    """What the script needs and warns about.
+    """What the script needs.
 
     Attributes:
         inputs: (Key, original path) → the shell variable for the reader's copy.
         versions: The recorded versions of the libraries.
-        limits: The reasons why the script may not give the exported losses.
+        limits: The reasons why the exported code may not give the exported losses. The script then only prepares.
     """
 
     inputs: dict[tuple[str, str], str] = field(default_factory=dict)
@@ -93,7 +99,7 @@ def write_repetition(study: ComposedStudy, runs: Mapping[str, Sequence[RunSummar
             link = Path(remove_private_data(path))
             links.append(f"mkdir -p {shlex.quote(str(link.parent))}")
             links.append(f'ln -sfn "${variable}" {shlex.quote(str(link))}')
-    checks += [f"printf 'warning: %s\\n' {shlex.quote(limit)} >&2" for limit in repetition.limits]
+    stop = _STOP.format(limits=shlex.join(repetition.limits)) if repetition.limits else ""
 
     digest = hashlib.sha256((copy / SEARCH_FILE).read_bytes()).hexdigest()[:8]  # no two studies share the folder
     script = _SCRIPT.format(
@@ -101,6 +107,7 @@ def write_repetition(study: ComposedStudy, runs: Mapping[str, Sequence[RunSummar
         checks="\n".join(checks),
         preparation="\n".join([*links, *prepare_commands]),
         config_dir=f"{CONFIG_DIR} conf " if (folder / "conf").is_dir() else "",  # the reader's would replace it
+        stop=stop,
         repeat=REPEAT_FOLDER,
         definition=DEFINITION_FILE,
         search=SEARCH_FILE,

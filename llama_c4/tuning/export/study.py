@@ -73,7 +73,7 @@ def export_study(folder: Path, to: Path) -> int:
         logger.warning("the study is unfinished, and its export has only the results so far")
     for key in sorted(config_files.environment_keys):
         logger.warning(f"{key} is exported with its value from an environment variable; check that it is no secret")
-    for warning in (*problems, *repetition.limits):
+    for warning in _list_warnings(problems, repetition):
         logger.warning(escape_control_characters(warning))
     logger.info("`llama-c4 report` and `plot` read it like the study. To repeat the study:")
     logger.info(f"  {_format_command(repetition, to / REPEAT_SCRIPT)}")
@@ -175,6 +175,11 @@ def _format_default_hydra_settings(config: RunConfig) -> str:
     return write_tree(settings)
 
 
+def _list_warnings(problems: Sequence[str], repetition: Repetition) -> list[str]:
+    stops = [f"{limit}. {REPEAT_SCRIPT} therefore stops before it trains" for limit in repetition.limits]
+    return [*problems, *stops]
+
+
 def _format_command(repetition: Repetition, script: Path) -> str:
     variables = [f"{variable}=PATH" for variable in repetition.inputs.values()]
     return " ".join([*variables, "sh", quote_path(script)])
@@ -207,7 +212,7 @@ def _write_readme(
         Paragraph("Set each variable to the path of your copy:") if repetition.inputs else None,
         list_input_variables(repetition.inputs),
         Paragraph(arguments),
-        Bullets([f"Warning: {text}." for text in (*problems, *repetition.limits)]),
+        Bullets([f"Warning: {text}." for text in _list_warnings(problems, repetition)]),
     ]
     paragraphs = [Paragraph(mark_code(text)) for text in introduction]
     write_readme(copy, "Tuned comparison", *paragraphs, Section("Repeating the study", blocks))

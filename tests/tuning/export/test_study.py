@@ -187,6 +187,19 @@ def test_arm_that_has_not_started_has_its_module_and_its_relative_folder(lab, mo
     assert "\nCALLBACKS_T_FILE=PATH sh repeat.sh" in Path("shared/README.md").read_text()
 
 
+def test_script_stops_before_it_trains_other_code(lab, monkeypatch):
+    assert lab.start("--no-speedup") == 0
+    monkeypatch.setattr("llama_c4.tuning.export.repetition.read_package_edits", lambda run_dir: {"edit": None})
+    export()
+    with pytest.raises(subprocess.CalledProcessError):
+        repeat(monkeypatch)
+    ((folder, command, *_),) = map(str.split, Path("bin/llama-c4.log").read_text().splitlines())
+    assert command == "prepare"
+
+    monkeypatch.chdir(folder)
+    assert main(["prepare", "--config-path", "prepare-1.yaml"]) == main(["resume", "study"]) == 0
+
+
 def test_text_from_an_environment_variable_is_reported(lab, monkeypatch, capsys):
     write_config_files(monkeypatch)
     monkeypatch.setenv("MY_TABLE", "table")
