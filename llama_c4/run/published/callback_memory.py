@@ -28,8 +28,8 @@ logger = get_logger(__name__)
 _WORD = re.compile(r"[^\W_]+")
 _REPLACED_FOLDER = re.compile(r"\./inputs/\w+")
 _NUMBER = re.compile(r"\d+(e\d*)?|inf|nan|True|False|None")
-_FORMATTED_WORD = re.compile(r"""[^\W\d_]+(?=[{%"'])|(?<=})[^\W\d_]+""")
-"""Matches a word to which code can add digits: at the end of a string, or next to a field as in `f"layer{index}"`."""
+_FORMATTED_WORD = re.compile(r"""[^\W\d_]+(?=[{%]|["'] *\+)|(?<=})[^\W\d_]+""")
+"""Matches a word to which code adds digits, as in `f"layer{index}"`."""
 _MIN_JOB_DIGITS = 4
 """A shorter job id cannot be distinguished from the index of a layer."""
 _KEY = re.compile(r"\[['\"].*\]")

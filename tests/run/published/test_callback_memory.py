@@ -65,7 +65,7 @@ def build_torch_objects():
     [
         "cooling",
         {"walrus12": "quokka 1.5e-03", "zebra_norm": "nan"},
-        ["blocks.7.ibex.weight", b"cooling", "cooling3"],
+        ["blocks.7.ibex.weight", b"cooling"],
         "/home/ada/first-try/best_40.ckpt",
         build_torch_objects(),
     ],
@@ -80,7 +80,7 @@ def test_public_memory_stays(export, value):
     [
         *("Bearer xoxb9Qm4", b"xoxb9Qm4", bytearray(b"xoxb9Qm4"), "/tmp/a/xoxb.txt"),
         *({"xoxb": 1}, {"xoxb"}, SimpleNamespace(xoxb=1)),
-        *([("quokka07",)], "m4392", "compute-0-17_0", "train_987654", "zebra-norm"),
+        *([("quokka07",)], "m4392", "cooling1987", "compute-0-17_0", "train_987654", "zebra-norm"),
     ],
 )
 def test_private_memory_is_omitted_and_named_without_its_keys(export, value, rank):
