@@ -12,7 +12,7 @@ from llama_c4.runtime.file_lookup import is_file
 from llama_c4.storage.checkpoint.paths import CHECKSUMS_FILE, ENVIRONMENT_FILE, WEIGHTS_FILE, find_run_folder
 from llama_c4.storage.metrics.records import read_json
 
-_COMMENT = "# cache_layout: "
+LAYOUT_COMMENT = "# cache_layout: "
 _TOKENS_COMMENT = "# tokens:"
 
 
@@ -21,7 +21,7 @@ def read_cache_layout(config_file: Path) -> int:
     run_folder = find_run_folder(config_file) or config_file.parent
     if environment := read_json(run_folder / ENVIRONMENT_FILE, []):
         return int(environment.get("cache_layout", IN_ORDER_LAYOUT))
-    if is_file(config_file) and (match := re.match(rf"{_COMMENT}(\d+)\n", read_text(config_file))):
+    if is_file(config_file) and (match := re.match(rf"{LAYOUT_COMMENT}(\d+)\n", read_text(config_file))):
         return int(match[1])
     markers = [folder / CHECKSUMS_FILE for folder in config_file.resolve().parents[:5]]
     is_earlier_export = any(map(is_file, [*markers, config_file.with_name(WEIGHTS_FILE)]))
@@ -30,7 +30,7 @@ def read_cache_layout(config_file: Path) -> int:
 
 def format_layout_comment(config_file: Path) -> str:
     """Format the first line of a config's exported copy."""
-    return f"{_COMMENT}{read_cache_layout(config_file)}\n"
+    return f"{LAYOUT_COMMENT}{read_cache_layout(config_file)}\n"
 
 
 def format_tokens_comment(environment: Mapping[str, Any]) -> str:

@@ -17,9 +17,10 @@ from llama_c4.config.fields import list_tagged
 from llama_c4.config.private_data import remove_private_data
 from llama_c4.config.validation.exclusive_keys import TOKENIZER_KEY
 from llama_c4.config.yaml_io import write_tree
+from llama_c4.data.cache import MIXED_LAYOUT
 from llama_c4.launch.campaign.paths import DEFINITION_FILE
 from llama_c4.results.runs.run_summary import RunSummary
-from llama_c4.run.cache_layout import format_layout_comment, format_tokens_comment
+from llama_c4.run.cache_layout import LAYOUT_COMMENT, format_layout_comment, format_tokens_comment
 from llama_c4.run.published.cleaning import clean
 from llama_c4.run.published.repeat import add_input, is_local, list_versions, read_snapshots, set_split_sizes
 from llama_c4.runtime.user_code.main_module import MAIN
@@ -60,8 +61,8 @@ exec llama-c4 tune --folder study {config_dir}"$@"
 """
 _STOP = """\
 printf '%s\\n' {limits} >&2
-echo "Nothing has trained. If your code is right for this study, change to $PWD" >&2
-echo 'and run `llama-c4 resume study`, or `llama-c4 tune --folder study` with your arguments.' >&2
+echo "This script therefore trains nothing. If your code is right for this study, change to $PWD" >&2
+echo 'and run `llama-c4 resume study`, or `llama-c4 tune --folder study {config_dir}ARGUMENTS`.' >&2
 exit 2
 """
 
@@ -99,14 +100,15 @@ def write_repetition(study: ComposedStudy, runs: Mapping[str, Sequence[RunSummar
             link = Path(remove_private_data(path))
             links.append(f"mkdir -p {shlex.quote(str(link.parent))}")
             links.append(f'ln -sfn "${variable}" {shlex.quote(str(link))}')
-    stop = _STOP.format(limits=shlex.join(repetition.limits)) if repetition.limits else ""
+    config_dir = f"{CONFIG_DIR} conf " if (folder / "conf").is_dir() else ""  # the reader's would replace it
+    stop = _STOP.format(limits=shlex.join(repetition.limits), config_dir=config_dir) if repetition.limits else ""
 
     digest = hashlib.sha256((copy / SEARCH_FILE).read_bytes()).hexdigest()[:8]  # no two studies share the folder
     script = _SCRIPT.format(
         work=f"outputs/repeated-{digest}",
         checks="\n".join(checks),
         preparation="\n".join([*links, *prepare_commands]),
-        config_dir=f"{CONFIG_DIR} conf " if (folder / "conf").is_dir() else "",  # the reader's would replace it
+        config_dir=config_dir,
         stop=stop,
         repeat=REPEAT_FOLDER,
         definition=DEFINITION_FILE,
@@ -174,7 +176,7 @@ def _write_data_configs(
         tree = asdict(config)
         example = run_by_cache.get(config.data.cache_dir)
         overrides = _collect_inputs(tree, example, folder, repetition)
-        comments = ""
+        comments = f"{LAYOUT_COMMENT}{MIXED_LAYOUT}\n"  # without it, a config below an export gets the first layout
         if example is not None:
             set_split_sizes(tree["data"], example)
             comments = format_layout_comment(example.path / CONFIG_FILE) + format_tokens_comment(example.environment)
