@@ -107,7 +107,8 @@ def test_the_documented_job_continues_a_study_across_its_time_limit(slurm, micro
     search = ["--search", "optim.lr=0.02:0.08", "--no-speedup"]
     settings = ["hydra/launcher=submitit_local", "+callbacks.wait._target_=waiting.WaitInFirstJob"]
     study = [sys.executable, "-m", "llama_c4", *list_arguments(micro_cache, "paper", *settings, *search)]
-    (documented,) = [line for line in commands(ROOT / "docs/sweeps.md", "no-run") if line.startswith("sbatch")]
+    page = ROOT / "docs/appendix/methods.md"
+    (documented,) = [line for line in commands(page, "no-run") if line.startswith("sbatch")]
     *sbatch, script = shlex.split(documented.replace("gpu:4", "gpu:2"))
     script = script.partition("llama-c4")[0] + shlex.join(study)
 
