@@ -9,11 +9,13 @@ one dict per rank:
 
 import hashlib
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from llama_c4.optim.custom.state import KIND
 from llama_c4.runtime.distributed.ranks import Ranks
 from llama_c4.storage.checkpoint.format import to_plain
 
@@ -70,6 +72,20 @@ def map_tensors(state: State, convert: Callable[[Tensor], Any]) -> State:
     """Copy the containers of a state, and convert each tensor."""
     converted: State = to_plain(state, key_path="state", convert=convert)
     return converted
+
+
+def map_texts(content: Any, convert: Callable[[str], str]) -> Any:
+    """Convert each string and key of a state, and each text that `StateCodec` has saved as hex digits."""
+    if isinstance(content, dict) and content.get(KIND) == "bytes":
+        digits, is_mutable = content["contents"]
+        with suppress(ValueError):  # other bytes stay unchanged
+            text = bytes.fromhex(digits).decode()
+            return content | {"contents": [convert(text).encode().hex(), is_mutable]}
+    if isinstance(content, dict):
+        return {map_texts(key, convert): map_texts(item, convert) for key, item in content.items()}
+    if type(content) in (list, tuple):
+        return type(content)(map_texts(item, convert) for item in content)
+    return convert(content) if isinstance(content, str) else content
 
 
 def _list_tensors(state: State) -> list[Tensor]:

@@ -226,6 +226,14 @@ def list_checkpoints(run_dir: Path) -> list[Path]:
     return checkpoints + list_recovery_checkpoints(run_dir)
 
 
+def is_run_file(relative: Path) -> bool:
+    """Check whether the run itself writes a path in its folder. A callback may have files in `checkpoints` too."""
+    first, *rest = relative.parts
+    if first == CHECKPOINTS_FOLDER:
+        return bool(rest and _EPOCH_NAME.fullmatch(rest[0]))
+    return first in RUN_NAMES or bool(_FINAL_NAME.fullmatch(first))
+
+
 def is_tuning_folder(path: Path) -> bool:
     """Check whether a path is the folder of a study of `llama-c4 tune`, or its export."""
     return (path / SEARCH_FILE).is_file() and ((path / "stages").is_dir() or (path / CHECKSUMS_FILE).is_file())

@@ -78,12 +78,14 @@ class LoadedCheckpoint:
     """The checkpoint that a run resumed from.
 
     Attributes:
+        config: The config that it was saved with, as YAML.
         machine_changes: The hardware and speed settings that differ from the checkpoint's, as "key: saved → current".
         is_extended: True if the run resumes with a larger token budget.
     """
 
     path: Path
     position: Position
+    config: str
     machine_changes: tuple[str, ...]
     is_extended: bool
 
@@ -207,6 +209,7 @@ class CheckpointLoader:
         self.loaded = LoadedCheckpoint(
             path=path,
             position=position,
+            config=header.config,
             machine_changes=tuple(list_machine_changes(header, self._header)),
             is_extended=is_extended,
         )

@@ -1,0 +1,209 @@
+"""A training callback never reaches the folder of the run that its own run has branched or been copied from."""
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.end_to_end.extensions.callback_project import (
+    KEEP_CHECKPOINTS,
+    QUIET,
+    CallbackProject,
+    find_log_lines,
+    use,
+)
+from tests.end_to_end.extensions.lab import read_loss
+from tests.tiers import slow_after_first_case
+
+SOURCE = """
+import os
+from pathlib import Path
+
+import torch
+
+class Best:
+    '''Keeps only its latest model, and pulls a weight toward it.'''
+
+    kept = None
+
+    def __init__(self, place="run.folder", remember="file", recall="kept"):
+        self.place, self.remember, self.recall = place, remember, recall
+
+    def find(self):
+        return Path(eval(self.recall, globals(), {"kept": self.kept}))
+
+    def on_update_end(self, run):
+        if self.kept is not None:
+            next(run.model.parameters()).data.lerp_(torch.load(self.find()), 0.1)
+
+    def on_validation_end(self, run):
+        if self.kept is not None:
+            self.find().unlink()
+        file = eval(self.place) / f"best-{run.step}-{run.rank}.pt"
+        file.parent.mkdir(parents=True, exist_ok=True)
+        torch.save(next(run.model.parameters()).data, file)
+        self.kept = eval(self.remember)
+
+class WithStateDict(Best):
+    def state_dict(self):
+        return {"kept": str(self.kept)}
+
+    def load_state_dict(self, state):
+        self.kept = state["kept"]
+
+class Overwrites:
+    file = None
+
+    def on_validation_end(self, run):
+        self.file = self.file or run.folder / "own" / "step.txt"
+        self.file.parent.mkdir(exist_ok=True)
+        self.file.write_text(str(run.step))
+
+class Reads:
+    def __init__(self, file):
+        self.name, self.file = file, None
+
+    def on_update_end(self, run):
+        self.file = self.file or Path(self.name).absolute()
+        run.log("size", len(self.file.read_bytes()))
+"""
+CONSTANT = ["lr_schedule=constant", "lr_schedule.warmup_steps=2"]
+BEST = use("mine.Best", trains=True)
+KINDS = {
+    "path": BEST,
+    "state dict": use("mine.WithStateDict", trains=True),
+    "absolute string": use("mine.Best", trains=True, remember="os.path.abspath(file)"),
+    "resolved bytes": use("mine.Best", trains=True, remember="bytes(file.resolve())", recall="os.fsdecode(kept)"),
+    "string key": use("mine.Best", trains=True, remember="{str(file): [1]}", recall="min(kept)"),
+    "in a set": use("mine.Best", trains=True, remember="{file}", recall="min(kept)"),
+    "among checkpoints": use("mine.Best", trains=True, place="run.folder / 'checkpoints'"),
+    "subfolder": use(
+        "mine.Best",
+        trains=True,
+        place="run.folder / f'step-{run.step}' / 'deep'",
+        remember="file.parents[1]",
+        recall="next(kept.rglob('*.pt'))",
+    ),
+}
+
+
+@pytest.fixture
+def project(lab, micro_cache):
+    lab.write("mine.py", SOURCE)
+    (lab.path.parent / "scratch").mkdir()
+    (lab.path / "outputs").symlink_to(lab.path.parent / "scratch")
+    return CallbackProject(lab, micro_cache)
+
+
+def read_files(folder):
+    return {file: file.read_bytes() for file in folder.rglob("*") if file.is_file()}
+
+
+def list_best(folder):
+    return sorted(file.name for file in folder.rglob("best-*"))
+
+
+def branch(project, name, parent, updates, *overrides):
+    project.lab.forget()
+    source = f"training.branch_from={parent}"
+    project.lab.run("train", source, *QUIET, *overrides, f"training.total_updates={updates}", f"run.name={name}")
+    return project.folder(name)
+
+
+@slow_after_first_case
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_branch_has_its_own_copy_of_a_remembered_file(project, kind):
+    parent = project.train("parent", *KINDS[kind], *CONSTANT, "training.total_updates=4")
+    before = read_files(parent)
+    child = branch(project, "child", parent, 8, *KINDS[kind])
+    assert read_files(parent) == before
+
+    scratch = project.train("scratch", *KINDS[kind], *CONSTANT)
+    assert read_loss(child) == read_loss(scratch)
+    assert list_best(child) == list_best(scratch) == ["best-8-0.pt"]
+    assert not find_log_lines(child, "no copy")
+
+
+@pytest.mark.slow
+def test_a_branch_of_an_epoch_checkpoint_and_its_own_branch_change_no_parent(project):
+    parent = project.train("parent", *BEST, *CONSTANT, "training.total_updates=4", KEEP_CHECKPOINTS)
+    before = read_files(parent)
+    child = branch(project, "child", parent / "checkpoints/epoch-0002", 6, *BEST)
+    before |= read_files(child)
+    grandchild = branch(project, "grandchild", child, 8, *BEST)
+    assert read_files(parent) | read_files(child) == before
+    assert read_loss(grandchild) == read_loss(project.train("scratch", *BEST, *CONSTANT))
+
+
+@pytest.mark.slow
+def test_a_sweep_of_branches_leaves_the_parent_unchanged(project):
+    parent = project.train("parent", *BEST, *CONSTANT, "training.total_updates=4")
+    before = read_files(parent)
+    sweep = ["-m", f"training.branch_from={parent}", "training.total_updates=8", "optim.lr=0.005,0.02"]
+    project.lab.run("train", *sweep, *QUIET, *BEST, "run.output_dir=branches")
+    assert read_files(parent) == before
+    assert list_best(Path("branches")) == ["best-8-0.pt"] * 2
+
+
+@pytest.mark.slow
+def test_a_branch_on_two_ranks_leaves_the_parent_unchanged(project):
+    overrides = [*BEST, "runtime.processes=2", "training.micro_batch_size=1"]
+    parent = project.train("parent", *overrides, *CONSTANT, "training.total_updates=4")
+    before = read_files(parent)
+    child = branch(project, "child", parent, 8, *overrides)
+    assert read_files(parent) == before
+    assert list_best(child) == ["best-8-0.pt", "best-8-1.pt"]
+
+
+@pytest.mark.slow
+def test_a_file_that_is_newer_than_the_checkpoint_is_not_copied(project):
+    overrides = use("mine.Overwrites", trains=True)
+    parent = project.train("parent", *overrides, *CONSTANT, KEEP_CHECKPOINTS)
+    child = branch(project, "child", parent / "checkpoints/epoch-0001", 4, *overrides)
+    assert find_log_lines(child, "no copy of")
+    assert [(folder / "own/step.txt").read_text() for folder in (parent, child)] == ["8", "4"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["outputs/parent_table/x", "other/parent/x", "outputs/parent/../x"])
+def test_a_file_outside_the_parent_is_still_read(project, name):
+    Path(name).resolve().parent.mkdir(parents=True, exist_ok=True)
+    Path(name).resolve().write_text("abc")
+    overrides = use("mine.Reads", trains=True, file=name)
+    parent = project.train("parent", *overrides, *CONSTANT, "training.total_updates=4")
+    child = branch(project, "child", parent, 6, *overrides)
+    assert not list(child.rglob("x"))
+
+
+@slow_after_first_case
+@pytest.mark.parametrize("kind", ["path", "absolute string"])
+def test_a_copied_run_leaves_its_original_unchanged(project, kind):
+    original = project.stop("original", *KINDS[kind])
+    before = read_files(original)
+    shutil.copytree(original, project.folder("copy"))
+    copy = project.train("copy", *KINDS[kind])
+    assert read_files(original) == before
+    assert list_best(copy) == ["best-8-0.pt"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_branch", [False, True])
+def test_a_copied_project_leaves_its_original_unchanged(project, is_branch):
+    overrides = [*KINDS["absolute string"], *CONSTANT]
+    original = project.stop("run", *overrides)
+    before = read_files(original)
+    shutil.copytree(project.lab.path, project.lab.path / "../copied")
+    os.chdir(project.lab.path / "../copied")  # the project restores it
+    if is_branch:
+        branch(project, "child", "outputs/run", 8, *overrides)
+    else:
+        project.train("run", *overrides)
+    assert read_files(original) == before
+    assert "best-8-0.pt" in list_best(Path("outputs"))
+
+
+@pytest.mark.slow
+def test_a_moved_run_finds_its_files(project):
+    project.stop("earlier", *KINDS["absolute string"]).rename(project.folder("later"))
+    assert list_best(project.train("later", *KINDS["absolute string"])) == ["best-8-0.pt"]
