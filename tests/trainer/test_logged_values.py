@@ -10,9 +10,11 @@ import pytest
 import torch
 from matplotlib.figure import Figure
 
+from llama_c4.config.errors import TrainingError
 from llama_c4.storage.metrics.console import format_record
 from llama_c4.storage.metrics.records import check_record, compute_edges, from_line, select_scalars, to_line
 from llama_c4.trainer.callbacks import histograms
+from llama_c4.trainer.callbacks.interface import TrainingContext
 from llama_c4.trainer.callbacks.logged_values import LoggedValues
 
 NORMAL = np.random.default_rng(0).normal(size=1000)
@@ -122,6 +124,16 @@ def test_a_number_cannot_take_the_field_of_another_value(field, item, order):
 def test_other_values_are_refused(item):
     with pytest.raises(ValueError, match="spectrum"):
         log(("spectrum", item))
+
+
+@pytest.mark.parametrize("arguments", [("note", "text"), ({"update": 1},), ([1.0],), ("z", torch.ones(2) * 1j)])
+def test_a_wrong_call_is_an_expected_error_with_the_callers_line(arguments):
+    run = TrainingContext(None, None, None, None, 1)
+    with pytest.raises(TrainingError) as caught:
+        run.log(*arguments)
+    assert isinstance(caught.value, ValueError)
+    assert str(caught.value).startswith("run.log: expected")
+    assert str(caught.value).endswith(f"(test_logged_values.py, line {caught.tb.tb_lineno})")
 
 
 @pytest.mark.slow
