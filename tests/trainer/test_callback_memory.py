@@ -2,6 +2,7 @@
 
 import importlib
 import io
+import pickle
 
 import pytest
 import torch
@@ -9,9 +10,12 @@ import torch
 from llama_c4.optim.custom.state import StateCodec, UnsupportedState
 from llama_c4.trainer.callbacks.fingerprints import iter_leaves
 from llama_c4.trainer.callbacks.memory import Memory
+from llama_c4.trainer.callbacks.packed_numbers import pack_numbers, unpack_numbers
 from tests.user_project import open_project
 
 SOURCE = """
+from collections import *
+
 import torch
 
 class Frozen(frozendict):
@@ -131,3 +135,68 @@ def test_frozendict_is_restored_like_other_containers(project, container, update
 
 def test_leaves_include_the_values_of_a_frozendict():
     assert list(iter_leaves([frozendict(a=1, b={"c": 2}), 3])) == [1, 2, 3]
+
+
+LONG_CONTAINERS = {
+    "list": ("[]", "self.totals += [0.5, 2**70, True, None, float('nan'), -0.0] * 50"),
+    "new list": ("None", "self.totals = list(range(300))"),
+    "list with a start": ("['start', 1]", "self.totals += [(n, n / 3) for n in range(300)]"),
+    "deque": ("deque([7], maxlen=200)", "self.totals.extend(range(300))"),
+    "set": ("set()", "self.totals.update(range(300))"),
+    "dict": ("{'first': 'text'}", "self.totals.update({n: n / 3 for n in range(300, 0, -1)})"),
+    "counter": ("Counter([1, 1])", "self.totals.update(list(range(300)) * 2)"),
+    "defaultdict": ("defaultdict(float)", "self.totals.update(dict.fromkeys(range(300), 0.5))"),
+    "ordered": ("OrderedDict()", "self.totals.update({n: 1 for n in range(300)}); self.totals.move_to_end(0)"),
+}
+
+
+@pytest.mark.parametrize("kind", LONG_CONTAINERS)
+def test_long_container_of_numbers_needs_few_entries(project, kind):
+    totals, update = LONG_CONTAINERS[kind]
+    uninterrupted, _, _ = start(project, update, totals)
+    uninterrupted.update()
+    saved = save_after_update(project, update, totals)
+    assert len(saved) < 5
+    assert repr(resume(project, saved, update, totals).totals) == repr(uninterrupted.totals)
+
+
+@pytest.mark.parametrize("item", ["'text'", "[1]", "(1, 'text')", "torch.ones(1)"])
+def test_long_container_with_another_item_is_restored_too(project, item):
+    update = f"self.totals = [*range(200), {item}]"
+    saved = save_after_update(project, update)
+    assert repr(resume(project, saved, update).totals) == repr([*range(200), eval(item)])
+
+
+def test_first_items_of_a_long_container_follow_the_settings_of_a_branch(project):
+    update = "self.totals += range(200)"
+    saved = save_after_update(project, update, "[8]")
+    callback, roots, memory = start(project, update, "[12]")
+    memory.restore(saved, roots, roots, is_same_run=False)
+    assert callback.totals == [12, *range(200)]
+
+
+def test_ids_of_the_runs_objects_are_not_packed():
+    assert pack_numbers([5] * 200, 0, {6: "tensor weight"}) is not None
+    assert pack_numbers([5] * 200 + [6], 0, {6: "tensor weight"}) is None
+
+
+def test_packed_numbers_cannot_run_code():
+    packed = torch.frombuffer(bytearray(pickle.dumps([print])), dtype=torch.uint8)
+    with pytest.raises(UnsupportedState, match="print"):
+        unpack_numbers(packed)
+
+
+def test_error_undoes_a_restore_and_what_follows_it(project):
+    update = "self.totals['a'] += 1; self.totals['b'] += range(200); self.late = Mine.late = 1; del self.rule"
+    totals = "{'a': torch.zeros(2), 'b': [3]}"
+    saved = save_after_update(project, update, totals)
+    callback, roots, memory = start(project, update, totals)
+    before = repr(sorted(vars(callback).items()))
+    started = dict(memory.started.entries)
+    with pytest.raises(KeyError), memory.undo_on_error(roots):
+        memory.restore(saved, roots, (), is_same_run=True)
+        callback.update = callback.totals["c"] = 5
+        raise KeyError
+    assert repr(sorted(vars(callback).items())) == before
+    assert not hasattr(callback, "late")
+    assert memory.started.entries == started
