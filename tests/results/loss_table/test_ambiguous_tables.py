@@ -32,10 +32,18 @@ def test_ambiguous_rows(read, rows, counts, warning):
     assert recipes == counts and warning in warnings
 
 
-def test_the_validation_loss_is_preferred_to_a_training_loss(tmp_path):
-    (tmp_path / "t.csv").write_text("optimizer,seed,loss,val_loss\na,1,3.0,3.5\nb,1,3.1,3.4")
+@pytest.mark.parametrize("names", ["optimizer", "recipe"])
+@pytest.mark.parametrize("heading", ["val_loss", "eval/loss"])
+def test_the_validation_loss_is_preferred_to_a_training_loss(tmp_path, names, heading):
+    (tmp_path / "t.csv").write_text(f"{names},seed,loss,{heading}\na,1,3.0,3.5\nb,1,3.1,3.4")
     table = RecipeSet.from_table(tmp_path / "t.csv")
-    assert list(table.losses["a"].values()) == [3.5] and "val_loss" in table.notes[0]
+    assert list(table.losses["a"].values()) == [3.5] and heading in table.notes[0]
+
+
+def test_our_final_loss_is_preferred_to_all_others(tmp_path):
+    (tmp_path / "t.csv").write_text("recipe,loss,validation/loss,final_validation/loss\na,3.0,3.4,3.5")
+    table = RecipeSet.from_table(tmp_path / "t.csv")
+    assert (list(table.losses["a"].values()), table.notes) == ([3.5], [])
 
 
 def test_column_oriented_json_is_rejected_with_the_pandas_call(read):

@@ -16,7 +16,7 @@ from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import DataError
 from llama_c4.results.caveats import describe_ranking_caveats
 from llama_c4.results.comparability.scales import split_by_scale
-from llama_c4.results.loss_table.names import Role, find_role
+from llama_c4.results.loss_table.names import SCALE_ROLES, SETTING_ROLES, Role, find_role
 from llama_c4.results.loss_table.options import TableOptions
 from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.runs.scale_keys import is_scale_key, states_scale
@@ -27,6 +27,14 @@ from tests.results.mixed_folders import write_table
 GRID = list(product(("adamw", "muon"), (1, 2, 4), (1, 2, 3)))
 HEADER = "optimizer,lr,seed"
 TOKENS = 2_000_000_000
+OPTION_BY_ROLE = {
+    Role.LOSS: "loss_column",
+    Role.SEED: "seed_column",
+    Role.STATUS: "status_column",
+    Role.RECORD: "ignore_column",
+    **dict.fromkeys((Role.RECIPE, *SETTING_ROLES), "recipe_column"),
+    **dict.fromkeys(SCALE_ROLES, "scale_column"),
+}
 
 
 @pytest.fixture
@@ -118,23 +126,28 @@ def test_name_that_may_hold_a_seed_is_refused_without_a_seed_column(read):
 
 def test_some_of_our_keys_do_not_make_a_table_our_export(read):
     rows = [(*row, TOKENS) for row in plant_sizes("small", "large")]
-    with pytest.raises(DataError, match=r"'model_name'.*no option names"):
+    with pytest.raises(DataError, match="'model_name'"):
         read("model_name,optimizer,seed,final_validation/loss,training.total_tokens", rows)
 
 
-def test_messages_about_unknown_columns_name_the_loss_in_use(read):
-    rows = [(*run, 3.5, 3 + number / 100) for number, run in enumerate(GRID)]
-    hint = "'z_loss'.*--loss-column selects another loss than 'loss'"
-    with pytest.raises(DataError, match=hint):
-        read(f"{HEADER},loss,z_loss", rows)
-    assert re.search(hint, read(f"{HEADER},loss,z_loss", rows, recipe_column=["optimizer"]).notes[0])
+@pytest.mark.parametrize("heading", ["model_size", "Model Size", "depth", "N"])
+@pytest.mark.parametrize("values", [("20M", "90M"), (6, 12)])
+def test_recipe_column_that_states_a_size_splits_like_a_name(read, heading, values):
+    table = read(f"{heading},optimizer,seed,loss", plant_sizes(*values), recipe_column=[heading, "optimizer"])
+    assert list(count_recipes(table).values()) == [2, 2]
+
+
+@pytest.mark.parametrize(("key", "num_scales"), [("N", 2), ("D", 2), ("rank", 0)])
+def test_symbols_state_a_scale_in_a_name(read, key, num_scales):
+    rows = [(f"{key}={size} {name}", *rest) for size, name, *rest in plant_sizes("20M", "90M")]
+    assert len(count_recipes(read("recipe,seed,loss", rows))) == num_scales
 
 
 def test_option_lets_models_compete(read):
     assert not count_recipes(read("model,optimizer,seed,loss", plant_sizes("gpt", "mamba"), recipe_column=["model"]))
 
 
-@pytest.mark.parametrize("heading", ["model", "n_layer", "N", "Params (M)", "steps", "model.hidden_size"])
+@pytest.mark.parametrize("heading", ["model", "n_layer", "Params (M)", "steps", "model.hidden_size"])
 @pytest.mark.parametrize("names", ["{optimizer}", "{optimizer}{size}"])
 def test_listed_size_keeps_its_role_next_to_a_recipe_column(read, heading, names):
     rows = [(size, names.format(optimizer=name, size=size), *rest) for size, name, *rest in plant_sizes(60, 120)]
@@ -152,7 +165,7 @@ def test_run_ids_never_become_recipes(read):
     header = "configuration,run,log_uuid,final_loss"
     with pytest.raises(DataError, match=r"'configuration'.*'log_uuid'.*--seed-column"):
         read(header, rows)
-    table = read(header, rows, recipe_column=["configuration"], seed_column="run")
+    table = read(header, rows, recipe_column=["configuration"], seed_column="run", ignore_column=["*"])
     assert {name: len(losses) for name, losses in table.losses.items()} == {"plain": 3, "gated": 3}
     assert "ignored columns: 'log_uuid'." in table.notes[0]
 
@@ -162,18 +175,13 @@ def test_only_column_that_could_name_the_recipes_names_them(read):
     assert list(read("variant,seed,Runtime,loss", rows).losses) == ["a", "b"]
 
 
-def test_line_of_ignored_columns_names_the_headings_of_a_table_of_means(read):
-    table = read("recipe,loss,Std Loss,Number of Seeds", [("a", 2.3, 0.007, 4), ("b", 2.2, 0.008, 5)])
-    assert re.search("'Std Loss', 'Number of Seeds'.*`sd` and `seeds`", table.notes[0])
-
-
 @pytest.mark.parametrize("heading", ["eval/tokens", "throughput/total_tokens"])
 @pytest.mark.parametrize("is_odd", [lambda run: run[1] == 4, lambda run: run == GRID[-1]], ids=["rate", "seed"])
 def test_logged_count_of_tokens_is_no_budget(read, heading, is_odd):
     rows = [(*run, 2 * TOKENS if is_odd(run) else TOKENS, 3.5) for run in GRID]
     with pytest.raises(DataError, match=heading):
         read(f"{HEADER},{heading},val_loss", rows)
-    assert not count_recipes(read(f"{HEADER},{heading},val_loss", rows, recipe_column=["optimizer"]))
+    assert not count_recipes(read(f"{HEADER},{heading},val_loss", rows, ignore_column=[heading]))
 
 
 def test_nearly_equal_counts_of_tokens_keep_the_seeds_of_a_recipe_together(read):
@@ -215,7 +223,7 @@ def test_manual_lists_only_names_that_have_a_role():
     assert [name for name in names if find_role(name) == Role.UNKNOWN] == []
 
 
-@pytest.mark.parametrize("key", ["N", "D", "steps", "params_M", "tokens_B"])
+@pytest.mark.parametrize("key", ["steps", "params_M", "tokens_B"])
 def test_run_folders_never_use_the_names_of_a_table(key):
     assert find_role(key) != Role.UNKNOWN
     assert not is_scale_key(key)
@@ -279,23 +287,27 @@ def list_verdicts(table):
     return [[(entry.loss, entry.may_be_best, entry.p) for entry in own.ranking] for own in recipe_sets]
 
 
-def test_renamed_column_changes_no_verdict_unless_it_is_named(read):
+def test_renamed_column_changes_no_verdict_or_stops_until_an_option_gives_its_role(read):
     rng = random.Random(0)
     outcomes = set()
     for _ in range(200):
         header, rows = draw_table(rng)
+        if {"steps", "batch_size"} <= set(header):  # only these headings make their product the budget
+            continue
         expected = list_verdicts(read(",".join(header), rows))
+        index = rng.randrange(len(header))
+        role = find_role(header[index])
+        is_training_loss = header[index] == "loss"
         word = "x" + "".join(rng.choices("abcdefgh", k=5))
-        header[rng.randrange(len(header))] = word
+        header[index] = word
         try:
             table = read(",".join(header), rows)
+            outcomes.add("opened")
         except DataError as error:
             assert word in str(error), header
-            outcomes.add("refused")
-            continue
-        if list_verdicts(table) == expected:
-            outcomes.add("same")
-        else:
-            assert any(note.startswith("ignored columns") and word in note for note in table.notes), header
-            outcomes.add("ignored")
-    assert outcomes == {"refused", "same", "ignored"}
+            option = OPTION_BY_ROLE[Role.RECORD if is_training_loss else role]
+            value = word if option in ("loss_column", "seed_column", "status_column") else [word]
+            table = read(",".join(header), rows, **{option: value})
+            outcomes.add(option)
+        assert sorted(list_verdicts(table)) == sorted(expected), header
+    assert outcomes == {"opened", *OPTION_BY_ROLE.values()}

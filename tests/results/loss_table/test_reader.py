@@ -102,7 +102,6 @@ def test_recipes_may_be_named_like_summaries(read):
     [
         (WITH_STATUS + "c,1,3,baseline", "baseline"),
         (PLAIN + "A,3,3", "'A'"),
-        ("recipe,wd,seed,loss\na,1,1,3\na,1,2,3\na,2,3,3", "'wd'"),
         ("recipe,seed,loss,_step\na,1,3.4,1000\nb,1,3.3,2000", "'_step'"),
     ],
 )
@@ -131,7 +130,7 @@ def test_numbers_in_recipe_names_are_compared_by_value(read, first, second, coun
     [
         ("lr,seed,loss\n0.001,1,3\n1e-3,2,3\n0.002,1,3", {}, ["lr=0.001", "lr=0.002"]),
         ("lr;p;seed;loss\n0,5;1.024;1;3,1\n1,5;512;1;3,2", {}, ["lr=0.5 p=1024", "lr=1.5 p=512"]),
-        ('batch,seed,loss\n"1,024",1,3.1\n1024,2,3.1\n512,1,3.2', {}, ["batch=1024", "batch=512"]),
+        ('batch_size,seed,loss\n"1,024",1,3.1\n1024,2,3.1\n512,1,3.2', {}, ["batch_size=1024", "batch_size=512"]),
         ("recipe,lr,seed,loss\na,1,1,3\na,2,1,3", {}, ["a lr=1", "a lr=2"]),
         ("recipe,lr,seed,loss\na,1,1,3\na,2,2,3", {"over": "lr"}, ["a lr=1", "a lr=2"]),
         ("optim.lr,seed,loss\n1,1,3\n2,1,3", {"over": "lr"}, ["lr=1", "lr=2"]),
@@ -142,10 +141,10 @@ def test_numbers_in_recipe_names_are_compared_by_value(read, first, second, coun
         ("Name,loss\na-seed1,3\na-seed2,3\nb_seed1,3", {}, ["a", "b"]),
         (
             "commit\tval_bpb\tmemory_gb\tstatus\nab\t1\t4\tkeep\ncd\t2\t5\tdiscard\nef\t0\t0\tcrash",
-            {"recipe_column": ["commit"]},
+            {"recipe_column": ["commit"], "ignore_column": ["memory_gb"]},
             ["ab", "cd"],
         ),
-        ("x,y,z,seed,loss\n1,2,3,1,3\n1,2,4,2,3", {"recipe_column": ["x,y"]}, ["x=1 y=2"]),
+        ("x,y,z,seed,loss\n1,2,3,1,3\n1,2,4,2,3", {"recipe_column": ["x,y"], "ignore_column": ["z"]}, ["x=1 y=2"]),
     ],
 )
 def test_settings_may_be_columns(read, content, options, recipes):
@@ -201,14 +200,14 @@ def test_tables_written_by_pandas(read):
         ("recipe,seed,loss,loss\na,1,3,4", {}, ["column 3", "column 4"]),
         ("recipe,seed,loss,loss\na,1,3,4", {"loss_column": "loss"}, ["column 3", "column 4"]),
         ("recipe,seed,val_loss,val/loss\na,1,3,4", {}, ["val_loss", "val/loss", "--loss-column"]),
-        ("recipe,seed,loss,val_loss\na,1,2,3", {}, ["'loss'", "'val_loss'", "--loss-column"]),
+        ("recipe,seed,final_loss,val_loss\na,1,2,3", {}, ["'final_loss'", "'val_loss'", "--loss-column"]),
         ("recipe,seed,score\na,1,3", {}, ["score", "--loss-column"]),
         (PLAIN, {"seed_column": "sed"}, ["--seed-column sed", "'seed'"]),
         (PLAIN, {"seed_column": "loss", "loss_column": "loss"}, ["--seed-column loss"]),
         *((PLAIN + row, {}, ["line 6"]) for row in ("c,1,3,25", "c,1", "c,1,good", "c,1,3_1", ",3,3", "c,,3")),
         (PLAIN + '"c,1,3\nc,2,3\n', {}, ["line 6", "quote"]),
         (PLAIN + "a,1.0,3", {}, ["line 6", "line 2"]),
-        ("recipe,seed,step,loss\na,1,10,4\na,1,20,3", {}, ["line 3", "line 2"]),
+        ("recipe,seed,_step,loss\na,1,10,4\na,1,20,3", {}, ["line 3", "line 2"]),
         ("recipe,loss\na,4\na,3", {}, ["Add a column `seed`"]),
         ("recipe,rep,loss\na,1,4\na,2,3", {}, ["'rep'", "--seed-column"]),
         ("lr,score,seed,loss\n1,5,1,3\n1,6,2,3\n2,7,1,3", {}, ["'score'", "--recipe-column"]),

@@ -169,7 +169,7 @@ def test_the_overview_has_the_other_optimizer_although_only_its_labels_have_a_ke
 @pytest.mark.parametrize(
     ("columns", "small", "large"),
     [
-        ("N,D", ("20M", "400M"), ("90M", "2B")),
+        ("parameters,budget", ("20M", "400M"), ("90M", "2B")),
         ("num_parameters,total_targets", (20_000_000, 400_000_000), (90_000_000, 2_000_000_000)),
         ("Params (M),tokens_B", (20, 0.4), (90, 2)),
         ("parameters,tokens", ("20 000 000.0", '"400,000,000.0"'), ("90 000 000.0", '"2,000,000,000.0"')),
