@@ -1,13 +1,15 @@
 """Fill a chart with curves against tokens, updates, time, FLOPs or bytes: means across seeds and their bands."""
 
 import math
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 
 from llama_c4.config.formatting import format_count
 from llama_c4.results.communication import add_baseline_bytes
+from llama_c4.results.comparability.scales import group_ranked_runs
 from llama_c4.results.curve_frame import convert_to_seconds
 from llama_c4.results.report.plotting.chart import Chart, Series, list_runs
 from llama_c4.results.report.plotting.curves import (
@@ -17,6 +19,7 @@ from llama_c4.results.report.plotting.curves import (
     align_curves,
     compute_half_widths,
     convert_to_bytes,
+    group_by_line,
 )
 from llama_c4.results.report.plotting.flops import count_flops
 from llama_c4.results.report.plotting.notes import (
@@ -27,20 +30,23 @@ from llama_c4.results.report.plotting.notes import (
 )
 from llama_c4.results.report.plotting.palette import LineStyle, get_line_style
 from llama_c4.results.report.plotting.spec import Layer, Plot
-from llama_c4.results.runs.final_losses import group_by_corpus
+from llama_c4.results.runs.run_summary import RunSummary
 
 MAX_LINEAR_RATIO = 30
 """Above this ratio of the runs' lengths, a linear x axis would squeeze the short runs into its left edge."""
 
 
-def add_curves(chart: Chart) -> Chart:
-    """Replace each of the chart's empty series with one series per layer, and note the runs that have no data."""
+def add_curves(chart: Chart, runs: Sequence[RunSummary]) -> Chart:
+    """Replace each empty series with one per layer, and note missing data. `runs` includes those that are not shown."""
     plot = chart.plot
     is_single_run = len(list_runs(chart.series)) == 1
     if plot.x == "bytes":
         chart = _count_baseline_bytes(chart)
 
-    series = _build_layer_series(plot, chart.series, is_single_run=is_single_run)
+    if plot.build_curves is None:
+        series = _build_mean_series(plot, chart.series, runs)
+    else:
+        series = _build_run_series(plot, chart.series, is_single_run=is_single_run)
     series = [item for item in series if np.isfinite(item.curve.x).any()]
     notes = [*chart.notes, *_describe_missing_curves(chart, series), *_describe_x_axis(plot.x, series)]
 
@@ -57,14 +63,30 @@ def add_curves(chart: Chart) -> Chart:
     return replace(chart, series=series, legend=legend, is_x_log=_has_wide_range(plot.x, series), notes=notes)
 
 
-def _build_layer_series(plot: Plot, lines: Sequence[Series], *, is_single_run: bool) -> list[Series]:
-    """Build each line's means over seeds or, if the plot builds its own curves, the curves of each run."""
-    if plot.build_curves is None:
-        means: list[tuple[Series, Points]] = []
-        for line in lines:
-            means += _average_seeds(plot, line)
-        return _add_bands(means)
+def _build_mean_series(plot: Plot, lines: Sequence[Series], runs: Sequence[RunSummary]) -> list[Series]:
+    """Build each line's means over seeds, with bands. As in `report`, rivals that are not shown count for those."""
+    means = [mean for line in lines for mean in _average_seeds(plot, line)]
+    if not any(len(y) > 1 and series.layer.field.endswith("loss") for series, y in means):
+        return _add_bands(means, {})
 
+    unstable = {run.recipe for run in runs if run.is_diverged}  # such a recipe is not ranked
+    rankings = {}
+    for number, group in enumerate(group_ranked_runs(runs)):
+        for run in group:
+            if run.result.get("status") == "finished" and run.recipe not in unstable:
+                rankings[run.path] = number
+
+    shown = {run.path for run in list_runs(lines)}
+    hidden = [run for run in runs if run.path in rankings and run.path not in shown]
+    hidden_means: list[tuple[Series, Points]] = []
+    for seeds in group_by_line(hidden):
+        if len(seeds) > 1:
+            hidden_means += _average_seeds(plot, replace(lines[0], runs=seeds))
+    return _add_bands([*means, *hidden_means], rankings)[: len(means)]
+
+
+def _build_run_series(plot: Plot, lines: Sequence[Series], *, is_single_run: bool) -> list[Series]:
+    """Build the curves of each run, for a plot that builds its own."""
     series: list[Series] = []
     for line in lines:
         for run in line.runs:
@@ -173,20 +195,15 @@ def _average_seeds(plot: Plot, line: Series) -> Iterator[tuple[Series, Points]]:
         yield replace(line, layer=layer, curve=Curve(x, y.mean(axis=0))), y
 
 
-def _add_bands(means: Sequence[tuple[Series, Points]]) -> list[Series]:
-    """Give a band to every mean of several seeds, or to none if no seeds differ."""
-    corpora = group_by_corpus(series.runs[0] for series, _ in means)
-    corpus_by_path = {}
-    for corpus, runs in corpora.items():
-        for run in runs:
-            corpus_by_path[run.path] = corpus
-
+def _add_bands(means: Sequence[tuple[Series, Points]], rankings: Mapping[Path, int]) -> list[Series]:
+    """Give a band to every mean of several seeds, or to none if no seeds differ. `rankings` numbers the runs' pools."""
     pools: dict[Hashable, dict[Series, Points]] = {}
     for series, y in means:
         if len(y) > 1 and y.size:
             # `RecipeSet` pools the variance of similar final losses. Other metrics have no such rule.
-            is_pooled = series.layer.field.endswith("loss") and series.runs[0].result.get("status") == "finished"
-            pool_key = (series.layer, corpus_by_path[series.runs[0].path]) if is_pooled else series
+            ranking = rankings.get(series.runs[0].path)
+            is_pooled = series.layer.field.endswith("loss") and ranking is not None
+            pool_key = (series.layer, ranking) if is_pooled else series
             pools.setdefault(pool_key, {})[series] = y
 
     half_widths: dict[Series, Points] = {}

@@ -3,10 +3,12 @@
 import math
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 from statistics import fmean, median
 
 import numpy as np
 
+from llama_c4.results.comparability.scales import group_ranked_runs
 from llama_c4.results.descriptions import format_list
 from llama_c4.results.recipe_set import RecipeSet
 from llama_c4.results.report.plotting.chart import Chart, Series, list_runs
@@ -53,6 +55,15 @@ def add_responses(chart: Chart, runs: Sequence[RunSummary], rows: Rows) -> Chart
     is_ordered = is_numeric or plot.x in SIZE_COLUMNS  # other names have no order
     layer = replace(plot.layers[0], marker_size=8, is_joined=is_ordered)
 
+    # As in `report`, the losses of one ranking share their variance. Other metrics have no such rule.
+    groups = group_ranked_runs(runs) if layer.field.endswith("loss") else list(split_by_recipe(runs).values())
+    half_widths = {}
+    for group in groups:
+        recipe_set = _build_recipe_set(group, layer)
+        for run in group:
+            if len(recipe_set.losses[run.recipe]) > 1:
+                half_widths[run.path] = recipe_set.half_widths.get(run.recipe, math.nan)
+
     series = []
     for line in chart.series:
         points = {}
@@ -60,7 +71,7 @@ def add_responses(chart: Chart, runs: Sequence[RunSummary], rows: Rows) -> Chart
             value = rows[point_runs[0].path][plot.x]
             points[positions[value]] = point_runs
         line = replace(line, layer=layer)
-        series.append(_fill_response(line, plot.x, points, runs, rows, has_optimum=is_numeric_setting))
+        series.append(_fill_response(line, plot.x, points, runs, rows, half_widths, has_optimum=is_numeric_setting))
 
     notes = list(chart.notes)
     if is_numeric_setting:
@@ -86,10 +97,9 @@ def add_scatter(chart: Chart, rows: Rows) -> Chart:
     series = []
     for group in chart.series:
         points = []
-        for label, seeds in split_by_recipe(group.runs).items():
-            recipe = Recipe.from_runs(label, seeds, lambda run: get_final_value(run, layer))
+        for recipe in _build_recipe_set(group.runs, layer).recipes:
             if recipe.losses:
-                points.append((positions[rows[seeds[0].path][plot.x]], fmean(recipe.losses.values())))
+                points.append((positions[rows[recipe.runs[0].path][plot.x]], fmean(recipe.losses.values())))
         x, y = np.array(sorted(points)).reshape(-1, 2).T
         best = None
         if layer.field.endswith("loss") and np.isfinite(y).sum() > 1:
@@ -123,12 +133,20 @@ def _add_x_axis(chart: Chart, rows: Rows) -> tuple[Chart, dict[Hashable, float]]
     return replace(chart, x_ticks=ticks), positions
 
 
+def _build_recipe_set(runs: Sequence[RunSummary], layer: Layer) -> RecipeSet:
+    recipes = []
+    for recipe, seeds in split_by_recipe(runs).items():
+        recipes.append(Recipe.from_runs(recipe, seeds, lambda run: get_final_value(run, layer)))
+    return RecipeSet(recipes)
+
+
 def _fill_response(
     line: Series,
     x_key: str,
     points: Mapping[float, Sequence[RunSummary]],
     runs: Sequence[RunSummary],
     rows: Rows,
+    half_widths: Mapping[Path, float],
     *,
     has_optimum: bool,
 ) -> Series:
@@ -136,49 +154,31 @@ def _fill_response(
 
     Args:
         points: Position on the x axis → the seeds of one recipe.
-        runs: All runs, from which the seed variance is estimated.
+        runs: All runs. The fit estimates the seed variance from those of its corpus and model size.
+        half_widths: Run folder → half-width of the CI of its recipe, if that has several seeds.
         has_optimum: Whether `x_key` is a setting whose optimum can be fitted.
     """
     layer = line.layer
-    is_loss = layer.field.endswith("loss")
-
-    def build_recipe_set(members: Sequence[RunSummary]) -> RecipeSet:
-        recipes = []
-        for recipe, seeds in split_by_recipe(members).items():
-            recipes.append(Recipe.from_runs(recipe, seeds, lambda run: get_final_value(run, layer)))
-        return RecipeSet(recipes)
-
-    # As in `compare`, a corpus is one recipe set. Fits and size ladders estimate the seed variance per model size.
-    def select_alike(members: Sequence[RunSummary], *keys: str) -> list[RunSummary]:
-        levels = {get_level(rows[run.path], keys) for run in members}
-        return [run for run in runs if get_level(rows[run.path], keys) in levels]
-
-    losses = {x: build_recipe_set(point).losses[point[0].recipe] for x, point in points.items()}  # x → seed → loss
+    losses = {}  # x → seed → loss
+    half_width = np.full(len(points), np.nan)
+    for index, (x, point) in enumerate(points.items()):
+        losses[x] = _build_recipe_set(point, layer).losses[point[0].recipe]
+        if len(losses[x]) > 1:  # a figure may show each seed separately
+            half_width[index] = half_widths[point[0].path]
     means = [np.mean(list(seeds.values())) for seeds in losses.values()]
     curve = Curve(np.array(list(losses)), np.array(means))
-
-    half_width = np.full(len(points), np.nan)
-    if any(len(seeds) > 1 for seeds in losses.values()):
-        corpus_recipes = build_recipe_set(select_alike(line.runs, "corpus"))
-        for index, (x, point) in enumerate(points.items()):
-            if len(losses[x]) < 2:
-                continue
-            if not is_loss:
-                recipe_set = build_recipe_set(point)
-            elif x_key == "parameters":
-                recipe_set = build_recipe_set(select_alike(point, "corpus", "parameters"))
-            else:
-                recipe_set = corpus_recipes
-            half_width[index] = recipe_set.half_widths.get(point[0].recipe, np.nan)
     band = Band.around(curve, half_width) if np.isfinite(half_width).any() else None
     line = replace(line, curve=curve, band=band)
-    if not is_loss or not has_optimum or np.isfinite(curve.y).sum() < 2:
+    if not layer.field.endswith("loss") or not has_optimum or np.isfinite(curve.y).sum() < 2:
         return line
 
     best = int(np.nanargmin(curve.y))
     line = replace(line, best=(curve.x[best], curve.y[best]))
     scale = choose_scale(x_key, losses)
-    variance = build_recipe_set(select_alike(line.runs, "corpus", "parameters")).seed_variance
+    keys = ("corpus", "parameters")
+    levels = {get_level(rows[run.path], keys) for run in line.runs}
+    alike = [run for run in runs if get_level(rows[run.path], keys) in levels]
+    variance = _build_recipe_set(alike, layer).seed_variance
     fitted_losses = {x: seeds for x, seeds in losses.items() if x in scale}
     fit = fit_optimum(fitted_losses, variance, scale=scale)
     if fit and fit.minimum:

@@ -1,0 +1,78 @@
+"""The bars of `plot` are the intervals of `report`."""
+
+import json
+import random
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from llama_c4.results.report.card import card_to_json
+from llama_c4.results.report.plotting.request import PlotRequest, chart_folders
+from tests.results.mixed_folders import plant
+
+LONG = "model=20m training.tokens_per_parameter=80"
+LAYOUTS = {
+    "one scale": {"model=20m": (0.002, 0.004, 0.008)},
+    "two budgets": {"model=20m": (0.002, 0.004), LONG: (0.002, 0.004)},
+    "two sizes": {"model=20m": (0.002, 0.004), "model=50m": (0.002, 0.004)},
+    "ladder": {"model=20m": (0.004,), "model=50m": (0.004,)},
+}
+
+
+def plant_noisy(folder: Path, rates_by_scale: dict[str, tuple[float, ...]], *, has_stages: bool = False) -> list[Path]:
+    """Plant three seeds of each recipe. The recipes have different variances, so every pool gives other intervals."""
+    rng = random.Random(0)
+    runs = []
+    for index, (overrides, rates) in enumerate(rates_by_scale.items()):
+        parent = folder / "runs" / f"stage{index}" if has_stages else folder
+        for number, lr in enumerate(rates):
+            mean = 3.5 - 0.02 * index + 0.01 * number
+            sd = 0.001 * (1 + 3 * index + number)
+            for seed in (1, 2, 3):
+                runs += plant(parent, overrides, {lr: rng.gauss(mean, sd)}, seeds=(seed,))
+    return runs
+
+
+def assert_bars_equal_report(folder: Path, num_bars: int, **options: str) -> None:
+    card = card_to_json(folder)
+    reported = {}
+    for ranking in card.get("scales") or card["studies"]:
+        reported |= {round(entry["loss"], 9): entry["reach"] for entry in ranking["recipes"]}
+
+    drawn = {}
+    for series in chart_folders([folder], PlotRequest(**options)).series:
+        if series.layer.kind == "final_validation" and series.band:
+            drawn |= dict(zip(np.round(series.curve.y, 9), series.band.high - series.curve.y, strict=True))
+    drawn = {loss: width for loss, width in drawn.items() if loss in reported}
+    assert len(drawn) == num_bars
+    assert drawn == pytest.approx({loss: reported[loss] for loss in drawn})
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize("x", ["tokens", "optim.lr"])
+def test_bars_pool_the_variance_within_the_scales_of_report(tmp_path, layout, x):
+    runs = plant_noisy(tmp_path, LAYOUTS[layout])
+    assert_bars_equal_report(tmp_path, len(runs) // 3, x=x)
+
+
+@pytest.mark.parametrize("x", ["tokens", "parameters"])
+@pytest.mark.parametrize("is_campaign", [False, True])
+def test_bars_of_a_ladder_pool_within_stages_only_in_a_campaign(tmp_path, x, is_campaign):
+    plant_noisy(tmp_path, LAYOUTS["ladder"], has_stages=True)
+    if is_campaign:
+        (tmp_path / "campaign.yaml").write_text("stages: {stage0: {}, stage1: {}}")
+    assert_bars_equal_report(tmp_path, 2, x=x)
+
+
+def test_rivals_that_are_not_shown_count_for_the_bars(tmp_path):
+    plant_noisy(tmp_path, LAYOUTS["two sizes"])
+    assert_bars_equal_report(tmp_path, 2, x="tokens", hue="parameters")
+
+
+@pytest.mark.parametrize("x", ["tokens", "optim.lr"])
+def test_recipe_with_a_diverged_seed_does_not_count_for_the_bars(tmp_path, x):
+    *_, diverged = plant_noisy(tmp_path, LAYOUTS["one scale"])
+    (diverged / "result.json").write_text(json.dumps({"status": "diverged", "update": 120}))
+    (diverged / "status.json").write_text(json.dumps({"state": "diverged"}))
+    assert_bars_equal_report(tmp_path, 2, x=x)
