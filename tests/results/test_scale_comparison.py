@@ -18,6 +18,7 @@ from llama_c4.results.report.card import read_recipe_sets
 from llama_c4.results.runs.evaluations import TASKS_FOLDER
 from tests.fake_runs import TOTAL, write_run
 from tests.results.compare_command import run_compare
+from tests.results.mixed_folders import plant
 
 TWO_SIZES = """model,optimizer,seed,loss
 20m,adamw,1,3.560
@@ -147,71 +148,98 @@ def test_baseline_tests_across_scales_with_a_caveat(capsys):
     assert "90m" in caveat
 
 
-@pytest.mark.parametrize(
-    "heading",
-    ["eval_loss", "eval/loss", "test_loss", "valid_ppl", "evalLoss", "loss_val", "val_loss", "val_bits_per_byte"],
-)
-@pytest.mark.parametrize("listed", ["loss", "final_loss"])
-def test_loss_beside_a_held_out_loss_needs_a_choice(capsys, heading, listed):
-    path = write_table(f"recipe,seed,{listed},{heading}\na,1,3.1,3.5\nb,1,3.2,3.4\n")
-    error = run_compare(capsys, path, code=2)
-    assert heading in error
-    assert "--loss-column" in error
-    assert "3.1000" in run_compare(capsys, path, "--loss-column", listed)
-    assert "3.5000" in run_compare(capsys, path, "--loss-column", heading)
+def list_references(capsys, *args):
+    """Map each scale's name to its reference, and also return the warnings."""
+    output = json.loads(run_compare(capsys, *args, "--json"))
+    return {scale["name"]: scale["reference"] for scale in output["scales"]}, output["warnings"]
 
 
-@pytest.mark.parametrize("listed", ["val_loss", "validation/loss", "val_bpb", "final_validation/loss"])
-def test_validation_loss_beside_a_test_loss_needs_no_choice(capsys, listed):
-    path = write_table(f"recipe,seed,{listed},test_loss\na,1,3.1,3.5\nb,1,3.2,3.4\n")
-    assert "3.1000" in run_compare(capsys, path)
+@pytest.mark.parametrize("seed", range(12))
+def test_baseline_with_several_matches_is_the_reference_of_each_scale_that_has_it(capsys, seed):
+    rng = random.Random(seed)
+    means = {}
+    for index, size in enumerate(["20m", "50m", "90m", "200m"]):
+        names = rng.sample(["muon", "soap", "lion"], rng.randint(1, 3))
+        if index < 2 or rng.random() < 0.5:
+            names.insert(rng.randint(0, len(names)), "adamw")
+        means[size] = {name: round(8 - index + rng.uniform(0, 0.04), 3) for name in names}
+    lines = ["model,optimizer,seed,loss"]
+    for size, losses in means.items():
+        for name, mean in losses.items():
+            lines += [f"{size},{name},1,{mean - 0.001}", f"{size},{name},2,{mean + 0.001}"]
+    path = write_table("\n".join(lines))
+
+    rows = read_rows(capsys, path, "--baseline", "adamw")
+    _, warnings = list_references(capsys, path, "--baseline", "adamw")
+    for size, losses in means.items():
+        is_named = any(f"at {size}," in warning for warning in warnings)
+        assert is_named == ("adamw" not in losses and len(losses) > 1)
+        if "adamw" in losses:
+            differences = {row["recipe"]: float(row["difference"] or 0) for row in rows if row["scale"] == size}
+            expected = {f"optimizer={name}": mean - losses["adamw"] for name, mean in losses.items()}
+            assert differences == pytest.approx(expected, abs=1e-4)
 
 
-@pytest.mark.parametrize(
-    "heading",
-    ["z_loss", "loss_std", "train_loss", "eval_loss_std", "std_val_loss", "latest_loss", "interval_loss", "eval_steps"],
-)
-def test_loss_beside_another_column_needs_no_choice(capsys, heading):
-    path = write_table(f"recipe,seed,loss,{heading}\na,1,3.1,1\nb,1,3.2,1\n")
-    assert "3.1000" in run_compare(capsys, path)
+def test_two_matches_in_one_scale_need_a_longer_baseline(capsys):
+    names = ["adamw lr=1", "adamw lr=2", "muon lr=1"]
+    lines = [
+        f"{size} {name},{base + index / 100}"
+        for size, base in (("20m", 4), ("90m", 3))
+        for index, name in enumerate(names)
+    ]
+    path = write_table("\n".join(["recipe,loss", *lines]))
+    assert "'adamw lr=1', 'adamw lr=2'" in run_compare(capsys, path, "--baseline", "adamw", code=2)
+    assert list_references(capsys, path, "--baseline", "adamw lr=2") == (
+        dict.fromkeys(["20m", "90m"], "adamw lr=2"),
+        [],
+    )
 
 
-@pytest.mark.parametrize(
-    ("columns", "code"),
-    [
-        ("sd,n", 2),
-        ("sd,N", 2),
-        ("std,n", 2),
-        ("loss_sem,n", 2),
-        ("val_loss_std,n", 2),
-        ("std_loss,n", 2),
-        ("val_bpb_std,n", 2),
-        ("val_bits_per_byte_std,n", 2),
-        ("init_std,n", 0),
-        ("sd,seeds", 0),
-        ("sd,parameters", 0),
-        ("seed,n", 0),
-    ],
-)
-def test_n_beside_sd_is_ambiguous(capsys, columns, code):
-    path = write_table(f"recipe,loss,{columns}\na,3.1,1,3\nb,3.2,1,5\n")
-    output = run_compare(capsys, path, code=code)
-    assert ("`seeds` or `parameters`" in output) == bool(code)
+def test_whole_label_within_a_scale_wins_over_longer_matches(capsys):
+    path = write_table("recipe,loss\n20m adamw fast,3.9\n20m adamw,4\n90m adamw fast,2.9\n90m adamw,3\n")
+    assert list_references(capsys, path, "--baseline", "adamw") == ({"20m": "adamw", "90m": "adamw"}, [])
 
 
-def test_n_beside_sd_is_the_size_if_seeds_are_counted_or_an_option_says_so(capsys):
-    run_compare(capsys, write_table("recipe,loss,sd,n,seeds\na,3.1,0.01,1e6,3\nb,3.2,0.01,1e6,3\n"))
-    path = write_table("recipe,loss,sd,n\na,3.1,0.01,1e6\nb,3.2,0.01,1e6\n")
-    assert main(["report", str(path), "--parameters-column", "n"]) == 0
+def test_scale_whose_baseline_diverged_keeps_its_default_reference(capsys):
+    path = write_table("recipe,loss\n20m muon,3.9\n20m adamw,4\n90m muon,2.9\n90m adamw,nan\n")
+    references, (warning,) = list_references(capsys, path, "--baseline", "adamw")
+    assert references == {"20m": "adamw", "90m": "muon"}
+    assert "90m" in warning
 
 
-@pytest.mark.parametrize("column", ["size", "model"])
+@pytest.mark.parametrize("options", [[], ["--baseline", "lr=0.002"]])
+def test_only_the_scale_of_the_best_loss_borrows_the_variance_of_runs_near_it(capsys, options):
+    small = plant(Path("runs"), "model=20m", {0.002: 3.6, 0.004: 3.58})
+    large = plant(Path("runs"), "model=90m", {0.002: 3.12, 0.004: 3.1})
+    plant(Path("runs"), "model=90m", {0.008: 3.11}, seeds=(1, 2, 3))
+    rows = read_rows(capsys, *small, *large, *options)
+    assert {row["scale"]: bool(row["p"]) for row in rows if row["difference"]} == {"90m": True, "20m": False}
+
+
+@pytest.mark.parametrize(("folder", "is_split"), [("runs/first", False), ("outputs/sweep", True)])
+def test_only_a_campaigns_stage_is_ranked_as_a_whole(capsys, folder, is_split):
+    Path("campaign.yaml").touch()
+    plant(Path(folder), "model=20m", {0.002: 3.6, 0.004: 3.58})
+    plant(Path(folder), "model=90m", {0.002: 3.12, 0.004: 3.1})
+    assert ("scale" in read_rows(capsys, folder)[0]) == is_split
+
+
+def test_scale_column_separates_what_compare_tests(capsys):
+    path = write_table(TWO_SIZES.replace("model", "corpus"))
+    scales = [row["scale"] for row in read_rows(capsys, path, "--scale-column", "corpus")]
+    assert scales == ["corpus=90m", "corpus=20m", "corpus=20m"]
+    path = write_table("corpus,seed,loss\nweb,1,3.5\ncode,1,1.5\n")
+    assert "nothing to rank" in run_compare(capsys, path, "--scale-column", "corpus", code=2)
+    assert "-2.0000" in run_compare(capsys, path, "--scale-column", "corpus", "--baseline", "web")
+
+
+@pytest.mark.parametrize("column", ["size", "model", "model.name"])
 def test_report_advises_the_tables_own_scale_column(capsys, column):
     path = write_table(f"{column},seed,loss\nsmall,1,3.5\nsmall,2,3.51\nlarge,1,3.1\nlarge,2,3.11\n")
     assert main(["report", str(path)]) == 2
     error = capsys.readouterr().err
     assert "such as 'large', has" in error
-    assert f"--recipe-column {column}." in error
+    assert f"--recipe-column {column!r}." in error
     assert main(["report", str(path), "--recipe-column", column]) == 0
 
 
