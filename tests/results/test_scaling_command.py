@@ -185,9 +185,13 @@ def build_sweep(template):
         (
             "h,lr,ti,bs,loss,exp_name,D,N,D/N",
             "{width},{lr},{steps},{bs},{loss},h{width}_{lr}_{bs},{d},{n},20.0",
-            BY_BATCH,
+            (*BY_BATCH, "--parameters-column=N", "--tokens-column=D", "--ignore-column=*"),
         ),
-        ("name,num_parameters,budget,lr,bs,val_bpb,score", "{n}-{lr}-{bs},{n},{d},{lr},{bs},{loss},1{loss}", BY_BATCH),
+        (
+            "name,num_parameters,budget,lr,bs,val_bpb,score",
+            "{n}-{lr}-{bs},{n},{d},{lr},{bs},{loss},1{loss}",
+            (*BY_BATCH, "--ignore-column=score"),
+        ),
         (
             "a,b,c,bs,loss",
             "{n},{d},{lr},{bs},{loss}",
