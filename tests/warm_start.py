@@ -38,7 +38,7 @@ import llama_c4.data.preparation.prepare, llama_c4.data.fixed_set_files
 import llama_c4.run.preparation, llama_c4.api, llama_c4.launch.sweeps.in_process, llama_c4.run.train
 import llama_c4.launch.local, llama_c4.launch.entry, llama_c4.launch.sweeps.sweep, llama_c4.launch.sweeps.ranking
 import llama_c4.launch.campaign.jobs, llama_c4.data.sources.markov, llama_c4.run.wandb_agent
-import llama_c4.launch.training, llama_c4.launch.sweeps.cluster_sweep, llama_c4.launch.campaign.cost
+import llama_c4.launch.training, llama_c4.launch.sweeps.cluster_sweep, llama_c4.launch.campaign.commands
 import llama_c4.launch.search.sweeper, llama_c4.run.checks.optimizer, llama_c4.tuning.command
 import scipy.sparse.csgraph, scipy.special, submitit
 from llama_c4.storage.checkpoint.store import AsyncWriter
