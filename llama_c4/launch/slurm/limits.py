@@ -7,9 +7,11 @@ import os
 import re
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 
-from llama_c4.config.formatting import format_count
+from llama_c4.config.formatting import escape_control_characters, format_count
 from llama_c4.launch.job_arrays import JobArray
+from llama_c4.launch.paths import locate_submitit_folder
 from llama_c4.launch.settings.schema import DERIVED_FIELDS, LAUNCHER_PREFIX, LaunchConfig, get_tags
 from llama_c4.launch.slurm import scheduler
 from llama_c4.launch.slurm.request import complete_request
@@ -19,6 +21,12 @@ from llama_c4.launch.slurm.site import Site, count_gpus, count_node_cores, count
 from llama_c4.log import get_logger
 
 logger = get_logger(__name__)
+
+_CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f-\x9f]")
+# See "filename pattern" in sbatch's manual; submitit's patterns are a subset. SLURM reads digits after % as a width,
+# whatever follows them. It removes a backslash, and then replaces none of the patterns in the log's file name.
+_FILENAME_PATTERN = re.compile(r"%(\d*[%AabJjNnrSstux]|\d+)|\\")
+_FOLDER_HINT = "Choose another --folder or run.output_dir."
 
 
 def check_arrays(arrays: Sequence[JobArray]) -> list[str]:
@@ -44,6 +52,26 @@ def check_arrays(arrays: Sequence[JobArray]) -> list[str]:
         for reason in _check_resources(names, group[0]):
             errors.append(f"{names}: {reason}")
     return errors
+
+
+def check_folder_path(folder: Path, arrays: Sequence[JobArray]) -> list[str]:
+    """Return an error if a job folder's absolute path has a control character, or a pattern that would be replaced.
+
+    SLURM would misread a backslash, or a pattern such as `%j` or `%20`. Only `submitit_folder` may have patterns.
+    """
+    path = folder.resolve()
+    printable_path = escape_control_characters(str(path))
+    if match := _CONTROL_CHARACTER.search(str(path)):
+        character = escape_control_characters(match[0])
+        return [
+            f"{printable_path}: on SLURM, expected a path without the control character {character}. {_FOLDER_HINT}"
+        ]
+
+    log_folders = [locate_submitit_folder(path, array.resources) for array in arrays]
+    has_logs = any(log_folder.is_relative_to(path) for log_folder in log_folders)
+    if has_logs and (match := _FILENAME_PATTERN.search(str(path))):
+        return [f"{printable_path}: expected a path without `{match[0]}`, a filename pattern of SLURM. {_FOLDER_HINT}"]
+    return []
 
 
 def parse_submit_limit(rejection: str) -> str:

@@ -26,8 +26,8 @@ from llama_c4.launch.paths import (
     read_record,
 )
 from llama_c4.launch.slurm import limits, scheduler
-from llama_c4.launch.slurm.folder_path import check_folder_path
 from llama_c4.launch.slurm.job_states import Observation, find_active, list_deferred, query_queue
+from llama_c4.launch.slurm.limits import check_folder_path
 from llama_c4.launch.slurm.request import complete_request
 from llama_c4.launch.slurm.sbatch import read_target_cluster
 from llama_c4.launch.slurm.scheduler import QueueEntry, SchedulerError

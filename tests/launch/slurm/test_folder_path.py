@@ -12,7 +12,7 @@ from llama_c4.commands.main import main
 from llama_c4.config.errors import ConfigError
 from llama_c4.launch.job_folder import find_job_folders
 from llama_c4.launch.slurm.cluster import SlurmCluster
-from llama_c4.launch.slurm.folder_path import check_folder_path
+from llama_c4.launch.slurm.limits import check_folder_path
 from llama_c4.launch.work import WorkUnit, do_units, run_work
 from tests.checkout import ROOT
 from tests.launch.job_arrays import kinds, make_array, run
