@@ -6,6 +6,7 @@ it ends, so its status can be read without asking the scheduler.
 
 import dataclasses
 import os
+import pkgutil
 import signal
 import socket
 import sys
@@ -15,6 +16,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
+from typing import Any
 
 from llama_c4.config.errors import CheckpointError, ConfigError, UserError
 from llama_c4.config.formatting import current_timestamp
@@ -22,7 +24,6 @@ from llama_c4.config.shipped_files import read_digests
 from llama_c4.launch.copied_env import delete_copied_values
 from llama_c4.launch.manifest import Submission, find_latest_submission, read_manifest
 from llama_c4.launch.paths import JobPaths, JobRecord, count_planned_jobs, read_record, write_record
-from llama_c4.launch.stored_calls import resolve_call
 from llama_c4.launch.submitted_code import read_job_code
 from llama_c4.log import get_logger
 from llama_c4.runtime.code_version import compute_source_sha256, is_job_copy
@@ -31,8 +32,19 @@ from llama_c4.runtime.outcome import JobOutcome, run_job
 from llama_c4.runtime.torch_import import fast_torch_import, preload_dynamo
 from llama_c4.runtime.user_code.lazy_imports import resolve_lazy_imports
 from llama_c4.runtime.user_code.modules import get_module_name
+from llama_c4.storage.checkpoint.paths import is_tuning_folder
 
 logger = get_logger(__name__)
+
+RENAMED_CALLS = {
+    "llama_c4.analysis.shares:measure_part": "llama_c4.analysis.jobs:measure_part",
+    "llama_c4.analysis.shares:state_result": "llama_c4.analysis.jobs:merge_results",
+    "llama_c4.campaign.select:select_slot": "llama_c4.launch.campaign.select:select_slot",
+    "llama_c4.launch.campaign.tuning_report:report_slot": "llama_c4.tuning.jobs:report_slot",
+    "llama_c4.launch.tune.jobs:report_slot": "llama_c4.tuning.jobs:report_slot",
+    "llama_c4.launch.tune.jobs:train_and_advance": "llama_c4.tuning.jobs:train_and_advance",
+}
+"""Stored name → present name. Add an entry whenever a function that job folders name is moved or renamed."""
 
 
 @dataclass(frozen=True)
@@ -142,6 +154,18 @@ def run_job_function(paths: JobPaths, submission: Submission) -> JobOutcome:
 
     outcome = run_job(run)
     return outcome if is_needed else JobOutcome("skipped", "not needed: the stage's plan has fewer runs")
+
+
+def resolve_call(call: str, folder: Path) -> Callable[..., Any]:
+    """Import the function that a job of `folder` names as `module:function`.
+
+    The files keep the stored name, because a job that runs with its own copy of llama_c4 knows only that one.
+    """
+    call = RENAMED_CALLS.get(call, call)
+    if call == "llama_c4.launch.campaign.select:select_slot" and is_tuning_folder(folder):
+        call = "llama_c4.tuning.jobs:report_slot"  # a study of version 0.9 has a campaign's selection jobs
+    function: Callable[..., Any] = pkgutil.resolve_name(call)
+    return function
 
 
 def import_run_training() -> Callable[..., int]:

@@ -1,14 +1,16 @@
 """The unit of work that `status`, `cancel` and `resume` see, and the interface of whatever schedules such units."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
+lazy from statistics import median
 
 from llama_c4.config.schema import RunConfig
 from llama_c4.launch.paths import JobPaths
 from llama_c4.model.accounting import num_parameters
+lazy from llama_c4.results.runs.run_summary import RunSummary
 lazy from llama_c4.run.checks.estimate import build_run_plan
 
 ACCEPT_OVERRIDE = "run.code_change=accept"
@@ -76,3 +78,33 @@ class Schedule(Protocol):
 def measure_size(config: RunConfig) -> tuple[int, int]:
     """Return the `Task.size` of a run."""
     return build_run_plan(config).total_targets, num_parameters(config.model)
+
+
+def estimate_seconds_left(tasks: Sequence[Task], runs: Mapping[Path, RunSummary], *, num_parallel: int) -> float | None:
+    """Estimate the training time of the active tasks; None if unknown.
+
+    A run's time per token is the median of the runs that are closest in size, scaled by the parameter count.
+
+    Args:
+        runs: Resolved folder → the run, for runs that have started.
+        num_parallel: The number of runs that train at once.
+    """
+    costs: dict[int, list[float]] = {}  # parameters → seconds per token and parameter
+    for run in runs.values():
+        seconds = run.seconds("elapsed_seconds")
+        if seconds and run.targets and run.planned_parameters:
+            costs.setdefault(run.planned_parameters, []).append(seconds / run.targets / run.planned_parameters)
+
+    durations = []
+    for task in tasks:
+        started_run = runs.get(task.folder) if task.folder else None
+        tokens_left, size = task.size
+        if started_run and started_run.targets:
+            tokens_left -= started_run.targets
+        if task.state in ACTIVE_STATES and size and costs:
+            closest_size = min(costs, key=lambda other: abs(math.log(other / size)))
+            durations.append(tokens_left * size * median(costs[closest_size]))
+    if not durations:
+        return None
+    evenly_shared_seconds = sum(durations) / max(1, num_parallel)
+    return max(*durations, evenly_shared_seconds)  # a run cannot be split among the devices

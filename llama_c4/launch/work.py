@@ -18,13 +18,12 @@ from typing import Any
 
 from llama_c4.config.errors import ConfigError, TrainingError
 from llama_c4.config.formatting import format_count
-from llama_c4.launch.job import read_submission
+from llama_c4.launch.job import read_submission, resolve_call
 from llama_c4.launch.job_arrays import JobArray, load_cluster
 from llama_c4.launch.monitor import reopen_jobs, report_jobs, submit_and_wait
 from llama_c4.launch.paths import JobPaths, array_folder, make_folders, plan_file
 from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.settings.world_size import check_single_submitter, check_single_task
-from llama_c4.launch.stored_calls import resolve_call
 from llama_c4.launch.submitted_code import store_code
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import make_folder, read_json, write_json, write_text

@@ -15,8 +15,7 @@ from llama_c4.config.formatting import (
 from llama_c4.launch.job_arrays import TERMINAL_STATES, JobStatus
 from llama_c4.launch.paths import JobPaths
 from llama_c4.launch.slurm.job_states import NO_RESPONSE
-from llama_c4.launch.tasks import Task
-from llama_c4.launch.time_left import estimate_seconds_left
+from llama_c4.launch.tasks import Task, estimate_seconds_left
 from llama_c4.log import get_logger
 from llama_c4.results.runs.run_summary import RunSummary, read_run
 from llama_c4.runtime.machine_names import remove_machine

@@ -11,7 +11,7 @@ from llama_c4.analysis import jobs
 from llama_c4.analysis.settings import parse_analysis_config
 from llama_c4.config.errors import CheckpointError
 from llama_c4.launch.debug import DebugCluster
-from llama_c4.launch.stored_calls import RENAMED_CALLS, resolve_call
+from llama_c4.launch.job import RENAMED_CALLS, resolve_call
 from tests.blank_figures import skip_figures
 from tests.tuning.micro_study import read_arrays, tune
 
