@@ -16,11 +16,10 @@ from llama_c4.log import get_logger, log_once
 from llama_c4.results.runs.dynamics_records import load_dynamics
 from llama_c4.results.runs.final_losses import get_final_loss, label_each_run, split_by_recipe
 from llama_c4.results.runs.labels import STUDY_KEYS, spell_key
-from llama_c4.results.runs.list_elements import list_elements
 from llama_c4.results.runs.pooling import list_fault_warnings
 from llama_c4.results.runs.presets import collapse_model_shape
 from llama_c4.results.runs.run_summary import RunSummary, read_folders
-from llama_c4.results.runs.setting_values import add_neutral_values
+from llama_c4.results.runs.setting_values import add_neutral_values, list_elements
 from llama_c4.storage.study_roles import CONFIRM, STUDY_COLUMNS, StudyRole
 
 logger = get_logger(__name__)

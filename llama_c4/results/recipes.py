@@ -11,10 +11,9 @@ from llama_c4.results.json_keys import to_json
 from llama_c4.results.recipe_set import RankingEntry, RecipeSet
 from llama_c4.results.runs.final_losses import Recipe, drop_biased_runs, group_by_corpus
 from llama_c4.results.runs.labels import find_swept_values, select_label_settings, spell_key
-from llama_c4.results.runs.list_elements import list_elements
 from llama_c4.results.runs.pooling import list_pooling_warnings
 from llama_c4.results.runs.run_summary import DATA_SEED, SEED_KEY, RunSummary, scan
-from llama_c4.results.runs.setting_values import find_differing_keys
+from llama_c4.results.runs.setting_values import find_differing_keys, list_elements
 from llama_c4.storage.metrics.records import Record, read_settings
 from llama_c4.storage.metrics.wandb.run_identity import STUDY_SECTION, read_run
 from llama_c4.storage.study_roles import STUDY_COLUMNS

@@ -6,9 +6,8 @@ from typing import Any
 from llama_c4.config.conf_files import SHAPE_FIELDS, get_model_names
 from llama_c4.config.fields import leaves, to_stored_key
 from llama_c4.config.identity import CHOICES_KEY, parse_choices
-from llama_c4.results.runs.list_elements import split_lists
 from llama_c4.results.runs.run_summary import CODE_SUFFIX, LAYOUT_KEY, SOURCE_KEY, get_overrides, is_recipe_key
-from llama_c4.results.runs.setting_values import Settings, find_differing_keys, get_setting_value
+from llama_c4.results.runs.setting_values import Settings, find_differing_keys, get_setting_value, split_lists
 
 
 def apply_choices(runs: Sequence[Settings]) -> list[Settings]:

@@ -1,10 +1,11 @@
 """Read the values of settings, and find those that vary between runs."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Any
 
-from llama_c4.config.fields import get_legacy_defaults
+from llama_c4.config.dotted_keys import flatten_elements
+from llama_c4.config.fields import get_legacy_defaults, to_stored_key
 from llama_c4.config.formatting import MISSING_VALUE_TEXT, format_setting
 
 Settings = Mapping[str, Any]
@@ -58,3 +59,22 @@ def count_distinct(runs: Sequence[Settings], keys: Sequence[str]) -> int:
 def determines(runs: Sequence[Settings], causes: Sequence[str], key: str) -> bool:
     """Check whether runs that agree in `causes` also agree in `key`."""
     return count_distinct(runs, [*causes, key]) == count_distinct(runs, causes)
+
+
+def list_elements(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return stored key → value for the elements of all arguments that are lists."""
+    return flatten_elements({key: value for key, value in settings.items() if ".init_args." in key})
+
+
+def split_lists(settings: Mapping[str, Any], keys: Iterable[str]) -> dict[str, Any]:
+    """Replace a list with its elements if one of `keys`, as typed or stored, is an element of that list."""
+    list_keys = set()
+    for key in keys:
+        list_key, _, index = key.rpartition(".")
+        if index.isdecimal():
+            list_keys.add(to_stored_key(list_key, settings))
+    split: dict[str, Any] = {}
+    for key, value in settings.items():
+        elements = list_elements({key: value}) if key in list_keys else {}
+        split |= elements or {key: value}
+    return split
