@@ -45,12 +45,11 @@ def find_temporary_cache_variables(environ: Mapping[str, str]) -> tuple[str, ...
     return tuple(name for name in CACHE_VARIABLES if environ.get(name, "").startswith(tempfile.gettempdir()))
 
 
-def build_job_environment(resources: LaunchConfig, architecture: str | None = None) -> dict[str, str]:
-    """Return the variables that `resources.environment` sets for a CPU architecture (default: this machine's)."""
+def build_job_environment(resources: LaunchConfig) -> dict[str, str]:
+    """Return the variables that `resources.environment` sets for this machine's CPU architecture."""
     by_architecture = resources.environment or {}
-    machine = platform.machine() if architecture is None else architecture
     variables = {}
-    for key in (ANY_ARCHITECTURE, machine):  # the machine's values take precedence
+    for key in (ANY_ARCHITECTURE, platform.machine()):  # the machine's values take precedence
         for name, value in by_architecture.get(key, {}).items():
             variables[name] = str(value)
     return variables

@@ -20,9 +20,10 @@ from tests.micro_run import BUDGET, SHAPE
 
 
 @pytest.fixture
-def cluster(slurm: TestCluster) -> Iterator[SlurmCluster]:
+def cluster(slurm: TestCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[SlurmCluster]:
     """A SLURM launcher that gives up quickly on jobs that leave the queue without a result."""
-    yield SlurmCluster(accounting_timeout_seconds=5)
+    monkeypatch.setattr("llama_c4.launch.slurm.cluster.ACCOUNTING_TIMEOUT_SECONDS", 5)
+    yield SlurmCluster()
 
 
 @pytest.fixture

@@ -73,9 +73,6 @@ class SlurmCluster:
     is_local = False
     starts_processes = True
 
-    def __init__(self, *, accounting_timeout_seconds: float = ACCOUNTING_TIMEOUT_SECONDS) -> None:
-        self._accounting_timeout = accounting_timeout_seconds
-
     def check_arrays(self, arrays: Sequence[JobArray]) -> list[str]:
         return scheduler.check_commands() or limits.check_arrays(arrays)
 
@@ -186,7 +183,7 @@ class SlurmCluster:
                 left_queue = [(o.status.array_name, o.status.index) for o in unfinished if o.is_live is False]
                 all_left_queue = len(left_queue) == len(unfinished)
                 left_queue_at = {key: left_queue_at.get(key, now) for key in left_queue}
-                is_overdue = all(now - left_queue_at[key] >= self._accounting_timeout for key in left_queue)
+                is_overdue = all(now - left_queue_at[key] >= ACCOUNTING_TIMEOUT_SECONDS for key in left_queue)
                 has_deferred_jobs = top_up.advance(unfinished)
                 if not has_deferred_jobs and all_left_queue and is_overdue:
                     return

@@ -47,7 +47,7 @@ def build_script_lines(folder: Path) -> tuple[list[str], list[str]]:
     return [f"export {REQUEST_VARIABLE}={file}", "set +e"], after
 
 
-def requeue(job: str, *, pause_seconds: float = PAUSE_SECONDS) -> str:
+def requeue(job: str) -> str:
     """Requeue a running job, unless SLURM is already cancelling or requeueing it.
 
     A cancelled job must stay cancelled. Two kinds of terminating jobs are still requeued here, because SLURM would not
@@ -56,7 +56,6 @@ def requeue(job: str, *, pause_seconds: float = PAUSE_SECONDS) -> str:
     Args:
         job: The job id, or `<array_id>_<task_id>` for an array task. Do not pass a task's SLURM_JOB_ID: for one task it
             equals the array id, so scontrol would requeue the whole array, including cancelled and finished tasks.
-        pause_seconds: Delay between retries if the controller is busy.
     Returns:
         An error message if requeueing failed; "" if the job was requeued or is left to SLURM.
     """
@@ -71,7 +70,7 @@ def requeue(job: str, *, pause_seconds: float = PAUSE_SECONDS) -> str:
     reason = ""
     for attempt in range(MAX_ATTEMPTS):
         if attempt:
-            time.sleep(pause_seconds)
+            time.sleep(PAUSE_SECONDS)
         if _must_not_requeue(job):
             return ""
         try:

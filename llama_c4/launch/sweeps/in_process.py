@@ -34,8 +34,6 @@ logger = get_logger(__name__)
 
 Train = Callable[[RunConfig, RunInputs | None], int]
 """Trains one config and returns the exit code. It gets the run's batch schedule and token cache if already built."""
-MemoryFraction = Callable[[RunConfig], float | None]
-"""Maps a pack's config to the fraction of device memory that it needs, or None if that is unknown."""
 
 SAFE_FRACTION = 0.5
 """A pack estimated at up to this fraction fits without a measurement, since estimates are accurate to about ±33%."""
@@ -105,39 +103,31 @@ def run_sweep_in_packs(jobs: Sequence[Job], run_inputs: Sequence[RunInputs | Non
                 return
 
 
-def plan_packs(
-    jobs: Sequence[PackJob], *, estimate: MemoryFraction | None = None, measure: MemoryFraction | None = None
-) -> list[list[PackJob]]:
+def plan_packs(jobs: Sequence[PackJob]) -> list[list[PackJob]]:
     """Group compatible runs into packs that fit in memory, keeping the order of the jobs within each pack.
 
     If a pack is estimated to need more than half of the memory, its actual use is measured on one training step. A pack
     that does not fit is split in half, recursively.
-
-    Args:
-        estimate: Estimates a pack's memory. By default this runs in a child process, because it configures torch.
-        measure: Measures a pack's memory. By default this runs in a child process on this machine.
     """
-    estimate = estimate or partial(run_in_child_process, estimate_memory_fraction)
-    measure = measure or partial(run_in_child_process, measure_memory_fraction)
     groups: dict[str, list[PackJob]] = {}
     for job in jobs:
         # Runs with equal keys can share a pack.
         groups.setdefault(compute_pack_key(job.config) or job.label, []).append(job)
-    return [pack for group in groups.values() for pack in _split_to_fit(group, estimate, measure)]
+    return [pack for group in groups.values() for pack in _split_to_fit(group)]
 
 
-def _split_to_fit(jobs: list[PackJob], estimate: MemoryFraction, measure: MemoryFraction) -> list[list[PackJob]]:
-    if len(jobs) == 1 or _fits(build_pack_config([job.config for job in jobs]), estimate, measure):
+def _split_to_fit(jobs: list[PackJob]) -> list[list[PackJob]]:
+    if len(jobs) == 1 or _fits(build_pack_config([job.config for job in jobs])):
         return [jobs]
     middle = (len(jobs) + 1) // 2
-    return [*_split_to_fit(jobs[:middle], estimate, measure), *_split_to_fit(jobs[middle:], estimate, measure)]
+    return [*_split_to_fit(jobs[:middle]), *_split_to_fit(jobs[middle:])]
 
 
-def _fits(config: RunConfig, estimate: MemoryFraction, measure: MemoryFraction) -> bool:
-    estimated = estimate(config)
+def _fits(config: RunConfig) -> bool:
+    estimated = run_in_child_process(estimate_memory_fraction, config)  # it configures torch
     if estimated is None or estimated <= SAFE_FRACTION:
         return True
-    measured = measure(config) if estimated <= 1 else None
+    measured = run_in_child_process(measure_memory_fraction, config) if estimated <= 1 else None
     return measured is not None and measured <= MAX_FRACTION
 
 

@@ -183,15 +183,13 @@ def estimate_pooled_variance(losses: Losses, *, near: float = NEAR_BEST_MARGIN) 
     return _fit_anova(reference) if reference else None
 
 
-def pool_reported_sds(
-    recipes: Iterable[tuple[float, float, int]], *, near: float = NEAR_BEST_MARGIN
-) -> SeedVariance | None:
+def pool_reported_sds(recipes: Iterable[tuple[float, float, int]]) -> SeedVariance | None:
     """Pool the variance like `estimate_pooled_variance`, from the (mean, sd, number of seeds) of each recipe."""
     replicated = [(mean, sd, seeds - 1) for mean, sd, seeds in recipes if seeds > 1 and math.isfinite(mean + sd)]
     if not replicated:
         return None
 
-    cutoff = min(mean for mean, _, _ in replicated) + near
+    cutoff = min(mean for mean, _, _ in replicated) + NEAR_BEST_MARGIN
     reference = [(sd, df) for mean, sd, df in replicated if mean <= cutoff]
     total_df = sum(df for _, df in reference)
     pooled_variance = sum(sd**2 * df for sd, df in reference) / total_df

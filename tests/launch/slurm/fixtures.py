@@ -79,4 +79,5 @@ def fake(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeSlurm:
     slurm.set_output("scontrol", "MaxArraySize            = 4\n")
     monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}{os.pathsep}{os.environ['PATH']}")
     monkeypatch.setattr(scheduler, "PAUSE_SECONDS", 0)
+    monkeypatch.setattr("llama_c4.launch.slurm.requeue.PAUSE_SECONDS", 0)
     return slurm

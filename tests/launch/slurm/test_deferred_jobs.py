@@ -147,11 +147,12 @@ def test_jobs_are_queued_once_and_start_in_order_within_the_parallel_limit(
 @pytest.mark.slow
 @pytest.mark.parametrize(("outcome", "expected"), [("FAILED", "cancelled"), ("", "deferred")])
 def test_a_deferred_stage_does_not_start_after_a_failed_or_lost_dependency(
-    outcome: str, expected: str, queue: Queue, tmp_path: Path
+    outcome: str, expected: str, queue: Queue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     arrays = [make_array("a", 1, "note"), make_array("b", 2, "note", after=("a",), condition="succeeded")]
     queue.limit, queue.outcomes = 1, {("a", 0): outcome}
-    assert run(SlurmCluster(accounting_timeout_seconds=0), tmp_path, arrays)["b"] == [expected] * 2
+    monkeypatch.setattr("llama_c4.launch.slurm.cluster.ACCOUNTING_TIMEOUT_SECONDS", 0)
+    assert run(SlurmCluster(), tmp_path, arrays)["b"] == [expected] * 2
     assert len(queue.tasks) == 1
     queue.outcomes = {}
     assert kinds(run(SlurmCluster(), tmp_path, arrays)) == {"succeeded"} and len(queue.tasks) == 4

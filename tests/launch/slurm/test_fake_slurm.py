@@ -401,8 +401,11 @@ def test_waiting_follows_a_preempted_job_to_its_end(
 
 
 @pytest.mark.slow
-def test_waiting_gives_up_on_a_job_that_left_the_queue_without_a_result(folder: Path, single: list[JobArray]) -> None:
-    SlurmCluster(accounting_timeout_seconds=0.6).wait(folder, single)
+def test_waiting_gives_up_on_a_job_that_left_the_queue_without_a_result(
+    folder: Path, single: list[JobArray], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("llama_c4.launch.slurm.cluster.ACCOUNTING_TIMEOUT_SECONDS", 0.6)
+    SlurmCluster().wait(folder, single)
     assert state(folder, single) == "unknown"
 
 
@@ -433,7 +436,7 @@ def test_a_cancellation_is_remembered_without_accounting(fake: FakeSlurm, folder
 def test_requeueing_is_retried_if_the_controller_is_busy(fake: FakeSlurm) -> None:
     fake.set_output("scontrol", "JobId=5 JobName=x JobState=RUNNING Reason=None\n")
     fake.fails("scontrol", "Socket timed out", "Socket timed out", "Socket timed out")
-    assert requeue("5", pause_seconds=0) == "" and fake.calls("scontrol")[-1] == "requeue 5"
+    assert requeue("5") == "" and fake.calls("scontrol")[-1] == "requeue 5"
 
 
 JOB = "import sys; from llama_c4.launch.entry import slurm_job; slurm_job(sys.argv[1], sys.argv[2], 'a', 2)"
@@ -485,19 +488,19 @@ def test_rank_zero_requeues_after_a_failure_only_if_the_job_is_being_preempted(
 
 def test_requeueing_an_already_pending_job_succeeds(fake: FakeSlurm) -> None:
     fake.fails("scontrol", "slurm_load_jobs error", "Job is pending execution for job 5")
-    assert requeue("5", pause_seconds=0) == ""
+    assert requeue("5") == ""
 
 
 @pytest.mark.parametrize("slurm_state", ["COMPLETING", "CANCELLED", "PENDING", "EXPEDITING"])
 def test_a_terminating_job_is_not_requeued(slurm_state: str, fake: FakeSlurm) -> None:
     tasks = [("4", 0, "RUNNING"), ("6", 12, "RUNNING"), ("5", 1, slurm_state)]
     fake.set_output("scontrol", "".join(f"JobId={n} ArrayJobId=5 ArrayTaskId={t} JobState={s}\n" for n, t, s in tasks))
-    assert requeue("5_1", pause_seconds=0) == "" and "requeue 5_1" not in fake.calls("scontrol")
+    assert requeue("5_1") == "" and "requeue 5_1" not in fake.calls("scontrol")
 
 
 def test_a_job_at_its_time_limit_is_requeued(fake: FakeSlurm) -> None:
     fake.set_output("scontrol", "JobId=5 JobName=x JobState=COMPLETING Reason=TimeLimit Dependency=(null)\n")
-    assert requeue("5", pause_seconds=0) == "" and fake.calls("scontrol")[-1] == "requeue 5"
+    assert requeue("5") == "" and fake.calls("scontrol")[-1] == "requeue 5"
 
 
 @pytest.mark.parametrize(("ended", "calls"), [("10:00:00", 1), ("10:00:01", 1), ("10:00:09", 0)])
@@ -507,13 +510,13 @@ def test_a_preempted_job_is_requeued_unless_cancelled_in_the_grace_period(
     day = "2026-12-23T"
     times = f"EndTime={day}{ended} Deadline=N/A PreemptEligibleTime={day}09:00:00 PreemptTime={day}10:00:00"
     fake.set_output("scontrol", f"JobId=5 JobName=x JobState=COMPLETING Reason=None {times} SuspendTime=None\n")
-    assert requeue("5", pause_seconds=0) == "" and fake.calls("scontrol").count("requeue 5") == calls
+    assert requeue("5") == "" and fake.calls("scontrol").count("requeue 5") == calls
 
 
 @pytest.mark.slow
 def test_a_failed_requeue_is_reported_with_a_hint(fake: FakeSlurm) -> None:
     fake.fails("scontrol", *["Requested operation is presently disabled"] * 20)
-    message = requeue("5", pause_seconds=0)
+    message = requeue("5")
     assert "presently disabled" in message and "resume" in message
 
 

@@ -1,15 +1,22 @@
 """Grouping runs into packs: which settings may differ, and what fits in memory."""
 
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import num_workers
+from llama_c4.launch.sweeps import in_process
 from llama_c4.launch.sweeps.in_process import estimate_memory_fraction, measure_memory_fraction, plan_packs
 from llama_c4.run.compose import compose_config
 from llama_c4.run.pack import PackJob
+from llama_c4.runtime.child_process import run_in_child_process
 from tests.micro_run import micro_overrides
+
+MemoryFraction = Callable[[RunConfig], float | None]
 
 
 def lanes(config: RunConfig) -> int:
@@ -41,6 +48,13 @@ def jobs(tmp_path: Path, *varying: str) -> list[PackJob]:
     return runs
 
 
+def plan(runs: list[PackJob], estimate: MemoryFraction, measure: MemoryFraction = killed) -> list[list[PackJob]]:
+    """Plan packs with stand-ins for the child processes that estimate and measure their memory."""
+    stand_ins = {estimate_memory_fraction: estimate, measure_memory_fraction: measure}
+    with patch.object(in_process, "run_in_child_process", lambda function, config: stand_ins[function](config)):
+        return plan_packs(runs)
+
+
 def labels(packs: list[list[PackJob]]) -> list[list[str]]:
     return [[job.label for job in pack] for pack in packs]
 
@@ -51,42 +65,40 @@ SIX = [f"optim.lr={lr}e-3 runtime.seed={seed}" for seed in (1, 2) for lr in (1, 
 @pytest.mark.slow
 def test_different_shapes_and_batches_are_packed_separately(tmp_path: Path) -> None:
     varied = jobs(tmp_path, "optim.lr=1e-3", "model.num_layers=2", "optim.lr=2e-3", "training.micro_batch_size=2")
-    assert labels(plan_packs(varied, estimate=small)) == [["r0", "r2"], ["r1"], ["r3"]]
+    assert labels(plan(varied, estimate=small)) == [["r0", "r2"], ["r1"], ["r3"]]
 
 
 def test_decentralized_runs_are_not_packed_together(tmp_path: Path) -> None:
     packed = "topology=packed4_awc training.batch_tokens=128 training.micro_batch_size=2"
     two = jobs(tmp_path, f"{packed} training.epoch_tokens=1280", f"{packed} training.epoch_tokens=1280 optim.lr=1e-3")
-    assert labels(plan_packs(two, estimate=small)) == [["r0"], ["r1"]]
+    assert labels(plan(two, estimate=small)) == [["r0"], ["r1"]]
 
 
 def test_data_parallel_runs_are_not_packed_together(tmp_path: Path) -> None:
     two = jobs(tmp_path, "runtime.processes=2", "runtime.processes=2 optim.lr=1e-3")
-    assert labels(plan_packs(two, estimate=small)) == [["r0"], ["r1"]]
+    assert labels(plan(two, estimate=small)) == [["r0"], ["r1"]]
 
 
 @pytest.mark.slow
 def test_a_small_pack_needs_no_trial(tmp_path: Path) -> None:
-    assert labels(plan_packs(jobs(tmp_path, *SIX[:5]), estimate=small, measure=killed)) == [
-        ["r0", "r1", "r2", "r3", "r4"]
-    ]
+    assert labels(plan(jobs(tmp_path, *SIX[:5]), estimate=small, measure=killed)) == [["r0", "r1", "r2", "r3", "r4"]]
 
 
 @pytest.mark.slow
 def test_an_oversized_pack_is_halved(tmp_path: Path) -> None:
     halves = [["r0", "r1", "r2"], ["r3", "r4", "r5"]]
-    assert labels(plan_packs(jobs(tmp_path, *SIX), estimate=large, measure=large)) == halves
+    assert labels(plan(jobs(tmp_path, *SIX), estimate=large, measure=large)) == halves
 
 
 @pytest.mark.slow
 def test_a_pack_is_halved_again_if_its_trial_needs_too_much_memory(tmp_path: Path) -> None:
     quarters = [["r0", "r1"], ["r2"], ["r3", "r4"], ["r5"]]
-    assert labels(plan_packs(jobs(tmp_path, *SIX), estimate=large, measure=larger_than_estimated)) == quarters
+    assert labels(plan(jobs(tmp_path, *SIX), estimate=large, measure=larger_than_estimated)) == quarters
 
 
 def test_a_killed_trial_counts_as_not_fitting(tmp_path: Path) -> None:
     two = jobs(tmp_path, *SIX[:2])
-    assert labels(plan_packs(two, estimate=lambda config: 0.9, measure=killed)) == [["r0"], ["r1"]]
+    assert labels(plan(two, estimate=lambda config: 0.9, measure=killed)) == [["r0"], ["r1"]]
 
 
 @pytest.mark.slow
@@ -102,4 +114,5 @@ def test_memory_is_estimated_and_measured_on_this_machine(tmp_path: Path) -> Non
 @pytest.mark.slow
 def test_a_child_process_estimates_the_memory_by_default(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("llama_c4.launch.sweeps.in_process.SAFE_FRACTION", 0)  # any estimate calls for a trial
-    assert labels(plan_packs(jobs(tmp_path, *SIX[:2]), measure=killed)) == [["r0"], ["r1"]]
+    estimate = partial(run_in_child_process, estimate_memory_fraction)
+    assert labels(plan(jobs(tmp_path, *SIX[:2]), estimate=estimate, measure=killed)) == [["r0"], ["r1"]]
