@@ -12,7 +12,7 @@ import pytest
 
 import llama_c4
 from llama_c4.config.errors import ConfigError, DivergedError, TrainingError
-from llama_c4.results.ladder_search import Axis, Candidate, LadderSearch, SizeSearch, search_ladder
+from llama_c4.results.ladder_search import MAX_ROUNDS, Axis, Candidate, SizeSearch, search_ladder
 
 SIZES = [10**6, 3 * 10**6, 10**7]
 LR = Axis("optim.lr", 0.004)
@@ -22,13 +22,6 @@ def bowl(parameters, settings):
     """A loss with the best rate 0.004 (N / 1e6)^-0.4, which diverges above three times that rate."""
     distance = math.log(settings["optim.lr"] / (0.004 * (parameters / 1e6) ** -0.4))
     return math.nan if distance > math.log(3) else 3 + 0.03 * distance**2
-
-
-def finish(search, objective):
-    losses = {}
-    while (result := search.advance(losses)).next_runs:
-        losses |= {run: objective(run.parameters, run.settings) for run in result.next_runs}
-    return result, losses
 
 
 def list_rates(runs):
@@ -141,8 +134,10 @@ def test_betas_and_batch_sizes_stay_valid_and_in_the_lattice():
         return bowl(parameters, settings) + 0.02 * math.hypot(*distances) ** 2
 
     axes = [LR, Axis("optim.beta2", 0.95, (0.9, 0.9999)), Axis("batch_tokens", 768, (None, 8192), multiple=256)]
-    search = LadderSearch(axes, SIZES[:2])
-    result, losses = finish(search, objective)
+    start = {axis.key: axis.start for axis in axes}
+    bounds = {axis.key: axis.bounds for axis in axes}
+    result = search_ladder(objective, SIZES[:2], start, bounds=bounds, multiples={"batch_tokens": 256})
+    losses = result.sizes[0].losses | result.sizes[1].losses
     assert result.status == "confirmed"
     assert all(run.settings[axis.key] in axis.values for run in losses for axis in axes)
     assert result.sizes[-1].optimum["optim.beta2"] == pytest.approx(0.996, abs=1e-4)
@@ -151,22 +146,21 @@ def test_betas_and_batch_sizes_stay_valid_and_in_the_lattice():
     assert axes[2].values == [256, 512, 768, 1024, 1536, 2048, 3072, 4352, 6144]
     # A round trains the center's neighbors. Only the first round of a size also trains the center.
     num_neighbors = 2 * len(axes)
-    mean_runs_per_size = result.cost / sum(search.run_costs.values())
-    assert 1 + num_neighbors <= mean_runs_per_size <= 1 + num_neighbors * search.max_rounds
+    mean_runs_per_size = result.cost / (1 + (SIZES[0] / SIZES[1]) ** 2)
+    assert 1 + num_neighbors <= mean_runs_per_size <= 1 + num_neighbors * MAX_ROUNDS
 
 
 def test_next_runs_do_not_depend_on_the_order_of_finishing_or_on_other_runs():
-    search, rng = LadderSearch([Axis("optim.lr", 0.0005)], SIZES), random.Random(0)
-    expected, all_losses = finish(search, bowl)
+    (expected,) = search_ladder(bowl, SIZES[:1], {"optim.lr": 0.0005}).sizes
+    axis, rng = Axis("optim.lr", 0.0005), random.Random(0)
+    search = SizeSearch(axes=[axis], parameters=SIZES[0], predicted=expected.predicted, max_rounds=MAX_ROUNDS)
     losses = {}
-    while runs := search.advance(losses).next_runs:
+    while runs := [run for run in search.advance(losses).runs if run not in losses]:
         run = rng.choice(runs)
-        losses[run] = all_losses[run]
-    assert search.advance(losses) == expected and losses.keys() == all_losses.keys()
-    others = {Candidate(size, (("optim.lr", lr),)): 0.0 for size in SIZES for lr in search.axes[0].values}
-    assert search.advance(others | losses) == expected
-    with pytest.raises(TrainingError):
-        search.advance({}).settings  # noqa: B018
+        losses[run] = expected.losses[run]
+    assert search.advance(losses).result == expected and losses.keys() == expected.losses.keys()
+    others = {Candidate(size, (("optim.lr", lr),)): 0.0 for size in SIZES for lr in axis.values}
+    assert search.advance(others | losses).result == expected
 
 
 @pytest.mark.parametrize(
@@ -184,10 +178,10 @@ def test_optimum_beyond_a_bound_is_not_bracketed(caplog):
     assert "bound" in result.sizes[-1].unbracketed["optim.lr"] and "not bracketed" in caplog.text
 
 
-@pytest.mark.parametrize(("limit", "cost"), [({"budget": 4.6}, 4.5), ({"max_rounds": 1}, 4.5), ({"budget": 5}, 5)])
-def test_limits_bound_the_cost_and_still_reach_the_largest_size(limit, cost):
-    search = LadderSearch([Axis("optim.lr", 1e-4)], SIZES[::2], tokens=[5, 1], **limit)
-    result, _ = finish(search, bowl)
+@pytest.mark.parametrize(("budget", "rounds", "cost"), [(4.6, 12, 4.5), (math.inf, 1, 4.5), (5, 12, 5)])
+def test_limits_bound_the_cost_and_still_reach_the_largest_size(budget, rounds, cost, monkeypatch):
+    monkeypatch.setattr("llama_c4.results.ladder_search.MAX_ROUNDS", rounds)
+    result = search_ladder(bowl, SIZES[::2], {"optim.lr": 1e-4}, tokens=[5, 1], budget=budget)
     assert (result.status, result.cost, len(result.sizes)) == ("not bracketed", cost, 2)
 
 
