@@ -5,7 +5,7 @@ from contextlib import nullcontext
 from pathlib import Path
 
 from llama_c4.launch.allocation import check_gpu_requests, list_visible_gpus
-from llama_c4.launch.file_queue import end_pending_job, enqueue, read_statuses, withdraw_jobs
+from llama_c4.launch.file_queue import enqueue, read_statuses, record_as_withdrawn, withdraw_jobs
 from llama_c4.launch.job_arrays import SKIPPED, JobArray, JobStatus, StatusObserver, find_blocker, is_ready
 from llama_c4.launch.paths import JobPaths, jobs_folder
 from llama_c4.log import get_logger
@@ -39,9 +39,8 @@ class DebugCluster:
 
     def cancel(self, folder: Path, arrays: Sequence[JobArray]) -> None:
         """Cancel the pending jobs. A running job stops when the process that runs it gets a signal."""
-        for status in self.read_statuses(folder, arrays):
-            if status.state == "pending":
-                end_pending_job(folder, status, "cancelled", "cancelled")
+        pending = [status for status in self.read_statuses(folder, arrays) if status.state == "pending"]
+        record_as_withdrawn(folder, pending, JobOutcome("cancelled", "cancelled"))
 
     def withdraw(self, folder: Path, jobs: Collection[JobPaths], outcome: JobOutcome = SKIPPED) -> None:
         withdraw_jobs(folder, jobs, outcome)
@@ -63,7 +62,7 @@ class DebugCluster:
                         continue
                     all_statuses = self.read_statuses(folder, arrays)
                     if blocker := find_blocker(array, all_statuses):
-                        end_pending_job(folder, status, "cancelled", blocker)
+                        record_as_withdrawn(folder, [status], JobOutcome("cancelled", blocker))
                     elif is_ready(array, all_statuses):
                         if observer is None:
                             logger.info(f"starting {status.label}")

@@ -29,11 +29,11 @@ from llama_c4.launch.allocation import (
     stops_jobs_on_signal,
 )
 from llama_c4.launch.file_queue import (
-    end_pending_job,
     enqueue,
     is_pending,
     list_planned_configs,
     read_statuses,
+    record_as_withdrawn,
     set_final_state,
     withdraw_jobs,
 )
@@ -97,9 +97,8 @@ class LocalCluster:
         job_statuses = self.read_statuses(folder, arrays)
         running = _select_running(job_statuses)
         pids = [_read_local_pid(folder, status) for status in running]
-        for status in job_statuses:
-            if status.state == "pending":
-                end_pending_job(folder, status, "cancelled", "cancelled")
+        pending = [status for status in job_statuses if status.state == "pending"]
+        record_as_withdrawn(folder, pending, JobOutcome("cancelled", "cancelled"))
         for pid in pids:
             _send_signal(pid, signal.SIGTERM)
         deadline = time.monotonic() + STOP_SECONDS
@@ -269,7 +268,7 @@ class _Queue:
             blocker = find_blocker(array, job_statuses)
             blocked_jobs = self._list_unstarted(array, job_statuses) if blocker else []
             for status in blocked_jobs:
-                end_pending_job(self._folder, status, "cancelled", blocker)
+                record_as_withdrawn(self._folder, [status], JobOutcome("cancelled", blocker))
             if blocked_jobs:
                 job_statuses = read_statuses(self._folder, self._arrays)
         return job_statuses
@@ -315,7 +314,7 @@ class _Queue:
             if process.returncode and status.state == "pending" and not has_begun:
                 gpus = ",".join(self._get_gpus(device))
                 reason = name_machine(f"exit code {process.returncode} during startup", socket.gethostname(), gpus)
-                end_pending_job(self._folder, status, "failed", f"{reason}; see {paths.log}")
+                record_as_withdrawn(self._folder, [status], JobOutcome("failed", f"{reason}; see {paths.log}"))
 
     def _get_gpus(self, device: int) -> list[str]:
         if not self._gpu_groups:
