@@ -1,12 +1,12 @@
 """The `debug` launcher: run all jobs in order in this process, for toy runs or under a debugger."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from contextlib import nullcontext
 from pathlib import Path
 
 from llama_c4.launch.allocation import check_gpu_requests, list_visible_gpus
-from llama_c4.launch.file_queue import enqueue, read_statuses, record_as_withdrawn, withdraw_jobs
-from llama_c4.launch.job_arrays import SKIPPED, JobArray, JobStatus, StatusObserver, find_blocker, is_ready
+from llama_c4.launch.file_queue import FileQueueCluster, enqueue, record_as_withdrawn
+from llama_c4.launch.job_arrays import JobArray, JobStatus, StatusObserver, find_blocker, is_ready
 from llama_c4.launch.paths import JobPaths, jobs_folder
 from llama_c4.log import get_logger
 from llama_c4.runtime.folder_lock import try_lock
@@ -17,10 +17,9 @@ lazy from llama_c4.launch.job import begin, import_launch_code, run_job_function
 logger = get_logger(__name__)
 
 
-class DebugCluster:
+class DebugCluster(FileQueueCluster):
     """A `Cluster` that runs its jobs inside `wait`."""
 
-    is_local = True
     starts_processes = False
 
     def check_arrays(self, arrays: Sequence[JobArray]) -> list[str]:
@@ -31,9 +30,6 @@ class DebugCluster:
     def submit(self, folder: Path, arrays: Sequence[JobArray]) -> None:
         enqueue(folder, arrays, launcher="debug")
 
-    def read_statuses(self, folder: Path, arrays: Sequence[JobArray]) -> list[JobStatus]:
-        return read_statuses(folder, arrays)
-
     def find_active(self, folder: Path, array: JobArray) -> set[int]:
         return set()
 
@@ -41,9 +37,6 @@ class DebugCluster:
         """Cancel the pending jobs. A running job stops when the process that runs it gets a signal."""
         pending = [status for status in self.read_statuses(folder, arrays) if status.state == "pending"]
         record_as_withdrawn(folder, pending, JobOutcome("cancelled", "cancelled"))
-
-    def withdraw(self, folder: Path, jobs: Collection[JobPaths], outcome: JobOutcome = SKIPPED) -> None:
-        withdraw_jobs(folder, jobs, outcome)
 
     def detach(self, folder: Path) -> None:
         """Do nothing: jobs cannot outlive this process, and this launcher has no `detach` setting."""

@@ -13,7 +13,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -29,15 +29,15 @@ from llama_c4.launch.allocation import (
     stops_jobs_on_signal,
 )
 from llama_c4.launch.file_queue import (
+    FileQueueCluster,
     enqueue,
     is_pending,
     list_planned_configs,
     read_statuses,
     record_as_withdrawn,
     set_final_state,
-    withdraw_jobs,
 )
-from llama_c4.launch.job_arrays import SKIPPED, JobArray, JobStatus, StatusObserver, find_blocker, is_ready
+from llama_c4.launch.job_arrays import JobArray, JobStatus, StatusObserver, find_blocker, is_ready
 from llama_c4.launch.job_order import JobRef, find_last_array, read_predecessors
 from llama_c4.launch.manifest import find_latest_submission, list_submitted_arrays, read_manifest
 from llama_c4.launch.monitor import StatusLogger
@@ -66,10 +66,9 @@ MAX_SLEEP_SECONDS = 10.0
 """The longest delay of a change that the modification times miss, because they are coarse or cached."""
 
 
-class LocalCluster:
+class LocalCluster(FileQueueCluster):
     """A launcher whose jobs are local processes. Pending jobs start only while some process is in `wait`."""
 
-    is_local = True
     starts_processes = True
 
     def check_arrays(self, arrays: Sequence[JobArray]) -> list[str]:
@@ -79,9 +78,6 @@ class LocalCluster:
         for array in arrays:
             make_submitit_folder(folder, array.resources)
         enqueue(folder, arrays, launcher="local")
-
-    def read_statuses(self, folder: Path, arrays: Sequence[JobArray]) -> list[JobStatus]:
-        return read_statuses(folder, arrays)
 
     def find_active(self, folder: Path, array: JobArray) -> set[int]:
         has_driver = is_locked(jobs_folder(folder) / LOCK_FILE)
@@ -113,9 +109,6 @@ class LocalCluster:
         for updated in self.read_statuses(folder, arrays):
             if (updated.array_name, updated.index) in signalled_jobs and updated.state in ("stopped", "failed"):
                 set_final_state(folder, updated, "cancelled", "cancelled")
-
-    def withdraw(self, folder: Path, jobs: Collection[JobPaths], outcome: JobOutcome = SKIPPED) -> None:
-        withdraw_jobs(folder, jobs, outcome)
 
     def detach(self, folder: Path) -> None:
         """Start a background driver for the jobs, and wait until a driver holds the lock or the new driver exits.
