@@ -140,10 +140,7 @@ def _query_sacct(jobs: Collection[str], field: str, cluster: str | None) -> dict
     if not jobs:
         return {}
     options = ("--noheader", "--parsable2", "--allocations", f"--format=JobID,{field}")
-    try:
-        text = _run_command("sacct", *options, f"--jobs={','.join(sorted(jobs))}", cluster=cluster)
-    except SchedulerError:
-        return {}
+    text = _query("sacct", *options, f"--jobs={','.join(sorted(jobs))}", cluster=cluster)
     rows = [line.split("|") for line in text.splitlines()]
     job_rows = [row for row in rows if len(row) == 2 and re.fullmatch(r"\d+(_\d+)?", row[0])]
     return {job: value for job, value in job_rows if value}
@@ -160,10 +157,7 @@ def query_max_array_size(cluster: str | None = None) -> int:
 
 def query_config(cluster: str | None) -> dict[str, str]:
     """Return the cluster's configuration, which is empty if the controller does not respond."""
-    try:
-        text = _run_command("scontrol", "show", "config", cluster=cluster)
-    except SchedulerError:
-        return {}
+    text = _query("scontrol", "show", "config", cluster=cluster)
     return dict(re.findall(r"^(\w+) *= *(.*)$", text, re.MULTILINE))
 
 
@@ -195,10 +189,7 @@ def query_nodes(names: str, cluster: str | None = None) -> list[dict[str, str]]:
 
 def _query_scontrol(*args: str, cluster: str | None) -> list[dict[str, str]]:
     """Parse each line of `scontrol show` into a dict. The list is empty if the controller does not respond."""
-    try:
-        text = _run_command("scontrol", "--all", "--oneliner", "show", *args, cluster=cluster)
-    except SchedulerError:
-        return []
+    text = _query("scontrol", "--all", "--oneliner", "show", *args, cluster=cluster)
     records = []
     for line in text.splitlines():
         record = {}
@@ -211,11 +202,7 @@ def _query_scontrol(*args: str, cluster: str | None) -> list[dict[str, str]]:
 
 def qos_overrides_time_limit(qos: str) -> bool:
     """Check whether a quality of service (QOS) lets jobs exceed their partition's time limit."""
-    try:
-        text = _run_command("sacctmgr", "--noheader", "--parsable2", "show", "qos", qos, "format=Flags")
-    except SchedulerError:
-        return False
-    return "PartitionTimeLimit" in text
+    return "PartitionTimeLimit" in _query("sacctmgr", "--noheader", "--parsable2", "show", "qos", qos, "format=Flags")
 
 
 def query_qos() -> list[dict[str, str]]:
@@ -239,10 +226,7 @@ def query_associations(cluster_name: str, account: str | None) -> list[dict[str,
 
 def _query_sacctmgr(*args: str, fields: Sequence[str]) -> list[dict[str, str]]:
     """Parse each line of `sacctmgr show` into a dict. The list is empty if accounting is unavailable."""
-    try:
-        text = _run_command("sacctmgr", "--noheader", "--parsable2", "show", *args, f"format={','.join(fields)}")
-    except SchedulerError:
-        return []
+    text = _query("sacctmgr", "--noheader", "--parsable2", "show", *args, f"format={','.join(fields)}")
     rows = [line.split("|") for line in text.splitlines()]
     return [dict(zip(fields, row, strict=True)) for row in rows if len(row) == len(fields)]
 
@@ -280,6 +264,14 @@ def cancel(jobs: Sequence[str], cluster: str | None = None) -> None:
     """Cancel jobs. Raises SchedulerError."""
     if jobs:
         _run_command("scancel", *jobs, cluster=cluster, attempts=MAX_ATTEMPTS)
+
+
+def _query(*args: str, cluster: str | None = None) -> str:
+    """Return a command's output, which is empty if it fails."""
+    try:
+        return _run_command(*args, cluster=cluster)
+    except SchedulerError:
+        return ""
 
 
 def _run_command(
