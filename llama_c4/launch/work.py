@@ -37,6 +37,7 @@ from llama_c4.runtime.user_code.snapshot import Snapshot
 
 logger = get_logger(__name__)
 
+JOBS_DIR = Path("outputs", "jobs")
 WORK_CALL = "llama_c4.launch.work:do_units"
 
 
@@ -67,9 +68,7 @@ class WorkUnit:
         return vars(self) | {"reads": [str(self.reads), mtime_ns], "code": [snapshot.digest for snapshot in self.code]}
 
 
-def run_work(
-    work: Mapping[str, Sequence[WorkUnit]], *, num_jobs: int, launcher: str, resources: LaunchConfig, outputs: Path
-) -> int:
+def run_work(work: Mapping[str, Sequence[WorkUnit]], *, num_jobs: int, launcher: str, resources: LaunchConfig) -> int:
     """Distribute units over jobs and, unless `resources.detach` is set, wait for them and print the results.
 
     The job folder is named by a hash of the units and of llama_c4's source code. Running the same command again
@@ -78,8 +77,7 @@ def run_work(
     Args:
         work: Array name → its units. An array starts when the previous array has ended, successfully or not.
         num_jobs: Maximum number of jobs in the first array. Each later array is a single job.
-        outputs: The directory in which the job folder is created.
-    Returns:
+        Returns:
         0, 1 if a unit failed, or 75 if a job was stopped.
     Raises:
         ConfigError: The launcher's checks found that the jobs would be rejected.
@@ -101,7 +99,7 @@ def run_work(
 
     first, last = arrays[0], arrays[-1]
     digest = hashlib.sha256(json.dumps([plans, compute_source_sha256()]).encode()).hexdigest()
-    folder = outputs / "jobs" / f"{first.name}-{launcher}-{digest[:8]}"
+    folder = JOBS_DIR / f"{first.name}-{launcher}-{digest[:8]}"
     for name, plan in plans.items():
         make_folders(folder, name)
         make_folder(_locate_result(folder, name, 0).parent)

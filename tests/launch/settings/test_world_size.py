@@ -113,7 +113,7 @@ def test_analyses_reject_several_tasks(settings, tmp_path):
     launch = build_resources("slurm", read_layer("slurm", settings, "hydra.launcher."))
     work = {"a": [WorkUnit(label="unit", call="a:b", arguments={}, reads=tmp_path, digest="")]}
     with pytest.raises(ConfigError, match="=2: expected 1, because analysis"):
-        run_work(work, num_jobs=1, launcher="slurm", resources=launch, outputs=tmp_path)
+        run_work(work, num_jobs=1, launcher="slurm", resources=launch)
     assert not [*tmp_path.iterdir()]
 
 

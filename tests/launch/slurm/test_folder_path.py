@@ -129,7 +129,8 @@ def test_work_units_do_not_run_without_their_directory(fake, project, tmp_path, 
     arguments = {"folder": str(tmp_path), "name": "unit"}
     unit = WorkUnit(label="a", call="tests.launch.units:works", arguments=arguments, reads=tmp_path, digest="")
     resources = make_array("a", 1, "note", detach=True).resources
-    assert run_work({"a": [unit]}, num_jobs=1, launcher="slurm", resources=resources, outputs=tmp_path) == 0
+    monkeypatch.setattr("llama_c4.launch.work.JOBS_DIR", tmp_path / "jobs")
+    assert run_work({"a": [unit]}, num_jobs=1, launcher="slurm", resources=resources) == 0
     (folder,) = find_job_folders(tmp_path)
     monkeypatch.chdir(tmp_path)
     project.rmdir()
