@@ -2,7 +2,7 @@
 
 A device is a group of GPUs or, without GPUs, a share of the CPU cores. Each job is a process in a separate session, so
 it keeps running if the driver (the process that started it) dies. Pending jobs start only while a driver is alive:
-running the same command again waits for the running jobs and starts the pending ones, in the order of job_priority.py.
+running the same command again waits for the running jobs and starts the pending ones, as `JobPriorities` sorts them.
 `python -m llama_c4.launch.local FOLDER` is the background driver of a sweep that was submitted with `detach`.
 """
 

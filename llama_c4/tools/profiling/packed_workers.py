@@ -88,8 +88,6 @@ def run_packed_benchmark(
         return 1
     if profile is not None:
         logger.info(f"profiles: {profile}/N-workers/CANDIDATE/trace.json (for ui.perfetto.dev), operators.txt")
-    # Imported late so that the benchmark subprocesses do not load matplotlib.
-
     write_figure(records.with_name("benchmark-packed.png"), render_packed_figure(results))
     return 0 if all(succeeded) else 1
 

@@ -91,8 +91,6 @@ def run_throughput_benchmark(overrides: Sequence[str], protocol: TimingProtocol,
         if usable := [candidate for candidate in candidates if candidate.is_usable]:
             measured[label] = usable
     if measured:
-        # Imported late so that the benchmark subprocesses do not load matplotlib.
-
         write_figure(records.with_name("benchmark-throughput.png"), render_throughput_figure(measured))
 
     if is_interrupted:
