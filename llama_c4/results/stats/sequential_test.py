@@ -18,7 +18,7 @@ analyses.
 """
 
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from statistics import fmean
@@ -30,6 +30,7 @@ lazy from scipy.special import log_ndtr, stdtr
 from llama_c4.results.json_keys import json_key
 from llama_c4.results.stats.distributions import build_scale_quadrature, t_quantile
 from llama_c4.results.stats.legacy_sequential_test import LegacyRule, Verdict
+from llama_c4.results.stats.seed_variance import sample_variance
 
 CONFIRMATION_ALPHA = 0.01
 EARLY_FUTILITY, LATE_FUTILITY = 0.2, 0.1
@@ -226,7 +227,7 @@ class SequentialRule:
         gains = self._paired_gains(losses)
         if len(gains) < 2:
             return None
-        standard_error = math.sqrt(_sample_variance(gains) / len(gains))
+        standard_error = math.sqrt(sample_variance(gains).value / len(gains))
         return GainTest(
             name="paired t-test",
             runs=len(gains),
@@ -260,7 +261,7 @@ class SequentialRule:
 
     def _welch_test(self, losses: Mapping[str, float], alpha: float) -> GainTest:
         runs = len(losses)
-        change_mean_variance = _sample_variance(losses.values()) / runs
+        change_mean_variance = sample_variance(losses.values()).value / runs
         baseline_mean_variance = self.sd**2 / self.baseline_runs
         standard_error = math.sqrt(baseline_mean_variance + change_mean_variance)
         df = self._welch_df(change_mean_variance, runs)
@@ -323,11 +324,6 @@ def _select_stronger_test(paired: GainTest | None, unpaired: GainTest) -> GainTe
     if paired.passed != unpaired.passed:
         return paired if paired.passed else unpaired
     return min(paired, unpaired, key=lambda test: test.critical_gain)
-
-
-def _sample_variance(values: Collection[float]) -> float:
-    mean = fmean(values)
-    return math.fsum((value - mean) ** 2 for value in values) / (len(values) - 1)
 
 
 def _upper_tail(t: float, df: float) -> float:
