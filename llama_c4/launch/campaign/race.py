@@ -31,6 +31,7 @@ from llama_c4.results.stats.seed_variance import SeedVariance
 from llama_c4.results.stats.t_tests import DEFAULT_TIE_MARGIN
 from llama_c4.runtime.atomic_io import read_json, write_json
 from llama_c4.runtime.file_lookup import exists
+from llama_c4.storage.metrics.records import nonfinite_to_none
 lazy from llama_c4.launch.sweeps.cost_forecast import Forecast
 lazy from llama_c4.results.stats.race import DEFAULT_RISK, Race, estimate_risk
 
@@ -172,7 +173,7 @@ def eliminate_recipes(
     margin = None
     risk = None
     if race is not None:
-        noise = _serialize_noise(race.seed_variance)
+        noise = nonfinite_to_none({"sigma": race.seed_variance.residual_sd, "freedom": race.seed_variance.residual_df})
         margin = race.pooled_margin(num_seeds)
         risk = _build_risk_record(rule, len(race.initial_losses), race.seed_variance)
     return {
@@ -200,10 +201,6 @@ def _build_race(rule: Promotion, first_analysis: InterimAnalysis | None, complet
     return Race.begin(
         losses, top=rule.top, tie=rule.tie or DEFAULT_TIE_MARGIN, risk=rule.risk or DEFAULT_RISK, seed_variance=noise
     )
-
-
-def _serialize_noise(noise: SeedVariance) -> dict[str, float | None]:
-    return {"sigma": noise.residual_sd, "freedom": None if math.isinf(noise.residual_df) else noise.residual_df}
 
 
 def _read_configured_noise(rule: Promotion) -> SeedVariance | None:

@@ -116,11 +116,6 @@ def check_own_budgets(definition: CampaignDefinition, stages: Mapping[str, Stage
             )
 
 
-def _compute_slack(tuning: Tuning, arm: str) -> float:
-    """Compute how much of an arm's share remains for the rounds after each stage's first."""
-    return tuning.search_budget - tuning.compute_first_round_cost(arm, tuning.list_stages(arm))
-
-
 def check_budget(tuning: Tuning, stored: Tuning | None, outcomes: Outcomes, changed_arms: Collection[str]) -> None:
     """Raise ConfigError if the budget does not cover one round per stage and the rounds that are already chosen.
 
@@ -129,7 +124,9 @@ def check_budget(tuning: Tuning, stored: Tuning | None, outcomes: Outcomes, chan
     budget = tuning.search.budget
     if budget is None:
         return
-    shortfalls = {arm: -_compute_slack(tuning, arm) for arm in tuning.definition.arms}
+    shortfalls = {}
+    for arm in tuning.definition.arms:
+        shortfalls[arm] = tuning.compute_first_round_cost(arm, tuning.list_stages(arm)) - tuning.search_budget
     if stored is not None:
         old_runs = []
         for key in plan_study(stored, outcomes).runs:
