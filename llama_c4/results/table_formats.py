@@ -7,6 +7,7 @@ import sys
 import textwrap
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import zip_longest
 
 from llama_c4.config.formatting import align_columns, escape_control_characters
@@ -141,7 +142,7 @@ def render_latex(*tables: Table) -> str:
 def _choose_latex_style(tables: Sequence[Table]) -> tuple[str, Page]:
     """Choose the first style in which all tables fit, or else the last. Only smaller fonts break the cells."""
     for style, em, gap in _LATEX_STYLES:
-        page = Page(_LATEX_WIDTH, gap, lambda text: em * _estimate_ems(text))
+        page = Page(_LATEX_WIDTH, gap, partial(_estimate_points, em=em))
         find_widths = choose_widths if style else measure_columns
         if all(page.fits(find_widths(table, page)) for table in tables):
             break
@@ -184,6 +185,10 @@ def _format_latex(text: Text) -> str:
     if exponent:
         return rf"${mantissa} \times 10^{{{int(exponent)}}}$"
     return f"${number}$" if number else ""
+
+
+def _estimate_points(text: Text, *, em: float) -> float:
+    return em * _estimate_ems(text)
 
 
 def _estimate_ems(text: Text) -> float:
