@@ -8,7 +8,7 @@ any number of machines at any time. An interrupted part resumes from its last sa
 import hashlib
 import json
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -56,10 +56,9 @@ def make_result_folder(folder: Path) -> None:
 class Part:
     """Saved progress of one part, as JSON values. Only the process that holds the lock may write it."""
 
-    def __init__(self, folder: Path, *, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._clock = clock
-        self._last_save_time = clock()
+        self._last_save_time = time.monotonic()
 
     def read(self) -> dict[str, Any]:
         """Return the last saved progress, or {} if there is none. Needs no lock."""
@@ -93,10 +92,10 @@ class Part:
 
     def save(self, progress: dict[str, Any], *, is_done: bool) -> None:
         """Save the progress, at most once every `SAVE_SECONDS` unless the part is done."""
-        if is_done or self._clock() - self._last_save_time > SAVE_SECONDS:
+        if is_done or time.monotonic() - self._last_save_time > SAVE_SECONDS:
             write_json(self._folder / PROGRESS_FILE, progress)
             count_progress()
-            self._last_save_time = self._clock()
+            self._last_save_time = time.monotonic()
 
 
 @dataclass(frozen=True)
