@@ -7,6 +7,7 @@ from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.identity import run_folder
 from llama_c4.config.schema import CallbackConfig
 from llama_c4.run.code_changes import record_run_code
+from llama_c4.run.missing_outputs import list_missing_outputs
 from llama_c4.run.state import inspect_run
 from tests.launch.campaign.slots import write_run
 from tests.user_project import open_project
@@ -14,6 +15,7 @@ from tests.user_project import open_project
 SAMPLE = {"evaluation.sampled_train_tokens": 4096}
 NORMS = {"dynamics.norms": 1}
 GRADIENTS = {"dynamics.gradients": 1}
+CADENCES = [5, 10, "log", None]  # from the most frequent to never
 
 
 @pytest.fixture(scope="module")
@@ -46,6 +48,17 @@ def test_only_observations_that_the_run_lacks_are_missing(config, tmp_path, save
     state = inspect_run(apply_settings(config, requested))
     assert state.action == "skip"
     assert [text.partition("=")[0] for text in state.missing_outputs] == missing
+
+
+@pytest.mark.parametrize("saved", CADENCES)
+def test_only_a_more_frequent_cadence_is_missing(config, saved):
+    finished = apply_settings(config, {"dynamics.norms": saved})
+    missing = []
+    for cadence in CADENCES:
+        requested = apply_settings(config, {"dynamics.norms": cadence})
+        if list_missing_outputs(finished, requested):
+            missing.append(cadence)
+    assert missing == CADENCES[: CADENCES.index(saved)]
 
 
 def test_an_observer_needs_its_arguments_and_its_code(config, tmp_path):

@@ -4,8 +4,10 @@ import shutil
 from contextlib import contextmanager
 
 import pytest
+from torch import nn
 
 from llama_c4.trainer.callbacks.runner import CallbackRunner
+from llama_c4.trainer.callbacks.starts import CallbackStarts
 from tests.end_to_end.extensions.callback_project import (
     KEEP_CHECKPOINTS,
     CallbackProject,
@@ -14,8 +16,6 @@ from tests.end_to_end.extensions.callback_project import (
     use,
 )
 from tests.end_to_end.extensions.lab import read_loss
-
-pytestmark = pytest.mark.slow
 
 SOURCE = """
 import random
@@ -72,6 +72,40 @@ def read_calls(project):
     return [line.split() for line in (project.lab.path / "calls.txt").read_text().splitlines()]
 
 
+def build_model(seed):
+    """Build a model whose only weight is its seed."""
+    model = nn.Linear(1, 1, bias=False)
+    nn.init.constant_(model.weight, seed)
+    return model
+
+
+@pytest.mark.parametrize(
+    ("has_source", "sequences", "first_weight"),
+    [(False, 0, 1), (True, 0, 5), (False, 8, 5), (True, 8, 5)],
+    ids=["from the seed", "init_from", "added later", "added after init_from"],
+)
+def test_first_weights_are_stored_unless_the_seed_builds_them(has_source, sequences, first_weight):
+    calls = []
+
+    def start(weight, position, saved):
+        model = build_model(weight)
+
+        def witness(seed, first_position):
+            calls.append((model.weight.item(), seed, first_position))
+
+        starts = CallbackStarts(model, build_model, seed=1, has_source=has_source)
+        starts.call({"witness": witness}, saved, ["witness"] if saved else [], position)
+        assert model.weight.item() == weight
+        return starts.list_records(["witness"])
+
+    records = start(first_weight, sequences, [])
+    records = start(7, 16, records)
+    records = start(9, 24, records)
+    assert calls == [(first_weight, 1, sequences)] * 3
+    assert (records[0]["weights"] is None) == (first_weight == 1)
+
+
+@pytest.mark.slow
 @both_kinds
 def test_a_resume_repeats_the_first_call_and_drops_what_it_logs(project, trains):
     folder = project.train_in_parts("run", *use("mine.Witness", trains=trains))
@@ -81,6 +115,7 @@ def test_a_resume_repeats_the_first_call_and_drops_what_it_logs(project, trains)
     assert read_column(folder, "step") == list(range(1, 9))
 
 
+@pytest.mark.slow
 @both_kinds
 def test_a_branch_repeats_the_first_call_of_its_parent(project, trains):
     witness = use("mine.Witness", trains=trains)
@@ -91,6 +126,7 @@ def test_a_branch_repeats_the_first_call_of_its_parent(project, trains):
     assert not read_column(branch, "initial_norm")
 
 
+@pytest.mark.slow
 @both_kinds
 def test_checkpoints_hold_the_first_weights_after_init_from(project, trains):
     source = project.train("source")
@@ -102,6 +138,7 @@ def test_checkpoints_hold_the_first_weights_after_init_from(project, trains):
     assert repeated == first
 
 
+@pytest.mark.slow
 def test_checkpoints_hold_the_first_weights_of_an_observer_that_was_added_later(project):
     project.stop("run", sequences=6)
     folder = project.train_in_parts("run", *use("mine.Witness"))
@@ -111,6 +148,7 @@ def test_checkpoints_hold_the_first_weights_of_an_observer_that_was_added_later(
     assert [row["update"] for row in read_records(folder) if "initial_norm" in row] == [1]
 
 
+@pytest.mark.slow
 def test_a_repeated_call_sees_the_change_of_an_earlier_callback_which_applies_once(project):
     overrides = [*use("mine.Rescale", "first", trains=True), *use("mine.Witness")]
     whole = project.train("whole", *overrides)
@@ -120,6 +158,7 @@ def test_a_repeated_call_sees_the_change_of_an_earlier_callback_which_applies_on
     assert read_loss(parts) == read_loss(whole)
 
 
+@pytest.mark.slow
 def test_a_branch_keeps_a_cap_from_the_initial_weights(project):
     cap = use("mine.Cap", trains=True)
     scratch = project.train("scratch", *cap, *DECAY)
@@ -127,6 +166,7 @@ def test_a_branch_keeps_a_cap_from_the_initial_weights(project):
     assert read_loss(project.branch("branch", trunk, *cap, *DECAY)) == read_loss(scratch) != read_loss(trunk)
 
 
+@pytest.mark.slow
 def test_a_resume_keeps_the_drawn_layers(project):
     subset = use("mine.Subset", trains=True)
     assert read_loss(project.train_in_parts("parts", *subset)) == read_loss(project.train("whole", *subset))
@@ -149,6 +189,7 @@ def save_as_version_0_22():
         yield
 
 
+@pytest.mark.slow
 def test_an_earlier_checkpoint_without_first_weights_is_not_edited_twice(project):
     source = project.train("source")
     overrides = [*use("mine.Rescale", trains=True), f"training.init_from={source}"]
@@ -157,6 +198,7 @@ def test_an_earlier_checkpoint_without_first_weights_is_not_edited_twice(project
     assert read_loss(project.train("run", *overrides)) == read_loss(project.train("whole", *overrides))
 
 
+@pytest.mark.slow
 def test_a_branch_of_an_earlier_checkpoint_gets_the_first_weights_from_its_parents_seed(project):
     witness = use("mine.Witness", trains=True)
     with save_as_version_0_22():
@@ -166,6 +208,7 @@ def test_a_branch_of_an_earlier_checkpoint_gets_the_first_weights_from_its_paren
     assert repeated == first
 
 
+@pytest.mark.slow
 def test_an_observer_that_starts_afresh_keeps_what_its_first_call_logs(project):
     project.stop("run", *use("mine.Witness"))
     project.lab.edit("mine.py", '"calls.txt"', '"later_calls.txt"')

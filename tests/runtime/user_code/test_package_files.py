@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from llama_c4.config.shipped_files import DIGESTS_FILE
-from llama_c4.runtime.user_code import new_files, package_files
+from llama_c4.runtime.user_code import llama_files, new_files, package_files
 from llama_c4.runtime.user_code.package_files import (
     MODELS_KEY,
     TRACKED_PATHS,
@@ -62,7 +62,15 @@ def test_only_the_code_of_tracked_files_counts(monkeypatch, file, line, key):
         assert list(read_edited_sources(tracked_key)) == ([file] if tracked_key == key else [])
 
 
-def test_new_file_counts_only_through_a_tracked_importer(monkeypatch, tmp_path):
+@pytest.mark.parametrize(
+    ("importer", "key", "is_importer_recorded"),
+    [
+        (EDITED_FILE, TRAINING_KEY, True),
+        ("llama_c4/model/fused_llama.py", MODELS_KEY, True),
+        ("llama_c4/model/llama.py", MODELS_KEY, False),  # it has a key of its own
+    ],
+)
+def test_new_file_counts_only_through_a_tracked_importer(monkeypatch, tmp_path, importer, key, is_importer_recorded):
     helper = "llama_c4/results/my_style.py"
     line = "from llama_c4.results import my_style"
     sources = {helper: b"COLOR = 'red'\n", "llama_c4/results/table_formats.py": line.encode()}
@@ -73,10 +81,15 @@ def test_new_file_counts_only_through_a_tracked_importer(monkeypatch, tmp_path):
     monkeypatch.setattr(new_files, "list_new_files", lambda: (helper,))
     monkeypatch.setattr(package_files, "list_module_files", lambda: list(sources))
     monkeypatch.setattr(package_files, "read_source", sources.get)
-    assert take_package_snapshot(TRAINING_KEY) == ORIGINALS[TRAINING_KEY]
+    assert take_package_snapshot(key) == ORIGINALS[key]
 
-    edit_package(monkeypatch, line)
-    assert take_package_snapshot(TRAINING_KEY).files.keys() == {EDITED_FILE, helper}
+    if importer in llama_files.LLAMA_DIGEST:
+        monkeypatch.setattr(llama_files, "read_llama_sources", lambda: {importer: line.encode()})
+    else:
+        edit_package(monkeypatch, line, importer)
+    expected = {importer, helper} if is_importer_recorded else {helper}
+    for tracked_key in TRACKED_PATHS:
+        assert take_package_snapshot(tracked_key).files.keys() == (expected if tracked_key == key else set())
 
 
 def test_recorded_edit_of_a_file_that_has_moved_stays_an_edit(tmp_path):
