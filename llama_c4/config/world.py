@@ -87,11 +87,8 @@ def describe_world(runtime: RuntimeConfig) -> str:
 @contextmanager
 def assume_world_size(size: int) -> Iterator[None]:
     """Validate configs as if a launcher had started `size` ranks, e.g. for a job that runs later or a stored run."""
-    token = _assumed_size.set(size)
-    try:
+    with _assumed_size.set(size):
         yield
-    finally:
-        _assumed_size.reset(token)
 
 
 def check_processes(runtime: RuntimeConfig) -> Iterator[str]:

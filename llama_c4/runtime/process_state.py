@@ -28,8 +28,7 @@ _cleanup: ContextVar[ExitStack | None] = ContextVar("cleanup", default=None)
 def restore_process_state() -> Iterator[None]:
     """On exit, restore `random`, signal handlers, `RESTORED_ENV_VARS` and `sys.path`; see also `undo_after_call`."""
     with ExitStack() as stack:
-        token = _cleanup.set(stack)
-        stack.callback(_cleanup.reset, token)
+        stack.enter_context(_cleanup.set(stack))
         stack.callback(random.setstate, random.getstate())  # importing rich consumes random numbers
         current_variables = {name: os.environ.get(name) for name in RESTORED_ENV_VARS}
         stack.enter_context(override_environment(current_variables))  # changes nothing, but restores them on exit

@@ -471,8 +471,5 @@ def is_multirun_job() -> bool:
 def freeze_timestamps() -> Iterator[None]:
     """Give `${now:...}` the same value in all configs composed in this context, as in the jobs of a Hydra sweep."""
     outer = _timestamps.get()
-    token = _timestamps.set({} if outer is None else outer)
-    try:
+    with _timestamps.set({} if outer is None else outer):
         yield
-    finally:
-        _timestamps.reset(token)

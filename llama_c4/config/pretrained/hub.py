@@ -78,11 +78,8 @@ def forbid_downloads() -> Iterator[None]:
 
     `download_file` repeats the outcomes of this process's earlier downloads, and raises ConfigError for other files.
     """
-    token = _may_download.set(False)
-    try:
+    with _may_download.set(False):
         yield
-    finally:
-        _may_download.reset(token)
 
 
 def download_file(repository: str, filename: str, revision: str | None) -> Path | None:

@@ -28,12 +28,8 @@ _REARRANGING_NODES = frozenset(
 @contextmanager
 def graph_only_gradients() -> Iterator[None]:
     """Replace the weight gradients of the enclosed forward pass by NaN placeholders that can be differentiated."""
-    token = _GRAPH_ONLY.set(True)
-    try:
-        with _GraphOnlyMode():
-            yield
-    finally:
-        _GRAPH_ONLY.reset(token)
+    with _GRAPH_ONLY.set(True), _GraphOnlyMode():
+        yield
 
 
 def skips_gradient(weight: Tensor) -> bool:

@@ -163,8 +163,7 @@ def activate_jobs(
                 else:
                     callbacks = Callbacks()
             active.append(ActiveJob(job, job.folder, config, job_settings, callbacks, log, task))
-        token = _active.set(active)
-        stack.callback(_active.reset, token)
+        stack.enter_context(_active.set(active))
         yield active
 
 
