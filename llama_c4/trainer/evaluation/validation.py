@@ -6,6 +6,7 @@ A loss significantly below the entropy rate of the data source is reported as a 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 import numpy as np
 import torch
@@ -92,8 +93,9 @@ def evaluate_sequences(
     update: int | None = None,
     stop_requested: Callable[[], bool] = lambda: False,
     recovery: ValidationRecovery | None = None,
+    loaded: InMemorySequences | None = None,
 ) -> ValidationResult:
-    """Evaluate the given sequences of a split. See `_sum_batches` for details and `_build_result` for errors.
+    """Compute and check the mean loss of some sequences, summing in float64 and dividing once. See `_sum_batches`.
 
     Args:
         model: Must have a method `loss_sum(tokens, targets)` that returns the loss summed over tokens.
@@ -105,9 +107,18 @@ def evaluate_sequences(
         entropy_floor: Entropy rate of the data source in nats per token, if known.
         update: Number of completed updates, for error messages.
         recovery: Saves the sums, and provides the sums of the batches that need not be evaluated again.
+        loaded: This rank's share of all the sequences, if it is in memory. It cannot be combined with `recovery`.
+
+    Raises:
+        DataError: There are no tokens to evaluate.
+        TrainingError: The loss is not finite, or is so far below the entropy floor that labels must have leaked (see
+            `check_entropy_floor`).
     """
 
     def read_batches(sequence_indices: Sequence[int] | np.ndarray, size: int) -> Iterator[Batch]:
+        if loaded is not None:
+            yield from loaded.batches(size, device=runtime.device)
+            return
         rank_indices = select_rank_sequences(sequence_indices, batch_size=batch_size, runtime=runtime)
         for start in range(0, len(rank_indices), size):
             yield read_sequences(
@@ -127,15 +138,32 @@ def evaluate_sequences(
         stop_requested=stop_requested,
         recovery=recovery,
     )
-    return _build_result(
-        model,
-        split,
-        np.concatenate([earlier_sums, new_sums], axis=1),
-        read_batches(indices, 1),
+    sums = np.concatenate([earlier_sums, new_sums], axis=1)
+
+    loss_sum = num_targets = 0.0
+    if sums.size:
+        loss_sum, num_targets = sums.cumsum(axis=1)[:, -1].tolist()  # adds in order, whereas `sum` adds pairwise
+    if not num_targets:
+        raise DataError(f"the {split.name} split has no sequence to evaluate ({split.num_tokens} tokens)")
+
+    loss = loss_sum / num_targets
+    after_update = "" if update is None else f" after update {update}"
+    if not math.isfinite(loss):
+        raise DivergedError(f"the {split.name} loss{after_update} is not finite ({loss:g})")
+    if entropy_floor is not None and loss < entropy_floor:
+        sequences = read_batches(indices, 1)
+        with preserve_state(model), runtime.autocast():
+            check_entropy_floor(
+                model, sequences, loss=loss, floor=entropy_floor, context=after_update, ranks=runtime.ranks
+            )
+
+    return ValidationResult(
+        loss=loss,
+        num_targets=int(num_targets),
         num_sequences=len(indices),
-        runtime=runtime,
-        entropy_floor=entropy_floor,
-        update=update,
+        perplexity=perplexity(loss),
+        bits_per_byte=bits_per_byte(loss, split),
+        sums=sums[:, sums[1] > 0],
     )
 
 
@@ -148,7 +176,7 @@ def _sum_batches(
     runtime: Runtime,
     loss_fn: LossFunction | None,
     stop_requested: Callable[[], bool],
-    recovery: ValidationRecovery | None = None,
+    recovery: ValidationRecovery | None,
 ) -> np.ndarray:
     """Compute the loss sum and token count of each batch of all ranks, as float64 [2, batches].
 
@@ -196,57 +224,6 @@ def _sum_batches(
     if recovery is not None:
         recovery.save(all_sums)
     return all_sums
-
-
-def _build_result(
-    model: nn.Module,
-    split: TokenSplit,
-    sums: np.ndarray,
-    sequences: Iterable[Batch],
-    *,
-    num_sequences: int,
-    runtime: Runtime,
-    entropy_floor: float | None,
-    update: int | None,
-) -> ValidationResult:
-    """Compute and check the mean loss over all tokens, summing in float64 and dividing once.
-
-    Args:
-        sums: The loss sum and token count of each batch, [2, batches].
-        sequences: This rank's sequences, one per batch. They are read only if the loss is below the entropy floor.
-        num_sequences: Number of sequences, over all ranks.
-        entropy_floor: Entropy rate of the data source in nats per token, if known.
-        update: Number of completed updates, for error messages.
-
-    Raises:
-        DataError: There are no tokens to evaluate.
-        TrainingError: The loss is not finite, or is so far below the entropy floor that labels must have leaked (see
-            `check_entropy_floor`).
-    """
-    loss_sum = num_targets = 0.0
-    if sums.size:
-        loss_sum, num_targets = sums.cumsum(axis=1)[:, -1].tolist()  # adds in order, whereas `sum` adds pairwise
-    if not num_targets:
-        raise DataError(f"the {split.name} split has no sequence to evaluate ({split.num_tokens} tokens)")
-
-    loss = loss_sum / num_targets
-    after_update = "" if update is None else f" after update {update}"
-    if not math.isfinite(loss):
-        raise DivergedError(f"the {split.name} loss{after_update} is not finite ({loss:g})")
-    if entropy_floor is not None and loss < entropy_floor:
-        with preserve_state(model), runtime.autocast():
-            check_entropy_floor(
-                model, sequences, loss=loss, floor=entropy_floor, context=after_update, ranks=runtime.ranks
-            )
-
-    return ValidationResult(
-        loss=loss,
-        num_targets=int(num_targets),
-        num_sequences=num_sequences,
-        perplexity=perplexity(loss),
-        bits_per_byte=bits_per_byte(loss, split),
-        sums=sums[:, sums[1] > 0],
-    )
 
 
 def bits_per_byte(loss: float, split: TokenSplit) -> float | None:
@@ -308,7 +285,6 @@ class Validator:
             split.num_sequences(self.context_length), max_sequences=config.subset_blocks, seed=config.subset_seed
         )
         self._stop_requested = stop_requested
-        self._subset_sequences: InMemorySequences | None = None
 
         self._sample_indices: np.ndarray | None = None
         if config.sampled_train_tokens is not None:
@@ -317,7 +293,7 @@ class Validator:
                 self._sample_indices = choose_midpoint_sequences(num_sequences, max_sequences=config.subset_blocks)
             else:
                 self._sample_indices = select_evenly_spaced_sequences(num_sequences, max_sequences=config.sample_blocks)
-        self._sample_sequences: InMemorySequences | None = None
+        self._loaded: dict[str, InMemorySequences] = {}  # split → its subset or sample
         self._compiled: tuple[nn.Module, dict[int, LossFunction]] | None = None
 
     @property
@@ -326,83 +302,49 @@ class Validator:
         return self._config.batch_size
 
     def evaluate_subset(self, model: nn.Module, *, update: int | None = None) -> ValidationResult:
-        """Evaluate the validation subset. See `_build_result` for the errors; `update` is used in their messages."""
-        if self._subset_sequences is None:
-            self._subset_sequences = self._load_sequences(
-                self._cache.validation, self.subset_indices, self.context_length
-            )
-        return self._evaluate(
-            model,
-            self._cache.validation,
-            self._subset_sequences,
-            len(self.subset_indices),
-            self._cache.entropy_floor,
-            update,
-        )
+        """Evaluate the validation subset. See `evaluate_sequences` for the arguments and errors."""
+        split = self._cache.validation
+        loaded = self._load_sequences(split, self.subset_indices, self.context_length)
+        return self._evaluate(model, split, self.subset_indices, self.context_length, update=update, loaded=loaded)
 
     def evaluate_training_sample(self, model: nn.Module, *, update: int | None = None) -> ValidationResult:
         """Evaluate the training sample. The entropy floor is not checked, because training data may be memorized."""
         if self._sample_indices is None:
             raise RuntimeError("evaluation.sampled_train_tokens=null: there is no training sample")
-        if self._sample_sequences is None:
-            self._sample_sequences = self._load_sequences(
-                self._cache.train, self._sample_indices, self._train_context_length
-            )
-        return self._evaluate(model, self._cache.train, self._sample_sequences, len(self._sample_indices), None, update)
-
-    def _load_sequences(self, split: TokenSplit, indices: np.ndarray, context_length: int) -> InMemorySequences:
-        """Read this rank's share of the sequences into memory."""
-        rank_indices = select_rank_sequences(indices, batch_size=self._config.batch_size, runtime=self._runtime)
-        return InMemorySequences(split, rank_indices, context_length=context_length)
-
-    def _evaluate(
-        self,
-        model: nn.Module,
-        split: TokenSplit,
-        sequences: InMemorySequences,
-        num_sequences: int,
-        entropy_floor: float | None,
-        update: int | None,
-    ) -> ValidationResult:
-        batch_size = self._config.batch_size
-        device = self._runtime.device
-        sums = _sum_batches(
-            model,
-            sequences.batches(batch_size, device=device),
-            num_sequences=num_sequences,
-            batch_size=batch_size,
-            runtime=self._runtime,
-            loss_fn=self._get_loss_fn(model, sequences.context_length),
-            stop_requested=self._stop_requested,
-        )
-        return _build_result(
-            model,
-            split,
-            sums,
-            sequences.batches(1, device=device),
-            num_sequences=num_sequences,
-            runtime=self._runtime,
-            entropy_floor=entropy_floor,
-            update=update,
-        )
+        split = self._cache.train
+        length = self._train_context_length
+        loaded = self._load_sequences(split, self._sample_indices, length)
+        return self._evaluate(model, split, self._sample_indices, length, update=update, loaded=loaded)
 
     def evaluate_full_split(
         self, model: nn.Module, *, update: int | None = None, recovery: ValidationRecovery | None = None
     ) -> ValidationResult:
         """Evaluate the full validation split in order. See `evaluate_sequences` for the arguments and errors."""
         split = self._cache.validation
+        indices = range(count_sequences_with_remainder(split, self.context_length))
+        return self._evaluate(model, split, indices, self.context_length, update=update, recovery=recovery)
+
+    def _load_sequences(self, split: TokenSplit, indices: np.ndarray, context_length: int) -> InMemorySequences:
+        """Read this rank's share of a split's subset or sample into memory, on first use."""
+        if split.name not in self._loaded:
+            rank_indices = select_rank_sequences(indices, batch_size=self.batch_size, runtime=self._runtime)
+            self._loaded[split.name] = InMemorySequences(split, rank_indices, context_length=context_length)
+        return self._loaded[split.name]
+
+    def _evaluate(
+        self, model: nn.Module, split: TokenSplit, indices: range | np.ndarray, context_length: int, **options: Any
+    ) -> ValidationResult:
         return evaluate_sequences(
             model,
             split,
-            range(count_sequences_with_remainder(split, self.context_length)),
-            context_length=self.context_length,
-            batch_size=self._config.batch_size,
+            indices,
+            context_length=context_length,
+            batch_size=self.batch_size,
             runtime=self._runtime,
-            loss_fn=self._get_loss_fn(model, self.context_length),
-            entropy_floor=self._cache.entropy_floor,
-            update=update,
+            loss_fn=self._get_loss_fn(model, context_length),
+            entropy_floor=self._cache.entropy_floor if split is self._cache.validation else None,
             stop_requested=self._stop_requested,
-            recovery=recovery,
+            **options,
         )
 
     def _get_loss_fn(self, model: nn.Module, context_length: int) -> LossFunction:
