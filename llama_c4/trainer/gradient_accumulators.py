@@ -14,7 +14,7 @@ Notation: g is a gradient and s the running sum of its tensor.
 
 import math
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -23,8 +23,8 @@ from llama_c4.config.errors import TrainingError
 from llama_c4.runtime.distributed.ranks import Ranks
 
 
-class Accumulator(Protocol):
-    """Sums gradients. Every call must pass gradients of the same parameters in the same order.
+class Accumulator:
+    """Sums gradients, s ← s + g. Every call must pass gradients of the same parameters in the same order.
 
     Attributes:
         calibration: The per-tensor exponents of `FixedPointSum`, or None for the other accumulators. They must be known
@@ -32,41 +32,6 @@ class Accumulator(Protocol):
         payload_bytes: Size of the sums that `all_reduce` exchanges.
         is_order_independent: True if the sums are bitwise independent of the order of terms and the number of ranks.
     """
-
-    is_order_independent: bool
-    calibration: list[int] | None
-    payload_bytes: int
-
-    def calibrate(self, gradients: Sequence[Tensor]) -> None:
-        """Estimate the gradient scale from a sample. Called once per run, before the first `add`."""
-
-    def add(self, gradients: Sequence[Tensor]) -> None:
-        """Add the gradients of one micro-batch."""
-
-    def all_reduce(self, ranks: Ranks) -> None:
-        """Sum across ranks, in place."""
-
-    def finalize(self) -> list[Tensor]:
-        """Return the sums in the gradients' dtype. Call it once per update.
-
-        The tensors are valid until `clear` and may be modified.
-
-        Raises:
-            TrainingError: The sums overflowed.
-        """
-
-    def clear(self) -> None:
-        """Reset the sums to zero."""
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the sums in the accumulator's precision. Tensors are not copied."""
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Copy in a state that was saved by the same kind of accumulator for the same parameters."""
-
-
-class PlainSum:
-    """Plain floating-point summation, s ← s + g."""
 
     is_order_independent = False
 
@@ -78,44 +43,50 @@ class PlainSum:
         self.calibration: list[int] | None = None
 
     def calibrate(self, gradients: Sequence[Tensor]) -> None:
-        """Do nothing: this accumulator needs no calibration."""
+        """Estimate the gradient scale from a sample. Called once per run, before the first `add`."""
 
     def add(self, gradients: Sequence[Tensor]) -> None:
+        """Add the gradients of one micro-batch."""
         torch._foreach_add_(self._sums, list(gradients))
 
     def all_reduce(self, ranks: Ranks) -> None:
+        """Sum across ranks, in place."""
         ranks.all_reduce(self._sums)
 
     def finalize(self) -> list[Tensor]:
+        """Return the sums in the gradients' dtype. Call it once per update.
+
+        The tensors are valid until `clear` and may be modified.
+
+        Raises:
+            TrainingError: The sums overflowed.
+        """
         return [s.to(dtype) for s, dtype in zip(self._sums, self._dtypes, strict=True)]
 
     def clear(self) -> None:
+        """Reset the sums to zero."""
         torch._foreach_zero_(self._sums)
 
     def state_dict(self) -> dict[str, Any]:
+        """Return the sums in the accumulator's precision. Tensors are not copied."""
         return {"sums": list(self._sums)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Copy in a state that was saved by the same kind of accumulator for the same parameters."""
         _copy_tensors(self._sums, state["sums"])
 
 
-class CompensatedSum:
+class CompensatedSum(Accumulator):
     """Kahan summation: the rounding error c of each addition is subtracted from the next term.
 
     y = g − c, s' = s + y, c ← (s' − s) − y, s ← s'. The error does not grow with the number of terms. Checkpoints store
     c under the key `lost`. Source: Kahan, Further remarks on reducing truncation errors, 1965.
     """
 
-    is_order_independent = False
-
     def __init__(self, parameters: Sequence[Tensor]) -> None:
-        self._sums = [torch.zeros_like(p, requires_grad=False) for p in parameters]
+        super().__init__(parameters)
         self._compensations = [torch.zeros_like(s) for s in self._sums]
-        self.payload_bytes = 2 * sum(s.nbytes for s in self._sums)
-        self.calibration: list[int] | None = None
-
-    def calibrate(self, gradients: Sequence[Tensor]) -> None:
-        """Do nothing: this accumulator needs no calibration."""
+        self.payload_bytes *= 2
 
     def add(self, gradients: Sequence[Tensor]) -> None:
         for s, compensation, g in zip(self._sums, self._compensations, gradients, strict=True):
@@ -127,9 +98,6 @@ class CompensatedSum:
 
     def all_reduce(self, ranks: Ranks) -> None:
         ranks.all_reduce([*self._sums, *self._compensations])
-
-    def finalize(self) -> list[Tensor]:
-        return self._sums
 
     def clear(self) -> None:
         torch._foreach_zero_(self._sums)
@@ -143,7 +111,7 @@ class CompensatedSum:
         _copy_tensors(self._compensations, state["lost"])
 
 
-class FixedPointSum:
+class FixedPointSum(Accumulator):
     """Fixed-point summation, s ← s + rint(2^k g) in int64. The result is bitwise independent of the order of terms.
 
     Each tensor has an exponent k, which is chosen from the tensor's peak: its largest absolute gradient entry in the
@@ -159,12 +127,9 @@ class FixedPointSum:
     """Each tensor's peak is raised to at least this fraction of the largest peak, so a zero gradient can grow."""
 
     def __init__(self, parameters: Sequence[Tensor], *, max_terms: int) -> None:
-        self._dtypes = [p.dtype for p in parameters]
-        self._sums = [torch.zeros_like(p, dtype=torch.int64, requires_grad=False) for p in parameters]
-        self.payload_bytes = sum(s.nbytes for s in self._sums)
+        super().__init__(parameters, dtype=torch.int64)
         self._peaks = torch.zeros(len(parameters), dtype=torch.float64, device=parameters[0].device)
         self._limit = 2.0 ** (62 - max_terms.bit_length())  # `max_terms` terms of this size sum to less than 2^62
-        self.calibration: list[int] | None = None
 
     def calibrate(self, gradients: Sequence[Tensor]) -> None:
         if self.calibration is None:
@@ -245,9 +210,9 @@ def _copy_tensors(destinations: list[Tensor], saved: Sequence[Tensor]) -> None:
 
 
 ACCUMULATORS: dict[str, Callable[[Sequence[Tensor], int], Accumulator]] = {
-    "float32": lambda parameters, terms: PlainSum(parameters),
+    "float32": lambda parameters, terms: Accumulator(parameters),
     "compensated": lambda parameters, terms: CompensatedSum(parameters),
-    "float64": lambda parameters, terms: PlainSum(parameters, dtype=torch.float64),
+    "float64": lambda parameters, terms: Accumulator(parameters, dtype=torch.float64),
     "int64": lambda parameters, terms: FixedPointSum(parameters, max_terms=terms),
 }
 """Factory for each value of `trainer.accumulator`: (parameters, number of micro-batches per update) → accumulator."""

@@ -9,7 +9,7 @@ import torch
 
 from llama_c4.config.errors import TrainingError
 from llama_c4.trainer.full_batch import FullBatchEngine
-from llama_c4.trainer.gradient_accumulators import PlainSum
+from llama_c4.trainer.gradient_accumulators import Accumulator
 from tests.tiers import slow_after_first_case
 from tests.tiny_llama import llama_engine, run_plan, tiny_llama
 from tests.tiny_training import TinyStream, adamw, bitwise_equal, tiny_plan, weights
@@ -77,7 +77,7 @@ def test_update_without_gradients_is_skipped_even_if_its_loss_is_not_finite(remo
 
 
 def build_full_batch_engine(model: Any, *args: Any, **kwargs: Any) -> Any:
-    accumulator = PlainSum([p for p in model.parameters() if p.requires_grad])
+    accumulator = Accumulator([p for p in model.parameters() if p.requires_grad])
     return FullBatchEngine(model, *args, accumulator=accumulator, num_micro_batches=1, **kwargs)
 
 
