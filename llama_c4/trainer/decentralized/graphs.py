@@ -14,7 +14,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 
@@ -91,40 +91,20 @@ class Dense:
 Round = NoMixing | Mean | Neighbours | Dense
 
 
-class Topology(Protocol):
-    """Defines the mixing round of every update."""
-
-    @property
-    def num_workers(self) -> int:
-        """Number of workers, N."""
-        ...
-
-    @property
-    def cycle(self) -> int | None:
-        """Period of the rounds in updates: 1 for a static graph, None if they never repeat."""
-        ...
-
-    def round(self, t: int) -> Round:
-        """Return the mixing round of zero-based update t."""
-        ...
-
-    def phase(self, t: int) -> int:
-        """Return t mod `cycle`, or 0 if there is no cycle."""
-        ...
-
-
 @dataclass(frozen=True)
 class CyclicTopology:
-    """`Topology` that repeats a fixed sequence of rounds."""
+    """`Topology` of N workers that repeats a fixed sequence of rounds."""
 
     num_workers: int
     rounds: tuple[Round, ...]
 
     @property
     def cycle(self) -> int:
+        """Period of the rounds in updates: 1 for a static graph."""
         return len(self.rounds)
 
     def round(self, t: int) -> Round:
+        """Return the mixing round of zero-based update t."""
         return self.rounds[self.phase(t)]
 
     def phase(self, t: int) -> int:
@@ -157,6 +137,10 @@ class RandomMatching:
 
     def phase(self, t: int) -> int:
         return 0
+
+
+Topology = CyclicTopology | RandomMatching
+"""Defines the mixing round of every update. If the rounds never repeat, `cycle` is None and `phase` is 0."""
 
 
 def build_topology(config: PackedConfig) -> Topology:
