@@ -40,7 +40,7 @@ class ExternalSink(Sink, Protocol):
 
 
 class Display(Sink, Protocol):
-    """A sink that shows progress to the user."""
+    """A sink that shows progress to the user. A subclass ignores the events whose methods it does not override."""
 
     def message(self, text: str) -> None:
         """Show a line of text."""
@@ -146,8 +146,8 @@ class JsonlSink:
             self._descriptor = -1
 
 
-class StatusDisplay:
-    """A display that reports the run's state and progress to `status.json`.
+class StatusDisplay(Display):
+    """A display that reports the run's state and progress to `status.json`, but not its final status.
 
     Args:
         write_status: Called with the state, updates and tokens after every update. It must throttle its own writes.
@@ -157,15 +157,6 @@ class StatusDisplay:
         self._write_status = write_status
         self._state: LiveState = "starting"
         self._position = (0, 0)
-
-    def write(self, record: Record) -> None:
-        """Ignore the record."""
-
-    def message(self, text: str) -> None:
-        """Ignore the message."""
-
-    def notice(self, text: str) -> None:
-        """Ignore the notice."""
 
     def advance(self, update: int, num_tokens: int) -> None:
         self._position = (update, num_tokens)
@@ -182,6 +173,3 @@ class StatusDisplay:
         if state != self._state:
             self._state = state
             self._write_status(self._state, *self._position)
-
-    def close(self, exit_code: int) -> None:
-        """Do nothing: the code that ends the run writes its final status."""
