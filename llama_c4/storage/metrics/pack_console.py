@@ -18,7 +18,7 @@ class PackDisplay:
 
     def __init__(self, display: Display, labels: Sequence[str]) -> None:
         self._display = display
-        self._open_lanes = {label: LaneDisplay(self, label) for label in labels}
+        self._open_lanes = {label: LaneDisplay(self, display, label) for label in labels}
         self._pending_records: dict[tuple[object, ...], dict[str, Record]] = {}
 
     def lane(self, label: str) -> LaneDisplay:
@@ -31,24 +31,6 @@ class PackDisplay:
         self._pending_records.setdefault(key, {})[label] = record
         self._show_complete()
 
-    def message(self, label: str, text: str) -> None:
-        """Show a lane's message, prefixed with its label."""
-        self._display.message(f"[{label}] {text}")
-
-    def notice(self, text: str) -> None:
-        """Show a lane's notice, which names its run itself."""
-        self._display.notice(text)
-
-    def advance(self, label: str, update: int, num_tokens: int) -> None:
-        """Forward the progress of the first open lane only, because all lanes advance together."""
-        if self._is_first(label):
-            self._display.advance(update, num_tokens)
-
-    def phase(self, label: str, name: str) -> None:
-        """Forward the phase of the first open lane."""
-        if self._is_first(label):
-            self._display.phase(name)
-
     def close(self, label: str, exit_code: int) -> None:
         """Close a lane. Closing the last lane closes the shared display."""
         if self._open_lanes.pop(label, None) is not None:
@@ -56,7 +38,8 @@ class PackDisplay:
             if not self._open_lanes:
                 self._display.close(exit_code)
 
-    def _is_first(self, label: str) -> bool:
+    def is_first(self, label: str) -> bool:
+        """Check whether a lane is the first open one. Only that lane shows progress, as all advance together."""
         return label == next(iter(self._open_lanes), None)
 
     def _show_complete(self) -> None:
@@ -83,24 +66,27 @@ def _merge_records(records: Sequence[Record]) -> dict[str, Any]:
 class LaneDisplay:
     """The display of one lane; implements `Display`."""
 
-    def __init__(self, pack: PackDisplay, label: str) -> None:
+    def __init__(self, pack: PackDisplay, display: Display, label: str) -> None:
         self._pack = pack
+        self._display = display
         self._label = label
 
     def write(self, record: Record) -> None:
         self._pack.write(self._label, record)
 
     def message(self, text: str) -> None:
-        self._pack.message(self._label, text)
+        self._display.message(f"[{self._label}] {text}")
 
     def notice(self, text: str) -> None:
-        self._pack.notice(text)
+        self._display.notice(text)  # a notice names its run itself
 
     def advance(self, update: int, num_tokens: int) -> None:
-        self._pack.advance(self._label, update, num_tokens)
+        if self._pack.is_first(self._label):
+            self._display.advance(update, num_tokens)
 
     def phase(self, name: str) -> None:
-        self._pack.phase(self._label, name)
+        if self._pack.is_first(self._label):
+            self._display.phase(name)
 
     def close(self, exit_code: int) -> None:
         self._pack.close(self._label, exit_code)
