@@ -16,6 +16,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from concurrent import futures
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -234,7 +235,7 @@ class CheckpointStore:
         with self._explain_save_errors(path):
             make_folder(path.parent)
             write_checkpoint(
-                path, state_dicts, header=self._header.to_json(), progress=_to_counters(position), kind=self._kind
+                path, state_dicts, header=self._header.to_json(), progress=asdict(position), kind=self._kind
             )
 
     def _save_epoch(self, progress: Progress, folder: Path) -> None:
@@ -248,7 +249,7 @@ class CheckpointStore:
                     weights=self._weights(),
                     config=self._header.config,
                     header=self._header.to_json(),
-                    progress=_to_counters(position),
+                    progress=asdict(position),
                     kind=self._kind,
                     workers=self._worker_weights(),
                 )
@@ -293,10 +294,6 @@ class CheckpointStore:
 
 def _to_position(progress: Progress) -> Position:
     return Position(update=progress.update, sequences=progress.sequences, micro_step=progress.micro_step)
-
-
-def _to_counters(position: Position) -> dict[str, int]:
-    return {"update": position.update, "micro_step": position.micro_step, "sequences": position.sequences}
 
 
 class AsyncWriter:

@@ -77,7 +77,7 @@ class JsonlSink:
         except OSError as error:
             raise TrainingError(f"{path} cannot be opened ({error.strerror})") from error
         self._ends = list(self._find_row_ends(read_bytes(path)))
-        self._truncate(self.rows)
+        self.rewind(self.rows)
 
     @property
     def rows(self) -> int:
@@ -99,13 +99,10 @@ class JsonlSink:
             yield end
             position = end
 
-    def _truncate(self, rows: int) -> None:
-        self._ends = self._ends[:rows]
-        os.ftruncate(self._descriptor, self._ends[-1] if self._ends else 0)
-
     def rewind(self, rows: int) -> None:
         """Truncate the file to at most `rows` rows."""
-        self._truncate(rows)
+        self._ends = self._ends[:rows]
+        os.ftruncate(self._descriptor, self._ends[-1] if self._ends else 0)
 
     def write(self, record: Record) -> None:
         """Append a record."""
@@ -117,7 +114,7 @@ class JsonlSink:
                 num_written = os.write(self._descriptor, unwritten)
                 unwritten = unwritten[num_written:]
         except OSError as error:
-            self._truncate(self.rows)
+            self.rewind(self.rows)
             failure = describe_write_error(self.path, error, needed_bytes=len(data))
             raise TrainingError(f"{failure}. Free some space and run the same command to resume.") from error
         self._ends.append(start + len(data))
