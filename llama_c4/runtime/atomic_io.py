@@ -243,14 +243,22 @@ def read_json(path: Path) -> Any:
         OSError: The disk has failed.
     """
     try:
-        return json.loads(path.read_bytes())
-    except OSError as error:
-        raise_if_disk_failure(error, path)
-        raise CheckpointError(f"{path} cannot be read ({error.strerror})") from error
+        with explain_read_errors(path):
+            return json.loads(path.read_bytes())
     except ValueError as error:
         raise CheckpointError(
             f"{path} is not valid JSON ({error}). It was modified after llama_c4 wrote it; restore the original."
         ) from error
+
+
+@contextmanager
+def explain_read_errors(path: Path) -> Iterator[None]:
+    """Convert an OSError to a CheckpointError that names `path`, unless the disk has failed."""
+    try:
+        yield
+    except OSError as error:
+        raise_if_disk_failure(error, path)
+        raise CheckpointError(f"{path} cannot be read ({error.strerror})") from error
 
 
 @contextmanager

@@ -16,8 +16,8 @@ from typing import Any
 import safetensors.torch
 from torch import Tensor
 
-from llama_c4.config.errors import CheckpointError, TrainingError, raise_if_disk_failure
-from llama_c4.runtime.atomic_io import atomic_folder, atomic_write, describe_write_error
+from llama_c4.config.errors import TrainingError
+from llama_c4.runtime.atomic_io import atomic_folder, atomic_write, describe_write_error, explain_read_errors
 from llama_c4.runtime.file_lookup import is_file
 from llama_c4.storage.checkpoint.format import (
     KIND_ORDINARY,
@@ -122,14 +122,13 @@ def read_epoch_weights(folder: Path) -> tuple[dict[str, Tensor], str]:
 
 
 def _check_file(path: Path, digest: str) -> None:
-    try:
-        with path.open("rb") as file:
-            actual = hashlib.file_digest(file, "sha256").hexdigest()
-    except FileNotFoundError:
-        raise CorruptCheckpointError(f"{path} is missing although {STATE_FILE} lists it; use another epoch") from None
-    except OSError as error:
-        raise_if_disk_failure(error, path)
-        raise CheckpointError(f"{path} cannot be read ({error.strerror})") from error
+    with explain_read_errors(path):
+        try:
+            with path.open("rb") as file:
+                actual = hashlib.file_digest(file, "sha256").hexdigest()
+        except FileNotFoundError:
+            message = f"{path} is missing although {STATE_FILE} lists it; use another epoch"
+            raise CorruptCheckpointError(message) from None
     if actual != digest:
         raise CorruptCheckpointError(
             f"{path} is corrupt (sha256 {actual[:16]}…, but {STATE_FILE} records {digest[:16]}…); use another epoch"

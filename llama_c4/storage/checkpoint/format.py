@@ -33,8 +33,8 @@ from typing import Any, BinaryIO, cast
 import torch
 from torch import Tensor
 
-from llama_c4.config.errors import CheckpointError, raise_if_disk_failure
-from llama_c4.runtime.atomic_io import atomic_write, explain_write_errors
+from llama_c4.config.errors import CheckpointError
+from llama_c4.runtime.atomic_io import atomic_write, explain_read_errors, explain_write_errors
 
 KIND_ORDINARY = "ordinary"
 KIND_PACKED = "packed"
@@ -224,27 +224,19 @@ def read_index(path: Path) -> Checkpoint:
         CorruptCheckpointError: The file is not a checkpoint, or its size, footer or index is invalid.
         CheckpointError: The file is unreadable or has an unsupported format version.
     """
-    try:
-        with path.open("rb") as file:
-            footer = _read_footer(file, path)
-            index = _read_index(file, path, footer)
-            return _build_checkpoint(path, index, parts={}, version=footer.version)
-    except OSError as error:
-        raise_if_disk_failure(error, path)
-        raise CheckpointError(f"{path} cannot be read ({error.strerror})") from error
+    with explain_read_errors(path), path.open("rb") as file:
+        footer = _read_footer(file, path)
+        index = _read_index(file, path, footer)
+    return _build_checkpoint(path, index, version=footer.version)
 
 
 def verify_checkpoint(path: Path) -> Checkpoint:
     """Verify the checksum of the whole file and return its index. Raises the errors of `read_checkpoint`."""
-    try:
-        with path.open("rb") as file:
-            footer = _read_footer(file, path)
-            index = _read_index(file, path, footer)
-            _check_hash(file, path, footer)
-    except OSError as error:
-        raise_if_disk_failure(error, path)
-        raise CheckpointError(f"{path} cannot be read ({error.strerror})") from error
-    return _build_checkpoint(path, index, parts={}, version=footer.version)
+    with explain_read_errors(path), path.open("rb") as file:
+        footer = _read_footer(file, path)
+        index = _read_index(file, path, footer)
+        _check_hash(file, path, footer)
+    return _build_checkpoint(path, index, version=footer.version)
 
 
 def read_checkpoint(path: Path) -> Checkpoint:
@@ -264,7 +256,7 @@ def read_checkpoint(path: Path) -> Checkpoint:
         raise CheckpointError(f"{path} {_FOREIGN_FILE} (torch.load failed: {reason})") from error
     if not isinstance(payload, dict) or not isinstance(payload.get("parts"), dict):
         raise CheckpointError(f"{path} {_FOREIGN_FILE} (the payload has no state dicts)")
-    payload_index = _build_checkpoint(path, payload.get("index"), parts={}, version=FORMAT_VERSIONS[verified.kind])
+    payload_index = _build_checkpoint(path, payload.get("index"), version=FORMAT_VERSIONS[verified.kind])
     if payload_index != verified:
         raise CheckpointError(f"{path} {_FOREIGN_FILE} (the payload does not match the index)")
     return replace(verified, parts=payload["parts"])
@@ -341,10 +333,10 @@ def _check_hash(file: BinaryIO, path: Path, footer: _Footer) -> None:
         )
 
 
-def _build_checkpoint(path: Path, index: Any, *, parts: Mapping[str, Any], version: int) -> Checkpoint:
+def _build_checkpoint(path: Path, index: Any, *, version: int) -> Checkpoint:
     try:
         checkpoint = Checkpoint(
-            kind=index["kind"], header=index["header"], progress=index["progress"], files=index["files"], parts=parts
+            kind=index["kind"], header=index["header"], progress=index["progress"], files=index["files"], parts={}
         )
     except (KeyError, TypeError) as error:
         raise CheckpointError(f"{path} {_FOREIGN_FILE} (its metadata is incomplete)") from error
