@@ -110,17 +110,6 @@ def verify_epoch_checkpoint(folder: Path) -> Checkpoint:
     return checkpoint
 
 
-def read_epoch_weights(folder: Path) -> tuple[dict[str, Tensor], str]:
-    """Verify an epoch checkpoint and read its weights and config. Raises the errors of `verify_epoch_checkpoint`.
-
-    Returns:
-        The model's state dict on the CPU, and the resolved config as YAML.
-    """
-    verify_epoch_checkpoint(folder)
-    weights = safetensors.torch.load_file(folder / WEIGHTS_FILE)
-    return weights, (folder / CONFIG_FILE).read_text(encoding="utf-8")
-
-
 def _check_file(path: Path, digest: str) -> None:
     with explain_read_errors(path):
         try:

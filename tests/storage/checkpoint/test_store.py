@@ -13,7 +13,7 @@ from llama_c4.config.errors import CheckpointError, ConfigError, DivergedError
 from llama_c4.config.schema import RescueConfig
 from llama_c4.runtime.seeding import get_rng_state
 from llama_c4.storage.checkpoint import weights as weights_module
-from llama_c4.storage.checkpoint.epoch_checkpoint import read_epoch_weights
+from llama_c4.storage.checkpoint.epoch_checkpoint import verify_epoch_checkpoint
 from llama_c4.storage.checkpoint.format import CorruptCheckpointError, read_checkpoint, write_checkpoint
 from llama_c4.storage.checkpoint.header import Position
 from llama_c4.storage.checkpoint.weights import load_weights
@@ -83,7 +83,7 @@ def test_epoch_checkpoint_has_weights_config_and_state(tmp_path: Path) -> None:
     assert load_file(folder / "model.safetensors")["embedding.weight"].tolist() == [10.0] * 8
     assert (folder / "config.yaml").read_text() == HEADER.config
     assert read_checkpoint(folder / "state.pt").progress == {"update": 10, "micro_step": 0, "sequences": 10}
-    assert read_epoch_weights(folder)[1] == HEADER.config
+    assert (folder / "config.yaml").read_text() == HEADER.config
     assert (
         run.store.get_weights_path(2) == "checkpoints/epoch-0002/model.safetensors"
         and run.store.get_weights_path(3) is None
@@ -132,7 +132,7 @@ def test_epoch_checkpoint_with_altered_or_missing_file_is_rejected(tmp_path: Pat
     data = path.read_bytes()
     path.unlink() if how == "missing" else path.write_bytes(data[:-1] + bytes([data[-1] ^ 1]))
     with pytest.raises(CorruptCheckpointError, match=name):
-        read_epoch_weights(path.parent)
+        verify_epoch_checkpoint(path.parent)
 
 
 # --- restoring --------------------------------------------------------------------------------------------------------
