@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from llama_c4.config.errors import TrainingError
 from llama_c4.dynamics.flat_params import FlatLayout, swap_weights
-from llama_c4.runtime.distributed.ranks import Ranks
+from llama_c4.runtime.distributed.ranks import IndexUnpickler, Ranks
 from llama_c4.runtime.torch_modes import preserve_state
 
 PassResult = tuple[Tensor | None, list[Any]]
@@ -135,7 +135,7 @@ class DistributedPasses(Passes):
         payload, specs = request
         tensors = [torch.empty(shape, dtype=dtype, device=self._device) for shape, dtype in specs]
         self._broadcast(tensors)
-        job: _Job = _Unpickler(io.BytesIO(payload), [*self._replicas, *tensors, self._device]).load()
+        job: _Job = IndexUnpickler(payload, [*self._replicas, *tensors, self._device]).load()
 
         if job.weights is not None:
             self._weights.close()
@@ -210,12 +210,3 @@ class _Pickler(pickle.Pickler):
             self._indices[id(value)] = self._num_replicas + len(self.tensors)
             self.tensors.append(value)
         return self._indices.get(id(value))
-
-
-class _Unpickler(pickle.Unpickler):
-    def __init__(self, file: io.BytesIO, objects: Sequence[object]) -> None:
-        super().__init__(file)
-        self._objects = objects
-
-    def persistent_load(self, index: int) -> object:
-        return self._objects[index]

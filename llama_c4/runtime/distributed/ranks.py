@@ -287,22 +287,23 @@ class Ranks:
         """Broadcast a picklable value with large tensors, without a pickled copy of them. They arrive on the CPU."""
         if self.size == 1:
             return state
+        transfer = partial(dist.broadcast, src=0)
         if not self.is_rank_zero:
             skeleton, layouts = self.broadcast(None)
-            received = [torch.empty(shape, dtype=dtype, device="cpu") for shape, dtype in layouts]
-            for tensor in received:
-                self._broadcast_bytes(tensor)
-            return _TensorUnpickler(skeleton, received).load()
+            return self._receive_state(skeleton, layouts, transfer)
 
         pickler = _TensorPickler(state)
         layouts = [(tensor.shape, tensor.dtype) for tensor in pickler.tensors]
         self.broadcast((pickler.skeleton.getvalue(), layouts))
         for tensor in pickler.tensors:
-            self._broadcast_bytes(tensor.detach().cpu().contiguous())
+            self._transfer_bytes(tensor.detach().cpu().contiguous(), transfer)
         return state
 
-    def _broadcast_bytes(self, tensor: Tensor) -> None:
-        self._transfer_bytes(tensor, partial(dist.broadcast, src=0))
+    def _receive_state(self, skeleton: bytes, layouts: Sequence[Any], receive: Callable[..., object]) -> Any:
+        tensors = [torch.empty(shape, dtype=dtype, device="cpu") for shape, dtype in layouts]
+        for tensor in tensors:
+            self._transfer_bytes(tensor, receive)
+        return IndexUnpickler(skeleton, tensors).load()
 
     def _transfer_bytes(self, tensor: Tensor, transfer: Callable[..., object]) -> None:
         """Call an operation of the control group on each chunk of a contiguous CPU tensor."""
@@ -326,10 +327,7 @@ class Ranks:
 
         states = [state]
         for rank, (skeleton, layouts) in enumerate(descriptions[1:], start=1):
-            received = [torch.empty(shape, dtype=dtype, device="cpu") for shape, dtype in layouts]
-            for tensor in received:
-                self._transfer_bytes(tensor, partial(dist.recv, src=rank))
-            states.append(_TensorUnpickler(skeleton, received).load())
+            states.append(self._receive_state(skeleton, layouts, partial(dist.recv, src=rank)))
         return states
 
     def count_collectives(self) -> int:
@@ -609,13 +607,15 @@ class _TensorPickler(pickle.Pickler):
         return len(self.tensors) - 1
 
 
-class _TensorUnpickler(pickle.Unpickler):
-    def __init__(self, skeleton: bytes, tensors: Sequence[Tensor]) -> None:
-        super().__init__(io.BytesIO(skeleton))
-        self._tensors = tensors
+class IndexUnpickler(pickle.Unpickler):
+    """Loads a pickle whose persistent ids are indices into `objects`."""
 
-    def persistent_load(self, index: int) -> Tensor:
-        return self._tensors[index]
+    def __init__(self, skeleton: bytes, objects: Sequence[object]) -> None:
+        super().__init__(io.BytesIO(skeleton))
+        self._objects = objects
+
+    def persistent_load(self, index: int) -> object:
+        return self._objects[index]
 
 
 class DistributedStop:
