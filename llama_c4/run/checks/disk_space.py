@@ -13,7 +13,12 @@ from llama_c4.data.cache import CACHE_TOKENIZER_FILE, get_token_dtype
 from llama_c4.dynamics.recording.cadence import is_due
 from llama_c4.model.accounting import num_parameters
 from llama_c4.model.family import get_family
-from llama_c4.run.checks.estimate import build_run_plan, estimate_ema_bytes, estimate_outer_state_bytes
+from llama_c4.run.checks.estimate import (
+    build_run_plan,
+    count_parameter_bytes,
+    estimate_ema_bytes,
+    estimate_outer_state_bytes,
+)
 from llama_c4.run.state import RunState
 from llama_c4.run.trunk_rules import keeps_trunk
 from llama_c4.runtime.distributed.torchrun_env import warn_once
@@ -70,7 +75,7 @@ def estimate_checkpoint_bytes(config: RunConfig, *, in_update: bool = False, at_
     bytes_per_value = 8 if config.runtime.precision == "float64" else 4
     is_custom = isinstance(config.optim, CustomOptimConfig) or not get_family(config.model).parameter_shapes
     if at_least and (is_custom or config.optim.groups):
-        return bytes_per_value * num_parameters(config.model) * (num_workers(config.topology) or 1)
+        return count_parameter_bytes(config) * (num_workers(config.topology) or 1)
 
     values_per_parameter = 1 + config.optim.num_states
     if in_update:
@@ -106,9 +111,8 @@ def estimate_disk_bytes(config: RunConfig) -> int:
     num_epochs = build_run_plan(config).num_epochs
     num_epoch_checkpoints = len(select_checkpoint_epochs(training, num_epochs=num_epochs))
     workers = num_workers(config.topology) or 1
-    bytes_per_value = 8 if config.runtime.precision == "float64" else 4
     num_models = 1 if workers == 1 else workers + 1  # each worker, and their mean
-    weight_bytes = bytes_per_value * num_parameters(config.model) * num_models
+    weight_bytes = count_parameter_bytes(config) * num_models
     checkpoint_bytes = estimate_checkpoint_bytes(config)
 
     total_bytes = num_epoch_checkpoints * (checkpoint_bytes + weight_bytes)
