@@ -344,6 +344,9 @@ def initialize_hydra(folders: Sequence[Path], config_name: str | None = None) ->
         Plugins.instance().register(plugin)
     primary_file = find_primary_config(config_name, folders)
     log = FileLog(folders, config_name=config_name or TRAIN_CONFIG, primary_file=primary_file)
-    with _log.set(log):
-        with suspend_application(), hydra.initialize_config_dir(str(conf_dir()), **get_version_base_kwargs()):
-            yield log
+    with (
+        _log.set(log),
+        suspend_application(),
+        hydra.initialize_config_dir(str(conf_dir()), **get_version_base_kwargs()),
+    ):
+        yield log
