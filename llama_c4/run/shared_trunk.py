@@ -6,7 +6,7 @@ run is an ordinary interrupted run: it resumes like one, and no longer needs the
 
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import KW_ONLY, dataclass, replace
 from pathlib import Path
 from typing import Any, final
 
@@ -72,6 +72,7 @@ def _get_position(trunk: Trunk) -> Position:
 
 
 @final
+@dataclass(eq=False)
 class TrunkSharing:
     """The trunk sharing of one run, whose folder must be locked. It does nothing for other schedules than WSD.
 
@@ -79,61 +80,54 @@ class TrunkSharing:
         lineage: The additional fields of this attempt's line in lineage.jsonl; empty unless it has adopted a trunk.
     """
 
-    def __init__(
-        self,
-        config: RunConfig,
-        shared: SharedContext,
-        folder: Path,
-        *,
-        header: CheckpointHeader,
-        components: Components,
-        logger: RunLogger,
-        engine: Engine,
-    ) -> None:
+    config: RunConfig
+    shared: SharedContext
+    folder: Path
+    _: KW_ONLY
+    header: CheckpointHeader
+    components: Components
+    logger: RunLogger
+    engine: Engine
+
+    def __post_init__(self) -> None:
         """Describe the run's trunk without reading any checkpoint."""
         self.lineage: dict[str, str] = {}
-        self._config = config
-        self._folder = folder
-        self._cache = shared.cache
-        self._engine = engine
-        self._header = header
-        self._components = components
-        self._logger = logger
+        self._cache = self.shared.cache
 
-        self._own_trunk = describe_trunk(config)
+        self._own_trunk = describe_trunk(self.config)
         self._save_at: int | None = None
         if self._own_trunk is not None:
-            machine = {key: value for key, value in header.machine.items() if not key.startswith("data.")}
+            machine = {key: value for key, value in self.header.machine.items() if not key.startswith("data.")}
             machine |= {
-                "precision": header.precision,
-                "ranks": shared.runtime.ranks.size,
-                "in a pack": engine.is_lane,  # the batched kernels of a pack round differently
-                _CACHE_KEY: shared.cache.identity,
-                "validation tokens": shared.cache.validation.num_tokens,
+                "precision": self.header.precision,
+                "ranks": self.shared.runtime.ranks.size,
+                "in a pack": self.engine.is_lane,  # the batched kernels of a pack round differently
+                _CACHE_KEY: self.shared.cache.identity,
+                "validation tokens": self.shared.cache.validation.num_tokens,
             }
             self._own_trunk = replace(self._own_trunk, machine=machine)
 
     def load(self) -> LoadedTrunk | None:
         """Load the longest trunk that a run without checkpoints can start from, and log why others are not used."""
-        if not shares_trunks(self._config) or self._config.training.source_digest or list_checkpoints(self._folder):
+        if not shares_trunks(self.config) or self.config.training.source_digest or list_checkpoints(self.folder):
             return None
         if self._own_trunk is None:
-            self._logger.message(f"the WSD trunk is not shared: {find_obstacle(self._config)}")
+            self.logger.message(f"the WSD trunk is not shared: {find_obstacle(self.config)}")
             return None
 
-        for folder, trunk in list_trunks(self._folder.parent).items():
+        for folder, trunk in list_trunks(self.folder.parent).items():
             if not trunk.precedes(self._own_trunk):
                 continue
             try:
                 return self._load(folder, trunk)
             except CheckpointError as error:
-                self._logger.message(f"not starting from the trunk of {folder}: {error}")
-        self._logger.message(f"no shorter run in {self._folder.parent} has a trunk to share; training from scratch")
+                self.logger.message(f"not starting from the trunk of {folder}: {error}")
+        self.logger.message(f"no shorter run in {self.folder.parent} has a trunk to share; training from scratch")
         return None
 
     def _load(self, folder: Path, trunk: Trunk) -> LoadedTrunk:
         """Read a shorter run's trunk.pt. Raises CheckpointError with the reason if this run cannot use it."""
-        if mismatch := self._find_mismatch(trunk) or find_skipped_checkpoint(trunk, self._config):
+        if mismatch := self._find_mismatch(trunk) or find_skipped_checkpoint(trunk, self.config):
             raise CheckpointError(mismatch)
         path = folder / TRUNK_FILE
         if not exists(path):
@@ -148,9 +142,9 @@ class TrunkSharing:
     def _find_mismatch(self, trunk: Trunk) -> str | None:
         assert self._own_trunk is not None
         # Extending a cache keeps the order of the first pass, but moves the start of the second.
-        if trunk.machine.get(_CACHE_KEY) in self._cache.ancestors and self._config.data.passes == 1:
+        if trunk.machine.get(_CACHE_KEY) in self._cache.ancestors and self.config.data.passes == 1:
             trunk = replace(trunk, machine={**trunk.machine, _CACHE_KEY: self._cache.identity})
-        return find_mismatch(trunk, self._own_trunk, self._config)
+        return find_mismatch(trunk, self._own_trunk, self.config)
 
     def adopt(self, loaded: LoadedTrunk) -> None:
         """Write a trunk's records and then its recovery checkpoint, so that a kill leaves a new or a resumable run.
@@ -161,48 +155,48 @@ class TrunkSharing:
             TrainingError: A file cannot be written.
         """
         self._announce()
-        self._logger.replace_records(loaded.records)
-        path = get_recovery_path(self._folder, loaded.position)
+        self.logger.replace_records(loaded.records)
+        path = get_recovery_path(self.folder, loaded.position)
         make_folder(path.parent)
         self._write(path, loaded.position, loaded.state_dicts)
-        self.lineage = {"trunk": loaded.folder.name, "initial_weights": hash_weights(self._engine)}
-        self._logger.message(f"starting from the trunk of {loaded.folder}: {loaded.position.update} updates are shared")
+        self.lineage = {"trunk": loaded.folder.name, "initial_weights": hash_weights(self.engine)}
+        self.logger.message(f"starting from the trunk of {loaded.folder}: {loaded.position.update} updates are shared")
 
     def begin(self, progress: Progress) -> None:
         """Decide whether this attempt saves trunk.pt. Call this after any checkpoint has been loaded."""
-        if self._own_trunk is None or not keeps_trunk(self._config) or progress.update > self._own_trunk.update:
+        if self._own_trunk is None or not keeps_trunk(self.config) or progress.update > self._own_trunk.update:
             return
         if progress.sequences == 0:
             self._announce()
         # A trunk that was trained with changing settings or code equals no run from scratch.
-        announced = read_trunk(self._folder)
+        announced = read_trunk(self.folder)
         if announced is None or announced.total_targets != self._own_trunk.total_targets:
-            self._logger.message(f"not saving {TRUNK_FILE}: the run began with another budget or without trunk sharing")
+            self.logger.message(f"not saving {TRUNK_FILE}: the run began with another budget or without trunk sharing")
         elif mismatch := self._find_mismatch(announced):
-            self._logger.message(f"not saving {TRUNK_FILE}, because the first attempt differs: {mismatch}")
+            self.logger.message(f"not saving {TRUNK_FILE}, because the first attempt differs: {mismatch}")
         else:
             self._save_at = self._own_trunk.update
             self._own_trunk = announced
 
     def _announce(self) -> None:
-        if self._own_trunk is not None and keeps_trunk(self._config):
-            write_json(self._folder / TRUNK_INFO_FILE, self._own_trunk.to_json())
+        if self._own_trunk is not None and keeps_trunk(self.config):
+            write_json(self.folder / TRUNK_INFO_FILE, self._own_trunk.to_json())
 
     def save_if_due(self, progress: Progress) -> None:
         """Save trunk.pt after the trunk's last update. A failed write is logged, because the run does not need it."""
         if self._own_trunk is None or progress.update != self._save_at:
             return
         try:
-            with self._logger.phase("saving"):
-                part = {"trunk": self._own_trunk.to_json(), "records": self._logger.read_records()}
-                state_dicts = self._components.collect() | {TRUNK_PART: part}
-                self._write(self._folder / TRUNK_FILE, _get_position(self._own_trunk), state_dicts)
+            with self.logger.phase("saving"):
+                part = {"trunk": self._own_trunk.to_json(), "records": self.logger.read_records()}
+                state_dicts = self.components.collect() | {TRUNK_PART: part}
+                self._write(self.folder / TRUNK_FILE, _get_position(self._own_trunk), state_dicts)
         except DivergedError, RankError:  # detected while collecting the state; not a write error
             raise
         except TrainingError as error:
-            self._logger.message(f"warning: longer runs cannot start from this run's trunk: {error}")
+            self.logger.message(f"warning: longer runs cannot start from this run's trunk: {error}")
 
     def _write(self, path: Path, position: Position, state_dicts: Mapping[str, Any]) -> None:
         write_checkpoint(
-            path, state_dicts, header=self._header.to_json(), progress=vars(position), kind=self._engine.checkpoint_kind
+            path, state_dicts, header=self.header.to_json(), progress=vars(position), kind=self.engine.checkpoint_kind
         )

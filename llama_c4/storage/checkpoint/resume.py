@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 from typing import NamedTuple
 
@@ -90,48 +90,39 @@ class LoadedCheckpoint:
     is_extended: bool
 
 
+@dataclass(eq=False)
 class CheckpointLoader:
     """Finds, validates and loads the checkpoints in a run folder.
 
     Attributes:
         loaded: The checkpoint that was loaded, or None for a new run.
+
+    Args:
+        header: The header that this run writes, which a checkpoint's header must match.
+        components: The components whose state is restored.
+        log: Reports skipped corrupt checkpoints and the checkpoint that is loaded.
+        kind: The expected checkpoint kind: `ordinary` (one model) or `packed` (decentralized training).
+        cache_ancestors: Hashes of the smaller token caches that this run's token cache was extended from.
+        extend: Allow resuming with a larger token budget.
+        extension_rule: Returns the reason why a checkpoint cannot be extended, or None. Required with `extend`.
     """
 
-    def __init__(
-        self,
-        run_dir: Path,
-        *,
-        header: CheckpointHeader,
-        components: Components,
-        log: Callable[[str], None],
-        kind: str = KIND_ORDINARY,
-        cache_ancestors: Collection[str] = (),
-        extend: bool = False,
-        extension_rule: ExtensionRule | None = None,
-    ) -> None:
-        """Set up the loader without reading any file.
+    run_dir: Path
+    _: KW_ONLY
+    header: CheckpointHeader
+    components: Components
+    log: Callable[[str], None]
+    kind: str = KIND_ORDINARY
+    cache_ancestors: Collection[str] = ()
+    extend: bool = False
+    extension_rule: ExtensionRule | None = None
 
-        Args:
-            header: The header that this run writes, which a checkpoint's header must match.
-            components: The components whose state is restored.
-            log: Reports skipped corrupt checkpoints and the checkpoint that is loaded.
-            kind: The expected checkpoint kind: `ordinary` (one model) or `packed` (decentralized training).
-            cache_ancestors: Hashes of the smaller token caches that this run's token cache was extended from.
-            extend: Allow resuming with a larger token budget.
-            extension_rule: Returns the reason why a checkpoint cannot be extended, or None. Required with `extend`.
-        """
-        if extend and extension_rule is None:
+    def __post_init__(self) -> None:
+        """Set up the loader without reading any file."""
+        if self.extend and self.extension_rule is None:
             raise ValueError("extend requires extension_rule")
         self.loaded: LoadedCheckpoint | None = None
-        self._search = CheckpointSearch(run_dir, log)
-        self._dir = run_dir
-        self._header = header
-        self._components = components
-        self._log = log
-        self._kind = kind
-        self._cache_ancestors = cache_ancestors
-        self._extend = extend
-        self._extension_rule = extension_rule
+        self._search = CheckpointSearch(self.run_dir, self.log)
 
     def load_latest(self) -> bool:
         """Load the latest valid checkpoint.
@@ -172,7 +163,7 @@ class CheckpointLoader:
         """
         if self.loaded is None:
             return
-        for position, path in index_checkpoints(self._dir).items():
+        for position, path in index_checkpoints(self.run_dir).items():
             if position > self.loaded.position and path.parent.name == RECOVERY_FOLDER:
                 path.unlink()
 
@@ -194,26 +185,26 @@ class CheckpointLoader:
 
     def _load(self, position: Position, path: Path, index: Checkpoint) -> None:
         header = CheckpointHeader.from_json(index.header, file=str(path))
-        rule = self._extension_rule
-        if index.kind != self._kind:
-            raise CheckpointError(f"{path}: checkpoint has kind {index.kind}, but this run needs kind {self._kind}")
+        rule = self.extension_rule
+        if index.kind != self.kind:
+            raise CheckpointError(f"{path}: checkpoint has kind {index.kind}, but this run needs kind {self.kind}")
         is_extended = check_header(
             header,
-            self._header,
+            self.header,
             file=str(path),
-            cache_ancestors=self._cache_ancestors,
-            extend=self._extend,
+            cache_ancestors=self.cache_ancestors,
+            extend=self.extend,
             find_extension_error=lambda: None if rule is None else rule(header, position),
         )
-        self._components.restore(path, read_checkpoint(path))
+        self.components.restore(path, read_checkpoint(path))
         self.loaded = LoadedCheckpoint(
             path=path,
             position=position,
             config=header.config,
-            machine_changes=tuple(list_machine_changes(header, self._header)),
+            machine_changes=tuple(list_machine_changes(header, self.header)),
             is_extended=is_extended,
         )
-        self._log(f"resuming from {path} ({position})")
+        self.log(f"resuming from {path} ({position})")
 
 
 def read_latest_header(run_dir: Path) -> tuple[Path, CheckpointHeader, Position]:

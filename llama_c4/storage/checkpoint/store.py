@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from concurrent import futures
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import asdict
+from dataclasses import KW_ONLY, asdict, dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -52,65 +52,53 @@ from llama_c4.storage.checkpoint.resume import index_checkpoints
 from llama_c4.training_plan import Progress, Update, select_checkpoint_epochs
 
 
+@dataclass(eq=False)
 class CheckpointStore:
-    """Saves a run's recovery, epoch and final checkpoints."""
+    """Saves a run's recovery, epoch and final checkpoints.
 
-    def __init__(
-        self,
-        run_dir: Path,
-        *,
-        training: TrainingConfig,
-        num_epochs: int,
-        header: CheckpointHeader,
-        components: Components,
-        weights: Callable[[], Mapping[str, Tensor]],
-        log: Callable[[str], None],
-        kind: str = KIND_ORDINARY,
-        worker_weights: Callable[[], Mapping[int, Mapping[str, Tensor]]] = dict,
-        saving: Callable[[], AbstractContextManager[object]] = nullcontext,
-        on_update: Callable[[Progress], None] = lambda progress: None,
-        validates_at_end: bool = False,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        """Set up the store and start the recovery timer.
+    Args:
+        header: The metadata that identifies the run in each checkpoint.
+        components: The components whose state is saved.
+        weights: Returns the state dict of a single model, for epoch checkpoints.
+        log: Reports warnings and renamed files.
+        kind: `ordinary` for a single model, `packed` for decentralized training.
+        worker_weights: Returns each worker's state dict in decentralized training, for epoch checkpoints.
+        saving: Returns a context manager that is entered while training blocks on a save, so that this time is not
+            counted as training time.
+        on_update: Called after every update and its evaluations, to save further checkpoints.
+        validates_at_end: True if the final validation follows `save_final`.
+        clock: Returns the time in seconds, for the recovery timer.
+    Raises:
+        ConfigError: A requested checkpoint epoch does not exist.
+    """
 
-        Args:
-            header: The metadata that identifies the run in each checkpoint.
-            components: The components whose state is saved.
-            weights: Returns the state dict of a single model, for epoch checkpoints.
-            log: Reports warnings and renamed files.
-            kind: `ordinary` for a single model, `packed` for decentralized training.
-            worker_weights: Returns each worker's state dict in decentralized training, for epoch checkpoints.
-            saving: Returns a context manager that is entered while training blocks on a save, so that this time is not
-                counted as training time.
-            on_update: Called after every update and its evaluations, to save further checkpoints.
-            validates_at_end: True if the final validation follows `save_final`.
-            clock: Returns the time in seconds, for the recovery timer.
-        Raises:
-            ConfigError: A requested checkpoint epoch does not exist.
-        """
-        self._on_update = on_update
-        self._validates_at_end = validates_at_end
-        self._dir = run_dir
-        self._training = training
-        self._checkpoint_epochs = select_checkpoint_epochs(training, num_epochs=num_epochs)
-        self._header = header
-        self._components = components
-        self._weights = weights
-        self._worker_weights = worker_weights
-        self._kind = kind
-        self._log = log
-        self._saving = saving
-        self._clock = clock
-        self._saved_at = clock()
+    run_dir: Path
+    _: KW_ONLY
+    training: TrainingConfig
+    num_epochs: int
+    header: CheckpointHeader
+    components: Components
+    weights: Callable[[], Mapping[str, Tensor]]
+    log: Callable[[str], None]
+    kind: str = KIND_ORDINARY
+    worker_weights: Callable[[], Mapping[int, Mapping[str, Tensor]]] = dict
+    saving: Callable[[], AbstractContextManager[object]] = nullcontext
+    on_update: Callable[[Progress], None] = lambda progress: None
+    validates_at_end: bool = False
+    clock: Callable[[], float] = time.monotonic
+
+    def __post_init__(self) -> None:
+        """Set up the store and start the recovery timer."""
+        self._checkpoint_epochs = select_checkpoint_epochs(self.training, num_epochs=self.num_epochs)
+        self._saved_at = self.clock()
         self._writer = AsyncWriter()
         self._has_logged_low_memory = False
 
     def save_if_due(self, progress: Progress, update: Update) -> None:
         """Save an epoch checkpoint if this update ends a selected epoch. Call this after the evaluations."""
-        self._on_update(progress)
+        self.on_update(progress)
         if update.ends_epoch and update.epoch in self._checkpoint_epochs:
-            self._save_epoch(progress, get_epoch_folder(self._dir, update.epoch))
+            self._save_epoch(progress, get_epoch_folder(self.run_dir, update.epoch))
 
     def save_recovery_if_due(self, progress: Progress) -> None:
         """Save a recovery checkpoint if `training.rescue.every_minutes` have passed. Safe between micro-batches."""
@@ -121,8 +109,8 @@ class CheckpointStore:
     @property
     def is_recovery_due(self) -> bool:
         """True if `training.rescue.every_minutes` have passed since the last checkpoint."""
-        minutes = self._training.rescue.every_minutes
-        return minutes is not None and self._clock() - self._saved_at >= 60 * minutes
+        minutes = self.training.rescue.every_minutes
+        return minutes is not None and self.clock() - self._saved_at >= 60 * minutes
 
     def save_recovery_async(self, progress: Progress) -> None:
         """Save a recovery checkpoint asynchronously, or synchronously if there is too little memory for a copy.
@@ -132,35 +120,35 @@ class CheckpointStore:
         """
         write = partial(self._write_recovery, _to_position(progress))
         with self._blocking_save():
-            state_dicts = self._components.collect()
+            state_dicts = self.components.collect()
             if not self._writer.start(state_dicts, write):
                 if not self._has_logged_low_memory:
-                    self._log(
+                    self.log(
                         "warning: not enough memory for asynchronous checkpointing; "
                         "recovery checkpoints will block training"
                     )
                 self._has_logged_low_memory = True
                 write(state_dicts)
-        self._saved_at = self._clock()
+        self._saved_at = self.clock()
 
     def save_recovery(self, progress: Progress) -> Path:
         """Save a recovery checkpoint synchronously and return its path. Only the two latest are kept."""
         with self._blocking_save_logging_errors():
-            path = self._write_recovery(_to_position(progress), self._components.collect())
-        self._saved_at = self._clock()
+            path = self._write_recovery(_to_position(progress), self.components.collect())
+        self._saved_at = self.clock()
         return path
 
     def save_start(self, progress: Progress, observer_states: Mapping[str, Any]) -> Path:
         """Save a recovery checkpoint before the observers have started, with the given states in place of theirs."""
         with self._blocking_save():
-            state_dicts = self._components.collect(observers=False) | dict(observer_states)
+            state_dicts = self.components.collect(observers=False) | dict(observer_states)
             return self._write_recovery(_to_position(progress), state_dicts)
 
     def _write_recovery(self, position: Position, state_dicts: Mapping[str, Any]) -> Path:
-        path = get_recovery_path(self._dir, position)
+        path = get_recovery_path(self.run_dir, position)
         # Replace any checkpoint at the same position, because evaluations may have run since it was saved.
         self._write_file(path, position, state_dicts)
-        others = [other for other in list_recovery_checkpoints(self._dir) if other != path]
+        others = [other for other in list_recovery_checkpoints(self.run_dir) if other != path]
         for outdated in others[:-1]:
             outdated.unlink(missing_ok=True)
         return path
@@ -179,7 +167,7 @@ class CheckpointStore:
         try:
             self._writer.wait()
         except TrainingError as error:
-            self._log(f"warning: {error}")
+            self.log(f"warning: {error}")
 
     def save_final(self, progress: Progress) -> None:
         """Write final.pt after the last update, unless the policy is `none`.
@@ -189,54 +177,52 @@ class CheckpointStore:
         Without final.pt, a recovery checkpoint keeps the weights that the saved sums of the final validation belong to.
         It cannot wait until it is due, because the model may then hold other weights, such as the EMA.
         """
-        has_periodic_saves = self._training.rescue.every_minutes is not None
-        if self._training.checkpoint_policy == "none" and self._validates_at_end and has_periodic_saves:
+        has_periodic_saves = self.training.rescue.every_minutes is not None
+        if self.training.checkpoint_policy == "none" and self.validates_at_end and has_periodic_saves:
             self.save_recovery(progress)
-        path = self._dir / FINAL_FILE
+        path = self.run_dir / FINAL_FILE
         position = _to_position(progress)
         with self._blocking_save_logging_errors():
-            if self._training.checkpoint_policy != "none" and self._clear_path(path, position):
-                self._write_file(path, position, self._components.collect())
+            if self.training.checkpoint_policy != "none" and self._clear_path(path, position):
+                self._write_file(path, position, self.components.collect())
 
     def save_ema(self, weights: Mapping[str, Tensor]) -> None:
         """Write the final EMA as a weights-only model, whose evaluations are never stored among the run's results."""
-        if self._training.checkpoint_policy != "none":
-            path = self._dir / EMA_FOLDER / WEIGHTS_FILE
-            with self._saving(), self._explain_save_errors(path):
+        if self.training.checkpoint_policy != "none":
+            path = self.run_dir / EMA_FOLDER / WEIGHTS_FILE
+            with self.saving(), self._explain_save_errors(path):
                 make_folder(path.parent)
                 atomic_write_files({path: to_safetensors(weights)})
 
     def finish(self) -> None:
         """Remove the recovery checkpoints and the partial validation sums once the run has its result."""
-        shutil.rmtree(self._dir / RECOVERY_FOLDER, ignore_errors=True)
+        shutil.rmtree(self.run_dir / RECOVERY_FOLDER, ignore_errors=True)
 
     def get_weights_path(self, epoch: int) -> str | None:
         """Return the path of an epoch's weights relative to the run folder, or None if that epoch is not saved."""
         if epoch not in self._checkpoint_epochs:
             return None
-        path = get_epoch_folder(self._dir, epoch) / WEIGHTS_FILE
-        return str(path.relative_to(self._dir))
+        path = get_epoch_folder(self.run_dir, epoch) / WEIGHTS_FILE
+        return str(path.relative_to(self.run_dir))
 
     @contextmanager
     def _blocking_save(self) -> Iterator[None]:
         """Enter the `saving` context and wait for the pending asynchronous write, re-raising its error."""
-        with self._saving():
+        with self.saving():
             self._writer.wait()
             yield
 
     @contextmanager
     def _blocking_save_logging_errors(self) -> Iterator[None]:
         """Like `_blocking_save`, but only log the pending write's error: the next checkpoint may still succeed."""
-        with self._saving():
+        with self.saving():
             self.close()
             yield
 
     def _write_file(self, path: Path, position: Position, state_dicts: Mapping[str, Any]) -> None:
         with self._explain_save_errors(path):
             make_folder(path.parent)
-            write_checkpoint(
-                path, state_dicts, header=self._header.to_json(), progress=asdict(position), kind=self._kind
-            )
+            write_checkpoint(path, state_dicts, header=self.header.to_json(), progress=asdict(position), kind=self.kind)
 
     def _save_epoch(self, progress: Progress, folder: Path) -> None:
         position = _to_position(progress)
@@ -245,15 +231,15 @@ class CheckpointStore:
             if self._clear_path(folder, position):
                 write_epoch_checkpoint(
                     folder,
-                    self._components.collect(),
-                    weights=self._weights(),
-                    config=self._header.config,
-                    header=self._header.to_json(),
+                    self.components.collect(),
+                    weights=self.weights(),
+                    config=self.header.config,
+                    header=self.header.to_json(),
                     progress=asdict(position),
-                    kind=self._kind,
-                    workers=self._worker_weights(),
+                    kind=self.kind,
+                    workers=self.worker_weights(),
                 )
-        self._saved_at = self._clock()
+        self._saved_at = self.clock()
 
     def _clear_path(self, path: Path, position: Position) -> bool:
         """Move an existing file or folder at `path` aside. Return False if it already holds this checkpoint."""
@@ -263,7 +249,7 @@ class CheckpointStore:
             checkpoint = verify_epoch_checkpoint(path) if is_dir(path) else verify_checkpoint(path)
         except CheckpointError as error:
             moved = move_aside(path, label="damaged")
-            self._log(f"warning: {error}; moved to {moved.name}")
+            self.log(f"warning: {error}; moved to {moved.name}")
             return True
         saved = Position.from_json(checkpoint.progress, file=str(path))
         if saved == position:
@@ -273,7 +259,7 @@ class CheckpointStore:
             moved = move_aside(path, label="shorter")  # the checkpoint is from before the run was extended
         else:
             moved = path.rename(renamed)
-        self._log(f"keeping {path.name} from {saved} as {moved.name}")
+        self.log(f"keeping {path.name} from {saved} as {moved.name}")
         return True
 
     @contextmanager
@@ -286,7 +272,7 @@ class CheckpointStore:
         except (TrainingError, OSError) as error:
             reason = describe_write_error(path, error, needed_bytes=0) if isinstance(error, OSError) else str(error)
             fallback = "there is no older checkpoint"
-            if checkpoints := index_checkpoints(self._dir):
+            if checkpoints := index_checkpoints(self.run_dir):
                 latest = max(checkpoints)
                 fallback = f"the latest intact checkpoint is {checkpoints[latest]} ({latest})"
             raise TrainingError(f"{reason}; {fallback}; free some space and run the same command again") from error

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
 from llama_c4.runtime.distributed.communication import Communication
@@ -23,6 +24,7 @@ from llama_c4.storage.metrics.window import StepOutcome, Window
 from llama_c4.training_plan import Progress, Update
 
 
+@dataclass(eq=False)
 class RunLogger:
     """Builds training records and sends every record to the journal, the sinks and the displays.
 
@@ -46,37 +48,23 @@ class RunLogger:
             minimum. `begin` also calls it once with the restored best record, or with None.
     """
 
-    def __init__(
-        self,
-        journal: JsonlSink,
-        *,
-        sinks: Sequence[ExternalSink] = (),
-        displays: Sequence[Display] = (),
-        log_every: int,
-        num_updates: int,
-        lr_factor: float = 1.0,
-        clock: TrainingClock,
-        memory: PeakMemory,
-        flops_per_token: int | None = None,
-        peak_flops: float | None = None,
-        synchronize: Callable[[], object] = lambda: None,
-        before_write: Callable[[], None] = lambda: None,
-        on_best: Callable[[dict[str, Any] | None], None] = lambda record: None,
-    ) -> None:
-        self._journal = journal
-        self._external_sinks = sinks
-        self._sinks: list[Sink] = [journal, *sinks]
-        self._displays = list(displays)
-        self._log_every = log_every
-        self._num_updates = num_updates
-        self._lr_factor = lr_factor
-        self._clock = clock
-        self._memory = memory
-        self._flops_per_token = flops_per_token
-        self._peak_flops = peak_flops
-        self._synchronize = synchronize
-        self._before_write = before_write
-        self._on_best = on_best
+    journal: JsonlSink
+    _: KW_ONLY
+    sinks: Sequence[ExternalSink] = ()
+    displays: Sequence[Display] = ()
+    log_every: int
+    num_updates: int
+    lr_factor: float = 1.0
+    clock: TrainingClock
+    memory: PeakMemory
+    flops_per_token: int | None = None
+    peak_flops: float | None = None
+    synchronize: Callable[[], object] = lambda: None
+    before_write: Callable[[], None] = lambda: None
+    on_best: Callable[[dict[str, Any] | None], None] = lambda record: None
+
+    def __post_init__(self) -> None:
+        self._sinks: list[Sink] = [self.journal, *self.sinks]
         self._best = BestTracker()
         self.communication = CommunicationTotals()
         self._window = Window()
@@ -96,12 +84,12 @@ class RunLogger:
     @property
     def training_seconds(self) -> float:
         """Training time, summed over all attempts."""
-        return self._clock.training_seconds
+        return self.clock.training_seconds
 
     @property
     def elapsed_seconds(self) -> float:
         """Wall-clock time, summed over all attempts. Earlier attempts count up to their last checkpoint."""
-        return self._clock.elapsed_seconds
+        return self.clock.elapsed_seconds
 
     def begin(self, *, update: int = 0, targets: int = 0) -> None:
         """Truncate the journal and its figures to the restored checkpoint. Call once, after loading any checkpoint.
@@ -110,14 +98,14 @@ class RunLogger:
             update: The update count at which training resumes, for the displays.
             targets: The token count at which training resumes, for the displays.
         """
-        self._journal.rewind(self._rows)
-        remove_unused_figures(self._journal.path, update)
+        self.journal.rewind(self._rows)
+        remove_unused_figures(self.journal.path, update)
         self._mark_lost_records(update)
-        self._on_best(self.best)
+        self.on_best(self.best)
         if not self._phases:
-            self._memory.resume()
+            self.memory.resume()
         self._has_begun = True
-        for display in self._displays:
+        for display in self.displays:
             display.advance(update, targets)
 
     def _mark_lost_records(self, update: int) -> None:
@@ -125,30 +113,30 @@ class RunLogger:
 
         Checkpoints and W&B's steps refer to records by their number, so later records must keep theirs.
         """
-        num_lost = self._rows - self._journal.rows
+        num_lost = self._rows - self.journal.rows
         if num_lost == 0:
             return
         self.message(
-            f"warning: {self._journal.path} lacks {num_lost} of the {self._rows} records up to update {update}. "
+            f"warning: {self.journal.path} lacks {num_lost} of the {self._rows} records up to update {update}. "
             "Training is not affected, but the curves have a gap."
         )
         for _ in range(num_lost):
-            self._journal.write({"kind": LOST_RECORD, "update": update})
+            self.journal.write({"kind": LOST_RECORD, "update": update})
 
     def read_records(self) -> str:
         """Return the text of the journal."""
-        return self._journal.path.read_bytes().decode()
+        return self.journal.path.read_bytes().decode()
 
     def replace_records(self, text: str) -> None:
         """Replace the journal with another run's `read_records`, and sync it to disk. Call before `begin`."""
-        self._journal.rewind(0)
+        self.journal.rewind(0)
         for line in text.encode().splitlines():
-            self._journal.write(from_line(line))
-        self._journal.sync()
+            self.journal.write(from_line(line))
+        self.journal.sync()
 
     def backfill(self) -> None:
         """Send earlier records to the external sinks. Call after all record files are truncated to the checkpoint."""
-        for sink in self._external_sinks:
+        for sink in self.sinks:
             sink.backfill()
 
     def log_update(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> None:
@@ -159,12 +147,12 @@ class RunLogger:
         self._window.add(outcome, targets=num_targets)
         self._window.computed_tokens += update.targets * (1 + outcome.extra_passes)
         self.communication.add(outcome.communication)
-        for display in self._displays:
+        for display in self.displays:
             display.advance(progress.update, update.end_targets)
-        for sink in self._external_sinks:
+        for sink in self.sinks:
             sink.poll()
         if self._is_record_due(progress):
-            used_lr = outcome.read_lr(lr) * self._lr_factor
+            used_lr = outcome.read_lr(lr) * self.lr_factor
             self.log_record(self._build_train_record(progress, update, outcome, used_lr))
             self._window = Window()
         for worker, reason in outcome.diverged.items():
@@ -181,14 +169,14 @@ class RunLogger:
         return {EXTRA_PASSES: self._num_extra_passes} if self._num_extra_passes else {}
 
     def _is_record_due(self, progress: Progress) -> bool:
-        return progress.update % self._log_every == 0 or progress.update == self._num_updates
+        return progress.update % self.log_every == 0 or progress.update == self.num_updates
 
     def read_clock(self, progress: Progress) -> tuple[float, float] | None:
         """Return the training and elapsed seconds for an update that will be logged later, if it needs a record."""
         if not self._is_record_due(progress):
             return None
-        self._synchronize()
-        return self._clock.training_seconds, self._clock.elapsed_seconds
+        self.synchronize()
+        return self.clock.training_seconds, self.clock.elapsed_seconds
 
     def _build_train_record(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> Record:
         window_totals = self._window.fetch(outcome)  # waits for the device, so the timings below include its work
@@ -212,7 +200,7 @@ class RunLogger:
             **self._compute_flop_rates(window_training_seconds),
             "training_seconds": training_seconds,
             "elapsed_seconds": elapsed_seconds,
-            "peak_memory_bytes": self._memory.peak_bytes,
+            "peak_memory_bytes": self.memory.peak_bytes,
             **self.communication.fetch_fields(),
             **outcome.details(),
             **build_worker_fields("loss", enumerate(window_totals.worker_losses)),
@@ -224,26 +212,26 @@ class RunLogger:
 
     def _compute_flop_rates(self, window_seconds: float) -> dict[str, float]:
         """Compute the window's fields `flops_per_second` and `mfu`, as far as they are known."""
-        if self._flops_per_token is None or window_seconds <= 0:
+        if self.flops_per_token is None or window_seconds <= 0:
             return {}
-        flops_per_second = self._flops_per_token * self._window.computed_tokens / window_seconds
-        if self._peak_flops is None:
+        flops_per_second = self.flops_per_token * self._window.computed_tokens / window_seconds
+        if self.peak_flops is None:
             return {"flops_per_second": flops_per_second}
-        return {"flops_per_second": flops_per_second, "mfu": flops_per_second / self._peak_flops}
+        return {"flops_per_second": flops_per_second, "mfu": flops_per_second / self.peak_flops}
 
     def log_record(self, record: Record) -> None:
         """Log a record of any kind, and track the lowest loss on the validation subset."""
         if not self._has_begun:
             raise RuntimeError("log_record() called before begin(): the journal has not been truncated yet")
-        self._before_write()
+        self.before_write()
         check_record(record)
         if record["kind"] in VALIDATION_KINDS:
             record = {**record, **self.communication.get_volume()}
-        for sink in (*self._sinks, *self._displays):
+        for sink in (*self._sinks, *self.displays):
             sink.write(record)
-        self._rows = self._journal.rows
+        self._rows = self.journal.rows
         if record["kind"] == "validation" and record["scope"] == "subset" and self._best.update(record):
-            self._on_best(self.best)
+            self.on_best(self.best)
 
     def log_external(self, record: Record) -> None:
         """Send a record only to W&B and TensorBoard. Use it for records that are stored outside the journal."""
@@ -252,7 +240,7 @@ class RunLogger:
 
     def message(self, text: str) -> None:
         """Show a message on the displays without writing a record. Start a warning with "warning: "."""
-        for display in self._displays:
+        for display in self.displays:
             display.message(text)
 
     @contextmanager
@@ -263,33 +251,33 @@ class RunLogger:
             name: startup, evaluation, saving or `sinks.FINAL_EVALUATION_PHASE`.
         """
         if not self._phases:
-            self._synchronize()
-            self._clock.pause()
-            self._memory.pause()
+            self.synchronize()
+            self.clock.pause()
+            self.memory.pause()
         self._phases.append(name)
-        for display in self._displays:
+        for display in self.displays:
             display.phase(name)
         try:
             yield
         finally:
             self._phases.pop()
-            for display in self._displays:
+            for display in self.displays:
                 display.phase(self._phases[-1] if self._phases else TRAINING_PHASE)
             if not self._phases:
-                self._synchronize()
-                self._memory.resume()
-                self._clock.resume()
+                self.synchronize()
+                self.memory.resume()
+                self.clock.resume()
 
     def close(self, exit_code: int = 0) -> None:
         """Close all sinks and displays. Idempotent. Displays close last, because a closing sink may show a message."""
-        for sink in (*self._sinks, *self._displays):
+        for sink in (*self._sinks, *self.displays):
             sink.close(exit_code)
-        self._displays = []
+        self.displays = []
         self._sinks = []
 
     def sync(self) -> None:
         """Sync the journal to disk. Raises TrainingError if that fails."""
-        self._journal.sync()
+        self.journal.sync()
 
     def state_dict(self) -> dict[str, Any]:
         """Sync the journal to disk, and return the state that later records depend on."""
@@ -297,7 +285,7 @@ class RunLogger:
         state: dict[str, Any] = {
             "rows": self._rows,
             "window": self._window.state_dict(),
-            "clock": self._clock.state_dict(),
+            "clock": self.clock.state_dict(),
             "last_training_seconds": self._last_training_seconds,
             "last_elapsed_seconds": self._last_elapsed_seconds,
             "best": self._best.state_dict(),
@@ -313,7 +301,7 @@ class RunLogger:
         self._window.load_state_dict(state["window"])
         self._num_padding = state.get("padding", 0)
         self._num_extra_passes = state.get(EXTRA_PASSES, 0)
-        self._clock.load_state_dict(state["clock"])
+        self.clock.load_state_dict(state["clock"])
         self._last_training_seconds = state["last_training_seconds"]
         self._last_elapsed_seconds = state["last_elapsed_seconds"]
         self._best.load_state_dict(state["best"])

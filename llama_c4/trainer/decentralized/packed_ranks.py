@@ -263,20 +263,16 @@ class _QueuedUpdate:
 
 
 @final
+@dataclass(eq=False)
 class GatheringLogger:
     """The training loop's `Logger` on every rank. It holds updates back until the next agreement point."""
 
-    def __init__(
-        self,
-        logger: Logger,
-        engine: DistributedPackedEngine,
-        is_agreement_point: Callable[[Update], bool],
-        read_clock: ReadClock,
-    ) -> None:
-        self._logger = logger
-        self._engine = engine
-        self._is_agreement_point = is_agreement_point
-        self._read_clock = read_clock
+    logger: Logger
+    engine: DistributedPackedEngine
+    is_agreement_point: Callable[[Update], bool]
+    read_clock: ReadClock
+
+    def __post_init__(self) -> None:
         self._queue: list[_QueuedUpdate] = []
 
     def log_update(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> None:
@@ -286,17 +282,17 @@ class GatheringLogger:
             DivergedError: An update diverged. The earlier updates are logged, and `progress` is set back to where the
                 simulation would have stopped.
         """
-        seconds = self._read_clock(progress)
+        seconds = self.read_clock(progress)
         communication = outcome.communication
         wait_seconds = communication.pop_wait_seconds() if seconds and communication else None
         progress_copy = replace(progress)  # the loop changes `progress` in place
         self._queue.append(_QueuedUpdate(progress_copy, update, lr, seconds, wait_seconds))
-        if not self._is_agreement_point(update):
+        if not self.is_agreement_point(update):
             return
 
         queue = self._queue
         self._queue = []
-        outcomes = self._engine.gather_outcomes()
+        outcomes = self.engine.gather_outcomes()
         for queued in queue:
             try:
                 gathered = next(outcomes)
@@ -306,15 +302,15 @@ class GatheringLogger:
                 raise
             if queued.update.ends_epoch:
                 # The record includes the consensus distance. Only rank 0 builds records, but all ranks must reduce.
-                with self._logger.phase("evaluation"):
-                    self._engine.consensus_distances()
-            self._logger.log_update(queued.progress, queued.update, queued.restore_times(gathered), queued.lr)
+                with self.logger.phase("evaluation"):
+                    self.engine.consensus_distances()
+            self.logger.log_update(queued.progress, queued.update, queued.restore_times(gathered), queued.lr)
 
     def log_record(self, record: Record) -> None:
-        self._logger.log_record(record)
+        self.logger.log_record(record)
 
     def phase(self, name: str) -> AbstractContextManager[object]:
-        return self._logger.phase(name)
+        return self.logger.phase(name)
 
 
 def gather_if_distributed(

@@ -9,6 +9,7 @@ import hashlib
 import json
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -55,6 +56,7 @@ def _hash_changing_state(model: nn.Module, device: torch.device) -> str:
     return hasher.hexdigest()
 
 
+@dataclass(eq=False)
 class ValidationRecovery:
     """The saved sums of one final validation. All ranks make the same calls, and only rank 0 uses the run folder.
 
@@ -67,20 +69,14 @@ class ValidationRecovery:
         log: Reports that a pass resumes or starts again.
     """
 
-    def __init__(
-        self,
-        run_dir: Path,
-        *,
-        settings: Mapping[str, Any],
-        every_minutes: float | None,
-        ranks: Ranks,
-        log: Callable[[str], None],
-    ) -> None:
-        self._run_dir = run_dir
-        self._settings = settings
-        self._every_minutes = every_minutes
-        self._ranks = ranks
-        self._log = log
+    run_dir: Path
+    _: KW_ONLY
+    settings: Mapping[str, Any]
+    every_minutes: float | None
+    ranks: Ranks
+    log: Callable[[str], None]
+
+    def __post_init__(self) -> None:
         self._pass_number = 0
         self._digest = ""
         self._hash_state: Callable[[], str] = lambda: ""
@@ -93,37 +89,37 @@ class ValidationRecovery:
         self._pass_number += 1
         self._hash_state = partial(_hash_changing_state, model, device)
         self._initial_state = self._hash_state()
-        with self._ranks.extend_timeout():
-            sums = self._load(model) if self._ranks.is_rank_zero else None
-            self._earlier_sums = self._ranks.broadcast(sums)
+        with self.ranks.extend_timeout():
+            sums = self._load(model) if self.ranks.is_rank_zero else None
+            self._earlier_sums = self.ranks.broadcast(sums)
         self._saved_at = time.monotonic()
         return self._earlier_sums
 
     def _load(self, model: nn.Module) -> np.ndarray:
-        inputs = json.dumps([hash_parameters(model), self._settings], sort_keys=True)
+        inputs = json.dumps([hash_parameters(model), self.settings], sort_keys=True)
         self._digest = hashlib.sha256(inputs.encode()).hexdigest()
         label = f"pass {self._pass_number} of the final validation"
         try:
-            sums = read_partial_sums(self._run_dir, self._pass_number, digest=self._digest)
+            sums = read_partial_sums(self.run_dir, self._pass_number, digest=self._digest)
         except CheckpointError as error:
-            self._log(f"warning: {error}; {label} starts again")
+            self.log(f"warning: {error}; {label} starts again")
             return np.zeros((2, 0))
         if num_batches := sums.shape[1]:
-            self._log(f"resuming {label} after batch {num_batches:,}")
+            self.log(f"resuming {label} after batch {num_batches:,}")
         return sums
 
     def is_save_due(self) -> bool:
         """Check whether the save interval has elapsed on any rank."""
-        if self._every_minutes is None:
+        if self.every_minutes is None:
             return False
-        return self._ranks.any(time.monotonic() - self._saved_at >= 60 * self._every_minutes)
+        return self.ranks.any(time.monotonic() - self._saved_at >= 60 * self.every_minutes)
 
     def save_unfinished(self, new_sums: np.ndarray) -> None:
         """Call `save` in the middle of a pass, unless resuming there would give the later batches another state."""
-        if not self._ranks.any(self._hash_state() != self._initial_state):
+        if not self.ranks.any(self._hash_state() != self._initial_state):
             self.save(new_sums)
             return
-        self._log(
+        self.log(
             "warning: the final validation cannot resume within a pass, because the model changes its buffers or extra "
             "state, or draws random numbers, in eval mode"
         )
@@ -135,10 +131,10 @@ class ValidationRecovery:
         Raises:
             TrainingError: The file cannot be written.
         """
-        if self._ranks.is_rank_zero and new_sums.size:
-            self._ranks.raise_if_failed()  # an aborted all-reduce leaves partial data
+        if self.ranks.is_rank_zero and new_sums.size:
+            self.ranks.raise_if_failed()  # an aborted all-reduce leaves partial data
             sums = np.concatenate([self._earlier_sums, new_sums], axis=1)
-            with self._ranks.extend_timeout():
-                write_partial_sums(self._run_dir, self._pass_number, sums, digest=self._digest)
+            with self.ranks.extend_timeout():
+                write_partial_sums(self.run_dir, self._pass_number, sums, digest=self._digest)
             count_progress()
         self._saved_at = time.monotonic()
