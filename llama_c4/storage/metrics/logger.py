@@ -65,7 +65,7 @@ class RunLogger:
 
     def __post_init__(self) -> None:
         self._sinks: list[Sink] = [self.journal, *self.sinks]
-        self._best = BestTracker()
+        self._best: dict[str, Any] | None = None
         self.communication = CommunicationTotals()
         self._window = Window()
         self._last_training_seconds = 0.0
@@ -79,7 +79,7 @@ class RunLogger:
     @property
     def best(self) -> dict[str, Any] | None:
         """The record with the lowest loss on the validation subset so far, as strict JSON values."""
-        return None if self._best.record is None else to_strict(self._best.record)
+        return None if self._best is None else to_strict(self._best)
 
     @property
     def training_seconds(self) -> float:
@@ -230,8 +230,15 @@ class RunLogger:
         for sink in (*self._sinks, *self.displays):
             sink.write(record)
         self._rows = self.journal.rows
-        if record["kind"] == "validation" and record["scope"] == "subset" and self._best.update(record):
+        if record["kind"] == "validation" and record["scope"] == "subset" and self._is_new_best(record["loss"]):
+            self._best = dict(record)
             self.on_best(self.best)
+
+    def _is_new_best(self, loss: float | None) -> bool:
+        """Check for the lowest finite loss so far. The earlier record wins a tie."""
+        if loss is None or not math.isfinite(loss):
+            return False
+        return self._best is None or loss < self._best["loss"]
 
     def log_external(self, record: Record) -> None:
         """Send a record only to W&B and TensorBoard. Use it for records that are stored outside the journal."""
@@ -288,7 +295,7 @@ class RunLogger:
             "clock": self.clock.state_dict(),
             "last_training_seconds": self._last_training_seconds,
             "last_elapsed_seconds": self._last_elapsed_seconds,
-            "best": self._best.state_dict(),
+            "best": {"record": self._best},
             "communication": self.communication.state_dict(),
         }
         if self._num_padding:
@@ -304,7 +311,7 @@ class RunLogger:
         self.clock.load_state_dict(state["clock"])
         self._last_training_seconds = state["last_training_seconds"]
         self._last_elapsed_seconds = state["last_elapsed_seconds"]
-        self._best.load_state_dict(state["best"])
+        self._best = state["best"]["record"]
         self.communication.load_state_dict(state.get("communication"))
 
     def continue_window(self, state: dict[str, Any]) -> None:
@@ -320,36 +327,6 @@ class RunLogger:
 
 def _compute_throughput(num_tokens: int, seconds: float) -> float | None:
     return num_tokens / seconds if seconds > 0 else None
-
-
-class BestTracker:
-    """Tracks the validation record with the lowest finite loss. The earlier record wins a tie.
-
-    Attributes:
-        record: The best record so far, or None.
-    """
-
-    def __init__(self) -> None:
-        self.record: dict[str, Any] | None = None
-
-    def update(self, record: Record) -> bool:
-        """Compare a record with the best so far, and return True if it is the new best."""
-        loss = record["loss"]
-        # Every comparison with NaN is false, so check finiteness first.
-        if loss is None or not math.isfinite(loss):
-            return False
-        if self.record is not None and loss >= self.record["loss"]:
-            return False
-        self.record = dict(record)
-        return True
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the best record, for a checkpoint."""
-        return {"record": self.record}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the output of `state_dict`."""
-        self.record = state["record"]
 
 
 class CommunicationTotals:

@@ -286,6 +286,24 @@ def test_on_best_is_called_only_for_a_new_best_subset_validation(path: Path) -> 
     assert [best and best["loss"] for best in run.best] == [None, 3.2, 3.1]
 
 
+@pytest.mark.parametrize(
+    ("losses", "best"),
+    [
+        ((math.nan, 3.2, 3.1, math.nan), 3.1),
+        ((3.1, 3.2), 3.1),
+        ((math.inf, 5.0), 5.0),
+        ((math.nan, math.nan), None),
+        ((-math.inf, 3.0), 3.0),
+        ((), None),
+    ],
+)
+def test_best_is_the_lowest_finite_loss(path: Path, losses: tuple[float, ...], best: float | None) -> None:
+    logger = MiniLogger(path).logger
+    for update, loss in enumerate(losses):
+        logger.log_record(validation(update, loss))
+    assert (logger.best or {"loss": None})["loss"] == best
+
+
 def test_resumed_best_comes_from_the_checkpoint(path: Path) -> None:
     first = MiniLogger(path)
     first.logger.log_record(validation(10, 3.2))
@@ -295,6 +313,9 @@ def test_resumed_best_comes_from_the_checkpoint(path: Path) -> None:
     second.logger.load_state_dict(state)
     second.logger.begin()
     assert [best and best["loss"] for best in second.best] == [3.2]
+    second.logger.log_record(validation(20, 3.2))  # the earlier record wins a tie
+    second.logger.log_record(validation(30, 2.9))
+    assert [best and best["update"] for best in second.best] == [10, 30]
 
 
 class SinkWithClosingMessage(Listener):

@@ -8,10 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from llama_c4.storage.metrics.logger import BestTracker
 from llama_c4.storage.metrics.records import FIELDS_BY_KIND, check_record, from_line, from_strict, to_line, to_strict
-
-from .runs import validation
 
 NAN, INF = math.nan, math.inf
 
@@ -59,29 +56,3 @@ def test_record_without_a_kind_or_with_non_scalars_is_rejected() -> None:
         check_record({"update": 1})
     with pytest.raises(ValueError, match=r"\{'spectrum': 'list'\}"):
         check_record({"kind": "curvature", "spectrum": [1.0]})
-
-
-@pytest.mark.parametrize(
-    ("losses", "best"),
-    [
-        ((NAN, 3.2, 3.1, NAN), 3.1),
-        ((3.1, 3.2), 3.1),
-        ((INF, 5.0), 5.0),
-        ((NAN, NAN), None),
-        ((-INF, 3.0), 3.0),
-        ((), None),
-    ],
-)
-def test_best_is_the_lowest_finite_loss(losses: tuple[float, ...], best: float | None) -> None:
-    tracker = BestTracker()
-    for update, loss in enumerate(losses):
-        tracker.update(validation(update, loss))
-    assert (tracker.record or {"loss": None})["loss"] == best
-
-
-def test_earlier_record_wins_a_tie_across_a_resume() -> None:
-    tracker, resumed = BestTracker(), BestTracker()
-    assert tracker.update(validation(10, 3.0))
-    resumed.load_state_dict(json.loads(json.dumps(tracker.state_dict())))
-    assert not resumed.update(validation(20, 3.0)) and resumed.update(validation(30, 2.9))
-    assert tracker.record is not None and tracker.record["update"] == 10
