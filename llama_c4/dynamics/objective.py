@@ -118,12 +118,6 @@ class SplitHalf:
         return abs(self.even - self.odd) / 2
 
 
-def split_half(measure: Callable[[ProbeSet], float], probe_set: ProbeSet) -> SplitHalf:
-    """Evaluate a statistic on a probe set and on both of its halves."""
-    even, odd = probe_set.halves()
-    return SplitHalf(measure(probe_set), measure(even), measure(odd))
-
-
 class Objective:
     """Mean loss of a model over a probe set, at the model's current weights.
 

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from llama_c4.data.batch import IGNORE_INDEX, Batch
-from llama_c4.dynamics.objective import Objective, ProbeSet, SplitHalf, split_half
+from llama_c4.dynamics.objective import Objective, ProbeSet, SplitHalf
 from tests.dynamics.cases import Quadratic, ragged_set, random_batch, relative_error, trained_llama
 
 
@@ -76,9 +76,9 @@ def test_split_half_error_estimates_the_standard_error() -> None:
     assert expected == pytest.approx(1 / 8, rel=0.1)
 
 
-def test_split_half_measures_the_set_and_its_halves() -> None:
+def test_halves_take_alternating_batches() -> None:
     probe_set = ProbeSet("four", tuple(random_batch(rows, rows) for rows in (1, 2, 3, 4)))
-    assert split_half(lambda s: s.num_targets, probe_set) == SplitHalf(40, 16, 24)
+    assert [half.num_targets for half in probe_set.halves()] == [16, 24]
     with pytest.raises(ValueError, match="halves"):
         ProbeSet("one", (random_batch(1, 0),)).halves()
 

@@ -9,7 +9,7 @@ from llama_c4.dynamics.estimators.directional_curvature import curvature_along, 
 from llama_c4.dynamics.flat_params import FlatLayout, by_layer
 from llama_c4.dynamics.hvp import DoubleBackward
 from llama_c4.dynamics.linear_operators import random_direction
-from llama_c4.dynamics.objective import Objective, split_half
+from llama_c4.dynamics.objective import Objective, SplitHalf
 from tests.dynamics.cases import Dense, dense_hessian, ragged_set, trained_llama
 
 
@@ -55,7 +55,8 @@ def test_zero_direction_gives_nan() -> None:
 def test_curvature_has_split_half_error() -> None:
     model = trained_llama()
     u = random_direction(Objective(model, ragged_set()), 0)
-    result = split_half(lambda s: curvature_along(DoubleBackward(Objective(model, s)), u).quadratic, ragged_set())
+    probe_sets = ragged_set(), *ragged_set().halves()
+    result = SplitHalf(*(curvature_along(DoubleBackward(Objective(model, s)), u).quadratic for s in probe_sets))
     assert result.value == pytest.approx(float(u @ dense_hessian() @ u), rel=1e-10)
     counts = [half.num_targets for half in ragged_set().halves()]
     assert (counts[0] * result.even + counts[1] * result.odd) / sum(counts) == pytest.approx(result.value, rel=1e-10)
