@@ -21,17 +21,9 @@ from llama_c4.runtime.seeding import make_generator
 class VectorSpace(Protocol):
     """Size, dtype and device of flat vectors [D]. Implemented by operators and by `Objective`."""
 
-    @property
-    def size(self) -> int:
-        """Vector length D."""
-
-    @property
-    def dtype(self) -> torch.dtype:
-        """Data type of the vectors."""
-
-    @property
-    def device(self) -> torch.device:
-        """Device of the vectors."""
+    size: int
+    dtype: torch.dtype
+    device: torch.device
 
 
 class MatVec(VectorSpace, Protocol):
