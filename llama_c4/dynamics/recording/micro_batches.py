@@ -77,10 +77,6 @@ class MicroBatchRows:
         row = torch.cat((loss, squared_norms, dots))  # [1 + 2 · tensors]
         self._rows[index] = (num_targets, row)
 
-    def clear(self) -> None:
-        """Discard the rows before the next update."""
-        self._rows = {}
-
     def compute_stats(self) -> MicroBatchStats | None:
         """Return the statistics of the whole update, or None if the engine reported no micro-batches.
 
@@ -119,11 +115,6 @@ class MicroBatchRows:
             rows.append(row)
         stacked_rows = torch.stack(rows).cpu() if rows else None
         return {"places": indices_and_counts, "rows": stacked_rows}
-
-    def load_state_dict(self, state: dict[str, Any], device: torch.device) -> None:
-        """Restore the rows from `state_dict`."""
-        self.clear()
-        self.merge(state, device)
 
     def merge(self, state: dict[str, Any], device: torch.device) -> None:
         """Add the rows of a `state_dict`, such as those of another rank."""

@@ -224,7 +224,7 @@ class DynamicsRecorder:
         """Free everything that the next update does not need."""
         snapshot.weights = None
         self._previous = None
-        self._micro_batch_rows.clear()
+        self._micro_batch_rows = MicroBatchRows()
         self._results = {}
         self._partial_result = PartialResult()
 
@@ -426,7 +426,8 @@ class DynamicsRecorder:
         """Restore the recorder from a checkpoint."""
         self._snapshot = None if state["seen"] is None else Snapshot.from_state(state["seen"], self._device)
         self._previous = None if state["earlier"] is None else Snapshot.from_state(state["earlier"], self._device)
-        self._micro_batch_rows.load_state_dict(state["rows"], self._device)
+        self._micro_batch_rows = MicroBatchRows()
+        self._micro_batch_rows.merge(state["rows"], self._device)
         self._results = {name: StatisticResult.from_state(result) for name, result in state["found"].items()}
         # Older checkpoints lack "rows_written" and "unfinished".
         self.num_rows_written = state.get("rows_written", 0)

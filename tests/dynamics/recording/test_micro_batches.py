@@ -36,7 +36,7 @@ def test_rows_resume_mid_update() -> None:
     for index in range(3):
         add(first, index, 2)
         if index == 1:
-            second.load_state_dict(first.state_dict(), CPU)
+            second.merge(first.state_dict(), CPU)
     add(second, 2, 2)
     expected, resumed = first.compute_stats(), second.compute_stats()
     assert expected is not None and resumed is not None
