@@ -4,7 +4,7 @@ import math
 import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Protocol
 
 import numpy as np
@@ -269,16 +269,14 @@ class ForwardPasses:
         self._shape = micro_batch_shape
         self._runtime = runtime
         self._indices = np.resize(indices, micro_batch_shape[0])
-        self._batch: Batch | None = None
         self._compiled: tuple[nn.Module, LossFunction] | None = None
+
+    @cached_property
+    def _batch(self) -> Batch:
+        return read_sequences(self._split, self._indices, context_length=self._shape[1], device=self._runtime.device)
 
     def compute_losses(self, model: nn.Module) -> dict[str, float]:
         """Return the mean loss of each pass in nats per token, leaving the model and RNG state unchanged."""
-        if self._batch is None:
-            self._batch = read_sequences(
-                self._split, self._indices, context_length=self._shape[1], device=self._runtime.device
-            )
-
         with preserve_state(model):
             with self._runtime.autocast():
                 evaluation_loss = self._mean_loss(model.loss_sum)  # type: ignore[arg-type]
@@ -294,6 +292,5 @@ class ForwardPasses:
             return {"training": training_loss, "evaluation": evaluation_loss, "full_precision": full_precision_loss}
 
     def _mean_loss(self, loss_fn: LossFunction) -> float:
-        assert self._batch is not None
         total: Tensor = loss_fn(self._batch.tokens, self._batch.targets).detach()
         return float(total) / self._batch.num_targets
