@@ -40,7 +40,7 @@ STOP_SECONDS = 60.0
 """Time that a cancelled process gets to save a checkpoint."""
 
 
-class FolderLock:
+class FolderLock(contextlib.AbstractContextManager["FolderLock"]):
     """A context manager that holds an exclusive lock on a file in a folder (`.lock` by default).
 
     The kernel releases the lock when its last descriptor is closed: on `release`, or when the process exits for any
@@ -62,9 +62,6 @@ class FolderLock:
             os.pwrite(self._descriptor, json.dumps(holder).encode(), 0)
         reference = weakref.ref(self)
         os.register_at_fork(after_in_child=lambda: _release_in_child(reference))
-
-    def __enter__(self) -> FolderLock:
-        return self
 
     def __exit__(self, *error: object) -> None:
         self.release()

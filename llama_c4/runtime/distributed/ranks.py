@@ -20,7 +20,7 @@ import re
 import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -168,7 +168,7 @@ class _ProcessGroups:
         self.control = self.stream = self._store = None
 
 
-class Ranks:
+class Ranks(AbstractContextManager["Ranks"]):
     """The ranks of a run, as seen from one of them. With a single process, all collectives are no-ops.
 
     If a rank fails, exits or freezes, the collectives of the others raise its error or a RankError. As a context
@@ -519,9 +519,6 @@ class Ranks:
     def close(self) -> None:
         """Leave the run, and destroy the process groups that it has created."""
         self._cleanup.close()
-
-    def __enter__(self) -> Ranks:
-        return self
 
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         if error is not None and self._watchdog is not None:

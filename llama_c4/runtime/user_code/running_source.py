@@ -151,8 +151,7 @@ def _has_other_bytecode(module: ModuleType, file: Path, source: bytes) -> bool:
 
 
 def _compile(source: bytes | ast.Module, flags: int = 0) -> CodeType | None:
-    with warnings.catch_warnings(), suppress(SyntaxError, ValueError):
-        warnings.simplefilter("ignore")
+    with warnings.catch_warnings(action="ignore"), suppress(SyntaxError, ValueError):
         return compile(source, "<source>", "exec", flags, dont_inherit=True)
     return None
 
