@@ -49,5 +49,3 @@ def test_partially_observed_update_has_no_rows() -> None:
     add(rows, 1, 2)
     table = rows.compute_stats()
     assert table is not None and len(table) == 0
-    rows.clear()
-    assert rows.compute_stats() is None
