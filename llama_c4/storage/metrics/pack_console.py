@@ -63,7 +63,7 @@ def _merge_records(records: Sequence[Record]) -> dict[str, Any]:
     return merged
 
 
-class LaneDisplay:
+class LaneDisplay(Display):
     """The display of one lane; implements `Display`."""
 
     def __init__(self, pack: PackDisplay, display: Display, label: str) -> None:

@@ -39,8 +39,14 @@ class ExternalSink(Sink, Protocol):
         """Report any news from the other tool. Called after every update, so it must be cheap."""
 
 
-class Display(Sink, Protocol):
+class Display:
     """A sink that shows progress to the user. A subclass ignores the events whose methods it does not override."""
+
+    def write(self, record: Record) -> None:
+        """Show a record."""
+
+    def close(self, exit_code: int) -> None:
+        """End the display, given the run's exit code."""
 
     def message(self, text: str) -> None:
         """Show a line of text."""
