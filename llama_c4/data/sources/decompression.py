@@ -14,7 +14,6 @@ from llama_c4.log import get_logger, log_once
 
 logger = get_logger(__name__)
 
-_HASH_BUFFER_BYTES = 1 << 20
 _MAX_ZSTD_WINDOW_LOG = 31  # 2 GiB, as written by `zstd --long=31`; the default limit is 128 MiB
 _CONTAINER_SIGNATURES = {
     "gzip": rb"\x1f\x8b",
@@ -50,9 +49,8 @@ class HashedFile(io.RawIOBase):
 
     def read_up_to(self, num_bytes: int | None) -> None:
         """Advance the hash to a byte offset, or to the end of the file if it is None."""
-        buffer = bytearray(_HASH_BUFFER_BYTES)
         while num_bytes is None or self.num_bytes < num_bytes:
-            if not self.readinto(buffer):
+            if not self.read(io.DEFAULT_BUFFER_SIZE):
                 break
 
     def hexdigest(self) -> str:
