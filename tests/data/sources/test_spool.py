@@ -23,8 +23,9 @@ from llama_c4.data.cache import FIRST_MIXED_LAYOUT, MIXED_LAYOUT
 from llama_c4.data.preparation import progress
 from llama_c4.data.preparation.prepare import prepare
 from llama_c4.data.sources import file_blocks, spool, text_files
-from llama_c4.data.sources.documents import mark_held_out
+from llama_c4.data.sources.documents import ReadProgress, mark_held_out
 from llama_c4.data.sources.mixing import Mixer
+from llama_c4.data.sources.source import build_source
 from llama_c4.data.sources.spool import Spool
 from tests.data.mixed_cache import configure, prepare_cache, read_source, use_folder
 from tests.data.sorted_corpus import LETTERS, draw_texts, read_texts, write_file
@@ -294,3 +295,17 @@ def test_held_out_place_is_uniform_and_does_not_follow_the_golden_ratio(lane: in
     for quarter in range(4):
         assert 420 < sum(index % 4 == quarter for index in indices) < 580
         assert 420 < sum(int(index * (5**0.5 - 1) / 2 % 1 * 4) == quarter for index in indices) < 580
+
+
+@pytest.mark.parametrize("num_files", [1, 2])
+def test_equally_large_blocks_each_have_their_own_copy(num_files: int) -> None:
+    # The blocks of 4,096 bytes end at a blank line, and are too large a part of the corpus to be read in order.
+    texts = [f"{index:04}" + "a" * 58 for index in range(64 * 8)]
+    per_file = len(texts) // num_files
+    for index in range(num_files):
+        write_file(Path(f"in/train-{index}.txt"), texts[index * per_file : (index + 1) * per_file])
+    write_file(Path("in/val.txt"), ["held out"])
+    source = build_source(configure("files", "data.separator=''"))
+    with source.spool.keep_copies(progress.PreparationDisplay(enabled=False)):
+        documents = list(source.documents("train", ReadProgress(0)))
+    assert sorted(document.text.decode() for document in documents) == texts
