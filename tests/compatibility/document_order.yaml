@@ -1,5 +1,5 @@
 # Hashes of the documents of `ordered_corpora.py`, by layout. Those of layouts 1 and 2 come from release 0.22.0,
-# and those of layout 3 from 0.23.0.
+# those of layout 3 from 0.23.0, and those of layout 4 from 0.24.0.
 # Never change one: another order needs a new layout.
 sources:
   jsonl: {1: "47ff105be364f920", 2: "3e3234195c52e097", 3: "42f55127ceb1c646"}
@@ -27,6 +27,8 @@ sources:
   long texts: {1: "5aa69b2f1c7802ab", 2: "dc01e595e9927f40", 3: "8d3165dcdd36a0bc"}
   long texts, part of validation: {1: "e177e7e7d1017b29", 2: "7ad911a1033c23c3", 3: "0f29b5941a6b2672"}
   long rows: {1: "06f9ee00ffc39ea4", 2: "8a6138affbb30926", 3: "282887cf9af78331"}
+  uneven: {3: "3a548e0efa846453", 4: "9d25d2da78e0e649"}
+  uneven, part of validation: {3: "ff70b831b88729fa", 4: "22a6cccb9f1ec425"}
   hub, jsonl: {1: "c064260a6c4d3820", 2: "62a447ac12f18ace", 3: "a1ae6abdfbb524fa"}
   hub, gzip: {1: "d14497243f46b35b", 2: "d14497243f46b35b", 3: "3d7991b3ea0ca236"}
   hub, parquet: {1: "4d829102844805a2", 2: "481523e8868960ca", 3: "481523e8868960ca"}

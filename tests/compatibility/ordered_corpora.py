@@ -139,6 +139,8 @@ CORPORA = {
     "long texts": Corpus("files", {"a.txt": 150, "b.txt": 200, "c.txt": 2}, repeats=100),
     "long texts, part of validation": Corpus("files", {"a.txt": 150, "b.txt.gz": 150}, [PART], repeats=100),
     "long rows": Corpus("files", {"train.jsonl": 5, "val.jsonl": 1}, repeats=25_000),
+    "uneven": Corpus("files", {"a.txt": 100, "b.txt": 10, "c.jsonl": 300}),
+    "uneven, part of validation": Corpus("files", {"a.txt": 100, "b.txt": 10, "c.jsonl": 300}, [PART]),
     "hub, jsonl": Corpus("hub", _shards("jsonl", 3)),
     "hub, gzip": Corpus("hub", {"train.jsonl.gz": 600}, ["holdout_every=10"]),
     "hub, parquet": Corpus("hub", _shards("parquet", 3) | {"validation.parquet": 100}, [PART]),

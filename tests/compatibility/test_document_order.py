@@ -24,10 +24,12 @@ def _workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None
 @pytest.mark.parametrize("name", CORPORA)
 def test_each_layout_keeps_the_order_of_its_documents(name: str) -> None:
     data = CORPORA[name].write()
+    expected = HASHES["sources"][name]
+    expected = {4: expected[3]} | expected  # only an uneven corpus has another order in layout 4
     hashes = {}
-    for layout in HASHES["sources"][name]:
+    for layout in expected:
         hashes[layout] = hash_splits([read_source(data, split, layout) for split in ("train", "validation")])
-    assert hashes == HASHES["sources"][name]
+    assert hashes == expected
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ from typing import Any
 import datasets
 import pytest
 
-from llama_c4.data.cache import MIXED_LAYOUT, TokenCache
+from llama_c4.data.cache import LATEST_LAYOUT, TokenCache
 from llama_c4.data.preparation.partial_cache import WorkingFolder
 from llama_c4.data.preparation.prepare import prepare
 from llama_c4.data.sources.documents import ReadProgress
@@ -32,12 +32,12 @@ def configure(source: str, *overrides: str) -> Any:
     return compose_config([*SOURCES[source], *small, *overrides]).data
 
 
-def prepare_cache(data: Any, layout: int = MIXED_LAYOUT, **changes: Any) -> TokenCache:
+def prepare_cache(data: Any, layout: int = LATEST_LAYOUT, **changes: Any) -> TokenCache:
     data = replace(data, **changes)
     return prepare(data, vocab_size=257, context_length=16, train_tokens_needed=10**8, layout=layout, progress=False)
 
 
-def interrupt(data: Any, layout: int = MIXED_LAYOUT, **changes: Any) -> None:
+def interrupt(data: Any, layout: int = LATEST_LAYOUT, **changes: Any) -> None:
     """Stop a preparation after its second training shard."""
     save = WorkingFolder.save_full_shards
 
@@ -51,6 +51,6 @@ def interrupt(data: Any, layout: int = MIXED_LAYOUT, **changes: Any) -> None:
         prepare_cache(data, layout, **changes)
 
 
-def read_source(data: Any, split: str, layout: int = MIXED_LAYOUT) -> list[str]:
+def read_source(data: Any, split: str, layout: int = LATEST_LAYOUT) -> list[str]:
     documents = build_source(data, layout).documents(split, ReadProgress(data.max_skipped))
     return [document.text.decode() for document in documents]

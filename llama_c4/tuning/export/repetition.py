@@ -17,7 +17,7 @@ from llama_c4.config.fields import list_tagged
 from llama_c4.config.private_data import remove_private_data
 from llama_c4.config.validation.exclusive_keys import TOKENIZER_KEY
 from llama_c4.config.yaml_io import write_tree
-from llama_c4.data.cache import MIXED_LAYOUT
+from llama_c4.data.cache import LATEST_LAYOUT
 from llama_c4.launch.campaign.paths import DEFINITION_FILE
 from llama_c4.results.runs.run_summary import RunSummary
 from llama_c4.run.cache_layout import LAYOUT_COMMENT, format_layout_comment, format_tokens_comment
@@ -165,7 +165,7 @@ def _write_data_configs(
     longest_runs = []
     for (stage, arm), template in study.templates.items():
         for run in runs[arm]:
-            if run.path.parent.name == stage:
+            if run.path.parent.name == stage and run.environment:  # only that records the cache's layout
                 run_by_cache.setdefault(template.start.data.cache_dir, run)
         changes = [LONG_CHANGE] if LONG_CHANGE in template.changes else []
         tokens = study.tuning.stages[stage].get_tokens(arm) * (LONG_FACTOR if changes else 1)
@@ -176,7 +176,7 @@ def _write_data_configs(
         tree = asdict(config)
         example = run_by_cache.get(config.data.cache_dir)
         overrides = _collect_inputs(tree, example, folder, repetition)
-        comments = f"{LAYOUT_COMMENT}{MIXED_LAYOUT}\n"  # without it, a config below an export gets the first layout
+        comments = f"{LAYOUT_COMMENT}{LATEST_LAYOUT}\n"  # without it, a config below an export gets the first layout
         if example is not None:
             set_split_sizes(tree["data"], example)
             comments = format_layout_comment(example.path / CONFIG_FILE) + format_tokens_comment(example.environment)

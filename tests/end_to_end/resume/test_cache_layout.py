@@ -29,7 +29,7 @@ def test_layout_of_a_run_is_rebuilt_and_separates_recipes(layout, tmp_path, monk
     # Each layout would hold out other documents, and losses on different validation splits are not compared.
     write_file(Path("in/val.jsonl"), draw_texts(4, LETTERS[0], count=8, words=20))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("llama_c4.run.preparation.MIXED_LAYOUT", layout)
+        patch.setattr("llama_c4.run.preparation.LATEST_LAYOUT", layout)
         assert main(["prepare", *OVERRIDES]) == 0
     assert main(["train", *OVERRIDES, "run.name=old", "runtime.seed=0"]) == 0
     environment_file = Path("outputs/old/environment.json")

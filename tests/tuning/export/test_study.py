@@ -12,7 +12,7 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.config import shipped_files
 from llama_c4.config.yaml_io import read_tree
-from llama_c4.data.cache import MIXED_LAYOUT, TokenCache, hash_training_prefix, identify_validation
+from llama_c4.data.cache import LATEST_LAYOUT, TokenCache, hash_training_prefix, identify_validation
 from llama_c4.run.cache_layout import read_cache_layout
 from llama_c4.storage import study_roles
 from llama_c4.tuning.arms import StageComposer
@@ -185,7 +185,7 @@ def test_arm_that_has_not_started_has_its_module_and_its_relative_folder(lab, mo
     shutil.rmtree("study/runs")
     export()
     assert Path("shared/repeat/table_callback.py").read_text() == TABLE
-    assert read_cache_layout(Path("shared/repeat/prepare-1.yaml")) == MIXED_LAYOUT
+    assert read_cache_layout(Path("shared/repeat/prepare-1.yaml")) == LATEST_LAYOUT
     assert "\nCALLBACKS_T_FILE=PATH sh repeat.sh" in Path("shared/README.md").read_text()
 
 
