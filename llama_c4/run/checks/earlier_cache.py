@@ -9,7 +9,7 @@ from llama_c4.config.overrides.aliases import read_override_key
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import DataConfig, FilesConfig, HubConfig, RunConfig
 from llama_c4.data.cache import LATEST_LAYOUT, MIXED_LAYOUT, TokenCache
-from llama_c4.data.sources.documents import is_dominant
+from llama_c4.data.sources.uneven import is_dominant
 from llama_c4.run.cache_layout import read_cache_layout
 from llama_c4.run.checks.data import format_prepare_command, suggest_cache_dir
 

@@ -100,7 +100,7 @@ def test_only_an_uneven_corpus_gets_layout_4(large_bytes, count, overrides, is_u
 @pytest.mark.parametrize(("limit", "layout"), [(40_000, 4), (39_999, 3), (17_000, 3)])
 def test_large_corpus_is_never_uneven(limit, layout, monkeypatch):
     monkeypatch.setattr("llama_c4.data.sources.files.MAX_UNEVEN_BYTES", limit)
-    monkeypatch.setattr("llama_c4.data.sources.documents.MAX_UNEVEN_BYTES", limit)
+    monkeypatch.setattr("llama_c4.data.sources.uneven.MAX_UNEVEN_BYTES", limit)
     write_texts(draw_corpus(16_000))
     assert build_source(configure("files"))._describe_layout() == {"layout": layout}
 
