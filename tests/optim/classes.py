@@ -274,6 +274,15 @@ class StartsLate(Relative):
         return 0.01 if self.count > 15 else 0.0
 
 
+class StartsLateWithFixedVectors(Relative):
+    @torch.no_grad()
+    def step(self, closure: None = None) -> None:  # type: ignore[override]
+        self.count += 1
+        for group in self.param_groups if self.count > 15 else ():
+            for p in group["params"]:
+                p.sub_(p.grad.sign(), alpha=group["lr"] if p.ndim > 1 else 0.001)
+
+
 class RejectsRate(Relative):
     def __init__(self, params: Any, lr: float | None = None) -> None:
         if lr is not None:

@@ -215,9 +215,10 @@ class _Examination:
         """If a change has missed no moving tensor, test the resting ones for longer, because they may start later."""
         if effect.missed or not effect.resting:
             return effect
-        samples = self._test.measure_later(change, effect.resting, MAX_START).missed
-        roles = {info.role for info in samples}
-        return effect._replace(missed=[info for info in effect.resting if info.role in roles])
+        later = self._test.measure_later(change, effect.resting, MAX_START)
+        roles = {info.role for info in later.missed}
+        missed = [info for info in effect.resting if info.role in roles]
+        return effect._replace(reached=[*effect.reached, *later.reached], missed=missed)
 
     def _check_rates(self) -> bool:
         """Record the rates that reach no parameter, and return whether the class may use any other."""

@@ -98,6 +98,7 @@ def test_setting_that_the_class_does_not_apply_is_refused(use, pattern):
         slow(f"Relative optim.lr=0.1 lr_schedule=wsd {REST}", "the same steps at any optim.lr"),
         slow("MultipliesOwnRate optim.lr=1", None),
         slow("HasFloor optim.lr=0.01", None),
+        slow(f"StartsLateWithFixedVectors optim.lr=0.01 {CONSTANT}", None),
         slow("WarmsUp optim.lr=0.01", "warm-up of its own"),
         slow("DecaysLater optim.weight_decay=0.1", None),
         slow(f"AdaptsLrWithoutState {CONSTANT}", None),
