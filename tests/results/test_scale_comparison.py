@@ -216,9 +216,13 @@ def test_only_the_scale_of_the_best_loss_borrows_the_variance_of_runs_near_it(ca
     assert {row["scale"]: bool(row["p"]) for row in rows if row["difference"]} == {"90m": True, "20m": False}
 
 
-@pytest.mark.parametrize(("folder", "is_split"), [("runs/first", False), ("outputs/sweep", True)])
-def test_only_a_campaigns_stage_is_ranked_as_a_whole(capsys, folder, is_split):
+@pytest.mark.parametrize(
+    ("folder", "other", "is_split"),
+    [("runs/first", "stages", False), ("outputs/sweep", "stages", True), ("runs/sweep", "conf", True)],
+)
+def test_only_a_campaigns_stage_is_ranked_as_a_whole(capsys, folder, other, is_split):
     Path("campaign.yaml").touch()
+    Path(other).mkdir()
     plant(Path(folder), "model=20m", {0.002: 3.6, 0.004: 3.58})
     plant(Path(folder), "model=90m", {0.002: 3.12, 0.004: 3.1})
     assert ("scale" in read_rows(capsys, folder)[0]) == is_split

@@ -62,6 +62,7 @@ def test_bars_of_a_ladder_pool_within_stages_only_in_a_campaign(tmp_path, x, is_
     plant_noisy(tmp_path, LAYOUTS["ladder"], has_stages=True)
     if is_campaign:
         (tmp_path / "campaign.yaml").write_text("stages: {stage0: {}, stage1: {}}")
+        (tmp_path / "stages").mkdir()
     assert_bars_equal_report(tmp_path, 2, x=x)
 
 
