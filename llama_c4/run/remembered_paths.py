@@ -4,20 +4,23 @@ A callback may overwrite or delete a file that it remembers, such as its best mo
 moved run, each remembered path into the earlier folder therefore names the same place in the present one.
 """
 
+import math
 import os
 import re
 import shutil
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import filterfalse
 from pathlib import Path
 
-from llama_c4.config.errors import UserError
+from llama_c4.config.errors import CheckpointError, UserError
 from llama_c4.config.identity import run_folder
+from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import parse_config
 from llama_c4.run.sources.read import SourceRun
 from llama_c4.runtime.atomic_io import atomic_write, explain_write_errors, make_folder
-from llama_c4.runtime.file_lookup import is_dir, is_file
-from llama_c4.storage.checkpoint.paths import is_run_file
+from llama_c4.runtime.file_lookup import exists, is_dir, is_file
+from llama_c4.storage.checkpoint.paths import CHECKPOINTS_FOLDER, is_run_file
 from llama_c4.storage.checkpoint.resume import LoadedCheckpoint
 from llama_c4.storage.checkpoint.run_folder import RunFolder, read_status
 from llama_c4.trainer.rank_states import State, map_texts
@@ -33,31 +36,53 @@ def redirect_resumed_paths(state: State, checkpoint: LoadedCheckpoint, folder: R
     return redirection.apply(state)
 
 
-def inherit_remembered_files(state: State, source: SourceRun, folder: Path, log: Callable[[str], None]) -> State:
+def inherit_remembered_files(state: State, source: SourceRun, config: RunConfig, log: Callable[[str], None]) -> State:
     """Adapt the callbacks' part of a parent's checkpoint, and copy the files that it names to the branch's folder.
 
-    A file that is newer than the checkpoint is not copied, because it may hold the parent's later training.
+    Raises:
+        CheckpointError: A callback remembers an epoch checkpoint, which the branch would take for one of its own.
     """
     configured = run_folder(source.config)
     parent = Path(source.origin.path or configured)
+    folder = run_folder(config)
     redirection = _Redirection(configured, parent, source.origin.run_id, folder)
     redirected = redirection.apply(state)
 
-    assert source.weights.checkpoint is not None
-    saved_at = source.weights.checkpoint.state_file.stat().st_mtime_ns
+    names = set()
     for name in sorted(redirection.names):
-        for path in (parent / name, *(parent / name).rglob("*")):
-            relative = path.relative_to(parent)
-            if is_run_file(relative):
-                continue
-            with explain_write_errors(folder / relative):
-                if is_dir(path):
-                    make_folder(folder / relative)
-                elif is_file(path) and path.stat().st_mtime_ns <= saved_at:
-                    _copy_file(path, folder / relative)
-                else:
-                    log(f"warning: this branch has no copy of {path}, which is gone or newer than the checkpoint")
+        is_checkpoint = name.parts[0] == CHECKPOINTS_FOLDER and is_run_file(name) and exists(parent / name)
+        if is_checkpoint and config.run.code_change != "accept":
+            raise CheckpointError(
+                f"training.branch_from={source.origin.source}: a callback remembers {parent / name}, but a branch does "
+                "not get its parent's checkpoints. If training does not read that file, add run.code_change=accept. "
+                "Otherwise, let the callback keep the weights in an attribute, or in a file of its own."
+            )
+        names.add(name)
+        names.update(path.relative_to(parent) for path in (parent / name).rglob("*"))
+
+    latest_change = _find_latest_change(source, parent)
+    missing = []
+    for name in sorted(filterfalse(is_run_file, names)):
+        with explain_write_errors(folder / name):
+            if is_dir(parent / name):
+                make_folder(folder / name)
+            elif is_file(parent / name) and (parent / name).stat().st_mtime <= latest_change:
+                _copy_file(parent / name, folder / name)
+            else:
+                missing.append(name)
+    if missing:
+        others = f", and {len(missing) - 1} more" if missing[1:] else ""
+        log(f"warning: this branch has no copy of {parent / missing[0]}{others}: missing, or newer than the checkpoint")
     return redirected
+
+
+def _find_latest_change(source: SourceRun, parent: Path) -> float:
+    """Return the modification time after which a file may hold the parent's later training. `cp -r` resets times."""
+    status = {} if source.origin.path is None else read_status(parent)
+    if status.get("state") in ("finished", "interrupted") and status.get("update") == source.origin.update:
+        return math.inf
+    assert source.weights.checkpoint is not None
+    return source.weights.checkpoint.state_file.stat().st_mtime
 
 
 def _copy_file(source: Path, target: Path) -> None:
@@ -85,12 +110,15 @@ class _Redirection:
 
     def apply(self, state: State) -> State:
         """Convert the callbacks' state. An observer that remembers such a path starts afresh instead."""
-        observers = {name: entry for name, entry in state["callbacks"].items() if "memory" in entry}
-        others = {name: entry for name, entry in state["callbacks"].items() if name not in observers}
+        entries = state["callbacks"]
+        observers = {name: entry for name, entry in entries.items() if entry.get("memory", {}).get("folder")}
+        others = {name: entry for name, entry in entries.items() if name not in observers}
         converted: State = map_texts(state | {"callbacks": others}, self._convert_text)
         return converted | {"callbacks": converted["callbacks"] | observers}
 
     def _convert_text(self, text: str) -> str:
+        if "/" not in text:  # with run.output_dir=., any word could be the folder's name
+            return text
         return _KEY.sub(self._convert_key, self._convert_path(text))
 
     def _convert_key(self, match: re.Match[str]) -> str:
@@ -111,8 +139,8 @@ class _Redirection:
         return text
 
     def _is_earlier_folder(self, path: Path) -> bool:
-        if not path.is_dir():
-            return path.absolute() in {self._configured.absolute(), *self._earlier}
+        if not path.is_dir():  # it has been moved
+            return path.parts[-len(self._configured.parts) :] == self._configured.parts or path in self._earlier
         if path.resolve() == self._target.resolve():
             return False
         if path.resolve() in self._earlier:

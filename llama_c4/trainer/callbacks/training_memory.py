@@ -13,6 +13,7 @@ The part `memory` of a checkpoint has these entries for each rank:
 """
 
 from collections.abc import Collection, Mapping
+from pathlib import Path
 from typing import Any
 
 from torch import nn
@@ -98,6 +99,12 @@ class TrainingMemory:
             "hooks": self._hooks.state_dict(),
         }
         return state, obstacles
+
+    def list_start_paths(self, folder: Path) -> list[str]:
+        """List the paths into a folder that the owners had after `on_train_start`, which `collect` leaves out."""
+        prefixes = tuple(f"{spelling}/" for spelling in (folder, folder.absolute(), folder.resolve()))
+        texts = [str(value) for value in self._memory.started.objects.values() if isinstance(value, str | Path)]
+        return [text for text in texts if text.startswith(prefixes)]
 
     def list_obstacles(self, *, reads_memory: bool) -> dict[str, str]:
         """Map each owner that has something that a checkpoint cannot hold to its description, with the fix."""

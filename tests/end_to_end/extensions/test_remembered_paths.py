@@ -52,6 +52,21 @@ class WithStateDict(Best):
     def load_state_dict(self, state):
         self.kept = state["kept"]
 
+class FromStart:
+    def on_train_start(self, run):
+        self.file = run.folder / "best.pt"
+
+    def on_update_end(self, run):
+        if self.file.exists():
+            next(run.model.parameters()).data.lerp_(torch.load(self.file), 0.1)
+
+    def on_validation_end(self, run):
+        torch.save(next(run.model.parameters()).data, self.file)
+
+class KeepsCheckpoint:
+    def on_update_end(self, run):
+        self.first = run.folder / "checkpoints" / "epoch-0001"
+
 class Overwrites:
     file = None
 
@@ -104,10 +119,12 @@ def list_best(folder):
     return sorted(file.name for file in folder.rglob("best-*"))
 
 
-def branch(project, name, parent, updates, *overrides):
+def branch(project, name, parent, updates, *overrides, code=0):
     project.lab.forget()
     source = f"training.branch_from={parent}"
-    project.lab.run("train", source, *QUIET, *overrides, f"training.total_updates={updates}", f"run.name={name}")
+    project.lab.run(
+        "train", source, *QUIET, *overrides, f"training.total_updates={updates}", f"run.name={name}", code=code
+    )
     return project.folder(name)
 
 
@@ -134,6 +151,32 @@ def test_a_branch_of_an_epoch_checkpoint_and_its_own_branch_change_no_parent(pro
     grandchild = branch(project, "grandchild", child, 8, *BEST)
     assert read_files(parent) | read_files(child) == before
     assert read_loss(grandchild) == read_loss(project.train("scratch", *BEST, *CONSTANT))
+
+
+def test_a_path_from_the_start_gets_its_file_whatever_its_time_if_the_parent_ends_there(project):
+    overrides = use("mine.FromStart", trains=True)
+    parent = project.train("parent", *overrides, *CONSTANT, "training.total_updates=4")
+    (parent / "best.pt").touch()  # as `cp -r` does
+    child = branch(project, "child", parent, 8, *overrides)
+    assert read_loss(child) == read_loss(project.train("scratch", *overrides, *CONSTANT))
+
+
+@pytest.mark.slow
+def test_a_remembered_checkpoint_of_the_parent_stops_the_branch(project):
+    overrides = use("mine.KeepsCheckpoint", trains=True)
+    parent = project.train("parent", *overrides, *CONSTANT, "training.total_updates=4", KEEP_CHECKPOINTS)
+    branch(project, "child", parent, 6, *overrides, code=2)
+    assert "epoch-0001" in project.lab.output
+    child = branch(project, "child", parent, 6, *overrides, "run.code_change=accept")
+    assert not (child / "checkpoints/epoch-0001").exists()
+
+
+@pytest.mark.slow
+def test_a_word_is_not_taken_for_the_folder(project):
+    overrides = [*BEST, "run.output_dir=."]
+    project.train("mine", *overrides, *CONSTANT, "training.total_updates=4")
+    branch(project, "child", "mine", 8, *overrides)
+    assert list_best(Path("mine")) + list_best(Path("child")) == ["best-4-0.pt", "best-8-0.pt"]
 
 
 @pytest.mark.slow
@@ -207,3 +250,12 @@ def test_a_copied_project_leaves_its_original_unchanged(project, is_branch):
 def test_a_moved_run_finds_its_files(project):
     project.stop("earlier", *KINDS["absolute string"]).rename(project.folder("later"))
     assert list_best(project.train("later", *KINDS["absolute string"])) == ["best-8-0.pt"]
+
+
+@pytest.mark.slow
+def test_a_moved_project_finds_its_files(project):
+    project.stop("run", *KINDS["absolute string"])
+    Path("moved/outputs").mkdir(parents=True)
+    project.folder("run").rename("moved/outputs/run")
+    project.train("run", *KINDS["absolute string"], "run.output_dir=moved/outputs")
+    assert list_best(Path("moved")) == ["best-8-0.pt"]
