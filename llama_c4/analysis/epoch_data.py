@@ -129,14 +129,7 @@ def _open_unseen(
     group_size = data.shuffle_group_size or 1
     fixed_tokens = data.fixed_tokens
     num_trained_sequences = plan.total_sequences if fixed_tokens is None else fixed_tokens // context_length
-    order = GroupOrder(
-        [shard.num_tokens for shard in cache.train.shards],
-        group_size=group_size,
-        context_length=context_length,
-        seed=None,
-        complete=cache.train.complete,
-        stride=cache.train.sequence_stride(context_length),
-    )
+    order = GroupOrder(cache.train, group_size=group_size, context_length=context_length, seed=None)
 
     # Loader v1 may have read into an incomplete last group, in which case no unseen group remains.
     last_trained_sequence = min(num_trained_sequences, order.capacity) - 1

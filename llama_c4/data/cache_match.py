@@ -221,12 +221,5 @@ def count_usable_sequences(cache: TokenCache, data: DataConfig, context_length: 
 def _count_sequences_per_pass(cache: TokenCache, data: DataConfig, context_length: int) -> int:
     if data.fixed_tokens is not None or data.loader == "v1" or data.shuffle_group_size is None:
         return cache.train.num_sequences(context_length)
-    order = GroupOrder(
-        [shard.num_tokens for shard in cache.train.shards],
-        group_size=data.shuffle_group_size,
-        context_length=context_length,
-        seed=None,
-        complete=cache.train.complete,
-        stride=cache.train.sequence_stride(context_length),
-    )
+    order = GroupOrder(cache.train, group_size=data.shuffle_group_size, context_length=context_length, seed=None)
     return order.capacity

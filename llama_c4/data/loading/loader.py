@@ -11,6 +11,7 @@ models consume.
 """
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any, Protocol
 
 import torch
@@ -163,19 +164,7 @@ def open_group_stream(
         prefetch: Read the next group in a background thread. Does not change the order.
         passes: Maximum number of passes over the groups.
     """
-    split = cache.train
-
-    def build_order(pass_index: int) -> GroupOrder:
-        return GroupOrder(
-            [shard.num_tokens for shard in split.shards],
-            group_size=group_size,
-            context_length=context_length,
-            seed=seed,
-            complete=split.complete,
-            pass_index=pass_index,
-            stride=split.sequence_stride(context_length),
-        )
-
+    build_order = partial(GroupOrder, cache.train, group_size=group_size, context_length=context_length, seed=seed)
     order = build_multi_pass_order(build_order, passes)
     settings: OrderSettings = {
         "version": 2,

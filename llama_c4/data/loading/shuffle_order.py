@@ -12,7 +12,7 @@ releases. With several passes (`data.passes`), pass k >= 1 uses `SeedSequence([s
 """
 
 from bisect import bisect_right
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import lru_cache
@@ -20,6 +20,7 @@ from functools import lru_cache
 import numpy as np
 
 from llama_c4.config.schema import DataConfig
+from llama_c4.data.cache import TokenSplit
 
 _BYTES_PER_TOKEN = 2
 MIB = 1 << 20
@@ -110,40 +111,30 @@ class GroupOrder:
     therefore does not depend on the token budget.
 
     Args:
-        shard_tokens: Token count of each shard, in file order.
+        split: The training split, of which only the sizes are read.
+        pass_index: k, the index of this pass over the sequences.
         group_size: Shards per group.
         context_length: T, tokens per sequence.
         seed: Shuffle seed; None keeps file order.
-        complete: Whether the cache contains its entire source.
-        pass_index: k, the index of this pass over the sequences.
-        stride: S, tokens between the starts of consecutive sequences; None means T.
     """
 
     def __init__(
-        self,
-        shard_tokens: Sequence[int],
-        *,
-        group_size: int,
-        context_length: int,
-        seed: int | None,
-        complete: bool,
-        pass_index: int = 0,
-        stride: int | None = None,
+        self, split: TokenSplit, pass_index: int = 0, *, group_size: int, context_length: int, seed: int | None
     ) -> None:
         _check_positive(group_size=group_size, context_length=context_length)
         self.seed = seed
         self.pass_index = pass_index
-        stride = stride or context_length
+        stride = split.sequence_stride(context_length)
 
         num_tokens = 0
         sequence_ends = []  # for each group, the index after its last sequence
-        for first_shard in range(0, len(shard_tokens), group_size):
-            num_tokens += int(sum(shard_tokens[first_shard : first_shard + group_size]))
+        for first_shard in range(0, len(split.shards), group_size):
+            num_tokens += sum(shard.num_tokens for shard in split.shards[first_shard : first_shard + group_size])
             sequence_ends.append(-(-num_tokens // stride))  # rounded up
 
         num_full_sequences = max((num_tokens - context_length - 1) // stride + 1, 0)
         self._ends = [end for end in sequence_ends if end <= num_full_sequences]
-        if complete and num_full_sequences > self.capacity:
+        if split.complete and num_full_sequences > self.capacity:
             self._ends.append(num_full_sequences)
 
     @property

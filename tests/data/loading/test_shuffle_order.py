@@ -1,6 +1,8 @@
 """Compare the orders of both loaders with plain-loop implementations of their definitions."""
 
 import math
+from types import SimpleNamespace
+from typing import Any
 
 import numpy as np
 import pytest
@@ -25,13 +27,12 @@ def group_order(
     seed: int | None = 5,
     complete: bool = False,
 ) -> GroupOrder:
-    return GroupOrder(
-        shards(num_tokens, shard_tokens),
-        group_size=group_size,
-        context_length=context_length,
-        seed=seed,
+    split: Any = SimpleNamespace(
+        shards=[SimpleNamespace(num_tokens=size) for size in shards(num_tokens, shard_tokens)],
         complete=complete,
+        sequence_stride=lambda length: length,
     )
+    return GroupOrder(split, group_size=group_size, context_length=context_length, seed=seed)
 
 
 def stream(order: GroupOrder | RangeOrder) -> list[int]:
