@@ -116,28 +116,41 @@ def build_stream(
             seed=None if is_full_batch else seed,
             device=device,
         )
-    if data.loader == "v1":
-        assert data.buffer_size_mib is not None
-        return open_range_stream(
+    if data.loader == "v2":
+        assert data.shuffle_group_size is not None
+        return open_group_stream(
             cache,
             context_length=context_length,
-            buffer_size_mib=data.buffer_size_mib,
+            group_size=data.shuffle_group_size,
             seed=seed,
             total_sequences=total_sequences,
             device=device,
             prefetch=data.prefetch,
             passes=data.passes,
         )
-    assert data.shuffle_group_size is not None
-    return open_group_stream(
+
+    assert data.buffer_size_mib is not None
+    # If the cache is smaller than the budget, each pass covers the entire training split.
+    prefix_sequences = min(total_sequences, cache.train.num_sequences(context_length))
+    build_order = partial(
+        RangeOrder, prefix_sequences, buffer_size_mib=data.buffer_size_mib, context_length=context_length, seed=seed
+    )
+    settings: OrderSettings = {
+        "version": 1,
+        "cache_identity": cache.identity,
+        "context_length": context_length,
+        "buffer_size_mib": data.buffer_size_mib,
+        "total_blocks": total_sequences,
+        "seed": seed,
+    }
+    return ShuffledStream(
         cache,
+        build_multi_pass_order(build_order, data.passes),
         context_length=context_length,
-        group_size=data.shuffle_group_size,
-        seed=seed,
-        total_sequences=total_sequences,
         device=device,
         prefetch=data.prefetch,
-        passes=data.passes,
+        num_positions=total_sequences,
+        settings=settings,
     )
 
 
@@ -180,59 +193,5 @@ def open_group_stream(
         device=device,
         prefetch=prefetch,
         num_positions=min(total_sequences, order.capacity),
-        settings=settings,
-    )
-
-
-def open_range_stream(
-    cache: TokenCache,
-    *,
-    context_length: int,
-    buffer_size_mib: int,
-    seed: int | None,
-    total_sequences: int,
-    device: torch.device,
-    prefetch: bool,
-    passes: int = 1,
-) -> ShuffledStream:
-    """Open the training split of a cache in the order of `RangeOrder`.
-
-    Args:
-        cache: The token cache. If it is smaller than the budget, the prefix is the entire training split.
-        context_length: T, tokens per sequence.
-        buffer_size_mib: Size of a range in MiB.
-        seed: Shuffle seed; None keeps file order.
-        total_sequences: Number of sequences that training will read.
-        device: Device of the batches.
-        prefetch: Read the next range in a background thread. Does not change the order.
-        passes: Maximum number of passes over the prefix.
-    """
-    prefix_sequences = min(total_sequences, cache.train.num_sequences(context_length))
-
-    def build_order(pass_index: int) -> RangeOrder:
-        return RangeOrder(
-            prefix_sequences,
-            buffer_size_mib=buffer_size_mib,
-            context_length=context_length,
-            seed=seed,
-            pass_index=pass_index,
-        )
-
-    order = build_multi_pass_order(build_order, passes)
-    settings: OrderSettings = {
-        "version": 1,
-        "cache_identity": cache.identity,
-        "context_length": context_length,
-        "buffer_size_mib": buffer_size_mib,
-        "total_blocks": total_sequences,
-        "seed": seed,
-    }
-    return ShuffledStream(
-        cache,
-        order,
-        context_length=context_length,
-        device=device,
-        prefetch=prefetch,
-        num_positions=total_sequences,
         settings=settings,
     )

@@ -99,7 +99,33 @@ class Span:
         return self.first_position + self.num_sequences
 
 
-class GroupOrder:
+class _SpanOrder:
+    """One pass that visits spans one after another, and shuffles the sequences within each."""
+
+    seed: int | None
+    pass_index: int
+    _ends: list[int]  # the stream position after each span
+
+    @property
+    def num_spans(self) -> int:
+        """Number of usable spans."""
+        return len(self._ends)
+
+    @property
+    def capacity(self) -> int:
+        """Number of sequences in all usable spans."""
+        return self._ends[-1] if self._ends else 0
+
+    def find_span(self, position: int) -> int:
+        """Return the index, in the order of the visits, of the span that contains a stream position."""
+        return bisect_right(self._ends, position)
+
+    def permutation(self, span: Span) -> np.ndarray:
+        """Return the shuffled sequence offsets within a span, int64 [num_sequences]."""
+        return _draw_permutation(span.num_sequences, self.seed, 1, span.file_index, pass_index=self.pass_index)
+
+
+class GroupOrder(_SpanOrder):
     """The order of loader v2: groups of consecutive shards in file order, with the sequences of each group shuffled.
 
     A sequence belongs to the group that contains its first token. If group g ends at token b_g, its sequences are
@@ -137,16 +163,6 @@ class GroupOrder:
         if split.complete and num_full_sequences > self.capacity:
             self._ends.append(num_full_sequences)
 
-    @property
-    def num_spans(self) -> int:
-        """Number of usable groups."""
-        return len(self._ends)
-
-    @property
-    def capacity(self) -> int:
-        """Number of sequences in all usable groups."""
-        return self._ends[-1] if self._ends else 0
-
     def truncate(self, num_sequences: int) -> GroupOrder | None:
         """Restrict the order to the first `num_sequences` sequences; None if that is not a group boundary."""
         if num_sequences not in self._ends:
@@ -166,16 +182,8 @@ class GroupOrder:
             first_position=first,
         )
 
-    def find_span(self, position: int) -> int:
-        """Return the index of the group that contains a stream position."""
-        return bisect_right(self._ends, position)
 
-    def permutation(self, span: Span) -> np.ndarray:
-        """Return the shuffled sequence offsets within a group, int64 [num_sequences]."""
-        return _draw_permutation(span.num_sequences, self.seed, 1, span.file_index, pass_index=self.pass_index)
-
-
-class RangeOrder:
+class RangeOrder(_SpanOrder):
     """The order of loader v1: cut the first sequences into ranges, shuffle the ranges, then shuffle within each range.
 
     A range has floor(buffer bytes / (2 T)) sequences, and the last range has the remainder. The ranges are permuted
@@ -184,29 +192,28 @@ class RangeOrder:
 
     Args:
         total_sequences: Number of sequences to use, counted from the start of the cache.
+        pass_index: k, the index of this pass over the sequences.
         buffer_size_mib: Size of a range in MiB, at two bytes per token even if the cache has uint32 tokens.
         context_length: T, tokens per sequence.
         seed: Shuffle seed; None keeps file order.
-        pass_index: k, the index of this pass over the sequences.
     """
 
     def __init__(
-        self, total_sequences: int, *, buffer_size_mib: int, context_length: int, seed: int | None, pass_index: int = 0
+        self, total_sequences: int, pass_index: int = 0, *, buffer_size_mib: int, context_length: int, seed: int | None
     ) -> None:
         _check_positive(buffer_size_mib=buffer_size_mib, context_length=context_length)
         self.seed = seed
         self.pass_index = pass_index
         self._sizes = {"buffer_size_mib": buffer_size_mib, "context_length": context_length}
-        self.capacity = total_sequences
 
         sequence_bytes = _BYTES_PER_TOKEN * context_length
         self.range_sequences = max(buffer_size_mib * MIB // sequence_bytes, 1)
-        self.num_spans = -(-total_sequences // self.range_sequences)  # rounded up
+        num_ranges = -(-total_sequences // self.range_sequences)  # rounded up
 
-        self._order = _draw_permutation(self.num_spans, seed, 0, pass_index=pass_index)
+        self._order = _draw_permutation(num_ranges, seed, 0, pass_index=pass_index)
         first_sequences = self._order * self.range_sequences
         lengths = np.minimum(self.range_sequences, total_sequences - first_sequences)
-        self._ends = np.cumsum(lengths).tolist()  # the stream position after each range
+        self._ends = np.cumsum(lengths).tolist()
 
     def truncate(self, num_sequences: int) -> RangeOrder:
         """Return the order of a cache with only the first `num_sequences` sequences."""
@@ -222,14 +229,6 @@ class RangeOrder:
             num_sequences=self._ends[span_index] - first,
             first_position=first,
         )
-
-    def find_span(self, position: int) -> int:
-        """Return the index, in the shuffled order, of the range that contains a stream position."""
-        return bisect_right(self._ends, position)
-
-    def permutation(self, span: Span) -> np.ndarray:
-        """Return the shuffled sequence offsets within a range, int64 [num_sequences]."""
-        return _draw_permutation(span.num_sequences, self.seed, 1, span.file_index, pass_index=self.pass_index)
 
 
 class PassOrder:

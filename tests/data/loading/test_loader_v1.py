@@ -1,12 +1,14 @@
 """Loader v1 on real files. Ranges have at least 1 MiB: there are 8 ranges of 4 long sequences of 131,072 targets."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 import torch
 
 from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.loading.loader import build_stream, open_group_stream, open_range_stream
+from llama_c4.data.loading.loader import build_stream, open_group_stream
 from llama_c4.data.loading.shuffled_stream import ShuffledStream
 from tests.data.small_cache import markov, reader_threads, write_cache
 
@@ -25,15 +27,12 @@ def cache(tmp_path_factory: pytest.TempPathFactory) -> TokenCache:
 def open_stream(
     cache: TokenCache, *, total_sequences: int = SEQUENCES, prefetch: bool = False, seed: int | None = 3, mib: int = 1
 ) -> ShuffledStream:
-    return open_range_stream(
-        cache,
-        context_length=CONTEXT_LENGTH,
-        buffer_size_mib=mib,
-        seed=seed,
-        total_sequences=total_sequences,
-        device=CPU,
-        prefetch=prefetch,
+    data = replace(markov(cache.path), loader="v1", shuffle_group_size=None, buffer_size_mib=mib, prefetch=prefetch)
+    stream = build_stream(
+        data, cache, context_length=CONTEXT_LENGTH, seed=seed, total_sequences=total_sequences, device=CPU
     )
+    assert isinstance(stream, ShuffledStream)
+    return stream
 
 
 def read_sequence_indices(stream: ShuffledStream, first: int, count: int) -> list[int]:
