@@ -73,10 +73,8 @@ class SeparateStreams:
 
     def batch(self, first: int, count: int) -> Batch:
         """Return the sequences [first, first + count) of each worker's stream, [N, count, T]."""
-        distinct_streams = {id(stream): stream for stream in self._read_streams}
-        batch_by_stream = {key: stream.batch(first, count) for key, stream in distinct_streams.items()}
-        batches = [batch_by_stream[id(stream)] for stream in self._read_streams]
-
+        batch_by_stream = {stream: stream.batch(first, count) for stream in dict.fromkeys(self._read_streams)}
+        batches = [batch_by_stream[stream] for stream in self._read_streams]
         tokens = torch.stack([batch.tokens for batch in batches])
         targets = torch.stack([batch.targets for batch in batches])
         num_targets = sum(batch.num_targets for batch in batches)
@@ -96,16 +94,12 @@ class SeparateStreams:
 
     def digest(self, num_sequences: int) -> str:
         """Join the distinct digests of the workers' streams."""
-        digests = [stream.digest(num_sequences) for stream in self._list_distinct_streams()]
+        digests = [stream.digest(num_sequences) for stream in dict.fromkeys(self._streams)]
         return " ".join(dict.fromkeys(digests))
 
     def close(self) -> None:
-        for stream in self._list_distinct_streams():
+        for stream in dict.fromkeys(self._streams):
             stream.close()
-
-    def _list_distinct_streams(self) -> list[SequenceStream]:
-        stream_by_id = {id(stream): stream for stream in self._streams}
-        return list(stream_by_id.values())
 
 
 def _to_slice(workers: range | None) -> slice:

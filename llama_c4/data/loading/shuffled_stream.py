@@ -6,6 +6,7 @@ The stream reads one `Span` at a time, and converts sequences to int64 only when
 import hashlib
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any
 
@@ -277,8 +278,7 @@ class _Prefetch:
         self.span_index = span_index
         self._buffer = buffer
         self._cancelled = threading.Event()
-        self._loaded: _LoadedSpan | None = None
-        self._error: BaseException | None = None
+        self._outcome: Future[_LoadedSpan] = Future()
         self._read = read
         # A daemon, so that a process that dies without closing its stream does not wait for the disk.
         self._thread = threading.Thread(target=self._run, name="sequence-prefetch", daemon=True)
@@ -286,9 +286,9 @@ class _Prefetch:
 
     def _run(self) -> None:
         try:
-            self._loaded = self._read(self.span_index, self._buffer, self._cancelled)
+            self._outcome.set_result(self._read(self.span_index, self._buffer, self._cancelled))
         except BaseException as error:  # re-raised by `wait`
-            self._error = error
+            self._outcome.set_exception(error)
 
     def wait(self) -> _LoadedSpan:
         """Wait for the span and return it, re-raising any exception from the thread."""
@@ -297,10 +297,7 @@ class _Prefetch:
         except BaseException:
             self.cancel()
             raise
-        if self._error is not None:
-            raise self._error
-        assert self._loaded is not None
-        return self._loaded
+        return self._outcome.result()
 
     def cancel(self) -> np.ndarray:
         """Stop reading, wait for the thread, and return the buffer."""
