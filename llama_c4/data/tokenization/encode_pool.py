@@ -12,7 +12,6 @@ import sys
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from types import TracebackType
 
 import numpy as np
 from numpy.typing import NDArray
@@ -37,7 +36,7 @@ MAX_WORKER_BYTES = 1 << 26
 Encoding = tuple[Tokens, NDArray[np.int64]]
 
 
-class SerialEncoder:
+class SerialEncoder(contextlib.AbstractContextManager["SerialEncoder"]):
     """Encodes in this process."""
 
     def __init__(self, tokenizer: Tokenizer) -> None:
@@ -46,17 +45,14 @@ class SerialEncoder:
     def encode_in_order(self, batches: Iterator[list[Document]]) -> Generator[EncodedBatch]:
         """Yield the encoded batches in input order. Close the generator to stop early."""
         for batch in batches:
-            texts = [document.text for document in batch]
-            yield _build_batch(batch, self.tokenizer.encoder.encode(texts))
-
-    def __enter__(self) -> SerialEncoder:
-        return self
+            tokens, ends = self.tokenizer.encoder.encode([document.text for document in batch])
+            yield EncodedBatch(tokens, batch, ends)
 
     def __exit__(self, *exception: object) -> None:
         return None
 
 
-class EncoderPool:
+class EncoderPool(contextlib.AbstractContextManager["EncoderPool"]):
     """Encodes in `processes` processes; use as a context manager.
 
     The workers shut down on a clean exit and are killed on an exception, so none is left running.
@@ -85,38 +81,33 @@ class EncoderPool:
         Raises:
             DataError: A document cannot be encoded, or a process was killed.
         """
-        pending: deque[tuple[list[Document], Future[Encoding]]] = deque()
+        pending: deque[Future[EncodedBatch]] = deque()
         try:
             for batch in batches:
-                texts = [document.text for document in batch]
-                if sum(map(len, texts)) > MAX_WORKER_BYTES:
+                if sum(len(document.text) for document in batch) > MAX_WORKER_BYTES:
                     while pending:
-                        yield _wait_for_oldest(pending)
+                        yield pending.popleft().result()
                     yield from SerialEncoder(self.tokenizer).encode_in_order(iter([batch]))
                     continue
                 with _explain_task_limit():
-                    pending.append((batch, self._threads.submit(self._encode, texts)))
+                    pending.append(self._threads.submit(self._encode, batch))
                 if len(pending) == BATCHES_PER_PROCESS * self._processes:
-                    yield _wait_for_oldest(pending)
+                    yield pending.popleft().result()
             while pending:
-                yield _wait_for_oldest(pending)
+                yield pending.popleft().result()
         finally:
-            for _, future in pending:
+            for future in pending:
                 future.cancel()
 
-    def _encode(self, texts: Sequence[bytes]) -> Encoding:
+    def _encode(self, batch: list[Document]) -> EncodedBatch:
         worker = self._idle.get()
         try:
-            return worker.encode(texts)
+            tokens, ends = worker.encode([document.text for document in batch])
+            return EncodedBatch(tokens, batch, ends)
         finally:
             self._idle.put(worker)
 
-    def __enter__(self) -> EncoderPool:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *details: object) -> None:
         if kind is not None:
             # The threads are blocked on responses; killing the workers unblocks them.
             self._threads.shutdown(wait=False, cancel_futures=True)
@@ -195,16 +186,6 @@ Encoder = SerialEncoder | EncoderPool
 def build_encoder(tokenizer: Tokenizer, *, processes: int) -> Encoder:
     """Build an in-process encoder for one process, or a pool for several."""
     return SerialEncoder(tokenizer) if processes == 1 else EncoderPool(tokenizer, processes=processes)
-
-
-def _build_batch(batch: list[Document], encoding: Encoding) -> EncodedBatch:
-    tokens, ends = encoding
-    return EncodedBatch(tokens=tokens, documents=batch, ends=ends)
-
-
-def _wait_for_oldest(pending: deque[tuple[list[Document], Future[Encoding]]]) -> EncodedBatch:
-    batch, future = pending.popleft()
-    return _build_batch(batch, future.result())
 
 
 def batch_documents(documents: Iterator[Document]) -> Iterator[list[Document]]:
