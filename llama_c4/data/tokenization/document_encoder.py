@@ -7,10 +7,8 @@ otherwise that library encodes the text.
 import io
 import json
 import os
-import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
@@ -30,12 +28,11 @@ from llama_c4.data.tokenization.text_pieces import (
     split_at_boundaries,
 )
 from llama_c4.data.tokenization.tokenizer_json import Settings, format_unreadable_error
-from llama_c4.data.tokenization.word_encoder import WordEncoder, WordRule, build_word_rule
+from llama_c4.data.tokenization.word_encoder import WordEncoder, build_word_rule
 
 AMBIGUOUS_EOS_HINT = "Document boundaries would be ambiguous. Choose another data.eos_token or tokenizer."
 
 
-@dataclass(frozen=True)
 class EncoderSettings:
     """The inputs of a `DocumentEncoder`, in a form that is fast to send to a worker process and to load.
 
@@ -51,31 +48,16 @@ class EncoderSettings:
         name: The tokenizer's name in messages.
     """
 
-    text_tokenizer_json: str
-    boundary: re.Pattern[str] | None
-    word_tokenizer_json: str | None
-    rule: WordRule | None
-    vocab_size: int
-    eos_id: int
-    eos_token: str
-    name: str
-
-    @classmethod
-    def from_tokenizer_json(
-        cls, settings: Settings, *, vocab_size: int, eos_id: int, eos_token: str, name: str
-    ) -> EncoderSettings:
-        """Build the settings from a parsed tokenizer.json without template, truncation or padding."""
-        rule = build_word_rule(settings)
-        return cls(
-            text_tokenizer_json=json.dumps(settings),
-            boundary=find_boundary_pattern(settings),
-            word_tokenizer_json=None if rule is None else json.dumps(rule.adapt_for_words(settings)),
-            rule=rule,
-            vocab_size=vocab_size,
-            eos_id=eos_id,
-            eos_token=eos_token,
-            name=name,
-        )
+    def __init__(self, settings: Settings, *, vocab_size: int, eos_id: int, eos_token: str, name: str) -> None:
+        """Derive the inputs from a parsed tokenizer.json without template, truncation or padding."""
+        self.rule = build_word_rule(settings)
+        self.text_tokenizer_json = json.dumps(settings)
+        self.boundary = find_boundary_pattern(settings)
+        self.word_tokenizer_json = None if self.rule is None else json.dumps(self.rule.adapt_for_words(settings))
+        self.vocab_size = vocab_size
+        self.eos_id = eos_id
+        self.eos_token = eos_token
+        self.name = name
 
 
 class DocumentEncoder:

@@ -117,7 +117,7 @@ class Tokenizer:
         text_settings = adapt_for_plain_text(settings, eos_token=eos_token)
         whole_matters = detect_model_type(settings) == "Unigram" or bool(list_non_special_tokens(text_settings))
         self.is_whole = whole if whole_matters else None
-        self.encoder_settings = EncoderSettings.from_tokenizer_json(
+        self.encoder_settings = EncoderSettings(
             text_settings if whole else remove_added_tokens(settings),
             vocab_size=self.vocab_size,
             eos_id=self.eos_id,
