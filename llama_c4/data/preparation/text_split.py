@@ -4,7 +4,7 @@ import itertools
 import math
 from collections.abc import Iterator
 from contextlib import closing
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -33,10 +33,11 @@ UNKNOWN_CHECK_TOKENS = 1_000_000
 """From this many tokens on, the fraction of `<unk>` tokens is checked after each batch, to fail early."""
 
 
+@dataclass(frozen=True)
 class TextSplitBuilder:
     """Writes one split to the working folder.
 
-    Args:
+    Attributes:
         name: `train` or `validation`.
         data: The data config.
         source: The corpus.
@@ -47,26 +48,14 @@ class TextSplitBuilder:
         duplicates: Shared by both splits, to keep validation documents out of training. None keeps every document.
     """
 
-    def __init__(
-        self,
-        name: str,
-        data: TextConfig,
-        source: DocumentSource,
-        request: CacheRequest,
-        working_folder: WorkingFolder,
-        encoder: Encoder,
-        vocab_size: int,
-        duplicates: DuplicateFilter | None,
-    ) -> None:
-        self._name = name
-        self._data = data
-        self._source = source
-        self._request = request
-        self._working_folder = working_folder
-        self._encoder = encoder
-        self._vocab_size = vocab_size
-        self._duplicates = duplicates
-        self._display = request.display
+    name: str
+    data: TextConfig
+    source: DocumentSource
+    request: CacheRequest
+    working_folder: WorkingFolder
+    encoder: Encoder
+    vocab_size: int
+    duplicates: DuplicateFilter | None
 
     def build(self, base: TokenCache | None, *, validation: dict[str, Any] | None) -> dict[str, Any]:
         """Return the split's manifest record, reusing an existing split if it is large enough and extending it if not.
@@ -75,18 +64,18 @@ class TextSplitBuilder:
             base: The cache that is being extended, if any.
             validation: For the training split, the manifest record of the validation split.
         """
-        name = self._name
-        working_folder = self._working_folder
+        name = self.name
+        working_folder = self.working_folder
         base_record = base.manifest["splits"][name] if base is not None else None
         for record in (working_folder.get_finished_split(name), base_record):
-            if record is not None and self._request.is_met_by(name, record):
+            if record is not None and self.request.is_met_by(name, record):
                 return record
 
         if validation is not None:
             self._recall_validation(validation["documents"])
         base_shards = FullShards()
         if base_record is not None:
-            base_shards = FullShards.from_manifest_record(base_record, self._data.shard_tokens)
+            base_shards = FullShards.from_manifest_record(base_record, self.data.shard_tokens)
         try:
             record = self._write(base_record, start=working_folder.get_full_shards(name) or base_shards)
         except _CorpusChangedError:
@@ -95,55 +84,55 @@ class TextSplitBuilder:
                     f"{name}: the corpus has changed since the cache was prepared. Restore the original files, or "
                     "prepare a new data.cache_dir."
                 ) from None
-            self._display.note(f"{name}: the corpus has changed since the interruption; restarting this split")
+            self.request.display.note(f"{name}: the corpus has changed since the interruption; restarting this split")
             record = self._write(base_record, start=base_shards)
         working_folder.save_finished_split(name, record)
         return record
 
     def _recall_validation(self, num_documents: int) -> None:
         """Give the filter exactly the documents of the validation split, which an earlier command may have written."""
-        duplicates = self._duplicates
+        duplicates = self.duplicates
         if duplicates is None:
             return
         if duplicates.num_recorded < num_documents:
-            with closing(self._source.documents("validation", ReadProgress(self._data.max_skipped))) as documents:
+            with closing(self.source.documents("validation", ReadProgress(self.data.max_skipped))) as documents:
                 for _ in duplicates.record(itertools.islice(documents, num_documents)):
                     pass
         duplicates.truncate(num_documents)
 
     def _write(self, base_record: dict[str, Any] | None, *, start: FullShards) -> dict[str, Any]:
         """Write the tokens after the full shards in `start`, until there are enough or the corpus ends."""
-        name = self._name
-        tokenizer = self._encoder.tokenizer
-        self._display.start(name)
-        read_progress = ReadProgress(self._data.max_skipped)
+        name = self.name
+        tokenizer = self.encoder.tokenizer
+        self.request.display.start(name)
+        read_progress = ReadProgress(self.data.max_skipped)
         shuffle_bytes = SHUFFLE_BYTES if base_record is None else base_record.get("shuffle_bytes", SHUFFLE_BYTES)
         shuffle_limit = ShuffleByteLimit(shuffle_bytes)
         writer = SplitWriter(
-            self._working_folder.path,
+            self.working_folder.path,
             name,
-            shard_tokens=self._data.shard_tokens,
+            shard_tokens=self.data.shard_tokens,
             start=start,
-            on_full_shard=lambda shards: self._working_folder.save_full_shards(name, shards),
+            on_full_shard=lambda shards: self.working_folder.save_full_shards(name, shards),
             unknown_id=tokenizer.unknown_id,
             dtype=tokenizer.dtype,
-            padding_id=tokenizer.eos_id if self._data.padded_rows else None,
+            padding_id=tokenizer.eos_id if self.data.padded_rows else None,
         )
 
         try:
-            with closing(self._source.documents(name, read_progress)) as documents:
-                stream = warn_on_unsafe_cuts(documents, tokenizer, name, read_progress, self._display.warn)
+            with closing(self.source.documents(name, read_progress)) as documents:
+                stream = warn_on_unsafe_cuts(documents, tokenizer, name, read_progress, self.request.display.warn)
                 if name == "train":
                     stream = shuffle_documents(
                         stream,
-                        buffer_size=self._data.shuffle_documents,
-                        seed=self._data.shuffle_seed,
+                        buffer_size=self.data.shuffle_documents,
+                        seed=self.data.shuffle_seed,
                         byte_limit=shuffle_limit,
                     )
-                if self._duplicates is not None:
-                    stream = self._duplicates.skip(stream) if name == "train" else self._duplicates.record(stream)
+                if self.duplicates is not None:
+                    stream = self.duplicates.skip(stream) if name == "train" else self.duplicates.record(stream)
                 _skip_to_cursor(stream, start.cursor)
-                with closing(self._encoder.encode_in_order(batch_documents(stream))) as batches:
+                with closing(self.encoder.encode_in_order(batch_documents(stream))) as batches:
                     complete = self._add_batches(writer, batches, read_progress, start.cursor.offset)
             tokenizer.check_unknown(writer.num_unknown, tokens=writer.num_unpadded)
             record = writer.finish()
@@ -151,18 +140,18 @@ class TextSplitBuilder:
             writer.abort()
 
         snapshot = read_progress.snapshot if complete else writer.snapshot
-        if self._duplicates is not None and name == "train":
-            record["duplicates"] = self._duplicates.count(math.inf if complete else record["documents"])
+        if self.duplicates is not None and name == "train":
+            record["duplicates"] = self.duplicates.count(math.inf if complete else record["documents"])
             self._check_duplicates(record["duplicates"])
-        may_be_empty = name == "train" and self._data.is_evaluation_only
+        may_be_empty = name == "train" and self.data.is_evaluation_only
         if record["documents"] == 0 and not may_be_empty:
-            raise self._source.build_empty_split_error(name)
+            raise self.source.build_empty_split_error(name)
         if shuffle_limit.first_exceeded_at is not None and shuffle_limit.first_exceeded_at < record["documents"]:
             record["shuffle_bytes"] = shuffle_limit.limit
-        source_files = self._source.files(name)
+        source_files = self.source.files(name)
         if source_files is None:
             files = []
-        elif self._source.is_mixed:
+        elif self.source.is_mixed:
             files = describe_files(source_files, text_bytes=None if complete else record["text_bytes"])
         else:
             files = [file.to_json() for file in snapshot.files]
@@ -171,9 +160,9 @@ class TextSplitBuilder:
 
     def _check_duplicates(self, duplicates: dict[str, Any]) -> None:
         """Enforce `data.max_duplicates`. An existing cache is exempt, because runs may depend on it."""
-        limit = self._source.max_duplicates
-        if duplicates["share"] > limit and not exists(Path(self._data.cache_dir) / CACHE_TOKENIZER_FILE):
-            self._working_folder.reset()
+        limit = self.source.max_duplicates
+        if duplicates["share"] > limit and not exists(Path(self.data.cache_dir) / CACHE_TOKENIZER_FILE):
+            self.working_folder.reset()
             raise build_duplicates_error(limit, describe_duplicates(duplicates))
 
     def _add_batches(
@@ -189,10 +178,10 @@ class TextSplitBuilder:
         Returns:
             True if the corpus ended first.
         """
-        min_tokens = self._request.min_tokens[self._name]
+        min_tokens = self.request.min_tokens[self.name]
         for batch in batches:
-            if self._data.padded_rows:
-                batch = batch.pad_documents(self._request.context_length)
+            if self.data.padded_rows:
+                batch = batch.pad_documents(self.request.context_length)
             if offset:
                 if offset >= batch.ends[0]:
                     raise _CorpusChangedError
@@ -207,11 +196,11 @@ class TextSplitBuilder:
                     last_document = int(np.searchsorted(batch.ends, missing_tokens))
                     batch = batch.keep_documents(last_document + 1)
 
-            self._encoder.tokenizer.check_ids(batch.tokens, self._vocab_size)
+            self.encoder.tokenizer.check_ids(batch.tokens, self.vocab_size)
             writer.add(batch)
             if writer.num_tokens >= UNKNOWN_CHECK_TOKENS:
-                self._encoder.tokenizer.check_unknown(writer.num_unknown, tokens=writer.num_unpadded)
-            self._display.update(
+                self.encoder.tokenizer.check_unknown(writer.num_unknown, tokens=writer.num_unpadded)
+            self.request.display.update(
                 documents=writer.num_documents,
                 tokens=writer.num_tokens,
                 fraction=_estimate_progress(writer, read_progress, min_tokens),
