@@ -7,7 +7,7 @@ page.
 import hashlib
 import importlib.util
 import re
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from pathlib import Path
 from typing import final
 
@@ -16,8 +16,10 @@ from llama_c4.config.schema import SampleConfig
 from llama_c4.data.sources.documents import Document, ReadProgress
 from llama_c4.data.sources.text import TextSource
 
-_Splitter = Callable[[str, int], Iterator[str]]
-_SENTENCE_END = re.compile(r"(?<=[.!?;]) ")
+_Cut = tuple[Callable[[str], list[str]], str]
+"""Splits a text, and names the separator that joins its parts again."""
+_CUTS: tuple[_Cut, ...] = ((re.compile(r"(?<=[.!?;]) ").split, " "), (re.compile(" ").split, " "), (list, ""))
+"""Into sentences, words and characters."""
 
 
 @final
@@ -75,27 +77,15 @@ def pack_paragraphs(text: str, document_bytes: int) -> Iterator[str]:
     for paragraph in re.split(r"\n\s*\n", text):
         if words := paragraph.split():
             paragraphs.append(" ".join(words))
-    yield from _pack(paragraphs, "\n\n", document_bytes, _split_into_sentences)
+    yield from _pack(paragraphs, "\n\n", document_bytes, _CUTS)
 
 
-def _split_into_sentences(paragraph: str, limit: int) -> Iterator[str]:
-    yield from _pack(_SENTENCE_END.split(paragraph), " ", limit, _split_into_words)
-
-
-def _split_into_words(sentence: str, limit: int) -> Iterator[str]:
-    yield from _pack(sentence.split(" "), " ", limit, _split_into_characters)
-
-
-def _split_into_characters(word: str, limit: int) -> Iterator[str]:
-    if limit < 4:
+def _pack(parts: list[str], separator: str, limit: int, cuts: Sequence[_Cut]) -> Iterator[str]:
+    """Join parts up to `limit` bytes. The first of `cuts` splits any single part that exceeds the limit."""
+    if not cuts and limit < 4:
         raise DataError(
             f"data.document_bytes={limit}: expected at least 4, the longest UTF-8 character (typical: 2000)."
         )
-    yield from _pack(list(word), "", limit, lambda character, _: iter(character))
-
-
-def _pack(parts: list[str], separator: str, limit: int, split_long_part: _Splitter) -> Iterator[str]:
-    """Join parts up to `limit` bytes. `split_long_part` splits any single part that exceeds the limit."""
     pending: list[str] = []
     pending_bytes = 0
     for part in parts:
@@ -104,7 +94,8 @@ def _pack(parts: list[str], separator: str, limit: int, split_long_part: _Splitt
             yield separator.join(pending)
             pending, pending_bytes = [], 0
         if size > limit:
-            *full_parts, part = split_long_part(part, limit)
+            split, inner_separator = cuts[0]
+            *full_parts, part = _pack(split(part), inner_separator, limit, cuts[1:])
             yield from full_parts
             size = len(part.encode())
         if pending:
