@@ -69,7 +69,6 @@ class MarkovChain:
         successors: m, the number of tokens that can follow each token; at most V.
         seed: Determines the permutation, the offsets, their probabilities, and the sampled streams.
     Attributes:
-        successors: [V, m]. Token v is followed by `successors[v, j]` with probability `probabilities[j]`.
         probabilities: p, [m], drawn uniformly from the simplex.
         entropy_rate: H(p) in nats per token.
         entropy_std: Standard deviation of -ln p of one step, in nats.
@@ -96,10 +95,6 @@ class MarkovChain:
         self.entropy_rate = float(self.probabilities @ nats)
         variance = float(self.probabilities @ np.square(nats - self.entropy_rate))
         self.entropy_std: float = variance**0.5
-
-        token_positions = np.argsort(self._token_at)
-        next_positions = (token_positions[:, None] + self._steps) % vocab_size  # [V, m]
-        self.successors: NDArray[np.int64] = self._token_at[next_positions]
 
     def tokens(self, split: str, num_tokens: int) -> Iterator[Tokens]:
         """Yield the first tokens of a split in chunks. A shorter stream is a prefix of a longer stream.

@@ -10,6 +10,12 @@ from llama_c4.config.errors import DataError
 from llama_c4.data.sources.markov import CHUNK_TOKENS, MarkovChain
 
 
+def list_successors(chain: MarkovChain) -> np.ndarray:
+    """Return [V, m]: token v is followed by entry [v, j] with probability `chain.probabilities[j]`."""
+    positions = np.argsort(chain._token_at)
+    return chain._token_at[(positions[:, None] + chain._steps) % len(positions)]
+
+
 def sample(chain: MarkovChain, split: str = "train", num_tokens: int = 1 << 19) -> np.ndarray:
     return np.concatenate(list(chain.tokens(split, num_tokens)))
 
@@ -27,7 +33,7 @@ def test_a_token_is_followed_by_its_successors_with_their_probabilities() -> Non
     joint = transitions(sample(chain), 32)
     expected = np.zeros((32, 32))
     for token in range(32):
-        expected[token, chain.successors[token]] = chain.probabilities / 32
+        expected[token, list_successors(chain)[token]] = chain.probabilities / 32
     assert ((joint > 0) == (expected > 0)).all()
     assert np.abs(joint - expected).max() < 5 * np.sqrt(expected.max() / (1 << 19))
 
@@ -49,7 +55,7 @@ def test_entropy_rate_matches_the_sampled_entropy(vocab_size: int, successors: i
 def test_the_stationary_distribution_is_uniform_from_the_first_token_on() -> None:
     chain = MarkovChain(vocab_size=32, successors=3, seed=1)
     matrix = np.zeros((32, 32))
-    np.add.at(matrix, (np.arange(32)[:, None], chain.successors), np.broadcast_to(chain.probabilities, (32, 3)))
+    np.add.at(matrix, (np.arange(32)[:, None], list_successors(chain)), np.broadcast_to(chain.probabilities, (32, 3)))
     assert np.allclose(np.full(32, 1 / 32) @ matrix, 1 / 32, atol=1e-15)
     firsts = [int(next(MarkovChain(vocab_size=4, successors=2, seed=s).tokens("train", 1))[0]) for s in range(400)]
     assert np.abs(np.bincount(firsts, minlength=4) - 100).max() < 5 * np.sqrt(75)
@@ -72,13 +78,13 @@ def test_the_splits_are_different_streams_of_one_chain() -> None:
     chain = MarkovChain(vocab_size=64, successors=4, seed=0)
     train, validation = sample(chain, num_tokens=4000), sample(chain, "validation", num_tokens=4000)
     assert np.mean(train == validation) < 0.05
-    pairs = {(a, b) for a in range(64) for b in chain.successors[a].tolist()}
+    pairs = {(a, b) for a in range(64) for b in list_successors(chain)[a].tolist()}
     assert {(int(a), int(b)) for a, b in itertools.pairwise(validation)} <= pairs
 
 
 def test_different_seeds_give_different_chains() -> None:
     one, two = (MarkovChain(vocab_size=64, successors=4, seed=seed) for seed in (1, 2))
-    assert not np.array_equal(np.sort(one.successors), np.sort(two.successors))
+    assert not np.array_equal(np.sort(list_successors(one)), np.sort(list_successors(two)))
 
 
 def test_more_successors_than_tokens_are_rejected() -> None:
