@@ -213,7 +213,7 @@ def check_segments(folder: Path, model: ModelConfig) -> None:
     rows_per_chunk = max(1, _CHUNK_TOKENS // length)
     for first in range(0, len(tokens), rows_per_chunk):
         chunk = tokens[first : first + rows_per_chunk]
-        for row, expected_ends in enumerate(_find_row_segment_ends(chunk, spec), start=first):
+        for row, expected_ends in enumerate(find_segment_ends(chunk[:, :-1], spec), start=first):
             inner_ends = ends[row][ends[row] < length]  # without the last end and the padding, which are all T
             if not np.array_equal(inner_ends, expected_ends[:-1]):
                 raise DataError(
@@ -323,40 +323,30 @@ def _load_arrays(folder: Path) -> tuple[np.ndarray, np.ndarray]:
     return tokens, ends
 
 
-def find_segment_ends(
-    tokens: np.ndarray, *, document_end: int | None, cap: int | None, document_begin: int | None = None
-) -> list[np.ndarray]:
+def find_segment_ends(tokens: np.ndarray, spec: FixedSetSpec) -> list[np.ndarray]:
     """Find the exclusive, ascending ends of each row's attention segments. The last end is always T.
 
     With `document_end=0` and no cap, the row [7, 0, 8, 9, 0, 7] has the ends [2, 5, 6].
 
     Args:
         tokens: Inputs, [M, T].
-        document_end: A segment ends after this token id; None to disable.
-        cap: Maximum segment length; None for no limit.
-        document_begin: A segment starts at this token id; None to disable.
+        spec: Gives the tokens that end or begin a segment, and its maximum length.
     """
     # Give each token the position at which its segment starts: mark the starts, then carry them to the right.
     position = np.arange(tokens.shape[1])
     starts = np.zeros(tokens.shape, dtype=np.int64)
-    if document_end is not None:
-        starts[:, 1:] = np.where(tokens[:, :-1] == document_end, position[1:], 0)
-    if document_begin is not None:
-        starts = np.where(tokens == document_begin, position, 0)
-    if document_end is not None or document_begin is not None:
+    if spec.document_end is not None:
+        starts[:, 1:] = np.where(tokens[:, :-1] == spec.document_end, position[1:], 0)
+    if spec.document_begin is not None:
+        starts = np.where(tokens == spec.document_begin, position, 0)
+    if spec.document_end is not None or spec.document_begin is not None:
         starts = np.maximum.accumulate(starts, axis=1)
-    if cap is not None:
-        starts += (position - starts) // cap * cap
+    if spec.segment_cap is not None:
+        starts += (position - starts) // spec.segment_cap * spec.segment_cap
 
     is_last = np.ones(tokens.shape, dtype=bool)
     is_last[:, :-1] = starts[:, 1:] != starts[:, :-1]
     return [np.flatnonzero(row).astype(np.int32) + 1 for row in is_last]
-
-
-def _find_row_segment_ends(rows: np.ndarray, spec: FixedSetSpec) -> list[np.ndarray]:
-    return find_segment_ends(
-        rows[:, :-1], document_end=spec.document_end, cap=spec.segment_cap, document_begin=spec.document_begin
-    )
 
 
 def _write_tokens(path: Path, cache: TokenCache, spec: FixedSetSpec) -> tuple[list[np.ndarray], int]:
@@ -373,7 +363,7 @@ def _write_tokens(path: Path, cache: TokenCache, spec: FixedSetSpec) -> tuple[li
         for rows in _read_rows(cache, spec):
             file.write(rows.astype(dtype).tobytes())
             checksum += _compute_checksum([rows], first_row=len(ends))
-            ends += _find_row_segment_ends(rows, spec)
+            ends += find_segment_ends(rows[:, :-1], spec)
     return ends, checksum
 
 

@@ -57,7 +57,10 @@ def test_the_rows_are_the_first_sequences_of_the_cache(cache: TokenCache, tmp_pa
 @pytest.mark.parametrize(("document_end", "cap"), [(None, None), (3, None), (3, 1), (3, 4)])
 def test_segments_match_the_attention_mask(document_end: int | None, cap: int | None) -> None:
     tokens = small_tokens(400, seed=5).reshape(20, 20)
-    ends = find_segment_ends(tokens, document_end=document_end, cap=cap)
+    spec = FixedSetSpec(
+        num_rows=len(tokens), context_length=tokens.shape[1], document_end=document_end, segment_cap=cap
+    )
+    ends = find_segment_ends(tokens, spec)
     ids = torch.from_numpy(tokens.astype(np.int64))
     begins = find_segment_starts(find_document_starts(ids, -1 if document_end is None else document_end), cap=cap)
     for row, row_starts in zip(ends, begins.tolist(), strict=True):

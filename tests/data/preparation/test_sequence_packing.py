@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from llama_c4.data.fixed_set_files import find_segment_ends
+from llama_c4.data.fixed_set_files import FixedSetSpec, find_segment_ends
 from llama_c4.data.preparation.sequence_packing import pack, pack_stream
 
 BEGIN = 9
@@ -32,7 +32,10 @@ def test_documents_are_truncated_to_the_length_limit_and_row_space() -> None:
     rows, rest = pack(numbers(STREAM), **SHAPE)
     assert rows.tolist() == [numbers(row).tolist() for row in ROWS]
     assert numbers(STREAM)[rest:].tolist() == []
-    ends = find_segment_ends(rows[:, :-1], document_end=None, document_begin=BEGIN, cap=4)
+    spec = FixedSetSpec(
+        num_rows=len(rows), context_length=rows.shape[1] - 1, document_end=None, document_begin=BEGIN, segment_cap=4
+    )
+    ends = find_segment_ends(rows[:, :-1], spec)
     assert [row.tolist() for row in ends] == [[3, 7, 9, 10], [4, 8, 10], [4, 8, 10]]
 
 
