@@ -23,7 +23,7 @@ WebDriverWait = pytest.importorskip("selenium.webdriver.support.wait").WebDriver
 pytestmark = [pytest.mark.browser, pytest.mark.slow]
 
 LONG_NAME = "a-run-whose-name-is-as-long-as-a-sweep-makes-them-lr0.0056-b2_0.98-wd0.1-s42-<b>&-0123456789abcdef"
-SHOWN = [*(plot for plot in PLOTS if not plot.is_optional), *DYNAMICS_PLOTS]
+SHOWN = [*(plot for plot in PLOTS if plot.is_required), *DYNAMICS_PLOTS]
 PHONE, LAPTOP = 400, 1300
 LABEL = "_a $x^2$ <b>&amp; </script> %{x}"
 FLAGS = (

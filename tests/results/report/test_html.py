@@ -181,7 +181,7 @@ def test_report_writes_figures_and_replaces_an_older_report(tmp_path: Path) -> N
     assert "<title>alone</title>" in text
     assert len(re.findall("<figure", text)) == 6
     files = [str(f.relative_to(tmp_path / "out")) for f in sorted((tmp_path / "out").rglob("*"))]
-    names = sorted(p.name for p in PLOTS if not p.is_optional)  # no packed-worker figures
+    names = sorted(p.name for p in PLOTS if p.is_required)  # no packed-worker figures
     assert files == ["r.html", "r_figures", *(f"r_figures/{name}.png" for name in names)]
 
 

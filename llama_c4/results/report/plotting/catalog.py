@@ -70,6 +70,7 @@ LOSS_PLOT = Plot(
     _VALIDATION_CAPTION,
     _VALIDATION_LOSSES,
     lower_bound=_get_entropy_floor,
+    is_required=True,
 )
 TRAIN_LOSS_PLOT = Plot(
     "train_loss",
@@ -79,6 +80,7 @@ TRAIN_LOSS_PLOT = Plot(
     (_TRAIN_LOSS, Layer("training_sample", "loss", marker_size=5, marker_label=MARKER_LABELS["training_sample"])),
     log=True,
     lower_bound=_get_entropy_floor,
+    is_required=True,
 )
 PLOTS = (
     LOSS_PLOT,
@@ -90,7 +92,6 @@ PLOTS = (
         "validation loss of the EMA",
         f"The weights' moving average; other losses use it only with evaluation.weights=ema. {_VALIDATION_CAPTION}",
         tuple(replace(layer, field="ema_loss") for layer in _VALIDATION_LOSSES),
-        is_optional=True,
     ),
     Plot(
         "loss_communication",
@@ -102,7 +103,6 @@ PLOTS = (
         x="bytes",
         log=True,
         lower_bound=_get_entropy_floor,
-        is_optional=True,
     ),
     Plot(
         "lr",
@@ -111,6 +111,7 @@ PLOTS = (
         "Learning rate at the last update of each logging window.",
         (Layer("train", "lr", width=1.8, alpha=1.0),),
         y_limits=(0, None),
+        is_required=True,
     ),
     Plot(
         "grad_norm",
@@ -120,6 +121,7 @@ PLOTS = (
         (Layer("train", "grad_norm"),),
         log=True,
         reference_line=_get_clip_threshold,
+        is_required=True,
     ),
     Plot(
         "rate",
@@ -128,6 +130,7 @@ PLOTS = (
         "Excludes start-up, evaluation and checkpointing.",
         (Layer("train", "targets_per_second"),),
         y_limits=(0, None),
+        is_required=True,
     ),
     Plot(
         "worker_loss",
@@ -137,7 +140,6 @@ PLOTS = (
         (),
         log=True,
         build_layers=_build_worker_layers,
-        is_optional=True,
     ),
     Plot(
         "consensus_distance",
@@ -147,7 +149,6 @@ PLOTS = (
         "logging window (line) and of each evaluation interval (markers).",
         (Layer("train", "consensus_distance"), Layer("consensus", "consensus_distance", marker_size=4, alpha=1.0)),
         log=True,
-        is_optional=True,
     ),
     Plot(
         "mixing_gamma",
@@ -157,7 +158,6 @@ PLOTS = (
         (),
         y_limits=(0, None),
         build_layers=_build_gamma_layers,
-        is_optional=True,
     ),
 )
 
@@ -166,6 +166,6 @@ def select_plots(runs: Sequence[RunSummary]) -> list[Plot]:
     """Select all required figures, and the optional figures for which some run has data."""
     plots = []
     for plot in (*PLOTS, *DYNAMICS_PLOTS):
-        if not plot.is_optional or any(plot.extract_curves(run) for run in runs):
+        if plot.is_required or any(plot.extract_curves(run) for run in runs):
             plots.append(plot)
     return plots

@@ -82,7 +82,6 @@ DYNAMICS_PLOTS = (
         ),
         log=True,
         reference_line=lambda run: (1.0, "edge of stability"),
-        is_optional=True,
     ),
     Plot(
         "noise_scale",
@@ -98,7 +97,6 @@ DYNAMICS_PLOTS = (
         ),
         log=True,
         reference_line=_get_batch_size,
-        is_optional=True,
     ),
     Plot(
         "cosines",
@@ -109,7 +107,6 @@ DYNAMICS_PLOTS = (
             Layer(DYNAMICS, "cos/grad_prevgrad", label="gradient"),
             Layer(DYNAMICS, "cos/update_prevupdate", label="update"),
         ),
-        is_optional=True,
     ),
     Plot(
         "line_probe",
@@ -119,7 +116,6 @@ DYNAMICS_PLOTS = (
         (),
         x="fraction of the update",
         build_curves=_build_line_probe_curves,
-        is_optional=True,
     ),
     Plot(
         "eigenvalues",
@@ -130,7 +126,6 @@ DYNAMICS_PLOTS = (
             Layer(DYNAMICS, "extremes/top_1", marker_size=7, label="largest"),
             Layer(DYNAMICS, "extremes/bottom_1", marker_size=7, label="smallest"),
         ),
-        is_optional=True,
     ),
     Plot(
         "published_sharpness",
@@ -143,7 +138,6 @@ DYNAMICS_PLOTS = (
             Layer(DYNAMICS, "sharp/other_lambda_max", marker_size=7, label="other parameters"),
         ),
         log=True,
-        is_optional=True,
     ),
     Plot(
         "density",
@@ -154,7 +148,6 @@ DYNAMICS_PLOTS = (
         log=True,
         x="eigenvalue",
         build_curves=_build_density_curves,
-        is_optional=True,
     ),
     Plot(
         "singular_values",
@@ -164,7 +157,6 @@ DYNAMICS_PLOTS = (
         (),
         log=True,
         build_layers=_make_matrix_layers("spec/sv/weight/largest/"),
-        is_optional=True,
     ),
     Plot(
         "update_rank",
@@ -174,7 +166,6 @@ DYNAMICS_PLOTS = (
         (),
         y_limits=(0, None),
         build_layers=_make_matrix_layers("spec/sv/update/effective_rank/"),
-        is_optional=True,
     ),
     Plot(
         "update_energy_rank",
@@ -185,7 +176,6 @@ DYNAMICS_PLOTS = (
         (),
         y_limits=(0, None),
         build_layers=_make_matrix_layers("spec/sv/update/energy_rank/"),
-        is_optional=True,
     ),
     Plot(
         "alignment",
@@ -197,6 +187,5 @@ DYNAMICS_PLOTS = (
             Layer("alignment_seen", "random/curvature", marker_size=7, label="random directions"),
             Layer("alignment_seen", "consensus/curvature", marker_size=7, label="consensus errors"),
         ),
-        is_optional=True,
     ),
 )

@@ -85,7 +85,7 @@ class Plot:
         lower_bound: Returns the height and label of the lowest achievable loss on the run's corpus, or None. The line
             is drawn only if all runs use the same corpus and the bound is close to the curves.
         build_layers: Returns additional layers that depend on the run.
-        is_optional: Whether to omit the figure if no run has data for it.
+        is_required: Whether a report has the figure even if no run has data for it.
         build_curves: Returns curves with their own x axis, which `x` then labels, oldest first. A figure of several
             runs shows only the latest curve of each run.
     """
@@ -108,7 +108,7 @@ class Plot:
     reference_line: Callable[[RunSummary], tuple[float, str] | None] = lambda run: None
     lower_bound: Callable[[RunSummary], tuple[float, str] | None] = lambda run: None
     build_layers: Callable[[RunSummary], tuple[Layer, ...]] = lambda run: ()
-    is_optional: bool = False
+    is_required: bool = False
     build_curves: Callable[[RunSummary], list[tuple[Layer, Curve]]] | None = None
 
     @property

@@ -139,7 +139,7 @@ def test_nanogpt_dynamics_reach_the_figures() -> None:
     (folder / "posthoc_curvature").mkdir()
     (folder / "posthoc_curvature/step_000002.json").write_text('{"step": 2, "sharp/lambda_max": 70.0}')
     run = load_dynamics(read_run(folder))
-    plots = [plot for plot in select_plots([run]) if plot.is_optional]
+    plots = [plot for plot in select_plots([run]) if not plot.is_required]
     assert {plot.name: [(c.x.tolist(), c.y.tolist()) for _, c in plot.extract_curves(run)] for plot in plots} == {
         "noise_scale": [([80], [5])],
         "line_probe": [([-0.5, 0, 1], [1, 0, -0.5])],
