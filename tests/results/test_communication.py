@@ -7,7 +7,6 @@ import pytest
 from llama_c4.results.communication import count_arm_bytes
 from llama_c4.results.report.plotting.chart_builder import build_chart
 from llama_c4.results.report.plotting.encoding import format_level
-from llama_c4.results.report.plotting.flops import count_flops
 from llama_c4.results.report.plotting.selection import build_plot
 from llama_c4.results.runs.run_summary import Metrics, RunSummary, read_run
 from tests.fake_runs import ENVIRONMENT, UPDATES, write_run
@@ -60,7 +59,7 @@ def test_extra_gradient_passes_count_in_bytes_and_flops(sync: RunSummary) -> Non
     sam = replace(sync, metrics=Metrics.from_records(records))
     counted = count_arm_bytes({"sam": [sam], "gossip": [decentralize(sync, 2, 1)]})
     assert counted.bytes_sent["sam"] == 2 * MODEL_BYTES * UPDATES
-    assert count_flops(sam).per_token == 2 * count_flops(sync).per_token
+    assert sam.passes_per_update == 2 * sync.passes_per_update
 
 
 def test_runs_without_mixing_have_no_bytes(sync: RunSummary) -> None:

@@ -1,6 +1,6 @@
 """State what a figure leaves out: runs without data for its axes, and differences that its legend does not name."""
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from llama_c4.config.formatting import format_count
 from llama_c4.config.identity import OVERRIDES_KEY
@@ -8,7 +8,6 @@ from llama_c4.model.family import is_other_flop_count
 from llama_c4.results.caveats import compute_flop_growth
 from llama_c4.results.descriptions import format_list, name_hardware
 from llama_c4.results.report.plotting.encoding import SCALE_COLUMN, Row, find_varying_keys
-from llama_c4.results.report.plotting.flops import count_flops
 from llama_c4.results.runs.final_losses import group_by_recipe
 from llama_c4.results.runs.run_summary import RunSummary
 from llama_c4.results.runs.setting_values import determines
@@ -36,7 +35,7 @@ def name_omitted(runs: Sequence[RunSummary], shown: Sequence[RunSummary]) -> str
 
 def explain_missing_curve(run: RunSummary, x: str) -> str:
     """Give the reason why a run has no curve against `x`."""
-    if x == "flops" and count_flops(run) is None:
+    if x == "flops" and run.flops_per_token is None:
         return "the model has no FLOP count"
     logged = run.metrics.latest.get("train", {})
     if logged and x == "bytes" and not logged.get("bytes_sent"):
@@ -46,25 +45,17 @@ def explain_missing_curve(run: RunSummary, x: str) -> str:
     return "no values logged"
 
 
-def describe_flops(runs_by_name: Iterable[tuple[str, RunSummary]]) -> list[str]:
+def describe_flops(run_by_line: Mapping[str, RunSummary]) -> list[str]:
     """State what the FLOPs include, and for which lines they are an estimate."""
-    estimated: dict[str, None] = {}
-    with_closure: dict[str, None] = {}
-    runs_by_line: dict[str, list[RunSummary]] = {}
-    for name, run in runs_by_name:
-        runs_by_line.setdefault(name, []).append(run)
-        count = count_flops(run)
-        if count is not None and not count.is_exact:
-            estimated[name] = None
-        if run.passes_per_update > 1:
-            with_closure[name] = None
+    estimated = [name for name, run in run_by_line.items() if not run.has_exact_flops]
+    with_closure = [name for name, run in run_by_line.items() if run.passes_per_update > 1]
     notes = ["FLOPs count the forward and backward passes, without the optimizer."]
     if with_closure:
-        notes.append(f"They include the extra gradient passes of {format_list(list(with_closure))}.")
+        notes.append(f"They include the extra gradient passes of {format_list(with_closure)}.")
     if estimated:
-        notes.append(f"They are only an estimate for {format_list(list(estimated))}.")
-    for name, runs in runs_by_line.items():
-        growth = compute_flop_growth(runs)
+        notes.append(f"They are only an estimate for {format_list(estimated)}.")
+    for name, run in run_by_line.items():
+        growth = compute_flop_growth([run])
         if is_other_flop_count(growth, 1):
             notes.append(f"After training, {name} needed {growth:.3g} times the FLOPs per token that the axis assumes.")
     return notes

@@ -21,7 +21,6 @@ from llama_c4.results.report.plotting.curves import (
     convert_to_bytes,
     group_by_line,
 )
-from llama_c4.results.report.plotting.flops import count_flops
 from llama_c4.results.report.plotting.notes import (
     describe_flops,
     describe_hardware,
@@ -149,7 +148,7 @@ def _describe_missing_curves(chart: Chart, drawn: Sequence[Series]) -> list[str]
 
 def _describe_x_axis(x: str, drawn: Sequence[Series]) -> list[str]:
     if x == "flops" and drawn:
-        return describe_flops({_name_line(series): series.runs[0] for series in drawn}.items())
+        return describe_flops({_name_line(series): series.runs[0] for series in drawn})
     if x == "time":
         return describe_hardware(list_runs(drawn))
     return []
@@ -184,10 +183,10 @@ def _average_seeds(plot: Plot, line: Series) -> Iterator[tuple[Series, Points]]:
         if end is not None and is_finite:
             aligned.append((plot.layers[0], np.array([end], dtype=float), np.array([[np.nan]])))
 
-    flops = count_flops(first_run) if plot.x == "flops" else None
     for layer, x, y in aligned:
         if plot.x == "flops":
-            x = x * (math.nan if flops is None else float(flops.per_token))
+            flops = first_run.flops_per_token
+            x = x * (math.nan if flops is None else float(round(flops * first_run.passes_per_update)))
         elif plot.x == "time":
             x = np.mean([convert_to_seconds(run, x) for run in line.runs], axis=0)
         elif plot.x == "bytes":  # a rule's traffic may depend on the seed
