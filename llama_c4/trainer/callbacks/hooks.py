@@ -1,20 +1,80 @@
-"""Follow the torch hooks of callbacks. A resume has only those of `on_train_start`."""
+"""Find, wrap and follow the torch hooks of callbacks. A resume has only those of `on_train_start`."""
 
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
+from torch.nn.modules import module as torch_module
 from torch.utils.hooks import RemovableHandle
 
 from llama_c4.optim.optimizer import list_members
 from llama_c4.runtime.torch_internals import SkipIfMissing
-from llama_c4.trainer.callbacks.observer_hooks import WatchedHook
+from llama_c4.trainer.callbacks.fingerprints import fingerprint, iter_leaves
 from llama_c4.trainer.callbacks.rates import POST_HOOK_EVENT, STEP_EVENT
 
 HookCall = Callable[[Callable[..., Any], Sequence[Any]], Any]
 """Given a hook and its arguments, calls it."""
+
+
+@dataclass(frozen=True)
+class WatchedHook:
+    """Replaces a hook in torch's table, and passes it with its arguments to `call`."""
+
+    function: Callable[..., Any]  # not `hook`, which would replace the attribute of torch's own wrapper
+    call: HookCall
+
+    def __call__(self, *args: Any) -> Any:
+        return self.call(self.function, args)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return partial, (self.function,)  # a pickled or copied model must not take the run along
+
+
+@contextmanager
+def record_hooks() -> Iterator[list[RemovableHandle]]:
+    """Provide the handles of all hooks that the block registers.
+
+    Only the handle's constructor sees every kind: no table lists the hooks on activations or autograd nodes.
+    """
+    handles: list[RemovableHandle] = []
+    initialize = RemovableHandle.__init__
+
+    def record(handle: RemovableHandle, *args: Any, **kwargs: Any) -> None:
+        initialize(handle, *args, **kwargs)
+        handles.append(handle)
+
+    RemovableHandle.__init__ = record  # type: ignore[method-assign, assignment]
+    try:
+        yield handles
+    finally:
+        RemovableHandle.__init__ = initialize  # type: ignore[method-assign]
+
+
+def replaces_value(result: Any, args: Sequence[Any], hook_id: int) -> bool:
+    """Check whether a hook has returned anything other than None or the value that its result replaces."""
+    owner = args[0]
+    is_ignored = isinstance(owner, torch.optim.Optimizer) and not isinstance(result, tuple)  # as from a step post-hook
+    if result is None or is_ignored:
+        return False
+
+    replaced = args[-1:]
+    if _is_backward_hook(owner, hook_id):  # (module, grad_input, grad_output)
+        replaced = args[1:2]
+    elif type(args[-1]) is dict and isinstance(result, tuple):  # a pre-hook that gets (owner, args, kwargs)
+        replaced = args[1:]
+    return fingerprint(iter_leaves(result)) != fingerprint(iter_leaves(replaced))
+
+
+def _is_backward_hook(owner: Any, hook_id: int) -> bool:
+    with SkipIfMissing():
+        if isinstance(owner, torch.nn.Module):
+            return hook_id in owner._backward_hooks or hook_id in torch_module._global_backward_hooks
+    return False
 
 
 class CallbackHooks:
@@ -97,8 +157,7 @@ def list_forward_tables(model: torch.nn.Module) -> list[dict[int, Any]]:
     """List the tables of the hooks that are called in the model's forward pass."""
     tables = []
     with SkipIfMissing():
-        global_hooks = torch.nn.modules.module
-        tables += [global_hooks._global_forward_pre_hooks, global_hooks._global_forward_hooks]
+        tables += [torch_module._global_forward_pre_hooks, torch_module._global_forward_hooks]
         for module in model.modules():
             tables += [module._forward_pre_hooks, module._forward_hooks]
     return tables

@@ -10,10 +10,9 @@ from torch import Tensor, nn
 
 from llama_c4.config.errors import TrainingError
 from llama_c4.data.batch import Batch
-from llama_c4.trainer.callbacks.hooks import CallbackHooks, HookCall
+from llama_c4.trainer.callbacks.hooks import CallbackHooks, HookCall, record_hooks, replaces_value
 from llama_c4.trainer.callbacks.interface import TrainingContext
 from llama_c4.trainer.callbacks.observer_check import Changes, ObserverCheck, differs
-from llama_c4.trainer.callbacks.observer_hooks import record_hooks, replaces_value
 from llama_c4.trainer.callbacks.rates import STEP_EVENT
 from llama_c4.training_plan import Update
 

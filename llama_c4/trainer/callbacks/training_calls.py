@@ -8,9 +8,14 @@ import torch
 from torch import Tensor, nn
 
 from llama_c4.optim.optimizer import list_members
-from llama_c4.trainer.callbacks.hooks import CallbackHooks, HookCall, find_step_event, list_forward_tables
+from llama_c4.trainer.callbacks.hooks import (
+    CallbackHooks,
+    HookCall,
+    find_step_event,
+    list_forward_tables,
+    replaces_value,
+)
 from llama_c4.trainer.callbacks.observer_check import ObserverCheck
-from llama_c4.trainer.callbacks.observer_hooks import replaces_value
 from llama_c4.trainer.callbacks.rates import POST_HOOK_EVENT, CallbackRates
 from llama_c4.trainer.callbacks.run_edits import RunEdits
 
