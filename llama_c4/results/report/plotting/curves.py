@@ -182,11 +182,6 @@ def convert_to_bytes(run: RunSummary, tokens: Points) -> Points:
     return np.interp(tokens, positions, [totals[position] for position in positions])
 
 
-def trim_start(curve: Curve, start: float) -> Curve:
-    """Drop the points before `start` tokens."""
-    return Curve(curve.x[curve.x >= start], curve.y[curve.x >= start])
-
-
 # --- lines ------------------------------------------------------------------------------------------------------------
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from llama_c4.results.report.plotting.curves import Curve, extract_communication_curve, extract_curve, trim_start
+from llama_c4.results.report.plotting.curves import Curve, extract_communication_curve, extract_curve
 from llama_c4.results.runs.run_summary import RunSummary
 
 POINTS_PER_INCH = 72
@@ -137,4 +137,5 @@ class Plot:
             return extract_communication_curve(run, layer.kind, layer.field)
         x = "update" if self.x == "step" else "targets"
         curve = extract_curve(run, layer.kind, layer.field, x=x, from_parent=not layer.marker_size)
-        return trim_start(curve, self.start_fraction * (run.total_targets or 0))
+        is_shown = curve.x >= self.start_fraction * (run.total_targets or 0)
+        return Curve(curve.x[is_shown], curve.y[is_shown])

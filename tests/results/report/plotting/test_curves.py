@@ -1,9 +1,11 @@
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from llama_c4.results.report.plotting.curves import Curve, extract_curve, trim_start
+from llama_c4.results.report.plotting.catalog import TRAIN_LOSS_PLOT
+from llama_c4.results.report.plotting.curves import Curve, extract_curve
 from llama_c4.results.runs.run_summary import read_run
 from tests.fake_runs import BATCH_TOKENS, inf_at_60, nan_at_5_to_9, write_run
 
@@ -54,5 +56,7 @@ def test_short_curve_is_not_downsampled() -> None:
     assert measured.downsample(1000) is measured
 
 
-def test_trimming_keeps_the_start_point() -> None:
-    assert trim_start(make_curve(9, 8, 7, 6), 3).y.tolist() == [7, 6]
+def test_trimming_keeps_the_start_point(tmp_path: Path) -> None:
+    run = read_run(write_run(tmp_path, "run"))
+    (_, curve), *_ = replace(TRAIN_LOSS_PLOT, start_fraction=0.5).extract_curves(run)
+    assert 2 * curve.x[0] == curve.x[-1] == run.total_targets
