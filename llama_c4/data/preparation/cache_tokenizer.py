@@ -102,26 +102,22 @@ def compare_tokenizer(manifest: Mapping[str, Any], data: TextConfig, *, fetch: b
     cached = manifest["tokenizer"]
     if cached is None:
         return ["tokenizer: none in the cache, which has a synthetic source"]
-    differences = compare_settings({"tokenizer": cached}, {"tokenizer": {"eos_token": data.eos_token}})
 
+    requested: dict[str, str | None] = {"eos_token": data.eos_token}
     origin, revision = _resolve_origin(data)
+    is_cached_version = origin == cached["origin"] and revision in (None, cached["revision"])
     if origin == "train":
-        return differences + compare_settings({"tokenizer": cached}, {"tokenizer": {"origin": "train"}})
-    if origin == "file":
-        fingerprint = None
+        requested["origin"] = origin
+    elif origin == "file":
         with suppress(PermissionError):  # another user's cache has a copy of that user's private file
-            fingerprint = compute_file_fingerprint(data.tokenizer, expected=cached["fingerprint"])
-    elif origin == cached["origin"] and revision in (None, cached["revision"]):
-        fingerprint = cached["fingerprint"]
-    elif fetch:
+            if fingerprint := compute_file_fingerprint(data.tokenizer, expected=cached["fingerprint"]):
+                requested["fingerprint"] = fingerprint
+    elif not is_cached_version and fetch:
         content, _ = download_tokenizer(origin, revision)
-        fingerprint = hashlib.sha256(content).hexdigest()
-    else:
-        requested = {"origin": origin, "revision": revision}
-        return differences + compare_settings({"tokenizer": cached}, {"tokenizer": requested})
-    if fingerprint is None:
-        return differences
-    return differences + compare_settings({"tokenizer": cached}, {"tokenizer": {"fingerprint": fingerprint}})
+        requested["fingerprint"] = hashlib.sha256(content).hexdigest()
+    elif not is_cached_version:
+        requested |= {"origin": origin, "revision": revision}
+    return compare_settings({"tokenizer": cached}, {"tokenizer": requested})
 
 
 def check_tokenizer_file(cache: TokenCache, data: TextConfig) -> None:
