@@ -1,7 +1,5 @@
 """Loader v1 on real files. Ranges have at least 1 MiB: there are 8 ranges of 4 long sequences of 131,072 targets."""
 
-from dataclasses import replace
-
 import numpy as np
 import pytest
 import torch
@@ -27,7 +25,7 @@ def cache(tmp_path_factory: pytest.TempPathFactory) -> TokenCache:
 def open_stream(
     cache: TokenCache, *, total_sequences: int = SEQUENCES, prefetch: bool = False, seed: int | None = 3, mib: int = 1
 ) -> ShuffledStream:
-    data = replace(markov(cache.path), loader="v1", shuffle_group_size=None, buffer_size_mib=mib, prefetch=prefetch)
+    data = markov(cache, loader="v1", shuffle_group_size=None, buffer_size_mib=mib, prefetch=prefetch)
     stream = build_stream(
         data, cache, context_length=CONTEXT_LENGTH, seed=seed, total_sequences=total_sequences, device=CPU
     )
