@@ -12,13 +12,11 @@ import socket
 import subprocess
 import sys
 import time
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from llama_c4.config.errors import ConfigError, UserError
-from llama_c4.config.stored import load_config
+from llama_c4.config.errors import ConfigError
 from llama_c4.launch.allocation import (
     build_gpu_environment,
     build_job_environment,
@@ -32,25 +30,18 @@ from llama_c4.launch.file_queue import (
     FileQueueCluster,
     enqueue,
     is_pending,
-    list_planned_configs,
     read_statuses,
     record_as_withdrawn,
     set_final_state,
 )
 from llama_c4.launch.job_arrays import JobArray, JobStatus, StatusObserver, find_blocker, is_ready
 from llama_c4.launch.job_order import JobRef, find_last_array, read_predecessors
+from llama_c4.launch.job_priority import JobPriorities
 from llama_c4.launch.manifest import find_latest_submission, list_submitted_arrays, read_manifest
 from llama_c4.launch.monitor import StatusLogger
-from llama_c4.launch.paths import (
-    JOB_MANIFEST_FILE,
-    JobPaths,
-    jobs_folder,
-    locate_submitit_folder,
-    make_submitit_folder,
-    read_record,
-)
+from llama_c4.launch.paths import JobPaths, jobs_folder, locate_submitit_folder, make_submitit_folder, read_record
+from llama_c4.launch.queue_watch import POLL_SECONDS, QueueWatch
 from llama_c4.launch.submitted_code import list_python_arguments
-from llama_c4.launch.tasks import measure_size
 from llama_c4.log import get_logger
 from llama_c4.runtime.folder_lock import LOCK_FILE, STOP_SECONDS, FolderLock, is_held_by, is_locked, try_lock
 from llama_c4.runtime.hardware.cgroup import count_usable_cores
@@ -60,10 +51,6 @@ from llama_c4.runtime.outcome import JobOutcome
 from llama_c4.runtime.stop_signals import exit_on_stop_signal
 
 logger = get_logger(__name__)
-
-POLL_SECONDS = 0.2
-MAX_SLEEP_SECONDS = 10.0
-"""The longest delay of a change that the modification times miss, because they are coarse or cached."""
 
 
 class LocalCluster(FileQueueCluster):
@@ -359,105 +346,6 @@ class _Queue:
         job_cores = (array.resources.cpus or 0) * array.resources.num_tasks  # the ranks divide them
         limit_threads(job_cores or max(1, count_usable_cores() // self._num_devices), environment)
         return environment
-
-
-class JobPriorities:
-    """Sorts the jobs that are ready, so that all of them end early. It reads each run's config only once.
-
-    The job with the longest chain of jobs waiting for it is first, such as a round of a study's search. Among equals,
-    the largest run is first, so that it does not train on one GPU at the end while the others are idle. These are the
-    critical-path and longest-processing-time rules of list scheduling. A chain is counted in jobs, because the runs of
-    later arrays are not chosen yet.
-    """
-
-    def __init__(self, folder: Path, arrays: Sequence[JobArray]) -> None:
-        self._folder = folder
-        self._array_chains = _measure_array_chains(arrays)
-        self._costs: dict[Path, int] = {}
-
-    def sort(self, jobs: Sequence[JobStatus]) -> list[JobStatus]:
-        """Return the jobs in the order in which they should start. Equal jobs keep their order."""
-        array_names = {job.array_name for job in jobs}
-        config_files = {name: list_planned_configs(self._folder, name) for name in array_names}
-        job_chains = {name: _measure_job_chains(self._folder, name) for name in array_names}
-
-        def compute_priority(job: JobStatus) -> tuple[int, int]:
-            chain = self._array_chains[job.array_name] + job_chains[job.array_name][job.index]
-            files = config_files[job.array_name]
-            cost = self._read_cost(files[job.index]) if job.index < len(files) else 0
-            return chain, cost
-
-        return sorted(jobs, key=compute_priority, reverse=True)
-
-    def _read_cost(self, config_file: Path) -> int:
-        """Return a run's tokens times its parameters, which is proportional to its FLOPs."""
-        if config_file not in self._costs:
-            try:
-                tokens, parameters = measure_size(load_config(config_file))
-            except UserError:  # the job reports its invalid config
-                return 0
-            self._costs[config_file] = tokens * parameters
-        return self._costs[config_file]
-
-
-def _measure_array_chains(arrays: Sequence[JobArray]) -> Counter[str]:
-    """Map each array to the length of the longest chain of arrays that wait for it."""
-    lengths = Counter[str]()
-    for array in reversed(arrays):  # each array comes after its dependencies
-        for name in array.after:
-            lengths[name] = max(lengths[name], lengths[array.name] + 1)
-    return lengths
-
-
-def _measure_job_chains(folder: Path, array_name: str) -> Counter[int]:
-    """Map each job to the length of the longest chain of its array's jobs that wait for it; see job_order.py."""
-    own_folder = folder.resolve()
-    predecessors = read_predecessors(folder, array_name)
-    lengths = Counter[int]()
-    for index in predecessors:
-        job = JobRef(own_folder, index)
-        for length in range(1, len(predecessors) + 1):  # bounded, in case a corrupt plan has a cycle
-            predecessor = predecessors.get(job.index)
-            if predecessor is None or predecessor.folder != own_folder:
-                break
-            job = predecessor
-            lengths[job.index] = max(lengths[job.index], length)
-    return lengths
-
-
-class QueueWatch:
-    """Notices the writes after its creation. Create it before reading the statuses, so that none is missed.
-
-    Every submission appends to the manifest, and every record is replaced by a rename, which updates the modification
-    time of its folder. Only a process that exits changes a job's status without a write, and that releases a lock.
-    """
-
-    def __init__(self, arrays: Iterable[tuple[Path, str]]) -> None:
-        """Watch some job arrays, each given by its job folder and its name."""
-        paths = set()
-        for folder, array_name in arrays:
-            paths.add(folder / JOB_MANIFEST_FILE)
-            paths.add(JobPaths(folder, array_name, 0).record.parent)
-        self._stamps = {path: _read_stamp(path) for path in paths}
-
-    def sleep(self, held_locks: Sequence[Path], has_exited_child: Callable[[], bool]) -> None:
-        """Return once a watched file has changed, one of the locks is released or a child process has exited."""
-        deadline = time.monotonic() + MAX_SLEEP_SECONDS
-        while time.monotonic() < deadline:
-            time.sleep(POLL_SECONDS)
-            if has_exited_child() or not all(map(is_locked, held_locks)):
-                return
-            if any(_read_stamp(path) != stamp for path, stamp in self._stamps.items()):
-                return
-
-
-def _read_stamp(path: Path) -> tuple[int, int] | None:
-    """Return a file's modification time and size, or None if it does not exist."""
-    try:
-        stat = path.stat()
-    except OSError:
-        return None
-    return stat.st_mtime_ns, stat.st_size
 
 
 def _select_running(job_statuses: Sequence[JobStatus]) -> list[JobStatus]:

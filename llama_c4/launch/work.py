@@ -77,7 +77,7 @@ def run_work(work: Mapping[str, Sequence[WorkUnit]], *, num_jobs: int, launcher:
     Args:
         work: Array name → its units. An array starts when the previous array has ended, successfully or not.
         num_jobs: Maximum number of jobs in the first array. Each later array is a single job.
-        Returns:
+    Returns:
         0, 1 if a unit failed, or 75 if a job was stopped.
     Raises:
         ConfigError: The launcher's checks found that the jobs would be rejected.

@@ -6,13 +6,10 @@ from dataclasses import replace
 from itertools import product
 from pathlib import Path
 
-from llama_c4.config.errors import DataError
 from llama_c4.config.formatting import format_count
-from llama_c4.data.cache import TokenCache, identify_validation
 from llama_c4.launch.campaign.driver import has_other_tokens
 from llama_c4.launch.job_arrays import JobArray
 from llama_c4.launch.sweeps.cost_forecast import Forecast, format_forecast
-from llama_c4.launch.validation_check import list_token_mismatches
 from llama_c4.launch.workload import Workload
 from llama_c4.results.runs.run_summary import read_run
 from llama_c4.run.checks.optimizer_findings import examine_run
@@ -31,13 +28,14 @@ from llama_c4.tuning.ladder_settings import (
     list_ladder_settings,
 )
 from llama_c4.tuning.ledger import Ledger, derive_plan, read_ledger, recover_runs
-from llama_c4.tuning.planner import ROLES, Remaining, RunKey, Tuning, list_remaining
+from llama_c4.tuning.planner import ROLES, Remaining, Tuning, list_remaining
 from llama_c4.tuning.progress import PURPOSES
 from llama_c4.tuning.request import DEFAULT_ARM
 from llama_c4.tuning.rounds import REPORT_CALL, TRAIN_CALL, read_stage_resources
 from llama_c4.tuning.size_names import name_stage
 from llama_c4.tuning.storage import ComposedStudy, format_corrections
 from llama_c4.tuning.templates import LONG_CHANGE, name_group
+from llama_c4.tuning.validation_check import list_changed_validation_errors, list_validation_errors
 
 _UNEQUAL_SEARCHES = "note: the arms search different numbers of settings, which favors those with more."
 
@@ -261,58 +259,6 @@ class Preview:
         if self._superseded:
             lines.append(f"supersedes: {format_count(len(self._superseded), 'run')}, whose folders are kept")
         return lines
-
-
-def list_validation_errors(study: ComposedStudy, remaining: Sequence[Remaining]) -> list[str]:
-    """Compare each arm's cache with the baseline's, unless both have finished their runs of that stage."""
-    baseline = study.tuning.baseline
-    unfinished = {(work.stage, work.arm) for work in remaining}
-    needed_dirs = {study.templates[pair].start.data.cache_dir for pair in unfinished}
-    errors = []
-    for (stage, arm), template in study.templates.items():
-        if not unfinished & {(stage, arm), (stage, baseline)}:
-            continue
-        baseline_dir = study.templates[stage, baseline].start.data.cache_dir
-        arm_dir = template.start.data.cache_dir
-        if arm_dir == baseline_dir:
-            continue
-
-        for cache_dir in (baseline_dir, arm_dir):
-            try:
-                TokenCache.open(cache_dir)
-            except DataError:
-                if cache_dir not in needed_dirs:  # the checks of the runs report the others, with their commands
-                    errors.append(
-                        f"data.cache_dir={cache_dir}: expected the token cache of the finished runs, to check that "
-                        f"{arm} and {baseline} have the same validation tokens. Restore it, or prepare it again."
-                    )
-        errors += list_token_mismatches({baseline_dir: baseline, arm_dir: arm})
-    return list(dict.fromkeys(errors))
-
-
-def list_changed_validation_errors(study: ComposedStudy, ledger: Ledger, reused: Sequence[RunKey]) -> list[str]:
-    """List the caches that no longer have the validation tokens that some finished runs have recorded."""
-    keys_by_cache: dict[str, list[RunKey]] = {}
-    for key in reused:
-        keys_by_cache.setdefault(study.templates[key.stage, key.arm].start.data.cache_dir, []).append(key)
-    errors = []
-    for cache_dir, keys in keys_by_cache.items():
-        try:
-            identity = identify_validation(TokenCache.open(cache_dir))
-        except DataError:  # the checks of the runs report it
-            continue
-        for key in keys:
-            run_dir = ledger.find_folder(ledger.names[key])
-            if run_dir is None:
-                continue
-            run = read_run(run_dir)
-            if run.final_loss is not None and run.environment.get("validation_identity") not in (None, identity):
-                errors.append(
-                    f"data.cache_dir={cache_dir}: expected the validation tokens that {run_dir} was scored on, so "
-                    f"that new losses are comparable. Restore that cache, or {NEW_FOLDER_HINT}."
-                )
-                break
-    return errors
 
 
 def _describe_arms(study: ComposedStudy, arms: set[str]) -> list[str]:

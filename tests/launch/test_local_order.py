@@ -11,7 +11,7 @@ import pytest
 
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.stored import to_yaml
-from llama_c4.launch import local
+from llama_c4.launch import local, queue_watch
 from llama_c4.launch.job import begin
 from llama_c4.launch.job_arrays import JobArray, JobStatus
 from llama_c4.launch.job_order import JobRef
@@ -100,7 +100,7 @@ def test_the_driver_reads_the_records_only_after_a_change(tmp_path: Path, monkey
 
     original = local.read_statuses
     monkeypatch.setattr(local, "read_statuses", read_statuses)
-    monkeypatch.setattr(local, "time", SimpleNamespace(sleep=sleep, monotonic=lambda: 0.0))
+    monkeypatch.setattr(queue_watch, "time", SimpleNamespace(sleep=sleep, monotonic=lambda: 0.0))
     cluster.wait(tmp_path, arrays)
     assert polls_with_a_read == [0, 10, 20]
     assert states(cluster, tmp_path, arrays) == {"a": ["succeeded", "skipped"], "b": ["skipped"]}

@@ -6,7 +6,6 @@ A loss significantly below the entropy rate of the data source is reported as a 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 import numpy as np
 import torch
@@ -332,7 +331,15 @@ class Validator:
         return self._loaded[split.name]
 
     def _evaluate(
-        self, model: nn.Module, split: TokenSplit, indices: range | np.ndarray, context_length: int, **options: Any
+        self,
+        model: nn.Module,
+        split: TokenSplit,
+        indices: range | np.ndarray,
+        context_length: int,
+        *,
+        update: int | None,
+        loaded: InMemorySequences | None = None,
+        recovery: ValidationRecovery | None = None,
     ) -> ValidationResult:
         return evaluate_sequences(
             model,
@@ -344,7 +351,9 @@ class Validator:
             loss_fn=self._get_loss_fn(model, context_length),
             entropy_floor=self._cache.entropy_floor if split is self._cache.validation else None,
             stop_requested=self._stop_requested,
-            **options,
+            update=update,
+            loaded=loaded,
+            recovery=recovery,
         )
 
     def _get_loss_fn(self, model: nn.Module, context_length: int) -> LossFunction:

@@ -1,7 +1,6 @@
 """Write the export of a study: its own files, its runs' records, its repetition and its README.md."""
 
 import re
-import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -17,30 +16,16 @@ from llama_c4.launch.settings.launcher_config import LAUNCHER_GROUP
 from llama_c4.log import get_logger
 from llama_c4.results.document import Block, Bullets, Code, Paragraph, Section, mark_code
 from llama_c4.results.published.dataset_card import write_readme
-from llama_c4.results.published.layout import copy_records_and_code
 from llama_c4.results.question import QUESTION_FILE, read_question
 from llama_c4.results.runs.run_summary import RunSummary, find_run_folders, read_run
 from llama_c4.run.hydra.description import describe_job
-from llama_c4.run.published.cleaning import clean, clean_config_and_metrics
+from llama_c4.run.published.cleaning import clean
 from llama_c4.run.published.export import check_exported_runs, create_dataset_export
 from llama_c4.run.published.repeat import list_input_variables
-from llama_c4.runtime.atomic_io import format_strict_json, read_json, write_json
-from llama_c4.runtime.machine_names import remove_machine
-from llama_c4.storage.checkpoint.json_records import ORIGIN_FILE
-from llama_c4.storage.checkpoint.paths import (
-    ANALYSIS_FOLDER,
-    ARRAYS_FOLDER,
-    ENVIRONMENT_FILE,
-    LINEAGE_FILE,
-    REPEAT_SCRIPT,
-    RESULT_FILE,
-    SEARCH_FILE,
-    STATUS_FILE,
-    UNITS_FILE,
-    is_exported_study,
-)
-from llama_c4.storage.metrics.records import Record, iter_lines, to_line
+from llama_c4.runtime.atomic_io import write_json
+from llama_c4.storage.checkpoint.paths import REPEAT_SCRIPT, SEARCH_FILE, is_exported_study
 from llama_c4.tuning.export.config_files import ConfigFiles
+from llama_c4.tuning.export.records import OMITTED_MESSAGE, copy_run_records
 from llama_c4.tuning.export.repetition import CACHE_KEY, REPEAT_FOLDER, Repetition, write_repetition
 from llama_c4.tuning.ledger import Ledger, write_ledger
 from llama_c4.tuning.planner import ROLES
@@ -52,21 +37,6 @@ from llama_c4.tuning.templates import locate_runs
 logger = get_logger(__name__)
 
 _PROBLEM_NOTE = f"Without arguments, {REPEAT_SCRIPT} still trains the stored configs"
-
-OMITTED_MESSAGE = "an export omits the message"
-"""Replaces the text of an error, which can quote anything, such as a request with its token."""
-_MACHINE_KEYS = ("host", "pid", "slurm")
-_RECORD_PATTERNS = (STATUS_FILE, RESULT_FILE, ENVIRONMENT_FILE, ORIGIN_FILE, "tasks/*.json")
-_ANALYSIS_PATTERN = f"{ANALYSIS_FOLDER}/update_*/*.json"
-_EVALUATION_PATTERNS = ("evaluations.jsonl", "other_caches/*/evaluations.jsonl")
-_NUMERIC_PATTERNS = (
-    "validation_sums/*.json",
-    "other_caches/*/validation_sums/*.json",
-    "tasks/*.items.jsonl.gz",
-    str(UNITS_FILE),
-    f"{ARRAYS_FOLDER}/*.npz",
-    f"{ANALYSIS_FOLDER}/update_*/*.npz",
-)
 
 
 def export_study(folder: Path, to: Path) -> int:
@@ -246,48 +216,3 @@ def _write_readme(
     ]
     paragraphs = [Paragraph(mark_code(text)) for text in introduction]
     write_readme(copy, "Tuned comparison", *paragraphs, Section("Repeating the study", blocks))
-
-
-def copy_run_records(run_dir: Path, copy: Path) -> None:
-    """Write the new folder `copy`. The status comes first, so a run that ends meanwhile has all of its metrics."""
-    copy.mkdir(parents=True)
-    for source, target in _pair_files(run_dir, copy, *_RECORD_PATTERNS, _ANALYSIS_PATTERN):
-        record = {key: value for key, value in read_json(source).items() if key not in _MACHINE_KEYS}
-        if source.name == STATUS_FILE and record.get("message"):
-            is_result = record.get("state") in ("finished", "diverged")
-            record["message"] = remove_machine(record["message"]) if is_result else OMITTED_MESSAGE
-        target.write_text(format_strict_json(clean(record)), encoding="utf-8")
-
-    hosts: dict[str, str] = {}
-    attempts = [_clean_attempt(attempt, hosts) for attempt in iter_lines(run_dir / LINEAGE_FILE, [])]
-    (copy / LINEAGE_FILE).write_bytes(b"".join(map(to_line, attempts)))
-    for source, target in _pair_files(run_dir, copy, *_EVALUATION_PATTERNS):
-        evaluations = clean(list(iter_lines(source, [])))
-        target.write_bytes(b"".join(map(to_line, evaluations)))
-    for source, target in _pair_files(run_dir, copy, *_NUMERIC_PATTERNS):
-        shutil.copyfile(source, target)
-
-    copy_records_and_code(run_dir, copy)
-    clean_config_and_metrics(copy, run_dir=run_dir)
-
-
-def _pair_files(run_dir: Path, copy: Path, *patterns: str) -> list[tuple[Path, Path]]:
-    """List each file that matches a glob pattern with the path of its copy, and create that path's folder."""
-    pairs = []
-    for pattern in patterns:
-        for source in sorted(run_dir.glob(pattern)):
-            target = copy / source.relative_to(run_dir)
-            target.parent.mkdir(parents=True, exist_ok=True)
-            pairs.append((source, target))
-    return pairs
-
-
-def _clean_attempt(attempt: Record, hosts: dict[str, str]) -> Record:
-    """Clean a line of lineage.jsonl. Its host gets a number in `hosts`, because a report counts a run's hosts."""
-    public: dict[str, Any] = {key: value for key, value in attempt.items() if key not in _MACHINE_KEYS}
-    if "host" in attempt:
-        public["host"] = hosts.setdefault(attempt["host"], f"host-{len(hosts) + 1}")
-    if changes := attempt.get("machine_changes"):  # `KEY: OLD → NEW`, where the end of a path is ambiguous
-        public["machine_changes"] = [f"{text.partition(':')[0]}: changed" if "/" in text else text for text in changes]
-    cleaned: Record = clean(public)
-    return cleaned

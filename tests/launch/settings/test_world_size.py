@@ -109,7 +109,8 @@ def test_local_launchers_follow_the_same_rule_on_one_node(backend, monkeypatch):
 
 
 @pytest.mark.parametrize("settings", [{"nodes": 2}, {"tasks_per_node": 2}, {OPTIONS: {"ntasks": 2}}])
-def test_analyses_reject_several_tasks(settings, tmp_path):
+def test_analyses_reject_several_tasks(settings, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
     launch = build_resources("slurm", read_layer("slurm", settings, "hydra.launcher."))
     work = {"a": [WorkUnit(label="unit", call="a:b", arguments={}, reads=tmp_path, digest="")]}
     with pytest.raises(ConfigError, match="=2: expected 1, because analysis"):

@@ -112,7 +112,7 @@ def test_memory_is_estimated_and_measured_on_this_machine(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-def test_a_child_process_estimates_the_memory_by_default(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_child_process_can_estimate_the_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("llama_c4.launch.sweeps.in_process.SAFE_FRACTION", 0)  # any estimate calls for a trial
     estimate = partial(run_in_child_process, estimate_memory_fraction)
     assert labels(plan(jobs(tmp_path, *SIX[:2]), estimate=estimate, measure=killed)) == [["r0"], ["r1"]]

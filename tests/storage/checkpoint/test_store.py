@@ -83,7 +83,6 @@ def test_epoch_checkpoint_has_weights_config_and_state(tmp_path: Path) -> None:
     assert load_file(folder / "model.safetensors")["embedding.weight"].tolist() == [10.0] * 8
     assert (folder / "config.yaml").read_text() == HEADER.config
     assert read_checkpoint(folder / "state.pt").progress == {"update": 10, "micro_step": 0, "sequences": 10}
-    assert (folder / "config.yaml").read_text() == HEADER.config
     assert (
         run.store.get_weights_path(2) == "checkpoints/epoch-0002/model.safetensors"
         and run.store.get_weights_path(3) is None
