@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 
-from llama_c4.config.composition.cache_defaults import SOURCE_PATH_KEYS
 from llama_c4.config.errors import DataError
 from llama_c4.config.formatting import format_count
 from llama_c4.config.overrides.aliases import read_override_key
@@ -13,7 +12,7 @@ from llama_c4.data.sources.uneven import is_dominant
 from llama_c4.run.cache_layout import read_cache_layout
 from llama_c4.run.checks.data import format_prepare_command, suggest_cache_dir
 
-_TEXT_KEYS = (*SOURCE_PATH_KEYS, "data.dataset", "data.max_duplicates")
+_TEXT_KEYS = ("data.files", "data.validation_files", "data.dataset", "data.max_duplicates")
 
 
 def check_earlier_cache(config: RunConfig, overrides: Sequence[str]) -> None:
@@ -52,7 +51,7 @@ def _describe_missing_text(cache: TokenCache, data: DataConfig) -> str | None:
     if cache.layout >= LATEST_LAYOUT or not isinstance(data, FilesConfig) or data.holdout_fraction is not None:
         return None
     has_all_text = train["complete"] and validation["complete"] and not num_skipped
-    if not has_all_text or train["files"] != validation["files"]:
+    if not has_all_text or not train["files"] or train["files"] != validation["files"]:
         return None
     num_documents = train["documents"] + validation["documents"]
     if cache.layout < MIXED_LAYOUT and num_documents == len(train["files"]) < data.holdout_every:

@@ -58,6 +58,7 @@ def test_cache_that_lacks_text_is_refused_unless_only_the_cache_is_named(texts, 
     with pytest.raises(DataError, match=f"data.cache_dir=cache: .*{problem}"):
         check([*NAMED, *overrides])
     check(TOY_RUN)
+    check([*TOY_RUN, "data.tokenizer=cache/tokenizer.json"])
 
 
 @pytest.mark.parametrize(
@@ -78,6 +79,14 @@ def test_cache_that_lacks_text_is_refused_unless_only_the_cache_is_named(texts, 
 def test_sound_cache_is_accepted(texts, layout, overrides):
     prepare_texts(texts, layout, *overrides)
     check([*NAMED, *overrides])
+
+
+def test_cache_of_another_source_is_left_to_the_check_of_mismatches():
+    prepare_cache(
+        compose_config([*TOY_RUN, "data=markov", "data.train_tokens=512", "data.validation_tokens=64"]).data, 4
+    )
+    write_file(Path("in/00.txt"), ["text"])
+    check(NAMED)
 
 
 def test_runs_that_join_or_repeat_stored_ones_are_accepted():
