@@ -119,6 +119,7 @@ def test_only_the_own_folder_of_a_campaign_is_not_split(tmp_path, report):
     campaign = tmp_path / "campaign"
     plant(campaign / "runs/a", "model=20m optim=adamw", RATES)
     plant(campaign / "runs/b", "model=50m optim=adamw", {0.004: 3.2})
+    (campaign / "stages").mkdir()
     for definition in ("", "[", "stages:", "stages: {a: {}, b: {}}"):  # a corrupt file must not hide the results
         (campaign / "campaign.yaml").write_text(definition)
         assert count_recipes(report(campaign, "--json")) == {}
