@@ -9,31 +9,31 @@ import os
 import re
 import shutil
 from collections.abc import Callable
-from contextlib import suppress
 from itertools import filterfalse
 from pathlib import Path
 
-from llama_c4.config.errors import CheckpointError, UserError
+from llama_c4.config.errors import CheckpointError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import parse_config
+from llama_c4.run.extensions import spell_for_callbacks
 from llama_c4.run.sources.read import SourceRun
 from llama_c4.runtime.atomic_io import atomic_write, explain_write_errors, make_folder
 from llama_c4.runtime.file_lookup import exists, is_dir, is_file
 from llama_c4.storage.checkpoint.paths import CHECKPOINTS_FOLDER, is_run_file
 from llama_c4.storage.checkpoint.resume import LoadedCheckpoint
-from llama_c4.storage.checkpoint.run_folder import RunFolder, read_status
+from llama_c4.storage.checkpoint.run_folder import read_status
 from llama_c4.trainer.rank_states import State, map_texts
 
 _KEY = re.compile(r"""\[(['"])(.*?)\1\]""")
 """Matches the key of a dictionary in the name of a remembered value, such as `callbacks.best.losses['a.pt']`."""
 
 
-def redirect_resumed_paths(state: State, checkpoint: LoadedCheckpoint, folder: RunFolder) -> State:
+def redirect_resumed_paths(state: State, checkpoint: LoadedCheckpoint, folder: Path) -> State:
     """Adapt the callbacks' part of a run's own checkpoint. Their files have moved with the folder."""
     saved_config = parse_config(checkpoint.config, source=checkpoint.path)
-    redirection = _Redirection(run_folder(saved_config), folder.path, folder.run_id, folder.path)
-    return redirection.apply(state)
+    redirection = _Redirection(state, run_folder(saved_config), folder, folder)
+    return redirection.apply()
 
 
 def inherit_remembered_files(state: State, source: SourceRun, config: RunConfig, log: Callable[[str], None]) -> State:
@@ -45,8 +45,8 @@ def inherit_remembered_files(state: State, source: SourceRun, config: RunConfig,
     configured = run_folder(source.config)
     parent = Path(source.origin.path or configured)
     folder = run_folder(config)
-    redirection = _Redirection(configured, parent, source.origin.run_id, folder)
-    redirected = redirection.apply(state)
+    redirection = _Redirection(state, configured, parent, folder)
+    redirected = redirection.apply()
 
     names = set()
     for name in sorted(redirection.names):
@@ -98,26 +98,26 @@ class _Redirection:
         names: The relative paths of the files and subfolders that have been redirected.
     """
 
-    def __init__(self, configured: Path, actual: Path, run_id: str | None, target: Path) -> None:
-        """Set up for a run whose config names the folder `configured`, and which is now in `actual`."""
+    def __init__(self, state: State, configured: Path, actual: Path, target: Path) -> None:
+        """Set up for the callbacks' state of a run whose config names `configured`, and which is now in `actual`."""
         self.names: set[Path] = set()
+        self._state = state
         self._configured = configured
-        self._run_id = run_id
-        self._target = target
-        self._earlier = {configured.resolve(), actual.resolve()}
-        alternatives = "|".join(re.escape(path.name) for path in {configured, *self._earlier})
+        self._target = spell_for_callbacks(target)
+        self._earlier = {configured, configured.resolve(), actual.resolve(), *map(Path, state.get("folders", ()))}
+        alternatives = "|".join(re.escape(path.name) for path in self._earlier)
         self._folder_name = re.compile(rf"(?<![^/])({alternatives})(?![^/])")
 
-    def apply(self, state: State) -> State:
+    def apply(self) -> State:
         """Convert the callbacks' state. An observer that remembers such a path starts afresh instead."""
-        entries = state["callbacks"]
+        entries = self._state["callbacks"]
         observers = {name: entry for name, entry in entries.items() if entry.get("memory", {}).get("folder")}
         others = {name: entry for name, entry in entries.items() if name not in observers}
-        converted: State = map_texts(state | {"callbacks": others}, self._convert_text)
+        converted: State = map_texts(self._state | {"callbacks": others}, self._convert_text)
         return converted | {"callbacks": converted["callbacks"] | observers}
 
     def _convert_text(self, text: str) -> str:
-        if "/" not in text:  # with run.output_dir=., any word could be the folder's name
+        if "/" not in text or "\0" in text:  # see `spell_for_callbacks`
             return text
         return _KEY.sub(self._convert_key, self._convert_path(text))
 
@@ -139,13 +139,5 @@ class _Redirection:
         return text
 
     def _is_earlier_folder(self, path: Path) -> bool:
-        if not path.is_dir():  # it has been moved
-            return path.parts[-len(self._configured.parts) :] == self._configured.parts or path in self._earlier
-        if path.resolve() == self._target.resolve():
-            return False
-        if path.resolve() in self._earlier:
-            return True
-        # The original of a copied project is known only by its id, because `configured` is usually relative.
-        with suppress(UserError):
-            return bool(read_status(path)["run_id"] == self._run_id)
-        return False
+        resolved = path.resolve()
+        return resolved != self._target.resolve() and not self._earlier.isdisjoint([path, resolved])

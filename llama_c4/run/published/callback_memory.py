@@ -43,7 +43,7 @@ def omit_private_memory(state: State, engine: State, folder: Path, *, run_dir: P
         engine: The engine's part of that checkpoint.
         folder: The export of `run_dir`, whose config and metrics are already cleaned.
     """
-    state.pop("start_paths", None)
+    state.update(folders=[], start_paths=[])
     for callback in state["callbacks"].values():
         if "memory" in callback:  # only an observer has its own
             callback["memory"] |= {"entries": [], "lost": "an export omits its memory"}

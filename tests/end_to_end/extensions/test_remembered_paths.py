@@ -67,6 +67,17 @@ class KeepsCheckpoint:
     def on_update_end(self, run):
         self.first = run.folder / "checkpoints" / "epoch-0001"
 
+class KeepsFolder:
+    def on_validation_end(self, run):
+        self.folder = getattr(self, "folder", run.folder)
+        (self.folder / "step.txt").write_text(str(run.step))
+
+class KeepsOtherPlaces:
+    def on_update_end(self, run):
+        places = [f"{start}outputs/run/best.pt" for start in ("s3://bucket/", "/mnt/backup/", "saved to ", "\\0/")]
+        self.places = getattr(self, "places", places)
+        assert self.places == places
+
 class Overwrites:
     file = None
 
@@ -91,6 +102,7 @@ KINDS = {
     "absolute string": use("mine.Best", trains=True, remember="os.path.abspath(file)"),
     "resolved bytes": use("mine.Best", trains=True, remember="bytes(file.resolve())", recall="os.fsdecode(kept)"),
     "string key": use("mine.Best", trains=True, remember="{str(file): [1]}", recall="min(kept)"),
+    "other spelling": use("mine.Best", trains=True, remember="f'./{file}'"),
     "in a set": use("mine.Best", trains=True, remember="{file}", recall="min(kept)"),
     "among checkpoints": use("mine.Best", trains=True, place="run.folder / 'checkpoints'"),
     "subfolder": use(
@@ -177,6 +189,22 @@ def test_a_word_is_not_taken_for_the_folder(project):
     project.train("mine", *overrides, *CONSTANT, "training.total_updates=4")
     branch(project, "child", "mine", 8, *overrides)
     assert list_best(Path("mine")) + list_best(Path("child")) == ["best-4-0.pt", "best-8-0.pt"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("output_dir", ["outputs", "."])
+def test_a_remembered_run_folder_becomes_the_branchs(project, output_dir):
+    overrides = [*use("mine.KeepsFolder", trains=True), f"run.output_dir={output_dir}"]
+    project.train("parent", *overrides, *CONSTANT, "training.total_updates=4")
+    branch(project, "child", f"{output_dir}/parent", 8, *overrides)
+    assert [Path(output_dir, name, "step.txt").read_text() for name in ("parent", "child")] == ["4", "8"]
+
+
+@pytest.mark.slow
+def test_other_places_that_end_like_the_run_folder_stay(project):
+    overrides = use("mine.KeepsOtherPlaces", trains=True)
+    folder = project.train_in_parts("run", *overrides, *CONSTANT)
+    assert (branch(project, "child", folder, 10, *overrides) / "result.json").exists()
 
 
 @pytest.mark.slow
