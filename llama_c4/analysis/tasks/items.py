@@ -12,6 +12,7 @@ import numpy as np
 from lm_eval.api import metrics as aggregations
 
 from llama_c4.analysis.tasks.harness_model import TIE_BREAK
+from llama_c4.results.grouping import group_by
 from llama_c4.results.runs.evaluations import ANSWER_BITS, Item, Kind, Score, compute_digest, compute_ratios
 from llama_c4.results.stats.sampling_error import Estimate, estimate_mean
 
@@ -156,9 +157,7 @@ def build_scores(
         harness_scores: The harness's results, which supply the metrics that are not a ratio of sums, such as F1.
     """
     ratios = compute_ratios(items)
-    items_by_task = defaultdict(list)
-    for item in items:
-        items_by_task[item["task"]].append(item)
+    items_by_task = defaultdict(list, group_by(items, lambda item: item["task"]))
 
     def build_score(name: str, metric: str, weights: dict[str, float], kind: Kind, is_higher: bool | None) -> Score:
         """Build the score of a task or group. `weights` maps each of its tasks to its share; they sum to 1."""
@@ -223,12 +222,8 @@ def _list_group_metrics(
         weight_by_size[ANSWER_BITS] = next(iter(weight_by_size.values()))
 
     task_names = {task.task_name for task in group.get_all_tasks()}
-    scores_by_metric = defaultdict(list)
-    for score in task_scores:
-        if score.task in task_names:
-            scores_by_metric[score.metric].append(score)
-
-    for metric, scores in scores_by_metric.items():
+    member_scores = [score for score in task_scores if score.task in task_names]
+    for metric, scores in group_by(member_scores, lambda score: score.metric).items():
         is_weighted = weight_by_size.get(metric.partition(",")[0])
         if is_weighted is None:  # the group does not aggregate this metric
             continue

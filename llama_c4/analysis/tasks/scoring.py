@@ -4,7 +4,6 @@ Notation: B batch size, T sequence length, V vocabulary size.
 """
 
 import math
-from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -18,6 +17,7 @@ from llama_c4.model.generation import CachedDecoder, sample_token
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.ops.attention import BACKENDS_WITHOUT_CUDNN
 from llama_c4.model.sampling import Sampling
+from llama_c4.results.grouping import group_by
 from llama_c4.runtime.device_and_precision import Runtime
 
 _MAX_LOGITS = 2**24
@@ -70,9 +70,7 @@ class Scorer:
         Raises:
             DivergedError: A log-likelihood is not finite.
         """
-        indices_by_inputs = defaultdict(list)
-        for index, window in enumerate(windows):
-            indices_by_inputs[window.inputs].append(index)
+        indices_by_inputs = group_by(range(len(windows)), lambda index: windows[index].inputs)
         # Sorting minimizes padding, and with the longest first, a batch that is too large fails at once.
         sequences = sorted(indices_by_inputs, key=len, reverse=True)
         total_tokens = sum(map(len, sequences))

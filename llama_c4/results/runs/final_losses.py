@@ -10,6 +10,7 @@ from typing import Any
 
 from llama_c4.config.fields import leaves
 from llama_c4.config.formatting import escape_control_characters, quote_path
+from llama_c4.results.grouping import group_by
 from llama_c4.results.runs.labels import build_run_labels, disambiguate, label_runs
 from llama_c4.results.runs.renaming import remove_study_names
 from llama_c4.results.runs.run_names import shorten_names
@@ -144,18 +145,13 @@ def format_evaluate_command(runs: Sequence[RunSummary]) -> str:
 
 def split_by_recipe(runs: Sequence[RunSummary]) -> dict[str, list[RunSummary]]:
     """Map each `RunSummary.recipe` to its runs, in order of first appearance."""
-    groups: dict[str, list[RunSummary]] = {}
-    for run in runs:
-        groups.setdefault(run.recipe, []).append(run)
-    return groups
+    return group_by(runs, lambda run: run.recipe)
 
 
 def group_by_recipe(runs: Sequence[RunSummary], get_loss: GetLoss = get_final_loss) -> list[Recipe]:
     """Group runs into labelled recipes, in order of first appearance. Other training files give another recipe."""
-    groups: dict[tuple[str, str], list[RunSummary]] = {}
-    for run in runs:
-        files = repr(run.settings.get("data.files"))  # `RunSummary.recipe` omits paths
-        groups.setdefault((run.recipe, files), []).append(run)
+    # `RunSummary.recipe` omits paths.
+    groups = group_by(runs, lambda run: (run.recipe, repr(run.settings.get("data.files"))))
     recipes = list(groups.values())
     first_runs = [group[0] for group in recipes]
     names = label_runs(first_runs)
@@ -191,10 +187,8 @@ def label_each_run(runs: Sequence[RunSummary]) -> dict[Path, str]:
 def find_recipes_near(loss: float, runs: Sequence[RunSummary]) -> list[Recipe]:
     """Find the recipes on the first run's corpus whose mean loss is within `NEAR_BEST_MARGIN` of `loss`."""
     corpora = list(group_by_corpus(merge_runs(runs)).values())
-    groups: dict[str, list[RunSummary]] = {}
     # Also group by parent folder, because runs in different folders may have been trained with different code.
-    for run in corpora[0]:
-        groups.setdefault(f"{run.path.parent} {run.recipe}", []).append(run)
+    groups = group_by(corpora[0], lambda run: f"{run.path.parent} {run.recipe}")
 
     near_recipes = []
     for name, group in groups.items():
@@ -228,11 +222,7 @@ def describe_mixed_corpus(runs: Sequence[RunSummary], *, over: str | None = None
 
 
 def _group_by_corpus_settings(runs: Iterable[RunSummary]) -> dict[str, list[RunSummary]]:
-    groups: dict[str, list[RunSummary]] = {}
-    for run in runs:
-        corpus = _get_corpus_settings(run)
-        groups.setdefault(repr(sorted(corpus.items())), []).append(run)
-
+    groups = group_by(runs, lambda run: repr(sorted(_get_corpus_settings(run).items())))
     corpora = [_get_corpus_settings(group[0]) for group in groups.values()]
     names = []
     for corpus in corpora:

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from llama_c4.config.errors import DataError
+from llama_c4.results.grouping import group_by
 from llama_c4.results.runs.labels import parse_label
 from llama_c4.results.runs.setting_values import Settings, find_differing_keys
 from llama_c4.results.scaling.observations import ARM_SETTING, LR_KEY, Observation, Target, affects_loss
@@ -105,7 +106,7 @@ def select_recipes(inputs: Sequence[Observation]) -> list[Observation]:
     """Select the largest run of each recipe that reached the largest size or ran at several sizes, sorted by label."""
     largest = max((run.parameters for run in inputs), default=0)
     selected = []
-    for _, runs in sorted(_group_by_label(inputs).items()):
+    for _, runs in sorted(group_by(inputs, lambda run: run.label).items()):
         sizes = {(run.parameters, run.tokens) for run in runs}
         if len(sizes) > 1 or is_close(runs[0].parameters, largest):
             selected.append(max(runs, key=lambda run: (not run.is_long, run.parameters, run.tokens)))
@@ -192,13 +193,6 @@ def format_grid(lr: float) -> str:
     return ",".join(f"{factor * lr:.2g}" for factor in (0.5, 1, 2))
 
 
-def _group_by_label(runs: Sequence[Observation]) -> dict[str, list[Observation]]:
-    groups: dict[str, list[Observation]] = {}
-    for run in runs:
-        groups.setdefault(run.label, []).append(run)
-    return groups
-
-
 def _count_differences(a: Settings, b: Settings) -> int:
     return sum(a.get(key) != b.get(key) for key in {*a, *b})
 
@@ -231,7 +225,7 @@ def _list_ladders(inputs: Sequence[Observation], target: Target) -> list[tuple[L
         return differences, -run.parameters, round(ratio_gap, 1), run.loss
 
     # First choice: the target's recipe or, if it has not run, the closest recipe of the largest size.
-    groups = _group_by_label(inputs)
+    groups = group_by(inputs, lambda run: run.label)
     largest = [run for run in inputs if is_close(run.parameters, inputs[-1].parameters)]
     anchor = min(groups.get(target.label) or largest, key=rank)
     if not math.isfinite(anchor.loss):
