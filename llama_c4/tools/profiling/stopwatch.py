@@ -15,6 +15,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import replace
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, final
@@ -88,7 +89,7 @@ class Stopwatch:
         self._phase_timer = phase_timer
         self._turns = turns
         self._protocol = protocol
-        self._profile = None if profile is None else _Profile(profile)
+        self._profile = torch.profiler.profile(on_trace_ready=partial(_write_profile, profile)) if profile else None
         self._syncs = _HostSyncs() if runtime.device.type == "cuda" and size.warmup > 1 else None
         self._start = time.perf_counter()
         self._graphs_after_warmup = 0
@@ -121,7 +122,7 @@ class Stopwatch:
         if updates_done > self._last_timed_update:
             if self._profile is not None and updates_done == self._last_timed_update + PROFILED_UPDATES:
                 self._runtime.synchronize()
-                self._profile.end()
+                self._profile.stop()
                 raise Stopped
             return
 
@@ -152,7 +153,7 @@ class Stopwatch:
             if self._profile is None:
                 raise Stopped
             self._phase_timer.is_traced = True
-            self._profile.begin()
+            self._profile.start()
         elif updates_done >= self.size.warmup:  # begin the next window
             self._turns.wait(self._runtime.device.type)
             if not self.windows:
@@ -195,24 +196,13 @@ class Stopwatch:
         return nullcontext()
 
 
-@final
-class _Profile:
-    """Profiler that writes a Chrome trace and an operator table."""
-
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        self._profiler = torch.profiler.profile()
-
-    def begin(self) -> None:
-        self._profiler.start()
-
-    def end(self) -> None:
-        self._profiler.stop()
-        self._folder.mkdir(parents=True, exist_ok=True)
-        self._profiler.export_chrome_trace(str(self._folder / "trace.json"))
-        key = "self_cuda_time_total" if torch.cuda.is_available() else "self_cpu_time_total"
-        table = self._profiler.key_averages().table(sort_by=key, row_limit=60)
-        (self._folder / "operators.txt").write_text(table)
+def _write_profile(folder: Path, profiler: torch.profiler.profile) -> None:
+    """Write the Chrome trace and the operator table of a profiler that has stopped."""
+    folder.mkdir(parents=True, exist_ok=True)
+    profiler.export_chrome_trace(str(folder / "trace.json"))
+    key = "self_cuda_time_total" if torch.cuda.is_available() else "self_cpu_time_total"
+    table = profiler.key_averages().table(sort_by=key, row_limit=60)
+    (folder / "operators.txt").write_text(table)
 
 
 @final
