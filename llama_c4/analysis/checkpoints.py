@@ -1,7 +1,7 @@
 """Select the checkpoints to analyze and the weights within each."""
 
 import hashlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -12,6 +12,7 @@ from llama_c4.analysis.settings import UpdateSelection
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.schema import TopologyConfig
 from llama_c4.config.workers import check_model_selection
+from llama_c4.log import get_logger
 from llama_c4.run.loading.pretrained import has_only_weights
 from llama_c4.storage.checkpoint.epoch_checkpoint import verify_epoch_checkpoint
 from llama_c4.storage.checkpoint.format import CorruptCheckpointError, read_index, verify_checkpoint
@@ -19,30 +20,29 @@ from llama_c4.storage.checkpoint.header import Position
 from llama_c4.storage.checkpoint.paths import CHECKPOINTS_FOLDER, STATE_FILE, find_run_folder, list_checkpoints
 from llama_c4.storage.checkpoint.weights import Weights
 
+logger = get_logger(__name__)
+
 STANDALONE_RESULTS = Path("outputs", "analyses")
 """Holds the results for weights without a checkpoint, whose own folder may be an export or the Hub cache."""
 
 
-def find_checkpoints(path: Path, at: UpdateSelection) -> tuple[list[Path], list[str]]:
-    """Find the checkpoints to analyze, sorted by update. For each update, the first intact checkpoint is used.
+def find_checkpoints(path: Path, at: UpdateSelection) -> list[Path]:
+    """Find the checkpoints to analyze, sorted by update: the first intact one of each. Warn about corrupt ones.
 
     Args:
         path: A run folder, an epoch checkpoint or a checkpoint file.
         at: Updates to select. Only valid for a run folder.
-
-    Returns:
-        The checkpoint paths, and an error message for each corrupt checkpoint in the folder.
 
     Raises:
         CheckpointError: A requested update has no intact checkpoint. The message lists the available updates.
         ConfigError: `at` is given for a single checkpoint.
     """
     if at is None:
-        return [path], []
+        return [path]
     if path.is_file() or (path / STATE_FILE).is_file() or has_only_weights(path):
         raise ConfigError(f"--at applies only to a run folder, but {path} is a single checkpoint. Remove --at.")
     if not path.exists():  # the loader reports a missing path
-        return [path], []
+        return [path]
 
     def is_selected(update: int) -> bool:
         return at == "all" or update in at
@@ -58,7 +58,14 @@ def find_checkpoints(path: Path, at: UpdateSelection) -> tuple[list[Path], list[
             f"--at={requested}: {path} {available}. To keep more checkpoints, train with "
             f"training.checkpoint_policy=interval training.checkpoint_every_epochs=1.{details}"
         )
-    return [by_update[update] for update in sorted(by_update) if is_selected(update)], errors
+    warn_about_skipped(errors)
+    return [by_update[update] for update in sorted(by_update) if is_selected(update)]
+
+
+def warn_about_skipped(errors: Iterable[str]) -> None:
+    """Log the error of each corrupt checkpoint."""
+    for error in errors:
+        logger.warning(f"skipping checkpoint: {error}")
 
 
 def _index_checkpoints(path: Path, is_selected: Callable[[int], bool]) -> tuple[dict[int, Path], list[str]]:
