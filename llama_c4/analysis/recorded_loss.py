@@ -12,7 +12,7 @@ from pathlib import Path
 
 import numpy as np
 
-from llama_c4.config.schema import EvaluationConfig, FullBatchConfig, RunConfig
+from llama_c4.config.schema import EvaluationConfig, RunConfig
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.loading.indexed_sequences import read_sequences
 from llama_c4.model.language_model import LanguageModel
@@ -47,7 +47,7 @@ def check_recorded_loss(
     """
     if not config.trainer.is_full_batch or config.trainer.rechecked_micro_batches == 0:
         return None
-    losses = _recompute_micro_batch_loss(run_dir, update, config, config.trainer, cache, model, runtime)
+    losses = _recompute_micro_batch_loss(run_dir, update, config, cache, model, runtime)
     if losses is None and config.evaluation.weights == "trained":  # `model` never has the EMA
         losses = _recompute_training_sample_loss(run_dir, update, config.evaluation, cache, model, runtime)
     if losses is None:
@@ -64,23 +64,17 @@ def check_recorded_loss(
 
 
 def _recompute_micro_batch_loss(
-    run_dir: Path,
-    update: int,
-    config: RunConfig,
-    trainer: FullBatchConfig,
-    cache: TokenCache,
-    model: LanguageModel,
-    runtime: Runtime,
+    run_dir: Path, update: int, config: RunConfig, cache: TokenCache, model: LanguageModel, runtime: Runtime
 ) -> LossComparison | None:
     rows = read_micro_batches(run_dir, update + 1)
     fixed_tokens = config.data.fixed_tokens
-    if rows is None or fixed_tokens is None:
+    if rows is None or fixed_tokens is None or not config.trainer.is_full_batch:
         return None
 
     micro_batch_size = config.training.micro_batch_size
     context_length = config.model.context_length
     num_sequences = fixed_tokens // context_length
-    indices = select_evenly_spaced(range(len(rows["loss_sum"])), trainer.rechecked_micro_batches)
+    indices = select_evenly_spaced(range(len(rows["loss_sum"])), config.trainer.rechecked_micro_batches)
     next_update = build_run_plan(config).update(update)  # the plan counts updates from 0, and the records from 1
 
     loss_sums = []
