@@ -12,8 +12,8 @@ import tempfile
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from statistics import median
 
+import numpy as np
 import torch
 
 from llama_c4.run.build import build_engine
@@ -81,12 +81,8 @@ def measure(options: argparse.Namespace, folder: Path) -> dict[str, list[Timings
 
 def compute_overhead(turns: Sequence[Timings], baseline: Sequence[Timings]) -> list[float]:
     """Compute the median per-round overhead relative to the baseline, for each of the three timings."""
-    pairs = list(zip(turns, baseline, strict=True))
-    overheads = []
-    for timing in range(3):
-        differences = [with_save[timing] - without_save[timing] for with_save, without_save in pairs]
-        overheads.append(median(differences))
-    return overheads
+    differences = np.subtract(turns, baseline)  # [rounds, timings]
+    return np.median(differences, axis=0).tolist()
 
 
 def main(args: Sequence[str] | None = None) -> None:
