@@ -95,11 +95,11 @@ class KernelStats:
     seconds: float = 0
     """Lower bound on the time."""
 
-    def add(self, bytes_moved: float, flops: float, seconds: float) -> None:
-        self.count += 1
-        self.bytes_moved += bytes_moved
-        self.flops += flops
-        self.seconds += seconds
+    def add(self, other: KernelStats) -> None:
+        self.count += other.count
+        self.bytes_moved += other.bytes_moved
+        self.flops += other.flops
+        self.seconds += other.seconds
 
 
 @final
@@ -132,7 +132,7 @@ class Traffic(TorchDispatchMode):
     def record(self, name: str, bytes_moved: float, flops: float, dtype: torch.dtype | None = None) -> None:
         """Record one kernel call."""
         seconds = self._speeds.seconds(name, bytes_moved, flops, dtype)
-        self.calls[name].add(bytes_moved, flops, seconds)
+        self.calls[name].add(KernelStats(1, bytes_moved, flops, seconds))
 
 
 def _count_bytes_moved(func: Any, args: Sequence[Any], kwargs: dict[str, Any], output: Any) -> int:
@@ -235,10 +235,7 @@ def format_traffic_table(calls: Mapping[str, KernelStats], targets: int) -> str:
     rows = sorted(calls.items(), key=lambda row: -row[1].bytes_moved)
     total = KernelStats()
     for stats in calls.values():
-        total.count += stats.count
-        total.bytes_moved += stats.bytes_moved
-        total.flops += stats.flops
-        total.seconds += stats.seconds
+        total.add(stats)
 
     lines = [f"{'GB':>8} {'TFLOP':>7} {'ms':>7} {'calls':>6}  kernel"]
     for name, stats in [*rows, ("all", total)]:
