@@ -135,11 +135,10 @@ def _list_links(published: Path) -> Iterator[tuple[Path, Path]]:
     for name in (CONFIG_FILE, RECORDS_FILE, RESULT_FILE, ORIGIN_FILE, CONVENTIONS_FILE, SCALARS_FILE, UNITS_FILE):
         if (published / name).is_file():
             yield Path(name), published / name
-    for file in filter(Path.is_file, (published / CODE_FOLDER).rglob("*")):
-        yield file.relative_to(published), file
-    for file in (published / SCALARS_FILE).parent.glob(PROBE_SET_PATTERN):
-        yield file.relative_to(published), file
-    for file in (published / FIGURES_FOLDER).glob("*.png"):
+    code_files = filter(Path.is_file, (published / CODE_FOLDER).rglob("*"))
+    probe_sets = (published / SCALARS_FILE).parent.glob(PROBE_SET_PATTERN)
+    figures = (published / FIGURES_FOLDER).glob("*.png")
+    for file in (*code_files, *probe_sets, *figures):
         yield file.relative_to(published), file
     yield from _list_step_links(published, *STEP_FOLDERS)
     for folder, step in list_steps(published / CHECKPOINTS_FOLDER):
