@@ -233,11 +233,8 @@ def estimate_risk(
     if total <= target:
         return RaceRisk(total)
 
-    sufficient_carry = None
-    for num_promoted in range(carry, num_recipes + 1):
-        if np.mean(ranks > num_promoted) <= target:
-            sufficient_carry = num_promoted
-            break
+    carries = range(carry, num_recipes + 1)
+    sufficient_carry = next((count for count in carries if np.mean(ranks > count) <= target), None)
 
     # Binary search for the first seed count that meets the target.
     candidate_seed_counts = range(seeds_per_round[-1] + 1, _MAX_SEEDS + 1)

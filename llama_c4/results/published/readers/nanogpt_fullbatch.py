@@ -106,11 +106,8 @@ def read(files: RunFiles) -> ForeignRun:
     start_row = attempt_rows[-1] if attempt_rows else empty
     last_row = rows[-1] if rows else empty
 
-    batch_tokens = None
-    for row in rows:
-        if tokens := row.get_integer("tokens"):
-            batch_tokens = tokens
-            break
+    token_counts = (row.get_integer("tokens") for row in rows)
+    batch_tokens = next(filter(None, token_counts), None)
     steps = config.get_integer("steps") or start_row.get_integer("steps")
     base_lr = config.get_number("anvil_lr")
     peak_ratio = config.get_number("lr_mul")
