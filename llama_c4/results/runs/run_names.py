@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Sequence
+from itertools import takewhile
 
 MAX_NAME_CHARS = 76
 GENERATED_SUFFIX = re.compile(r"-s(\d+(?:\.\.\d+)?(?:d\d+)?)-[0-9a-f]{8}$")
@@ -36,12 +37,9 @@ def shorten_names(names: Sequence[str]) -> list[str]:
 
 def _count_common_prefix(names: Sequence[list[str]]) -> int:
     """Count the leading parts that all names share."""
-    count = 0
-    for column in zip(*names, strict=False):
-        if len(set(column)) > 1:
-            break
-        count += 1
-    return count
+    columns = zip(*names, strict=False)
+    shared = takewhile(lambda column: len(set(column)) == 1, columns)
+    return len(list(shared))
 
 
 def elide_middle(name: str, max_chars: int = MAX_NAME_CHARS) -> str:

@@ -216,9 +216,7 @@ def _fit_anova(recipes: Sequence[Mapping[Any, float]]) -> SeedVariance:
     for runs in recipes:
         mean = fmean(runs.values())
         for seed, loss in runs.items():
-            if seed not in index_by_seed:
-                index_by_seed[seed] = len(index_by_seed)
-            run_seeds.append(index_by_seed[seed])
+            run_seeds.append(index_by_seed.setdefault(seed, len(index_by_seed)))
             centered_losses.append(loss - mean)
 
     counts = np.array([len(runs) for runs in recipes])
