@@ -28,6 +28,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import date
+from functools import partial
 from pathlib import Path
 from typing import Any, final
 
@@ -107,20 +108,20 @@ class Goal:
         label: Name and unit.
         value: Extracts the value from the results. Raises KeyError if a required run is missing.
         bound: Threshold to meet.
-        is_lower_bound: True if the value must be at least `bound`, False if at most.
-        format_spec: Format of the value.
         published: Value published for the reference system (WangZesen/tiny-llm), on a GH200. None for a goal
             that applies to every GPU.
         published_as: The backend and the statistic of that value.
+        is_lower_bound: True if the value must be at least `bound`, False if at most.
+        format_spec: Format of the value.
     """
 
     label: str
     value: Callable[[Results], float | None]
     bound: float
-    is_lower_bound: bool
-    format_spec: str = ",.0f"
     published: float | None = None
     published_as: str = ""
+    is_lower_bound: bool = True
+    format_spec: str = ",.0f"
 
     def format_row(self, measured: Results, *, is_trial: bool, is_other_gpu: bool) -> str:
         """Format a Markdown row: label, value, goal, verdict and the published value."""
@@ -178,50 +179,34 @@ def _get_peak_gib(results: Results) -> float:
     return results["20m"]["peak_memory_bytes"] / 2**30
 
 
-def _maximum(key: str) -> Callable[[Results], float | None]:
-    """Build a getter for the maximum of `key` over all runs that report it."""
-
-    def get_maximum(results: Results) -> float | None:
-        values = [run[key] for run in results.values() if run.get(key) is not None]
-        return max(values, default=None)
-
-    return get_maximum
+def _find_maximum(key: str, results: Results) -> float | None:
+    """Find the maximum of a measurement over all runs that have it."""
+    values = [run[key] for run in results.values() if run.get(key) is not None]
+    return max(values, default=None)
 
 
 # The published values are from doc/performance/gh200/performance.csv in abeb722: three runs each, with tiny-llm's
 # fused backend or its older native backend.
 _FUSED = "fused, median"
+_Limit = partial(Goal, is_lower_bound=False)
 GOALS = (
-    Goal("20m, 128 × 1024 tokens per update: tokens/s", _throughput("20m"), 1.9e6, True, ",.0f", 1.842e6, _FUSED),
-    Goal("20m, peak memory: GiB", _get_peak_gib, 12, False, ".1f", 20.5, "native, allocated"),
-    Goal(
-        "90m, 32 × 1024 tokens per update: tokens/s",
-        _throughput("90m"),
-        513e3,
-        True,
-        ",.0f",
-        513e3,
-        "fused, best; median 505,000",
+    Goal("20m, 128 × 1024 tokens per update: tokens/s", _throughput("20m"), 1.9e6, 1.842e6, _FUSED),
+    _Limit("20m, peak memory: GiB", _get_peak_gib, 12, 20.5, "native, allocated", format_spec=".1f"),
+    Goal("90m, 32 × 1024 tokens per update: tokens/s", _throughput("90m"), 513e3, 513e3, "fused, best; median 505,000"),
+    Goal("packed-4 vs one model, same batch", _throughput("packed-4", baseline="20m"), 0.98, 0.98, _FUSED, True, ".2f"),
+    Goal("packed-8 vs one model, same batch", _throughput("packed-8", baseline="20m"), 0.96, 0.94, _FUSED, True, ".2f"),
+    Goal("20m, 11 × 512 as a CUDA graph: tokens/s", _throughput("accumulation-graph"), 900e3, 854e3, _FUSED),
+    Goal("20m, 11 × 512, no CUDA graph: tokens/s", _throughput("accumulation"), 119e3, 119e3, "native, median"),
+    _Limit(
+        "max relative loss difference, graph vs no graph",
+        _compute_cuda_graph_loss_error,
+        GRAPH_TOLERANCE,
+        format_spec=".1e",
     ),
-    Goal("packed-4 vs one model, same batch", _throughput("packed-4", baseline="20m"), 0.98, True, ".2f", 0.98, _FUSED),
-    Goal("packed-8 vs one model, same batch", _throughput("packed-8", baseline="20m"), 0.96, True, ".2f", 0.94, _FUSED),
-    Goal(
-        "20m, 11 × 512 as a CUDA graph: tokens/s", _throughput("accumulation-graph"), 900e3, True, ",.0f", 854e3, _FUSED
+    _Limit("recompilations after warm-up, max over runs", partial(_find_maximum, "recompilations"), 0),
+    _Limit(
+        "host syncs per update, max over runs", partial(_find_maximum, "host_syncs_per_update"), 0, format_spec=".2f"
     ),
-    Goal(
-        "20m, 11 × 512, no CUDA graph: tokens/s",
-        _throughput("accumulation"),
-        119e3,
-        True,
-        ",.0f",
-        119e3,
-        "native, median",
-    ),
-    Goal(
-        "max relative loss difference, graph vs no graph", _compute_cuda_graph_loss_error, GRAPH_TOLERANCE, False, ".1e"
-    ),
-    Goal("recompilations after warm-up, max over runs", _maximum("recompilations"), 0, False),
-    Goal("host syncs per update, max over runs", _maximum("host_syncs_per_update"), 0, False, ".2f"),
 )
 
 
