@@ -169,10 +169,7 @@ def _find_differing_recipe_keys(runs: Sequence[Settings]) -> list[str]:
 
 
 def _collect_overrides(runs: Sequence[Settings]) -> set[str]:
-    overrides: set[str] = set()
-    for settings in runs:
-        overrides.update(get_overrides(settings))
-    return overrides
+    return set().union(*map(get_overrides, runs))
 
 
 def select_effective_groups(runs: Sequence[Settings], groups: Iterable[str]) -> list[str]:
