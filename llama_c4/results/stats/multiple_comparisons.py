@@ -64,8 +64,6 @@ class Contrast:
     @property
     def tuning_half_width(self) -> float:
         """The part z tau of the half-width."""
-        if not self.tuning_error:
-            return 0.0
         z = t_quantile((1 + self.confidence) / 2, math.inf)
         return z * self.tuning_error
 
