@@ -116,11 +116,19 @@ def _drop_incomparable_losses(outcomes: Sequence[Outcome], promoted: Sequence[Hy
     return comparable
 
 
-def has_enough_recipes(outcomes: Sequence[Outcome], ranking: Sequence[RankedRecipe], min_complete: int) -> bool:
-    """Check whether a stage can promote. Recipes on other validation tokens count, because no rerun would rank them."""
+def rank_for_promotion(
+    stage: str, outcomes: Sequence[Outcome], *, ties: Sequence[str], min_complete: int, needs_every_run: bool
+) -> list[RankedRecipe]:
+    """Rank the recipes for a decision. Raises TrainingError if it must wait for a run, or too few are complete."""
+    if needs_every_run:
+        _require_final_outcomes(stage, outcomes)
+    ranking = rank_by_loss(outcomes, ties=ties)
+    # Recipes on other validation tokens count as complete, because no rerun would rank them.
     incomplete = {serialize_recipe(run.recipe) for run in outcomes if _explain_missing_loss(run)}
     has_winner = any(entry.rank is not None for entry in ranking)
-    return has_winner and len(ranking) - len(incomplete) >= min_complete
+    if not has_winner or len(ranking) - len(incomplete) < min_complete:
+        raise TrainingError(_format_too_few_error(stage, ranking, min_complete))
+    return ranking
 
 
 def promote(ranking: Sequence[RankedRecipe], *, top: int, keys: Sequence[str]) -> list[dict[str, Any]]:
@@ -133,7 +141,7 @@ def promote(ranking: Sequence[RankedRecipe], *, top: int, keys: Sequence[str]) -
     return list(promoted.values())[:top]
 
 
-def format_too_few_error(stage: str, ranking: Sequence[RankedRecipe], min_complete: int) -> str:
+def _format_too_few_error(stage: str, ranking: Sequence[RankedRecipe], min_complete: int) -> str:
     """Format the error for a stage with too few complete recipes, listing the runs without a loss."""
     num_complete = sum(entry.rank is not None for entry in ranking)
     missing = [f"{label}: {reason}" for entry in ranking for label, reason in entry.reasons.items()]
@@ -146,7 +154,7 @@ def format_too_few_error(stage: str, ranking: Sequence[RankedRecipe], min_comple
     )
 
 
-def require_final_outcomes(stage: str, outcomes: Sequence[Outcome]) -> None:
+def _require_final_outcomes(stage: str, outcomes: Sequence[Outcome]) -> None:
     """Raise TrainingError unless every run has a final outcome, so that no machine failure affects a decision."""
     unfinished = [f"\n  {outcome.label}: {outcome.reason}" for outcome in outcomes if not outcome.is_final]
     if unfinished:

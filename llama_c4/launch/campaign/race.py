@@ -10,20 +10,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.errors import TrainingError
 from llama_c4.config.formatting import format_count
 from llama_c4.launch.campaign.candidates import format_recipe
 from llama_c4.launch.campaign.paths import analysis_file
 from llama_c4.launch.campaign.plans import read_outcomes
-from llama_c4.launch.campaign.promotion import (
-    Hyperparameters,
-    RankedRecipe,
-    format_too_few_error,
-    has_enough_recipes,
-    rank_by_loss,
-    require_final_outcomes,
-    serialize_recipe,
-)
+from llama_c4.launch.campaign.promotion import Hyperparameters, RankedRecipe, rank_for_promotion, serialize_recipe
 from llama_c4.launch.campaign.schema import CampaignDefinition, Promotion
 from llama_c4.log import get_logger
 from llama_c4.results.json_keys import to_json
@@ -88,12 +79,10 @@ def analyse_round(definition: CampaignDefinition, folder: Path, stage: str, roun
     if analyses:
         survivors = [serialize_recipe(recipe) for recipe in list_survivors(analyses[-1])]
         outcomes = [outcome for outcome in outcomes if serialize_recipe(outcome.recipe) in survivors]
-    if rule.min_ok is None:
-        require_final_outcomes(stage, outcomes)
-    ranking = rank_by_loss(outcomes, ties=rule.ties)
     min_complete = 1 if analyses else rule.min_complete
-    if not has_enough_recipes(outcomes, ranking, min_complete):
-        raise TrainingError(format_too_few_error(stage, ranking, min_complete))
+    ranking = rank_for_promotion(
+        stage, outcomes, ties=rule.ties, min_complete=min_complete, needs_every_run=rule.min_ok is None
+    )
 
     later_rounds = definition.list_rounds(stage)[round_index + 1 :]
     next_seeds = later_rounds[0].seeds if later_rounds else ()
