@@ -18,6 +18,7 @@ from llama_c4.results.descriptions import (
 from llama_c4.results.document import Cell, Number, Span, Table, Text
 from llama_c4.results.speedup import Speedup
 from llama_c4.results.stats.distributions import DEFAULT_CONFIDENCE
+from llama_c4.results.stats.multiple_comparisons import Contrast
 from llama_c4.tuning.arm_settings import describe_tuned, group_columns, select_key
 from llama_c4.tuning.presentation.tables import Names, describe_general_caveats, describe_stage
 from llama_c4.tuning.presentation.view import describe_hidden_arms, describe_missing_speedups
@@ -35,7 +36,6 @@ def build_results_table(results: TuningResults, names: Names) -> Table:
     setting_columns = group_columns(results.study)
     has_bytes = any(row.bytes_sent is not None for row in results.rows)
     contrasts = [row.contrast for row in results.rows if row.contrast]
-    decimals = choose_decimals([contrast.interval for contrast in contrasts], _LOSS_DECIMALS)
     speedup_spec = _choose_speedup_spec(results)
 
     marks: dict[str, str] = {}  # remark → its footnote's mark
@@ -44,8 +44,7 @@ def build_results_table(results: TuningResults, names: Names) -> Table:
         keys = [select_key(column, row.settings) for _, column in setting_columns]
         cells = _build_name_cells(results, names, row, _list_remarks(results, row), marks)
         cells.append(_format_settings(row, keys))
-        cells += _build_loss_cells(row, decimals)
-        cells.append(build_level_cell(row.contrast, contrasts))
+        cells += _build_loss_cells(row, contrasts)
         cells.append(_format_cost(row, has_bytes=has_bytes))
         cells += [_build_speedup_cell(speedup, speedup_spec) for speedup in (row.speedup, row.time_speedup)]
         rows.append(cells)
@@ -97,7 +96,6 @@ def build_summary_table(results: TuningResults, names: Names) -> Table:
     """Build the table that ends a study's output. It has no times, and only the notes that limit its results."""
     setting_columns = group_columns(results.study)
     contrasts = [row.contrast for row in results.rows if row.contrast]
-    decimals = choose_decimals([contrast.interval for contrast in contrasts], _LOSS_DECIMALS)
     speedup_spec = _choose_speedup_spec(results)
 
     marks: dict[str, str] = {}
@@ -105,8 +103,7 @@ def build_summary_table(results: TuningResults, names: Names) -> Table:
     for row in results.rows:
         cells = _build_name_cells(results, names, row, _list_loss_remarks(results, row), marks)
         cells += [_format_settings(row, [select_key(keys, row.settings)]) for _, keys in setting_columns]
-        cells += _build_loss_cells(row, decimals)
-        cells.append(build_level_cell(row.contrast, contrasts))
+        cells += _build_loss_cells(row, contrasts)
         cells.append(_build_speedup_cell(row.speedup, speedup_spec))
         cells.append("" if row.bytes_sent is None else format_memory(row.bytes_sent))
         rows.append(cells)
@@ -145,12 +142,13 @@ def _build_name_cells(
     return [size, (names[row.arm], Span(",".join(row_marks), "sup"))]
 
 
-def _build_loss_cells(row: ArmResult, decimals: int) -> list[Text]:
-    """Build the cells of a row's loss, and of its difference from the reference."""
-    loss = Number(row.loss, f".{decimals}f")
-    if row.contrast is None:
-        return [loss, ""]
-    return [loss, build_estimate_cell(row.contrast.difference.mean, *row.contrast.interval, f"+.{decimals}f")]
+def _build_loss_cells(row: ArmResult, contrasts: Sequence[Contrast]) -> list[Text]:
+    """Build the cells of a row's loss, difference and CI level. `contrasts` are those of all rows."""
+    decimals = choose_decimals([contrast.interval for contrast in contrasts], _LOSS_DECIMALS)
+    difference: Text = ""
+    if row.contrast is not None:
+        difference = build_estimate_cell(row.contrast.difference.mean, *row.contrast.interval, f"+.{decimals}f")
+    return [Number(row.loss, f".{decimals}f"), difference, build_level_cell(row.contrast, contrasts)]
 
 
 def _choose_speedup_spec(results: TuningResults) -> str:
