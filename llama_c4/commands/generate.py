@@ -12,6 +12,7 @@ from llama_c4.commands.command import (
     add_overrides,
     add_trust_code,
     check_keys,
+    format_flag,
     resolve_checkpoint,
 )
 from llama_c4.config.errors import ConfigError
@@ -23,6 +24,12 @@ _OVERRIDE_PATTERN = re.compile(r"[a-z_]+\.[a-z_.]+=")
 # An undertrained model can generate any byte, including control characters that a terminal would interpret.
 _CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 _NO_MATCH = re.compile(r"(?!)")
+_SAMPLING_OPTIONS = {
+    "tokens": (int, "N", "generate at most N tokens"),
+    "temperature": (float, "X", "sampling temperature; 0 is greedy decoding"),
+    "top_k": (int, "K", "sample from the K most likely tokens"),
+    "seed": (int, "S", "sampling seed"),
+}
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -31,31 +38,10 @@ def add_arguments(parser: ArgumentParser) -> None:
         "text", nargs="?", default="", metavar="TEXT", help="the prompt; default: generate without a prompt"
     )
     add_overrides(parser, "overrides of runtime.*, data.cache_dir or run.code_change")
-    defaults = Sampling()
-    parser.add_argument(
-        "--tokens",
-        type=int,
-        default=defaults.tokens,
-        metavar="N",
-        help=f"generate at most N tokens; default: {defaults.tokens}",
-    )
-    parser.add_argument(
-        "--temperature",
-        type=float,
-        default=defaults.temperature,
-        metavar="X",
-        help=f"sampling temperature; 0 is greedy decoding; default: {defaults.temperature}",
-    )
-    parser.add_argument(
-        "--top-k",
-        type=int,
-        default=defaults.top_k,
-        metavar="K",
-        help=f"sample from the K most likely tokens; default: {defaults.top_k}",
-    )
-    parser.add_argument(
-        "--seed", type=int, default=defaults.seed, metavar="S", help=f"sampling seed; default: {defaults.seed}"
-    )
+    for name, (value_type, metavar, description) in _SAMPLING_OPTIONS.items():
+        default = getattr(Sampling, name)
+        help_text = f"{description}; default: {default}"
+        parser.add_argument(format_flag(name), type=value_type, default=default, metavar=metavar, help=help_text)
     parser.add_argument("--worker", type=int, metavar="K", help=WORKER_HELP)
     add_trust_code(parser)
 
