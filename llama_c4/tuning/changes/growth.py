@@ -264,19 +264,19 @@ class Growth:
         names = _match(new_overrides, stored_overrides, known, lambda overrides: self._identify(overrides, baseline))
 
         for name, stage in requested.items():
-            if name in names:
-                self._stages[names[name]]["overrides"] = list(stage["overrides"])
-                continue
-            shorter = names.get(stage.get("longer_than") or "")
-            new_name = name
-            number = len(self._list_sizes())
-            while new_name in self._stages:
-                number += 1
-                new_name = f"size-{number}"
-            names[name] = new_name
-            self._stages[new_name] = {"overrides": list(stage["overrides"]), "longer_than": shorter}
-        for name, stage in requested.items():
-            self._stages[names[name]]["resources"] = stage.get("resources", {})
+            if name not in names:
+                shorter = names.get(stage.get("longer_than") or "")
+                new_name = name
+                number = len(self._list_sizes())
+                while new_name in self._stages:
+                    number += 1
+                    new_name = f"size-{number}"
+                names[name] = new_name
+                self._stages[new_name] = {"longer_than": shorter}
+            self._stages[names[name]] |= {
+                "overrides": list(stage["overrides"]),
+                "resources": stage.get("resources", {}),
+            }
         return {names[name]: stage for name, stage in requested.items()}
 
     def _list_chain(self, size: str) -> list[str]:
@@ -360,12 +360,7 @@ class Growth:
                 requested = {arm_names[arm]: seeds for arm, seeds in listed.items()}
             else:
                 inherited = self._seeds.get(self._find_predecessor(stage) or "", {})
-                if arm_names:
-                    arms = list(arm_names.values())
-                elif present:
-                    arms = list(present)
-                else:
-                    arms = list(inherited)
+                arms = arm_names.values() or present or inherited
                 stage_seeds = _unite(present.get(baseline, all_seeds), given_seeds)
                 requested = dict.fromkeys([baseline, *arms], stage_seeds)
             for arm, seeds in requested.items():
