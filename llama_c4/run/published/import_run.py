@@ -72,19 +72,16 @@ def resolve_published_run(path: Path, *, at: Updates = None, rebuild: int | None
 
     linked_folder = as_run_folder(run)
     weight_files = {}
-    for folder, update in list_steps(run / CHECKPOINTS_FOLDER):
-        if (folder / WEIGHTS_FILE).is_file():
-            weight_files[update] = folder / WEIGHTS_FILE
-
-    # Delete the conversions whose source has changed. Those without a source stay, because they cannot be recreated.
-    for update, source in weight_files.items():
-        file = linked_folder / get_final_path(update)
-        if file.is_file() and not file.is_symlink() and file.stat().st_mtime_ns != source.stat().st_mtime_ns:
-            file.unlink(missing_ok=True)
-
     available = []
-    for _, update in list_steps(run / CHECKPOINTS_FOLDER):
-        if update in weight_files or (linked_folder / get_final_path(update)).exists():
+    for folder, update in list_steps(run / CHECKPOINTS_FOLDER):
+        source = folder / WEIGHTS_FILE
+        file = linked_folder / get_final_path(update)
+        if source.is_file():
+            weight_files[update] = source
+            # Delete a conversion whose source has changed. One without a source stays, because it cannot be recreated.
+            if file.is_file() and not file.is_symlink() and file.stat().st_mtime_ns != source.stat().st_mtime_ns:
+                file.unlink(missing_ok=True)
+        if update in weight_files or file.exists():
             available.append(update)
     requested = at if step is None else [step]
     selected = _select_checkpoints(run, available, requested, rebuild) if available else []
