@@ -5,7 +5,7 @@ import pickle
 import re
 import zipfile
 from collections.abc import Mapping
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -83,7 +83,12 @@ def convert_to_checkpoints(files: Mapping[int, Path], run_dir: Path, *, publishe
     else:
         config = load_config(published)
     read_weights = _read_foreign_weights if is_foreign_run else read_weights_file
-    header = _build_header(config)
+    header = replace(
+        _build_header(config, build_run_plan(config).total_targets),
+        recipe_identity=recipe_identity(config),
+        recipe=select_settings(config, "recipe"),
+        machine=select_settings(config, "machine"),
+    )
 
     for update, file in files.items():
         mtime_ns = file.stat().st_mtime_ns
@@ -131,16 +136,16 @@ def _read_foreign_weights(file: Path, model: ModelConfig) -> dict[str, Tensor]:
     return weights
 
 
-def _build_header(config: RunConfig) -> CheckpointHeader:
+def _build_header(config: RunConfig, total_targets: int) -> CheckpointHeader:
     return CheckpointHeader(
-        recipe_identity=recipe_identity(config),
-        recipe=select_settings(config, "recipe"),
-        machine=select_settings(config, "machine"),
+        recipe_identity="",
+        recipe={},
+        machine={},
         config=to_yaml(config),
         cache_identity="",
         loader="unknown",
         precision="unknown",
-        total_targets=build_run_plan(config).total_targets,
+        total_targets=total_targets,
         code_version=__version__,
     )
 
@@ -175,17 +180,7 @@ def convert_tiny_llm_checkpoint(source: Path, destination: Path) -> None:
     except (AttributeError, TypeError, ValueError, IndexError, RuntimeError, ConfigError) as error:
         raise CheckpointError(f"{source} is not a supported checkpoint of tiny-llm: {error}") from error
 
-    header = CheckpointHeader(
-        recipe_identity="",
-        recipe={},
-        machine={},
-        config=to_yaml(config),
-        cache_identity="",
-        loader="unknown",
-        precision="unknown",
-        total_targets=position.sequences * config.model.context_length,
-        code_version=__version__,
-    )
+    header = _build_header(config, position.sequences * config.model.context_length)
     _write_weights(destination, weights, header, position, mtime_ns=mtime_ns)
 
 
