@@ -10,13 +10,10 @@ from torch import Tensor
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.parametrization import UNSCALED
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.workers import select_worker
-from llama_c4.optim.build import plan_optimizers
 from llama_c4.optim.custom.plan import CustomPlan
 from llama_c4.optim.optimizer import needs_closure, step_optimizer
 from llama_c4.optim.param_groups import Group
-from llama_c4.run.checks.estimate import build_run_plan
-from llama_c4.run.checks.optimizer import build_model_without_storage
+from llama_c4.run.checks.optimizer import plan_without_storage
 from llama_c4.run.checks.stand_ins import LARGE_SIZE, NUM_UPDATES, SMALL_SIZE, StandIns
 from llama_c4.runtime.distributed.ranks import SINGLE_PROCESS
 
@@ -64,10 +61,8 @@ def _measure_decays(config: RunConfig) -> list[tuple[str, _Decay]]:
 
     A class that cannot step here is omitted, because `run_trial` explains its error.
     """
-    optim = select_worker(config.optim, 0)
-    model = build_model_without_storage(config)
     decays = []
-    for plan in plan_optimizers(optim, model, num_updates=build_run_plan(config).num_updates):
+    for plan in plan_without_storage(config):
         if not isinstance(plan, CustomPlan):
             continue
         for group in plan.groups:

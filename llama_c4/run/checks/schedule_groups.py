@@ -6,12 +6,10 @@ from typing import Any
 
 from llama_c4.config.param_groups import get_reference_lr
 from llama_c4.config.schema import CustomScheduleConfig, RunConfig
-from llama_c4.config.workers import select_worker
-from llama_c4.optim.build import plan_optimizers
 from llama_c4.optim.custom.plan import CustomPlan
 from llama_c4.optim.custom.schedule import compare_on_groups, takes_optimizer
 from llama_c4.run.checks.estimate import build_run_plan
-from llama_c4.run.checks.optimizer import build_model_without_storage
+from llama_c4.run.checks.optimizer import plan_without_storage
 
 _CALLBACK_HINT = (
     "Change the groups in a callback's on_before_optimizer_step instead, as in docs/how_to.md#port-a-training-script."
@@ -24,7 +22,7 @@ def describe_lost_effects(config: RunConfig) -> str | None:
     if not isinstance(schedule, CustomScheduleConfig) or not takes_optimizer(schedule):
         return None
     num_updates = build_run_plan(config).num_updates
-    groups = list(_iter_groups(config, num_updates))
+    groups = list(_iter_groups(config))
     effects = compare_on_groups(schedule, groups, peak_lr=get_reference_lr(config.optim), num_updates=num_updates)
     subject = f"lr_schedule._target_={schedule.class_path}"
 
@@ -47,10 +45,9 @@ def describe_lost_effects(config: RunConfig) -> str | None:
     return None
 
 
-def _iter_groups(config: RunConfig, num_updates: int) -> Iterator[dict[str, Any]]:
+def _iter_groups(config: RunConfig) -> Iterator[dict[str, Any]]:
     """Yield the groups of the run's optimizers, with parameters that have no storage."""
-    optim = select_worker(config.optim, 0)
-    for plan in plan_optimizers(optim, build_model_without_storage(config), num_updates=num_updates):
+    for plan in plan_without_storage(config):
         if not isinstance(plan, CustomPlan):
             yield from plan.build("plain").param_groups
             continue
