@@ -273,13 +273,7 @@ def write_ledger(study: ComposedStudy, ledger: Ledger, *, is_kept: Callable[[Run
         outcome = ledger.outcomes.get(name)
         timing = ledger.timings.get(name)
         search = plan.get_result(key.stage, key.arm) if key in evidence else None
-        tuning_error = None
-        confidence = None
-        is_bracketed = True
-        if search is not None:
-            tuning_error = search.tuning_error
-            confidence = study.tuning.stages[key.stage].confidence
-            is_bracketed = find_unbracketed_search(study.tuning, plan, key.stage, key.arm) is None
+        is_bracketed = search is None or find_unbracketed_search(study.tuning, plan, key.stage, key.arm) is None
         entry = RunEntry(
             run=str(ledger.get_path(key)),
             stage=key.stage,
@@ -290,9 +284,9 @@ def write_ledger(study: ComposedStudy, ledger: Ledger, *, is_kept: Callable[[Run
             outcome=asdict(outcome) if outcome else None,
             timing=asdict(timing) if timing else None,
             retry=name in ledger.retried,
-            tuning_error=tuning_error,
+            tuning_error=None if search is None else search.tuning_error,
             interaction_error=None if search is None else search.interaction_error,
-            confidence=confidence,
+            confidence=None if search is None else study.tuning.stages[key.stage].confidence,
             is_bracketed=is_bracketed,
         )
         entries.append(entry)
