@@ -80,20 +80,17 @@ def load_probe_set(path: Path, *, device: torch.device | str = "cpu") -> ProbeSe
                     "dynamics saves its probe set as dynamics/probe_set_*.safetensors in its run folder."
                 )
             num_batches = len(file.keys()) // 2
-            pairs = []
+            batches = []
             for index in range(num_batches):
                 tokens = file.get_tensor(f"tokens.{index}").long()
                 targets = file.get_tensor(f"targets.{index}").long()
-                pairs.append((tokens, targets))
+                num_targets = int((targets != IGNORE_INDEX).sum())
+                batches.append(Batch(tokens.to(device), targets.to(device), num_targets))
     except FileNotFoundError as error:
         raise DataError(f"{path}: probe set not found.") from error
     except (SafetensorError, OSError, json.JSONDecodeError) as error:
         raise DataError(f"{path} cannot be read as a probe set ({error}).") from error
 
-    batches = []
-    for tokens, targets in pairs:
-        num_targets = int((targets != IGNORE_INDEX).sum())
-        batches.append(Batch(tokens.to(device), targets.to(device), num_targets))
     try:
         probe_set = ProbeSet(metadata["name"], tuple(batches))
     except (KeyError, ValueError) as error:
