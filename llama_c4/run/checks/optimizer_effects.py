@@ -73,6 +73,7 @@ class EffectTest:
         """
         self._plan = plan
         self._replan = replan
+        self.infos = [info for group in plan.groups for info in group.members]
         small = StandIns(shrink_dimensions(plan), kernel)
         large = StandIns(partial(min, LARGE_SIZE), kernel)
         no_decay = dict.fromkeys(decay_keys, 0.0)
@@ -141,22 +142,20 @@ class EffectTest:
 
     def list_kept_gradients(self) -> list[ParameterInfo]:
         """List the parameters whose gradients survive `zero_grad`, unless the class leaves clearing them to the run."""
-        infos = [info for group in self._plan.groups for info in group.members]
-        kept = [info for info in infos if self._kept_counts[info.name]]
+        kept = [info for info in self.infos if self._kept_counts[info.name]]
         if not kept:
             return []
         with self._stand_ins.isolate():
             optimizer, parameters = self._stand_ins.build(self._plan)
         listed = {p for group in optimizer.param_groups for p in group["params"]}
-        unlisted = {info for info, p in zip(infos, parameters, strict=True) if p not in listed}
+        unlisted = {info for info, p in zip(self.infos, parameters, strict=True) if p not in listed}
         return [info for info in kept if info not in unlisted or self._kept_counts[info.name] < NUM_UPDATES]
 
     def adapts_lr(self) -> bool:
         """Check whether the class changes `group["lr"]` for its later steps."""
         if not self._writes_lr:
             return False
-        infos = [info for group in self._plan.groups for info in group.members]
-        return bool(self.measure(Change(resets_lr=True), infos).reached)
+        return bool(self.measure(Change(resets_lr=True), self.infos).reached)
 
     def _train(self, change: Change, names: Collection[str] = ()) -> Iterator[tuple[Weights, bool]]:
         """Train the named parameters, or else all.

@@ -186,7 +186,7 @@ class _Examination:
         self._config = config
         self._plan = plan
         self._test = test
-        self._infos = [info for group in plan.groups for info in group.members]
+        self._infos = test.infos
         self._findings = Findings()
 
     def run(self) -> Findings:
