@@ -94,9 +94,8 @@ def _compute_check_loss(model: LanguageModel) -> float:
 
 def _check_second_derivatives(model: LanguageModel, original_loss: float) -> None:
     """Raise RuntimeError if the loss has changed or the Hessian is not symmetric. A NaN fails both checks."""
-    trainable = {name: p for name, p in model.named_parameters() if p.requires_grad}
-    parameters = list(trainable.values())
-    layout = FlatLayout.from_shapes({name: p.shape for name, p in trainable.items()})
+    parameters = [p for p in model.parameters() if p.requires_grad]
+    layout = FlatLayout.from_model(model)
     tolerance = TOLERANCE[model.dtype]
     with torch.enable_grad():
         loss = model.loss_sum(*_sample_check_batch(model))
