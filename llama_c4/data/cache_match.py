@@ -6,20 +6,12 @@ from fractions import Fraction
 from typing import Any
 
 from llama_c4.config.errors import DataError
-from llama_c4.config.schema import (
-    DataConfig,
-    EvaluationConfig,
-    ModelConfig,
-)
+from llama_c4.config.schema import DataConfig, EvaluationConfig, ModelConfig
 from llama_c4.data.cache import TokenCache, is_extendable
 from llama_c4.data.cache_differences import reject_differences
 from llama_c4.data.loading.shuffle_order import GroupOrder, count_required_tokens
 from llama_c4.data.sources.source import build_source
-from llama_c4.data.tokenization.tokenizer import (
-    Tokenizer,
-    find_id_difference,
-    load_cached_tokenizer,
-)
+from llama_c4.data.tokenization.tokenizer import Tokenizer, find_id_difference, load_cached_tokenizer
 from llama_c4.log import get_logger
 
 logger = get_logger(__name__)

@@ -3,11 +3,7 @@
 from collections.abc import Collection
 from typing import Literal
 
-from llama_c4.config.schema import (
-    DYNAMICS_NEEDS,
-    ModelConfig,
-    TrainerConfig,
-)
+from llama_c4.config.schema import DYNAMICS_NEEDS, ModelConfig, TrainerConfig
 from llama_c4.model.family import PARAMETER_BYTES, VALUE_BYTES, ExecutionMode, Precision, get_family
 from llama_c4.model.ops.tiling import CHUNK_ROWS, CPU_SOFTMAX_LOGITS, SOFTMAX_ROWS
 

@@ -20,15 +20,7 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.config.instantiate import describe_exception
 from llama_c4.log import get_logger, log_once
 from llama_c4.optim.custom.state import UnsupportedState, build_codec, build_custom_state, load_custom_state
-from llama_c4.optim.optimizer import (
-    ADAMW,
-    CONSTANT_LR,
-    LR_FACTOR,
-    RULE_KEYS,
-    CombinedOptimizer,
-    get_rule,
-    list_members,
-)
+from llama_c4.optim.optimizer import ADAMW, CONSTANT_LR, LR_FACTOR, RULE_KEYS, CombinedOptimizer, get_rule, list_members
 
 logger = get_logger(__name__)
 

@@ -22,11 +22,7 @@ from llama_c4.tuning.changes.growth import NEW_FOLDER_HINT
 from llama_c4.tuning.changes.reuse import plan_reuse
 from llama_c4.tuning.configure import ConfiguredStudy
 from llama_c4.tuning.cost_range import format_run_range, format_time_range
-from llama_c4.tuning.ladder_settings import (
-    describe_ladder_settings,
-    list_equalizing_arguments,
-    list_ladder_settings,
-)
+from llama_c4.tuning.ladder_settings import describe_ladder_settings, list_equalizing_arguments, list_ladder_settings
 from llama_c4.tuning.ledger import Ledger, derive_plan, read_ledger, recover_runs
 from llama_c4.tuning.planner import ROLES, Remaining, Tuning, list_remaining
 from llama_c4.tuning.progress import PURPOSES

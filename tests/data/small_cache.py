@@ -8,13 +8,7 @@ from pathlib import Path
 import numpy as np
 
 from llama_c4.config.schema import MarkovConfig
-from llama_c4.data.cache import (
-    CACHE_FORMAT,
-    CACHE_VERSION,
-    MANIFEST_FILE,
-    TokenCache,
-    compute_manifest_identity,
-)
+from llama_c4.data.cache import CACHE_FORMAT, CACHE_VERSION, MANIFEST_FILE, TokenCache, compute_manifest_identity
 
 VOCAB_SIZE = 17
 CONTEXT_LENGTH = 4

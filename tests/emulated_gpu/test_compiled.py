@@ -12,15 +12,7 @@ from torch._dynamo.utils import counters
 from llama_c4.config.schema import RunConfig
 from llama_c4.model.ops.tiling import CHUNK_ROWS, SOFTMAX_ROWS
 from llama_c4.run.compose import compose_config
-from tests.emulated_gpu.comparison import (
-    LLAMA,
-    TOLERANCES,
-    Gpus,
-    assert_exit,
-    measure_difference,
-    train,
-    train_on_gpus,
-)
+from tests.emulated_gpu.comparison import LLAMA, TOLERANCES, Gpus, assert_exit, measure_difference, train, train_on_gpus
 from tests.emulated_gpu.machine import EmulatedGpus
 from tests.end_to_end.extensions.ported_loop import train_plain_loop, update_with_muon
 from tests.end_to_end.runs import final_parts, records

@@ -12,11 +12,7 @@ from llama_c4.run.compose import compose_config
 from llama_c4.tuning.changes.growth import Growth
 from llama_c4.tuning.configure import configure_study
 from llama_c4.tuning.forecast import Preview
-from llama_c4.tuning.ladder_settings import (
-    describe_ladder_settings,
-    list_equalizing_arguments,
-    list_ladder_settings,
-)
+from llama_c4.tuning.ladder_settings import describe_ladder_settings, list_equalizing_arguments, list_ladder_settings
 from llama_c4.tuning.planner import RunKey
 from llama_c4.tuning.request import parse_request
 from llama_c4.tuning.storage import read_study, write_study

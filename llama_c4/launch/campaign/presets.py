@@ -26,14 +26,7 @@ from llama_c4.config.composition.interpolation import escape_interpolations, map
 from llama_c4.config.composition.tokenizer_defaults import CACHE_KEY, DERIVED_KEYS
 from llama_c4.config.conf_files import CONTROL_GROUP, SHAPE_FIELDS, get_model_names, group_choices, split_config_dirs
 from llama_c4.config.dotted_keys import flatten_keys, get_dotted, set_dotted
-from llama_c4.config.fields import (
-    CUSTOM_GROUPS,
-    ENTRY_SCHEMAS,
-    LLAMA_SUBCLASS,
-    get_fields,
-    get_variants,
-    list_tagged,
-)
+from llama_c4.config.fields import CUSTOM_GROUPS, ENTRY_SCHEMAS, LLAMA_SUBCLASS, get_fields, get_variants, list_tagged
 from llama_c4.config.formatting import escape_control_characters
 from llama_c4.config.identity import parse_choices
 from llama_c4.config.overrides.group_choices import find_variant_choice

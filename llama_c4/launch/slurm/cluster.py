@@ -34,19 +34,8 @@ from llama_c4.launch.manifest import (
     record_event,
 )
 from llama_c4.launch.monitor import StatusLogger, describe_stuck_jobs
-from llama_c4.launch.paths import (
-    JobPaths,
-    jobs_folder,
-    make_folders,
-    make_submitit_folder,
-)
-from llama_c4.launch.slurm.job_states import (
-    TOP_UP_LOCK,
-    Observation,
-    find_active,
-    list_deferred,
-    observe,
-)
+from llama_c4.launch.paths import JobPaths, jobs_folder, make_folders, make_submitit_folder
+from llama_c4.launch.slurm.job_states import TOP_UP_LOCK, Observation, find_active, list_deferred, observe
 from llama_c4.launch.slurm.scheduler import SchedulerError
 from llama_c4.log import get_logger
 from llama_c4.runtime.code_version import compute_source_sha256

@@ -14,17 +14,10 @@ from itertools import chain
 from pathlib import Path
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.launch.job_arrays import (
-    JobArray,
-    JobStatus,
-)
+from llama_c4.launch.job_arrays import JobArray, JobStatus
 from llama_c4.launch.job_order import JobRef, find_last_array, read_predecessors, split_into_waves
 from llama_c4.launch.manifest import Submission, begin_submission, find_latest_submission, read_manifest, record_event
-from llama_c4.launch.paths import (
-    JobPaths,
-    jobs_folder,
-    read_record,
-)
+from llama_c4.launch.paths import JobPaths, jobs_folder, read_record
 from llama_c4.launch.slurm import limits, scheduler
 from llama_c4.launch.slurm.job_states import Observation, find_active, list_deferred, query_queue
 from llama_c4.launch.slurm.limits import check_folder_path

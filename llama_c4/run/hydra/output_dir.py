@@ -10,10 +10,7 @@ from llama_c4.config.dotted_keys import get_dotted
 from llama_c4.config.errors import ConfigError
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import explain_write_errors, remove_temp_files, write_text
-from llama_c4.storage.checkpoint.paths import (
-    HYDRA_FILE,
-    RUN_NAMES,
-)
+from llama_c4.storage.checkpoint.paths import HYDRA_FILE, RUN_NAMES
 
 logger = get_logger(__name__)
 

@@ -24,11 +24,7 @@ from llama_c4.config.yaml_io import read_tree
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.tokenization.tokenizer import Tokenizer
 from llama_c4.storage.checkpoint.huggingface import read_hugging_face
-from llama_c4.storage.checkpoint.json_records import (
-    CONVENTIONS_FILE,
-    Conventions,
-    collect_conventions,
-)
+from llama_c4.storage.checkpoint.json_records import CONVENTIONS_FILE, Conventions, collect_conventions
 from llama_c4.storage.checkpoint.paths import (
     CONFIG_FILE,
     STATE_FILE,

@@ -20,15 +20,7 @@ from llama_c4.results.scaling.observations import LR_KEY
 from llama_c4.run.compose import compose_config
 from llama_c4.tuning.arms import combine_overrides
 from llama_c4.tuning.deeper_study import is_edited, list_superseding_keys
-from llama_c4.tuning.request import (
-    DEFAULT_ARM,
-    SIZE_KEYS,
-    StudyRequest,
-    parse_key,
-    parse_value,
-    spell_arm,
-    to_name,
-)
+from llama_c4.tuning.request import DEFAULT_ARM, SIZE_KEYS, StudyRequest, parse_key, parse_value, spell_arm, to_name
 from llama_c4.tuning.size_names import is_numbered
 from llama_c4.tuning.templates import BUDGET_KEYS, is_group_rate
 

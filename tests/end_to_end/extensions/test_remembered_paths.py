@@ -6,13 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.extensions.callback_project import (
-    KEEP_CHECKPOINTS,
-    QUIET,
-    CallbackProject,
-    find_log_lines,
-    use,
-)
+from tests.end_to_end.extensions.callback_project import KEEP_CHECKPOINTS, QUIET, CallbackProject, find_log_lines, use
 from tests.end_to_end.extensions.lab import read_loss
 from tests.tiers import slow_after_first_case
 

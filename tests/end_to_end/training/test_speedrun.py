@@ -15,11 +15,7 @@ from llama_c4.runtime.stop_signals import StopRequest
 from tests.checkout import ROOT
 from tests.command_line import quiet_environment
 from tests.end_to_end.runs import assert_same, final_parts, records
-from tests.end_to_end.training.micro_speedrun import (
-    KILLS,
-    find_output_dir,
-    overrides,
-)
+from tests.end_to_end.training.micro_speedrun import KILLS, find_output_dir, overrides
 from tests.end_to_end.training.recorded_dynamics import measured, without_times
 from tests.exports import link_cache
 
