@@ -9,10 +9,11 @@ import os
 import re
 import shutil
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import filterfalse
 from pathlib import Path
 
-from llama_c4.config.errors import CheckpointError
+from llama_c4.config.errors import CheckpointError, UserError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import parse_config
@@ -103,6 +104,7 @@ class _Redirection:
         self.names: set[Path] = set()
         self._state = state
         self._configured = configured
+        self._actual = actual
         self._target = spell_for_callbacks(target)
         self._earlier = {configured, configured.resolve(), actual.resolve(), *map(Path, state.get("folders", ()))}
         alternatives = "|".join(re.escape(path.name) for path in self._earlier)
@@ -139,5 +141,14 @@ class _Redirection:
         return text
 
     def _is_earlier_folder(self, path: Path) -> bool:
-        resolved = path.resolve()
-        return resolved != self._target.resolve() and not self._earlier.isdisjoint([path, resolved])
+        if len(path.parts) == 1 and self._state.get("folders"):  # a word, as in train/loss
+            return False
+        if path == self._configured:  # even if the target has taken that place
+            return True
+        if path.resolve() == self._target.resolve():
+            return False
+        if not self._earlier.isdisjoint([path, path.resolve()]):
+            return True
+        with suppress(UserError):  # before 0.24, only its id identifies the original of a copied project
+            return bool(read_status(path)["run_id"] == read_status(self._actual)["run_id"])
+        return False

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from llama_c4.trainer.callbacks.runner import CallbackRunner
 from tests.end_to_end.extensions.callback_project import KEEP_CHECKPOINTS, QUIET, CallbackProject, find_log_lines, use
 from tests.end_to_end.extensions.lab import read_loss
 from tests.tiers import slow_after_first_case
@@ -63,7 +64,8 @@ class KeepsCheckpoint:
 
 class KeepsFolder:
     def on_validation_end(self, run):
-        self.folder = getattr(self, "folder", run.folder)
+        self.folder, self.key = getattr(self, "folder", run.folder), getattr(self, "key", "parent/loss")
+        assert self.key == "parent/loss"
         (self.folder / "step.txt").write_text(str(run.step))
 
 class KeepsOtherPlaces:
@@ -254,9 +256,14 @@ def test_a_copied_run_leaves_its_original_unchanged(project, kind):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_branch", [False, True])
-def test_a_copied_project_leaves_its_original_unchanged(project, is_branch):
+@pytest.mark.parametrize("has_folders", [False, True])
+def test_a_copied_project_leaves_its_original_unchanged(project, is_branch, has_folders):
     overrides = [*KINDS["absolute string"], *CONSTANT]
-    original = project.stop("run", *overrides)
+    collect = CallbackRunner.state_dict
+    with pytest.MonkeyPatch.context() as patch:
+        if not has_folders:  # as version 0.23 saved it
+            patch.setattr(CallbackRunner, "state_dict", lambda runner: collect(runner) | {"folders": []})
+        original = project.stop("run", *overrides)
     before = read_files(original)
     shutil.copytree(project.lab.path, project.lab.path / "../copied")
     os.chdir(project.lab.path / "../copied")  # the project restores it
@@ -281,3 +288,10 @@ def test_a_moved_project_finds_its_files(project):
     project.folder("run").rename("moved/outputs/run")
     project.train("run", *KINDS["absolute string"], "run.output_dir=moved/outputs")
     assert list_best(Path("moved")) == ["best-8-0.pt"]
+
+
+@pytest.mark.slow
+def test_a_branch_may_take_the_place_of_its_moved_parent(project):
+    parent = project.train("run", *BEST, *CONSTANT, "training.total_updates=4").rename(project.folder("old"))
+    child = branch(project, "run", parent, 8, *BEST)
+    assert list_best(parent) + list_best(child) == ["best-4-0.pt", "best-8-0.pt"]
