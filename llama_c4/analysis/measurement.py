@@ -9,7 +9,7 @@ import hashlib
 import json
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
@@ -28,6 +28,18 @@ from llama_c4.storage.metrics.records import to_strict
 PROGRESS_FILE = "progress.json"
 SEARCH_FILE = "search.pt"
 SAVE_SECONDS = 30.0
+
+
+@contextmanager
+def _try_lock_folder(folder: Path) -> Iterator[bool]:
+    """Create a folder if needed and try to lock it. Yields False if another process holds the lock.
+
+    Raises:
+        CheckpointError: The folder cannot be created or locked.
+    """
+    make_result_folder(folder)
+    with try_lock(folder) or nullcontext() as lock:
+        yield lock is not None
 
 
 def make_result_folder(folder: Path) -> None:
@@ -54,16 +66,9 @@ class Part:
         progress: dict[str, Any] = read_json(path) if exists(path) else {}
         return progress
 
-    @contextmanager
-    def try_lock(self) -> Iterator[bool]:
-        """Create the part's folder if needed and try to lock it. Yields False if another process holds the lock.
-
-        Raises:
-            CheckpointError: The folder cannot be created or locked.
-        """
-        make_result_folder(self._folder)
-        with try_lock(self._folder) or nullcontext() as lock:
-            yield lock is not None
+    def try_lock(self) -> AbstractContextManager[bool]:
+        """Try to lock the part. The context manager yields False if another process holds the lock."""
+        return _try_lock_folder(self._folder)
 
     @contextmanager
     def open_search_state(self) -> Iterator[ResumeState]:
@@ -180,7 +185,7 @@ def merge_parts(measurement: Measurement, folder: Path, metadata: Mapping[str, A
         **metadata,
         **to_strict(result.scalars),
     }
-    with Part(parts_dir).try_lock() as acquired:  # several processes may finish at once
+    with _try_lock_folder(parts_dir) as acquired:  # several processes may finish at once
         if acquired and not result_path.exists():
             _write_result(result_path, {**record, "settings": dict(measurement.settings)}, result.arrays)
     return result_path if result_path.exists() else None

@@ -216,7 +216,9 @@ def _fit_anova(recipes: Sequence[Mapping[Any, float]]) -> SeedVariance:
     for runs in recipes:
         mean = fmean(runs.values())
         for seed, loss in runs.items():
-            run_seeds.append(index_by_seed.setdefault(seed, len(index_by_seed)))
+            if seed not in index_by_seed:
+                index_by_seed[seed] = len(index_by_seed)
+            run_seeds.append(index_by_seed[seed])
             centered_losses.append(loss - mean)
 
     counts = np.array([len(runs) for runs in recipes])

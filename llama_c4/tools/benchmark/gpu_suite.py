@@ -188,23 +188,37 @@ def _find_maximum(key: str, results: Results) -> float | None:
 # The published values are from doc/performance/gh200/performance.csv in abeb722: three runs each, with tiny-llm's
 # fused backend or its older native backend.
 _FUSED = "fused, median"
-_Limit = partial(Goal, is_lower_bound=False)
+_limit = partial(Goal, is_lower_bound=False)
 GOALS = (
     Goal("20m, 128 × 1024 tokens per update: tokens/s", _throughput("20m"), 1.9e6, 1.842e6, _FUSED),
-    _Limit("20m, peak memory: GiB", _get_peak_gib, 12, 20.5, "native, allocated", format_spec=".1f"),
+    _limit("20m, peak memory: GiB", _get_peak_gib, 12, 20.5, "native, allocated", format_spec=".1f"),
     Goal("90m, 32 × 1024 tokens per update: tokens/s", _throughput("90m"), 513e3, 513e3, "fused, best; median 505,000"),
-    Goal("packed-4 vs one model, same batch", _throughput("packed-4", baseline="20m"), 0.98, 0.98, _FUSED, True, ".2f"),
-    Goal("packed-8 vs one model, same batch", _throughput("packed-8", baseline="20m"), 0.96, 0.94, _FUSED, True, ".2f"),
+    Goal(
+        "packed-4 vs one model, same batch",
+        _throughput("packed-4", baseline="20m"),
+        0.98,
+        0.98,
+        _FUSED,
+        format_spec=".2f",
+    ),
+    Goal(
+        "packed-8 vs one model, same batch",
+        _throughput("packed-8", baseline="20m"),
+        0.96,
+        0.94,
+        _FUSED,
+        format_spec=".2f",
+    ),
     Goal("20m, 11 × 512 as a CUDA graph: tokens/s", _throughput("accumulation-graph"), 900e3, 854e3, _FUSED),
     Goal("20m, 11 × 512, no CUDA graph: tokens/s", _throughput("accumulation"), 119e3, 119e3, "native, median"),
-    _Limit(
+    _limit(
         "max relative loss difference, graph vs no graph",
         _compute_cuda_graph_loss_error,
         GRAPH_TOLERANCE,
         format_spec=".1e",
     ),
-    _Limit("recompilations after warm-up, max over runs", partial(_find_maximum, "recompilations"), 0),
-    _Limit(
+    _limit("recompilations after warm-up, max over runs", partial(_find_maximum, "recompilations"), 0),
+    _limit(
         "host syncs per update, max over runs", partial(_find_maximum, "host_syncs_per_update"), 0, format_spec=".2f"
     ),
 )

@@ -352,7 +352,12 @@ class Growth:
                 requested = {arm_names[arm]: seeds for arm, seeds in listed.items()}
             else:
                 inherited = self._seeds.get(self._find_predecessor(stage) or "", {})
-                arms = arm_names.values() or present or inherited
+                if arm_names:
+                    arms = list(arm_names.values())
+                elif present:
+                    arms = list(present)
+                else:
+                    arms = list(inherited)
                 stage_seeds = _unite(present.get(baseline, all_seeds), given_seeds)
                 requested = dict.fromkeys([baseline, *arms], stage_seeds)
             for arm, seeds in requested.items():
