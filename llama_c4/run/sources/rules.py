@@ -7,6 +7,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import cast
 
+from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import diff_settings, run_folder, select_settings
 from llama_c4.config.param_groups import list_optimizer_classes
@@ -85,6 +86,21 @@ def check_source_fits(config: RunConfig, origin: Origin, parent: RunConfig) -> N
         )
     plan = build_plan_without_schedule_checks(config)
     find_branch_update(plan, origin)  # raises if no update starts at the branch point
+
+
+def check_inherited_paths(config: RunConfig, origin: Origin, parent: RunConfig) -> None:
+    """Raise ConfigError if a new run has an argument by which its source's callback wrote into the source's folder."""
+    folders = {run_folder(parent).resolve(), Path(origin.path or run_folder(parent))} - {run_folder(config).resolve()}
+    for name in sorted(config.callbacks.keys() & parent.callbacks.keys()):
+        inherited = flatten_keys(parent.callbacks[name].init_args)
+        for key, value in flatten_keys(config.callbacks[name].init_args).items():
+            is_inherited_path = isinstance(value, str) and "/" in value and value == inherited.get(key)
+            if is_inherited_path and any(map(Path(value).resolve().is_relative_to, folders)):
+                raise ConfigError(
+                    f"callbacks.{name}.{key}={value}: this is in the folder of {origin.source}, whose files the "
+                    f"callback could overwrite. Set callbacks.{name}.{key} to another place, which restarts the "
+                    "callback. One that derives its paths from run.folder continues instead."
+                )
 
 
 def _compare_architectures(model: ModelConfig, source: ModelConfig) -> dict[str, str]:

@@ -62,6 +62,14 @@ class KeepsCheckpoint:
     def on_update_end(self, run):
         self.first = run.folder / "checkpoints" / "epoch-0001"
 
+class WritesTo:
+    def __init__(self, dirpath):
+        self.file = Path(dirpath) / "step.txt"
+
+    def on_validation_end(self, run):
+        self.file.parent.mkdir(exist_ok=True)
+        self.file.write_text(str(run.step))
+
 class KeepsFolder:
     def on_validation_end(self, run):
         self.folder, self.key = getattr(self, "folder", run.folder), getattr(self, "key", "parent/loss")
@@ -201,6 +209,32 @@ def test_other_places_that_end_like_the_run_folder_stay(project):
     overrides = use("mine.KeepsOtherPlaces", trains=True)
     folder = project.train_in_parts("run", *overrides, *CONSTANT)
     assert (branch(project, "child", folder, 10, *overrides) / "result.json").exists()
+
+
+@slow_after_first_case
+@pytest.mark.parametrize("trains", [True, False])
+def test_an_inherited_argument_in_the_parents_folder_stops_the_branch(project, trains):
+    overrides = use("mine.WritesTo", trains=trains, dirpath="${run.output_dir}/${run.name}/keep")
+    parent = project.train("parent", *overrides, *CONSTANT, "training.total_updates=2")
+    before = read_files(parent)
+    repeated = (
+        ["callbacks.mine._target_=mine.WritesTo"] if trains else use("mine.WritesTo", dirpath="outputs/parent/keep")
+    )
+    assert not branch(project, "child", parent, 4, *repeated, code=2).exists()
+    assert "callbacks.mine.dirpath=outputs/parent/keep" in project.lab.output
+
+    fix = "callbacks.mine.dirpath=outputs/child/keep"
+    child = branch(project, "child", parent, 4, *[text for text in repeated if "dirpath" not in text], fix)
+    assert (child / "keep/step.txt").read_text() == "4"
+    assert read_files(parent) == before
+
+
+@pytest.mark.slow
+def test_a_new_argument_may_name_a_file_of_the_parent(project):
+    Path("table.txt").write_text("abc")
+    parent = project.train("parent", *use("mine.Reads", trains=True, file="./table.txt"), *CONSTANT)
+    child = branch(project, "child", parent, 10, *use("mine.Reads", trains=True, file="outputs/parent/final.pt"))
+    branch(project, "grandchild", child, 12, "callbacks.mine._target_=mine.Reads")
 
 
 @pytest.mark.slow
