@@ -257,7 +257,6 @@ def test_a_branch_on_two_ranks_leaves_the_parent_unchanged(project):
     assert list_best(child) == ["best-8-0.pt", "best-8-1.pt"]
 
 
-@pytest.mark.slow
 def test_a_file_that_is_newer_than_the_checkpoint_is_not_copied(project):
     overrides = use("mine.Overwrites", trains=True)
     parent = project.train("parent", *overrides, *CONSTANT, KEEP_CHECKPOINTS)

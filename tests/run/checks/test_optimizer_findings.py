@@ -131,6 +131,12 @@ def test_rate_in_a_file_of_the_user_counts_as_written(tmp_path, monkeypatch):
         check("Relative --config-dir=lab experiment=rate")
 
 
+def test_rate_that_only_the_built_in_optimizer_applies_passes():
+    group = "optim.groups.norm._target_=tests.optim.classes.Relative"
+    overrides = [*SHAPE, *BUDGET, "optim=adamw", "optim.lr=0.01", "optim.weight_decay=0", group]
+    check_new_runs([compose_config(overrides)], [True], [overrides])
+
+
 def test_stored_run_is_not_refused():
     stored, stored_overrides = compose("HidesAdamW")
     new, new_overrides = compose("ListsAdamW")

@@ -11,15 +11,18 @@ import pytest
 
 from llama_c4.commands.main import main
 from llama_c4.config import shipped_files
+from llama_c4.config.identity import run_folder
 from llama_c4.config.yaml_io import read_tree
 from llama_c4.data.cache import LATEST_LAYOUT, TokenCache, hash_training_prefix, identify_validation
 from llama_c4.run.cache_layout import read_cache_layout
+from llama_c4.run.code_changes import record_run_code
 from llama_c4.storage import study_roles
 from llama_c4.tuning.arms import StageComposer
 from llama_c4.tuning.storage import read_study
 from tests.exports import list_leaks
 from tests.micro_run import text_overrides
 from tests.tuning.study_folder import read_files, read_rows, run_until_killed
+from tests.user_project import open_project
 
 ARMS = ["optim=adamw,sgd", "--no-speedup"]
 
@@ -187,6 +190,21 @@ def test_arm_that_has_not_started_has_its_module_and_its_relative_folder(lab, mo
     assert Path("shared/repeat/table_callback.py").read_text() == TABLE
     assert read_cache_layout(Path("shared/repeat/prepare-1.yaml")) == LATEST_LAYOUT
     assert "\nCALLBACKS_T_FILE=PATH sh repeat.sh" in Path("shared/README.md").read_text()
+
+
+def test_repetition_has_the_latest_recorded_version_of_a_module(lab):
+    versions = [f"{TABLE}    version = {number}\n" for number in (1, 2)]
+    with open_project(Path.cwd()) as project:
+        project.write("edited_table.py", TABLE)
+        assert lab.start("+callbacks.t={_target_:edited_table.Table,file:null}", "--no-speedup") == 0
+        for day, (config, source) in enumerate(zip(lab.trained[-2:], versions, strict=True), start=1):
+            project.write("edited_table.py", source)
+            project.forget()
+            record_run_code(config, run_folder(config), is_resumed=False)
+            attempt = {"time": f"2026-01-0{day}T12:00:00+00:00"}
+            (run_folder(config) / "lineage.jsonl").write_text(json.dumps(attempt) + "\n")
+        export()
+    assert Path("shared/repeat/edited_table.py").read_text() == versions[-1]
 
 
 def test_script_stops_before_it_trains_other_code(lab, monkeypatch):
