@@ -104,6 +104,12 @@ def test_functions_that_differ_only_in_a_string_are_distinguished(project, index
     assert resume(project, saved, update).rule() == "ab"[index]
 
 
+def test_functions_that_differ_only_in_an_integer_are_distinguished(project):
+    update = "self.rule = [lambda: 1000, lambda: 2000]"
+    callback = resume(project, save_after_update(project, update), update)
+    assert [function() for function in callback.rule] == [1000, 2000]
+
+
 def test_edited_function_gets_its_saved_variables(project):
     saved = save_after_update(project, CLOSURE)
     assert resume(project, saved, CLOSURE, edit=("low * x + high", "high + x * low")).rule(10) == 25

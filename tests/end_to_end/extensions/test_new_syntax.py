@@ -114,7 +114,6 @@ def test_annotations_need_not_exist_at_run_time(project, overrides):
     assert read_loss(project.train("run", *overrides)) > 0
 
 
-@pytest.mark.slow
 def test_function_from_training_survives_other_bytecode_or_stops_the_resume(project):
     project.lab.write("mine.py", NESTED_FUNCTION)
     callback = use("mine.Mine", trains=True)
@@ -129,7 +128,6 @@ def test_function_from_training_survives_other_bytecode_or_stops_the_resume(proj
     assert read_loss(project.train("parts", *callback, ACCEPT)) == expected
 
 
-@pytest.mark.slow
 def test_observer_of_0_23_on_python_3_15_continues(project, monkeypatch):
     project.lab.write("mine.py", COUNTER)
     ignored_fields = tuple(name for name in IGNORED_FIELDS if name != "is_lazy")

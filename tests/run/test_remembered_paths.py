@@ -1,0 +1,246 @@
+"""The rules that keep a callback out of the folder of its run's parent or original, on states and folders alone."""
+
+import json
+import os
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+import llama_c4
+from llama_c4.config.dotted_keys import apply_settings
+from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.config.schema import CallbackConfig
+from llama_c4.config.stored import to_yaml
+from llama_c4.run.extensions import spell_for_callbacks
+from llama_c4.run.remembered_paths import inherit_remembered_files, redirect_resumed_paths
+from llama_c4.run.sources.rules import check_inherited_paths
+
+PARENT = Path("outputs/parent")
+CHILD = Path("outputs/child")
+CHECKPOINT_TIME = 1_000_000
+BRANCH_UPDATE = 4
+
+
+@pytest.fixture(scope="module")
+def config():
+    return llama_c4.compose("model=tiny", "data=markov")
+
+
+@pytest.fixture(autouse=True)
+def _in_project(tmp_path, monkeypatch):
+    (tmp_path / "project").mkdir()
+    monkeypatch.chdir(tmp_path / "project")
+
+
+def place(config, folder):
+    return apply_settings(config, {"run.output_dir": str(folder.parent), "run.name": folder.name})
+
+
+def remember(value, *folders):
+    """Build the state of a training callback that has saved a value while its run was in `folders`."""
+    return {"callbacks": {"mine": {"state": value}}, "folders": [str(folder) for folder in folders]}
+
+
+def recall(state):
+    return state["callbacks"]["mine"]["state"]
+
+
+def write_status(folder, **values):
+    folder.mkdir(parents=True, exist_ok=True)
+    status = {"state": "finished", "update": 8, "run_id": "a"} | values
+    (folder / "status.json").write_text(json.dumps(status))
+
+
+def write_file(path, modified=CHECKPOINT_TIME):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(path.name)
+    os.utime(path, (modified, modified))
+
+
+# --- a copied or moved run --------------------------------------------------------------------------------------------
+
+
+def resume(config, state, *, saved=PARENT, folder=CHILD):
+    checkpoint = SimpleNamespace(config=to_yaml(place(config, saved)), path=folder / "state.pt")
+    return redirect_resumed_paths(state, checkpoint, folder)
+
+
+def test_each_spelling_of_the_earlier_folder_names_the_present_one(config):
+    earlier = PARENT.absolute()
+    present = CHILD.absolute()
+    expected = {
+        "outputs/parent": "outputs/child",
+        "outputs/parent/a/best.pt": "outputs/child/a/best.pt",
+        "./outputs/parent/best.pt": f"{present}/best.pt",
+        f"{earlier}/best.pt": f"{present}/best.pt",
+        f"{earlier}/parent/best.pt": f"{present}/parent/best.pt",
+        "callbacks.mine.losses['outputs/parent/best.pt']": "callbacks.mine.losses['outputs/child/best.pt']",
+    }
+    state = resume(config, remember(list(expected), earlier))
+    assert recall(state) == list(expected.values())
+
+
+def test_other_places_and_words_stay(config):
+    texts = ["outputs/parent_table/x", "other/parent/x", "outputs/parent/../x", "parent/loss", "parent"]
+    texts += [f"{start}outputs/parent/best.pt" for start in ("s3://bucket/", "/mnt/backup/", "saved to ", "\0/")]
+    texts.append('callbacks.mine.losses["train/loss"]')
+    assert recall(resume(config, remember(texts, PARENT.absolute()))) == texts
+
+
+def test_a_run_that_has_not_moved_keeps_its_relative_and_absolute_paths(config):
+    texts = ["outputs/parent/best.pt", str(PARENT.absolute() / "best.pt")]
+    assert recall(resume(config, remember(texts, PARENT.absolute()), folder=PARENT)) == texts
+
+
+def test_the_name_of_a_run_in_the_working_directory_is_a_word_unless_an_earlier_version_saved_it(config):
+    folders = {"saved": Path("train"), "folder": Path("copy")}
+    assert recall(resume(config, remember("train/loss", Path("train").absolute()), **folders)) == "train/loss"
+    assert recall(resume(config, remember("train/best.pt"), **folders)) == str(Path("copy/best.pt").absolute())
+
+
+def test_callbacks_never_get_a_single_word_as_their_folder():
+    assert spell_for_callbacks(Path("train")) == Path("train").absolute()
+    assert spell_for_callbacks(PARENT) == PARENT
+
+
+def test_a_copied_project_recognizes_its_original_by_the_saved_folder(config, tmp_path):
+    original = tmp_path / "original" / PARENT
+    state = resume(config, remember(f"{original}/best.pt", original), folder=PARENT)
+    assert recall(state) == str(PARENT.absolute() / "best.pt")
+
+
+@pytest.mark.parametrize("is_same_run", [False, True])
+def test_without_a_saved_folder_only_the_run_id_identifies_an_original(config, tmp_path, is_same_run):
+    other = tmp_path / "other" / PARENT
+    write_status(other, run_id="a" if is_same_run else "b")
+    write_status(PARENT, run_id="a")
+    state = resume(config, remember(f"{other}/best.pt"), folder=PARENT)
+    expected = PARENT.absolute() if is_same_run else other
+    assert recall(state) == str(expected / "best.pt")
+
+
+def test_an_observer_that_remembers_its_folder_is_left_to_start_afresh(config):
+    path = "outputs/parent/log.txt"
+    entries = {name: {"state": path, "memory": {"folder": name == "stale"}} for name in ("stale", "other")}
+    state = resume(config, {"callbacks": entries, "memory": {"entries": [path]}})
+    assert state["callbacks"]["stale"] == entries["stale"]
+    assert state["callbacks"]["other"]["state"] == "outputs/child/log.txt"
+    assert state["memory"] == {"entries": ["outputs/child/log.txt"]}
+
+
+# --- a branch ---------------------------------------------------------------------------------------------------------
+
+
+def branch(config, *names, parent=PARENT, folder=CHILD, **status):
+    """Branch from a run that was trained in `PARENT` and is now in `parent`. Return the new paths and the log."""
+    write_status(parent, **status)
+    folder.mkdir(exist_ok=True)
+    state_file = parent / "checkpoints/epoch-0002/state.pt"
+    write_file(state_file)
+    source = SimpleNamespace(
+        config=place(config, PARENT),
+        origin=SimpleNamespace(source=str(parent), path=str(parent.absolute()), update=BRANCH_UPDATE),
+        weights=SimpleNamespace(checkpoint=SimpleNamespace(state_file=state_file)),
+    )
+    state = remember([str(PARENT / name) for name in names], PARENT.absolute())
+    log = []
+    inherited = inherit_remembered_files(state, source, place(config, folder), log.append)
+    return recall(inherited), log
+
+
+def list_files(folder):
+    return sorted(str(file.relative_to(folder)) for file in folder.rglob("*") if file.is_file())
+
+
+def test_a_branch_gets_only_the_remembered_files_and_subfolders_of_its_callbacks(config):
+    copied = ["best.pt", "checkpoints/best.pt", "own/deep/a.txt"]
+    for name in (*copied, "unknown.txt", "metrics.jsonl", "final.pt"):
+        write_file(PARENT / name)
+    (PARENT / "empty").mkdir()
+    names = [".", "best.pt", "checkpoints/best.pt", "own", "empty", "metrics.jsonl", "final.pt"]
+    paths, log = branch(config, *names)
+    assert paths == [str(CHILD / name) for name in names]
+    assert list_files(CHILD) == copied
+    assert (CHILD / "empty").is_dir()
+    assert (CHILD / "best.pt").read_text() == "best.pt"
+    assert not (CHILD / "best.pt").samefile(PARENT / "best.pt")
+    assert not log
+
+
+@pytest.mark.parametrize(
+    ("state", "update", "is_copied"),
+    [
+        ("finished", BRANCH_UPDATE, True),
+        ("interrupted", BRANCH_UPDATE, True),
+        ("finished", BRANCH_UPDATE + 1, False),
+        ("training", BRANCH_UPDATE, False),
+    ],
+)
+def test_a_newer_file_is_copied_only_if_the_parent_has_ended_at_the_branch(config, state, update, is_copied):
+    write_file(PARENT / "best.pt", CHECKPOINT_TIME + 1)
+    _, log = branch(config, "best.pt", state=state, update=update)
+    assert (CHILD / "best.pt").exists() == is_copied
+    assert bool(log) != is_copied
+
+
+def test_one_warning_counts_the_missing_files(config):
+    _, (warning,) = branch(config, "a.pt", "b.pt", "c.pt")
+    assert "a.pt, and 2 more:" in warning
+    _, (warning,) = branch(config, "a.pt")
+    assert "a.pt:" in warning
+
+
+def test_a_remembered_checkpoint_stops_a_branch_unless_it_is_absent_or_accepted(config):
+    with pytest.raises(CheckpointError, match="epoch-0002"):
+        branch(config, "checkpoints/epoch-0002")
+    branch(config, "checkpoints/epoch-0003")
+    branch(config, "checkpoints")
+    branch(apply_settings(config, {"run.code_change": "accept"}), "checkpoints/epoch-0002")
+    assert list_files(CHILD) == []
+
+
+def test_a_branch_in_the_place_of_its_moved_parent_gets_the_moved_files(config):
+    moved = Path("outputs/old")
+    write_file(moved / "best.pt")
+    paths, _ = branch(config, "best.pt", parent=moved, folder=PARENT)
+    assert paths == ["outputs/parent/best.pt"]
+    assert list_files(PARENT) == ["best.pt"]
+
+
+# --- the arguments of a callback --------------------------------------------------------------------------------------
+
+
+def check_arguments(config, inherited, arguments, *, parent=PARENT, folder=CHILD):
+    def add_callback(init_args):
+        return apply_settings(config, {"callbacks": {"mine": CallbackConfig(class_path="a.B", init_args=init_args)}})
+
+    origin = SimpleNamespace(source=str(parent), path=str(parent.resolve()))
+    check_inherited_paths(place(add_callback(arguments), folder), origin, place(add_callback(inherited), PARENT))
+
+
+@pytest.mark.parametrize("path", ["outputs/parent", "./outputs/parent/keep", "outputs/old/keep", "link/parent/keep"])
+def test_an_inherited_argument_in_the_parents_earlier_or_present_folder_is_refused(config, path):
+    Path("link").symlink_to("outputs")
+    arguments = {"every": 2, "files": {"best": path}}
+    with pytest.raises(ConfigError, match=rf"^callbacks\.mine\.files\.best={path}:"):
+        check_arguments(config, arguments, arguments, parent=Path("outputs/old"))
+
+
+@pytest.mark.parametrize("value", ["outputs/parent_table/x", "outputs/parent/../x", "outputs/child/keep", None])
+def test_an_inherited_argument_elsewhere_passes(config, value):
+    check_arguments(config, {"file": value}, {"file": value})
+
+
+def test_a_new_argument_may_name_a_file_of_the_parent(config):
+    check_arguments(config, {"file": "./table.txt"}, {"file": "outputs/parent/final.pt"})
+    check_arguments(config, {}, {"file": "outputs/parent/final.pt"})
+
+
+def test_an_inherited_word_is_not_taken_for_the_parents_folder(config):
+    check_arguments(config, {"split": "train"}, {"split": "train"}, parent=Path("train"))
+
+
+def test_a_branch_in_the_place_of_its_moved_parent_keeps_its_arguments(config):
+    arguments = {"file": "outputs/parent/keep"}
+    check_arguments(config, arguments, arguments, parent=Path("outputs/old"), folder=PARENT)
