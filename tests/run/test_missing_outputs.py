@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+import optuna
 import pytest
 
 from llama_c4.commands.main import main
@@ -17,9 +18,8 @@ from llama_c4.run.state import inspect_run
 from tests.launch.campaign.slots import write_run
 from tests.micro_run import micro_overrides
 from tests.run.fake_training import with_tokens
+from tests.tiers import slow_after_first_case
 from tests.user_project import Project, open_project
-
-pytestmark = pytest.mark.slow
 
 GRID = ["optim.lr=0.01,0.02"]
 SEARCH = ["hydra/sweeper=optuna", "hydra.sweeper.n_trials=2", "optim.lr=interval(0.01,0.02)"]
@@ -72,6 +72,7 @@ def every(epochs: int) -> list[str]:
     return ["training.checkpoint_policy=interval", f"training.checkpoint_every_epochs={epochs}"]
 
 
+@slow_after_first_case
 @pytest.mark.usefixtures("_without_data")
 @pytest.mark.parametrize(
     ("first", "second", "missing"),
@@ -94,6 +95,7 @@ def test_a_grid_stops_if_finished_runs_lack_an_output(first: list[str], second: 
     assert sweep(*GRID, *first) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_without_data")
 @pytest.mark.parametrize(
     ("first", "second"),
@@ -115,6 +117,7 @@ def test_a_grid_that_asks_for_no_more_skips_its_runs_quietly(
     assert "reusing" not in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_train_and_preflight_stop_and_both_printed_fixes_work(
     micro_cache: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -136,6 +139,7 @@ def test_train_and_preflight_stop_and_both_printed_fixes_work(
     assert main(["train", *overrides, NORM]) == 0
 
 
+@pytest.mark.slow
 def test_an_extended_run_is_exempt(micro_cache: Path) -> None:
     run = [*micro_overrides(micro_cache, Path("runs")), "lr_schedule=constant"]
     assert main(["train", "-m", *run, NORM]) == 0
@@ -163,6 +167,7 @@ def test_resume_is_exempt(project: Project, first: list[str], monkeypatch: pytes
     assert resume_sweep([*GRID, NORM], record, [None, None]) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_without_data")
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("command", [GRID, SEARCH], ids=["grid", "search"])
@@ -185,6 +190,7 @@ def test_an_edit_of_an_observer_stops_a_sweep_until_a_printed_fix(
     assert sweep(*command, NORM) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_without_data")
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("is_stored", [False, True])
@@ -201,6 +207,7 @@ def test_a_search_stops_and_its_printed_fixes_work(is_stored: bool) -> None:
     assert sweep(*search, NORM, *fix) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_without_data")
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_an_edit_of_an_observer_stops_a_stored_search(project: Project) -> None:
@@ -212,3 +219,30 @@ def test_an_edit_of_an_observer_stops_a_stored_search(project: Project) -> None:
     assert sweep(*search, *NEW_STUDY) == 2
     assert sweep(*search, ACCEPT) == 0
     assert sweep(*search) == 0
+
+
+@pytest.mark.usefixtures("_without_data")
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.parametrize("command", [["optim.lr=0.01"], [*SEARCH, "hydra.sweeper.n_trials=1"]], ids=["grid", "search"])
+def test_only_an_explicit_skip_accepts_an_edited_observer(
+    project: Project, command: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert sweep(*command, NORM) == 1
+    project.edit("observers.py", "my_norm", "weight_norm")
+    with pytest.raises(ConfigError, match=r"observers\.Norm"):
+        sweep(*command, NORM)
+    capsys.readouterr()
+    assert sweep(*command, NORM, "dynamics.norms=5", "run.on_finished=skip") == 0
+    warning = capsys.readouterr().err
+    assert "before an edit of" in warning and "dynamics.norms=5" in warning
+
+
+@pytest.mark.usefixtures("_without_data")
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_a_stored_search_checks_the_trials_that_it_does_not_propose_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    storage = optuna.storages.InMemoryStorage()  # a database takes longer to create than this test to run
+    monkeypatch.setattr("optuna.storages.get_storage", lambda location: storage)
+    search = [*SEARCH, *STORAGE, "hydra.sweeper.n_trials=1"]
+    assert sweep(*search) == 1
+    with pytest.raises(ConfigError, match=r"observers\.Norm.*study_name"):
+        sweep(*search, NORM)
