@@ -6,21 +6,26 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.config import shipped_files
 from llama_c4.config.identity import run_folder
+from llama_c4.config.stored import to_yaml
 from llama_c4.config.yaml_io import read_tree
 from llama_c4.data.cache import LATEST_LAYOUT, TokenCache, hash_training_prefix, identify_validation
 from llama_c4.run.cache_layout import read_cache_layout
 from llama_c4.run.code_changes import record_run_code
 from llama_c4.storage import study_roles
 from llama_c4.tuning.arms import StageComposer
+from llama_c4.tuning.export.config_files import ConfigFiles
 from llama_c4.tuning.storage import read_study
 from tests.exports import list_leaks
 from tests.micro_run import text_overrides
+from tests.tiers import slow_after_first_case
 from tests.tuning.study_folder import read_files, read_rows, run_until_killed
 from tests.user_project import open_project
 
@@ -229,7 +234,6 @@ def test_text_from_an_environment_variable_is_reported(lab, monkeypatch, capsys)
     assert "callbacks.t.file is exported with its value from an environment variable" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_path_that_differs_between_arms_is_reported(lab, monkeypatch, capsys):
     write_config_files(monkeypatch)
     callback = ["+callbacks.t._target_=table_callback.Table", "+callbacks.t.file=/of_alice/tables/${optim.name}.txt"]
@@ -261,7 +265,7 @@ def test_file_that_was_added_to_the_packages_conf_is_exported(lab, monkeypatch):
     assert read_tree(Path("shared/campaign.yaml"))["overrides"][0] == "--config-dir=conf"
 
 
-@pytest.mark.slow
+@slow_after_first_case
 @pytest.mark.parametrize("arguments", [[], ["runtime.threads=2"]])
 def test_arms_with_their_own_corpora_keep_them_and_lose_their_paths(lab, monkeypatch, capsys, arguments):
     home = Path.cwd() / "of_alice"
@@ -339,3 +343,67 @@ def test_runs_of_a_study_share_one_reading_of_its_losses(lab, monkeypatch):
     monkeypatch.setattr(study_roles, "read_run_entries", lambda study: readings.append(study) or read_entries(study))
     export()
     assert len(readings) <= 1
+
+
+def test_stored_rules_stay_and_no_account_is_needed(lab, monkeypatch):
+    with monkeypatch.context() as earlier_version:
+        earlier_version.setattr(StageComposer, "_tests_ema", lambda *_: False)
+        assert lab.start("--arm=averaged=training.ema_half_life=0.3", "--no-speedup") == 0
+    text = Path("study/search.json").read_text().replace("mode: auto", "mode: online")
+    assert "mode: online" in text
+    stored = json.loads(text)
+    del stored["has_single_diagonals"]
+    stored["definition"]["stages"]["size-1"]["resources"] = {"account": "grant_of_alice"}
+    Path("study/search.json").write_text(json.dumps(stored))
+    export()
+    exported = read_study(Path("shared"))
+    assert exported.tuning.has_single_diagonals
+    assert "evaluation.weights=trained" in exported.tuning.definition.arms["averaged"]
+    assert exported.templates["size-1", "averaged"].start.logging.wandb.mode == "auto"
+    assert list_leaks("shared", "of_alice") == []
+
+
+def compose_template(*overrides):
+    """Return what `ConfigFiles` reads of a study, for one arm."""
+    template = SimpleNamespace(overrides=overrides, start=llama_c4.compose(*overrides))
+    return SimpleNamespace(templates={("size-1", "base"): template})
+
+
+def test_saved_config_is_exported_without_its_account(tmp_path):
+    saved = tmp_path / "of_alice/config.yaml"
+    saved.parent.mkdir()
+    saved.write_text(to_yaml(llama_c4.compose("model=tiny", "data=markov", "logging.wandb.entity=lab_of_alice")))
+    config_files = ConfigFiles(compose_template(f"--config-path={saved}"))
+    (tmp_path / "repeat").mkdir()
+    config_files.write(tmp_path / "repeat")
+    assert config_files.list_arguments() == ["--config-path=saved.yaml"]
+    assert list_leaks(tmp_path / "repeat", "of_alice") == []
+
+
+def test_edited_or_deleted_config_file_is_a_problem(tmp_path):
+    file = tmp_path / "experiment/mine.yaml"
+    file.parent.mkdir()
+    file.write_text("# @package _global_\noptim: {beta1: 0.8}\n")
+    study = compose_template(f"--config-dir={tmp_path}", "model=tiny", "data=markov", "experiment=mine")
+    assert not ConfigFiles(study).problems
+
+    file.write_text("# @package _global_\noptim: {beta1: 0.75}\n")
+    (problem,) = ConfigFiles(study).problems
+    assert "experiment=mine have changed" in problem
+    file.unlink()
+    (problem,) = ConfigFiles(study).problems
+    assert "missing or invalid" in problem
+
+
+@pytest.mark.parametrize("affects_training", [False, True])
+def test_script_stops_if_an_arm_has_trained_an_earlier_version_of_a_module(lab, affects_training):
+    callback = f"+callbacks.t={{_target_:edited_table.Table,file:null,affects_training:{affects_training}}}"
+    with open_project(Path.cwd()) as project:
+        project.write("edited_table.py", TABLE)
+        assert lab.start(callback, "--no-speedup") == 0
+        for number, config in enumerate(lab.trained[-2:]):
+            project.write("edited_table.py", f"{TABLE}    version = {number}\n")
+            project.forget()
+            record_run_code(config, run_folder(config), is_resumed=False)
+        export()
+    assert ("has trained an earlier edited_table.py" in Path("shared/repeat.sh").read_text()) == affects_training
