@@ -37,6 +37,9 @@ BASE = Conditions(parameters=30_880, tokens=1000, flops_per_token=100, has_exact
         ({"data": {"data.passes": 4}}, {"data": "other training data"}),
         ({"source": "abc"}, {"source": "a source checkpoint"}),
         ({"is_causal": False}, {"noncausal": "a model that is not causal"}),
+        ({"may_miss_schedule": True}, {"unscheduled": "rates that may not follow"}),
+        ({"ema_half_life": 0.1, "is_averaged": True}, {"averaging": "the loss of its weight EMA"}),
+        ({"ema_half_life": 0.1}, {"averaging": "another EMA setting"}),
     ],
 )
 def test_each_difference_has_its_kind_in_both_directions(changes, expected):
@@ -45,6 +48,11 @@ def test_each_difference_has_its_kind_in_both_directions(changes, expected):
     assert [caveat.kind for caveat in caveats] == list(expected)
     assert all(caveat.text.startswith(expected[caveat.kind]) for caveat in caveats)
     assert [caveat.kind for caveat in compare_conditions("base", BASE, arm)] == list(expected)
+
+
+def test_two_losses_of_a_weight_ema_need_no_caveat():
+    short = replace(BASE, is_averaged=True, ema_half_life=0.1)
+    assert compare_conditions("arm", short, replace(short, ema_half_life=0.3)) == []
 
 
 def test_uncounted_flops_are_attributed_to_a_callback_only_if_the_callbacks_differ():

@@ -80,7 +80,6 @@ def test_a_stored_study_states_that_it_ignores_the_ema_and_a_restart_trains_only
     assert "ignore the EMA" not in text
 
 
-@pytest.mark.slow
 def test_a_search_of_the_half_life_states_whether_it_scores_the_ema(lab, monkeypatch, capsys):
     arguments = [SHARED, "--no-speedup", "--search", WINDOWS]
     start_unscored(lab, monkeypatch, *arguments)

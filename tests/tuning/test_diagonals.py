@@ -80,6 +80,9 @@ def test_new_study_tries_four_diagonals_and_a_stored_study_one(lab, capsys):
     assert CAVEAT not in capsys.readouterr().out
     forget_rule()
     assert count_tuning_runs() == [5 + 1, 5 + 1]
+    assert lab.grow("deeper.yaml") == []
+    assert read_study(Path("study")).tuning.has_single_diagonals
+    assert CAVEAT in capsys.readouterr().out
 
 
 @pytest.mark.slow

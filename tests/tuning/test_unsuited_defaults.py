@@ -2,6 +2,7 @@
 
 import shlex
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -13,7 +14,6 @@ from llama_c4.tuning.changes.growth import Growth
 from llama_c4.tuning.configure import configure_study
 from llama_c4.tuning.request import parse_request
 from tests.micro_run import DATA, SHAPE
-from tests.tiers import slow_after_first_case
 
 BASE = [*SHAPE, *DATA, "training.batch_tokens=128", "lr_schedule.warmup_steps=2"]
 RATE = "optim.lr=0.007:0.01"
@@ -98,7 +98,6 @@ def test_named_searched_or_decoupled_decay_passes(configure, arm, options, decay
     assert configure(arm, **options).weight_decay == decay
 
 
-@slow_after_first_case
 @pytest.mark.parametrize(
     ("baseline", "arm"),
     [
@@ -112,6 +111,13 @@ def test_named_searched_or_decoupled_decay_passes(configure, arm, options, decay
 def test_arm_inherits_a_decay_that_the_baseline_applies_as_strongly(baseline, arm):
     _, optim = compose_arms(f"{baseline} optim.weight_decay=1e-4", arm)
     assert optim.weight_decay == 1e-4
+
+
+def test_l2_penalty_is_refused_only_if_it_is_inherited_and_not_searched():
+    with pytest.raises(ConfigError, match=r"optim\.weight_decay is not set.*RMSprop"):
+        compose_arms("", RMSPROP)
+    assert compose_arms("", RMSPROP, search=DECAY)[1].weight_decay == 0.1
+    assert compose_arms("", f"{RMSPROP} optim.weight_decay=0.1")[1].weight_decay == 0.1
 
 
 def test_arm_whose_momentum_accumulates_the_decay_is_refused():
@@ -162,7 +168,6 @@ def test_class_with_a_relative_rate_needs_a_rate_unless_the_study_searches_it(co
     assert configure(f"{ADADELTA} optim.weight_decay=0", shared=[], search=["optim.lr=0.003:0.006"]).lr == 0.006
 
 
-@slow_after_first_case
 @pytest.mark.parametrize(
     ("baseline", "arm", "rates"),
     [
@@ -176,6 +181,29 @@ def test_class_with_a_relative_rate_needs_a_rate_unless_the_study_searches_it(co
 )
 def test_class_whose_default_rate_is_1_starts_there_and_shares_it_with_no_other_class(baseline, arm, rates):
     assert tuple(optim.lr for optim in compose_arms(baseline, arm)) == rates
+
+
+@pytest.mark.parametrize(("bounds", "start"), [("0.003:0.006", 0.006), ("2:8", 2)])
+def test_class_whose_default_rate_is_1_starts_at_the_nearest_bound(bounds, start):
+    _, optim = compose_arms("optim.weight_decay=0", ADADELTA, search=f"optim.lr={bounds}")
+    assert optim.lr == start
+
+
+@pytest.mark.parametrize(("stored_class", "rate"), [("torch.optim.Adadelta", 0.02), ("torch.optim.Adagrad", 1)])
+def test_stored_arm_keeps_its_start_unless_its_class_changes(stored_class, rate):
+    request = parse_request(BASE, keys=["optim.lr"], named_arms=[f"own={ADADELTA} optim.weight_decay=0"])
+    definition = Growth(None, request, request.overrides).definition
+    composer = StageComposer(definition, Path("study"), next(iter(definition.stages)), ())
+    start = SimpleNamespace(optim=SimpleNamespace(custom_class=stored_class))
+    stored = SimpleNamespace(start=start, overrides=["optim.lr=0.02"])
+    assert composer.compose_arm("own", None, stored).config.optim.lr == rate
+
+
+def test_search_of_the_batch_size_needs_a_chosen_warmup(tmp_path):
+    overrides = [*omit(BASE, "lr_schedule."), "training.total_tokens=2048"]
+    request = parse_request(overrides, keys=["training.batch_tokens=64:256"], named_arms=[], options={"seeds": [1, 2]})
+    with pytest.raises(ConfigError, match=r"lr_schedule\.warmup_steps=312"):
+        configure_study(request, tmp_path / "study")
 
 
 @pytest.mark.slow

@@ -19,8 +19,6 @@ from tests.command_line import ROOT, quiet_environment
 from tests.end_to_end.runs import StopAt, assert_same, records, train_until
 from tests.tiers import release_after_first_case
 
-pytestmark = pytest.mark.slow
-
 ACCEPT = "run.accept_unscheduled=true"
 CONSTANT = ["lr_schedule=constant", "lr_schedule.warmup_steps=0"]
 BUDGET = ["training.total_tokens=768", "training.epoch_tokens=768", "training.micro_batch_size=2"]
@@ -46,6 +44,7 @@ def train_with_stop(overrides, folder):
     assert run_training(config) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("warm_ranks")
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize(
@@ -59,6 +58,7 @@ def test_class_trains_like_its_ordinary_twin_and_resumes(name, reference, schedu
     torch.testing.assert_close(read_weights(runs / "resumed"), read_weights(runs / "twin"), rtol=0, atol=1e-7)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("warm_ranks")
 @release_after_first_case
 @pytest.mark.parametrize("engine", ENGINES)
@@ -100,6 +100,7 @@ class Watches:
         run.log({"next_lr": run.optimizer.param_groups[0]["lr"]})
 
 
+@pytest.mark.slow
 def test_observer_does_not_change_an_adapted_rate(micro, tmp_path):
     overrides = [*micro, *BUDGET, *CONSTANT, *select("AdaptsLrWithoutState")]
     assert train_main(overrides) == 0
@@ -116,6 +117,7 @@ def test_submitted_sweep_is_checked_again_only_if_it_restarts(restart, micro, tm
         read_sweep([*overrides, restart])
 
 
+@pytest.mark.slow
 def test_refusal_ends_both_ranks_and_writes_nothing(micro, warm, tmp_path):
     arguments = ["train.py", *micro, *select("HidesAdamW")]
     ranks = [warm.start(arguments, cwd=ROOT, environment=quiet_environment() | v) for v in warm.build_rank_variables(2)]
@@ -134,6 +136,7 @@ def test_stored_run_resumes_with_a_warning(micro, tmp_path, capsys):
     assert "does not apply the schedule" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_accepted_run_is_marked_and_can_be_repeated(micro, tmp_path, capsys):
     overrides = [text for text in [*micro, *BUDGET] if not text.startswith("run.name")]
     classes = "optim._target_=tests.optim.classes.HidesAdamW,tests.optim.classes.ListsAdamW"

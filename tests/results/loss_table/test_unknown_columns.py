@@ -164,3 +164,9 @@ def test_column_that_was_added_to_an_export_stops_if_it_splits_a_recipe(read):
     with pytest.raises(DataError, match="'blocks_used'"):
         read(header, rows)
     assert list(read(header, rows, ignore_column=["blocks_used"]).losses) == ["a", "b"]
+
+
+@pytest.mark.parametrize("count", [0, 2.5])
+def test_count_column_needs_whole_numbers_of_runs(read, count):
+    with pytest.raises(DataError, match=f"count '{count}'"):
+        read("recipe,loss,n", [("adamw", 3.4, 3), ("muon", 3.3, count)], count_column="n")

@@ -51,31 +51,31 @@ def slow(*values):
         ("HidesSlowAdamW", r"schedule to embedding\.weight"),
         ("LimitsRateAndHidesAdamW", r"schedule to embedding\.weight"),
         ("NeverClears", r"keeps gradients in p\.grad"),
-        slow(f"HidesKeptGradients {CONSTANT}", r"keeps gradients in p\.grad.* embedding\.weight"),
-        slow("HidesAdamW optim.weight_decay=0.1", r"schedule to embedding\.weight"),
+        (f"HidesKeptGradients {CONSTANT}", r"keeps gradients in p\.grad.* embedding\.weight"),
+        ("HidesAdamW optim.weight_decay=0.1", r"schedule to embedding\.weight"),
         slow("HidesAdamW lr_schedule=constant", r"schedule to embedding\.weight"),  # it has a warm-up
         slow("torch.optim.Rprop", r"schedule to any of its parameters"),
-        slow("WarmsUp training.total_updates=15", r"schedule to any of its parameters"),
-        slow("AdaptsLrWithoutState run.accept_unscheduled=true", r"adapts group"),
-        slow(f"AdaptsLrWithoutState {CONSTANT} {CALLBACK}", r"adapts group.*callback"),
-        slow("Relative lr_schedule=wsd", r"^lr_schedule\.name=wsd has no effect"),
+        ("WarmsUp training.total_updates=15", r"schedule to any of its parameters"),
+        ("AdaptsLrWithoutState run.accept_unscheduled=true", r"adapts group"),
+        (f"AdaptsLrWithoutState {CONSTANT} {CALLBACK}", r"adapts group.*callback"),
+        ("Relative lr_schedule=wsd", r"^lr_schedule\.name=wsd has no effect"),
         slow("Relative lr_schedule.warmup_steps=3", r"^lr_schedule\.warmup_steps=3 has no effect"),
-        slow(f"StartsLate optim.lr=0.1 {CONSTANT}", r"^optim\.lr=0\.1 has no effect"),
-        slow("RejectsRate optim.lr=0.1", r"^optim\.lr=0\.1 has no effect"),
-        slow(f"Relative optim.lr=0.1 {REST} optim.groups.rest.lr=0.01", r"^optim\.lr=0\.1 has no effect"),
+        (f"StartsLate optim.lr=0.1 {CONSTANT}", r"^optim\.lr=0\.1 has no effect"),
+        ("RejectsRate optim.lr=0.1", r"^optim\.lr=0\.1 has no effect"),
+        (f"Relative optim.lr=0.1 {REST} optim.groups.rest.lr=0.01", r"^optim\.lr=0\.1 has no effect"),
         slow("flatten_with_fixed_lr optim.lr=0.01", r"^optim\.lr=0\.01 has no effect"),
         slow("flatten optim.groups.norm.lr=0.5", r"^optim\.groups\.norm\.lr=0\.5 has no effect"),
-        slow("flatten optim.groups.norm.lr=0", r"^optim\.groups\.norm\.lr=0 has no effect"),
-        slow("flatten optim.groups.norm.lr_ratio=2", r"^optim\.groups\.norm\.lr_ratio=2 has no effect"),
-        slow("flatten optim.groups.norm.weight_decay=0.2", r"^optim\.groups\.norm\.weight_decay=0\.2 has no effect"),
-        slow("flatten optim.weight_decay=0.1 optim.groups.norm.weight_decay=0", r"also applies .*0\.1 to layers"),
+        ("flatten optim.groups.norm.lr=0", r"^optim\.groups\.norm\.lr=0 has no effect"),
+        ("flatten optim.groups.norm.lr_ratio=2", r"^optim\.groups\.norm\.lr_ratio=2 has no effect"),
+        ("flatten optim.groups.norm.weight_decay=0.2", r"^optim\.groups\.norm\.weight_decay=0\.2 has no effect"),
+        ("flatten optim.weight_decay=0.1 optim.groups.norm.weight_decay=0", r"also applies .*0\.1 to layers"),
         slow("flatten_without_decay optim.weight_decay=0.1", r"^optim\.weight_decay=0\.1 has no effect"),
-        slow("DecaysLater optim.weight_decay=0.1 training.total_updates=15", r"^optim\.weight_decay=0\.1 has no"),
-        slow(
+        ("DecaysLater optim.weight_decay=0.1 training.total_updates=15", r"^optim\.weight_decay=0\.1 has no"),
+        (
             "torch.optim.AdamW optim.weight_decay=0.1 optim.groups.matrix._target_=tests.optim.classes.IgnoresDecay",
             r"Set optim\.groups\.matrix\.weight_decay=0\.$",
         ),
-        slow("KeepsSparseState model.hidden_size=64", r"state cannot be checkpointed"),
+        ("KeepsSparseState model.hidden_size=64", r"state cannot be checkpointed"),
     ],
 )
 def test_setting_that_the_class_does_not_apply_is_refused(use, pattern):
@@ -91,29 +91,29 @@ def test_setting_that_the_class_does_not_apply_is_refused(use, pattern):
         ("HidesAdamW run.accept_unscheduled=true", "schedule to embedding.weight"),
         ("Relative", "the same steps at any optim.lr"),
         ("PublishesRate", None),
-        slow("LimitsRateAndListsAdamW", None),
-        slow("ClearsInPlace", None),
-        slow("RejectsRate", "the same steps with any schedule"),
+        ("LimitsRateAndListsAdamW", None),
+        ("ClearsInPlace", None),
+        ("RejectsRate", "the same steps with any schedule"),
         slow(f"Relative {CONSTANT}", "the same steps at any optim.lr"),
-        slow(f"Relative optim.lr=0.1 lr_schedule=wsd {REST}", "the same steps at any optim.lr"),
+        (f"Relative optim.lr=0.1 lr_schedule=wsd {REST}", "the same steps at any optim.lr"),
         slow("MultipliesOwnRate optim.lr=1", None),
-        slow("HasFloor optim.lr=0.01", None),
-        slow(f"StartsLateWithFixedVectors optim.lr=0.01 {CONSTANT}", None),
-        slow("WarmsUp optim.lr=0.01", "warm-up of its own"),
-        slow("DecaysLater optim.weight_decay=0.1", None),
-        slow(f"AdaptsLrWithoutState {CONSTANT}", None),
+        ("HasFloor optim.lr=0.01", None),
+        (f"StartsLateWithFixedVectors optim.lr=0.01 {CONSTANT}", None),
+        ("WarmsUp optim.lr=0.01", "warm-up of its own"),
+        ("DecaysLater optim.weight_decay=0.1", None),
+        (f"AdaptsLrWithoutState {CONSTANT}", None),
         slow(f"torch.optim.Rprop optim.lr=0.01 {CONSTANT}", None),
-        slow("torch.optim.AdamW optim.lr=1e-9 optim.weight_decay=1e-9", None),
-        slow("torch.optim.AdamW optim.lr=1000 optim.weight_decay=10", None),
-        slow("torch.optim.AdamW optim.lr=0 optim.groups.norm.lr=0.1 optim.weight_decay=0.1", None),
+        ("torch.optim.AdamW optim.lr=1e-9 optim.weight_decay=1e-9", None),
+        ("torch.optim.AdamW optim.lr=1000 optim.weight_decay=10", None),
+        ("torch.optim.AdamW optim.lr=0 optim.groups.norm.lr=0.1 optim.weight_decay=0.1", None),
         slow("torch.optim.Muon optim.lr=0.02 optim.weight_decay=0.1 optim.groups.norm.lr_ratio=0.1", None),
         slow("TensorRate model.parametrization=mup model.base_width=8", None),
-        slow("NeedsLargeTensors model.hidden_size=64", None),
-        slow("TakesSecondGradient optim.lr=0.01", None),
+        ("NeedsLargeTensors model.hidden_size=64", None),
+        ("TakesSecondGradient optim.lr=0.01", None),
         slow("Noisy optim.lr=0.01", None),
-        slow("flatten optim.weight_decay=0.1", "also applies optim.weight_decay=0.1 to layers.0.attention_norm"),
+        ("flatten optim.weight_decay=0.1", "also applies optim.weight_decay=0.1 to layers.0.attention_norm"),
         slow("DecaysEverything optim.weight_decay=0.1", "also applies"),
-        slow("HidesAdamW run.debug=true", None),
+        ("HidesAdamW run.debug=true", None),
     ],
 )
 def test_correct_use_passes(use, warning, monkeypatch):
@@ -123,7 +123,6 @@ def test_correct_use_passes(use, warning, monkeypatch):
     assert warning in "\n".join(warnings) if warning else not warnings
 
 
-@pytest.mark.slow
 def test_rate_in_a_file_of_the_user_counts_as_written(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     write_config("experiment/rate", "# @package _global_\noptim: {lr: 0.1}\n")
@@ -162,7 +161,6 @@ def test_runs_share_a_test_only_if_their_numbers_are_similar(monkeypatch):
     assert tested == [configs[0], *configs[1 + len(similar) :]]
 
 
-@pytest.mark.slow
 def test_examination_keeps_the_global_generators():
     config, _ = compose("Noisy")
     before = get_rng_state()
@@ -181,3 +179,9 @@ def test_schedule_that_is_invalid_at_half_the_rate_passes():
     schedule = [f"lr_schedule._target_={__name__}.decay_to_floor", "lr_schedule.floor=0.0015"]
     overrides = [*SHAPE, *BUDGET, *schedule, "optim.lr=0.002"]
     check_new_runs([compose_config(overrides)], [True], [overrides])
+
+
+@pytest.mark.parametrize("setting", ["optim.lr=0.1", "lr_schedule.warmup_steps=3"])
+def test_study_may_compare_a_class_without_a_rate(setting):
+    config, overrides = compose(f"Relative {setting}")
+    check_new_runs([config], [True], [overrides], searched=["optim.weight_decay"])

@@ -8,11 +8,13 @@ import yaml
 
 import llama_c4
 from llama_c4.commands.main import main
+from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.errors import ConfigError
 from llama_c4.launch.sweeps.sweep import read_sweep
 from llama_c4.run.checks.data import format_prepare_command
 from llama_c4.run.checks.new_runs import check_new_runs
-from tests.micro_run import micro_overrides
+from llama_c4.run.checks.unsuited_defaults import check_default_warmups
+from tests.micro_run import SHAPE, micro_overrides
 
 ADADELTA = "torch.optim.Adadelta"
 RELATIVE = f"optim._target_={ADADELTA}"
@@ -97,7 +99,6 @@ def test_rate_in_the_users_preset_is_no_default(micro):
     assert config.optim.lr == 0.5
 
 
-@pytest.mark.slow
 def test_preset_rate_in_the_users_file_of_a_size_is_a_default(micro):
     Path("conf/model").mkdir(parents=True)
     Path("conf/model/mine.yaml").write_text("# @package _global_\ndefaults: [tiny, _self_]\npreset: {lr: 0.003}\n")
@@ -105,7 +106,6 @@ def test_preset_rate_in_the_users_file_of_a_size_is_a_default(micro):
     assert "default rate 0.003" in read_error(["--config-dir=conf", *overrides, RELATIVE])
 
 
-@pytest.mark.slow
 def test_preset_rate_that_the_optimizer_does_not_read_is_not_a_choice(micro):
     choice = write_choice("experiment", {"preset": {"lr": 0.5}})
     assert "matrix.lr is not set" in read_error([*micro, "optim=sgd", IN_GROUP, *choice])
@@ -176,6 +176,47 @@ def test_warmup_is_checked_with_the_new_runs_of_any_command(micro):
     with pytest.raises(ConfigError, match=r"lr_schedule\.warmup_steps=312"):
         check_new_runs(configs, [False, True], overrides)
     check_new_runs(configs, [False, False], overrides)
+
+
+@pytest.fixture(scope="module")
+def default_warmup():
+    """A config without a chosen warm-up, whose updates have one sequence of 16 tokens."""
+    return llama_c4.compose(*SHAPE, "data=markov", "training.batch_tokens=16", "training.micro_batch_size=1")
+
+
+def is_refused(config, *runs):
+    """Check runs given as (sequences per update, sequences, whether it is new, *pairs of a key and a value)."""
+    configs = []
+    for batch_size, num_sequences, _, *others in runs:
+        settings = {"training.batch_tokens": 16 * batch_size}
+        settings |= dict.fromkeys(("training.total_tokens", "training.epoch_tokens"), 16 * num_sequences)
+        configs.append(apply_settings(config, dict(others) | settings))
+    try:
+        check_default_warmups(configs, [run[2] for run in runs], [None] * len(runs))
+    except ConfigError:
+        return True
+    return False
+
+
+@pytest.mark.parametrize(
+    ("runs", "expected"),
+    [
+        ([(1, 1246, True), (2, 1246, True)], True),  # 312 of 623 updates
+        ([(1, 1248, True), (2, 1248, True)], False),  # 312 of 624
+        ([(1, 999, True), (2, 1000, True)], False),  # less than twice the updates
+        ([(1, 1008, True), (2, 1000, True)], True),  # the budgets differ as by rounding
+        ([(1, 1020, True), (2, 1000, True)], False),
+        ([(1, 1000, True, ("model.hidden_size", 32)), (2, 1000, True)], False),
+        ([(1, 1000, True), (2, 1000, True, ("run.overrides", ("lr_schedule.warmup_steps",)))], False),
+        ([(1, 1000, True), (2, 1000, True, ("training.branch_from", "parent"))], False),
+        ([(1, 1000, True), (2, 1000, False)], True),
+        ([(1, 1000, False), (2, 1000, True)], True),
+        ([(1, 1000, False), (2, 1000, False), (2, 1000, True)], False),  # another seed
+        ([(1, 1000, False), (2, 1000, False), (4, 1000, True)], True),
+    ],
+)
+def test_default_warmup_is_refused_only_next_to_twice_the_updates_in_a_new_comparison(default_warmup, runs, expected):
+    assert is_refused(default_warmup, *runs) == expected
 
 
 def write_campaign(micro, batches):
@@ -249,7 +290,6 @@ def test_other_grids_pass(micro, overrides):
     assert len(read_sweep(list(by_key.values())).jobs) == 2
 
 
-@pytest.mark.slow
 def test_warmup_in_the_users_file_counts_even_if_it_is_the_default(micro):
     choice = write_choice("lr_schedule", {"defaults": ["cosine", "_self_"], "warmup_steps": 312})
     assert len(read_sweep([*micro, *BATCHES, *choice]).jobs) == 2
