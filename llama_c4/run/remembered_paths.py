@@ -136,8 +136,8 @@ class _Redirection:
                 continue
             if name.parts:
                 self.names.add(name)
-            target = self._target if prefix == str(self._configured) else self._target.absolute()
-            return f"{target}{rest}"
+            target = self._target if Path(prefix) == self._configured else self._target.absolute()
+            return text if Path(prefix) == target else f"{target}{rest}"
         return text
 
     def _is_earlier_folder(self, path: Path) -> bool:

@@ -72,7 +72,7 @@ def test_each_spelling_of_the_earlier_folder_names_the_present_one(config):
     expected = {
         "outputs/parent": "outputs/child",
         "outputs/parent/a/best.pt": "outputs/child/a/best.pt",
-        "./outputs/parent/best.pt": f"{present}/best.pt",
+        "./outputs/parent/best.pt": "outputs/child/best.pt",
         f"{earlier}/best.pt": f"{present}/best.pt",
         f"{earlier}/parent/best.pt": f"{present}/parent/best.pt",
         "callbacks.mine.losses['outputs/parent/best.pt']": "callbacks.mine.losses['outputs/child/best.pt']",
@@ -89,7 +89,7 @@ def test_other_places_and_words_stay(config):
 
 
 def test_a_run_that_has_not_moved_keeps_its_relative_and_absolute_paths(config):
-    texts = ["outputs/parent/best.pt", str(PARENT.absolute() / "best.pt")]
+    texts = ["outputs/parent/best.pt", "./outputs/parent/best.pt", str(PARENT.absolute() / "best.pt")]
     assert recall(resume(config, remember(texts, PARENT.absolute()), folder=PARENT)) == texts
 
 
@@ -225,6 +225,12 @@ def test_an_inherited_argument_in_the_parents_earlier_or_present_folder_is_refus
     arguments = {"every": 2, "files": {"best": path}}
     with pytest.raises(ConfigError, match=rf"^callbacks\.mine\.files\.best={path}:"):
         check_arguments(config, arguments, arguments, parent=Path("outputs/old"))
+
+
+def test_an_inherited_list_with_a_path_in_the_parents_folder_is_refused(config):
+    arguments = {"files": ["table.txt", "outputs/parent/keep"]}
+    with pytest.raises(ConfigError, match=r"^callbacks\.mine\.files\.1=outputs/parent/keep:"):
+        check_arguments(config, arguments, arguments)
 
 
 @pytest.mark.parametrize("value", ["outputs/parent_table/x", "outputs/parent/../x", "outputs/child/keep", None])

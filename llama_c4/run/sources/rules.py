@@ -7,7 +7,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import cast
 
-from llama_c4.config.dotted_keys import flatten_keys
+from llama_c4.config.dotted_keys import flatten_elements, flatten_keys
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import diff_settings, run_folder, select_settings
 from llama_c4.config.param_groups import list_optimizer_classes
@@ -92,8 +92,10 @@ def check_inherited_paths(config: RunConfig, origin: Origin, parent: RunConfig) 
     """Raise ConfigError if a new run has an argument by which its source's callback wrote into the source's folder."""
     folders = {run_folder(parent).resolve(), Path(origin.path or run_folder(parent))} - {run_folder(config).resolve()}
     for name in sorted(config.callbacks.keys() & parent.callbacks.keys()):
-        inherited = flatten_keys(parent.callbacks[name].init_args)
-        for key, value in flatten_keys(config.callbacks[name].init_args).items():
+        old = parent.callbacks[name].init_args
+        new = config.callbacks[name].init_args
+        inherited = flatten_keys(old) | flatten_elements(old)
+        for key, value in (flatten_keys(new) | flatten_elements(new)).items():
             is_inherited_path = isinstance(value, str) and "/" in value and value == inherited.get(key)
             if is_inherited_path and any(map(Path(value).resolve().is_relative_to, folders)):
                 raise ConfigError(
