@@ -23,6 +23,7 @@ ADADELTA = "optim._target_=torch.optim.Adadelta"
 ADAGRAD = "optim._target_=torch.optim.Adagrad"
 MOMENTUM = "optim._target_=torch.optim.SGD optim.momentum=0.9"
 NOVOGRAD = f"optim._target_={__name__}.NovoGrad"
+SLOW_START = f"optim._target_={__name__}.SlowStart"
 
 
 class NovoGrad(torch.optim.Optimizer):
@@ -39,6 +40,22 @@ class NovoGrad(torch.optim.Optimizer):
                 momentum = self.state[weight].setdefault("momentum", torch.zeros_like(weight))
                 momentum.mul_(0.95).add_(direction)
                 weight.sub_(momentum, alpha=group["lr"])
+
+
+class SlowStart(torch.optim.Optimizer):
+    """Scales the rate by a step size of its own, which starts tiny. Its decay therefore seems weak in a short test."""
+
+    def __init__(self, params, lr=1e-3, weight_decay=0.0):
+        super().__init__(params, {"lr": lr, "weight_decay": weight_decay, "step_size": 1e-3})
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for group in self.param_groups:
+            lr = group["lr"] * group["step_size"]
+            for weight in group["params"]:
+                weight.mul_(1 - lr * group["weight_decay"])
+                weight.sub_(weight.grad.sign(), alpha=lr)
+            group["step_size"] = min(1.0, 1.1 * group["step_size"])
 
 
 def compose_arms(baseline, arm, *, shared=(), search="optim.lr"):
@@ -110,6 +127,11 @@ def test_named_searched_or_decoupled_decay_passes(configure, arm, options, decay
 )
 def test_arm_inherits_a_decay_that_the_baseline_applies_as_strongly(baseline, arm):
     _, optim = compose_arms(f"{baseline} optim.weight_decay=1e-4", arm)
+    assert optim.weight_decay == 1e-4
+
+
+def test_decoupled_decay_is_inherited_from_a_baseline_whose_steps_start_tiny():
+    _, optim = compose_arms(f"{SLOW_START} optim.weight_decay=1e-4", "optim._target_=torch.optim.AdamW")
     assert optim.weight_decay == 1e-4
 
 
