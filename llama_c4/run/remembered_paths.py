@@ -9,11 +9,10 @@ import os
 import re
 import shutil
 from collections.abc import Callable
-from contextlib import suppress
 from itertools import filterfalse
 from pathlib import Path
 
-from llama_c4.config.errors import CheckpointError, UserError
+from llama_c4.config.errors import CheckpointError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import parse_config
@@ -132,7 +131,9 @@ class _Redirection:
             prefix = text[: match.end()]
             rest = text[match.end() :]
             name = Path(os.path.normpath(f".{rest}"))
-            if ".." in name.parts or not self._is_earlier_folder(Path(prefix)):
+            # Up to 0.23, `run.folder` could be one word. Only a file distinguishes its paths from train/loss.
+            is_word = "/" not in prefix and (self._state.get("folders") or not os.path.lexists(self._actual / name))
+            if is_word or ".." in name.parts or not self._is_earlier_folder(Path(prefix)):
                 continue
             if name.parts:
                 self.names.add(name)
@@ -141,14 +142,7 @@ class _Redirection:
         return text
 
     def _is_earlier_folder(self, path: Path) -> bool:
-        if len(path.parts) == 1 and self._state.get("folders"):  # a word, as in train/loss
-            return False
         if path == self._configured:  # even if the target has taken that place
             return True
-        if path.resolve() == self._target.resolve():
-            return False
-        if not self._earlier.isdisjoint([path, path.resolve()]):
-            return True
-        with suppress(UserError):  # before 0.24, only its id identifies the original of a copied project
-            return bool(read_status(path)["run_id"] == read_status(self._actual)["run_id"])
-        return False
+        resolved = path.resolve()
+        return resolved != self._target.resolve() and not self._earlier.isdisjoint([path, resolved])

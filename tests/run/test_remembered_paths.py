@@ -96,7 +96,11 @@ def test_a_run_that_has_not_moved_keeps_its_relative_and_absolute_paths(config):
 def test_the_name_of_a_run_in_the_working_directory_is_a_word_unless_an_earlier_version_saved_it(config):
     folders = {"saved": Path("train"), "folder": Path("copy")}
     assert recall(resume(config, remember("train/loss", Path("train").absolute()), **folders)) == "train/loss"
-    assert recall(resume(config, remember("train/best.pt"), **folders)) == str(Path("copy/best.pt").absolute())
+    assert recall(resume(config, remember("train/loss"), **folders)) == "train/loss"
+    copied = str(Path("copy/best.pt").absolute())
+    assert recall(resume(config, remember("./train/best.pt", Path("train").absolute()), **folders)) == copied
+    write_file(Path(copied))
+    assert recall(resume(config, remember("train/best.pt"), **folders)) == copied
 
 
 def test_callbacks_never_get_a_single_word_as_their_folder():
@@ -110,14 +114,13 @@ def test_a_copied_project_recognizes_its_original_by_the_saved_folder(config, tm
     assert recall(state) == str(PARENT.absolute() / "best.pt")
 
 
-@pytest.mark.parametrize("is_same_run", [False, True])
-def test_without_a_saved_folder_only_the_run_id_identifies_an_original(config, tmp_path, is_same_run):
-    other = tmp_path / "other" / PARENT
-    write_status(other, run_id="a" if is_same_run else "b")
-    write_status(PARENT, run_id="a")
-    state = resume(config, remember(f"{other}/best.pt"), folder=PARENT)
-    expected = PARENT.absolute() if is_same_run else other
-    assert recall(state) == str(expected / "best.pt")
+@pytest.mark.parametrize("has_folders", [False, True])
+def test_a_backup_of_the_run_is_not_taken_for_its_earlier_folder(config, tmp_path, has_folders):
+    backup = tmp_path / "backup" / PARENT
+    write_status(backup)
+    write_status(PARENT)
+    folders = [PARENT.absolute()] if has_folders else []
+    assert recall(resume(config, remember(str(backup), *folders), folder=PARENT)) == str(backup)
 
 
 def test_an_observer_that_remembers_its_folder_is_left_to_start_afresh(config):
@@ -228,8 +231,8 @@ def test_an_inherited_argument_in_the_parents_earlier_or_present_folder_is_refus
 
 
 def test_an_inherited_list_with_a_path_in_the_parents_folder_is_refused(config):
-    arguments = {"files": ["table.txt", "outputs/parent/keep"]}
-    with pytest.raises(ConfigError, match=r"^callbacks\.mine\.files\.1=outputs/parent/keep:"):
+    arguments = {"files": ["table.txt", {"best": "outputs/parent/keep"}]}
+    with pytest.raises(ConfigError, match=r"^callbacks\.mine\.files\.1\.best=outputs/parent/keep:"):
         check_arguments(config, arguments, arguments)
 
 

@@ -5,9 +5,8 @@ from bisect import bisect_left
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
-from llama_c4.config.dotted_keys import flatten_elements, flatten_keys
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import diff_settings, run_folder, select_settings
 from llama_c4.config.param_groups import list_optimizer_classes
@@ -92,17 +91,23 @@ def check_inherited_paths(config: RunConfig, origin: Origin, parent: RunConfig) 
     """Raise ConfigError if a new run has an argument by which its source's callback wrote into the source's folder."""
     folders = {run_folder(parent).resolve(), Path(origin.path or run_folder(parent))} - {run_folder(config).resolve()}
     for name in sorted(config.callbacks.keys() & parent.callbacks.keys()):
-        old = parent.callbacks[name].init_args
-        new = config.callbacks[name].init_args
-        inherited = flatten_keys(old) | flatten_elements(old)
-        for key, value in (flatten_keys(new) | flatten_elements(new)).items():
-            is_inherited_path = isinstance(value, str) and "/" in value and value == inherited.get(key)
-            if is_inherited_path and any(map(Path(value).resolve().is_relative_to, folders)):
+        inherited = set(_iter_paths(parent.callbacks[name].init_args, f"callbacks.{name}"))
+        for key, path in _iter_paths(config.callbacks[name].init_args, f"callbacks.{name}"):
+            if (key, path) in inherited and any(map(Path(path).resolve().is_relative_to, folders)):
                 raise ConfigError(
-                    f"callbacks.{name}.{key}={value}: this is in the folder of {origin.source}, whose files the "
-                    f"callback could overwrite. Set callbacks.{name}.{key} to another place, which restarts the "
-                    "callback. One that derives its paths from run.folder continues instead."
+                    f"{key}={path}: this is in the folder of {origin.source}, whose files the callback could "
+                    f"overwrite. Set {key} to another place. In a branch, that restarts the callback, unlike a path "
+                    "that it derives from run.folder."
                 )
+
+
+def _iter_paths(value: Any, key: str) -> Iterator[tuple[str, str]]:
+    """Yield each string with a slash in a nested setting, after its dotted key."""
+    if isinstance(value, str) and "/" in value:
+        yield key, value
+    elif isinstance(value, dict | list | tuple):
+        for name, item in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _iter_paths(item, f"{key}.{name}")
 
 
 def _compare_architectures(model: ModelConfig, source: ModelConfig) -> dict[str, str]:

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.trainer.callbacks.runner import CallbackRunner
 from tests.end_to_end.extensions.callback_project import KEEP_CHECKPOINTS, QUIET, CallbackProject, find_log_lines, use
 from tests.end_to_end.extensions.lab import read_loss
 from tests.tiers import slow_after_first_case
@@ -289,14 +288,9 @@ def test_a_copied_run_leaves_its_original_unchanged(project, kind):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_branch", [False, True])
-@pytest.mark.parametrize("has_folders", [False, True])
-def test_a_copied_project_leaves_its_original_unchanged(project, is_branch, has_folders):
+def test_a_copied_project_leaves_its_original_unchanged(project, is_branch):
     overrides = [*KINDS["absolute string"], *CONSTANT]
-    collect = CallbackRunner.state_dict
-    with pytest.MonkeyPatch.context() as patch:
-        if not has_folders:  # as version 0.23 saved it
-            patch.setattr(CallbackRunner, "state_dict", lambda runner: collect(runner) | {"folders": []})
-        original = project.stop("run", *overrides)
+    original = project.stop("run", *overrides)
     before = read_files(original)
     shutil.copytree(project.lab.path, project.lab.path / "../copied")
     os.chdir(project.lab.path / "../copied")  # the project restores it
