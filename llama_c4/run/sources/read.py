@@ -68,8 +68,6 @@ def read_source(kind: SourceKind, name: str, ignored_fields: Sequence[str] = ())
 
 
 def _read(kind: SourceKind, name: str, ignored_fields: Sequence[str]) -> SourceRun:
-    # This import loads results/, which a run from scratch does not need.
-
     if (pretrained := find_pretrained(name, ignored_fields)) is not None:  # reject it before downloading the weights
         if kind == "branch":
             raise CheckpointError(_NOT_A_CHECKPOINT)
