@@ -46,7 +46,7 @@ def test_24_jobs_interrupted_twice_end_independently(slurm: TestCluster, cluster
     (last,) = (task for task, (number, _) in tasks(slurm, job).items() if number == job)
     with slurm.drained():  # no job restarts before its time limit is restored
         slurm.change("update", f"JobId={job}_3", "TimeLimit=5")  # its last ten minutes have begun
-        slurm.change("update", f"JobId={job}_4", "EndTime=now")
+        slurm.change("update", f"JobId={job}_4", "EndTime=now+2seconds")  # SLURM rejects a time that has just passed
         interrupt(index for index in all_indices if index not in (3, 4))
         wait_until(lambda: {restarts for _, restarts in tasks(slurm, job).values()} == {1})
         for index in (3, 4):
