@@ -131,14 +131,15 @@ class _Redirection:
             prefix = text[: match.end()]
             rest = text[match.end() :]
             name = Path(os.path.normpath(f".{rest}"))
-            # Up to 0.23, `run.folder` could be one word. Only a file distinguishes its paths from train/loss.
-            is_word = "/" not in prefix and (self._state.get("folders") or not os.path.lexists(self._actual / name))
+            is_file_name = name.suffix or (self._actual / name).is_file()  # up to 0.23, `run.folder` could be a word
+            is_word = "/" not in prefix and (self._state.get("folders") or not is_file_name)  # as in train/loss
             if is_word or ".." in name.parts or not self._is_earlier_folder(Path(prefix)):
                 continue
             if name.parts:
                 self.names.add(name)
             target = self._target if Path(prefix) == self._configured else self._target.absolute()
-            return text if Path(prefix) == target else f"{target}{rest}"
+            is_unmoved = "/" in prefix and Path(prefix).absolute() == target.absolute()
+            return text if is_unmoved else f"{target}{rest}"
         return text
 
     def _is_earlier_folder(self, path: Path) -> bool:

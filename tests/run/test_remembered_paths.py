@@ -96,11 +96,18 @@ def test_a_run_that_has_not_moved_keeps_its_relative_and_absolute_paths(config):
 def test_the_name_of_a_run_in_the_working_directory_is_a_word_unless_an_earlier_version_saved_it(config):
     folders = {"saved": Path("train"), "folder": Path("copy")}
     assert recall(resume(config, remember("train/loss", Path("train").absolute()), **folders)) == "train/loss"
-    assert recall(resume(config, remember("train/loss"), **folders)) == "train/loss"
+    assert recall(resume(config, remember(["train/loss", "train/"]), **folders)) == ["train/loss", "train/"]
     copied = str(Path("copy/best.pt").absolute())
     assert recall(resume(config, remember("./train/best.pt", Path("train").absolute()), **folders)) == copied
-    write_file(Path(copied))
     assert recall(resume(config, remember("train/best.pt"), **folders)) == copied
+
+
+def test_an_unmoved_run_in_the_working_directory_keeps_its_texts(config):
+    Path("train").mkdir()
+    folders = {"saved": Path("train"), "folder": Path("train")}
+    texts = ["./train/best.pt", "train/", "train/loss"]
+    assert recall(resume(config, remember(texts, Path("train").absolute()), **folders)) == texts
+    assert recall(resume(config, remember(texts), **folders)) == texts
 
 
 def test_callbacks_never_get_a_single_word_as_their_folder():
