@@ -6,9 +6,11 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import scipy.stats
 
 from llama_c4.results.report.card import card_to_json
 from llama_c4.results.report.plotting.request import PlotRequest, chart_folders
+from llama_c4.results.runs.run_summary import read_folders
 from tests.results.mixed_folders import plant
 
 LONG = "model=20m training.tokens_per_parameter=80"
@@ -64,6 +66,18 @@ def test_bars_of_a_ladder_pool_within_stages_only_in_a_campaign(tmp_path, x, is_
         (tmp_path / "campaign.yaml").write_text("stages: {stage0: {}, stage1: {}}")
         (tmp_path / "stages").mkdir()
     assert_bars_equal_report(tmp_path, 2, x=x)
+
+
+def test_bar_of_a_recipe_in_two_stages_covers_the_seeds_of_both(tmp_path):
+    (tmp_path / "campaign.yaml").write_text("stages: {first: {}, last: {}}")
+    (tmp_path / "stages").mkdir()
+    plant(tmp_path / "runs/first", "model=20m", {0.002: 3.50, 0.004: 3.6}, seeds=(1,))
+    for seed, loss in ((2, 3.51), (3, 3.55)):
+        plant(tmp_path / "runs/last", "model=20m", {0.002: loss}, seeds=(seed,))
+    losses = [run.final_loss for run in read_folders([tmp_path]) if run.settings["optim.lr"] == 0.002]
+    (series,) = chart_folders([tmp_path], PlotRequest(x="optim.lr")).series
+    expected = scipy.stats.t.ppf(0.975, 2) * scipy.stats.sem(losses)
+    assert series.band.high[0] - series.curve.y[0] == pytest.approx(expected)
 
 
 def test_rivals_that_are_not_shown_count_for_the_bars(tmp_path):
