@@ -9,6 +9,7 @@ import pytest
 from tests.end_to_end.extensions.callback_project import KEEP_CHECKPOINTS, QUIET, CallbackProject, find_log_lines, use
 from tests.end_to_end.extensions.lab import read_loss
 from tests.tiers import slow_after_first_case
+from tests.user_project import Project
 
 SOURCE = """
 import os
@@ -288,12 +289,13 @@ def test_a_copied_run_leaves_its_original_unchanged(project, kind):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_branch", [False, True])
-def test_a_copied_project_leaves_its_original_unchanged(project, is_branch):
+def test_a_copied_project_leaves_its_original_unchanged(project, is_branch, request):
     overrides = [*KINDS["absolute string"], *CONSTANT]
     original = project.stop("run", *overrides)
     before = read_files(original)
     shutil.copytree(project.lab.path, project.lab.path / "../copied")
     os.chdir(project.lab.path / "../copied")  # the project restores it
+    request.addfinalizer(Project(Path.cwd()).forget)
     if is_branch:
         branch(project, "child", "outputs/run", 8, *overrides)
     else:
