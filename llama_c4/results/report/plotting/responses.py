@@ -56,13 +56,13 @@ def add_responses(chart: Chart, runs: Sequence[RunSummary], rows: Rows) -> Chart
     layer = replace(plot.layers[0], marker_size=8, is_joined=is_ordered)
 
     # As in `report`, the losses of one ranking share their variance. Other metrics have no such rule.
-    groups = group_ranked_runs(runs) if layer.field.endswith("loss") else list(split_by_recipe(runs).values())
+    groups = group_ranked_runs(runs) if layer.field.endswith("loss") else []
     half_widths = {}
     for group in groups:
         recipe_set = _build_recipe_set(group, layer)
         for run in group:
-            if len(recipe_set.losses[run.recipe]) > 1:
-                half_widths[run.path] = recipe_set.half_widths.get(run.recipe, math.nan)
+            num_seeds = len(recipe_set.losses[run.recipe])
+            half_widths[run.path, num_seeds] = recipe_set.half_widths.get(run.recipe, math.nan)
 
     series = []
     for line in chart.series:
@@ -146,7 +146,7 @@ def _fill_response(
     points: Mapping[float, Sequence[RunSummary]],
     runs: Sequence[RunSummary],
     rows: Rows,
-    half_widths: Mapping[Path, float],
+    half_widths: Mapping[tuple[Path, int], float],
     *,
     has_optimum: bool,
 ) -> Series:
@@ -155,16 +155,18 @@ def _fill_response(
     Args:
         points: Position on the x axis → the seeds of one recipe.
         runs: All runs. The fit estimates the seed variance from those of its corpus and model size.
-        half_widths: Run folder → half-width of the CI of its recipe, if that has several seeds.
+        half_widths: Run folder and number of seeds → half-width of the CI in `report`. Any other point has its own.
         has_optimum: Whether `x_key` is a setting whose optimum can be fitted.
     """
     layer = line.layer
     losses = {}  # x → seed → loss
     half_width = np.full(len(points), np.nan)
     for index, (x, point) in enumerate(points.items()):
-        losses[x] = _build_recipe_set(point, layer).losses[point[0].recipe]
+        own = _build_recipe_set(point, layer)
+        losses[x] = own.losses[point[0].recipe]
         if len(losses[x]) > 1:  # a figure may show each seed separately
-            half_width[index] = half_widths[point[0].path]
+            own_width = own.half_widths.get(point[0].recipe, math.nan)
+            half_width[index] = half_widths.get((point[0].path, len(losses[x])), own_width)
     means = [np.mean(list(seeds.values())) for seeds in losses.values()]
     curve = Curve(np.array(list(losses)), np.array(means))
     band = Band.around(curve, half_width) if np.isfinite(half_width).any() else None

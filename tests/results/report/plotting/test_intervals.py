@@ -80,6 +80,28 @@ def test_bar_of_a_recipe_in_two_stages_covers_the_seeds_of_both(tmp_path):
     assert series.band.high[0] - series.curve.y[0] == pytest.approx(expected)
 
 
+@pytest.mark.parametrize("later_stage", ["a", "z"])
+def test_seeds_in_a_later_stage_do_not_change_the_bar_of_a_rival(tmp_path, later_stage):
+    def read_rival_bar():
+        (series,) = chart_folders([tmp_path], PlotRequest(x="optim.lr")).series
+        return series.band.high[1] - series.curve.y[1]
+
+    (tmp_path / "campaign.yaml").touch()
+    (tmp_path / "stages").mkdir()
+    plant_noisy(tmp_path, {"model=20m": (0.002, 0.004)}, has_stages=True)
+    before = read_rival_bar()
+    plant(tmp_path / "runs" / later_stage, "model=20m", {0.002: 3.52}, seeds=(4, 5, 6))
+    assert read_rival_bar() == pytest.approx(before)
+
+
+def test_no_curve_averages_over_corpora(tmp_path):
+    plant(tmp_path, "model=20m data=files data.files=a.txt", {0.002: 3.5}, seeds=(1, 2))
+    plant(tmp_path, "model=20m data=files data.files=b.txt", {0.002: 3.0}, seeds=(3, 4))
+    chart = chart_folders([tmp_path], PlotRequest(x="tokens"))
+    finals = [series.curve.y[-1] for series in chart.series if series.layer.kind == "final_validation"]
+    assert sorted(finals) == pytest.approx([3.0, 3.5], abs=0.002)
+
+
 def test_rivals_that_are_not_shown_count_for_the_bars(tmp_path):
     plant_noisy(tmp_path, LAYOUTS["two sizes"])
     assert_bars_equal_report(tmp_path, 2, x="tokens", hue="parameters")
