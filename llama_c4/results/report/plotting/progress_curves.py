@@ -200,8 +200,8 @@ def _add_bands(means: Sequence[tuple[Series, Points]], rankings: Mapping[Path, i
     for series, y in means:
         if len(y) > 1 and y.size:
             # `RecipeSet` pools the variance of similar final losses. Other metrics have no such rule.
-            ranking = rankings.get(series.runs[0].path)
-            is_pooled = series.layer.field.endswith("loss") and ranking is not None
+            ranking, *others = {rankings.get(run.path) for run in series.runs}  # a line may span a campaign's stages
+            is_pooled = series.layer.field.endswith("loss") and ranking is not None and not others
             pool_key = (series.layer, ranking) if is_pooled else series
             pools.setdefault(pool_key, {})[series] = y
 

@@ -94,6 +94,18 @@ def test_seeds_in_a_later_stage_do_not_change_the_bar_of_a_rival(tmp_path, later
     assert read_rival_bar() == pytest.approx(before)
 
 
+@pytest.mark.parametrize("later_stage", ["a", "z"])
+def test_a_curve_over_two_stages_does_not_widen_the_band_of_a_rival(tmp_path, later_stage):
+    (tmp_path / "campaign.yaml").touch()
+    (tmp_path / "stages").mkdir()
+    plant(tmp_path / "runs/m", "model=20m", {0.002: 3.5, 0.004: 3.51}, seeds=(1, 2, 3))
+    plant(tmp_path / "runs" / later_stage, "model=20m", {0.002: 3.52}, seeds=(4, 5, 6))
+    chart = chart_folders([tmp_path], PlotRequest(x="tokens"))
+    (rival,) = [series for series in chart.series if series.layer.kind == "final_validation" and len(series.runs) == 3]
+    expected = scipy.stats.t.ppf(0.975, 2) * scipy.stats.sem([run.final_loss for run in rival.runs])
+    assert rival.band.high[-1] - rival.curve.y[-1] == pytest.approx(expected)
+
+
 def test_no_curve_averages_over_corpora(tmp_path):
     plant(tmp_path, "model=20m data=files data.files=a.txt", {0.002: 3.5}, seeds=(1, 2))
     plant(tmp_path, "model=20m data=files data.files=b.txt", {0.002: 3.0}, seeds=(3, 4))
