@@ -10,6 +10,7 @@ After each step:
 """
 
 import json
+import os
 import random
 import re
 import shlex
@@ -168,7 +169,7 @@ def history(micro_cache, tmp_path, monkeypatch, capsys):
     budget = ["training.total_tokens=256", "training.epoch_tokens=256", "lr_schedule=constant"]
     settings = [*SHAPE, *DATA, *BUDGET, *budget, f"data.cache_dir={micro_cache}", "runtime.threads=1"]
     with open_project(tmp_path / "project") as project:
-        monkeypatch.chdir(tmp_path)
+        os.chdir(tmp_path)  # the project restores it
         yield History(project, [*settings, "optim._target_=mine.Sign"], capsys, monkeypatch)
 
 
