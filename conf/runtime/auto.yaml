@@ -17,6 +17,5 @@ timeout_minutes: 10.0
 sync_every: 10
 threads: null
 allocator: auto
-mkl: auto
 tuned_for: null
 ignore_hf_fields: []

@@ -18,6 +18,7 @@ from typing import Any
 
 from llama_c4.config.errors import ConfigError, TrainingError
 from llama_c4.config.formatting import format_count
+from llama_c4.config.removed_settings import drop_removed_overrides
 from llama_c4.launch.job import read_submission, resolve_call
 from llama_c4.launch.job_arrays import JobArray, load_cluster
 from llama_c4.launch.monitor import reopen_jobs, report_jobs, submit_and_wait
@@ -141,7 +142,10 @@ def do_units(folder: Path, stage: str, slot: int) -> int:
         with exit_on_stop_signal():
             with fast_torch_import():
                 function = resolve_call(unit["call"], folder)
-            write_text(path, function(**unit["arguments"]))
+            arguments = dict(unit["arguments"])
+            if "overrides" in arguments:
+                arguments["overrides"] = drop_removed_overrides(arguments["overrides"])
+            write_text(path, function(**arguments))
 
     submission = read_submission(JobPaths(folder, stage, slot))
     submission.enter_directory()

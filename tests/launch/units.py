@@ -41,3 +41,7 @@ def is_stopped_once(folder: str, name: str) -> str:
         os.kill(os.getpid(), signal.SIGUSR2)
         raise AssertionError("the signal did not stop the unit")
     return f"{name} is done"
+
+
+def lists_overrides(overrides: list[str]) -> str:
+    return f"overrides: {' '.join(overrides)}"

@@ -409,7 +409,7 @@ def test_saved_config_without_any_added_setting_keeps_its_meaning(schedule: str,
     (tmp_path / "config.yaml").write_text(yaml.safe_dump(tree))
     assert load_config(tmp_path) == dataclasses.replace(
         config,
-        runtime=dataclasses.replace(config.runtime, mkl="default", batch_workers=True),
+        runtime=dataclasses.replace(config.runtime, batch_workers=True),
         training=dataclasses.replace(config.training, share_trunk=False),
     )
 

@@ -36,6 +36,7 @@ from llama_c4.config.dotted_keys import flatten_keys, get_dotted
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import ENTRY_SCHEMAS, get_fields
 from llama_c4.config.formatting import format_value
+from llama_c4.config.removed_settings import delete_removed_settings
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.stored import restore_config
 from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS, REVISION_KEY, TOKENIZER_KEY, list_keys_to_unset
@@ -77,6 +78,7 @@ class _ApplicationDraft(Draft):
         self._original = original
         self._sections = sections
         config = _copy_writable(original)
+        delete_removed_settings(config)  # Hydra itself has read the files, such as runtime/tuned.yaml
         container: Any = OmegaConf.to_container(config)
         values = flatten_keys({name: container[name] for name in sections})
         self._given_data = container["data"]

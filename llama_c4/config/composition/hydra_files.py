@@ -45,6 +45,7 @@ from llama_c4.config.dotted_keys import flatten_keys, get_dotted, set_dotted
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import get_sections
 from llama_c4.config.overrides.group_choices import explain_sections
+from llama_c4.config.removed_settings import delete_removed_settings
 from llama_c4.config.validation.exclusive_keys import list_keys_to_unset
 from llama_c4.config.yaml_io import explain_yaml_error, read_text
 from llama_c4.log import get_logger, log_once
@@ -212,6 +213,7 @@ class YamlFolder(ConfigSource):
         tree: Any = OmegaConf.to_container(config, resolve=False)
         duplicate_keys = _nest_dotted_keys(tree)  # changes the tree in place
         errors = [f"{key} is set twice. Remove one." for key in duplicate_keys]
+        delete_removed_settings(tree, prefix)  # `benchmark`, campaigns and studies write config files
         if path == self.primary_file:
             normalize_primary_config(tree, path)
         if group and not package:

@@ -79,9 +79,5 @@ class RuntimeConfig:
     """CPU memory allocator policy. retain keeps freed heap pages, which avoids page faults. auto selects retain on
     CPUs, except in calls of the Python API.
     """
-    mkl: Literal["auto", "avx512", "default"] = machine(before="default", tags={"not_inherited"})
-    """MKL kernels for float32 matmuls. auto and default both leave the choice to MKL. avx512 is an error in a new run,
-    and has no effect in a stored one.
-    """
     ignore_hf_fields: tuple[str, ...] = observation(before=[], default=(), tags={"not_inherited"})
     """Unknown fields to accept in the config.json of a Hugging Face model, because they do not affect the logits."""

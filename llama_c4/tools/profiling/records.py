@@ -12,6 +12,7 @@ from typing import Any, final
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.identity import select_settings
+from llama_c4.config.removed_settings import drop_removed_keys
 from llama_c4.config.schema import RunConfig
 from llama_c4.runtime.atomic_io import append_json_line, explain_write_errors
 
@@ -114,7 +115,7 @@ def find_recorded_rate(records: Path, config: RunConfig, *, tuned_for: str, is_c
     run_settings = get_machine_settings(config) | {"runtime.compile": is_compiled}
 
     def matches(record: Mapping[str, Any]) -> bool:
-        settings = record.get("machine_settings", {}) | record["settings"]
+        settings = drop_removed_keys(record.get("machine_settings", {}) | record["settings"])
         compared_keys = [key for key in settings if key not in IGNORED_SETTINGS]
         return all(key in run_settings and run_settings[key] == settings[key] for key in compared_keys)
 
