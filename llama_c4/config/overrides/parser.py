@@ -22,7 +22,6 @@ from llama_c4.config.conf_files import (
     CONFIG_DIR,
     CONFIG_NAME,
     CONFIG_PATH,
-    LAUNCH_KEY,
     group_choices,
     parse_config_dirs,
     split_config_dirs,
@@ -253,7 +252,7 @@ def _normalize(text: str, folders: Sequence[Path]) -> Override:
         raise ConfigError(explain_syntax(text, key, ValueError()))
 
     # The user's own config group, such as optimizer/, takes precedence over an alias.
-    may_be_group = re.fullmatch(r"[\w-]{1,200}", key) and key != LAUNCH_KEY
+    may_be_group = re.fullmatch(r"[\w-]{1,200}", key)
     group_dirs = [folder / key for folder in folders] if may_be_group else []
     user_choices = []
     for group_dir in group_dirs:

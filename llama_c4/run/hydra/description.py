@@ -30,7 +30,7 @@ lazy from llama_c4.config.overrides.from_config import to_overrides
 
 _RUN_NODES = tuple(field.name for field in dataclasses.fields(RunConfig))
 _RUN_PREFIXES = tuple(f"{name}." for name in _RUN_NODES)
-_INTERNAL_NODES = ("preset", "control", "launch", "widen")
+_INTERNAL_NODES = ("preset", "control", "widen")
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

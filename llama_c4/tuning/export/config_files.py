@@ -9,7 +9,7 @@ from typing import Any
 from llama_c4.config.composition.choice_record import hash_files, list_references
 from llama_c4.config.composition.hydra_compose import compose_command
 from llama_c4.config.composition.hydra_files import LoadedFile, read_package
-from llama_c4.config.conf_files import CONFIG_DIR, CONFIG_PATH, LAUNCH_KEY, conf_dir, group_choices, split_config_dirs
+from llama_c4.config.conf_files import CONFIG_DIR, CONFIG_PATH, conf_dir, group_choices, split_config_dirs
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError, UserError
 from llama_c4.config.fields import get_fields
@@ -29,7 +29,6 @@ _CONF_FOLDER = Path("conf")
 _SAVED_CONFIG = Path("saved.yaml")
 _WORD = re.compile(r"[^\W_]+")
 _RUN_ROOTS = (*get_fields(RunConfig), "preset", "control")
-_LAUNCHER_ROOTS = ("hydra", LAUNCH_KEY)
 
 
 class ConfigFiles:
@@ -139,7 +138,7 @@ class ConfigFiles:
 
     def _is_exported(self, key: str, value: Any) -> bool:
         root = re.split("[./]", key)[0]
-        if root in (*_RUN_ROOTS, *_LAUNCHER_ROOTS):
+        if root in (*_RUN_ROOTS, "hydra"):
             return root in _RUN_ROOTS
         is_text = isinstance(value, str) and "${" not in value
         return self._is_used(key) and (not is_text or self._public_words.issuperset(_WORD.findall(value)))
