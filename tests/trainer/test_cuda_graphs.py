@@ -220,6 +220,20 @@ def test_garbage_autograd_nodes_are_collected_before_capture(monkeypatch: pytest
     assert reference() is None
 
 
+def test_outcome_of_a_replayed_update_survives_the_next_replay() -> None:
+    """The metrics of a logging window are read only at its end."""
+    capture = FakeCapture()
+    metrics = []
+    for engine in (sync_engine(partial(GraphedSyncEngine, record=capture)), sync_engine()):
+        outcomes = []
+        for index in range(WARMUP_RUNS + 2):
+            engine.accumulate(TinyStream().batch(4 * index, 4), PLAN.update(index))
+            outcomes.append(engine.apply(1 / 128, PLAN.update(index)))
+        metrics.append([(outcome.loss.item(), outcome.grad_norm.item()) for outcome in outcomes])
+    assert capture.count == 2
+    assert metrics[0] == metrics[1]
+
+
 def test_replayed_divergence_reports_its_update_and_lr() -> None:
     engine = sync_engine(partial(GraphedSyncEngine, record=FakeCapture()))
     for index in range(8):
