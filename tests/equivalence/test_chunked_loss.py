@@ -7,6 +7,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from llama_c4.model import compiled
 from llama_c4.model.ops import cross_entropy as losses
 from llama_c4.model.ops import linear
 from llama_c4.model.ops.cross_entropy import chunked_cross_entropy_sum, compute_token_losses, cross_entropy_sum
@@ -200,6 +201,43 @@ def test_chunked_is_as_accurate_as_plain_under_bfloat16(native: bool, monkeypatc
         actual = with_gradients(total, hidden, weight)
         errors[form] = [((a - b).norm() / b.norm()).item() for a, b in zip(actual, truth, strict=True)]
     assert all(chunked < 1.25 * plain + 1e-4 for chunked, plain in zip(errors["chunked"], errors["plain"], strict=True))
+
+
+def test_cuda_path_accumulates_the_bfloat16_gradients_of_all_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    out_dtypes = []
+
+    def addmm_as_on_cuda(total, a, b, *, out_dtype, beta, out):
+        """Only CUDA implements `out_dtype`."""
+        out_dtypes.append(out_dtype)
+        return out.copy_(total.addmm(a.to(out_dtype), b.to(out_dtype), beta=beta))
+
+    hidden, weight, labels = case(torch.float32)
+    float64_inputs = [t.detach().double().requires_grad_() for t in (hidden, weight)]
+    expected = with_gradients(definition(*float64_inputs, labels), *float64_inputs)
+    with monkeypatch.context() as patch, torch.autocast("cpu", dtype=torch.bfloat16):
+        patch.setattr(losses, "cpu_supports_bfloat16", lambda: True)
+        patch.setattr(Tensor, "is_cuda", True)
+        patch.setattr(torch, "addmm", addmm_as_on_cuda)
+        total = chunked_cross_entropy_sum(hidden, weight, labels, chunk_rows=8)
+    assert out_dtypes == [torch.float32] * 6  # two gradients of three chunks
+    for actual, exact in zip(with_gradients(total, hidden, weight), expected, strict=True):
+        assert (actual - exact).norm() <= 0.03 * exact.norm()  # bfloat16 rounds logits near 8 by up to 0.03
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32, torch.float64])
+def test_compilable_kernels_are_precise_for_large_and_infinite_logits_and_ignored_labels(dtype, monkeypatch):
+    monkeypatch.setattr(compiled, "compile_for_shape", lambda function, **_: function)
+    inf = torch.inf
+    logits = torch.tensor([[1000, 996, 992], [-1000, -996, -992], [1, -inf, 2], [1, -inf, 2]], dtype=dtype)
+    labels = torch.tensor([0, 2, 0, -100])
+    exact = logits.to(torch.float64, copy=True).requires_grad_()
+    expected = F.cross_entropy(exact, labels, reduction="none")
+    (expected_gradient,) = torch.autograd.grad(expected.sum(), exact)
+    kernels = compiled.compile_chunk_kernels(*logits.shape)
+    row_losses = [kernel(logits, labels) for kernel in kernels]
+    for actual in row_losses:
+        torch.testing.assert_close(actual.double(), expected, rtol=0, atol=2 * torch.finfo(actual.dtype).eps)
+    torch.testing.assert_close(logits.double(), expected_gradient, rtol=0, atol=2 * torch.finfo(dtype).eps)
 
 
 def test_the_sum_of_a_batch_is_the_sum_over_its_rows() -> None:

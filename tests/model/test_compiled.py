@@ -122,22 +122,6 @@ def test_changes_after_compilation_take_effect(
         previous = actual
 
 
-@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32, torch.float64])
-def test_chunk_kernel_formulas_are_precise_for_large_and_infinite_logits(dtype: torch.dtype) -> None:
-    inf = torch.inf
-    logits = torch.tensor([[1000, 996, 992], [-1000, -996, -992], [1, -inf, 2], [1, -inf, 2]], dtype=dtype)
-    labels = torch.tensor([0, 2, 0, -100])
-    exact = logits.to(torch.float64, copy=True).requires_grad_()
-    expected = F.cross_entropy(exact, labels, reduction="none")
-    (expected_gradient,) = torch.autograd.grad(expected.sum(), exact)
-    kernels = compile_chunk_kernels(*logits.shape)
-    with torch.compiler.set_stance("force_eager"):
-        losses = [kernel(logits, labels) for kernel in kernels]
-    for actual in losses:
-        torch.testing.assert_close(actual.double(), expected, rtol=0, atol=2 * torch.finfo(actual.dtype).eps)
-    torch.testing.assert_close(logits.double(), expected_gradient, rtol=0, atol=2 * torch.finfo(dtype).eps)
-
-
 @pytest.mark.release
 @needs_compiler
 def test_compiled_chunk_kernels_match_the_definition() -> None:
