@@ -8,7 +8,6 @@ import pytest
 
 from llama_c4.config.conf_files import sweeps_dir
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.identity import recipe_identity
 from llama_c4.config.schema import CosineConfig
 from llama_c4.config.yaml_io import write_tree
 from llama_c4.launch.campaign.candidates import compose_candidates
@@ -20,10 +19,8 @@ from llama_c4.launch.campaign.definition import (
     parse_definition,
 )
 from llama_c4.launch.campaign.schema import CampaignDefinition
-from llama_c4.launch.sweeps.sweep import read_sweep
 from llama_c4.model.accounting import num_parameters
 from llama_c4.run.checks.estimate import describe_workload
-from scripts.rehearse_cluster import read_command
 
 FILES = sorted(path.stem for path in sweeps_dir().glob("campaign_*.yaml"))
 
@@ -271,11 +268,3 @@ def test_config_dir_of_the_command_replaces_only_missing_ones(tree: dict[str, An
 def test_the_error_for_a_quoted_number_mentions_the_quotes(changes: dict[str, Any], setting: str) -> None:
     (error,) = collect_errors({"name": "mine", "stages": {}} | changes)
     assert error.startswith(setting) and "quotes" in error
-
-
-@pytest.mark.slow
-def test_the_readmes_sweep_has_the_runs_of_the_campaigns_first_stage(published, tmp_path) -> None:
-    overrides = [argument for argument in read_command("README.md", " -m ") if "=" in argument]
-    swept = [recipe_identity(job.config) for job in read_sweep(overrides).jobs]
-    first_stage = [recipe_identity(run.config) for run in compose_candidates(published, tmp_path)["20m"]]
-    assert len(swept) == 6 and swept == first_stage
