@@ -31,7 +31,7 @@ from tests.launch.slurm.fixtures import (
     slurm_without_accounts,
 )
 from tests.micro_run import BUDGET, DATA, SHAPE
-from tests.package_state import hide_edits
+from tests.package_state import forget_served_runs, hide_edits
 from tests.shared_merges import share_merges
 from tests.shortcuts import take_shortcuts
 from tests.storage.metrics.wandb.server import WandbServer
@@ -272,6 +272,12 @@ def _collect_garbage() -> Iterator[None]:
     """Free a test's reference cycles before the next test. Only young objects are scanned, which is fast."""
     yield
     gc.collect(1)
+
+
+@pytest.fixture(autouse=True)
+def _forget_served_runs() -> None:
+    """Let a test patch Llama as a new process would, whichever classes earlier tests have used."""
+    forget_served_runs()
 
 
 @pytest.fixture(autouse=True)

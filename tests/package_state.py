@@ -4,7 +4,9 @@ from pathlib import Path
 
 import pytest
 
+from llama_c4.config import patch_record
 from llama_c4.config.shipped_files import DIGESTS_VARIABLE, read_digests
+from llama_c4.run.checks import llama_patches
 from llama_c4.runtime.user_code import new_files, package_files
 from llama_c4.runtime.user_code.package_files import TRACKED_PATHS, read_package_sources
 
@@ -20,6 +22,13 @@ def hide_edits(monkeypatch: pytest.MonkeyPatch, folder: Path) -> None:
         read_digests.cache_clear()
         new_files.list_new_files.cache_clear()
         package_files._is_edited.cache_clear()
+
+
+def forget_served_runs() -> None:
+    """Make this process look like a new one to the check for patches of Llama's files."""
+    patch_record.imported_targets.clear()
+    patch_record._early_patches.clear()
+    llama_patches._served_code.clear()
 
 
 def edit_package(monkeypatch: pytest.MonkeyPatch, line: str, file: str = EDITED_FILE) -> None:

@@ -12,6 +12,7 @@ from llama_c4.launch.job_arrays import JobArray
 from llama_c4.launch.sweeps.cost_forecast import Forecast, format_forecast
 from llama_c4.launch.workload import Workload
 from llama_c4.results.runs.run_summary import read_run
+from llama_c4.run.checks.llama_patches import check_llama_patches
 from llama_c4.run.checks.optimizer_findings import examine_run
 from llama_c4.run.code_changes import collect_code
 from llama_c4.run.state import RunState
@@ -160,6 +161,13 @@ class Preview:
             for snapshot in code
             if snapshot.target.startswith(f"{MAIN}.")
         ]
+
+    def check_patches(self) -> None:
+        """Raise ConfigError if the runs would train in this process, and one arm's patch would change the others."""
+        if self._configured.launcher != "debug":
+            return
+        for work in self.remaining:
+            check_llama_patches(self._configured.study.templates[work.stage, work.arm].start)
 
     def list_warnings(self) -> list[str]:
         warnings = []
