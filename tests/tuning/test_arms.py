@@ -284,3 +284,44 @@ def test_class_in_a_clones_own_conf_keeps_its_settings(lab, monkeypatch):
     assert lab.trained[-1].optim.weight_decay == 0.1
     assert lab.start(*command, folder="stored") == 0
     assert len(lab.trained) == num_trained
+
+
+@pytest.mark.parametrize(
+    ("written", "override"),
+    [
+        ('model.intermediate_size="${calc:2 * ${model.hidden_size}}"', None),
+        ("model.intermediate_size='${calc:2 * ${model.hidden_size}}'", None),
+        ('+optim.mode="a,b"', None),
+        ("""'+optim.mode="a,b"'""", '+optim.mode="a,b"'),
+        ('optim.lr="0.01"', "optim.lr=0.01"),
+    ],
+)
+def test_an_arm_keeps_the_quotes_that_hydra_needs(written, override):
+    definition, _ = define(arms=["base=", f"mine=optim.eps=0.1 {written}"])
+    assert definition.arms["mine"] == ("optim.eps=0.1", override or written)
+
+
+def test_classes_of_one_name_are_named_with_their_modules():
+    definition, _ = define("model._target_=null,vres.Llama,plain.Llama,gated.Gated")
+    assert list(definition.arms) == ["baseline", "vres.Llama", "plain.Llama", "Gated"]
+
+
+def write_models(folder, **targets):
+    (folder / "model").mkdir()
+    for width, (name, target) in enumerate(targets.items(), start=2):
+        model = {"hidden_size": 8 * width} | ({"_target_": f"tests.llama_variants.{target}"} if target else {})
+        tree = yaml.safe_dump({"defaults": ["tiny", "_self_"], "model": model})
+        (folder / f"model/{name}.yaml").write_text(f"# @package _global_\n{tree}")
+    others = [text for text in BASE if not text.startswith(("model=", "model.hidden_size"))]
+    return [f"--config-dir={folder}", f"model={','.join(targets)}", *others]
+
+
+def test_models_of_different_classes_are_not_taken_for_sizes(tmp_path):
+    with pytest.raises(ConfigError, match=r"--arm large=model\._target_=tests\.llama_variants\.GatedAttention"):
+        configure(base=write_models(tmp_path, small=None, large="GatedAttention"))
+
+
+@pytest.mark.slow
+def test_models_of_one_class_are_sizes(tmp_path):
+    configured = configure(base=write_models(tmp_path, small="GatedAttention", large="GatedAttention"))
+    assert configured.study.tuning.ladder == ["small", "large"]
