@@ -21,6 +21,7 @@ from llama_c4.run.compose import compose_config
 from llama_c4.tuning.arms import combine_overrides
 from llama_c4.tuning.deeper_study import is_edited, list_superseding_keys
 from llama_c4.tuning.request import DEFAULT_ARM, SIZE_KEYS, StudyRequest, parse_key, parse_value, spell_arm, to_name
+from llama_c4.tuning.size_lists import check_size_lists, keep_longer_lists, select_size, split_size_list
 from llama_c4.tuning.size_names import is_numbered
 from llama_c4.tuning.templates import BUDGET_KEYS, is_group_rate
 
@@ -90,6 +91,7 @@ class Growth:
         self.named_arms = list(arm_names.values() or self._arms)
         self.definition = parse_definition(self._tree, source="tune", check_size=True)
         check_command_line(self.definition, run_overrides)
+        check_size_lists(self.definition)
         has_other_searches = stored is not None and not _keeps_searches(stored, self.definition)
         self.may_change_searches = self.may_change_recipes or has_other_searches
 
@@ -170,10 +172,13 @@ class Growth:
             self.notes.append(f"keeps the study's overrides {' '.join(kept)}")
 
     def _identify(self, stage_overrides: Sequence[str], arm_overrides: Sequence[str]) -> str:
-        all_arms = [*self._arms.values(), *self._request.arms.values()]
-        overrides = combine_overrides([*self._tree["overrides"], *stage_overrides], arm_overrides, all_arms)
+        all_arms = [select_size(texts, 0) for texts in (*self._arms.values(), *self._request.arms.values())]
+        shared = [*self._tree["overrides"], *stage_overrides]
+        overrides = combine_overrides(shared, select_size(arm_overrides, 0), all_arms)
+        size_lists = sorted(text for text in arm_overrides if len(split_size_list(text)) > 1)
         config = compose_config(deduplicate_overrides(tuple(overrides)))
-        return f"{recipe_identity(config)} {Path(config.data.cache_dir).absolute()}"  # a recipe omits local files
+        cache_dir = Path(config.data.cache_dir).absolute()  # a recipe omits local files
+        return f"{recipe_identity(config)} {cache_dir} {size_lists}"
 
     def _merge_arms(self) -> dict[str, str]:
         """Add the new arms, and return each requested arm's name → its name in the study."""
@@ -198,7 +203,12 @@ class Growth:
         if len(names) > 1 and first != baseline:
             raise ConfigError(describe_other_baseline(first, baseline))
         for name, stored_name in names.items():
-            self._arms[stored_name] = [*requested[name], *self._list_kept_starts(stored_name, requested[name])]
+            overrides = requested[name]
+            if self._request.file is None:
+                overrides = keep_longer_lists(
+                    overrides, self._arms.get(stored_name, ()), num_sizes=len(self._request.stages)
+                )
+            self._arms[stored_name] = [*overrides, *self._list_kept_starts(stored_name, overrides)]
             if name not in (stored_name, spell_arm(stored_name)):
                 self.notes.append(f"{name} is the study's arm {stored_name}; `report --label` renames arms")
         self._note_kept_starts({stored_name: requested[name] for name, stored_name in names.items()})

@@ -22,6 +22,7 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.config.shipped_files import is_new_conf_file
 from llama_c4.config.yaml_io import read_text, read_tree, write_tree
 from llama_c4.run.published.cleaning import clean, clean_config
+from llama_c4.tuning.size_lists import split_size_list
 from llama_c4.tuning.storage import ComposedStudy
 from llama_c4.tuning.templates import Template
 
@@ -168,6 +169,15 @@ class ConfigFiles:
             value = override.parse_value()
             for key, new_value in self._clean_tree({override.key: value}, "").items():
                 cleaned.append(text if new_value == value else format_override(override.prefix + key, new_value))
+        return cleaned
+
+    def clean_arm(self, texts: Iterable[str]) -> list[str]:
+        """Clean an arm's overrides, including each value of a list with one per size."""
+        cleaned = []
+        for text in texts:
+            if items := self.clean_overrides(split_size_list(text)):
+                later_values = [split_override(item).value for item in items[1:]]
+                cleaned.append(",".join([items[0], *later_values]))
         return cleaned
 
     def list_arguments(self) -> list[str]:

@@ -116,7 +116,7 @@ def _clean_study(study: ComposedStudy, config_files: ConfigFiles) -> dict[str, A
     definition = stored["definition"]
     definition |= {"name": _choose_name(study), "resources": {}, "select_resources": {}}
     definition["overrides"] = [*config_files.list_arguments(), *config_files.clean_overrides(definition["overrides"])]
-    definition["arms"] = {arm: config_files.clean_overrides(texts) for arm, texts in definition["arms"].items()}
+    definition["arms"] = {arm: config_files.clean_arm(texts) for arm, texts in definition["arms"].items()}
     for stage in definition["stages"].values():
         stage |= {"overrides": config_files.clean_overrides(stage["overrides"]), "resources": {}}
     _set_caches(definition, study)
